@@ -46,31 +46,31 @@ fn main() -> Result<(), Box<dyn Error>> {
     compiler.include_imports(true).include_source_info(true).open_files(FILES)?;
     let directory = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(directory.join("schema.rs"), schema(&compiler.descriptor_pool())?)?;
-    let out = directory.join("detcd.bin");
+    let descriptor_path = directory.join("detcd.bin");
     // protox's own encoder keeps the version annotations, which prost's descriptor types would drop.
-    fs::write(&out, compiler.encode_file_descriptor_set())?;
+    fs::write(&descriptor_path, compiler.encode_file_descriptor_set())?;
     madsim_tonic_build::configure()
-        .file_descriptor_set_path(&out)
+        .file_descriptor_set_path(&descriptor_path)
         .skip_protoc_run()
         .emit_rerun_if_changed(false)
         .bytes(["."])
         .compile_protos(&FILES.map(|file| root.join(file)), &[root.to_path_buf()])?;
-    use_own_codec(&directory)
+    replace_codec(&directory)
 }
 
 /// Replaces tonic's codec with the one in `src/codec.rs`. The madsim generator has no option for this.
-fn use_own_codec(directory: &Path) -> Result<(), Box<dyn Error>> {
+fn replace_codec(directory: &Path) -> Result<(), Box<dyn Error>> {
     let path = directory.join("etcdserverpb.rs");
-    let (code, theirs) = (fs::read_to_string(&path)?, "tonic_prost::ProstCodec");
-    if !code.contains(theirs) && env::var_os("CARGO_CFG_MADSIM").is_none() {
-        return Err(format!("{} names no {theirs} any more", path.display()).into());
+    let (code, default_codec) = (fs::read_to_string(&path)?, "tonic_prost::ProstCodec");
+    if !code.contains(default_codec) && env::var_os("CARGO_CFG_MADSIM").is_none() {
+        return Err(format!("{} no longer mentions {default_codec}", path.display()).into());
     }
-    Ok(fs::write(path, code.replace(theirs, "crate::codec::SmallBuffers"))?)
+    Ok(fs::write(path, code.replace(default_codec, "crate::codec::SmallBuffers"))?)
 }
 
 /// Generates the tables for `proto/src/schema.rs`: the client-facing methods and every message reachable from them.
 fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
-    let (mut methods, mut messages, mut waiting) = (String::new(), BTreeMap::new(), Vec::new());
+    let (mut methods, mut messages, mut pending) = (String::new(), BTreeMap::new(), Vec::new());
     // etcd has no JSON mapping for third-party services.
     for service in
         pool.services().filter(|service| ["etcdserverpb", "v3electionpb", "v3lockpb"].contains(&service.package_name()))
@@ -82,39 +82,39 @@ fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
                 "    Method {{ path: \"/{}/{}\", input: &{}, output: &{}, takes_stream: {}, gives_stream: {} }},",
                 service.full_name(),
                 method.name(),
-                constant(&input),
-                constant(&output),
+                static_name(&input),
+                static_name(&output),
                 method.is_client_streaming(),
                 method.is_server_streaming(),
             )?;
-            waiting.extend([input, output]);
+            pending.extend([input, output]);
         }
     }
-    while let Some(message) = waiting.pop() {
+    while let Some(message) = pending.pop() {
         if messages.contains_key(message.full_name()) {
             continue;
         }
         let mut fields = String::new();
         for field in message.fields() {
-            writeln!(fields, "    {},", row(&field)?)?;
-            waiting.extend(field.kind().as_message().cloned());
+            writeln!(fields, "    {},", field_literal(&field)?)?;
+            pending.extend(field.kind().as_message().cloned());
         }
-        let (constant, name) = (constant(&message), message.full_name());
+        let (constant, name) = (static_name(&message), message.full_name());
         let text = format!("static {constant}: Message = Message {{ name: {name:?}, fields: &[\n{fields}] }};\n");
         messages.insert(name.to_owned(), text);
     }
     let messages: String = messages.into_values().collect();
     Ok(format!(
-        "/// Every method of etcd that clients call, health checks apart.\npub static METHODS: &[Method] = &[\n{methods}];\n{messages}"
+        "/// All client-facing etcd methods, except health checks.\npub static METHODS: &[Method] = &[\n{methods}];\n{messages}"
     ))
 }
 
 /// The name of a message's static: `ETCDSERVERPB_PUTREQUEST` for `etcdserverpb.PutRequest`.
-fn constant(message: &MessageDescriptor) -> String {
+fn static_name(message: &MessageDescriptor) -> String {
     message.full_name().replace('.', "_").to_uppercase()
 }
 
-fn row(field: &FieldDescriptor) -> Result<String, Box<dyn Error>> {
+fn field_literal(field: &FieldDescriptor) -> Result<String, Box<dyn Error>> {
     let kind = match field.kind() {
         Kind::Bool => "Bool".to_owned(),
         Kind::Int32 => "Int32".to_owned(),
@@ -123,7 +123,7 @@ fn row(field: &FieldDescriptor) -> Result<String, Box<dyn Error>> {
         Kind::Uint64 => "Uint64".to_owned(),
         Kind::String => "Text".to_owned(),
         Kind::Bytes => "Bytes".to_owned(),
-        Kind::Message(message) if !message.is_map_entry() => format!("Message(&{})", constant(&message)),
+        Kind::Message(message) if !message.is_map_entry() => format!("Message(&{})", static_name(&message)),
         Kind::Enum(names) => {
             let names: Vec<_> = names.values().map(|value| (value.name().to_owned(), value.number())).collect();
             format!("Enum(&{names:?})")

@@ -47,7 +47,7 @@ pub struct Floor {
 #[derive(Debug)]
 pub struct Writer {
     file: File,
-    at: u64,
+    offset: u64,
     revision: i64,
     queue: mpsc::Receiver<Write>,
 }
@@ -61,11 +61,11 @@ struct Write {
 /// Creates the data file in `directory` and returns both ends of the write queue.
 pub fn open(directory: &Path) -> io::Result<(Floor, Writer)> {
     let file = OpenOptions::new().create_new(true).write(true).open(directory.join(FILE_NAME))?;
-    let bytes = i64::try_from(FILE_BYTES).expect("a constant far below the limit");
+    let bytes = i64::try_from(FILE_BYTES).expect("the file size fits in i64");
     fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
     file.sync_all()?;
     let (sender, queue) = mpsc::channel(QUEUE_MAX);
-    Ok((Floor { queue: sender }, Writer { file, at: 0, revision: 0, queue }))
+    Ok((Floor { queue: sender }, Writer { file, offset: 0, revision: 0, queue }))
 }
 
 /// Serves until the listener fails.
@@ -93,13 +93,13 @@ impl Writer {
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if FILE_BYTES < self.at + bytes.len() as u64 {
-            self.at = 0;
+        if FILE_BYTES < self.offset + bytes.len() as u64 {
+            self.offset = 0;
         }
-        self.file.write_all_at(bytes, self.at)?;
+        self.file.write_all_at(bytes, self.offset)?;
         self.file.sync_data()?;
-        self.at += bytes.len() as u64;
-        assert!(self.at <= FILE_BYTES);
+        self.offset += bytes.len() as u64;
+        assert!(self.offset <= FILE_BYTES);
         Ok(())
     }
 }
@@ -110,35 +110,35 @@ impl Kv for Floor {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let stopped = || Status::unavailable("the writer has stopped");
-        let (synced, answer) = oneshot::channel();
+        let (synced, receiver) = oneshot::channel();
         let bytes = request.into_inner().encode_to_vec();
         self.queue.send(Write { bytes, synced }).await.map_err(|_| stopped())?;
-        let revision = answer.await.map_err(|_| stopped())?;
+        let revision = receiver.await.map_err(|_| stopped())?;
         let header = ResponseHeader { cluster_id: 1, member_id: 1, revision, raft_term: 1 };
         Ok(Response::new(PutResponse { header: Some(header), ..PutResponse::default() }))
     }
 
     async fn range(&self, _: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        Err(only_puts())
+        Err(unimplemented_status())
     }
 
     async fn range_stream(&self, _: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        Err(only_puts())
+        Err(unimplemented_status())
     }
 
     async fn delete_range(&self, _: Request<DeleteRangeRequest>) -> Result<Response<DeleteRangeResponse>, Status> {
-        Err(only_puts())
+        Err(unimplemented_status())
     }
 
     async fn txn(&self, _: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        Err(only_puts())
+        Err(unimplemented_status())
     }
 
     async fn compact(&self, _: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        Err(only_puts())
+        Err(unimplemented_status())
     }
 }
 
-fn only_puts() -> Status {
-    Status::unimplemented("the floor only puts")
+fn unimplemented_status() -> Status {
+    Status::unimplemented("the floor server implements only Put")
 }

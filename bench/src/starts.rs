@@ -21,49 +21,49 @@ use crate::table::stats::Spread;
 pub const STARTS: [&str; 4] = ["three new", "three restarted", "restarted, one away", "new, one silent"];
 
 /// If a connection attempt takes this long, the listen backlog is considered full.
-const NO_ROOM: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The times of one round, in the order of [`STARTS`].
 pub async fn round(kind: Kind, program: &Path, parent: &Path) -> Result<[Duration; STARTS.len()], ServerError> {
-    let failed = |error| ServerError::Start { kind, error };
-    std::fs::create_dir_all(parent).map_err(failed)?;
-    let home = tempfile::tempdir_in(parent).map_err(failed)?;
-    let seats: [NodeConfig; 3] = NodeConfig::together(home.path()).map_err(failed)?;
-    let three_new = until_all_serve(kind, program, &seats).await?;
-    let three_restarted = until_all_serve(kind, program, &seats).await?;
-    let one_away = until_all_serve(kind, program, &seats[1..]).await?;
+    let start_error = |error| ServerError::Start { kind, error };
+    std::fs::create_dir_all(parent).map_err(start_error)?;
+    let temp_dir = tempfile::tempdir_in(parent).map_err(start_error)?;
+    let configs: [NodeConfig; 3] = NodeConfig::new_cluster(temp_dir.path()).map_err(start_error)?;
+    let three_new = time_until_serving(kind, program, &configs).await?;
+    let three_restarted = time_until_serving(kind, program, &configs).await?;
+    let one_away = time_until_serving(kind, program, &configs[1..]).await?;
 
-    let home = tempfile::tempdir_in(parent).map_err(failed)?;
-    let seats: [NodeConfig; 3] = NodeConfig::together(home.path()).map_err(failed)?;
-    let _silent = silent(seats[0].peer).await.map_err(failed)?;
-    let one_silent = until_all_serve(kind, program, &seats[1..]).await?;
+    let temp_dir = tempfile::tempdir_in(parent).map_err(start_error)?;
+    let configs: [NodeConfig; 3] = NodeConfig::new_cluster(temp_dir.path()).map_err(start_error)?;
+    let _black_hole = black_hole(configs[0].peer).await.map_err(start_error)?;
+    let one_silent = time_until_serving(kind, program, &configs[1..]).await?;
     Ok([three_new, three_restarted, one_away, one_silent])
 }
 
 /// Starts the members simultaneously and kills them once all are serving. Returns the time that took.
-async fn until_all_serve(kind: Kind, program: &Path, seats: &[NodeConfig]) -> Result<Duration, ServerError> {
-    let began = Instant::now();
+async fn time_until_serving(kind: Kind, program: &Path, configs: &[NodeConfig]) -> Result<Duration, ServerError> {
+    let started = Instant::now();
     let mut waiting = JoinSet::new();
-    for seat in seats {
-        let parent = seat.data.parent().unwrap_or(&seat.data);
-        let mut member = Server::start_member(kind, program, parent, seat)?;
-        waiting.spawn(async move { member.wait_until_it_says_ready().await.map(|()| member) });
+    for config in configs {
+        let parent = config.data.parent().unwrap_or(&config.data);
+        let mut member = Server::start_member(kind, program, parent, config)?;
+        waiting.spawn(async move { member.wait_for_readyz().await.map(|()| member) });
     }
     let mut serving = Vec::new();
     while let Some(member) = waiting.join_next().await {
         serving.push(member.map_err(|error| ServerError::Start { kind, error: io::Error::other(error) })??);
     }
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }
 
 /// Opens a port with a full listen backlog. The kernel drops further connection attempts, as if the host were down.
-async fn silent(address: SocketAddr) -> io::Result<(TcpListener, Vec<TcpStream>)> {
+async fn black_hole(address: SocketAddr) -> io::Result<(TcpListener, Vec<TcpStream>)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(address)?;
     let listener = socket.listen(1)?;
     let mut queued = Vec::new();
-    while let Ok(connected) = timeout(NO_ROOM, TcpStream::connect(address)).await {
-        queued.push(connected?);
+    while let Ok(result) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        queued.push(result?);
     }
     Ok((listener, queued))
 }
@@ -78,10 +78,10 @@ pub fn table(rounds: &[(Kind, Vec<[Duration; STARTS.len()]>)]) -> String {
             Spread::of(&seconds)
         });
         let spreads: Vec<Spread> = spreads.collect();
-        let shown = |Spread { median, min, max }: &Spread| format!(" {median:.2} ({min:.2}–{max:.2}) |");
-        let times: String = spreads.iter().map(shown).collect();
+        let format_spread = |Spread { median, min, max }: &Spread| format!(" {median:.2} ({min:.2}–{max:.2}) |");
+        let times: String = spreads.iter().map(format_spread).collect();
         let ratio = match &spreads[..] {
-            [ours, theirs] => format!("{:.2}", ours.median / theirs.median),
+            [detcd, etcd] => format!("{:.2}", detcd.median / etcd.median),
             _ => "–".to_owned(),
         };
         table.push_str(&format!("| {name} |{times} {ratio} |\n"));
@@ -94,14 +94,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_silent_port_takes_no_connection() {
+    async fn black_hole_port_accepts_no_connections() {
         let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
-        let _silent = silent(address).await.expect("it is free");
-        assert!(timeout(NO_ROOM, TcpStream::connect(address)).await.is_err());
+        let _black_hole = black_hole(address).await.expect("the port is free");
+        assert!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.is_err());
     }
 
     #[test]
-    fn the_ratio_is_that_of_the_medians() {
+    fn table_shows_ratio_of_medians() {
         let times = |seconds: [u64; 3]| seconds.map(|seconds| [Duration::from_secs(seconds); STARTS.len()]).to_vec();
         let table = table(&[(Kind::Detcd, times([3, 1, 9])), (Kind::Etcd, times([2, 2, 1]))]);
         assert!(table.contains("| three new | 3.00 (1.00–9.00) | 2.00 (1.00–2.00) | 1.50 |\n"), "{table}");

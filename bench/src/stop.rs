@@ -4,17 +4,17 @@ use std::error::Error;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs `comparing` until it completes or the process receives SIGTERM or SIGINT.
+/// Runs `benchmark` until it completes or the process receives SIGTERM or SIGINT.
 ///
 /// # Errors
 /// Returns the future's error, or an error that names the signal.
 pub async fn until_signalled<T>(
-    comparing: impl Future<Output = Result<T, Box<dyn Error>>>,
+    benchmark: impl Future<Output = Result<T, Box<dyn Error>>>,
 ) -> Result<T, Box<dyn Error>> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut interrupted = signal(SignalKind::interrupt())?;
     tokio::select! {
-        done = comparing => done,
+        result = benchmark => result,
         _ = terminated.recv() => Err("terminated".into()),
         _ = interrupted.recv() => Err("interrupted".into()),
     }

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use detcd_bench::load::disturb::{Disturbance, Disturber};
-use detcd_bench::load::watchers::{Aim, Fleet, FleetPlan};
-use detcd_bench::load::{LoadError, leases, stamp};
+use detcd_bench::load::background_load::{BackgroundLoad, BackgroundRunner};
+use detcd_bench::load::watchers::{WatchTarget, WatcherPlan, WatcherPool};
+use detcd_bench::load::{LoadError, leases, timestamp};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::lease_server::{Lease, LeaseServer};
 use detcd_proto::etcdserverpb::watch_server::{Watch, WatchServer};
@@ -17,22 +17,22 @@ use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-type Told = mpsc::Sender<Result<pb::WatchResponse, Status>>;
+type WatchSender = mpsc::Sender<Result<pb::WatchResponse, Status>>;
 
 /// A mock Watch service that confirms every watcher and keeps a sender for its responses.
 #[derive(Clone, Default)]
-struct Watchers {
-    told: Arc<Mutex<Vec<Told>>>,
+struct MockWatch {
+    senders: Arc<Mutex<Vec<WatchSender>>>,
 }
 
-impl Watchers {
-    fn all(&self) -> Vec<Told> {
-        self.told.lock().expect("no panic").clone()
+impl MockWatch {
+    fn senders(&self) -> Vec<WatchSender> {
+        self.senders.lock().expect("no panic").clone()
     }
 }
 
 #[tonic::async_trait]
-impl Watch for Watchers {
+impl Watch for MockWatch {
     type WatchStream = ReceiverStream<Result<pb::WatchResponse, Status>>;
 
     async fn watch(
@@ -40,12 +40,12 @@ impl Watch for Watchers {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (sender, receiver) = mpsc::channel(1_000);
-        let (told, mut requests) = (Arc::clone(&self.told), request.into_inner());
+        let (senders, mut requests) = (Arc::clone(&self.senders), request.into_inner());
         tokio::spawn(async move {
             while let Ok(Some(_)) = requests.message().await {
                 let created = pb::WatchResponse { created: true, ..pb::WatchResponse::default() };
-                sender.send(Ok(created)).await.expect("room");
-                told.lock().expect("no panic").push(sender.clone());
+                sender.send(Ok(created)).await.expect("stream is open");
+                senders.lock().expect("no panic").push(sender.clone());
             }
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -54,12 +54,12 @@ impl Watch for Watchers {
 
 /// A mock Lease service that grants every request, and renews with a fixed TTL.
 #[derive(Clone)]
-struct Leases {
-    seconds: i64,
+struct MockLease {
+    ttl: i64,
 }
 
 #[tonic::async_trait]
-impl Lease for Leases {
+impl Lease for MockLease {
     type LeaseKeepAliveStream = ReceiverStream<Result<pb::LeaseKeepAliveResponse, Status>>;
 
     async fn lease_grant(
@@ -75,11 +75,11 @@ impl Lease for Leases {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (sender, receiver) = mpsc::channel(10);
-        let (ttl, mut requests) = (self.seconds, request.into_inner());
+        let (ttl, mut requests) = (self.ttl, request.into_inner());
         tokio::spawn(async move {
             while let Ok(Some(pb::LeaseKeepAliveRequest { id })) = requests.message().await {
-                let kept = pb::LeaseKeepAliveResponse { id, ttl, ..pb::LeaseKeepAliveResponse::default() };
-                if sender.send(Ok(kept)).await.is_err() {
+                let response = pb::LeaseKeepAliveResponse { id, ttl, ..pb::LeaseKeepAliveResponse::default() };
+                if sender.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
@@ -110,19 +110,19 @@ impl Lease for Leases {
     }
 }
 
-struct Served {
+struct TestServer {
     address: SocketAddr,
-    watchers: Watchers,
+    watchers: MockWatch,
     service: AbortHandle,
 }
 
-impl Served {
-    async fn start(seconds: i64) -> Self {
+impl TestServer {
+    async fn start(ttl: i64) -> Self {
         let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port");
-        let watchers = Watchers::default();
+        let watchers = MockWatch::default();
         let router = tonic::transport::Server::builder()
             .add_service(WatchServer::new(watchers.clone()))
-            .add_service(LeaseServer::new(Leases { seconds }));
+            .add_service(LeaseServer::new(MockLease { ttl }));
         let service = tokio::spawn(router.serve(address)).abort_handle();
         for _ in 0..500 {
             if tokio::net::TcpStream::connect(address).await.is_ok() {
@@ -130,123 +130,124 @@ impl Served {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("the server does not listen");
+        panic!("the server did not start listening");
     }
 
-    async fn fleet(&self, aim: Aim) -> Fleet {
-        let plan = FleetPlan { server: self.address, connections: 2, streams: 3, watchers: 7, aim };
-        Fleet::start(plan).await.expect("all watchers are confirmed")
+    async fn watcher_pool(&self, target: WatchTarget) -> WatcherPool {
+        let plan = WatcherPlan { server: self.address, connections: 2, streams: 3, watchers: 7, target };
+        WatcherPool::start(plan).await.expect("all watchers are confirmed")
     }
 }
 
-impl Drop for Served {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.service.abort();
     }
 }
 
 fn events(count: usize) -> pb::WatchResponse {
-    let kv = KeyValue { value: stamp::now().to_vec().into(), ..KeyValue::default() };
+    let kv = KeyValue { value: timestamp::now().to_vec().into(), ..KeyValue::default() };
     let event = Event { kv: Some(kv), ..Event::default() };
     pb::WatchResponse { events: vec![event; count], ..pb::WatchResponse::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fleet_counts_and_times_what_each_watcher_is_told() {
-    let served = Served::start(1).await;
-    let fleet = served.fleet(Aim::AllKeys).await;
-    let told = served.watchers.all();
-    assert_eq!(told.len(), 7);
-    fleet.record(true);
-    for told in &told {
-        told.send(Ok(events(1))).await.expect("room");
-        told.send(Ok(events(2))).await.expect("room");
+async fn watcher_pool_counts_and_times_all_events() {
+    let server = TestServer::start(1).await;
+    let pool = server.watcher_pool(WatchTarget::AllKeys).await;
+    let senders = server.watchers.senders();
+    assert_eq!(senders.len(), 7);
+    pool.set_recording(true);
+    for sender in &senders {
+        sender.send(Ok(events(1))).await.expect("stream is open");
+        sender.send(Ok(events(2))).await.expect("stream is open");
     }
-    while fleet.events() < 21 {
+    while pool.events() < 21 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(fleet.latency().requests(), 21);
-    fleet.finish(3).await.expect("three puts for each of seven");
+    assert_eq!(pool.latency().requests(), 21);
+    pool.finish(3).await.expect("three events for each of seven watchers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_too_many_fails_the_run() {
-    let served = Served::start(1).await;
-    let fleet = served.fleet(Aim::OwnKey).await;
-    served.watchers.all()[0].send(Ok(events(5))).await.expect("room");
-    let finished = fleet.finish(4).await;
-    assert!(matches!(finished, Err(LoadError::Events { told: 5, written: 4 })), "{finished:?}");
+async fn extra_event_fails_the_run() {
+    let server = TestServer::start(1).await;
+    let pool = server.watcher_pool(WatchTarget::OwnKey).await;
+    server.watchers.senders()[0].send(Ok(events(5))).await.expect("stream is open");
+    let result = pool.finish(4).await;
+    assert!(matches!(result, Err(LoadError::EventCount { received: 5, expected: 4 })), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_watcher_fails_the_run() {
-    let served = Served::start(1).await;
-    let fleet = served.fleet(Aim::OwnKey).await;
+async fn cancelled_watcher_fails_the_run() {
+    let server = TestServer::start(1).await;
+    let pool = server.watcher_pool(WatchTarget::OwnKey).await;
     let cancelled = pb::WatchResponse { canceled: true, cancel_reason: "why".to_owned(), ..events(0) };
-    let told = served.watchers.all();
+    let senders = server.watchers.senders();
     // Send the event first: the cancellation may end the run.
-    told[1].send(Ok(events(1))).await.expect("room");
-    told[0].send(Ok(cancelled)).await.expect("room");
-    while !told[0].is_closed() {
+    senders[1].send(Ok(events(1))).await.expect("stream is open");
+    senders[0].send(Ok(cancelled)).await.expect("stream is open");
+    while !senders[0].is_closed() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let finished = fleet.finish(0).await;
-    assert!(matches!(&finished, Err(LoadError::Ended(why)) if why.contains("why")), "{finished:?}");
+    let result = pool.finish(0).await;
+    assert!(matches!(&result, Err(LoadError::Aborted(reason)) if reason.contains("why")), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_are_granted_counted_and_kept() {
-    let served = Served::start(600).await;
-    let granted = leases::grant(served.address, 3, 50, 9).await.expect("granted");
-    assert_eq!(granted.latency.requests(), 50);
-    assert_eq!(leases::count(served.address).await.expect("two"), 2);
+async fn leases_are_granted_counted_and_kept_alive() {
+    let server = TestServer::start(600).await;
+    let grant_report = leases::grant(server.address, 3, 50, 9).await.expect("granted");
+    assert_eq!(grant_report.latency.requests(), 50);
+    assert_eq!(leases::count(server.address).await.expect("two"), 2);
     let times = (Duration::from_millis(20), Duration::from_millis(100));
     let mut edges = Vec::new();
-    let kept = leases::keep_alive(served.address, 3, times, |edge| edges.push(edge)).await.expect("kept");
+    let report = leases::keep_alive(server.address, 3, times, |edge| edges.push(edge)).await.expect("kept alive");
     assert_eq!(edges.len(), 2);
-    assert!(0 < kept.latency.requests());
-    assert!(times.1 <= kept.elapsed);
+    assert!(0 < report.latency.requests());
+    assert!(times.1 <= report.elapsed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_is_not_kept_as_granted_fails_the_run() {
-    let served = Served::start(599).await;
+async fn keep_alive_with_wrong_ttl_fails_the_run() {
+    let server = TestServer::start(599).await;
     let times = (Duration::ZERO, Duration::from_millis(100));
-    let kept = leases::keep_alive(served.address, 1, times, |_| ()).await;
-    assert!(matches!(&kept, Err(LoadError::Ended(why)) if why.contains("599")), "{kept:?}");
+    let result = leases::keep_alive(server.address, 1, times, |_| ()).await;
+    assert!(matches!(&result, Err(LoadError::Aborted(reason)) if reason.contains("599")), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_server_lacks_is_not_served() {
-    let served = Served::start(1).await;
-    for disturbance in [Disturbance::Defragmentation, Disturbance::Snapshot, Disturbance::Compaction { revision: 1 }] {
-        let disturber = Disturber::start(served.address, disturbance).await.expect("a connection");
-        disturber.begin();
-        while !disturber.is_over() {
+async fn missing_method_is_reported_as_unimplemented() {
+    let server = TestServer::start(1).await;
+    for load in [BackgroundLoad::Defragmentation, BackgroundLoad::Snapshot, BackgroundLoad::Compaction { revision: 1 }]
+    {
+        let runner = BackgroundRunner::start(server.address, load).await.expect("a connection");
+        runner.begin();
+        while !runner.is_finished() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let stopped = disturber.stop();
-        assert!(matches!(stopped, Err(LoadError::NotServed(_))), "{disturbance:?}: {stopped:?}");
+        let result = runner.stop();
+        assert!(matches!(result, Err(LoadError::Unimplemented(_))), "{load:?}: {result:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disturbance_waits_for_its_beginning_and_tells_how_long_it_took() {
-    let served = Served::start(1).await;
-    let late = Disturbance::LateWatcher { from: 1, upto: 0 };
-    let disturber = Disturber::start(served.address, late).await.expect("a connection");
-    assert!(served.watchers.all().is_empty() && !disturber.is_over(), "nobody has begun it");
-    disturber.begin();
-    while served.watchers.all().is_empty() {
+async fn background_load_waits_for_begin_and_reports_duration() {
+    let server = TestServer::start(1).await;
+    let late = BackgroundLoad::LateWatcher { from: 1, upto: 0 };
+    let runner = BackgroundRunner::start(server.address, late).await.expect("a connection");
+    assert!(server.watchers.senders().is_empty() && !runner.is_finished(), "the load must wait for begin()");
+    runner.begin();
+    while server.watchers.senders().is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    while !disturber.is_over() {
+    while !runner.is_finished() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(disturber.stop().expect("it was served").len(), 1);
+    assert_eq!(runner.stop().expect("the load succeeds").len(), 1);
 
-    let stuck = Disturbance::StuckWatchers { watchers: 4 };
-    let disturber = Disturber::start(served.address, stuck).await.expect("all are confirmed");
-    assert_eq!(served.watchers.all().len(), 5);
-    assert!(disturber.stop().expect("they end").is_empty());
+    let stuck = BackgroundLoad::StuckWatchers { watchers: 4 };
+    let runner = BackgroundRunner::start(server.address, stuck).await.expect("all are confirmed");
+    assert_eq!(server.watchers.senders().len(), 5);
+    assert!(runner.stop().expect("the watchers stop").is_empty());
 }

@@ -2,8 +2,8 @@
 //!
 //! Start it with `make explore`. `MODEL` selects the model and `ADDRESS` the listen address. The models and their
 //! bounds are those of the tests.
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a tool for whoever sits in front of it")]
-#![allow(dead_code, unused_imports, reason = "the tests use all of the models' parts")]
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "an interactive tool")]
+#![allow(dead_code, unused_imports, reason = "some parts of the models are used only by the tests")]
 
 #[path = "../tests/raft_model/promise.rs"]
 mod promise;
@@ -21,33 +21,33 @@ use stateright::Model as _;
 
 use self::world::{Bounds, Cluster, id_of};
 
-type Named = (&'static str, fn() -> Cluster);
+type NamedModel = (&'static str, fn() -> Cluster);
 
-const MODELS: [Named; 8] = [
+const MODELS: [NamedModel; 8] = [
     ("votes", || starts::empty(3, Bounds { elections: 3, crashes: 1, ..Bounds::default() }).only_votes()),
     ("two", || starts::empty(2, Bounds { elections: 2, proposals: 1, crashes: 2, ..Bounds::default() })),
     ("elections", || {
-        starts::led(3, Bounds { elections: 1, proposals: 1, crashes: 1, ..Bounds::default() }).without_hurry()
+        starts::with_leader(3, Bounds { elections: 1, proposals: 1, crashes: 1, ..Bounds::default() }).without_empty_appends()
     }),
-    ("figure-7", || starts::figure_7(Bounds { elections: 1, beats: 1, ..Bounds::default() })),
-    ("figure-8", || starts::figure_8(Bounds { elections: 2, ..Bounds::default() }).without_hurry()),
-    ("reads", || starts::led(3, Bounds { elections: 1, crashes: 1, reads: 1, ..Bounds::default() }).without_hurry()),
+    ("figure-7", || starts::figure_7(Bounds { elections: 1, heartbeats: 1, ..Bounds::default() })),
+    ("figure-8", || starts::figure_8(Bounds { elections: 2, ..Bounds::default() }).without_empty_appends()),
+    ("reads", || starts::with_leader(3, Bounds { elections: 1, crashes: 1, reads: 1, ..Bounds::default() }).without_empty_appends()),
     ("removal", || {
         let bounds = Bounds { elections: 1, changes: 1, ..Bounds::default() };
-        starts::led(3, bounds).with_plan(&[Change::Remove(id_of(0))]).without_hurry()
+        starts::with_leader(3, bounds).with_plan(&[Change::Remove(id_of(0))]).without_empty_appends()
     }),
-    ("snapshot", || starts::behind(Bounds { elections: 1, crashes: 1, ..Bounds::default() }).without_hurry()),
+    ("snapshot", || starts::behind(Bounds { elections: 1, crashes: 1, ..Bounds::default() }).without_empty_appends()),
 ];
 
 fn main() -> ExitCode {
-    let asked = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
-    let (name, address) = (asked("MODEL", "elections"), asked("ADDRESS", "127.0.0.1:3000"));
-    let Some((_, model)) = MODELS.iter().find(|(known, _)| *known == name) else {
-        let known = MODELS.map(|(name, _)| name).join(", ");
-        eprintln!("there is no model {name}; there are {known}");
+    let env_or = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
+    let (name, address) = (env_or("MODEL", "elections"), env_or("ADDRESS", "127.0.0.1:3000"));
+    let Some((_, model)) = MODELS.iter().find(|(model_name, _)| *model_name == name) else {
+        let available = MODELS.map(|(name, _)| name).join(", ");
+        eprintln!("unknown model {name}; available models: {available}");
         return ExitCode::FAILURE;
     };
-    eprintln!("the model {name} is at http://{address}; Ctrl-C ends it");
+    eprintln!("serving model {name} at http://{address}; press Ctrl-C to stop");
     model().checker().threads(1).serve(address);
     ExitCode::SUCCESS
 }

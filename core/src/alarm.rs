@@ -42,10 +42,10 @@ impl Alarms {
     pub fn on_write(&mut self, write: &Write) {
         match write {
             Write::AlarmRaised(alarm) => {
-                assert!(alarm.kind != AlarmKind::None, "apply raises no alarm without a kind");
+                assert!(alarm.kind != AlarmKind::None, "an alarm of kind None must not be raised");
                 self.raised.insert((alarm.kind.number(), alarm.member));
             }
-            Write::AlarmLowered(alarm) => {
+            Write::AlarmCleared(alarm) => {
                 self.raised.remove(&(alarm.kind.number(), alarm.member));
             }
             _ => {}

@@ -94,7 +94,7 @@ impl AuthStore {
             AuthWrite::UserRemoved(name) => drop(self.users.remove(name)),
             AuthWrite::Role(role) => drop(self.roles.insert(role.name.clone(), role.clone())),
             AuthWrite::RoleRemoved(name) => drop(self.roles.remove(name)),
-            AuthWrite::TokenGiven { .. } | AuthWrite::TokensVoid(_) => {}
+            AuthWrite::TokenIssued { .. } | AuthWrite::TokensInvalidated(_) => {}
         }
     }
 }

@@ -62,7 +62,7 @@ impl Membership {
         self.learners_max
     }
 
-    pub const fn limit_learners(&mut self, learners_max: usize) {
+    pub const fn set_learners_max(&mut self, learners_max: usize) {
         self.learners_max = learners_max;
     }
 
@@ -92,14 +92,14 @@ impl Membership {
     /// Whether any member has this peer URL.
     #[must_use]
     pub fn has_peer_url(&self, url: &str) -> bool {
-        self.members.values().any(|member| member.peer_urls.iter().any(|known| known == url))
+        self.members.values().any(|member| member.peer_urls.iter().any(|peer_url| peer_url == url))
     }
 
     /// Updates the membership from a write produced by apply. Ignores unrelated writes.
     pub fn on_write(&mut self, write: &Write) {
         match write {
             Write::Member(member) => {
-                assert!(!self.removed.contains(&member.id), "apply lets no removed id return");
+                assert!(!self.removed.contains(&member.id), "a removed member ID must not be reused");
                 self.members.insert(member.id, member.clone());
             }
             Write::MemberRemoved(id) => {
@@ -113,7 +113,7 @@ impl Membership {
             | Write::Tombstones(_)
             | Write::Compacted(_)
             | Write::AlarmRaised(_)
-            | Write::AlarmLowered(_)
+            | Write::AlarmCleared(_)
             | Write::Lease(_)
             | Write::LeaseRemoved(_)
             | Write::Auth(_) => {}

@@ -122,26 +122,26 @@ pub enum Mutant {
 
 #[cfg(mutants)]
 std::thread_local! {
-    static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
 /// Sets or clears this thread's mutant. Returns the previous one.
 #[cfg(mutants)]
-pub fn plant(mutant: Option<Mutant>) -> Option<Mutant> {
-    PLANTED.replace(mutant)
+pub fn inject(mutant: Option<Mutant>) -> Option<Mutant> {
+    INJECTED.replace(mutant)
 }
 
 /// Whether the mutant is enabled on this thread.
 #[cfg(mutants)]
-pub(crate) fn is_planted(mutant: Mutant) -> bool {
-    PLANTED.get() == Some(mutant)
+pub(crate) fn is_injected(mutant: Mutant) -> bool {
+    INJECTED.get() == Some(mutant)
 }
 
 /// Whether the named mutant is enabled on this thread or in a Raft configuration. A constant `false` in a normal build.
 macro_rules! mutated {
     ($mutant:ident) => {{
         #[cfg(mutants)]
-        let mutated = $crate::mutants::is_planted($crate::mutants::Mutant::$mutant);
+        let mutated = $crate::mutants::is_injected($crate::mutants::Mutant::$mutant);
         #[cfg(not(mutants))]
         let mutated = false;
         mutated

@@ -20,11 +20,11 @@ pub const TENANTS_MAX: usize = 1_024;
 const BURST: Duration = Duration::from_secs(1);
 /// A burst is paced at twice the rate, or at one request per this interval if that is faster, so that other clients do
 /// not queue behind all of it.
-const BURST_PAUSE_MAX: Duration = Duration::from_millis(1);
+const BURST_INTERVAL_MAX: Duration = Duration::from_millis(1);
 /// The interval between two rejections of one tenant, and the maximum delay of a rejection. Without them, clients that
 /// retry immediately could saturate the CPUs with rejected requests.
-const REFUSAL_PAUSE: Duration = Duration::from_millis(5);
-const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
+const REJECTION_INTERVAL: Duration = Duration::from_millis(5);
+const REJECTION_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A tenant's limits. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -109,10 +109,10 @@ pub struct Tenant {
     /// The revision since which `used` is an estimate. Cleared by a recount.
     inexact_since: Option<i64>,
     /// The time by which the rate limit covers all requests admitted so far.
-    paid_at: Duration,
+    covered_at: Duration,
     /// The earliest time at which the next request may proceed.
-    next_turn: Duration,
-    last_refusal: Duration,
+    next_slot: Duration,
+    last_rejection: Duration,
 }
 
 impl Tenant {
@@ -127,30 +127,30 @@ impl Tenant {
         match self.quota.rate {
             None => now,
             Some(0) => Duration::MAX,
-            Some(rate) => self.paid_at.max(now) + Duration::from_nanos(1_000_000_000 / rate),
+            Some(rate) => self.covered_at.max(now) + Duration::from_nanos(1_000_000_000 / rate),
         }
     }
 
     /// Charges one request. Returns how long it must wait before it proceeds.
     fn charge(&mut self, now: Duration) -> Duration {
-        let (due, turn) = (self.due(now), self.next_turn.max(now));
-        self.next_turn = turn + BURST_PAUSE_MAX.min(due.saturating_sub(self.paid_at.max(now)) / 2);
-        self.paid_at = due;
+        let (due, slot) = (self.due(now), self.next_slot.max(now));
+        self.next_slot = slot + BURST_INTERVAL_MAX.min(due.saturating_sub(self.covered_at.max(now)) / 2);
+        self.covered_at = due;
         self.admitted += 1;
-        turn - now
+        slot - now
     }
 
     /// The quota that a request would exceed. A request without growth passes the size quotas, so a tenant that is over
     /// quota can get back under it.
-    fn lacks(&self, growth: Usage, reserved: Usage, now: Duration) -> Option<Resource> {
-        let then = self.used + reserved + growth;
+    fn exceeded_resource(&self, growth: Usage, reserved: Usage, now: Duration) -> Option<Resource> {
+        let projected = self.used + reserved + growth;
         let exceeds = |amount, limit: Option<u64>| limit.is_some_and(|limit| i128::from(limit) < i128::from(amount));
         if now + BURST < self.due(now) {
             Some(Resource::Rate)
-        } else if growth.keys > 0 && exceeds(then.keys, self.quota.keys) {
+        } else if growth.keys > 0 && exceeds(projected.keys, self.quota.keys) {
             Some(Resource::Keys)
         } else {
-            (growth.bytes > 0 && exceeds(then.bytes, self.quota.bytes)).then_some(Resource::Bytes)
+            (growth.bytes > 0 && exceeds(projected.bytes, self.quota.bytes)).then_some(Resource::Bytes)
         }
     }
 }
@@ -168,7 +168,7 @@ pub struct Exceeded {
 
 /// A count of a tenant's keys that runs concurrently with writes.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Count {
+pub struct UsageCount {
     /// The tenant's prefix.
     pub prefix: Bytes,
     /// The revision at which to count.
@@ -196,21 +196,21 @@ impl Tenants {
 
     /// Whether the tenant limit allows a quota for this prefix.
     #[must_use]
-    pub fn has_place_for(&self, prefix: &[u8]) -> bool {
+    pub fn has_capacity_for(&self, prefix: &[u8]) -> bool {
         self.by_prefix.len() < TENANTS_MAX || self.by_prefix.contains_key(prefix)
     }
 
     /// The prefixes of the tenants that `key` counts towards, longest first.
-    pub fn of(&self, key: &[u8]) -> impl Iterator<Item = &Bytes> {
+    pub fn prefixes_of(&self, key: &[u8]) -> impl Iterator<Item = &Bytes> {
         let mut rest = (!key.starts_with(QUOTAS)).then_some(key);
         core::iter::from_fn(move || {
             loop {
                 let start = rest?;
-                let (before, _) = self.by_prefix.range::<[u8], _>((Unbounded, Included(start))).next_back()?;
-                let shared = &start[..before.iter().zip(start).take_while(|(one, other)| one == other).count()];
-                if shared.len() == before.len() {
+                let (prefix, _) = self.by_prefix.range::<[u8], _>((Unbounded, Included(start))).next_back()?;
+                let shared = &start[..prefix.iter().zip(start).take_while(|(a, b)| a == b).count()];
+                if shared.len() == prefix.len() {
                     rest = shared.split_last().map(|(_, shorter)| shorter);
-                    return Some(before);
+                    return Some(prefix);
                 }
                 rest = Some(shared);
             }
@@ -243,16 +243,16 @@ impl Tenants {
 
     /// The count for the tenant that has waited longest. At most one count may run at a time.
     #[must_use]
-    pub fn next_count(&self) -> Option<Count> {
+    pub fn next_count(&self) -> Option<UsageCount> {
         let waiting = self.by_prefix.iter().filter(|(_, tenant)| tenant.inexact_since.is_some());
         let (prefix, tenant) = waiting.min_by_key(|(_, tenant)| tenant.inexact_since)?;
-        Some(Count { prefix: prefix.clone(), revision: self.revision, assumed: tenant.used })
+        Some(UsageCount { prefix: prefix.clone(), revision: self.revision, assumed: tenant.used })
     }
 
     /// Records the result of a count. Changes made since the count started are preserved.
-    pub fn on_counted(&mut self, count: &Count, found: Usage) {
+    pub fn on_counted(&mut self, count: &UsageCount, counted: Usage) {
         let Some(tenant) = self.by_prefix.get_mut(&count.prefix) else { return };
-        tenant.used = tenant.used - count.assumed + found;
+        tenant.used = tenant.used - count.assumed + counted;
         tenant.inexact_since.take_if(|since| *since <= count.revision);
     }
 
@@ -264,7 +264,9 @@ impl Tenants {
     pub fn admit(&mut self, demand: &Demand, now: Duration) -> Result<Duration, Exceeded> {
         for (prefix, growth) in demand {
             let reserved = self.reserved.get(prefix).copied().unwrap_or_default();
-            if let Some(resource) = self.by_prefix.get(prefix).and_then(|tenant| tenant.lacks(*growth, reserved, now)) {
+            if let Some(resource) =
+                self.by_prefix.get(prefix).and_then(|tenant| tenant.exceeded_resource(*growth, reserved, now))
+            {
                 return Err(Exceeded { prefix: prefix.clone(), resource });
             }
         }
@@ -281,19 +283,19 @@ impl Tenants {
         demand.iter().for_each(|(prefix, growth)| self.reserve(prefix, Usage::default() - *growth));
     }
 
-    fn reserve(&mut self, prefix: &Bytes, more: Usage) {
-        let reserved = self.reserved.remove(prefix).unwrap_or_default() + more;
+    fn reserve(&mut self, prefix: &Bytes, delta: Usage) {
+        let reserved = self.reserved.remove(prefix).unwrap_or_default() + delta;
         if reserved != Usage::default() {
             self.reserved.insert(prefix.clone(), reserved);
         }
     }
 
     /// Counts a rejection. Returns how long to delay the response.
-    pub fn refuse(&mut self, exceeded: &Exceeded, now: Duration) -> Duration {
+    pub fn reject(&mut self, exceeded: &Exceeded, now: Duration) -> Duration {
         let Some(tenant) = self.by_prefix.get_mut(&exceeded.prefix) else { return Duration::ZERO };
         tenant.refused[exceeded.resource as usize] += 1;
-        tenant.last_refusal = (tenant.last_refusal + REFUSAL_PAUSE).clamp(now, now + REFUSAL_DELAY_MAX);
-        tenant.last_refusal - now
+        tenant.last_rejection = (tenant.last_rejection + REJECTION_INTERVAL).clamp(now, now + REJECTION_DELAY_MAX);
+        tenant.last_rejection - now
     }
 }
 
@@ -307,7 +309,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(100);
 
-    fn with(quota: Quota) -> Tenants {
+    fn tenants_with(quota: Quota) -> Tenants {
         let mut tenants = Tenants::default();
         tenants.on_quota(b"a", Some(quota));
         tenants
@@ -323,46 +325,46 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_counts_for_each_prefix_that_it_has(prefixes in prop::collection::btree_set("[abc]{0,3}", 0..20), key in "[abc]{1,4}") {
+        fn key_counts_towards_every_matching_prefix(prefixes in prop::collection::btree_set("[abc]{0,3}", 0..20), key in "[abc]{1,4}") {
             let mut tenants = Tenants::default();
             prefixes.iter().for_each(|prefix| tenants.on_quota(prefix.as_bytes(), Some(Quota::default())));
             let expected: Vec<_> = prefixes.iter().rev().filter(|prefix| key.starts_with(*prefix)).collect();
-            prop_assert_eq!(tenants.of(key.as_bytes()).collect::<Vec<_>>(), expected);
+            prop_assert_eq!(tenants.prefixes_of(key.as_bytes()).collect::<Vec<_>>(), expected);
         }
     }
 
     #[test]
-    fn a_rate_allows_the_requests_of_a_second_at_once_and_spreads_its_refusals() {
-        let mut tenants = with(Quota { rate: Some(10), ..Quota::default() });
-        let taken = [0, 300, 60_000].map(|millis| {
+    fn rate_limit_allows_one_second_burst_and_delays_rejections() {
+        let mut tenants = tenants_with(Quota { rate: Some(10), ..Quota::default() });
+        let admitted = [0, 300, 60_000].map(|millis| {
             (0..50).filter(|_| tenants.admit(&demand(0), NOW + Duration::from_millis(millis)).is_ok()).count()
         });
-        assert_eq!(taken, [10, 3, 10]);
-        let exceeded = with(Quota { rate: Some(0), ..Quota::default() }).admit(&demand(0), NOW).unwrap_err();
-        let delays: Vec<_> = (0..1_000).map(|_| tenants.refuse(&exceeded, NOW)).collect();
-        assert_eq!([delays[0], delays[1], delays[999]], [Duration::ZERO, REFUSAL_PAUSE, REFUSAL_DELAY_MAX]);
+        assert_eq!(admitted, [10, 3, 10]);
+        let exceeded = tenants_with(Quota { rate: Some(0), ..Quota::default() }).admit(&demand(0), NOW).unwrap_err();
+        let delays: Vec<_> = (0..1_000).map(|_| tenants.reject(&exceeded, NOW)).collect();
+        assert_eq!([delays[0], delays[1], delays[999]], [Duration::ZERO, REJECTION_INTERVAL, REJECTION_DELAY_MAX]);
     }
 
     #[test]
-    fn requests_that_come_at_once_take_turns() {
+    fn burst_requests_are_paced() {
         for (rate, micros) in [(10, [0, 1_000, 2_000]), (10_000, [0, 50, 100])] {
-            let mut tenants = with(Quota { rate: Some(rate), ..Quota::default() });
+            let mut tenants = tenants_with(Quota { rate: Some(rate), ..Quota::default() });
             assert_eq!([(); 3].map(|()| tenants.admit(&demand(0), NOW).unwrap().as_micros()), micros);
         }
     }
 
     #[test]
-    fn room_is_reserved_until_a_request_is_over() {
-        let mut tenants = with(Quota { keys: Some(3), ..Quota::default() });
+    fn capacity_is_reserved_until_release() {
+        let mut tenants = tenants_with(Quota { keys: Some(3), ..Quota::default() });
         assert_eq!([2, 2, 1, 0].map(|count| tenants.admit(&demand(count), NOW).is_ok()), [true, false, true, true]);
         tenants.release(&demand(2));
         assert_eq!(tenants.admit(&demand(2), NOW), Ok(Duration::ZERO));
     }
 
     #[test]
-    fn a_count_keeps_what_changed_meanwhile_and_is_repeated_after_an_estimate() {
+    fn count_preserves_concurrent_changes_and_repeats_after_estimate() {
         for (is_exact, expected) in [(true, Some(keys(42))), (false, None)] {
-            let mut tenants = with(Quota::default());
+            let mut tenants = tenants_with(Quota::default());
             tenants.on_change(b"a", keys(5), true);
             let count = tenants.next_count().unwrap();
             tenants.on_revision(1);

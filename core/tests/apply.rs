@@ -19,7 +19,7 @@ fn at(main: i64, sub: i64) -> Revision {
 }
 
 #[test]
-fn a_put_writes_one_row_and_tells_what_was_there() {
+fn put_writes_one_row_and_returns_previous() {
     let mut store = Store::default();
     let first = store.apply(Command::Put(PutRequest { lease: LeaseId(1), ..put("k", "1") }), &[1]);
     let kv = KeyValue { key: bytes("k"), created: 2, modified: 2, version: 1, value: bytes("1"), lease: LeaseId(1) };
@@ -31,8 +31,8 @@ fn a_put_writes_one_row_and_tells_what_was_there() {
             events: vec![Event { kind: EventKind::Put, revision: at(2, 0), prev: None }],
         }
     );
-    let kept = PutRequest { ignore_lease: true, prev_kv: true, ..put("k", "2") };
-    let second = store.apply(Command::Put(kept), &[1]);
+    let keep_lease = PutRequest { ignore_lease: true, prev_kv: true, ..put("k", "2") };
+    let second = store.apply(Command::Put(keep_lease), &[1]);
     assert_eq!(second.reply, Ok(Reply::Put(PutReply { revision: 3, prev: Some(at(2, 0)) })));
     let kv = KeyValue { modified: 3, version: 2, value: bytes("2"), ..kv };
     assert_eq!(second.writes, [Write::Row { revision: at(3, 0), kv: kv.clone() }]);
@@ -43,7 +43,7 @@ fn a_put_writes_one_row_and_tells_what_was_there() {
 }
 
 #[test]
-fn a_put_that_is_refused_writes_nothing() {
+fn rejected_put_writes_nothing() {
     let store = Store::default();
     for (request, rejected) in [
         (PutRequest { lease: LeaseId(9), ..put("k", "") }, Rejected::LeaseNotFound),
@@ -56,28 +56,29 @@ fn a_put_that_is_refused_writes_nothing() {
 }
 
 #[test]
-fn a_compaction_goes_forward_and_not_beyond_the_present() {
+fn compaction_rejects_compacted_and_future_revisions() {
     let mut store = Store::default();
     let compact = |store: &mut Store, revision| {
         store.apply(Command::Compaction(CompactionRequest { revision, physical: false }), &[1])
     };
-    let done = |revision| Outcome { reply: Ok(Reply::Empty), writes: vec![Write::Compacted(revision)], events: vec![] };
-    let refused = |why| Outcome { reply: Err(why), writes: vec![], events: vec![] };
+    let compacted =
+        |revision| Outcome { reply: Ok(Reply::Empty), writes: vec![Write::Compacted(revision)], events: vec![] };
+    let refused = |reason| Outcome { reply: Err(reason), writes: vec![], events: vec![] };
     assert_eq!(compact(&mut store, -1), refused(Rejected::Compacted));
-    assert_eq!(compact(&mut store, 0), done(0));
+    assert_eq!(compact(&mut store, 0), compacted(0));
     assert_eq!(compact(&mut store, 0), refused(Rejected::Compacted));
     assert_eq!(compact(&mut store, 2), refused(Rejected::FutureRevision));
     store.put("k", "1");
     store.put("k", "2");
-    assert_eq!(compact(&mut store, 3), done(3));
+    assert_eq!(compact(&mut store, 3), compacted(3));
     assert_eq!(store.range(&RangeRequest { revision: 2, ..range("k", "") }), Err(Rejected::Compacted));
     assert_eq!(store.range(&RangeRequest { revision: 3, ..range("k", "") }).map(|reply| reply.kvs.len()), Ok(1));
 }
 
 #[test]
-fn alarms_are_raised_listed_and_lowered() {
+fn alarms_are_raised_listed_and_cleared() {
     let mut store = Store::default();
-    let ask = |store: &mut Store, action, member, alarm| {
+    let request = |store: &mut Store, action, member, alarm| {
         let outcome = store.apply(Command::Alarm(AlarmRequest { action, member: MemberId(member), alarm }), &[1]);
         match outcome.reply {
             Ok(Reply::Alarms(alarms)) => (alarms, outcome.writes.len()),
@@ -87,31 +88,31 @@ fn alarms_are_raised_listed_and_lowered() {
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmKind::{Corrupt, NoSpace};
     let alarm = |member, kind| Alarm { member: MemberId(member), kind };
-    assert_eq!(ask(&mut store, Get, 0, AlarmKind::None), (vec![], 0));
-    assert_eq!(ask(&mut store, Activate, 7, AlarmKind::None), (vec![], 0));
-    assert_eq!(ask(&mut store, Activate, 7, NoSpace), (vec![alarm(7, NoSpace)], 1));
-    assert_eq!(ask(&mut store, Activate, 7, NoSpace), (vec![alarm(7, NoSpace)], 0));
-    assert_eq!(ask(&mut store, Activate, 8, AlarmKind::Unknown(9)), (vec![alarm(8, AlarmKind::Unknown(9))], 1));
+    assert_eq!(request(&mut store, Get, 0, AlarmKind::None), (vec![], 0));
+    assert_eq!(request(&mut store, Activate, 7, AlarmKind::None), (vec![], 0));
+    assert_eq!(request(&mut store, Activate, 7, NoSpace), (vec![alarm(7, NoSpace)], 1));
+    assert_eq!(request(&mut store, Activate, 7, NoSpace), (vec![alarm(7, NoSpace)], 0));
+    assert_eq!(request(&mut store, Activate, 8, AlarmKind::Unknown(9)), (vec![alarm(8, AlarmKind::Unknown(9))], 1));
     let all = vec![alarm(7, NoSpace), alarm(8, AlarmKind::Unknown(9))];
-    assert_eq!(ask(&mut store, Get, 3, AlarmKind::None), (all, 0));
-    assert_eq!(ask(&mut store, Get, 3, NoSpace), (vec![alarm(7, NoSpace)], 0));
-    assert_eq!(ask(&mut store, Get, 7, Corrupt), (vec![], 0));
-    assert_eq!(ask(&mut store, Deactivate, 0, NoSpace), (vec![], 0), "zero is no wildcard");
-    assert_eq!(ask(&mut store, Deactivate, 7, NoSpace), (vec![alarm(7, NoSpace)], 1));
-    assert_eq!(ask(&mut store, Get, 0, NoSpace), (vec![], 0));
-    assert_eq!(ask(&mut store, AlarmAction::Unknown(9), 8, AlarmKind::None), (vec![], 0), "as the others do");
+    assert_eq!(request(&mut store, Get, 3, AlarmKind::None), (all, 0));
+    assert_eq!(request(&mut store, Get, 3, NoSpace), (vec![alarm(7, NoSpace)], 0));
+    assert_eq!(request(&mut store, Get, 7, Corrupt), (vec![], 0));
+    assert_eq!(request(&mut store, Deactivate, 0, NoSpace), (vec![], 0), "member zero is not a wildcard");
+    assert_eq!(request(&mut store, Deactivate, 7, NoSpace), (vec![alarm(7, NoSpace)], 1));
+    assert_eq!(request(&mut store, Get, 0, NoSpace), (vec![], 0));
+    assert_eq!(request(&mut store, AlarmAction::Unknown(9), 8, AlarmKind::None), (vec![], 0), "skipped, as in etcd");
 }
 
 #[test]
-fn a_raised_alarm_forbids_what_etcd_forbids() {
+fn active_alarm_rejects_same_commands_as_etcd() {
     let mut store = Store::default();
     store.put("k", "v");
     let txn = |op: Op| Command::Txn(TxnRequest { failure: vec![], success: vec![op], ..TxnRequest::default() });
-    let (dear, cheap) = (txn(Op::Put(put("k", ""))), txn(Op::DeleteRange(delete("k", ""))));
+    let (put_txn, delete_txn) = (txn(Op::Put(put("k", ""))), txn(Op::DeleteRange(delete("k", ""))));
     let commands = [
         (Command::Put(put("k", "v")), true),
-        (dear, true),
-        (cheap, false),
+        (put_txn, true),
+        (delete_txn, false),
         (txn(Op::Range(range("k", ""))), false),
         (Command::DeleteRange(delete("k", "")), false),
         (Command::Compaction(CompactionRequest { revision: 1, physical: false }), false),
@@ -122,9 +123,9 @@ fn a_raised_alarm_forbids_what_etcd_forbids() {
         store.apply(Command::Alarm(request), &[1]);
     };
     raise(&mut store, AlarmKind::NoSpace);
-    for (command, costs) in &commands {
+    for (command, consumes_space) in &commands {
         let refused = store.outcome(command.clone(), &[9]).reply == Err(Rejected::NoSpace);
-        assert_eq!(refused, *costs, "{command:?}");
+        assert_eq!(refused, *consumes_space, "{command:?}");
     }
     raise(&mut store, AlarmKind::Corrupt);
     for (command, _) in &commands {
@@ -135,14 +136,14 @@ fn a_raised_alarm_forbids_what_etcd_forbids() {
     let step = advance_to_end(&store, ApplyRun::begin_read(read), &[9]);
     assert!(
         matches!(step, Step::Done(Outcome { reply: Ok(Reply::Txn(_)), .. })),
-        "outside the log it is read: {step:?}"
+        "alarms must not block a read outside the Raft log: {step:?}"
     );
     let set = ClusterVersionSetRequest { version: Version::new(3, 7, 0) };
     assert!(store.outcome(Command::ClusterVersionSet(set), &[1]).reply.is_ok());
 }
 
 #[test]
-fn a_range_delete_numbers_its_tombstones_in_key_order() {
+fn range_delete_numbers_tombstones_in_key_order() {
     let mut store = Store::default();
     for key in ["c", "a", "b", "d"] {
         store.put(key, "");
@@ -154,34 +155,34 @@ fn a_range_delete_numbers_its_tombstones_in_key_order() {
     assert_eq!(outcome.writes, [tombstone(0, "b"), tombstone(1, "c"), tombstone(2, "d")]);
     assert_eq!(outcome.events[1], Event { kind: EventKind::Delete, revision: at(6, 1), prev: Some(at(2, 0)) });
     let nothing = DeleteRangeReply { revision: 6, deleted: 0, prev: vec![] };
-    let again = store.delete("b", "\0");
-    assert_eq!(again, Outcome { reply: Ok(Reply::DeleteRange(nothing)), writes: vec![], events: vec![] });
+    let repeated = store.delete("b", "\0");
+    assert_eq!(repeated, Outcome { reply: Ok(Reply::DeleteRange(nothing)), writes: vec![], events: vec![] });
 }
 
 #[test]
-fn a_large_range_delete_shows_nothing_before_its_last_slice() {
+fn large_range_delete_is_invisible_until_last_step() {
     let mut store = Store::default();
     for i in 0..1000 {
         store.put(&format!("{i:04}"), "");
     }
     let request = DeleteRangeRequest { prev_kv: false, ..delete("0100", "0900") };
-    let mut application = ApplyRun::begin(Command::DeleteRange(request));
-    let mut slices = 0;
+    let mut run = ApplyRun::begin(Command::DeleteRange(request));
+    let mut steps = 0;
     let outcome = loop {
-        slices += 1;
-        match application.advance(&store, 100).expect("every row is there") {
+        steps += 1;
+        match run.advance(&store, 100).expect("all rows exist") {
             Step::More => {}
             Step::Done(outcome) => break outcome,
             step => panic!("{step:?}"),
         }
     };
-    assert_eq!((slices, outcome.writes.len()), (8, 800));
-    store.carry_out(&outcome);
+    assert_eq!((steps, outcome.writes.len()), (8, 800));
+    store.apply_outcome(&outcome);
     assert_eq!((store.current, store.index.live()), (1002, 200));
 }
 
 #[test]
-fn a_range_in_the_log_is_read_by_who_answers() {
+fn logged_range_returns_read_point_instead_of_rows() {
     let mut store = Store::default();
     store.put("k", "v");
     let outcome = store.outcome(Command::Range(range("k", "")), &[1]);
@@ -191,7 +192,7 @@ fn a_range_in_the_log_is_read_by_who_answers() {
 }
 
 #[test]
-fn a_downgrade_is_remembered_until_it_is_given_up() {
+fn downgrade_is_recorded_until_cancelled() {
     let store = Store::default();
     let mut membership = Membership::default();
     for (enabled, target) in [(true, "3.6.0"), (false, "")] {
@@ -221,9 +222,9 @@ fn add(store: &Store, member: Member) -> Step {
 fn members_join_publish_and_agree_on_a_version() {
     let mut store = Store::default();
     for (id, url) in [(7, "http://b"), (3, "http://a")] {
-        let Step::Done(outcome) = add(&store, member(id, url)) else { panic!("was accepted") };
+        let Step::Done(outcome) = add(&store, member(id, url)) else { panic!("the change did not complete") };
         assert_eq!(outcome.writes, [Write::Member(member(id, url))]);
-        store.carry_out(&outcome);
+        store.apply_outcome(&outcome);
         let members: Vec<Member> = store.membership.iter().cloned().collect();
         assert_eq!(outcome.reply, Ok(Reply::Members(members)));
     }
@@ -232,30 +233,30 @@ fn members_join_publish_and_agree_on_a_version() {
         ClusterMemberAttrSetRequest { member: MemberId(7), name: "seven".into(), client_urls: vec!["http://c".into()] };
     let outcome = store.apply(Command::ClusterMemberAttrSet(published), &[1]);
     assert_eq!(outcome.reply, Ok(Reply::Empty));
-    let seven = store.membership.get(MemberId(7)).expect("still there");
+    let seven = store.membership.get(MemberId(7)).expect("the member exists");
     assert_eq!((seven.name.as_str(), seven.client_urls.len(), seven.peer_urls.len()), ("seven", 1, 1));
-    assert_eq!(outcome.writes[1..], [Write::Auth(AuthWrite::Revision(1))], "users and roles begin with the first word");
-    let again = ClusterMemberAttrSetRequest { member: MemberId(3), ..Default::default() };
-    assert_eq!(store.apply(Command::ClusterMemberAttrSet(again), &[1]).writes.len(), 1);
+    assert_eq!(outcome.writes[1..], [Write::Auth(AuthWrite::Revision(1))], "the first publish initializes auth");
+    let second = ClusterMemberAttrSetRequest { member: MemberId(3), ..Default::default() };
+    assert_eq!(store.apply(Command::ClusterMemberAttrSet(second), &[1]).writes.len(), 1);
     let version = Version::new(3, 7, 0);
     let outcome = store.apply(Command::ClusterVersionSet(ClusterVersionSetRequest { version }), &[1]);
     assert_eq!(outcome.writes, [Write::ClusterVersion(version)]);
     assert_eq!(store.membership.cluster_version(), Some(version));
-    assert_eq!((store.current, store.index.known()), (1, 0), "no revision is spent on this");
+    assert_eq!((store.current, store.index.indexed()), (1, 0), "membership changes create no revision");
 }
 
 fn change(store: &Store, node: u64, kind: ConfChangeKind) -> Outcome {
     let change = ConfChange { id: Ticket(1), node: MemberId(node), kind };
     match advance_to_end(store, ApplyRun::begin_conf_change(change), &[1]) {
         Step::Done(outcome) => outcome,
-        step => panic!("not carried out: {step:?}"),
+        step => panic!("not applied: {step:?}"),
     }
 }
 
 #[test]
-fn a_membership_change_can_be_refused() {
+fn invalid_membership_changes_are_rejected() {
     let learner = Member { is_learner: true, ..member(4, "http://l") };
-    let membership = Membership::restore([member(3, "http://a"), learner], [MemberId(5)], None).expect("sound");
+    let membership = Membership::restore([member(3, "http://a"), learner], [MemberId(5)], None).expect("valid");
     let store = Store { membership, ..Store::default() };
     let update = |url: &str| ConfChangeKind::Update { peer_urls: vec![url.to_owned()] };
     for (node, kind, rejected) in [
@@ -276,20 +277,20 @@ fn a_membership_change_can_be_refused() {
     }
     // The learner limit is local configuration.
     let mut membership = store.membership.clone();
-    membership.limit_learners(2);
+    membership.set_learners_max(2);
     let wider = Store { membership, ..Store::default() };
     let added = change(&wider, 6, ConfChangeKind::AddLearner(member(6, "http://z")));
     assert!(matches!(added.reply, Ok(Reply::Members(members)) if members.len() == 3));
-    let stranger =
+    let mismatched =
         ConfChange { id: Ticket(1), node: MemberId(9), kind: ConfChangeKind::AddVoter(member(8, "http://z")) };
-    let step = advance_to_end(&store, ApplyRun::begin_conf_change(stranger), &[1]);
-    assert!(matches!(step, Step::Unbuilt(_)), "{step:?}");
+    let step = advance_to_end(&store, ApplyRun::begin_conf_change(mismatched), &[1]);
+    assert!(matches!(step, Step::Unsupported(_)), "{step:?}");
 }
 
 #[test]
-fn a_membership_change_is_answered_by_the_members_after_it() {
+fn membership_change_returns_resulting_members() {
     let named = Member { name: "l".to_owned(), is_learner: true, ..member(4, "http://l") };
-    let membership = Membership::restore([member(3, "http://a"), named.clone()], [], None).expect("sound");
+    let membership = Membership::restore([member(3, "http://a"), named.clone()], [], None).expect("valid");
     let store = Store { membership, ..Store::default() };
     let promoted = Member { is_learner: false, ..named.clone() };
     let moved = Member { peer_urls: vec!["http://a".to_owned(), "http://b".to_owned()], ..member(3, "") };
@@ -310,29 +311,29 @@ fn a_membership_change_is_answered_by_the_members_after_it() {
             vec![member(3, "http://a"), named, joined],
         ),
     ] {
-        let wanted = Outcome { reply: Ok(Reply::Members(members)), writes: vec![write], events: vec![] };
-        assert_eq!(change(&store, node, kind.clone()), wanted, "{node}: {kind:?}");
+        let expected = Outcome { reply: Ok(Reply::Members(members)), writes: vec![write], events: vec![] };
+        assert_eq!(change(&store, node, kind.clone()), expected, "{node}: {kind:?}");
     }
-    let alone = Membership::restore([member(3, "http://a")], [], None).expect("sound");
+    let alone = Membership::restore([member(3, "http://a")], [], None).expect("valid");
     let store = Store { membership: alone, ..Store::default() };
     let learner = Member { is_learner: true, ..member(9, "http://z") };
     let outcome = change(&store, 9, ConfChangeKind::AddLearner(member(9, "http://z")));
-    assert_eq!(outcome.writes, vec![Write::Member(learner)], "the kind of change says who only listens");
+    assert_eq!(outcome.writes, vec![Write::Member(learner)], "the kind of change sets is_learner");
 }
 
 #[test]
-fn attributes_of_a_removed_member_are_passed_over_and_of_a_stranger_stop_the_member() {
-    let membership = Membership::restore([], [MemberId(5)], None).expect("sound");
+fn attributes_of_removed_member_are_skipped_and_of_unknown_member_are_fatal() {
+    let membership = Membership::restore([], [MemberId(5)], None).expect("valid");
     let store = Store { membership, ..Store::default() };
     let publish = |member| Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest { member, ..Default::default() });
     let outcome = store.outcome(publish(MemberId(5)), &[1]);
     assert_eq!(outcome, Outcome { reply: Ok(Reply::Empty), writes: vec![], events: vec![] });
     let step = advance_to_end(&store, ApplyRun::begin(publish(MemberId(6))), &[1]);
-    assert!(matches!(step, Step::Unbuilt(_)), "{step:?}");
+    assert!(matches!(step, Step::Unsupported(_)), "{step:?}");
 }
 
 #[test]
-fn a_damaged_membership_is_not_restored() {
+fn corrupt_membership_is_not_restored() {
     assert_eq!(Membership::restore([member(5, "")], [MemberId(5)], None), None);
     assert_eq!(Membership::restore([member(5, ""), member(5, "")], [], None), None);
 }

@@ -44,27 +44,27 @@ fn apply(store: &mut Store, command: AuthCommand) -> Result<Reply, Rejected> {
 }
 
 /// A request from a user who was authenticated at `auth_revision`.
-fn by(username: &str, auth_revision: u64, command: Command) -> Request {
+fn request_from(username: &str, auth_revision: u64, command: Command) -> Request {
     Request { header: Header { id: Ticket(1), username: name(username), auth_revision }, command }
 }
 
 /// Each row is a command, its reply, and the auth revision afterwards. The replies were recorded from etcd 3.7.4.
 #[test]
-fn users_and_roles_are_kept_while_authentication_is_off() {
+fn users_and_roles_are_managed_while_auth_is_disabled() {
     let mut store = Store::default();
-    let done = || Ok(Reply::Empty);
-    let both = permission(PermissionKind::ReadWrite, "a", "b");
+    let ok = || Ok(Reply::Empty);
+    let read_write = permission(PermissionKind::ReadWrite, "a", "b");
     let from_a = |kind| permission(kind, "a", "");
     for (command, reply, revision) in [
         (AuthCommand::Status, Ok(Reply::AuthStatus { is_enabled: false, revision: 1 }), 0),
         (AuthCommand::Enable, Err(Rejected::RootUserNotExist), 0),
-        (AuthCommand::Disable, done(), 0),
+        (AuthCommand::Disable, ok(), 0),
         (
             AuthCommand::Authenticate { name: name("u"), password: name(""), simple_token: name("t") },
             Err(Rejected::AuthNotEnabled),
             0,
         ),
-        (add("u"), done(), 2),
+        (add("u"), ok(), 2),
         (add("u"), Err(Rejected::UserAlreadyExist), 2),
         (add(""), Err(Rejected::UserEmpty), 2),
         (add(&"n".repeat(512)), Err(Rejected::InvalidAuthManagement), 2),
@@ -75,23 +75,23 @@ fn users_and_roles_are_kept_while_authentication_is_off() {
         ),
         (grant("u", "r"), Err(Rejected::RoleNotFound), 2),
         (grant("x", "r"), Err(Rejected::UserNotFound), 2),
-        (add_role("r"), done(), 3),
+        (add_role("r"), ok(), 3),
         (add_role("r"), Err(Rejected::RoleAlreadyExist), 3),
         (add_role(""), Err(Rejected::RoleEmpty), 3),
-        (grant("u", "r"), done(), 4),
-        (grant("u", "r"), done(), 4),
+        (grant("u", "r"), ok(), 4),
+        (grant("u", "r"), ok(), 4),
         // The root role can be granted without being created.
-        (grant("u", ROOT), done(), 5),
+        (grant("u", ROOT), ok(), 5),
         (AuthCommand::UserGet { name: name("u") }, Ok(Reply::Names(vec![name("r"), name(ROOT)])), 5),
-        (revoke("u", ROOT), done(), 6),
+        (revoke("u", ROOT), ok(), 6),
         (revoke("u", ROOT), Err(Rejected::RoleNotGranted), 6),
-        (allow("r", both.clone()), done(), 7),
-        (allow("r", from_a(PermissionKind::Read)), done(), 8),
+        (allow("r", read_write.clone()), ok(), 7),
+        (allow("r", from_a(PermissionKind::Read)), ok(), 8),
         // Only the first permission with this key is compared, so this range is now listed twice.
-        (allow("r", from_a(PermissionKind::Write)), done(), 9),
-        (allow("r", permission(PermissionKind::Read, "a", "b")), done(), 10),
+        (allow("r", from_a(PermissionKind::Write)), ok(), 9),
+        (allow("r", permission(PermissionKind::Read, "a", "b")), ok(), 10),
         (allow("r", permission(PermissionKind::Read, "b", "a")), Err(Rejected::InvalidAuthManagement), 10),
-        (allow("x", both), Err(Rejected::RoleNotFound), 10),
+        (allow("x", read_write), Err(Rejected::RoleNotFound), 10),
         (
             AuthCommand::RoleGrantPermission(RoleGrantPermission { name: name("r"), permission: None }),
             Err(Rejected::PermissionNotGiven),
@@ -112,7 +112,7 @@ fn users_and_roles_are_kept_while_authentication_is_off() {
                 key: "a".into(),
                 range_end: "".into(),
             }),
-            done(),
+            ok(),
             11,
         ),
         (
@@ -125,11 +125,11 @@ fn users_and_roles_are_kept_while_authentication_is_off() {
             11,
         ),
         (AuthCommand::RoleList, Ok(Reply::Names(vec![name("r")])), 11),
-        (AuthCommand::RoleDelete { role: name("r") }, done(), 12),
+        (AuthCommand::RoleDelete { role: name("r") }, ok(), 12),
         (AuthCommand::RoleDelete { role: name("r") }, Err(Rejected::RoleNotFound), 12),
         (AuthCommand::UserGet { name: name("u") }, Ok(Reply::Names(vec![])), 12),
         (AuthCommand::UserList, Ok(Reply::Names(vec![name("u")])), 12),
-        (AuthCommand::UserDelete { name: name("u") }, done(), 13),
+        (AuthCommand::UserDelete { name: name("u") }, ok(), 13),
         (AuthCommand::UserDelete { name: name("u") }, Err(Rejected::UserNotFound), 13),
     ] {
         assert_eq!(apply(&mut store, command.clone()), reply, "{command:?}");
@@ -139,7 +139,7 @@ fn users_and_roles_are_kept_while_authentication_is_off() {
 }
 
 #[test]
-fn passwords_are_kept_as_hashes() {
+fn passwords_are_stored_as_hashes() {
     let mut store = Store::default();
     let add = |user: &str, no_password, hash: &str| {
         AuthCommand::UserAdd(UserAdd { name: name(user), no_password, hashed_password: name(hash), password: name("") })
@@ -160,14 +160,14 @@ fn passwords_are_kept_as_hashes() {
         assert_eq!(store.auth.user(user), Some(&expected));
     }
     assert_eq!(apply(&mut store, change("x", "c2VjcmV0")), Err(Rejected::UserNotFound));
-    assert_eq!(apply(&mut store, change("a", "c2V=")), Ok(Reply::Empty), "as Go reads it");
-    for wrong in ["c2V", "c2Vj=", "c===", "====", "c2Vj cmV0"] {
-        assert_eq!(apply(&mut store, change("a", wrong)), Err(Rejected::NoPasswordUser), "{wrong}");
+    assert_eq!(apply(&mut store, change("a", "c2V=")), Ok(Reply::Empty), "Go's decoder accepts this");
+    for malformed in ["c2V", "c2Vj=", "c===", "====", "c2Vj cmV0"] {
+        assert_eq!(apply(&mut store, change("a", malformed)), Err(Rejected::NoPasswordUser), "{malformed}");
     }
 }
 
 /// A store with authentication enabled, at auth revision 7. User `u` may write the keys from `a` to `c`.
-fn guarded() -> Store {
+fn store_with_auth() -> Store {
     let mut store = Store::default();
     for command in [
         add(ROOT),
@@ -189,24 +189,24 @@ fn guarded() -> Store {
 }
 
 #[test]
-fn each_command_is_carried_out_for_somebody_who_may() {
-    let store = guarded();
-    let writes = |key: &str| Command::Put(put(key, "v"));
+fn commands_are_applied_only_with_permission() {
+    let store = store_with_auth();
+    let put_key = |key: &str| Command::Put(put(key, "v"));
     let with_prev = |key: &str| Command::Put(PutRequest { prev_kv: true, ..put(key, "v") });
-    let removes = |prev_kv| Command::DeleteRange(DeleteRangeRequest { prev_kv, ..delete("a", "c") });
+    let delete_range = |prev_kv| Command::DeleteRange(DeleteRangeRequest { prev_kv, ..delete("a", "c") });
     let txn = |op: Op| {
         let inner = TxnRequest { failure: vec![op], ..TxnRequest::default() };
         Command::Txn(TxnRequest { success: vec![Op::Txn(inner)], ..TxnRequest::default() })
     };
-    for (user, revision, command, refused) in [
-        ("u", 7, writes("a"), None),
-        ("u", 7, writes("c"), Some(Rejected::PermissionDenied)),
-        ("u", 6, writes("a"), Some(Rejected::AuthOldRevision)),
-        ("", 0, writes("a"), Some(Rejected::UserEmpty)),
+    for (user, revision, command, expected_error) in [
+        ("u", 7, put_key("a"), None),
+        ("u", 7, put_key("c"), Some(Rejected::PermissionDenied)),
+        ("u", 6, put_key("a"), Some(Rejected::AuthOldRevision)),
+        ("", 0, put_key("a"), Some(Rejected::UserEmpty)),
         ("u", 7, with_prev("a"), Some(Rejected::PermissionDenied)),
         (ROOT, 7, with_prev("z"), None),
-        ("u", 7, removes(false), None),
-        ("u", 7, removes(true), Some(Rejected::PermissionDenied)),
+        ("u", 7, delete_range(false), None),
+        ("u", 7, delete_range(true), Some(Rejected::PermissionDenied)),
         ("u", 7, Command::Range(range("a", "")), Some(Rejected::PermissionDenied)),
         ("u", 7, txn(Op::Put(put("b", "v"))), None),
         ("u", 7, txn(Op::Put(put("d", "v"))), Some(Rejected::PermissionDenied)),
@@ -221,52 +221,59 @@ fn each_command_is_carried_out_for_somebody_who_may() {
         (ROOT, 7, Command::Auth(AuthCommand::RoleDelete { role: name(ROOT) }), Some(Rejected::InvalidAuthManagement)),
         (ROOT, 7, Command::Auth(revoke(ROOT, ROOT)), Some(Rejected::InvalidAuthManagement)),
     ] {
-        let outcome = store.outcome(by(user, revision, command.clone()), &[1]);
-        assert_eq!(outcome.reply.err(), refused, "{user} at {revision}: {command:?}");
-        assert!(refused.is_none() || outcome.writes.is_empty());
+        let outcome = store.outcome(request_from(user, revision, command.clone()), &[1]);
+        assert_eq!(outcome.reply.err(), expected_error, "{user} at {revision}: {command:?}");
+        assert!(expected_error.is_none() || outcome.writes.is_empty());
     }
 }
 
 /// Revoking a lease deletes its keys, and attaching a key could prevent another user from revoking it.
 #[test]
-fn a_lease_is_as_closed_as_its_keys() {
-    let mut store = guarded();
+fn lease_access_requires_permission_on_attached_keys() {
+    let mut store = store_with_auth();
     let lease = LeaseId(1);
-    let hang = |key: &str| Command::Put(PutRequest { lease, ..put(key, "v") });
-    let end = || Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
-    assert!(store.apply(by("u", 7, hang("a")), &[1]).reply.is_ok());
-    assert!(store.outcome(by("u", 7, end()), &[1]).reply.is_ok());
-    assert!(store.apply(by(ROOT, 7, hang("z")), &[1]).reply.is_ok());
-    assert_eq!(store.outcome(by("u", 7, end()), &[1]).reply, Err(Rejected::PermissionDenied));
-    assert_eq!(store.outcome(by("u", 7, hang("b")), &[1]).reply, Err(Rejected::PermissionDenied));
+    let attach = |key: &str| Command::Put(PutRequest { lease, ..put(key, "v") });
+    let revoke_lease = || Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
+    assert!(store.apply(request_from("u", 7, attach("a")), &[1]).reply.is_ok());
+    assert!(store.outcome(request_from("u", 7, revoke_lease()), &[1]).reply.is_ok());
+    assert!(store.apply(request_from(ROOT, 7, attach("z")), &[1]).reply.is_ok());
+    assert_eq!(store.outcome(request_from("u", 7, revoke_lease()), &[1]).reply, Err(Rejected::PermissionDenied));
+    assert_eq!(store.outcome(request_from("u", 7, attach("b")), &[1]).reply, Err(Rejected::PermissionDenied));
     let root = store.auth.as_root();
-    assert!(store.outcome(by(&root.username, root.revision, end()), &[1]).reply.is_ok(), "as the leader's lessor does");
+    assert!(
+        store.outcome(request_from(&root.username, root.revision, revoke_lease()), &[1]).reply.is_ok(),
+        "as the leader's lessor does"
+    );
 }
 
 /// The member that received the request has verified the password. The auth revision is unchanged, or each login would
 /// make other tokens stale.
 #[test]
-fn whoever_authenticates_gets_a_token_until_their_password_changes() {
-    let mut store = guarded();
-    let ask = |user: &str| AuthCommand::Authenticate { name: name(user), password: name(""), simple_token: name("t") };
-    let outcome = store.apply(by("", 0, Command::Auth(ask("u"))), &[1]);
-    let given = AuthWrite::TokenGiven { user: name("u"), prefix: name("t") };
-    assert_eq!((outcome.reply, outcome.writes), (Ok(Reply::Empty), vec![Write::Auth(given)]));
+fn authenticate_issues_token_and_password_change_invalidates_it() {
+    let mut store = store_with_auth();
+    let authenticate =
+        |user: &str| AuthCommand::Authenticate { name: name(user), password: name(""), simple_token: name("t") };
+    let outcome = store.apply(request_from("", 0, Command::Auth(authenticate("u"))), &[1]);
+    let issued = AuthWrite::TokenIssued { user: name("u"), prefix: name("t") };
+    assert_eq!((outcome.reply, outcome.writes), (Ok(Reply::Empty), vec![Write::Auth(issued)]));
     assert_eq!(store.auth.revision(), 7);
-    assert_eq!(store.apply(by("", 0, Command::Auth(ask("x"))), &[1]).reply, Err(Rejected::AuthFailed));
+    assert_eq!(
+        store.apply(request_from("", 0, Command::Auth(authenticate("x"))), &[1]).reply,
+        Err(Rejected::AuthFailed)
+    );
     let change = UserChangePassword { name: name("u"), hashed_password: name("c2Vj\ncmV0\r\n"), ..Default::default() };
-    let outcome = store.apply(by(ROOT, 7, Command::Auth(AuthCommand::UserChangePassword(change))), &[1]);
-    assert!(outcome.writes.contains(&Write::Auth(AuthWrite::TokensVoid(name("u")))), "{outcome:?}");
+    let outcome = store.apply(request_from(ROOT, 7, Command::Auth(AuthCommand::UserChangePassword(change))), &[1]);
+    assert!(outcome.writes.contains(&Write::Auth(AuthWrite::TokensInvalidated(name("u")))), "{outcome:?}");
     assert_eq!(store.auth.user("u").unwrap().password, "secret");
 }
 
 #[test]
-fn who_is_switched_off_asks_nobody() {
-    let mut store = guarded();
-    assert!(store.apply(by(ROOT, 7, Command::Auth(AuthCommand::Disable)), &[1]).reply.is_ok());
+fn disabling_auth_skips_permission_checks() {
+    let mut store = store_with_auth();
+    assert!(store.apply(request_from(ROOT, 7, Command::Auth(AuthCommand::Disable)), &[1]).reply.is_ok());
     assert_eq!((store.auth.is_enabled(), store.auth.revision()), (false, 8));
     assert!(store.apply(Command::Put(put("z", "v")), &[1]).reply.is_ok());
     assert_eq!(store.auth.as_root(), AuthStore::default().as_root());
-    let again = detcd_core::apply::auth_command(&store.auth, AuthCommand::Disable);
-    assert!(matches!(again, Step::Done(outcome) if outcome.writes.is_empty()));
+    let repeated = detcd_core::apply::auth_command(&store.auth, AuthCommand::Disable);
+    assert!(matches!(repeated, Step::Done(outcome) if outcome.writes.is_empty()));
 }

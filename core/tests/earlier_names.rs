@@ -1,5 +1,5 @@
 //! Checks that the Raft API names of earlier releases still resolve to the current types.
-#![expect(deprecated, reason = "that is what is tested")]
+#![expect(deprecated, reason = "these tests cover the deprecated aliases")]
 
 use std::any::TypeId;
 
@@ -7,10 +7,10 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{self, LogPosition, Mark, configuration, durable, entry, progress, quorum, read, role};
 
 #[test]
-fn earlier_names_of_the_raft_api_go_on_working() {
+fn deprecated_raft_aliases_resolve_to_current_types() {
     assert_eq!(Mark::new(Index(3), Term(2)), LogPosition { index: Index(3), term: Term(2) });
     let _ = raft::gather;
-    for (earlier, present) in [
+    for (alias, current) in [
         (TypeId::of::<raft::member::Configuration>(), TypeId::of::<configuration::Configuration>()),
         (TypeId::of::<entry::Run>(), TypeId::of::<entry::ContiguousEntries>()),
         (TypeId::of::<entry::Broken>(), TypeId::of::<entry::NotContiguous>()),
@@ -27,6 +27,6 @@ fn earlier_names_of_the_raft_api_go_on_working() {
         (TypeId::of::<durable::Promise>(), TypeId::of::<durable::DeferredMessage>()),
         (TypeId::of::<role::Lease>(), TypeId::of::<role::LeaderLease>()),
     ] {
-        assert_eq!(earlier, present);
+        assert_eq!(alias, current);
     }
 }

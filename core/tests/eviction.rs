@@ -64,7 +64,7 @@ impl Cluster {
                     member.applied.extend(entries);
                 }
                 Effect::Send { to, message } => self.network.push_back((MEMBERS[at], to, message)),
-                Effect::Refused { why, .. } => member.refusals.push(why),
+                Effect::Refused { why: reason, .. } => member.refusals.push(reason),
                 Effect::MakeSnapshot { .. } => panic!("an evicted entry needs no snapshot"),
                 _ => {}
             }
@@ -103,8 +103,8 @@ impl Cluster {
 
     fn campaign(&mut self, at: usize) {
         // A leader steps down at its second check without a quorum.
-        for each in [0, 1, 2, 0, 1, 2] {
-            self.step(each, Input::Expired(Timer::LeaderAlive));
+        for member in [0, 1, 2, 0, 1, 2] {
+            self.step(member, Input::Expired(Timer::LeaderAlive));
         }
         self.step(at, Input::Expired(Timer::Election));
         self.settle();
@@ -124,7 +124,7 @@ impl Cluster {
 
 proptest! {
     #[test]
-    fn members_that_evict_everything_apply_the_entries_that_their_leaders_wrote(
+    fn members_apply_identical_entries_with_full_eviction(
         actions in proptest::collection::vec((0..8_u8, 0..3_usize), 1..60),
     ) {
         let mut cluster = Cluster::new(Limits { append_bytes_max: 100, in_flight_messages_max: 3, ..Limits::DEFAULT });
@@ -151,7 +151,7 @@ proptest! {
         }
         for pair in applied.windows(2) {
             prop_assert_eq!(pair[1].index, pair[0].index.next());
-            prop_assert_eq!(pair[1].payload.is_empty(), pair[0].term < pair[1].term, "only a term starts empty");
+            prop_assert_eq!(pair[1].payload.is_empty(), pair[0].term < pair[1].term, "only a term's first entry is empty");
         }
     }
 }
@@ -168,7 +168,7 @@ fn evicted_entries_count_as_uncommitted_until_they_commit() {
 }
 
 #[test]
-fn a_restored_log_applies_only_current_entries_and_knows_its_changes() {
+fn restored_log_reloads_only_current_entries_and_keeps_conf_changes() {
     let entry = |index, term, kind| Entry { term: Term(term), index: Index(index), kind, payload: Bytes::from("x") };
     let log = [entry(1, 1, EntryKind::Normal), entry(2, 1, EntryKind::ConfChange), entry(3, 2, EntryKind::ConfChange)];
     let mut evicted = EvictedEntries::default();
@@ -176,7 +176,7 @@ fn a_restored_log_applies_only_current_entries_and_knows_its_changes() {
     let hard_state = HardState { term: Term(2), vote: None, commit: Index::ZERO };
     let mut raft =
         Raft::restore_with_evicted(Config::new(MEMBERS[0]), restored(Vec::new(), hard_state), evicted).unwrap();
-    assert_eq!((raft.commit(), raft.last()), (Index(2), log[2].mark()), "the second change proves the first");
+    assert_eq!((raft.commit(), raft.last()), (Index(2), log[2].mark()), "the first change must be committed");
     assert_eq!(raft.missing_for_apply(), Some(EntryRange { first: Index(1), last: Index(2), term: Term(1) }));
 
     raft.start(&mut Effects::new());

@@ -23,9 +23,9 @@ struct Row {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Slow(Vec<Row>);
+struct Reference(Vec<Row>);
 
-impl Slow {
+impl Reference {
     fn newest(&self, key: &[u8], at: Revision) -> Option<&Row> {
         self.0.iter().filter(|row| row.key == key && row.at <= at).max_by_key(|row| row.at)
     }
@@ -36,19 +36,19 @@ impl Slow {
         Some(KeyMetadata { created, modified: row.at, version })
     }
 
-    fn keys(&self, span: &KeyRange, at: Revision) -> Vec<KeyAt> {
+    fn keys(&self, range: &KeyRange, at: Revision) -> Vec<KeyAt> {
         let keys: BTreeSet<Bytes> = self.0.iter().map(|row| row.key.clone()).collect();
-        let found = |key: Bytes| self.get(&key, at).map(|facts| KeyAt { key, facts });
-        keys.into_iter().filter(|key| span.contains(key)).filter_map(found).collect()
+        let with_metadata = |key: Bytes| self.get(&key, at).map(|metadata| KeyAt { key, metadata });
+        keys.into_iter().filter(|key| range.contains(key)).filter_map(with_metadata).collect()
     }
 
-    fn change(&mut self, at: Revision, key: &Bytes, wants_put: bool) -> bool {
-        let before = self.get(key, at);
-        if !wants_put && before.is_none() {
+    fn change(&mut self, at: Revision, key: &Bytes, is_put: bool) -> bool {
+        let current = self.get(key, at);
+        if !is_put && current.is_none() {
             return false;
         }
-        let (created, version) = before.map_or((at.main, 1), |facts| (facts.created, facts.version + 1));
-        let put = if wants_put { Some((created, version)) } else { None };
+        let (created, version) = current.map_or((at.main, 1), |metadata| (metadata.created, metadata.version + 1));
+        let put = if is_put { Some((created, version)) } else { None };
         self.0.push(Row { at, key: key.clone(), put });
         true
     }
@@ -58,10 +58,11 @@ impl Slow {
         let all = self.clone();
         self.0.retain(|row| {
             let newest = all.newest(&row.key, Revision::end_of(upto)).map(|newest| newest.at) == Some(row.at);
-            let deletes_there = |other: &&Row| other.key == row.key && other.at.main == upto && other.put.is_none();
-            let first_delete = all.0.iter().find(deletes_there).map(|other| other.at);
-            let told_there = row.at.main == upto && first_delete.is_some_and(|first| first <= row.at);
-            upto < row.at.main || told_there || newest && row.put.is_some()
+            let is_boundary_delete =
+                |other: &&Row| other.key == row.key && other.at.main == upto && other.put.is_none();
+            let first_delete = all.0.iter().find(is_boundary_delete).map(|other| other.at);
+            let kept_for_watch = row.at.main == upto && first_delete.is_some_and(|first| first <= row.at);
+            upto < row.at.main || kept_for_watch || newest && row.put.is_some()
         });
     }
 }
@@ -72,14 +73,14 @@ fn any_history() -> impl Strategy<Value = Vec<Vec<(Bytes, bool)>>> {
     prop::collection::vec(prop::collection::vec(change, 1..5), 1..14)
 }
 
-fn build(history: &[Vec<(Bytes, bool)>]) -> (KeyIndex, Slow) {
-    let (mut index, mut slow, mut main) = (KeyIndex::default(), Slow::default(), 1);
+fn build(history: &[Vec<(Bytes, bool)>]) -> (KeyIndex, Reference) {
+    let (mut index, mut reference, mut main) = (KeyIndex::default(), Reference::default(), 1);
     for transaction in history {
         let mut sub = 0;
-        for (key, wants_put) in transaction {
+        for (key, is_put) in transaction {
             let at = Revision::new(main + 1, sub);
-            if slow.change(at, key, *wants_put) {
-                if *wants_put {
+            if reference.change(at, key, *is_put) {
+                if *is_put {
                     index.put(key, at)
                 } else {
                     index.delete(key, at)
@@ -89,11 +90,11 @@ fn build(history: &[Vec<(Bytes, bool)>]) -> (KeyIndex, Slow) {
         }
         main += i64::from(0 < sub);
     }
-    (index, slow)
+    (index, reference)
 }
 
 impl Row {
-    fn facts(&self) -> RowMetadata<'_> {
+    fn metadata(&self) -> RowMetadata<'_> {
         match self.put {
             Some((created, version)) => RowMetadata::Put { key: &self.key, created, version },
             None => RowMetadata::Tombstone { key: &self.key },
@@ -101,24 +102,24 @@ impl Row {
     }
 }
 
-fn restore(slow: &Slow) -> KeyIndex {
+fn restore(reference: &Reference) -> KeyIndex {
     let mut index = KeyIndex::default();
-    for row in &slow.0 {
-        index.restore(row.at, row.facts()).expect("the rows are in order");
+    for row in &reference.0 {
+        index.restore(row.at, row.metadata()).expect("the rows are in order");
     }
     index
 }
 
-fn gather(rows: &[Row], rows_max: usize) -> Result<KeyIndex, MisplacedRow> {
-    let mut gathering = IndexLoader::in_steps_of(rows_max);
+fn bulk_load(rows: &[Row], rows_max: usize) -> Result<KeyIndex, MisplacedRow> {
+    let mut loader = IndexLoader::with_batch_size(rows_max);
     for row in rows {
-        gathering.add(row.at, row.facts())?;
+        loader.add(row.at, row.metadata())?;
     }
-    gathering.finish()
+    loader.finish()
 }
 
 /// Keys with long common prefixes, some of which are prefixes of others.
-fn any_alike_key() -> impl Strategy<Value = Bytes> {
+fn any_similar_key() -> impl Strategy<Value = Bytes> {
     let letter = prop_oneof![Just(0_u8), Just(b'a'), Just(255)];
     let (begin, end) =
         (prop::sample::select(vec!["", "/registry/", "/registry/pods/"]), prop::collection::vec(letter, 0..12));
@@ -131,23 +132,23 @@ fn points(floor: i64) -> Vec<Revision> {
     mains.flat_map(|main| (0..5).map(move |sub| Revision::new(main, sub)).chain([Revision::end_of(main)])).collect()
 }
 
-fn agrees(index: &KeyIndex, slow: &Slow, floor: i64) {
-    let keys: BTreeSet<Bytes> = slow.0.iter().map(|row| row.key.clone()).chain([bytes("other")]).collect();
+fn assert_matches_reference(index: &KeyIndex, reference: &Reference, floor: i64) {
+    let keys: BTreeSet<Bytes> = reference.0.iter().map(|row| row.key.clone()).chain([bytes("other")]).collect();
     for at in points(floor).into_iter().filter(|at| floor < at.main || at.sub == i64::MAX) {
         for key in &keys {
-            assert_eq!(index.get(key, at), slow.get(key, at), "{key:?} at {at}");
+            assert_eq!(index.get(key, at), reference.get(key, at), "{key:?} at {at}");
         }
     }
     let now = Revision::end_of(100);
-    assert_eq!(index.live(), keys.iter().filter(|key| slow.get(key, now).is_some()).count());
+    assert_eq!(index.live(), keys.iter().filter(|key| reference.get(key, now).is_some()).count());
 }
 
 /// Scans a whole range in steps of these sizes. Returns its keys and its count.
-fn walk(index: &KeyIndex, span: &KeyRange, at: Revision, steps: (usize, usize)) -> (Vec<KeyAt>, usize) {
+fn scan_all(index: &KeyIndex, range: &KeyRange, at: Revision, steps: (usize, usize)) -> (Vec<KeyAt>, usize) {
     let (keys_max, visits_max) = steps;
     let (mut keys, mut after) = (Vec::new(), None::<Bytes>);
     loop {
-        let chunk = index.keys(&Scan { span, at, after: after.as_deref(), keys_max, visits_max });
+        let chunk = index.keys(&Scan { range, at, after: after.as_deref(), keys_max, visits_max });
         assert!(chunk.keys.len() <= keys_max && chunk.visited <= visits_max);
         keys.extend(chunk.keys);
         after = chunk.resume;
@@ -157,7 +158,7 @@ fn walk(index: &KeyIndex, span: &KeyRange, at: Revision, steps: (usize, usize)) 
     }
     let mut count = 0;
     loop {
-        let chunk = index.count(&Scan { span, at, after: after.as_deref(), keys_max, visits_max });
+        let chunk = index.count(&Scan { range, at, after: after.as_deref(), keys_max, visits_max });
         assert!(chunk.visited <= visits_max);
         count += chunk.count;
         after = chunk.resume;
@@ -171,62 +172,62 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn tells_every_key_at_every_point(history in any_history()) {
-        let (index, slow) = build(&history);
-        agrees(&index, &slow, 0);
+    fn lookup_matches_reference_at_every_revision(history in any_history()) {
+        let (index, reference) = build(&history);
+        assert_matches_reference(&index, &reference, 0);
     }
 
     #[test]
-    fn walks_spans_in_steps(
+    fn incremental_scan_matches_reference(
         history in any_history(),
         key in any_key(),
         range_end in any_range_end(),
         main in 1..16i64,
         steps in (1..5usize, 1..5usize),
     ) {
-        let (index, slow) = build(&history);
-        let (span, at) = (KeyRange::parse(&key, &range_end), Revision::end_of(main));
-        let expected = slow.keys(&span, at);
-        let (keys, count) = walk(&index, &span, at, steps);
+        let (index, reference) = build(&history);
+        let (range, at) = (KeyRange::parse(&key, &range_end), Revision::end_of(main));
+        let expected = reference.keys(&range, at);
+        let (keys, count) = scan_all(&index, &range, at, steps);
         prop_assert_eq!(count, expected.len());
         prop_assert_eq!(keys, expected);
     }
 
     #[test]
-    fn is_rebuilt_from_all_rows_as_it_was(history in any_history()) {
-        let (index, slow) = build(&history);
-        prop_assert_eq!(restore(&slow), index);
+    fn index_rebuilt_from_all_rows_equals_original(history in any_history()) {
+        let (index, reference) = build(&history);
+        prop_assert_eq!(restore(&reference), index);
     }
 
     #[test]
-    fn is_rebuilt_from_what_a_compaction_left(history in any_history(), upto in 1..16i64) {
-        let (_, mut slow) = build(&history);
-        let whole = slow.clone();
-        slow.compact(upto);
-        agrees(&restore(&slow), &whole, upto);
+    fn index_rebuilt_after_compaction_matches_reference(history in any_history(), upto in 1..16i64) {
+        let (_, mut reference) = build(&history);
+        let uncompacted = reference.clone();
+        reference.compact(upto);
+        assert_matches_reference(&restore(&reference), &uncompacted, upto);
         // Writes after the restart continue from the restored state.
-        let (mut index, mut whole) = (restore(&slow), whole);
-        let keys: BTreeMap<Bytes, ()> = whole.0.iter().map(|row| (row.key.clone(), ())).collect();
+        let (mut index, mut uncompacted) = (restore(&reference), uncompacted);
+        let keys: BTreeMap<Bytes, ()> = uncompacted.0.iter().map(|row| (row.key.clone(), ())).collect();
         for (sub, key) in keys.keys().enumerate() {
             let at = Revision::new(15, sub as i64);
-            whole.change(at, key, true);
+            uncompacted.change(at, key, true);
             index.put(key, at);
         }
-        agrees(&index, &whole, upto);
+        assert_matches_reference(&index, &uncompacted, upto);
     }
 }
 
 /// Rows for a few keys, with an occasional duplicate revision.
 fn any_rows() -> impl Strategy<Value = Vec<Row>> {
-    let keys = prop::collection::vec(any_alike_key(), 1..16);
+    let keys = prop::collection::vec(any_similar_key(), 1..16);
     let row = (any::<prop::sample::Index>(), prop::option::weighted(0.7, (1..4i64, 1..4i64)), 0..30);
     (keys, prop::collection::vec(row, 0..40)).prop_map(|(keys, rows)| {
         let mut main = 1;
-        let mut of = |(key, put, step): (prop::sample::Index, _, _)| {
+        let mut to_row = |(key, put, step): (prop::sample::Index, _, _)| {
             main += i64::from(0 < step);
             Row { at: Revision::new(main, 0), key: key.get(&keys).clone(), put }
         };
-        rows.into_iter().map(&mut of).collect()
+        rows.into_iter().map(&mut to_row).collect()
     })
 }
 
@@ -234,33 +235,33 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn many_rows_at_once_make_what_they_make_one_by_one(rows in any_rows(), rows_max in 1..20usize) {
+    fn bulk_load_matches_row_by_row_restore(rows in any_rows(), rows_max in 1..20usize) {
         let (mut one_by_one, mut bad) = (KeyIndex::default(), None);
         for row in &rows {
-            if let Err(why) = one_by_one.restore(row.at, row.facts()) {
-                bad.get_or_insert(MisplacedRow { at: row.at, why });
+            if let Err(reason) = one_by_one.restore(row.at, row.metadata()) {
+                bad.get_or_insert(MisplacedRow { at: row.at, reason });
             }
         }
-        match (gather(&rows, rows_max), bad) {
+        match (bulk_load(&rows, rows_max), bad) {
             (Ok(index), None) => prop_assert_eq!(index, one_by_one),
-            (Err(misplaced), Some(_)) => prop_assert_eq!(misplaced.why, BadRow::OutOfOrder),
-            (gathered, bad) => prop_assert!(false, "{:?} {:?}", gathered, bad),
+            (Err(misplaced), Some(_)) => prop_assert_eq!(misplaced.reason, BadRow::OutOfOrder),
+            (loaded, bad) => prop_assert!(false, "{:?} {:?}", loaded, bad),
         }
     }
 }
 
 /// Compacts the index built from `rows` in steps of `work_max`, and returns the dead rows in order. Checks that a
 /// restart after any step would rebuild the same index.
-fn compact(index: &mut KeyIndex, rows: &Slow, upto: i64, work_max: usize) -> Vec<(Revision, RowKind)> {
+fn compact(index: &mut KeyIndex, rows: &Reference, upto: i64, work_max: usize) -> Vec<(Revision, RowKind)> {
     let (mut dead, mut from) = (Vec::new(), None::<Bytes>);
     loop {
-        let swept = index.compact(upto, from.as_deref(), work_max);
-        assert!(swept.visited <= work_max);
-        dead.extend(swept.dead);
-        let mut left = rows.clone();
-        left.0.retain(|row| !dead.iter().any(|(at, _)| *at == row.at));
-        assert_eq!(restore(&left), *index);
-        from = swept.resume;
+        let step = index.compact(upto, from.as_deref(), work_max);
+        assert!(step.visited <= work_max);
+        dead.extend(step.dead);
+        let mut surviving = rows.clone();
+        surviving.0.retain(|row| !dead.iter().any(|(at, _)| *at == row.at));
+        assert_eq!(restore(&surviving), *index);
+        from = step.resume;
         if from.is_none() {
             dead.sort_by_key(|(at, _)| *at);
             return dead;
@@ -276,99 +277,99 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn compacts_in_steps_to_what_a_restart_would_find(
+    fn incremental_compaction_matches_rebuilt_index(
         history in any_history(),
         upto in prop::collection::vec(0..16i64, 1..4),
         work_max in 1..5usize,
     ) {
-        let (mut index, mut slow) = build(&history);
-        let whole = slow.clone();
+        let (mut index, mut reference) = build(&history);
+        let uncompacted = reference.clone();
         let mut floor = 0;
         for upto in upto {
             floor = floor.max(upto);
-            let before = slow.clone();
-            slow.compact(floor);
-            let kept = |row: &&Row| slow.0.iter().any(|other| other.at == row.at);
-            let expected: Vec<_> = before.0.iter().filter(|row| !kept(row)).map(|row| (row.at, kind(row))).collect();
+            let before = reference.clone();
+            reference.compact(floor);
+            let survives = |row: &&Row| reference.0.iter().any(|other| other.at == row.at);
+            let expected: Vec<_> = before.0.iter().filter(|row| !survives(row)).map(|row| (row.at, kind(row))).collect();
             prop_assert_eq!(compact(&mut index, &before, floor, work_max), expected);
-            prop_assert_eq!(&restore(&slow), &index);
-            agrees(&index, &whole, floor);
+            prop_assert_eq!(&restore(&reference), &index);
+            assert_matches_reference(&index, &uncompacted, floor);
         }
     }
 }
 
 #[test]
-fn a_step_ends_with_the_key_whose_rows_fill_it() {
+fn compaction_step_ends_after_key_that_exhausts_budget() {
     let mut index = KeyIndex::default();
     for main in 2..5 {
         for key in [b"a", b"b"] {
             index.put(key, Revision::new(main, 0));
         }
     }
-    let swept = index.compact(9, None, 2);
-    assert_eq!((swept.visited, swept.dead.len(), swept.resume.as_deref()), (1, 2, Some(&b"b"[..])));
-    let swept = index.compact(9, swept.resume.as_deref(), 3);
-    assert_eq!((swept.visited, swept.dead.len(), swept.resume), (1, 2, None));
+    let step = index.compact(9, None, 2);
+    assert_eq!((step.visited, step.dead.len(), step.resume.as_deref()), (1, 2, Some(&b"b"[..])));
+    let step = index.compact(9, step.resume.as_deref(), 3);
+    assert_eq!((step.visited, step.dead.len(), step.resume), (1, 2, None));
 }
 
 #[test]
-fn a_compaction_keeps_a_delete_and_the_put_after_it_in_its_revision() {
-    let (mut index, mut slow) = (KeyIndex::default(), Slow::default());
+fn compaction_keeps_delete_and_put_at_compact_revision() {
+    let (mut index, mut reference) = (KeyIndex::default(), Reference::default());
     for (at, is_put) in [((2, 0), true), ((3, 0), false), ((3, 1), true)] {
         let at = Revision::new(at.0, at.1);
-        slow.change(at, &Bytes::from_static(b"k"), is_put);
+        reference.change(at, &Bytes::from_static(b"k"), is_put);
         if is_put { index.put(b"k", at) } else { index.delete(b"k", at) }
     }
-    assert_eq!(compact(&mut index, &slow, 3, 1), [(Revision::new(2, 0), RowKind::Put)]);
-    assert_eq!((index.live(), index.known()), (1, 1));
-    slow.compact(3);
-    assert_eq!(compact(&mut index, &slow, 4, 1), [(Revision::new(3, 0), RowKind::Tombstone)]);
-    assert_eq!(index.get(b"k", Revision::end_of(4)).map(|facts| facts.version), Some(1));
+    assert_eq!(compact(&mut index, &reference, 3, 1), [(Revision::new(2, 0), RowKind::Put)]);
+    assert_eq!((index.live(), index.indexed()), (1, 1));
+    reference.compact(3);
+    assert_eq!(compact(&mut index, &reference, 4, 1), [(Revision::new(3, 0), RowKind::Tombstone)]);
+    assert_eq!(index.get(b"k", Revision::end_of(4)).map(|metadata| metadata.version), Some(1));
 }
 
 proptest! {
     #[test]
-    fn bounds_hold_what_the_span_contains(
+    fn key_range_bounds_match_contains(
         key in any_key(),
         range_end in any_range_end(),
         after in prop::option::of(any_key()),
         keys in prop::collection::btree_set(any_key(), 0..8),
     ) {
-        let span = KeyRange::parse(&key, &range_end);
+        let range = KeyRange::parse(&key, &range_end);
         let after = after.as_deref();
-        let inside = |key: &&Bytes| span.contains(key) && after.is_none_or(|after| after < key.as_ref());
+        let inside = |key: &&Bytes| range.contains(key) && after.is_none_or(|after| after < key.as_ref());
         let expected: Vec<&Bytes> = keys.iter().filter(inside).collect();
-        let found = span.bounds(after).map_or_else(Vec::new, |bounds| keys.range::<[u8], _>(bounds).collect());
-        prop_assert_eq!(found, expected);
+        let actual = range.bounds(after).map_or_else(Vec::new, |bounds| keys.range::<[u8], _>(bounds).collect());
+        prop_assert_eq!(actual, expected);
     }
 }
 
 #[test]
-fn deleted_and_put_again_in_one_revision() {
+fn delete_and_put_in_one_revision_start_new_generation() {
     let mut index = KeyIndex::default();
     index.put(b"k", Revision::new(2, 0));
     index.delete(b"k", Revision::new(3, 0));
     index.put(b"k", Revision::new(3, 1));
     assert_eq!(index.get(b"k", Revision::new(3, 0)), None);
-    let facts = KeyMetadata { created: 3, modified: Revision::new(3, 1), version: 1 };
-    assert_eq!(index.get(b"k", Revision::end_of(3)), Some(facts));
-    assert_eq!((index.live(), index.known()), (1, 1));
+    let metadata = KeyMetadata { created: 3, modified: Revision::new(3, 1), version: 1 };
+    assert_eq!(index.get(b"k", Revision::end_of(3)), Some(metadata));
+    assert_eq!((index.live(), index.indexed()), (1, 1));
 }
 
 #[test]
-fn a_tombstone_that_comes_first_is_known() {
+fn leading_tombstone_is_indexed() {
     let mut index = KeyIndex::default();
     index.restore(Revision::new(5, 0), RowMetadata::Tombstone { key: b"k" }).expect("a compaction at 5 left it");
-    assert_eq!((index.live(), index.known()), (0, 1));
-    index.restore(Revision::new(6, 0), RowMetadata::Tombstone { key: b"k" }).expect("passed over");
+    assert_eq!((index.live(), index.indexed()), (0, 1));
+    index.restore(Revision::new(6, 0), RowMetadata::Tombstone { key: b"k" }).expect("ignored");
     index.put(b"k", Revision::new(7, 0));
     assert_eq!(index.get(b"k", Revision::end_of(6)), None);
-    let facts = KeyMetadata { created: 7, modified: Revision::new(7, 0), version: 1 };
-    assert_eq!(index.get(b"k", Revision::end_of(7)), Some(facts));
+    let metadata = KeyMetadata { created: 7, modified: Revision::new(7, 0), version: 1 };
+    assert_eq!(index.get(b"k", Revision::end_of(7)), Some(metadata));
 }
 
 #[test]
-fn rows_that_no_history_can_hold_are_told() {
+fn corrupt_rows_are_reported() {
     let mut index = KeyIndex::default();
     let put = RowMetadata::Put { key: b"k", created: 5, version: 1 };
     assert_eq!(index.restore(Revision::new(5, -1), put), Err(BadRow::BadRevision));
@@ -376,9 +377,9 @@ fn rows_that_no_history_can_hold_are_told() {
     assert_eq!(index.restore(Revision::new(5, 0), put), Ok(()));
     assert_eq!(index.restore(Revision::new(5, 0), put), Err(BadRow::OutOfOrder));
     assert_eq!(index.restore(Revision::new(4, 7), put), Err(BadRow::OutOfOrder));
-    let mut gathering = IndexLoader::default();
+    let mut loader = IndexLoader::default();
     let at = Revision::new(5, -1);
-    assert_eq!(gathering.add(at, put), Err(MisplacedRow { at, why: BadRow::BadRevision }));
+    assert_eq!(loader.add(at, put), Err(MisplacedRow { at, reason: BadRow::BadRevision }));
 }
 
 /// Serializes an index into chunks.
@@ -395,40 +396,40 @@ fn pack(index: &KeyIndex, bytes_max: usize) -> Vec<Vec<u8>> {
 }
 
 fn unpack(chunks: &[Vec<u8>]) -> Option<KeyIndex> {
-    chunks.iter().try_fold(IndexUnpacker::default(), |keys, chunk| keys.with(chunk)).map(IndexUnpacker::finish)
+    chunks.iter().try_fold(IndexUnpacker::default(), |keys, chunk| keys.with_chunk(chunk)).map(IndexUnpacker::finish)
 }
 
 proptest! {
     #[test]
-    fn is_unpacked_as_it_was_packed(history in any_history(), upto in 0..16i64, rows in any_rows(), bytes_max in 0..80usize) {
+    fn pack_and_unpack_round_trip(history in any_history(), upto in 0..16i64, rows in any_rows(), bytes_max in 0..80usize) {
         let (mut index, _) = build(&history);
         drop(index.compact(upto, None, usize::MAX));
-        for index in [index].into_iter().chain(gather(&rows, 20)) {
+        for index in [index].into_iter().chain(bulk_load(&rows, 20)) {
             prop_assert_eq!(unpack(&pack(&index, bytes_max)), Some(index));
         }
     }
 
     #[test]
-    fn changed_bytes_are_refused_or_make_an_index_in_order(history in any_history(), at: prop::sample::Index, byte: u8) {
+    fn corrupt_bytes_are_rejected_or_decode_to_sorted_index(history in any_history(), at: prop::sample::Index, byte: u8) {
         let mut chunks = pack(&build(&history).0, usize::MAX);
         prop_assume!(!chunks[0].is_empty());
         *at.get_mut(&mut chunks[0]) = byte;
         if let Some(index) = unpack(&chunks) {
-            let (keys, _) = walk(&index, &KeyRange::all(), Revision::end_of(i64::MAX), (100, 100));
+            let (keys, _) = scan_all(&index, &KeyRange::all(), Revision::end_of(i64::MAX), (100, 100));
             prop_assert!(keys.is_sorted_by(|a, b| a.key < b.key), "{:?}", keys);
         }
     }
 }
 
 #[test]
-fn many_leaves_are_unpacked_and_found_again_but_no_chunks_out_of_order() {
+fn unpack_restores_many_leaves_and_rejects_reordered_chunks() {
     let (mut index, key) = (KeyIndex::default(), |number: i64| format!("/k/{}", number * 7919 % 10_000));
     (1..1_000).for_each(|main| index.put(key(main).as_bytes(), Revision::new(main << 33, 300)));
     let mut chunks = pack(&index, 500);
-    let unpacked = unpack(&chunks).expect("they are whole");
+    let unpacked = unpack(&chunks).expect("the chunks are intact");
     for main in 1..1_000 {
-        let found = unpacked.get(key(main).as_bytes(), Revision::end_of(i64::MAX));
-        assert_eq!(found.map(|facts| facts.modified), Some(Revision::new(main << 33, 300)));
+        let entry = unpacked.get(key(main).as_bytes(), Revision::end_of(i64::MAX));
+        assert_eq!(entry.map(|metadata| metadata.modified), Some(Revision::new(main << 33, 300)));
     }
     chunks.swap(1, 2);
     assert_eq!(unpack(&chunks), None);

@@ -16,7 +16,7 @@ use proptest::prelude::*;
 
 mod support;
 use detcd_tests::apply::store::{Store, bytes, put, range};
-use support::{any_delete, any_put, any_slices, any_txn};
+use support::{any_budgets, any_delete, any_put, any_txn};
 
 fn grant(id: i64, ttl: i64) -> Command {
     Command::LeaseGrant(LeaseGrantRequest { ttl, id: LeaseId(id) })
@@ -27,16 +27,17 @@ fn revoke(id: i64) -> Command {
 }
 
 fn checkpoint(times: &[(i64, i64)]) -> Command {
-    let each = |(id, remaining_ttl): &(i64, i64)| LeaseCheckpoint { id: LeaseId(*id), remaining_ttl: *remaining_ttl };
-    Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: times.iter().map(each).collect() })
+    let to_checkpoint =
+        |(id, remaining_ttl): &(i64, i64)| LeaseCheckpoint { id: LeaseId(*id), remaining_ttl: *remaining_ttl };
+    Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: times.iter().map(to_checkpoint).collect() })
 }
 
-fn refused(rejected: Rejected) -> Outcome {
+fn rejected_outcome(rejected: Rejected) -> Outcome {
     Outcome { reply: Err(rejected), writes: vec![], events: vec![] }
 }
 
 #[test]
-fn a_lease_that_goes_ahead_of_its_keys_leaves_none_attached() {
+fn removing_lease_before_its_keys_detaches_them() {
     let mut table = LeaseTable::default();
     let lease = Write::Lease(LeaseRow { id: LeaseId(5), ttl: 60, remaining: 0 });
     table.on_write(&lease);
@@ -47,7 +48,7 @@ fn a_lease_that_goes_ahead_of_its_keys_leaves_none_attached() {
 }
 
 #[test]
-fn a_grant_is_raised_to_the_least_and_refused_by_etcds_rules() {
+fn grant_applies_minimum_ttl_and_etcd_checks() {
     let mut store = Store::default();
     for (id, ttl, granted) in [(5, 60, 60), (-6, 1, 2), (7, -3, 2), (8, TTL_SECONDS_MAX, TTL_SECONDS_MAX)] {
         let outcome = store.apply(grant(id, ttl), &[1]);
@@ -55,14 +56,14 @@ fn a_grant_is_raised_to_the_least_and_refused_by_etcds_rules() {
         assert_eq!(outcome.reply, Ok(Reply::LeaseGrant(LeaseGranted { id, ttl: granted })));
         assert_eq!(outcome.writes, [Write::Lease(LeaseRow { id, ttl: granted, remaining: 0 })]);
     }
-    assert_eq!((store.current, store.leases.rows().len()), (1, 6), "no revision is spent on a lease");
-    assert_eq!(store.outcome(grant(5, 60), &[1]), refused(Rejected::LeaseExists));
-    assert_eq!(store.outcome(grant(5, TTL_SECONDS_MAX + 1), &[1]), refused(Rejected::LeaseTtlTooLarge));
-    assert_eq!(store.outcome(grant(0, TTL_SECONDS_MAX + 1), &[1]), refused(Rejected::LeaseNotFound));
+    assert_eq!((store.current, store.leases.rows().len()), (1, 6), "a grant creates no revision");
+    assert_eq!(store.outcome(grant(5, 60), &[1]), rejected_outcome(Rejected::LeaseExists));
+    assert_eq!(store.outcome(grant(5, TTL_SECONDS_MAX + 1), &[1]), rejected_outcome(Rejected::LeaseTtlTooLarge));
+    assert_eq!(store.outcome(grant(0, TTL_SECONDS_MAX + 1), &[1]), rejected_outcome(Rejected::LeaseNotFound));
 }
 
 #[test]
-fn a_revocation_deletes_the_keys_in_order_and_in_one_revision() {
+fn revoke_deletes_keys_in_order_in_one_revision() {
     let mut store = Store::default();
     for key in ["c", "a", "b", "d"] {
         store.apply(Command::Put(PutRequest { lease: LeaseId(1), ..put(key, "") }), &[1]);
@@ -75,23 +76,23 @@ fn a_revocation_deletes_the_keys_in_order_and_in_one_revision() {
     let event = |sub, prev| Event { kind: EventKind::Delete, revision: at(sub), prev: Some(Revision::new(prev, 0)) };
     let events = vec![event(0, 3), event(1, 2), event(2, 5)];
     assert_eq!(outcome, Outcome { reply: Ok(Reply::Empty), writes, events });
-    assert_eq!(store.outcome(revoke(1), &[1]), refused(Rejected::LeaseNotFound));
+    assert_eq!(store.outcome(revoke(1), &[1]), rejected_outcome(Rejected::LeaseNotFound));
     let empty = store.apply(revoke(-2), &[1]);
     assert_eq!((empty.writes, store.current), (vec![Write::LeaseRemoved(LeaseId(-2))], 7), "no key, no revision");
 }
 
 #[test]
-fn a_checkpoint_passes_over_what_is_gone() {
+fn checkpoint_skips_missing_leases() {
     let mut store = Store::default();
     let outcome = store.apply(checkpoint(&[(9, 1), (1, 30), (-2, 0)]), &[1]);
     let row = |id, remaining| Write::Lease(LeaseRow { id: LeaseId(id), ttl: 60, remaining });
     assert_eq!(outcome, Outcome { reply: Ok(Reply::Empty), writes: vec![row(1, 30), row(-2, 0)], events: vec![] });
-    let allowances: Vec<_> = store.leases.rows().map(|row| row.allowance()).collect();
-    assert_eq!(allowances, [60, 30]);
+    let remaining_ttls: Vec<_> = store.leases.rows().map(|row| row.remaining_ttl()).collect();
+    assert_eq!(remaining_ttls, [60, 30]);
 }
 
 #[test]
-fn a_key_that_names_a_lease_that_is_not_there_hangs_on_none() {
+fn key_with_unknown_lease_is_not_attached() {
     let mut table = LeaseTable::default();
     table.attach(&bytes("k"), LeaseId(4));
     assert_eq!(table.keys(LeaseId(4), None, usize::MAX), Vec::<Bytes>::new());
@@ -101,14 +102,14 @@ fn a_key_that_names_a_lease_that_is_not_there_hangs_on_none() {
 
 /// Reference implementation: a list of leases, with attachments found by scanning all live keys.
 #[derive(Default)]
-struct Slow {
+struct Reference {
     leases: BTreeMap<LeaseId, (i64, i64)>,
 }
 
-impl Slow {
+impl Reference {
     fn attachments(store: &Store) -> BTreeMap<LeaseId, Vec<Bytes>> {
         let all = range("\0", "\0");
-        let kvs = store.range_at(&all, &ReadPoint::now(store), &[usize::MAX]).expect("lawful").kvs;
+        let kvs = store.range_at(&all, &ReadPoint::now(store), &[usize::MAX]).expect("valid").kvs;
         let mut attached: BTreeMap<LeaseId, Vec<Bytes>> = BTreeMap::new();
         for kv in kvs.into_iter().filter(|kv| kv.lease != LeaseId(0)) {
             attached.entry(kv.lease).or_default().push(kv.key);
@@ -116,7 +117,7 @@ impl Slow {
         attached
     }
 
-    fn play(&mut self, command: &Command) -> Option<Result<(), Rejected>> {
+    fn apply(&mut self, command: &Command) -> Option<Result<(), Rejected>> {
         match command {
             Command::LeaseGrant(LeaseGrantRequest { id, ttl }) => Some(if self.leases.contains_key(id) {
                 Err(Rejected::LeaseExists)
@@ -128,9 +129,9 @@ impl Slow {
                 Some(self.leases.remove(id).map(|_| ()).ok_or(Rejected::LeaseNotFound))
             }
             Command::LeaseCheckpoint(request) => {
-                for each in &request.checkpoints {
-                    if let Some(lease) = self.leases.get_mut(&each.id) {
-                        lease.1 = each.remaining_ttl;
+                for entry in &request.checkpoints {
+                    if let Some(lease) = self.leases.get_mut(&entry.id) {
+                        lease.1 = entry.remaining_ttl;
                     }
                 }
                 Some(Ok(()))
@@ -154,28 +155,28 @@ fn any_command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn the_table_is_what_the_keys_and_the_slow_twin_say(
-        commands in prop::collection::vec((any_command(), any_slices()), 0..40)
+    fn lease_table_matches_keys_and_reference(
+        commands in prop::collection::vec((any_command(), any_budgets()), 0..40)
     ) {
         let mut store = Store::default();
-        let mut slow = Slow { leases: [(LeaseId(1), (60, 0)), (LeaseId(-2), (60, 0))].into() };
-        for (command, slices) in commands {
-            let before = Slow::attachments(&store);
-            let outcome = store.apply(command.clone(), &slices);
-            if let Some(expected) = slow.play(&command) {
+        let mut reference = Reference { leases: [(LeaseId(1), (60, 0)), (LeaseId(-2), (60, 0))].into() };
+        for (command, budgets) in commands {
+            let before = Reference::attachments(&store);
+            let outcome = store.apply(command.clone(), &budgets);
+            if let Some(expected) = reference.apply(&command) {
                 prop_assert_eq!(outcome.reply.map(|_| ()), expected, "{:?}", command);
             }
             let rows: BTreeMap<_, _> = store.leases.rows().map(|row| (row.id, (row.ttl, row.remaining))).collect();
-            prop_assert_eq!(&rows, &slow.leases);
-            let attached = Slow::attachments(&store);
+            prop_assert_eq!(&rows, &reference.leases);
+            let attached = Reference::attachments(&store);
             for id in [1, -2, 9].map(LeaseId) {
                 let expected = attached.get(&id).cloned().unwrap_or_default();
                 prop_assert_eq!(store.leases.keys(id, None, usize::MAX), expected);
             }
             if let Command::LeaseRevoke(LeaseRevokeRequest { id }) = command {
-                let gone = before.get(&id).map_or(0, Vec::len);
-                prop_assert_eq!(outcome.events.len(), if rows.contains_key(&id) { 0 } else { gone });
-                prop_assert!(!attached.contains_key(&id), "keys go with their lease");
+                let deleted = before.get(&id).map_or(0, Vec::len);
+                prop_assert_eq!(outcome.events.len(), if rows.contains_key(&id) { 0 } else { deleted });
+                prop_assert!(!attached.contains_key(&id), "keys are deleted with their lease");
             }
         }
     }

@@ -9,9 +9,9 @@ use detcd_core::reply::Rejected;
 use proptest::prelude::*;
 
 mod support;
-use detcd_tests::apply::slow::{self, History, State};
+use detcd_tests::apply::reference_kv::{self, History, State};
 use detcd_tests::apply::store::{Store, bytes, put, range};
-use support::{any_range, any_slices, any_txn};
+use support::{any_budgets, any_range, any_txn};
 
 /// A store with some history, and a full copy of each of its states.
 fn build(transactions: Vec<TxnRequest>) -> (Store, History) {
@@ -32,8 +32,8 @@ fn state(store: &Store) -> State {
     let mut state = State::new();
     for kv in store.rows.values() {
         // The index decides whether a row is its key's current one.
-        let facts = store.index.get(&kv.key, detcd_core::ids::Revision::end_of(store.current));
-        if facts.is_some_and(|facts| store.rows[&facts.modified] == *kv) {
+        let metadata = store.index.get(&kv.key, detcd_core::ids::Revision::end_of(store.current));
+        if metadata.is_some_and(|metadata| store.rows[&metadata.modified] == *kv) {
             state.insert(kv.key.clone(), kv.clone());
         }
     }
@@ -41,14 +41,14 @@ fn state(store: &Store) -> State {
 }
 
 /// Reads a whole stream and merges its chunks as a client does.
-fn stream(store: &Store, request: &RangeRequest, chunks: &[usize], slices: &[usize]) -> Result<RangeReply, Rejected> {
+fn stream(store: &Store, request: &RangeRequest, chunks: &[usize], budgets: &[usize]) -> Result<RangeReply, Rejected> {
     let mut read = StreamRead::new(request, &ReadPoint::now(store))?;
-    let (mut chunks, mut slices) =
-        (detcd_tests::apply::store::Slices::new(chunks), detcd_tests::apply::store::Slices::new(slices));
+    let (mut chunks, mut budgets) =
+        (detcd_tests::apply::store::Slices::new(chunks), detcd_tests::apply::store::Slices::new(budgets));
     let mut keys_max = chunks.step();
     let mut merged = RangeReply::default();
     loop {
-        match read.advance(store, keys_max, slices.step()).expect("every row is there") {
+        match read.advance(store, keys_max, budgets.step()).expect("all rows exist") {
             Progress::More => {}
             Progress::Rejected(rejected) => return Err(rejected),
             Progress::Done(chunk) => {
@@ -88,34 +88,34 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
 
     #[test]
-    fn answers_as_the_slow_twin(
+    fn range_matches_reference(
         transactions in prop::collection::vec(any_txn(), 0..7),
         requests in prop::collection::vec(any_range(), 8),
         compacted in prop_oneof![Just(-1i64), 0..8i64],
-        slices in any_slices(),
+        budgets in any_budgets(),
     ) {
         let (mut store, mut history) = build(transactions);
         store.compacted = compacted.min(store.current);
         history.compacted = store.compacted;
         for request in requests {
             let point = ReadPoint::now(&store);
-            prop_assert_eq!(store.range_at(&request, &point, &slices), history.range(&request), "{:?}", request);
+            prop_assert_eq!(store.range_at(&request, &point, &budgets), history.range(&request), "{:?}", request);
         }
     }
 
     #[test]
-    fn streams_what_a_range_answers(
+    fn stream_matches_range(
         transactions in prop::collection::vec(any_txn(), 0..7),
         request in any_stream(),
-        chunks in any_slices(),
-        slices in any_slices(),
+        chunks in any_budgets(),
+        budgets in any_budgets(),
     ) {
         let (store, history) = build(transactions);
         let filters = [&request.min_mod_revision, &request.max_mod_revision, &request.min_create_revision];
-        let natural = request.sort_order == SortOrder::None
+        let is_key_order = request.sort_order == SortOrder::None
             || (request.sort_order == SortOrder::Ascend && request.sort_target == SortTarget::Key);
-        let streamed = stream(&store, &request, &chunks, &slices);
-        if !natural {
+        let streamed = stream(&store, &request, &chunks, &budgets);
+        if !is_key_order {
             prop_assert_eq!(streamed, Err(Rejected::StreamSort));
         } else if filters.iter().any(|filter| **filter != 0) || request.max_create_revision != 0 {
             prop_assert_eq!(streamed, Err(Rejected::StreamFilter));
@@ -132,13 +132,13 @@ proptest! {
                 prop_assert_eq!(streamed.map(keys), by_key.map(keys));
             }
             let unlimited = RangeRequest { limit: 0, ..request };
-            prop_assert_eq!(stream(&store, &unlimited, &[1000], &slices), history.range(&unlimited));
+            prop_assert_eq!(stream(&store, &unlimited, &[1000], &budgets), history.range(&unlimited));
         }
     }
 }
 
 /// A store with `n` keys whose values sort differently from the keys.
-fn many(n: u64) -> Store {
+fn store_with_keys(n: u64) -> Store {
     let mut store = Store::default();
     for i in 0..n {
         store.put(&format!("key{:05}", i * 7919 % n), &format!("{:05}", i * 31 % 97));
@@ -147,8 +147,8 @@ fn many(n: u64) -> Store {
 }
 
 #[test]
-fn sorts_more_candidates_than_it_holds() {
-    let store = many(5000);
+fn sorted_range_with_more_candidates_than_limit_matches_reference() {
+    let store = store_with_keys(5000);
     let state = state(&store);
     for (target, order) in [(3, 2), (4, 1), (4, 2), (2, 0), (1, 2), (0, 2)] {
         for limit in [1, 10, 700, 4999, 5000] {
@@ -160,13 +160,13 @@ fn sorts_more_candidates_than_it_holds() {
                 ..range("key", "\0")
             };
             let reply = store.range_at(&request, &ReadPoint::now(&store), &[333]);
-            assert_eq!(reply, Ok(slow::range(&state, &request, store.current)), "{request:?}");
+            assert_eq!(reply, Ok(reference_kv::range(&state, &request, store.current)), "{request:?}");
         }
     }
 }
 
 #[test]
-fn a_limit_without_order_sorts_only_the_first_keys() {
+fn limit_without_sort_order_sorts_only_first_keys() {
     let mut store = Store::default();
     for (key, value) in [("a", "3"), ("b", "2"), ("c", "1"), ("d", "0")] {
         store.put(key, value);
@@ -178,8 +178,8 @@ fn a_limit_without_order_sorts_only_the_first_keys() {
 }
 
 #[test]
-fn a_compaction_that_passes_the_read_ends_it() {
-    let mut store = many(20);
+fn compaction_past_read_revision_fails_read() {
+    let mut store = store_with_keys(20);
     let request = RangeRequest { revision: 10, ..range("key", "\0") };
     let point = ReadPoint::now(&store);
     let mut read = detcd_core::mvcc::RangeRead::new(&request, &point).expect("not compacted yet");
@@ -188,17 +188,17 @@ fn a_compaction_that_passes_the_read_ends_it() {
     store.compacted = 10;
     assert_eq!(read.advance(&store, 3), Ok(Progress::More), "the compacted revision itself stays readable");
     store.compacted = 11;
-    store.rows.clear(); // missing rows are then no fault
+    store.rows.clear(); // missing rows are then not a fault
     assert_eq!(read.advance(&store, 300), Ok(Progress::Rejected(Rejected::Compacted)));
     assert_eq!(stream.advance(&store, 2, 300), Ok(Progress::Rejected(Rejected::Compacted)));
 }
 
 #[test]
-fn a_row_takes_more_of_a_step_than_a_key_without_one() {
-    let store = many(400);
+fn reading_rows_costs_more_budget_than_keys_only() {
+    let store = store_with_keys(400);
     let steps = |request: &RangeRequest| {
         let mut read = detcd_core::mvcc::RangeRead::new(request, &ReadPoint::now(&store)).expect("readable");
-        (1..).find(|_| read.advance(&store, 100) != Ok(Progress::More)).expect("it ends")
+        (1..).find(|_| read.advance(&store, 100) != Ok(Progress::More)).expect("the read completes")
     };
     assert_eq!(steps(&RangeRequest { keys_only: true, ..range("key", "\0") }), 4);
     assert_eq!(steps(&range("key", "\0")), 400_usize.div_ceil(13));
@@ -210,14 +210,14 @@ fn a_row_takes_more_of_a_step_than_a_key_without_one() {
 }
 
 /// The results taken after each step, and the final reply.
-fn in_steps(store: &Store, request: &RangeRequest, budget: usize) -> (Vec<Vec<KeyValue>>, RangeReply) {
+fn read_in_steps(store: &Store, request: &RangeRequest, budget: usize) -> (Vec<Vec<KeyValue>>, RangeReply) {
     let mut read = detcd_core::mvcc::RangeRead::new(request, &ReadPoint::now(store)).expect("readable");
-    let mut taken = Vec::new();
+    let mut partial_results = Vec::new();
     loop {
-        match read.advance(store, budget).expect("all rows are there") {
-            Progress::More => taken.push(read.take_results()),
-            Progress::Done(reply) => return (taken, reply),
-            Progress::Rejected(why) => panic!("{why:?}"),
+        match read.advance(store, budget).expect("all rows exist") {
+            Progress::More => partial_results.push(read.take_results()),
+            Progress::Done(reply) => return (partial_results, reply),
+            Progress::Rejected(reason) => panic!("{reason:?}"),
         }
     }
 }
@@ -232,7 +232,7 @@ fn large_values() -> Store {
 }
 
 #[test]
-fn large_values_end_a_step_early_and_none_is_lost() {
+fn large_values_end_step_early_without_losing_results() {
     let store = large_values();
     let orders = [
         (SortTarget::Key, SortOrder::None),
@@ -242,16 +242,16 @@ fn large_values_end_a_step_early_and_none_is_lost() {
     for (sort_target, sort_order) in orders {
         for limit in [0, 1, 2, 5, 12] {
             let request = RangeRequest { sort_target, sort_order, limit, ..range("key", "\0") };
-            let (taken, mut reply) = in_steps(&store, &request, 1000);
-            assert!(taken.iter().chain([&reply.kvs]).all(|of_step| of_step.len() <= 2), "{request:?}");
-            reply.kvs.splice(..0, taken.concat());
-            assert!(reply == slow::range(&state(&store), &request, store.current), "{request:?}");
+            let (partial_results, mut reply) = read_in_steps(&store, &request, 1000);
+            assert!(partial_results.iter().chain([&reply.kvs]).all(|kvs| kvs.len() <= 2), "{request:?}");
+            reply.kvs.splice(..0, partial_results.concat());
+            assert!(reply == reference_kv::range(&state(&store), &request, store.current), "{request:?}");
         }
     }
 }
 
 #[test]
-fn values_that_wait_to_be_sorted_are_held() {
+fn candidate_values_count_as_held_bytes() {
     let store = large_values();
     let (sort_target, sort_order) = (SortTarget::Value, SortOrder::Ascend);
     let request = RangeRequest { sort_target, sort_order, limit: 3, keys_only: true, ..range("key", "\0") };
@@ -264,28 +264,28 @@ fn values_that_wait_to_be_sorted_are_held() {
 }
 
 #[test]
-fn results_that_were_taken_on_the_way_and_the_reply_are_the_whole() {
-    let store = many(400);
+fn partial_results_and_reply_form_full_result() {
+    let store = store_with_keys(400);
     for (sort_order, limit) in [(SortOrder::None, 0), (SortOrder::None, 150), (SortOrder::Descend, 150)] {
         let request = RangeRequest { sort_order, limit, ..range("key", "\0") };
-        let (taken, mut reply) = in_steps(&store, &request, 100);
-        assert!(reply.kvs.len() <= 13, "no more than the last step has read");
-        reply.kvs.splice(..0, taken.concat());
+        let (partial_results, mut reply) = read_in_steps(&store, &request, 100);
+        assert!(reply.kvs.len() <= 13, "the reply holds only the last step's results");
+        reply.kvs.splice(..0, partial_results.concat());
         assert_eq!(Ok(reply), store.range(&request));
     }
 }
 
 #[test]
-fn a_missing_row_is_a_fault() {
-    let mut store = many(3);
+fn missing_row_is_a_fault() {
+    let mut store = store_with_keys(3);
     let at = *store.rows.keys().next().expect("a row");
     store.rows.remove(&at);
     let mut read = detcd_core::mvcc::RangeRead::new(&range("key", "\0"), &ReadPoint::now(&store)).expect("readable");
-    assert_eq!(read.advance(&store, 300), Err(detcd_tests::apply::store::Missing(at)));
+    assert_eq!(read.advance(&store, 300), Err(detcd_tests::apply::store::MissingRow(at)));
 }
 
 #[test]
-fn unknown_orders_are_refused() {
+fn unknown_sort_options_are_rejected() {
     let order = RangeRequest { sort_order: SortOrder::from_number(3), ..range("k", "") };
     let target = RangeRequest { sort_target: SortTarget::from_number(-1), ..range("k", "") };
     for request in [order, target] {

@@ -8,40 +8,40 @@ use detcd_core::command::{
 use detcd_core::ids::{LeaseId, Revision};
 use detcd_core::mvcc::KeyValue;
 use detcd_core::reply::{OpReply, Rejected, Reply};
-use detcd_tests::apply::slow_txn::{Told, changes, slowly, tell};
+use detcd_tests::apply::reference_txn::{Kv, changes, resolve_reply, run_reference_txn};
 use proptest::prelude::*;
 
 mod support;
-use detcd_tests::apply::slow::History;
+use detcd_tests::apply::reference_kv::History;
 use detcd_tests::apply::store::{Store, bytes, delete, put, range};
-use support::{any_slices, any_txn};
+use support::{any_budgets, any_txn};
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn answer_and_write_as_the_slow_twin(
+    fn txn_replies_and_writes_match_reference(
         txns in prop::collection::vec(any_txn(), 1..10),
         compacted in -1..6i64,
-        slices in any_slices(),
+        budgets in any_budgets(),
     ) {
         let (mut store, mut history) = (Store::default(), History::default());
         for txn in txns {
             store.compacted = compacted.min(store.current);
             history.compacted = store.compacted;
             let leases = store.leases.rows().map(|row| row.id).collect();
-            let (told, changed, state) = slowly(&history, &leases, &txn);
-            let outcome = store.apply(Command::Txn(txn.clone()), &slices);
-            prop_assert_eq!(changes(&store, &outcome), changed, "{:?}", txn);
+            let (expected_reply, expected_changes, state) = run_reference_txn(&history, &leases, &txn);
+            let outcome = store.apply(Command::Txn(txn.clone()), &budgets);
+            prop_assert_eq!(changes(&store, &outcome), expected_changes, "{:?}", txn);
             if !outcome.writes.is_empty() {
                 history.states.push(state);
             }
             prop_assert_eq!(store.current, history.current());
-            let answer = outcome.reply.map(|reply| match reply {
-                Reply::Txn(reply) => tell(&store, &reply, &slices),
-                reply => panic!("not about a transaction: {reply:?}"),
+            let actual_reply = outcome.reply.map(|reply| match reply {
+                Reply::Txn(reply) => resolve_reply(&store, &reply, &budgets),
+                reply => panic!("not a transaction reply: {reply:?}"),
             });
-            prop_assert_eq!(answer, told, "{:?}", txn);
+            prop_assert_eq!(actual_reply, expected_reply, "{:?}", txn);
             // Compare the store's full contents.
             let all = store.range(&range("\0", "\0")).expect("readable").kvs;
             prop_assert_eq!(all, history.states.last().expect("a state").values().cloned().collect::<Vec<_>>());
@@ -49,16 +49,16 @@ proptest! {
     }
 
     #[test]
-    fn come_to_the_same_in_slices_of_any_size(
+    fn txn_outcome_is_independent_of_step_size(
         txns in prop::collection::vec(any_txn(), 1..6),
-        slices in any_slices(),
+        budgets in any_budgets(),
     ) {
         let mut store = Store::default();
         for txn in txns {
-            let whole = store.outcome(Command::Txn(txn.clone()), &[usize::MAX]);
-            prop_assert_eq!(&store.outcome(Command::Txn(txn.clone()), &slices), &whole);
-            prop_assert_eq!(&store.outcome(Command::Txn(txn), &[1]), &whole);
-            store.carry_out(&whole);
+            let expected = store.outcome(Command::Txn(txn.clone()), &[usize::MAX]);
+            prop_assert_eq!(&store.outcome(Command::Txn(txn.clone()), &budgets), &expected);
+            prop_assert_eq!(&store.outcome(Command::Txn(txn), &[1]), &expected);
+            store.apply_outcome(&expected);
         }
     }
 }
@@ -72,7 +72,7 @@ fn compare(result: CompareResult, key: &str, operand: CompareOperand) -> Compare
 }
 
 #[test]
-fn a_key_put_and_deleted_in_one_transaction_is_gone_and_both_tell_what_was_before() {
+fn put_then_delete_in_txn_removes_key_and_both_events_have_original_prev() {
     let mut store = Store::default();
     store.put("k", "old");
     let outcome = store.apply(txn(vec![Op::Put(put("k", "new")), Op::DeleteRange(delete("k", "\0"))]), &[1]);
@@ -80,13 +80,13 @@ fn a_key_put_and_deleted_in_one_transaction_is_gone_and_both_tell_what_was_befor
     let prevs: Vec<_> = outcome.events.iter().map(|event| (event.revision, event.prev)).collect();
     assert_eq!(prevs, [(Revision::new(3, 0), old), (Revision::new(3, 1), old)]);
     assert_eq!(store.range(&range("k", "")).expect("readable").kvs, []);
-    let Ok(Reply::Txn(reply)) = outcome.reply else { panic!("was accepted") };
+    let Ok(Reply::Txn(reply)) = outcome.reply else { panic!("expected a txn reply") };
     let OpReply::DeleteRange(deleted) = &reply.responses[1] else { panic!("a delete") };
-    assert_eq!(deleted.prev, [Revision::new(3, 0)], "the answer tells what the delete itself met");
+    assert_eq!(deleted.prev, [Revision::new(3, 0)], "the reply has the row that the delete saw");
 }
 
 #[test]
-fn a_key_deleted_and_put_again_in_one_transaction_begins_a_new_life() {
+fn delete_then_put_in_txn_starts_new_generation() {
     let mut store = Store::default();
     store.put("k", "1");
     store.put("k", "2");
@@ -97,7 +97,7 @@ fn a_key_deleted_and_put_again_in_one_transaction_begins_a_new_life() {
 }
 
 #[test]
-fn a_refused_transaction_leaves_nothing() {
+fn rejected_txn_writes_nothing() {
     let mut store = Store::default();
     store.put("k", "v");
     let missing_lease = PutRequest { lease: LeaseId(9), ..put("z", "") };
@@ -113,7 +113,7 @@ fn a_refused_transaction_leaves_nothing() {
 }
 
 #[test]
-fn a_missing_lease_wins_over_a_missing_key() {
+fn missing_lease_takes_precedence_over_missing_key() {
     let put = PutRequest { lease: LeaseId(9), ignore_value: true, ..put("k", "") };
     let mut store = Store::default();
     assert_eq!(store.outcome(Command::Put(put.clone()), &[1]).reply, Err(Rejected::LeaseNotFound));
@@ -121,30 +121,30 @@ fn a_missing_lease_wins_over_a_missing_key() {
 }
 
 #[test]
-fn a_value_compared_on_a_missing_key_never_holds() {
+fn value_compare_on_missing_key_always_fails() {
     let store = Store::default();
     for result in (0..4).map(CompareResult::from_number).chain([CompareResult::Unknown(9)]) {
         let request = TxnRequest {
             compare: vec![compare(result, "k", CompareOperand::Value(bytes("")))],
             ..TxnRequest::default()
         };
-        let Ok(Reply::Txn(reply)) = store.outcome(Command::Txn(request), &[1]).reply else { panic!("was accepted") };
+        let Ok(Reply::Txn(reply)) = store.outcome(Command::Txn(request), &[1]).reply else { panic!("no txn reply") };
         assert!(!reply.succeeded, "{result:?}");
         assert_eq!(reply.revision, 1);
     }
 }
 
 #[test]
-fn a_range_inside_reads_what_was_written_before_it_and_not_after() {
+fn range_in_txn_sees_only_earlier_writes() {
     let mut store = Store::default();
     let read = || Op::Range(range("a", "\0"));
     let write = |key| Op::Put(put(key, ""));
     let outcome = store.apply(txn(vec![read(), write("a"), read(), write("b"), read()]), &[usize::MAX]);
-    let Ok(Reply::Txn(reply)) = outcome.reply else { panic!("was accepted") };
-    let Told::Txn { responses, .. } = tell(&store, &reply, &[1]) else { panic!("a transaction") };
+    let Ok(Reply::Txn(reply)) = outcome.reply else { panic!("expected a txn reply") };
+    let Kv::Txn { responses, .. } = resolve_reply(&store, &reply, &[1]) else { panic!("a transaction") };
     let counts: Vec<(i64, i64)> = responses
         .iter()
-        .filter_map(|told| if let Told::Range(reply) = told { Some((reply.count, reply.revision)) } else { None })
+        .filter_map(|response| if let Kv::Range(reply) = response { Some((reply.count, reply.revision)) } else { None })
         .collect();
     assert_eq!(counts, [(0, 1), (1, 2), (2, 2)]);
 }

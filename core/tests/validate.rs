@@ -15,10 +15,10 @@ use detcd_tests::apply::store::{bytes, delete, put, range};
 use support::any_txn;
 
 /// The keys put and the intervals deleted.
-type Written = (BTreeSet<Bytes>, Vec<(Bytes, Bytes)>);
+type WriteSet = (BTreeSet<Bytes>, Vec<(Bytes, Bytes)>);
 
 /// Reference implementation: the keys that a list of operations would put, and the intervals that it would delete.
-fn slow_keys(ops: &[Op]) -> Result<Written, Rejected> {
+fn reference_write_set(ops: &[Op]) -> Result<WriteSet, Rejected> {
     let covers = |dels: &[(Bytes, Bytes)], key: &Bytes| dels.iter().any(|(first, end)| first <= key && key < end);
     let (mut puts, mut dels) = (BTreeSet::new(), Vec::new());
     for op in ops {
@@ -29,8 +29,8 @@ fn slow_keys(ops: &[Op]) -> Result<Written, Rejected> {
     }
     for op in ops {
         let Op::Txn(inner) = op else { continue };
-        let (then_puts, then_dels) = slow_keys(&inner.success)?;
-        let (else_puts, else_dels) = slow_keys(&inner.failure)?;
+        let (then_puts, then_dels) = reference_write_set(&inner.success)?;
+        let (else_puts, else_dels) = reference_write_set(&inner.failure)?;
         if then_puts.iter().chain(&else_puts).any(|key| puts.contains(key) || covers(&dels, key)) {
             return Err(Rejected::DuplicateKey);
         }
@@ -63,8 +63,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, ..ProptestConfig::default() })]
 
     #[test]
-    fn finds_keys_written_twice_as_the_slow_twin(txn in any_txn().prop_map(plain)) {
-        let expected = slow_keys(&txn.success).and_then(|_| slow_keys(&txn.failure)).map(|_| ());
+    fn duplicate_key_check_matches_reference(txn in any_txn().prop_map(plain)) {
+        let expected = reference_write_set(&txn.success).and_then(|_| reference_write_set(&txn.failure)).map(|_| ());
         prop_assert_eq!(validate::txn(&txn, 128), expected);
     }
 }
@@ -78,7 +78,7 @@ fn failure(ops: Vec<Op>) -> TxnRequest {
 }
 
 #[test]
-fn puts_that_contradict_themselves() {
+fn invalid_puts_and_deletes_are_rejected() {
     assert_eq!(validate::put(&put("", "v")), Err(Rejected::EmptyKey));
     let value = PutRequest { ignore_value: true, ignore_lease: true, lease: LeaseId(1), ..put("k", "v") };
     assert_eq!(validate::put(&value), Err(Rejected::ValueProvided));
@@ -90,13 +90,13 @@ fn puts_that_contradict_themselves() {
 }
 
 #[test]
-fn transactions_are_checked_from_the_outside_in_and_both_branches() {
-    let unnamed = Compare::default();
+fn txn_is_validated_outside_in_and_in_both_branches() {
+    let keyless = Compare::default();
     let ops = |n| vec![Op::Put(put("", "")); n];
     for (txn, ops_max, expected) in [
-        (TxnRequest { compare: vec![unnamed.clone(); 3], success: ops(1), failure: vec![] }, 2, Rejected::TooManyOps),
+        (TxnRequest { compare: vec![keyless.clone(); 3], success: ops(1), failure: vec![] }, 2, Rejected::TooManyOps),
         (
-            TxnRequest { compare: vec![unnamed.clone()], success: vec![Op::Empty], failure: vec![] },
+            TxnRequest { compare: vec![keyless.clone()], success: vec![Op::Empty], failure: vec![] },
             2,
             Rejected::EmptyKey,
         ),
@@ -120,7 +120,7 @@ fn transactions_are_checked_from_the_outside_in_and_both_branches() {
 }
 
 #[test]
-fn which_writes_conflict() {
+fn conflicting_writes_in_txn_are_rejected() {
     let put_k = || Op::Put(put("k", ""));
     let del = |first, end| Op::DeleteRange(delete(first, end));
     let both = TxnRequest { success: vec![put_k()], failure: vec![put_k()], ..TxnRequest::default() };
@@ -145,7 +145,7 @@ fn which_writes_conflict() {
 
 /// A pairwise check would not finish this test.
 #[test]
-fn a_hostile_transaction_is_checked_in_near_linear_time() {
+fn hostile_txn_is_validated_in_near_linear_time() {
     let key = |i: u32| format!("{i:08}");
     let deletes = (0..60_000).map(|i| Op::DeleteRange(delete(&key(2 * i), "")));
     let puts = (0..60_000).map(|i| Op::Put(put(&key(2 * i + 1), "")));
@@ -156,12 +156,12 @@ fn a_hostile_transaction_is_checked_in_near_linear_time() {
 }
 
 #[test]
-fn which_transactions_only_read() {
-    let local = Op::Range(detcd_core::command::RangeRequest { serializable: true, ..range("k", "") });
-    let linear = Op::Range(range("k", ""));
-    let asked = |ops: Vec<Op>| (failure(ops.clone()).is_read_only(), success(ops).is_serializable());
-    assert_eq!(asked(vec![]), (true, true));
-    assert_eq!(asked(vec![local.clone()]), (true, true));
-    assert_eq!(asked(vec![local.clone(), linear]), (true, false));
-    assert_eq!(asked(vec![local, Op::Txn(TxnRequest::default())]), (false, false));
+fn txn_is_classified_as_read_only_and_serializable() {
+    let serializable_range = Op::Range(detcd_core::command::RangeRequest { serializable: true, ..range("k", "") });
+    let linearizable_range = Op::Range(range("k", ""));
+    let classify = |ops: Vec<Op>| (failure(ops.clone()).is_read_only(), success(ops).is_serializable());
+    assert_eq!(classify(vec![]), (true, true));
+    assert_eq!(classify(vec![serializable_range.clone()]), (true, true));
+    assert_eq!(classify(vec![serializable_range.clone(), linearizable_range]), (true, false));
+    assert_eq!(classify(vec![serializable_range, Op::Txn(TxnRequest::default())]), (false, false));
 }

@@ -34,67 +34,67 @@ fn range() -> impl Strategy<Value = KeyRange> {
 
 proptest! {
     #[test]
-    fn the_interval_tree_finds_what_a_list_finds(
+    fn interval_tree_matches_linear_search(
         steps in prop::collection::vec((range(), any::<bool>()), 1..200),
         probes in prop::collection::vec(key(), 10),
     ) {
         let (mut tree, mut list) = (Intervals::default(), Vec::<(KeyRange, u64)>::new());
-        for (number, (span, adds)) in (1_u64..).zip(steps) {
-            let known = list.iter().position(|(other, _)| *other == span);
-            prop_assert_eq!(tree.get(&span), known.map(|place| list[place].1));
-            match known {
-                Some(place) if !adds => {
-                    list.remove(place);
+        for (number, (span, is_insert)) in (1_u64..).zip(steps) {
+            let existing = list.iter().position(|(other, _)| *other == span);
+            prop_assert_eq!(tree.get(&span), existing.map(|index| list[index].1));
+            match existing {
+                Some(index) if !is_insert => {
+                    list.remove(index);
                     tree.remove(&span);
                 }
-                None if adds => {
+                None if is_insert => {
                     tree.insert(&span, number);
                     list.push((span, number));
                 }
                 _ => {}
             }
             for probe in &probes {
-                let mut found = BTreeSet::new();
-                tree.stab(probe, &mut |number| assert!(found.insert(number)));
+                let mut actual = BTreeSet::new();
+                tree.stab(probe, &mut |number| assert!(actual.insert(number)));
                 let expected = list.iter().filter(|(span, _)| span.contains(probe)).map(|(_, number)| *number).collect();
-                prop_assert_eq!(found, expected);
+                prop_assert_eq!(actual, expected);
             }
         }
     }
 
     #[test]
-    fn fragments_are_etcds(
-        events in prop::collection::vec(1_usize..60, 0..30), whole in 0_usize..30, limit in 1_usize..120,
+    fn fragmentation_matches_etcd(
+        events in prop::collection::vec(1_usize..60, 0..30), whole_overhead in 0_usize..30, limit in 1_usize..120,
     ) {
-        let piece = whole + 2;
-        prop_assert_eq!(fragment::pieces(&events, whole, piece, limit), pieces_slow(&events, whole, piece, limit));
+        let fragment_overhead = whole_overhead + 2;
+        prop_assert_eq!(fragment::fragment_counts(&events, whole_overhead, fragment_overhead, limit), reference_fragments(&events, whole_overhead, fragment_overhead, limit));
     }
 }
 
 /// Reference implementation that mirrors etcd's loop: add an event, and remove it again if the fragment reached the
 /// limit.
-fn pieces_slow(events: &[usize], whole: usize, piece: usize, limit: usize) -> Vec<usize> {
-    if whole + events.iter().sum::<usize>() < limit || events.len() < 2 {
+fn reference_fragments(events: &[usize], whole_overhead: usize, fragment_overhead: usize, limit: usize) -> Vec<usize> {
+    if whole_overhead + events.iter().sum::<usize>() < limit || events.len() < 2 {
         return vec![events.len()];
     }
-    let (mut done, mut pieces) = (0, Vec::new());
-    while done < events.len() {
+    let (mut consumed, mut fragments) = (0, Vec::new());
+    while consumed < events.len() {
         let mut current: Vec<usize> = Vec::new();
-        for event in &events[done..] {
+        for event in &events[consumed..] {
             current.push(*event);
-            if current.len() > 1 && piece + current.iter().sum::<usize>() >= limit {
+            if current.len() > 1 && fragment_overhead + current.iter().sum::<usize>() >= limit {
                 current.pop();
                 break;
             }
         }
-        done += current.len();
-        pieces.push(current.len());
+        consumed += current.len();
+        fragments.push(current.len());
     }
-    pieces
+    fragments
 }
 
 #[test]
-fn the_interval_tree_stays_flat() {
+fn interval_tree_stays_balanced() {
     let mut tree = Intervals::default();
     let span = |number: u32| KeyRange::parse(&Bytes::from(number.to_be_bytes().to_vec()), &Bytes::from_static(b"\0"));
     for number in 1..10_000 {
@@ -109,7 +109,7 @@ fn the_interval_tree_stays_flat() {
 
 /// One step of a generated scenario.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Write(Vec<(Bytes, EventKind)>),
     /// Sends new revisions to synced watchers. `Overflow` instead tells them that the window dropped those revisions.
     Advance,
@@ -148,37 +148,39 @@ enum Act {
 
 const STREAMS: u64 = 3;
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     let kind = prop_oneof![3 => Just(EventKind::Put), 1 => Just(EventKind::Delete)];
     let filter = (any::<bool>(), any::<bool>(), any::<bool>());
-    let filter =
-        filter.prop_map(|(some, no_put, no_delete)| Filter { no_put: some && no_put, no_delete: some && no_delete });
+    let filter = filter.prop_map(|(is_filtered, no_put, no_delete)| Filter {
+        no_put: is_filtered && no_put,
+        no_delete: is_filtered && no_delete,
+    });
     let id = prop_oneof![2 => Just(0_i64), 1 => -1_i64..4];
     prop_oneof![
-        8 => prop::collection::vec((key(), kind), 1..4).prop_map(Act::Write),
-        6 => Just(Act::Advance),
-        1 => Just(Act::Overflow),
+        8 => prop::collection::vec((key(), kind), 1..4).prop_map(Action::Write),
+        6 => Just(Action::Advance),
+        1 => Just(Action::Overflow),
         6 => (0..STREAMS, id, key(), range_end(), prop_oneof![Just(0), -1_i64..40], filter, any::<bool>()).prop_map(
-            |(stream, id, key, range_end, start, filter, progress)| Act::Create { stream, id, key, range_end, start, filter, progress }
+            |(stream, id, key, range_end, start, filter, progress)| Action::Create { stream, id, key, range_end, start, filter, progress }
         ),
-        1 => (0..STREAMS, -1_i64..6).prop_map(|(stream, id)| Act::Cancel { stream, id }),
-        4 => (0..STREAMS, 1_usize..6).prop_map(|(stream, count)| Act::Drain { stream, count }),
-        6 => (1_usize..6).prop_map(|rows| Act::CatchUp { rows }),
-        1 => (0_i64..20).prop_map(|back| Act::Compact { back }),
-        2 => (0..STREAMS).prop_map(|stream| Act::Progress { stream }),
-        1 => (0..STREAMS).prop_map(|stream| Act::Tick { stream }),
+        1 => (0..STREAMS, -1_i64..6).prop_map(|(stream, id)| Action::Cancel { stream, id }),
+        4 => (0..STREAMS, 1_usize..6).prop_map(|(stream, count)| Action::Drain { stream, count }),
+        6 => (1_usize..6).prop_map(|rows| Action::CatchUp { rows }),
+        1 => (0_i64..20).prop_map(|back| Action::Compact { back }),
+        2 => (0..STREAMS).prop_map(|stream| Action::Progress { stream }),
+        1 => (0..STREAMS).prop_map(|stream| Action::Tick { stream }),
     ]
 }
 
 /// Reference model of one watcher: its parameters and the events that its client has received.
 #[derive(Debug)]
-struct Twin {
+struct WatcherModel {
     span: KeyRange,
-    first: i64,
+    first_revision: i64,
     start: i64,
     filter: Filter,
-    seen: Vec<Change>,
-    is_over: bool,
+    received: Vec<Change>,
+    is_ended: bool,
 }
 
 /// The watchers under test, with the full history and the client-side models.
@@ -190,10 +192,10 @@ struct World {
     /// Messages in flight to each client.
     queues: BTreeMap<StreamId, VecDeque<Delivery>>,
     was_full: BTreeSet<StreamId>,
-    twins: BTreeMap<WatcherId, Twin>,
+    models: BTreeMap<WatcherId, WatcherModel>,
 }
 
-const ROOM: usize = 3;
+const QUEUE_CAPACITY: usize = 3;
 
 impl World {
     fn new() -> Self {
@@ -214,35 +216,35 @@ impl World {
         let Self { watchers, queues, was_full, .. } = self;
         work(watchers, &mut |delivery| {
             let queue = queues.get_mut(&delivery.to.stream).unwrap();
-            if queue.len() >= ROOM {
+            if queue.len() >= QUEUE_CAPACITY {
                 was_full.insert(delivery.to.stream);
                 return SendResult::Full;
             }
             queue.push_back(delivery);
-            SendResult::Yes
+            SendResult::Accepted
         })
     }
 
-    fn act(&mut self, act: Act) {
-        match act {
-            Act::Write(writes) => self.write(&writes),
-            Act::Advance => self.advance(),
-            Act::Overflow => self.watchers.fell_behind(self.current()),
-            Act::Create { stream, id, key, range_end, start, filter, progress } => {
-                let interest = WatchOptions { filter, prev_kv: false, fragment: false };
-                let create = Create { id, key, range_end, start, interest, progress };
+    fn apply(&mut self, apply: Action) {
+        match apply {
+            Action::Write(writes) => self.write(&writes),
+            Action::Advance => self.advance(),
+            Action::Overflow => self.watchers.on_fell_behind(self.current()),
+            Action::Create { stream, id, key, range_end, start, filter, progress: progress_notify } => {
+                let options = WatchOptions { filter, prev_kv: false, fragment: false };
+                let create = Create { id, key, range_end, start, options, progress_notify };
                 self.create(StreamId(stream), create);
             }
-            Act::Cancel { stream, id } => {
+            Action::Cancel { stream, id } => {
                 let id = WatcherId { stream: StreamId(stream), id };
-                assert_eq!(self.watchers.cancel(id), self.twins.remove(&id).is_some());
+                assert_eq!(self.watchers.cancel(id), self.models.remove(&id).is_some());
                 self.queues.get_mut(&id.stream).unwrap().retain(|delivery| delivery.to != id);
             }
-            Act::Drain { stream, count } => self.drain(StreamId(stream), count),
-            Act::CatchUp { rows } => self.catch_up(rows),
-            Act::Compact { back } => self.compacted = self.compacted.max(self.current() - back).max(-1),
-            Act::Progress { stream } => self.progress(StreamId(stream)),
-            Act::Tick { stream } => {
+            Action::Drain { stream, count } => self.drain(StreamId(stream), count),
+            Action::CatchUp { rows } => self.catch_up(rows),
+            Action::Compact { back } => self.compacted = self.compacted.max(self.current() - back).max(-1),
+            Action::Progress { stream } => self.progress(StreamId(stream)),
+            Action::Tick { stream } => {
                 for id in self.watchers.tick(StreamId(stream)) {
                     self.check_progress(id, self.watchers.position());
                 }
@@ -254,40 +256,40 @@ impl World {
         let revision = self.current() + 1;
         let changes = writes.iter().map(|(key, kind)| {
             let kv = KeyValue { key: key.clone(), modified: revision, ..KeyValue::default() };
-            Change { kind: *kind, kv, before: PreviousValue::LookUp }
+            Change { kind: *kind, kv, previous: PreviousValue::LookUp }
         });
         self.history.push(RevisionEvents { revision, changes: changes.collect() });
     }
 
     fn advance(&mut self) {
-        for place in self.watchers.position() - 1..self.current() - 1 {
-            let happened = self.history[place as usize].clone();
-            self.deliver(|watchers, mut out| watchers.on_revision(&happened, &mut out));
+        for index in self.watchers.position() - 1..self.current() - 1 {
+            let events = self.history[index as usize].clone();
+            self.deliver(|watchers, mut out| watchers.on_revision(&events, &mut out));
         }
     }
 
     fn create(&mut self, stream: StreamId, create: Create) {
         let (current, compacted) = (self.current(), self.compacted);
-        let is_taken = self.twins.contains_key(&WatcherId { stream, id: create.id });
-        let made = self.watchers.create(stream, create.clone(), current, compacted);
+        let is_taken = self.models.contains_key(&WatcherId { stream, id: create.id });
+        let result = self.watchers.create(stream, create.clone(), current, compacted);
         let span = KeyRange::parse(&create.key, &create.range_end);
         let is_empty =
             create.range_end.as_ref() != b"\0" && !create.range_end.is_empty() && create.range_end <= create.key;
-        let refusal = match made {
-            Err(refusal) => refusal,
-            Ok(made) => {
-                let id = WatcherId { stream, id: made.id };
-                assert!(create.id == 0 || create.id == made.id);
-                let is_over = create.start != 0 && create.start < compacted;
-                assert_eq!(made.compacted, is_over.then_some(compacted));
-                let first = if create.start == 0 { current + 1 } else { create.start };
-                let (start, filter) = (create.start, create.interest.filter);
-                let twin = Twin { span, first, start, filter, seen: Vec::new(), is_over };
-                assert!(self.twins.insert(id, twin).is_none(), "the id was free");
+        let error = match result {
+            Err(error) => error,
+            Ok(created) => {
+                let id = WatcherId { stream, id: created.id };
+                assert!(create.id == 0 || create.id == created.id);
+                let is_ended = create.start != 0 && create.start < compacted;
+                assert_eq!(created.compacted, is_ended.then_some(compacted));
+                let first_revision = if create.start == 0 { current + 1 } else { create.start };
+                let (start, filter) = (create.start, create.options.filter);
+                let model = WatcherModel { span, first_revision, start, filter, received: Vec::new(), is_ended };
+                assert!(self.models.insert(id, model).is_none(), "watcher ID must not be in use");
                 return;
             }
         };
-        match refusal {
+        match error {
             CreateError::NegativeStart => assert!(create.start < 0),
             CreateError::EmptyRange => assert!(is_empty),
             CreateError::DuplicateId => assert!(is_taken && create.id != 0),
@@ -300,25 +302,25 @@ impl World {
             self.receive(delivery);
         }
         if self.was_full.remove(&stream) {
-            self.watchers.drained(stream);
+            self.watchers.on_drained(stream);
         }
     }
 
     fn receive(&mut self, delivery: Delivery) {
-        let twin = self.twins.get_mut(&delivery.to).unwrap();
-        assert!(!twin.is_over, "nothing after the end");
-        match delivery.what {
-            Payload::Compacted { .. } => twin.is_over = true,
-            Payload::Stored { .. } => panic!("no revision is scanned as a large one"),
+        let model = self.models.get_mut(&delivery.to).unwrap();
+        assert!(!model.is_ended, "delivery after the watcher ended");
+        match delivery.payload {
+            Payload::Compacted { .. } => model.is_ended = true,
+            Payload::Stored { .. } => panic!("this test never produces a stored (large) revision"),
             Payload::Events { events, revision, .. } => {
                 assert!(!events.is_empty() && events.last().unwrap().kv.modified <= revision);
-                let last = twin.seen.last().map_or(0, |change| change.kv.modified);
-                assert!(last < events[0].kv.modified, "a revision is told at once, and never again");
-                twin.seen.extend(events.iter().cloned());
+                let last = model.received.last().map_or(0, |change| change.kv.modified);
+                assert!(last < events[0].kv.modified, "a revision must be delivered whole and only once");
+                model.received.extend(events.iter().cloned());
             }
         }
-        let expected = expected(&self.history, twin, i64::MAX);
-        assert!(expected.starts_with(&twin.seen), "{twin:?}\nexpected {expected:?}");
+        let expected = expected(&self.history, model, i64::MAX);
+        assert!(expected.starts_with(&model.received), "{model:?}\nexpected {expected:?}");
     }
 
     /// Reads whole revisions from the history until the chunk has at least `rows` changes or reaches the synced
@@ -326,21 +328,21 @@ impl World {
     fn catch_up(&mut self, rows: usize) {
         let compacted = self.compacted;
         self.deliver(|watchers, mut out| watchers.on_compacted(compacted, &mut out));
-        let Some(from) = self.watchers.wanted() else { return };
+        let Some(from) = self.watchers.next_catch_up_revision() else { return };
         assert!(compacted <= from && from <= self.watchers.position());
         let (mut upto, mut changes) = (from - 1, Vec::new());
         while upto < self.watchers.position() && changes.len() < rows {
             upto += 1;
             // Revision 1 is the empty store.
-            let happened = (upto as usize).checked_sub(2).map(|place| &self.history[place]);
-            changes.extend(happened.into_iter().flat_map(|happened| happened.changes.clone()));
+            let events = (upto as usize).checked_sub(2).map(|index| &self.history[index]);
+            changes.extend(events.into_iter().flat_map(|events| events.changes.clone()));
         }
         let chunk = HistoryChunk { from, upto, changes };
         self.deliver(|watchers, mut out| watchers.on_chunk(&chunk, &mut out));
     }
 
     fn progress(&self, stream: StreamId) {
-        let ids: Vec<WatcherId> = self.twins.keys().filter(|id| id.stream == stream).copied().collect();
+        let ids: Vec<WatcherId> = self.models.keys().filter(|id| id.stream == stream).copied().collect();
         match self.watchers.progress(stream) {
             Some(revision) => {
                 assert!(!ids.is_empty());
@@ -349,11 +351,11 @@ impl World {
                 }
             }
             None => {
-                let ends = |delivery: &Delivery| matches!(delivery.what, Payload::Compacted { .. });
-                let is_ending = self.queues[&stream].iter().any(ends);
-                let has_news = |twin: &Twin| twin.is_over || self.watchers.position() < twin.start;
+                let is_compacted = |delivery: &Delivery| matches!(delivery.payload, Payload::Compacted { .. });
+                let is_ending = self.queues[&stream].iter().any(is_compacted);
+                let blocks_progress = |model: &WatcherModel| model.is_ended || self.watchers.position() < model.start;
                 let is_slow = self.watchers.slow() > 0 || is_ending;
-                assert!(ids.is_empty() || is_slow || ids.iter().any(|id| has_news(&self.twins[id])));
+                assert!(ids.is_empty() || is_slow || ids.iter().any(|id| blocks_progress(&self.models[id])));
             }
         }
     }
@@ -361,15 +363,17 @@ impl World {
     /// A progress notification at `revision` is queued behind all pending messages. Once the client reads it, the
     /// client must have received every event up to `revision`.
     fn check_progress(&self, id: WatcherId, revision: i64) {
-        let twin = &self.twins[&id];
-        assert!(!twin.is_over && twin.start <= revision);
+        let model = &self.models[&id];
+        assert!(!model.is_ended && model.start <= revision);
         let queue = &self.queues[&id.stream];
-        let mut seen = twin.seen.clone();
+        let mut received = model.received.clone();
         for delivery in queue.iter().filter(|delivery| delivery.to == id) {
-            let Payload::Events { events, .. } = &delivery.what else { panic!("an ended watcher reports no progress") };
-            seen.extend(events.iter().cloned());
+            let Payload::Events { events, .. } = &delivery.payload else {
+                panic!("progress reported for an ended watcher")
+            };
+            received.extend(events.iter().cloned());
         }
-        assert_eq!(seen, expected(&self.history, twin, revision));
+        assert_eq!(received, expected(&self.history, model, revision));
     }
 
     /// Drains all streams and catches up, then checks that no watcher missed an event.
@@ -381,31 +385,31 @@ impl World {
             }
             self.catch_up(7);
         }
-        assert_eq!((self.watchers.slow(), self.watchers.wanted()), (0, None));
-        for twin in self.twins.values().filter(|twin| !twin.is_over) {
-            assert_eq!(twin.seen, expected(&self.history, twin, i64::MAX));
+        assert_eq!((self.watchers.slow(), self.watchers.next_catch_up_revision()), (0, None));
+        for model in self.models.values().filter(|model| !model.is_ended) {
+            assert_eq!(model.received, expected(&self.history, model, i64::MAX));
         }
-        let over = self.twins.values().filter(|twin| twin.is_over).count();
-        assert_eq!(self.watchers.len(), self.twins.len(), "{over} ended ones keep their ids");
+        let ended = self.models.values().filter(|model| model.is_ended).count();
+        assert_eq!(self.watchers.len(), self.models.len(), "{ended} ended watchers must keep their IDs");
     }
 }
 
 /// The events that the watcher must receive up to revision `upto`, computed from the full history.
-fn expected(history: &[RevisionEvents], twin: &Twin, upto: i64) -> Vec<Change> {
-    let since = history.iter().filter(|happened| twin.first <= happened.revision && happened.revision <= upto);
-    let changes = since.flat_map(|happened| &happened.changes);
-    let wanted = |change: &&Change| twin.span.contains(&change.kv.key) && twin.filter.passes(change.kind);
-    changes.filter(wanted).cloned().collect()
+fn expected(history: &[RevisionEvents], model: &WatcherModel, upto: i64) -> Vec<Change> {
+    let revisions = history.iter().filter(|events| model.first_revision <= events.revision && events.revision <= upto);
+    let changes = revisions.flat_map(|events| &events.changes);
+    let matches_watcher = |change: &&Change| model.span.contains(&change.kv.key) && model.filter.passes(change.kind);
+    changes.filter(matches_watcher).cloned().collect()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn every_watcher_sees_what_the_history_says(acts in prop::collection::vec(act(), 1..120)) {
+    fn watchers_receive_exactly_the_matching_history(actions in prop::collection::vec(action(), 1..120)) {
         let mut world = World::new();
-        for act in acts {
-            world.act(act);
+        for action in actions {
+            world.apply(action);
         }
         world.settle();
     }
@@ -414,8 +418,8 @@ proptest! {
 /// Builds with `--cfg mutants` contain injected bugs. The reference model must detect each of them.
 #[cfg(mutants)]
 #[test]
-fn the_twin_sees_every_mutant() {
-    use detcd_core::mutants::{Mutant, plant};
+fn reference_model_detects_every_watch_mutant() {
+    use detcd_core::mutants::{Mutant, inject};
     use proptest::test_runner::{Config, TestRunner};
     let mutants = [
         Mutant::GapAtCatchUp,
@@ -429,24 +433,24 @@ fn the_twin_sees_every_mutant() {
     ];
     for mutant in mutants {
         let config = Config { cases: 5000, max_shrink_iters: 0, failure_persistence: None, ..Config::default() };
-        let found = TestRunner::new(config).run(&prop::collection::vec(act(), 1..120), |acts| {
-            plant(Some(mutant));
+        let result = TestRunner::new(config).run(&prop::collection::vec(action(), 1..120), |actions| {
+            inject(Some(mutant));
             let mut world = World::new();
-            acts.into_iter().for_each(|act| world.act(act));
+            actions.into_iter().for_each(|action| world.apply(action));
             world.settle();
             Ok(())
         });
-        assert!(found.is_err(), "{mutant:?} was not found");
+        assert!(result.is_err(), "{mutant:?} was not detected");
     }
 }
 
 fn create(key: &'static str, start: i64) -> Create {
     let (key, range_end) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(b"\0"));
-    Create { id: 0, key, range_end, start, interest: WatchOptions::default(), progress: false }
+    Create { id: 0, key, range_end, start, options: WatchOptions::default(), progress_notify: false }
 }
 
 #[test]
-fn ids_go_up_and_are_not_handed_out_again() {
+fn auto_assigned_watch_ids_increase_and_are_not_reused() {
     let mut watchers = Watchers::new(1);
     let stream = StreamId(7);
     watchers.open(stream);
@@ -467,19 +471,19 @@ fn ids_go_up_and_are_not_handed_out_again() {
 }
 
 #[test]
-fn one_far_behind_does_not_delay_one_that_is_near() {
+fn far_behind_watcher_does_not_starve_nearly_synced_watcher() {
     let mut watchers = Watchers::new(1);
     watchers.open(StreamId(1));
-    watchers.fell_behind(10_000);
+    watchers.on_fell_behind(10_000);
     for start in [2, 9_990] {
         watchers.create(StreamId(1), create("a", start), 10_000, -1).unwrap();
     }
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
     for _ in 0..3 {
-        let from = watchers.wanted().unwrap();
-        asked.push(from);
+        let from = watchers.next_catch_up_revision().unwrap();
+        requested.push(from);
         let chunk = HistoryChunk { from, upto: (from + 99).min(10_000), changes: Vec::new() };
-        watchers.on_chunk(&chunk, &mut |_| SendResult::Yes);
+        watchers.on_chunk(&chunk, &mut |_| SendResult::Accepted);
     }
-    assert_eq!(asked, [2, 9_990, 102]);
+    assert_eq!(requested, [2, 9_990, 102]);
 }

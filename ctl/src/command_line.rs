@@ -12,23 +12,23 @@ use clap::{Arg, ArgAction, Command, Subcommand, ValueEnum as _};
 use clap_complete::Shell;
 use detcd_server::context::VERSION;
 use detcd_server::flags::help::is_called_as_etcd;
-use detcd_server::flags::value::{parse_duration, parse_whole};
+use detcd_server::flags::value::{parse_duration, parse_integer};
 
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Format, print, print_line};
 
 /// An argument that need not be UTF-8, such as a key or a value.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Word(pub(crate) Bytes);
+pub(crate) struct RawArg(pub(crate) Bytes);
 
-impl From<OsString> for Word {
-    fn from(word: OsString) -> Self {
-        Self(word.into_vec().into())
+impl From<OsString> for RawArg {
+    fn from(arg: OsString) -> Self {
+        Self(arg.into_vec().into())
     }
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum About {
+pub(crate) enum CommonCommand {
     /// Prints the version.
     Version,
     /// Prints a shell completion script.
@@ -41,7 +41,7 @@ pub(crate) enum About {
     Manual { directory: PathBuf },
 }
 
-impl About {
+impl CommonCommand {
     pub(crate) fn run(self, mut tool: Command) -> Outcome {
         let name = tool.get_name().to_owned();
         match self {
@@ -59,7 +59,7 @@ impl About {
                 print(&script)
             }
             Self::Manual { directory } => clap_mangen::generate_to(tool, &directory)
-                .map_err(|error| Exit::IO.because(format!("{}: {error}", directory.display()))),
+                .map_err(|error| Exit::IO.with_message(format!("{}: {error}", directory.display()))),
         }
     }
 }
@@ -70,8 +70,9 @@ pub(crate) fn lenient(command: Command) -> Command {
     let command = command.infer_subcommands(true).args_override_self(true);
     command.mut_subcommands(lenient).mut_args(|argument| match argument.get_action() {
         ArgAction::SetTrue => {
-            let is_off = argument.get_default_values().is_empty();
-            let switch = if is_off { argument.default_value("false").hide_default_value(true) } else { argument };
+            let has_no_default = argument.get_default_values().is_empty();
+            let switch =
+                if has_no_default { argument.default_value("false").hide_default_value(true) } else { argument };
             let switch = switch.action(ArgAction::Set).num_args(0..=1).require_equals(true).value_name("BOOL");
             switch.default_missing_value("true").value_parser(BoolishValueParser::new()).hide_possible_values(true)
         }
@@ -81,74 +82,75 @@ pub(crate) fn lenient(command: Command) -> Command {
 }
 
 /// Moves flags after the last subcommand, because cobra accepts a subcommand's flags anywhere on the line.
-pub(crate) fn flags_last(tool: &Command, words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let given: Vec<OsString> = words.into_iter().collect();
-    let mut words = given.iter().cloned();
-    let (mut path, mut flags, mut command) = (Vec::from_iter(words.next()), Vec::new(), tool);
+pub(crate) fn move_flags_last(tool: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let original: Vec<OsString> = args.into_iter().collect();
+    let mut args = original.iter().cloned();
+    let (mut path, mut flags, mut command) = (Vec::from_iter(args.next()), Vec::new(), tool);
     while command.has_subcommands() {
-        let Some(word) = words.next() else { return given };
-        let text = word.to_string_lossy().into_owned();
-        if let Some(next) = subcommand(command, &text) {
+        let Some(arg) = args.next() else { return original };
+        let text = arg.to_string_lossy().into_owned();
+        if let Some(next) = find_subcommand(command, &text) {
             command = next;
-            path.push(word);
+            path.push(arg);
             continue;
         }
         // Leave invalid arguments in place for the parser to report.
-        let Some(flag) = find_flag(command, &text).or_else(|| find_flag(tool, &text)) else { return given };
+        let Some(flag) = find_flag(command, &text).or_else(|| find_flag(tool, &text)) else { return original };
         let has_value = if text.starts_with("--") { text.contains('=') } else { 2 < text.len() };
-        flags.push(word);
+        flags.push(arg);
         if !has_value && flag.get_action().takes_values() && !flag.is_require_equals_set() {
-            flags.extend(words.next());
+            flags.extend(args.next());
         }
     }
-    path.into_iter().chain(flags).chain(words).collect()
+    path.into_iter().chain(flags).chain(args).collect()
 }
 
 /// Finds a subcommand by name, alias or unambiguous prefix.
-fn subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
-    let mut prefixed = command.get_subcommands().filter(|each| each.get_name().starts_with(word));
-    command.find_subcommand(word).or_else(|| prefixed.next().filter(|_| prefixed.next().is_none()))
+fn find_subcommand<'a>(command: &'a Command, arg: &str) -> Option<&'a Command> {
+    let mut prefixed = command.get_subcommands().filter(|child| child.get_name().starts_with(arg));
+    command.find_subcommand(arg).or_else(|| prefixed.next().filter(|_| prefixed.next().is_none()))
 }
 
-/// Finds the flag named by `word` in `command` or any of its subcommands.
-fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
-    let name = word.strip_prefix('-')?;
+/// Finds the flag named by `arg` in `command` or any of its subcommands.
+fn find_flag<'a>(command: &'a Command, arg: &str) -> Option<&'a Arg> {
+    let name = arg.strip_prefix('-')?;
     let is_named = |flag: &&Arg| match name.strip_prefix('-') {
         Some(long) => flag.get_long() == long.split('=').next(),
         None => flag.get_short().is_some_and(|short| name.starts_with(short)),
     };
-    command.get_arguments().find(is_named).or_else(|| command.get_subcommands().find_map(|each| find_flag(each, word)))
+    command.get_arguments().find(is_named).or_else(|| command.get_subcommands().find_map(|child| find_flag(child, arg)))
 }
 
 /// Converts a clap error, including a help or version request, to a failure. `bad_flag` is the exit code for invalid
 /// flags and subcommands.
-pub(crate) fn refusal(error: &clap::Error, bad_flag: Exit) -> Failure {
+pub(crate) fn parse_failure(error: &clap::Error, bad_flag: Exit) -> Failure {
     let text = error.render().to_string();
     let is_about_flag = error.get(ContextKind::InvalidArg).is_some_and(|name| name.to_string().starts_with('-'));
     let exit = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            return print(text.as_bytes()).err().unwrap_or_else(|| Exit::SUCCESS.silently());
+            return print(text.as_bytes()).err().unwrap_or_else(|| Exit::SUCCESS.silent());
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            return Exit::BAD_ARGUMENTS.because(format!("a command is missing\n\n{}", text.trim_end()));
+            return Exit::BAD_ARGUMENTS.with_message(format!("missing subcommand\n\n{}", text.trim_end()));
         }
         ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict => Exit::BAD_ARGUMENTS,
         ErrorKind::InvalidSubcommand => bad_flag,
         _ if is_about_flag => bad_flag,
         _ => Exit::BAD_ARGUMENTS,
     };
-    exit.because(text.trim_start_matches("error: ").trim_end())
+    exit.with_message(text.trim_start_matches("error: ").trim_end())
 }
 
 /// Parses an integer flag with Go's syntax, including `1_000`, `0x10` and octal `010`.
 pub(crate) fn number<T: TryFrom<i128>>(text: &str) -> Result<T, &'static str> {
-    T::try_from(parse_whole(text).map_err(|_| "it is not a whole number of 64 bits")?).map_err(|_| "it is out of range")
+    T::try_from(parse_integer(text).map_err(|_| "not a 64-bit integer")?).map_err(|_| "out of range")
 }
 
 /// Parses a non-negative duration with Go's syntax.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let nanos = parse_duration(text.trim()).map_err(|cause| format!("{cause}; write it like 500ms, 5s or 1m30s"))?;
-    u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| "it is below zero".to_owned())
+    let nanos =
+        parse_duration(text.trim()).map_err(|cause| format!("{cause}; use a duration such as 500ms, 5s or 1m30s"))?;
+    u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| "must not be negative".to_owned())
 }
 
 #[cfg(test)]
@@ -156,21 +158,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_before_a_subcommand_move_behind_it() {
+    fn flags_before_subcommand_are_moved_after_it() {
         let restore = Command::new("restore").arg(Arg::new("data-dir").long("data-dir")).arg(Arg::new("file"));
         let restore = restore.arg(Arg::new("skip").long("skip").action(ArgAction::SetTrue));
         let tool = Command::new("tool").arg(Arg::new("write-out").short('w'));
         let tool = lenient(tool.subcommand(Command::new("snapshot").subcommand(restore)));
-        let moved = |line: &str| flags_last(&tool, line.split(' ').map(OsString::from)).join(" ".as_ref());
+        let reorder = |line: &str| move_flags_last(&tool, line.split(' ').map(OsString::from)).join(" ".as_ref());
         for (line, expected) in [
             ("tool --data-dir D snapshot restore F", "tool snapshot restore --data-dir D F"),
             ("tool --data-dir snapshot snap --skip restore F", "tool snap restore --data-dir snapshot --skip F"),
             ("tool -wjson snapshot -w json --data-dir=D restore", "tool snapshot restore -wjson -w json --data-dir=D"),
         ] {
-            assert_eq!(moved(line), expected);
+            assert_eq!(reorder(line), expected);
         }
         for unchanged in ["tool --other snapshot restore", "tool --skip snapshot", "tool snapshot restore F --skip"] {
-            assert_eq!(moved(unchanged), unchanged);
+            assert_eq!(reorder(unchanged), unchanged);
         }
     }
 }

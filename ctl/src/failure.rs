@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::process::ExitCode;
 
-use crate::output::note;
+use crate::output::eprint_line;
 
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
@@ -31,16 +31,16 @@ impl Exit {
     /// The status that a shell reports for a process killed by SIGPIPE.
     pub(crate) const CLOSED_PIPE: Self = Self(141);
 
-    pub(crate) fn because(self, message: impl Display) -> Failure {
+    pub(crate) fn with_message(self, message: impl Display) -> Failure {
         Failure { exit: self, message: message.to_string(), hint: None }
     }
 
-    pub(crate) fn silently(self) -> Failure {
-        self.because("")
+    pub(crate) fn silent(self) -> Failure {
+        self.with_message("")
     }
 
     /// Converts `failure` and replaces its exit code with this one.
-    pub(crate) fn instead(self, failure: impl Into<Failure>) -> Failure {
+    pub(crate) fn wrap(self, failure: impl Into<Failure>) -> Failure {
         Failure { exit: self, ..failure.into() }
     }
 }
@@ -51,17 +51,17 @@ impl Failure {
     }
 
     /// Prefixes the message with the failed operation, and puts the original message in parentheses.
-    pub(crate) fn context(self, tried: impl Display) -> Self {
-        Self { message: format!("{tried} ({})", self.message), ..self }
+    pub(crate) fn context(self, operation: impl Display) -> Self {
+        Self { message: format!("{operation} ({})", self.message), ..self }
     }
 
     /// Prints the message and the hint to stderr, without exiting.
-    pub(crate) fn tell(&self) {
+    pub(crate) fn report(&self) {
         if !self.message.is_empty() {
-            note(&self.message);
+            eprint_line(&self.message);
         }
         if let Some(hint) = &self.hint {
-            note(format!("Hint: {hint}"));
+            eprint_line(format!("Hint: {hint}"));
         }
     }
 }
@@ -72,6 +72,6 @@ pub(crate) fn finish(outcome: Outcome) -> ExitCode {
     if !failure.message.is_empty() {
         failure.message.insert_str(0, "Error: ");
     }
-    failure.tell();
+    failure.report();
     ExitCode::from(failure.exit.0)
 }

@@ -16,8 +16,8 @@ pub(crate) struct NewFile {
 impl NewFile {
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
         // Without this check, the rename could replace a special file such as /dev/null.
-        if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-            return Err(io::Error::other("it is no regular file"));
+        if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+            return Err(io::Error::other("not a regular file"));
         }
         let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
         let prefix = format!("{}.", path.file_name().unwrap_or_default().display());

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use clap::{Args, value_parser};
 use detcd_core::mvcc::key_range::KeyRange;
 
-use crate::command_line::Word;
+use crate::command_line::RawArg;
 use crate::failure::Outcome;
 use crate::output::json::{self, Object};
 use crate::output::screen::Screen;
@@ -18,7 +18,7 @@ use crate::output::{Printer, table, text};
 pub(crate) struct UsageOptions {
     /// Includes only keys with this prefix.
     #[arg(default_value = "", hide_default_value = true)]
-    pub(crate) prefix: Word,
+    pub(crate) prefix: RawArg,
     /// Number of path segments after the prefix to group keys by. Defaults to 2, or to 1 with a prefix; Kubernetes keys
     /// are grouped by resource.
     #[arg(long, value_parser = value_parser!(u8).range(1..))]
@@ -47,14 +47,14 @@ pub(crate) struct Usage {
 pub(crate) struct Section {
     /// The section's key in JSON output.
     pub(crate) name: &'static str,
-    pub(crate) head: &'static [&'static str],
+    pub(crate) header: &'static [&'static str],
     pub(crate) rows: Vec<(Vec<u64>, String)>,
 }
 
 impl Totals {
     pub(crate) fn json(self) -> Object {
-        let alive = Object::default().with("keys", self.keys).with("size", self.bytes);
-        alive.with("writes", self.writes).with("written", self.written)
+        let object = Object::default().with("keys", self.keys).with("size", self.bytes);
+        object.with("writes", self.writes).with("written", self.written)
     }
 
     const fn plus(self, other: Self) -> Self {
@@ -70,14 +70,14 @@ impl Totals {
 impl Usage {
     /// Records a put, or a delete if `value` is `None`.
     pub(crate) fn on_write(&mut self, key: &[u8], value: Option<&[u8]>, lease: i64) {
-        let (totals, leased) = self.keys.entry(key.into()).or_default();
+        let (totals, key_lease) = self.keys.entry(key.into()).or_default();
         let bytes = (key.len() + value.unwrap_or_default().len()) as u64;
-        (totals.keys, totals.bytes, *leased) = if value.is_some() { (1, bytes, lease) } else { (0, 0, *leased) };
+        (totals.keys, totals.bytes, *key_lease) = if value.is_some() { (1, bytes, lease) } else { (0, 0, *key_lease) };
         totals.writes += 1;
         totals.written += bytes;
     }
 
-    pub(crate) fn forget_writes(&mut self) {
+    pub(crate) fn reset_writes(&mut self) {
         self.keys.retain(|_, (totals, _)| {
             (totals.writes, totals.written) = (0, 0);
             totals.keys > 0
@@ -87,12 +87,12 @@ impl Usage {
     /// Returns a copy with only the keys that were written.
     pub(crate) fn changed(&self) -> Self {
         let changed = self.keys.iter().filter(|(_, (totals, _))| totals.writes > 0);
-        Self { keys: changed.map(|(key, facts)| (key.clone(), *facts)).collect() }
+        Self { keys: changed.map(|(key, entry)| (key.clone(), *entry)).collect() }
     }
 
     pub(crate) fn totals(&self, range: &KeyRange) -> Totals {
-        let inside = range.bounds(None).into_iter().flat_map(|bounds| self.keys.range::<[u8], _>(bounds));
-        inside.fold(Totals::default(), |sum, (_, (totals, _))| sum.plus(*totals))
+        let in_range = range.bounds(None).into_iter().flat_map(|bounds| self.keys.range::<[u8], _>(bounds));
+        in_range.fold(Totals::default(), |sum, (_, (totals, _))| sum.plus(*totals))
     }
 
     pub(crate) fn sections(&self, options: &UsageOptions) -> Vec<Section> {
@@ -105,64 +105,65 @@ impl Usage {
         leases.remove(&0);
         let keys = || self.keys.iter().map(|(key, (totals, _))| (&**key, *totals));
         let row = |sum: Totals, name| (vec![sum.keys, sum.bytes, sum.writes, sum.written], name);
-        let prefixes = options.first(prefixes, |(_, sum)| sum.bytes.max(sum.written));
+        let prefixes = options.top_rows(prefixes, |(_, sum)| sum.bytes.max(sum.written));
         let prefixes = prefixes.map(|(prefix, sum)| row(sum, text::one_line(prefix) + "*")).collect();
-        let leases = options.first(leases, |(_, sum)| (sum.writes, sum.bytes));
+        let leases = options.top_rows(leases, |(_, sum)| (sum.writes, sum.bytes));
         let leases = leases.map(|(id, sum)| row(sum, text::lease(id))).collect();
-        let largest = options.first(keys().filter(|(_, sum)| sum.keys > 0), |(_, sum)| sum.bytes);
+        let largest = options.top_rows(keys().filter(|(_, sum)| sum.keys > 0), |(_, sum)| sum.bytes);
         let largest = largest.map(|(key, sum)| (vec![sum.bytes], text::one_line(key))).collect();
-        let busiest = options.first(keys().filter(|(_, sum)| sum.writes > 0), |(_, sum)| (sum.writes, sum.written));
+        let busiest = options.top_rows(keys().filter(|(_, sum)| sum.writes > 0), |(_, sum)| (sum.writes, sum.written));
         let busiest = busiest.map(|(key, sum)| (vec![sum.writes, sum.written], text::one_line(key))).collect();
         vec![
-            Section { name: "prefixes", head: &["keys", "size", "writes", "written", "prefix"], rows: prefixes },
-            Section { name: "largest_keys", head: &["size", "largest key"], rows: largest },
-            Section { name: "busiest_keys", head: &["writes", "written", "busiest key"], rows: busiest },
-            Section { name: "leases", head: &["keys", "size", "writes", "written", "lease"], rows: leases },
+            Section { name: "prefixes", header: &["keys", "size", "writes", "written", "prefix"], rows: prefixes },
+            Section { name: "largest_keys", header: &["size", "largest key"], rows: largest },
+            Section { name: "busiest_keys", header: &["writes", "written", "busiest key"], rows: busiest },
+            Section { name: "leases", header: &["keys", "size", "writes", "written", "lease"], rows: leases },
         ]
     }
 }
 
 impl UsageOptions {
     /// Sorts rows by descending weight and keeps the first `--limit`.
-    pub(crate) fn first<T, W: Ord>(
+    pub(crate) fn top_rows<T, W: Ord>(
         &self,
-        all: impl IntoIterator<Item = T>,
+        rows: impl IntoIterator<Item = T>,
         weight: fn(&T) -> W,
     ) -> std::vec::IntoIter<T> {
-        let mut all = Vec::from_iter(all);
-        all.sort_by_key(|row| Reverse(weight(row)));
+        let mut rows = Vec::from_iter(rows);
+        rows.sort_by_key(|row| Reverse(weight(row)));
         if self.limit > 0 {
-            all.truncate(self.limit);
+            rows.truncate(self.limit);
         }
-        all.into_iter()
+        rows.into_iter()
     }
 
     fn group<'a>(&self, key: &'a [u8]) -> &'a [u8] {
-        let given = self.prefix.0.len().min(key.len());
+        let prefix_len = self.prefix.0.len().min(key.len());
         let second = key.strip_prefix(b"/registry/").and_then(|rest| rest.split(|byte| *byte == b'/').next());
         // Custom resources are nested under their API group, which is a domain name.
-        let usual = if given > 0 { 1 } else { 2 + u8::from(second.is_some_and(|part| part.contains(&b'.'))) };
-        let ends = (given + 1..key.len()).filter(|place| key[*place] == b'/');
-        &key[..ends.take(self.depth.unwrap_or(usual).into()).last().map_or(given, |slash| slash + 1)]
+        let default_depth =
+            if prefix_len > 0 { 1 } else { 2 + u8::from(second.is_some_and(|part| part.contains(&b'.'))) };
+        let ends = (prefix_len + 1..key.len()).filter(|index| key[*index] == b'/');
+        &key[..ends.take(self.depth.unwrap_or(default_depth).into()).last().map_or(prefix_len, |slash| slash + 1)]
     }
 }
 
 impl Section {
     fn cells(&self) -> Vec<Vec<String>> {
-        let cell = |(figure, head): (&u64, &&str)| match *head {
-            "size" | "written" | "sent" => text::size(*figure),
-            _ => figure.to_string(),
+        let cell = |(value, header): (&u64, &&str)| match *header {
+            "size" | "written" | "sent" => text::size(*value),
+            _ => value.to_string(),
         };
         self.rows
             .iter()
-            .map(|(figures, name)| figures.iter().zip(self.head).map(cell).chain([name.clone()]).collect())
+            .map(|(values, name)| values.iter().zip(self.header).map(cell).chain([name.clone()]).collect())
             .collect()
     }
 
     fn json(&self) -> String {
-        json::array(self.rows.iter().map(|(figures, name)| {
-            let named = Object::default().with_text("name", name);
-            figures.iter().zip(self.head).fold(named, |row, (figure, head)| row.with(head, figure))
+        json::array(self.rows.iter().map(|(values, name)| {
+            let object = Object::default().with_text("name", name);
+            values.iter().zip(self.header).fold(object, |row, (value, header)| row.with(header, value))
         }))
     }
 }
@@ -172,27 +173,29 @@ impl Section {
 pub(crate) fn print(
     printer: Printer,
     summary: &str,
-    facts: Object,
+    summary_json: Object,
     sections: &[Section],
     screen: Option<Screen>,
 ) -> Outcome {
-    let drawn = |draw: fn(&[&str], &[Vec<String>]) -> String| {
-        let filled = sections.iter().filter(|section| !section.rows.is_empty());
-        let tables: Vec<_> = filled.map(|section| (section.head, section.cells())).collect();
-        let with_rows = |most: usize| {
-            let drawn = tables.iter().map(|(head, cells)| draw(head, &cells[..most.min(cells.len())]));
-            drawn.fold(format!("{summary}\n"), |text, table| text + "\n" + &table)
+    let render = |draw: fn(&[&str], &[Vec<String>]) -> String| {
+        let non_empty = sections.iter().filter(|section| !section.rows.is_empty());
+        let tables: Vec<_> = non_empty.map(|section| (section.header, section.cells())).collect();
+        let with_rows = |rows_max: usize| {
+            let rendered = tables.iter().map(|(header, cells)| draw(header, &cells[..rows_max.min(cells.len())]));
+            rendered.fold(format!("{summary}\n"), |text, table| text + "\n" + &table)
         };
         let Some(screen) = screen else { return with_rows(usize::MAX) };
         // Shorten the longest tables first. Drop the last tables only if one row each does not fit.
-        let whole = (2..screen.rows).rev().map(with_rows).find(|text| screen.cut(text) == *text);
-        whole.unwrap_or_else(|| screen.cut(&with_rows(1)))
+        let fitted = (2..screen.rows).rev().map(with_rows).find(|text| screen.truncate(text) == *text);
+        fitted.unwrap_or_else(|| screen.truncate(&with_rows(1)))
     };
     printer
-        .answer()
-        .simple(|lines| lines.line(drawn(table::bare).trim_end()))
-        .table(|| drawn(table::boxed))
-        .json(|| sections.iter().fold(facts, |all, section| all.with(section.name, section.json())).to_string())
+        .output()
+        .simple(|lines| lines.line(render(table::bare).trim_end()))
+        .table(|| render(table::boxed))
+        .json(|| {
+            sections.iter().fold(summary_json, |object, section| object.with(section.name, section.json())).to_string()
+        })
         .print()
 }
 
@@ -201,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_grouped_by_their_path_and_those_of_kubernetes_by_resource() {
+    fn keys_are_grouped_by_path_and_kubernetes_keys_by_resource() {
         for (prefix, depth, key, group) in [
             ("", None, "/registry/pods/default/web", "/registry/pods/"),
             ("", None, "/registry/cilium.io/ciliumnodes/a", "/registry/cilium.io/ciliumnodes/"),
@@ -210,7 +213,7 @@ mod tests {
             ("", None, "a/b", "a/"),
             ("", None, "flat", ""),
         ] {
-            let options = UsageOptions { prefix: Word(prefix.into()), depth, limit: 0 };
+            let options = UsageOptions { prefix: RawArg(prefix.into()), depth, limit: 0 };
             assert_eq!(options.group(key.as_bytes()), group.as_bytes(), "{key}");
         }
     }

@@ -7,8 +7,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use detcd_ctl::offline::export::{Exported, export};
-use detcd_ctl::offline::now;
+use detcd_ctl::offline::block_on;
+use detcd_ctl::offline::export::{ExportSummary, export};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;
@@ -18,16 +18,16 @@ use crate::common::{golden, rows};
 
 /// Builds a stopped member's directory from the rows and WAL of a golden etcd directory.
 fn member(root: &Path) -> MemberPaths {
-    let places = MemberPaths::new(root.join("data"), None);
-    for directory in [places.store(), places.snap(), places.wal_dir.clone()] {
+    let paths = MemberPaths::new(root.join("data"), None);
+    for directory in [paths.store(), paths.snap(), paths.wal_dir.clone()] {
         fs::create_dir_all(directory).unwrap();
     }
-    fs::write(places.lock(), b"").unwrap();
+    fs::write(paths.lock(), b"").unwrap();
     let source = golden("etcd/restored/member");
     for part in ["wal", "snap"] {
         for entry in fs::read_dir(source.join(part)).unwrap().map(Result::unwrap) {
             if entry.file_name() != "db" {
-                fs::copy(entry.path(), places.member().join(part).join(entry.file_name())).unwrap();
+                fs::copy(entry.path(), paths.member().join(part).join(entry.file_name())).unwrap();
             }
         }
     }
@@ -38,39 +38,39 @@ fn member(root: &Path) -> MemberPaths {
             RawRow { bucket, key: key.into(), value: Some(value.into()) }
         })
         .collect();
-    now(Lmdb::open(&places.store()).unwrap().load(&loaded)).unwrap();
-    places
+    block_on(Lmdb::open(&paths.store()).unwrap().load(&loaded)).unwrap();
+    paths
 }
 
-fn error(places: &MemberPaths, output: &Path) -> String {
-    now(export(places, output)).unwrap_err().to_string()
+fn export_error(paths: &MemberPaths, output: &Path) -> String {
+    block_on(export(paths, output)).unwrap_err().to_string()
 }
 
 #[test]
-fn an_export_has_every_row_and_file() {
+fn export_contains_every_row_and_file() {
     let root = tempfile::tempdir().unwrap();
-    let (places, output) = (member(root.path()), root.path().join("deep/out"));
-    let Exported { digest, applied, logs, snaps } = now(export(&places, &output)).unwrap();
+    let (paths, output) = (member(root.path()), root.path().join("deep/out"));
+    let ExportSummary { digest, applied, wal_files, snap_files } = block_on(export(&paths, &output)).unwrap();
     let source = golden("etcd/restored/member");
     assert_eq!(rows(&output.join("member/snap/db")), rows(&source.join("snap/db")));
-    assert_eq!((applied, logs, snaps), (1, 1, 1));
+    assert_eq!((applied, wal_files, snap_files), (1, 1, 1));
     let status = Command::new(env!("CARGO_BIN_EXE_detcdutl")).args(["snapshot", "status"]).arg(&output).output();
     assert!(status.unwrap().stdout.starts_with(format!("{:x}, ", digest.hash).as_bytes()));
     for part in ["wal", "snap"] {
-        for entry in fs::read_dir(places.member().join(part)).unwrap().map(Result::unwrap) {
+        for entry in fs::read_dir(paths.member().join(part)).unwrap().map(Result::unwrap) {
             let copy = output.join("member").join(part).join(entry.file_name());
             assert_eq!(fs::read(copy).unwrap(), fs::read(entry.path()).unwrap());
         }
     }
     let names: Vec<_> = fs::read_dir(&output).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(names, ["member"], "nothing is left over");
+    assert_eq!(names, ["member"], "no staging files may remain");
 }
 
 /// With a TTL checkpoint, an etcd leader would renew a lease only for its remaining TTL.
 #[test]
-fn leases_leave_with_all_of_their_time() {
+fn export_clears_lease_ttl_checkpoints() {
     let root = tempfile::tempdir().unwrap();
-    let (places, output) = (member(root.path()), root.path().join("out"));
+    let (paths, output) = (member(root.path()), root.path().join("out"));
     let key = |id: u8| [0, 0, 0, 0, 0, 0, 0, id];
     // Encoded leasepb.Lease values with a TTL of 60 s: one with 7 s remaining, one without a checkpoint.
     let lease = |id: u8, value: &[u8]| RawRow {
@@ -79,39 +79,39 @@ fn leases_leave_with_all_of_their_time() {
         value: Some(value.to_vec().into()),
     };
     let leases = [lease(1, b"\x08\x01\x10\x3c\x18\x07"), lease(2, b"\x08\x02\x10\x3c")];
-    now(Lmdb::open(&places.store()).unwrap().load(&leases)).unwrap();
-    now(export(&places, &output)).unwrap();
+    block_on(Lmdb::open(&paths.store()).unwrap().load(&leases)).unwrap();
+    block_on(export(&paths, &output)).unwrap();
     let exported = rows(&output.join("member/snap/db"));
     let row = |id: u8| exported[&(b"lease".to_vec(), key(id).to_vec())].clone();
     assert_eq!((row(1), row(2)), (b"\x08\x01\x10\x3c".to_vec(), b"\x08\x02\x10\x3c".to_vec()));
 }
 
 #[test]
-fn what_may_not_be_exported_is_refused_and_writes_nothing() {
+fn invalid_exports_are_refused_and_write_nothing() {
     let root = tempfile::tempdir().unwrap();
-    let (places, output) = (member(root.path()), root.path().join("out"));
+    let (paths, output) = (member(root.path()), root.path().join("out"));
     fs::create_dir(&output).unwrap();
     fs::write(output.join("x"), b"").unwrap();
-    assert_eq!(error(&places, &output), format!("{}: is not empty", output.display()));
+    assert_eq!(export_error(&paths, &output), format!("{}: is not empty", output.display()));
     fs::remove_file(output.join("x")).unwrap();
 
-    let inside = places.data_dir.join("out");
-    assert_eq!(error(&places, &inside), format!("{}: lies in {}", inside.display(), places.data_dir.display()));
+    let inside = paths.data_dir.join("out");
+    assert_eq!(export_error(&paths, &inside), format!("{}: is inside {}", inside.display(), paths.data_dir.display()));
     assert!(!inside.exists());
 
     let elsewhere = MemberPaths::new(root.path().join("nothing"), None);
-    assert!(error(&elsewhere, &output).ends_with("no member of detcd has run here"));
+    assert!(export_error(&elsewhere, &output).ends_with("no detcd member has run here"));
     fs::create_dir_all(elsewhere.snap()).unwrap();
     fs::write(elsewhere.etcd_store(), b"").unwrap();
-    assert!(error(&elsewhere, &output).ends_with("it needs no export"));
-    let log_apart = MemberPaths::new(places.data_dir.clone(), Some(root.path().join("log")));
-    assert!(error(&log_apart, &output).ends_with("there is no log; is --wal-dir missing?"));
-    fs::write(places.store().join("importing"), b"").unwrap();
-    assert!(error(&places, &output).contains("is not finished; start the member once"));
-    fs::remove_file(places.store().join("importing")).unwrap();
-    fs::write(places.etcd_store(), b"").unwrap();
-    assert!(error(&places, &output).contains("holds a database of etcd"));
-    fs::remove_file(places.etcd_store()).unwrap();
+    assert!(export_error(&elsewhere, &output).ends_with("it needs no export"));
+    let separate_wal = MemberPaths::new(paths.data_dir.clone(), Some(root.path().join("log")));
+    assert!(export_error(&separate_wal, &output).ends_with("there is no WAL; is --wal-dir missing?"));
+    fs::write(paths.store().join("importing"), b"").unwrap();
+    assert!(export_error(&paths, &output).contains("is not finished; start the member once"));
+    fs::remove_file(paths.store().join("importing")).unwrap();
+    fs::write(paths.etcd_store(), b"").unwrap();
+    assert!(export_error(&paths, &output).contains("already contains an etcd database"));
+    fs::remove_file(paths.etcd_store()).unwrap();
     // A store that is behind the WAL's newest snapshot record; etcd would not start on it.
     let applied = RawRow {
         bucket: Bucket::Meta,
@@ -122,19 +122,19 @@ fn what_may_not_be_exported_is_refused_and_writes_nothing() {
     fs::create_dir_all(behind.store()).unwrap();
     fs::create_dir_all(behind.snap()).unwrap();
     fs::write(behind.lock(), b"").unwrap();
-    now(Lmdb::open(&behind.store()).unwrap().load(&[applied])).unwrap();
-    let behind = MemberPaths { wal_dir: places.wal_dir.clone(), ..behind };
-    assert!(error(&behind, &output).contains("ends at entry 0, before the log's newest mark at 1"));
+    block_on(Lmdb::open(&behind.store()).unwrap().load(&[applied])).unwrap();
+    let behind = MemberPaths { wal_dir: paths.wal_dir.clone(), ..behind };
+    assert!(export_error(&behind, &output).contains("ends at entry 0, before the WAL's newest snapshot at 1"));
 
     assert_eq!(fs::read_dir(&output).unwrap().count(), 0);
 }
 
 #[test]
-fn a_failure_half_way_leaves_nothing() {
+fn failed_export_leaves_no_partial_output() {
     let root = tempfile::tempdir().unwrap();
-    let (places, output) = (member(root.path()), root.path().join("out"));
+    let (paths, output) = (member(root.path()), root.path().join("out"));
     // Put a directory where the export expects a file to copy.
-    fs::create_dir(places.snap().join("0000000000000009-0000000000000009.snap")).unwrap();
-    assert!(error(&places, &output).contains("0000000000000009.snap"));
+    fs::create_dir(paths.snap().join("0000000000000009-0000000000000009.snap")).unwrap();
+    assert!(export_error(&paths, &output).contains("0000000000000009.snap"));
     assert_eq!(fs::read_dir(&output).unwrap().count(), 0);
 }

@@ -22,7 +22,7 @@ fn restore(root: &Path, backup: &[u8], flags: &str) -> (i32, String) {
     (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
 }
 
-fn saved(directory: &str) -> Vec<u8> {
+fn golden_backup(directory: &str) -> Vec<u8> {
     let database = fs::read(golden(directory).join("member/snap/db")).unwrap();
     [&database[..], &Sha256::digest(&database)].concat()
 }
@@ -35,11 +35,11 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn backups_of_all_versions_keep_everything_but_their_members() {
+fn restore_preserves_all_but_membership_for_every_version() {
     for source in ["etcd/auth-of-3.5", "etcd/auth-of-3.6", "etcd/auth", "etcd/learner", "detcd/format-1-snapshot"] {
         let root = tempfile::tempdir().unwrap();
-        let (code, said) = restore(root.path(), &saved(source), "");
-        assert_eq!(code, 0, "{source}: {said}");
+        let (code, stderr) = restore(root.path(), &golden_backup(source), "");
+        assert_eq!(code, 0, "{source}: {stderr}");
         let mut expected = rows(&golden(source).join("member/snap/db"));
         expected.retain(|(table, _), _| !table.starts_with(b"members"));
         let member = r#"{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"default"}"#;
@@ -52,26 +52,26 @@ fn backups_of_all_versions_keep_everything_but_their_members() {
 }
 
 #[test]
-fn what_is_refused_is_told_by_its_cause_and_leaves_nothing() {
-    let whole = saved("etcd/auth");
-    let mut flipped = whole.clone();
-    flipped[whole.len() / 2] ^= 1;
-    let own_store = fs::read(golden("detcd/format-1-stopped/member/lmdb/data.mdb")).unwrap();
+fn rejected_restore_reports_its_cause_and_leaves_nothing() {
+    let intact = golden_backup("etcd/auth");
+    let mut flipped = intact.clone();
+    flipped[intact.len() / 2] ^= 1;
+    let lmdb_store = fs::read(golden("detcd/format-1-stopped/member/lmdb/data.mdb")).unwrap();
     for (backup, flags, expected, cause) in [
         (&flipped[..], "--wal-dir=w", 1, "expected sha256"),
-        (&whole[..whole.len() - 32], "--skip-hash-check=false", 1, "snapshot missing hash"),
-        (&whole[..12_000], "--skip-hash-check", 1, "backup"),
+        (&intact[..intact.len() - 32], "--skip-hash-check=false", 1, "snapshot missing hash"),
+        (&intact[..12_000], "--skip-hash-check", 1, "backup"),
         (b"\x1f\x8b\x08", "", 1, "gunzip"),
-        (&own_store[..8192], "--skip-hash-check", 1, "damaged"),
-        (&whole, "--initial-cluster=a=http://localhost:2380", 1, "couldn't find local name"),
-        (&whole, "--wal-dir=d", 1, "a directory of its own"),
-        (&whole, "--wal-dir=backup", 1, "wal-dir exists"),
-        (&whole, "--bump-revision=5", 128, "need each other"),
-        (&whole, "--mark-compacted", 128, "need each other"),
+        (&lmdb_store[..8192], "--skip-hash-check", 1, "corrupt"),
+        (&intact, "--initial-cluster=a=http://localhost:2380", 1, "couldn't find local name"),
+        (&intact, "--wal-dir=d", 1, "a directory of its own"),
+        (&intact, "--wal-dir=backup", 1, "wal-dir exists"),
+        (&intact, "--bump-revision=5", 128, "must be used together"),
+        (&intact, "--mark-compacted", 128, "must be used together"),
     ] {
         let root = tempfile::tempdir().unwrap();
-        let (code, said) = restore(root.path(), backup, flags);
-        assert!(code == expected && said.contains(cause), "{flags}: {code}, {said}");
+        let (code, stderr) = restore(root.path(), backup, flags);
+        assert!(code == expected && stderr.contains(cause), "{flags}: {code}, {stderr}");
         // This succeeds only if the directory is empty.
         let _ = fs::remove_dir(root.path().join("d"));
         assert_eq!(names(root.path()), ["backup"], "{flags}");
@@ -79,15 +79,15 @@ fn what_is_refused_is_told_by_its_cause_and_leaves_nothing() {
 }
 
 #[test]
-fn what_a_kill_left_is_replaced_and_a_member_never() {
-    let (root, backup) = (tempfile::tempdir().unwrap(), saved("etcd/auth"));
-    for left in ["d/member.restoring/snap/db", "d/lost+found", "w.restoring/half"] {
-        fs::create_dir_all(root.path().join(left)).unwrap();
+fn restore_replaces_crash_leftovers_but_never_a_member() {
+    let (root, backup) = (tempfile::tempdir().unwrap(), golden_backup("etcd/auth"));
+    for leftover in ["d/member.restoring/snap/db", "d/lost+found", "w.restoring/half"] {
+        fs::create_dir_all(root.path().join(leftover)).unwrap();
     }
     assert_eq!(restore(root.path(), &backup, "--wal-dir=w/").0, 0);
     assert_eq!(names(&root.path().join("d")), ["lost+found", "member"]);
     assert_eq!(names(&root.path().join("w")), ["0000000000000000-0000000000000000.wal"]);
-    let (code, said) = restore(root.path(), &backup, "");
-    assert!(code == 1 && said.contains("data-dir not empty"), "{said}");
+    let (code, stderr) = restore(root.path(), &backup, "");
+    assert!(code == 1 && stderr.contains("data-dir not empty"), "{stderr}");
     assert_eq!(names(&root.path().join("d/member")), ["snap"]);
 }

@@ -4,5 +4,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let _ = detcd_tests::apply::fuzz::play(input, detcd_io::codec::fuzz::commands);
+    let _ = detcd_tests::apply::fuzz::replay(input, detcd_io::codec::fuzz::commands);
 });

@@ -23,8 +23,8 @@ use detcd_core::raft::snapshot::Snapshot;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::bbolt::write::Finished;
-use crate::clock::{Instant, due};
-use crate::disk::shrink::Shrinking;
+use crate::clock::{Instant, sleep_until_deadline};
+use crate::disk::shrink::ShrinkingFile;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::gauges::Gauges;
@@ -33,13 +33,13 @@ use crate::mutants::mutated;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
 use crate::store::export_stream::ExportStream;
-use crate::store::online_copy::{Chunk, CopyPause};
+use crate::store::online_copy::{ChunkLimits, CopyPause};
 use crate::store::row_stream::RowEncoder;
 use crate::store::snapshot_metadata::read_metadata;
 
 /// A stream's timeout is this base plus the time to transfer its bytes at the minimum rate.
-const STREAM_PATIENCE: Duration = Duration::from_secs(10);
-const STREAM_BYTES_PER_SECOND_LEAST: u64 = 10 << 20;
+const STREAM_BASE_TIMEOUT: Duration = Duration::from_secs(10);
+const STREAM_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
 
 /// An error creating or reading a copy.
 #[derive(Debug, thiserror::Error)]
@@ -47,17 +47,17 @@ pub enum CopyError {
     #[error("the member is stopping")]
     Stopping,
     /// Too many requests are waiting for a copy.
-    #[error("too many copies are asked for")]
+    #[error("too many snapshot requests")]
     TooMany,
     /// A stream was not read before its timeout.
-    #[error("the copy was read too slowly; the next one is made on the disk first")]
+    #[error("the snapshot was read too slowly; the next one is written to disk first")]
     TooSlow,
     /// Writing the file or reading the store failed.
     #[error(transparent)]
     Failed(#[from] Fault),
 }
 
-type MadeAnswer = oneshot::Sender<Result<Slot, CopyError>>;
+type CreateResponder = oneshot::Sender<Result<Slot, CopyError>>;
 
 /// The wire format of a snapshot.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -70,27 +70,27 @@ pub enum Format {
 
 /// Whether a copy is written to a file or streamed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Form {
+enum CopyMode {
     File,
     Stream(Format),
 }
 
 #[derive(Debug)]
-enum Ask {
-    Make { form: Form, answer: MadeAnswer },
-    Read { id: u64, offset: u64, bytes: usize, answer: oneshot::Sender<Result<Bytes, CopyError>> },
+enum CopyRequest {
+    Create { mode: CopyMode, responder: CreateResponder },
+    Read { id: u64, offset: u64, bytes: usize, responder: oneshot::Sender<Result<Bytes, CopyError>> },
 }
 
 /// Sends requests to the copier. Clones share the queue.
 #[derive(Clone, Debug)]
 pub struct CopierHandle {
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<CopyRequest>,
 }
 
 /// A finished copy. Its disk space is reclaimed soon after it is dropped.
 #[derive(Debug)]
 pub struct StoreCopy {
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<CopyRequest>,
     slot: Slot,
 }
 
@@ -98,7 +98,7 @@ pub struct StoreCopy {
 /// response was lost.
 #[derive(Debug)]
 struct Slot {
-    ended: mpsc::Sender<u64>,
+    released: mpsc::Sender<u64>,
     id: u64,
     format: Format,
     size_bytes: u64,
@@ -112,132 +112,134 @@ pub struct Copier<B: Backend, D: Disk> {
     /// Where its temporary files are created before they are unlinked.
     directory: PathBuf,
     /// How much is copied between two polls of the request queue.
-    chunk: Chunk,
-    asks: mpsc::Receiver<Ask>,
-    ended: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
+    chunk: ChunkLimits,
+    requests: mpsc::Receiver<CopyRequest>,
+    released: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
     copies: Copies<B::Frozen, D::File>,
-    making: Option<Making<B::Frozen, D::File>>,
-    waiting: VecDeque<(Form, MadeAnswer)>,
+    in_progress: Option<CopyInProgress<B::Frozen, D::File>>,
+    waiting: VecDeque<(CopyMode, CreateResponder)>,
     /// The ID of the newest copy.
-    newest: u64,
-    writing: Writing,
+    newest_id: u64,
+    write_activity: WriteActivity,
 }
 
 /// The finished copies.
 struct Copies<R, F> {
-    made: BTreeMap<u64, Made<R, F>>,
+    open: BTreeMap<u64, CopySource<R, F>>,
     /// Dropped files that are being truncated, each with the time of its next step. Only the first one is advanced.
-    leaving: VecDeque<(Instant, Shrinking<F>)>,
+    reclaiming: VecDeque<(Instant, ShrinkingFile<F>)>,
     /// Whether the last stream was read too slowly.
     was_too_slow: bool,
 }
 
 /// Where a finished copy is read from.
-enum Made<R, F> {
+enum CopySource<R, F> {
     File(F),
     /// With the deadline at which it is aborted.
     Stream(Box<ExportStream<R>>, Instant),
     Rows(Box<RowEncoder<R>>, Instant),
-    GivenUp,
+    TimedOut,
 }
 
-impl<R: Frozen, F: File> Made<R, F> {
+impl<R: Frozen, F: File> CopySource<R, F> {
     async fn read(
         &mut self,
         offset: u64,
         bytes: usize,
-        (chunk, directory): (Chunk, &Path),
+        (chunk, directory): (ChunkLimits, &Path),
     ) -> Result<Bytes, CopyError> {
         match self {
             Self::File(file) => Ok(read(file, offset, bytes).await.map_err(Fault::disk("read", directory))?),
             Self::Stream(stream, _) => Ok(stream.read(offset, bytes, chunk)?),
             Self::Rows(rows, _) => Ok(rows.read(bytes, chunk)?),
-            Self::GivenUp => Err(CopyError::TooSlow),
+            Self::TimedOut => Err(CopyError::TooSlow),
         }
     }
 
-    fn held_until(&self) -> Option<Instant> {
+    fn stream_deadline(&self) -> Option<Instant> {
         match self {
-            Self::Stream(stream, until) => stream.is_reading().then_some(*until),
-            Self::Rows(rows, until) => rows.is_reading().then_some(*until),
-            Self::File(_) | Self::GivenUp => None,
+            Self::Stream(stream, deadline) => stream.is_reading().then_some(*deadline),
+            Self::Rows(rows, deadline) => rows.is_reading().then_some(*deadline),
+            Self::File(_) | Self::TimedOut => None,
         }
     }
 }
 
 impl<R: Frozen, F: File> Copies<R, F> {
     fn count(&self) -> usize {
-        self.made.len() + self.leaving.len()
+        self.open.len() + self.reclaiming.len()
     }
 
-    fn due(&self) -> Option<Instant> {
-        self.leaving.front().map(|(due, _)| *due)
+    fn next_shrink_at(&self) -> Option<Instant> {
+        self.reclaiming.front().map(|(due, _)| *due)
     }
 
-    async fn on_ended(&mut self, id: u64) {
-        if let Some(Made::File(file)) = self.made.remove(&id) {
-            self.leave(file).await;
+    async fn on_released(&mut self, id: u64) {
+        if let Some(CopySource::File(file)) = self.open.remove(&id) {
+            self.reclaim(file).await;
         }
     }
 
-    fn held_until(&self) -> Option<Instant> {
-        self.made.values().filter_map(Made::held_until).min()
+    fn stream_deadline(&self) -> Option<Instant> {
+        self.open.values().filter_map(CopySource::stream_deadline).min()
     }
 
-    fn give_up_overdue(&mut self, now: Instant) {
-        for made in self.made.values_mut().filter(|made| made.held_until().is_some_and(|until| until <= now)) {
-            (*made, self.was_too_slow) = (Made::GivenUp, true);
+    fn abort_expired_streams(&mut self, now: Instant) {
+        for source in
+            self.open.values_mut().filter(|source| source.stream_deadline().is_some_and(|deadline| deadline <= now))
+        {
+            (*source, self.was_too_slow) = (CopySource::TimedOut, true);
         }
     }
 
     /// Queues a file for incremental truncation. Best effort: on failure, closing the file frees the space.
-    async fn leave(&mut self, file: F) {
-        match Shrinking::begin(file).await {
-            Ok(shrinking) => self.leaving.push_back((Instant::now(), shrinking)),
-            Err(error) => tracing::warn!(%error, "cannot give back the room of a copy bit by bit"),
+    async fn reclaim(&mut self, file: F) {
+        match ShrinkingFile::begin(file).await {
+            Ok(shrinking) => self.reclaiming.push_back((Instant::now(), shrinking)),
+            Err(error) => tracing::warn!(%error, "failed to truncate a snapshot file incrementally"),
         }
     }
 
     async fn shrink(&mut self) {
-        let Some((due, first)) = self.leaving.front_mut() else { return };
+        let Some((due, first)) = self.reclaiming.front_mut() else { return };
         match first.advance().await {
-            Ok(Some(rest)) => *due = Instant::now() + rest,
-            Ok(None) => drop(self.leaving.pop_front()),
+            Ok(Some(pause)) => *due = Instant::now() + pause,
+            Ok(None) => drop(self.reclaiming.pop_front()),
             Err(error) => {
-                tracing::warn!(%error, "cannot give back the room of a copy bit by bit");
-                self.leaving.pop_front();
+                tracing::warn!(%error, "failed to truncate a snapshot file incrementally");
+                self.reclaiming.pop_front();
             }
         }
     }
 }
 
 /// Tracks whether the member is applying writes, which determines the pause between chunks.
-struct Writing {
+struct WriteActivity {
     gauges: Arc<Gauges>,
     /// The applied index at the last check.
     applied: Index,
     /// When the applied index was last seen to change.
-    since: Instant,
+    changed_at: Instant,
 }
 
-impl Writing {
-    fn rest(&mut self, now: Instant) -> CopyPause {
+impl WriteActivity {
+    fn pause(&mut self, now: Instant) -> CopyPause {
         let applied = self.gauges.applied();
         if applied != self.applied {
-            (self.applied, self.since) = (applied, now);
+            (self.applied, self.changed_at) = (applied, now);
         }
-        CopyPause::since(now - self.since)
+        CopyPause::since(now - self.changed_at)
     }
 }
 
-struct Making<R, F> {
+struct CopyInProgress<R, F> {
     frozen: R,
     snapshot: Snapshot,
     export: Export,
     /// `None` for a stream, where this pass only computes the file's metas and size.
     file: Option<(F, PathBuf)>,
     due: Instant,
-    answer: MadeAnswer,
+    responder: CreateResponder,
 }
 
 /// Creates a copier and its handle. It copies one `chunk` at a time.
@@ -245,24 +247,24 @@ pub fn copier<B: Backend, D: Disk>(
     store: B,
     disk: D,
     directory: &Path,
-    chunk: Chunk,
+    chunk: ChunkLimits,
     gauges: Arc<Gauges>,
 ) -> (Copier<B, D>, CopierHandle) {
-    let (asks, asked) = mpsc::channel(limits::COPY_ASKS_MAX);
+    let (requests, receiver) = mpsc::channel(limits::COPY_REQUESTS_MAX);
     let copier = Copier {
         store,
         disk,
         directory: directory.to_owned(),
         chunk,
-        asks: asked,
-        ended: mpsc::channel(limits::COPIES_MAX),
-        copies: Copies { made: BTreeMap::new(), leaving: VecDeque::new(), was_too_slow: false },
-        making: None,
+        requests: receiver,
+        released: mpsc::channel(limits::COPIES_MAX),
+        copies: Copies { open: BTreeMap::new(), reclaiming: VecDeque::new(), was_too_slow: false },
+        in_progress: None,
         waiting: VecDeque::new(),
-        newest: 0,
-        writing: Writing { applied: gauges.applied(), since: Instant::now(), gauges },
+        newest_id: 0,
+        write_activity: WriteActivity { applied: gauges.applied(), changed_at: Instant::now(), gauges },
     };
-    (copier, CopierHandle { asks })
+    (copier, CopierHandle { requests })
 }
 
 impl CopierHandle {
@@ -270,24 +272,24 @@ impl CopierHandle {
     ///
     /// # Errors
     /// The disk is full, or the member is stopping.
-    pub async fn make(&self) -> Result<StoreCopy, CopyError> {
-        self.make_as(Form::File).await
+    pub async fn create(&self) -> Result<StoreCopy, CopyError> {
+        self.create_with_mode(CopyMode::File).await
     }
 
     /// Creates a copy for a peer, which must read it promptly, once, and in order. If the previous stream timed out,
     /// the copy is a bbolt file regardless of `format`.
     ///
     /// # Errors
-    /// As [`Self::make`].
+    /// As [`Self::create`].
     pub async fn stream(&self, format: Format) -> Result<StoreCopy, CopyError> {
-        self.make_as(Form::Stream(format)).await
+        self.create_with_mode(CopyMode::Stream(format)).await
     }
 
-    async fn make_as(&self, form: Form) -> Result<StoreCopy, CopyError> {
-        let (answer, made) = oneshot::channel();
-        self.asks.send(Ask::Make { form, answer }).await.map_err(|_| CopyError::Stopping)?;
-        let slot = made.await.map_err(|_| CopyError::Stopping)??;
-        Ok(StoreCopy { asks: self.asks.clone(), slot })
+    async fn create_with_mode(&self, mode: CopyMode) -> Result<StoreCopy, CopyError> {
+        let (responder, response) = oneshot::channel();
+        self.requests.send(CopyRequest::Create { mode, responder }).await.map_err(|_| CopyError::Stopping)?;
+        let slot = response.await.map_err(|_| CopyError::Stopping)??;
+        Ok(StoreCopy { requests: self.requests.clone(), slot })
     }
 }
 
@@ -315,17 +317,17 @@ impl StoreCopy {
     /// # Errors
     /// The disk failed, or the member is stopping.
     pub async fn read(&self, offset: u64, bytes: usize) -> Result<Bytes, CopyError> {
-        let (answer, read) = oneshot::channel();
-        let ask = Ask::Read { id: self.slot.id, offset, bytes, answer };
-        self.asks.send(ask).await.map_err(|_| CopyError::Stopping)?;
-        read.await.map_err(|_| CopyError::Stopping)?
+        let (responder, response) = oneshot::channel();
+        let request = CopyRequest::Read { id: self.slot.id, offset, bytes, responder };
+        self.requests.send(request).await.map_err(|_| CopyError::Stopping)?;
+        response.await.map_err(|_| CopyError::Stopping)?
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         // The channel has capacity for every copy. If the copier has exited, its files are already closed.
-        let _ = self.ended.try_send(self.id);
+        let _ = self.released.try_send(self.id);
     }
 }
 
@@ -335,154 +337,157 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         loop {
             tokio::select! {
                 biased;
-                Some(id) = self.ended.1.recv() => self.copies.on_ended(id).await,
-                () = due(self.copies.held_until()) => self.copies.give_up_overdue(Instant::now()),
-                ask = self.asks.recv() => match ask {
-                    Some(Ask::Make { form, answer }) => self.on_make(form, answer),
-                    Some(Ask::Read { id, offset, bytes, answer }) => {
+                Some(id) = self.released.1.recv() => self.copies.on_released(id).await,
+                () = sleep_until_deadline(self.copies.stream_deadline()) => self.copies.abort_expired_streams(Instant::now()),
+                request = self.requests.recv() => match request {
+                    Some(CopyRequest::Create { mode, responder }) => self.on_create(mode, responder),
+                    Some(CopyRequest::Read { id, offset, bytes, responder }) => {
                         // The reader cancelled the read and dropped the copy, so it expects no response.
-                        let Some(made) = self.copies.made.get_mut(&id) else { continue };
-                        let _ = answer.send(made.read(offset, bytes, (self.chunk, &self.directory)).await);
+                        let Some(source) = self.copies.open.get_mut(&id) else { continue };
+                        let _ = responder.send(source.read(offset, bytes, (self.chunk, &self.directory)).await);
                     }
                     None => return,
                 },
-                () = due(self.copies.due()) => self.copies.shrink().await,
-                () = due(self.making.as_ref().map(|making| making.due)) => self.advance().await,
+                () = sleep_until_deadline(self.copies.next_shrink_at()) => self.copies.shrink().await,
+                () = sleep_until_deadline(self.in_progress.as_ref().map(|copy| copy.due)) => self.advance().await,
             }
-            self.begin_next().await;
+            self.start_next().await;
         }
     }
 
-    fn on_make(&mut self, form: Form, answer: MadeAnswer) {
+    fn on_create(&mut self, mode: CopyMode, responder: CreateResponder) {
         self.waiting.retain(|(_, waiting)| !waiting.is_closed());
-        if self.waiting.len() == limits::COPY_ASKS_MAX {
-            return drop(answer.send(Err(CopyError::TooMany)));
+        if self.waiting.len() == limits::COPY_REQUESTS_MAX {
+            return drop(responder.send(Err(CopyError::TooMany)));
         }
-        if self.copies.made.len() == limits::COPIES_MAX {
-            tracing::warn!(copies = limits::COPIES_MAX, "a snapshot waits until a client has taken another one");
+        if self.copies.open.len() == limits::COPIES_MAX {
+            tracing::warn!(copies = limits::COPIES_MAX, "too many open snapshots; waiting for one to finish");
         }
-        let is_stream = form != Form::File && !std::mem::take(&mut self.copies.was_too_slow);
-        self.waiting.push_back((if is_stream { form } else { Form::File }, answer));
+        let is_stream = mode != CopyMode::File && !std::mem::take(&mut self.copies.was_too_slow);
+        self.waiting.push_back((if is_stream { mode } else { CopyMode::File }, responder));
     }
 
     /// Starts the next requested copy if a slot is free.
-    async fn begin_next(&mut self) {
-        while self.making.is_none() && self.copies.count() < limits::COPIES_MAX {
-            let Some((form, answer)) = self.waiting.pop_front() else { return };
+    async fn start_next(&mut self) {
+        while self.in_progress.is_none() && self.copies.count() < limits::COPIES_MAX {
+            let Some((mode, responder)) = self.waiting.pop_front() else { return };
             // The request may have been cancelled.
-            if answer.is_closed() {
+            if responder.is_closed() {
                 continue;
             }
-            self.newest += 1;
-            let file = match form {
-                Form::File => {
-                    create(&self.disk, self.directory.join(format!("tmp.snapshot-{}", self.newest))).await.map(Some)
+            self.newest_id += 1;
+            let file = match mode {
+                CopyMode::File => {
+                    create_unlinked(&self.disk, self.directory.join(format!("tmp.snapshot-{}", self.newest_id)))
+                        .await
+                        .map(Some)
                 }
-                Form::Stream(Format::Bbolt) => Ok(None),
-                Form::Stream(Format::Rows) => {
-                    let _ = answer.send(self.begin_rows().await.map_err(CopyError::from));
+                CopyMode::Stream(Format::Bbolt) => Ok(None),
+                CopyMode::Stream(Format::Rows) => {
+                    let _ = responder.send(self.start_row_stream().await.map_err(CopyError::from));
                     continue;
                 }
             };
-            let begun = file.and_then(|file| {
+            let result = file.and_then(|file| {
                 let frozen = self.store.freeze()?;
                 Ok((read_metadata(&frozen)?, frozen, file))
             });
-            match begun {
+            match result {
                 Ok((snapshot, frozen, file)) => {
                     let (export, due) = (Export::default(), Instant::now());
-                    self.making = Some(Making { frozen, snapshot, export, file, due, answer });
+                    self.in_progress = Some(CopyInProgress { frozen, snapshot, export, file, due, responder });
                 }
-                Err(fault) => drop(answer.send(Err(fault.into()))),
+                Err(fault) => drop(responder.send(Err(fault.into()))),
             }
         }
     }
 
     /// A row stream needs no sizing pass, so it is ready immediately.
-    async fn begin_rows(&mut self) -> Result<Slot, Fault> {
+    async fn start_row_stream(&mut self) -> Result<Slot, Fault> {
         let size_bytes = self.store.size().await?.in_use;
         let frozen = self.store.freeze()?;
         let snapshot = read_metadata(&frozen)?;
-        let made = Made::Rows(Box::new(RowEncoder::new(frozen)), Instant::now() + patience(size_bytes));
-        Ok(self.keep(made, size_bytes, snapshot))
+        let source = CopySource::Rows(Box::new(RowEncoder::new(frozen)), Instant::now() + stream_timeout(size_bytes));
+        Ok(self.register(source, size_bytes, snapshot))
     }
 
     /// Registers the newest copy until its slot is dropped.
-    fn keep(&mut self, made: Made<B::Frozen, D::File>, size_bytes: u64, snapshot: Snapshot) -> Slot {
-        let format = if matches!(made, Made::Rows(..)) { Format::Rows } else { Format::Bbolt };
-        self.copies.made.insert(self.newest, made);
-        Slot { ended: self.ended.0.clone(), id: self.newest, format, size_bytes, snapshot }
+    fn register(&mut self, source: CopySource<B::Frozen, D::File>, size_bytes: u64, snapshot: Snapshot) -> Slot {
+        let format = if matches!(source, CopySource::Rows(..)) { Format::Rows } else { Format::Bbolt };
+        self.copies.open.insert(self.newest_id, source);
+        Slot { released: self.released.0.clone(), id: self.newest_id, format, size_bytes, snapshot }
     }
 
     /// Copies the next chunk.
     async fn advance(&mut self) {
-        let Some(mut making) = self.making.take() else { return };
-        if making.answer.is_closed() {
-            if let Some((file, _)) = making.file {
-                self.copies.leave(file).await;
+        let Some(mut copy) = self.in_progress.take() else { return };
+        if copy.responder.is_closed() {
+            if let Some((file, _)) = copy.file {
+                self.copies.reclaim(file).await;
             }
             return;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         if mutated!(CopyOfAMovingStore)
             && let Ok(frozen) = self.store.freeze()
         {
-            making.frozen = frozen;
+            copy.frozen = frozen;
         }
-        match making.advance(self.chunk).await {
+        match copy.advance(self.chunk).await {
             Ok(None) => {
-                if making.file.is_some() {
+                if copy.file.is_some() {
                     let now = Instant::now();
-                    making.due = now + self.writing.rest(now).after(now - began);
+                    copy.due = now + self.write_activity.pause(now).after(now - started);
                 }
-                self.making = Some(making);
+                self.in_progress = Some(copy);
             }
             Ok(Some(finished)) => {
                 let size_bytes = finished.size_bytes;
-                let made = match making.file {
-                    Some((file, _)) => Made::File(file),
-                    None => {
-                        Made::Stream(Box::new(ExportStream::new(making.frozen, finished)), began + patience(size_bytes))
-                    }
+                let source = match copy.file {
+                    Some((file, _)) => CopySource::File(file),
+                    None => CopySource::Stream(
+                        Box::new(ExportStream::new(copy.frozen, finished)),
+                        started + stream_timeout(size_bytes),
+                    ),
                 };
-                let slot = self.keep(made, size_bytes, making.snapshot);
+                let slot = self.register(source, size_bytes, copy.snapshot);
                 // If the request was cancelled, the slot is dropped here, which releases the copy.
-                let _ = making.answer.send(Ok(slot));
+                let _ = copy.responder.send(Ok(slot));
             }
-            Err(fault) => drop(making.answer.send(Err(fault.into()))),
+            Err(fault) => drop(copy.responder.send(Err(fault.into()))),
         }
     }
 }
 
 /// How long a stream of this size may hold its read transaction.
-fn patience(size_bytes: u64) -> Duration {
-    STREAM_PATIENCE + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_LEAST)
+fn stream_timeout(size_bytes: u64) -> Duration {
+    STREAM_BASE_TIMEOUT + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_MIN)
 }
 
 /// Creates an unlinked file, which disappears when the process exits.
-async fn create<D: Disk>(disk: &D, path: PathBuf) -> Result<(D::File, PathBuf), Fault> {
+async fn create_unlinked<D: Disk>(disk: &D, path: PathBuf) -> Result<(D::File, PathBuf), Fault> {
     let file = disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
     disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
-    file.set_size(0).await.map_err(Fault::disk("empty", &path))?;
+    file.set_size(0).await.map_err(Fault::disk("truncate", &path))?;
     Ok((file, path))
 }
 
 async fn read<F: File>(file: &F, offset: u64, bytes: usize) -> io::Result<Bytes> {
     let mut buffer = vec![0; bytes];
-    let mut read = 0;
-    while read < bytes {
-        match file.read_at(&mut buffer[read..], offset + read as u64).await? {
+    let mut filled = 0;
+    while filled < bytes {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64).await? {
             0 => break,
-            count => read += count,
+            count => filled += count,
         }
     }
-    buffer.truncate(read);
+    buffer.truncate(filled);
     Ok(buffer.into())
 }
 
-impl<R: Frozen, F: File> Making<R, F> {
+impl<R: Frozen, F: File> CopyInProgress<R, F> {
     /// Copies the next chunk. After the last one, returns the file's meta pages and length.
-    async fn advance(&mut self, chunk: Chunk) -> Result<Option<Finished>, Fault> {
+    async fn advance(&mut self, chunk: ChunkLimits) -> Result<Option<Finished>, Fault> {
         let finished = self.export.advance(&self.frozen, chunk)?;
         let (offset, pages) = self.export.take();
         let Some((file, path)) = &self.file else { return Ok(finished) };

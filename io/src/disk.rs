@@ -70,9 +70,9 @@ pub struct Stat {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Lock {
     /// The lock is held until the file is dropped.
-    Taken,
+    Acquired,
     /// Another process, or another open file of this process, holds the lock.
-    Elsewhere,
+    Contended,
 }
 
 /// Operations on paths and directories.
@@ -163,38 +163,38 @@ pub async fn read_all<D: Disk>(disk: &D, path: &Path, bytes_max: u64) -> io::Res
     if size > bytes_max {
         return Err(io::Error::new(
             io::ErrorKind::FileTooLarge,
-            format!("{size} bytes are more than the {bytes_max} that such a file may have"),
+            format!("file size of {size} bytes exceeds the limit of {bytes_max}"),
         ));
     }
     let mut bytes = vec![0; usize::try_from(size).map_err(|_| io::ErrorKind::FileTooLarge)?];
-    let mut read = 0;
-    while read < bytes.len() {
-        let count = file.read_at(&mut bytes[read..], read as u64).await?;
+    let mut filled = 0;
+    while filled < bytes.len() {
+        let count = file.read_at(&mut bytes[filled..], filled as u64).await?;
         if count == 0 {
             break;
         }
-        read += count;
+        filled += count;
     }
-    bytes.truncate(read);
+    bytes.truncate(filled);
     Ok(bytes)
 }
 
 /// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the directory.
 ///
 /// As in etcd, temporary names start with `tmp`, and leftover files may be removed at startup.
-pub async fn write_whole<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Fault> {
-    let (staged, path) = (dir.join(format!("tmp.{name}")), dir.join(name));
-    let written = async {
-        let file = disk.open(&staged, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
+pub async fn write_atomically<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Fault> {
+    let (temp_path, path) = (dir.join(format!("tmp.{name}")), dir.join(name));
+    let write = async {
+        let file = disk.open(&temp_path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
         file.set_size(0).await.map_err(Fault::disk("truncate", &path))?;
         file.write_all_at(bytes, 0).await.map_err(Fault::disk("write", &path))?;
         file.sync_all().await.map_err(Fault::disk("sync", &path))?;
         drop(file);
-        disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged))
+        disk.rename(&temp_path, &path).await.map_err(Fault::disk("rename", &temp_path))
     };
-    if let Err(fault) = written.await {
-        if fault.is_no_room() {
-            let _ = disk.remove_file(&staged).await;
+    if let Err(fault) = write.await {
+        if fault.is_no_space() {
+            let _ = disk.remove_file(&temp_path).await;
         }
         return Err(fault);
     }
@@ -211,7 +211,7 @@ pub async fn exists<D: Disk>(disk: &D, path: &Path) -> io::Result<bool> {
 }
 
 /// An unused name for a corrupt file: `<name>.broken` as in etcd, or a numbered variant if that exists.
-pub async fn free_name<D: Disk>(disk: &D, path: &Path) -> io::Result<PathBuf> {
+pub async fn unused_broken_path<D: Disk>(disk: &D, path: &Path) -> io::Result<PathBuf> {
     let mut number = 0_u64;
     loop {
         let mut name = OsString::from(path);

@@ -8,35 +8,35 @@ use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
 /// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub struct Entropy {
-    generator: ChaCha8Rng,
+    rng: ChaCha8Rng,
 }
 
 impl Entropy {
     /// A generator that is deterministic for a given seed.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
-        Self { generator: ChaCha8Rng::seed_from_u64(seed) }
+        Self { rng: ChaCha8Rng::seed_from_u64(seed) }
     }
 
     /// A generator seeded with 32 bytes.
     #[must_use]
     pub fn from_bytes(seed: [u8; 32]) -> Self {
-        Self { generator: ChaCha8Rng::from_seed(seed) }
+        Self { rng: ChaCha8Rng::from_seed(seed) }
     }
 
     /// Derives an independent generator from this one's seed and a stream number. This generator's output reveals
     /// nothing about it.
     #[must_use]
-    pub fn branch(&self, number: u64) -> Self {
-        let mut generator = self.generator.clone();
-        generator.set_stream(number);
-        Self { generator }
+    pub fn fork(&self, stream: u64) -> Self {
+        let mut rng = self.rng.clone();
+        rng.set_stream(stream);
+        Self { rng }
     }
 
     /// Returns an array of random bytes.
     pub fn bytes<const LENGTH: usize>(&mut self) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
-        self.generator.fill_bytes(&mut bytes);
+        self.rng.fill_bytes(&mut bytes);
         bytes
     }
 
@@ -45,9 +45,9 @@ impl Entropy {
         assert!(min <= max);
         let span = max - min;
         if span == u64::MAX {
-            return self.generator.next_u64();
+            return self.rng.next_u64();
         }
         // The modulo bias is below 2^-40 for any timer range.
-        min + self.generator.next_u64() % (span + 1)
+        min + self.rng.next_u64() % (span + 1)
     }
 }

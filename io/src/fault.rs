@@ -25,7 +25,7 @@ pub enum Fault {
         source: io::Error,
     },
     /// A file's contents are invalid.
-    #[error("{} is damaged at byte {offset}: {cause}", .file.display())]
+    #[error("{} is corrupt at byte {offset}: {cause}", .file.display())]
     Corrupt {
         file: PathBuf,
         /// The byte offset at which the corruption was detected.
@@ -34,28 +34,17 @@ pub enum Fault {
     },
     /// A committed entry cannot be decoded. A newer version may have written it, and skipping it would silently corrupt
     /// the store.
-    #[error("entry {index} of term {term} of the log cannot be read: {cause}")]
-    Entry {
-        index: Index,
-        term: Term,
-        cause: String,
-    },
+    #[error("cannot decode Raft log entry {index} of term {term}: {cause}")]
+    Entry { index: Index, term: Term, cause: String },
     /// Related files are inconsistent with each other, or one of them is missing.
     #[error("{}: {cause}", .path.display())]
-    Unfit {
-        path: PathBuf,
-        cause: String,
-    },
+    Inconsistent { path: PathBuf, cause: String },
     /// Another process holds the lock on a file.
     #[error("{} is locked by another process", .path.display())]
-    Locked {
-        path: PathBuf,
-    },
+    Locked { path: PathBuf },
     /// An earlier operation on the file failed, so its contents are unknown and it must not be written again.
-    #[error("{} failed earlier and is not written again", .path.display())]
-    AfterFault {
-        path: PathBuf,
-    },
+    #[error("{} cannot be written after an earlier failure", .path.display())]
+    Poisoned { path: PathBuf },
     /// The storage engine failed, or its contents are invalid.
     #[error("cannot {action} the store: {cause}")]
     Store {
@@ -65,32 +54,30 @@ pub enum Fault {
     },
     /// The leader's heartbeat commits entries that this member acknowledged but no longer has.
     #[error(
-        "{leader} has entries committed that this member acknowledged and does not have: its log was corrupted, truncated or \
-         lost, or its directory is an older copy; remove the member and add it anew, with an empty directory"
+        "{leader} committed entries that this member acknowledged but no longer has: its log was corrupted, truncated or \
+         lost, or its data directory is an older copy; remove the member and add it again with an empty data directory"
     )]
-    LogLost {
-        leader: MemberId,
-    },
+    LogLost { leader: MemberId },
     /// A task of the member exited while it was still needed.
-    #[error("{0} is gone")]
-    Gone(&'static str),
+    #[error("{0} exited unexpectedly")]
+    TaskExited(&'static str),
     /// This version cannot apply a committed command. Skipping it would silently corrupt the store.
-    #[error("a committed command is not built yet: {0}")]
-    Unbuilt(&'static str),
+    #[error("a committed command is not supported yet: {0}")]
+    Unsupported(&'static str),
 }
 
 /// The operator hint for corruption.
-pub(crate) const DAMAGED: &str = "nothing was changed; if other members run, remove this one and add it anew with an empty directory, else restore a snapshot";
+pub(crate) const CORRUPTION_HINT: &str = "no data was modified; if other members are running, remove this one and add it again with an empty data directory, otherwise restore a snapshot";
 
 /// An environmental problem that blocks access to intact files. Each has its own remedy.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Obstacle {
+pub enum OsErrorKind {
     /// The process's user lacks permission.
     Permission,
     /// The file system is read-only.
     ReadOnly,
     /// The disk is full, or the user's disk quota is exceeded.
-    NoRoom,
+    NoSpace,
     /// The file size limit (`RLIMIT_FSIZE`) is exceeded.
     FileSize,
     /// The process or the system has too many open files.
@@ -99,7 +86,7 @@ pub enum Obstacle {
     Memory,
 }
 
-impl Obstacle {
+impl OsErrorKind {
     /// Classifies an I/O error. `None` if it is none of these.
     #[must_use]
     pub fn of(error: &io::Error) -> Option<Self> {
@@ -107,7 +94,7 @@ impl Obstacle {
         match (error.kind(), error.raw_os_error().map(Errno::from_raw)) {
             (PermissionDenied, _) => Some(Self::Permission),
             (ReadOnlyFilesystem, _) => Some(Self::ReadOnly),
-            (StorageFull | QuotaExceeded, _) => Some(Self::NoRoom),
+            (StorageFull | QuotaExceeded, _) => Some(Self::NoSpace),
             (OutOfMemory, _) => Some(Self::Memory),
             (_, Some(Errno::EFBIG)) => Some(Self::FileSize),
             (_, Some(Errno::EMFILE | Errno::ENFILE)) => Some(Self::Descriptors),
@@ -120,22 +107,22 @@ impl Obstacle {
     pub const fn hint(self) -> &'static str {
         match self {
             Self::Permission => {
-                "nothing is damaged: the user that runs detcd may not use this path; compare its owner and mode (ls -ld) with that user. If the data directory is there, give it and all in it to that user (chown -R), for instance after files were copied as root; if it is not, make it for that user"
+                "no data is corrupt: the user that runs detcd cannot access this path; check its owner and mode (ls -ld). If the data directory exists, make that user its owner (chown -R), for example after copying files as root; otherwise create it for that user"
             }
             Self::ReadOnly => {
-                "nothing is damaged: the file system is mounted read-only; the kernel does that when a disk fails (dmesg says so), else mount it for writing"
+                "no data is corrupt: the file system is mounted read-only; check dmesg, because the kernel does that after disk errors, and otherwise remount it read-write"
             }
-            Self::NoRoom => {
-                "nothing is damaged: make room on this file system (df, df -i, quota), and start the member again"
+            Self::NoSpace => {
+                "no data is corrupt: free space on this file system (df, df -i, quota) and restart the member"
             }
             Self::FileSize => {
-                "nothing is damaged: raise the limit on the size of files (ulimit -f, LimitFSIZE=), and start the member again"
+                "no data is corrupt: raise the file size limit (ulimit -f, LimitFSIZE=) and restart the member"
             }
             Self::Descriptors => {
-                "nothing is damaged: raise the limit on open files (ulimit -n, LimitNOFILE=), and start the member again"
+                "no data is corrupt: raise the open file limit (ulimit -n, LimitNOFILE=) and restart the member"
             }
             Self::Memory => {
-                "nothing is damaged: give the process more memory and address space (ulimit -v, LimitAS=), and start the member again"
+                "no data is corrupt: give the process more memory and address space (ulimit -v, LimitAS=) and restart the member"
             }
         }
     }
@@ -146,19 +133,19 @@ impl Fault {
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Disk { source, .. } => Obstacle::of(source).map_or(
-                "the disk or its file system failed: look at the kernel's log (dmesg) before the member is started again",
-                Obstacle::hint,
+            Self::Disk { source, .. } => OsErrorKind::of(source).map_or(
+                "the disk or its file system failed: check the kernel log (dmesg) before restarting the member",
+                OsErrorKind::hint,
             ),
-            Self::Corrupt { .. } => DAMAGED,
+            Self::Corrupt { .. } => CORRUPTION_HINT,
             Self::Locked { .. } => "is another detcd, etcd or detcdutl running on this directory?",
-            Self::Entry { .. } | Self::Unbuilt(_) => {
-                "nothing was changed; start the version that wrote the log, or remove this member and add it anew"
+            Self::Entry { .. } | Self::Unsupported(_) => {
+                "no data was modified; run the version that wrote the WAL, or remove this member and add it again"
             }
             Self::Store { .. } => {
-                "start the member again: it goes on from the last whole state; if it cannot, remove it and add it anew, or restore a snapshot"
+                "restart the member to resume from its last consistent state; if that fails, remove it and add it again, or restore a snapshot"
             }
-            Self::Unfit { .. } | Self::AfterFault { .. } | Self::LogLost { .. } | Self::Gone(_) => "",
+            Self::Inconsistent { .. } | Self::Poisoned { .. } | Self::LogLost { .. } | Self::TaskExited(_) => "",
         }
     }
 
@@ -175,8 +162,8 @@ impl Fault {
     /// Whether an allocation failed because the disk is full. A failed fsync never counts, whatever its error: the
     /// kernel may have dropped the pages.
     #[must_use]
-    pub fn is_no_room(&self) -> bool {
-        matches!(self, Self::Disk { op, source, .. } if *op != "sync" && Obstacle::of(source) == Some(Obstacle::NoRoom))
+    pub fn is_no_space(&self) -> bool {
+        matches!(self, Self::Disk { op, source, .. } if *op != "sync" && OsErrorKind::of(source) == Some(OsErrorKind::NoSpace))
     }
 }
 
@@ -185,37 +172,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_names_file_place_and_cause() {
+    fn fault_message_includes_file_offset_and_cause() {
         let fault = Fault::Corrupt { file: "a/b.wal".into(), offset: 24, cause: "crc mismatch".into() };
-        assert_eq!(fault.to_string(), "a/b.wal is damaged at byte 24: crc mismatch");
+        assert_eq!(fault.to_string(), "a/b.wal is corrupt at byte 24: crc mismatch");
         let fault = Fault::entry(Index(7), Term(2))("no command");
-        assert_eq!(fault.to_string(), "entry 7 of term 2 of the log cannot be read: no command");
+        assert_eq!(fault.to_string(), "cannot decode Raft log entry 7 of term 2: no command");
         let fault = Fault::disk("sync", Path::new("a/b.wal"))(io::Error::from(io::ErrorKind::StorageFull));
         assert!(fault.to_string().starts_with("cannot sync a/b.wal: "));
-        assert!(!fault.is_no_room(), "a failed fsync is not recoverable");
-        assert!(Fault::disk("preallocate", Path::new("a"))(io::ErrorKind::StorageFull.into()).is_no_room());
-        assert!(!Fault::Locked { path: "a".into() }.is_no_room());
+        assert!(!fault.is_no_space(), "a failed fsync is not recoverable");
+        assert!(Fault::disk("preallocate", Path::new("a"))(io::ErrorKind::StorageFull.into()).is_no_space());
+        assert!(!Fault::Locked { path: "a".into() }.is_no_space());
     }
 
     #[test]
-    fn what_is_in_the_way_is_no_damage() {
-        for (errno, obstacle) in [
-            (Errno::EACCES, Some(Obstacle::Permission)),
-            (Errno::EPERM, Some(Obstacle::Permission)),
-            (Errno::EROFS, Some(Obstacle::ReadOnly)),
-            (Errno::ENOSPC, Some(Obstacle::NoRoom)),
-            (Errno::EDQUOT, Some(Obstacle::NoRoom)),
-            (Errno::EFBIG, Some(Obstacle::FileSize)),
-            (Errno::EMFILE, Some(Obstacle::Descriptors)),
-            (Errno::ENFILE, Some(Obstacle::Descriptors)),
-            (Errno::ENOMEM, Some(Obstacle::Memory)),
+    fn environmental_errors_are_not_reported_as_corruption() {
+        for (errno, kind) in [
+            (Errno::EACCES, Some(OsErrorKind::Permission)),
+            (Errno::EPERM, Some(OsErrorKind::Permission)),
+            (Errno::EROFS, Some(OsErrorKind::ReadOnly)),
+            (Errno::ENOSPC, Some(OsErrorKind::NoSpace)),
+            (Errno::EDQUOT, Some(OsErrorKind::NoSpace)),
+            (Errno::EFBIG, Some(OsErrorKind::FileSize)),
+            (Errno::EMFILE, Some(OsErrorKind::Descriptors)),
+            (Errno::ENFILE, Some(OsErrorKind::Descriptors)),
+            (Errno::ENOMEM, Some(OsErrorKind::Memory)),
             (Errno::EIO, None),
             (Errno::ENOTDIR, None),
         ] {
             let error = || io::Error::from_raw_os_error(errno as i32);
-            assert_eq!(Obstacle::of(&error()), obstacle, "{errno}");
+            assert_eq!(OsErrorKind::of(&error()), kind, "{errno}");
             let hint = Fault::disk("open", Path::new("a"))(error()).hint();
-            assert_eq!(hint.starts_with("nothing is damaged"), obstacle.is_some(), "{errno}: {hint}");
+            assert_eq!(hint.starts_with("no data is corrupt"), kind.is_some(), "{errno}: {hint}");
         }
     }
 }

@@ -21,10 +21,10 @@ pub struct Gauges {
     committed: AtomicU64,
     applied: AtomicU64,
     applied_term: AtomicU64,
-    leading: Leading,
+    leading: LeaderState,
     disk_space: AtomicU8,
     is_stalled: AtomicBool,
-    counted: DriverCounters,
+    counters: DriverCounters,
 }
 
 /// The driver's counters, since process start unless noted otherwise.
@@ -42,13 +42,13 @@ pub struct DriverCounters {
     pub installing: AtomicU64,
 }
 
-pub(crate) fn count(counter: &AtomicU64) {
+pub(crate) fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 /// This member's leadership state.
 #[derive(Debug, Default)]
-struct Leading {
+struct LeaderState {
     /// The term in which it is the leader, or zero if it is not.
     term: AtomicU64,
     /// When it was last elected.
@@ -74,16 +74,16 @@ impl Gauges {
         Some(MemberId(self.leader.load(Ordering::Relaxed))).filter(|id| id.0 != 0)
     }
     /// Whether this member is the leader.
-    pub fn leads(&self) -> bool {
-        self.leading().is_some()
+    pub fn is_leader(&self) -> bool {
+        self.leader_term().is_some()
     }
     /// The current term, if this member is the leader.
-    pub fn leading(&self) -> Option<Term> {
+    pub fn leader_term(&self) -> Option<Term> {
         Some(Term(self.leading.term.load(Ordering::Acquire))).filter(|term| term.0 != 0)
     }
     /// Waits until [`Self::leading`] changes. Returns immediately if it has changed since the last call. Supports only
     /// one waiter.
-    pub(crate) async fn leading_changed(&self) {
+    pub(crate) async fn leadership_changed(&self) {
         self.leading.changed.notified().await;
     }
     /// When this member was last elected.
@@ -99,7 +99,7 @@ impl Gauges {
         STATES[usize::from(self.state.load(Ordering::Relaxed))].1
     }
     /// The index of the last entry in the Raft log.
-    pub fn last(&self) -> Index {
+    pub fn last_index(&self) -> Index {
         Index(self.last.load(Ordering::Relaxed))
     }
     /// The commit index.
@@ -115,7 +115,7 @@ impl Gauges {
         Term(self.applied_term.load(Ordering::Relaxed))
     }
     /// Whether the disk is full, so that requests that add data are refused.
-    pub fn no_room(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.disk_space.load(Ordering::Relaxed) != DiskSpace::Enough as u8
     }
     /// Whether the reserve is used up, too, so that no entries are accepted.
@@ -126,22 +126,22 @@ impl Gauges {
     pub fn waits_for_space(&self) -> bool {
         self.is_stalled.load(Ordering::Relaxed)
     }
-    pub const fn counted(&self) -> &DriverCounters {
-        &self.counted
+    pub const fn counters(&self) -> &DriverCounters {
+        &self.counters
     }
 
-    pub(crate) fn tell_raft(&self, raft: &Raft) {
-        let (term, number) = (raft.term().0, |id: Option<MemberId>| id.map_or(0, |id| id.0));
+    pub(crate) fn update_raft(&self, raft: &Raft) {
+        let (term, raw_id) = (raft.term().0, |id: Option<MemberId>| id.map_or(0, |id| id.0));
         self.term.store(term, Ordering::Relaxed);
-        self.leader.store(number(raft.leader()), Ordering::Relaxed);
-        let leading = if raft.is_leader() { term } else { 0 };
-        if self.leading.term.swap(leading, Ordering::AcqRel) != leading {
-            if leading != 0 {
+        self.leader.store(raw_id(raft.leader()), Ordering::Relaxed);
+        let leader_term = if raft.is_leader() { term } else { 0 };
+        if self.leading.term.swap(leader_term, Ordering::AcqRel) != leader_term {
+            if leader_term != 0 {
                 *self.leading.since.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
             }
             self.leading.changed.notify_one();
         }
-        self.vote.store(number(raft.hard_state().vote), Ordering::Relaxed);
+        self.vote.store(raw_id(raft.hard_state().vote), Ordering::Relaxed);
         let state = STATES.iter().zip(0..).find(|((name, _), _)| *name == raft.role().name());
         let (_, state) = state.expect("every role has a name");
         self.state.store(state, Ordering::Relaxed);
@@ -154,11 +154,11 @@ impl Gauges {
         self.leading.term.store(term.0, Ordering::Release);
         self.leading.changed.notify_one();
     }
-    pub(crate) fn tell_applied(&self, index: Index, term: Term) {
+    pub(crate) fn set_applied(&self, index: Index, term: Term) {
         self.applied.store(index.0, Ordering::Relaxed);
         self.applied_term.store(term.0, Ordering::Relaxed);
     }
-    pub(crate) fn tell_room(&self, space: DiskSpace, is_stalled: bool) {
+    pub(crate) fn set_disk_space(&self, space: DiskSpace, is_stalled: bool) {
         self.is_stalled.store(is_stalled, Ordering::Relaxed);
         self.disk_space.store(space as u8, Ordering::Relaxed);
     }

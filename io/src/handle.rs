@@ -32,38 +32,32 @@ pub enum Request {
         only_in: Option<Term>,
         /// Accounts for a large payload while it is queued, which may outlast its caller.
         queued: Option<OwnedSemaphorePermit>,
-        answer: oneshot::Sender<Result<Applied, ProposeError>>,
+        responder: oneshot::Sender<Result<Applied, ProposeError>>,
     },
     /// Commit all applied changes to the store now, and respond once they are durable.
-    Flush {
-        answer: oneshot::Sender<()>,
-    },
+    Flush { responder: oneshot::Sender<()> },
     /// Try to transfer leadership to a member. The outcome is visible in the gauges.
     Transfer {
         /// The transferee.
         to: MemberId,
     },
     /// Shorten the current election timeout, unless there is a leader.
-    AdvanceElection {
-        ticks: u32,
-    },
+    AdvanceElection { ticks: u32 },
     /// Report a member's replication progress, as the leader sees it.
     Progress {
-        of: MemberId,
+        member: MemberId,
         /// Receives `None` if this member is not the leader.
-        answer: oneshot::Sender<Option<Progress>>,
+        responder: oneshot::Sender<Option<Progress>>,
     },
     /// Respond once everything that is committed now has been applied locally (ReadIndex, Raft thesis section 6.4).
-    Read {
-        answer: oneshot::Sender<Result<ReadTimes, ProposeError>>,
-    },
+    Read { responder: oneshot::Sender<Result<ReadTimes, ProposeError>> },
 }
 
 /// A member's replication progress.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Progress {
     /// The last index that is durable on the leader.
-    pub own: Index,
+    pub leader_persisted: Index,
     /// The member's match index. `None` if it is not in the configuration.
     pub matched: Option<Index>,
 }
@@ -89,7 +83,7 @@ pub struct Applied {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ProposalTimes {
     /// The driver dequeued it.
-    pub taken: Instant,
+    pub dequeued: Instant,
     /// It was appended to this member's log. On a follower, that is after the round trip to the leader.
     pub appended: Instant,
     /// It was durable in this member's WAL.
@@ -105,7 +99,7 @@ pub struct ProposalTimes {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ReadTimes {
     /// The driver dequeued it.
-    pub taken: Instant,
+    pub dequeued: Instant,
     /// The leader confirmed the read index.
     pub confirmed: Instant,
 }
@@ -145,12 +139,12 @@ fn queued_units_max(memory: &MemoryBudget) -> u32 {
 /// Submits proposals, ReadIndex requests and other requests to the driver.
 #[derive(Clone, Debug)]
 pub struct DriverHandle {
-    asks: mpsc::Sender<Request>,
+    requests: mpsc::Sender<Request>,
     urgent: mpsc::Sender<Request>,
     gauges: Arc<Gauges>,
-    tickets: Arc<RequestIds>,
+    request_ids: Arc<RequestIds>,
     memory: MemoryBudget,
-    /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `asks`.
+    /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `requests`.
     queued: Arc<Semaphore>,
     /// Has no permits, and is closed on shutdown. A `watch` channel would wake its waiters in random order.
     shutdown: Arc<Semaphore>,
@@ -158,14 +152,22 @@ pub struct DriverHandle {
 
 impl DriverHandle {
     pub(crate) fn new(
-        asks: mpsc::Sender<Request>,
+        requests: mpsc::Sender<Request>,
         urgent: mpsc::Sender<Request>,
         gauges: Arc<Gauges>,
-        tickets: RequestIds,
+        request_ids: RequestIds,
         memory: MemoryBudget,
     ) -> Self {
         let queued = Arc::new(Semaphore::new(queued_units_max(&memory) as usize));
-        Self { asks, urgent, gauges, tickets: Arc::new(tickets), memory, queued, shutdown: Arc::new(Semaphore::new(0)) }
+        Self {
+            requests,
+            urgent,
+            gauges,
+            request_ids: Arc::new(request_ids),
+            memory,
+            queued,
+            shutdown: Arc::new(Semaphore::new(0)),
+        }
     }
 
     /// The member's memory budget.
@@ -177,7 +179,7 @@ impl DriverHandle {
     /// Returns a new request ID.
     #[must_use]
     pub fn ticket(&self) -> Ticket {
-        self.tickets.next()
+        self.request_ids.next()
     }
 
     /// The member's current state and counters.
@@ -197,7 +199,7 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`]. The request may still be applied later, except after `TooManyRequests` and `NoSpace`.
     pub async fn propose(&self, ticket: Ticket, payload: Bytes, when_full: WhenFull) -> Result<Applied, ProposeError> {
-        let (answer, answered) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let queued = match u32::try_from(payload.len() / QUEUED_UNIT_BYTES).unwrap_or(u32::MAX) {
             0 => None,
             units => {
@@ -205,12 +207,12 @@ impl DriverHandle {
                 Box::pin(Arc::clone(&self.queued).acquire_many_owned(units)).await.ok()
             }
         };
-        self.ask(
-            Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, queued, answer },
+        self.send_request(
+            Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, queued, responder },
             when_full,
         )
         .await?;
-        answered.await.unwrap_or(Err(ProposeError::Stopped))
+        response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
     /// Proposes a membership change with the ID `ticket`, and waits until it is applied locally.
@@ -218,21 +220,21 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`]. The change may still be applied later.
     pub async fn propose_change(&self, ticket: Ticket, payload: Bytes) -> Result<Applied, ProposeError> {
-        let (answer, answered) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let change =
-            Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, queued: None, answer };
-        self.ask(change, WhenFull::Wait).await?;
-        answered.await.unwrap_or(Err(ProposeError::Stopped))
+            Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, queued: None, responder };
+        self.send_request(change, WhenFull::Wait).await?;
+        response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
     /// A member's replication progress. `None` if this member is not the leader.
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub async fn progress(&self, of: MemberId) -> Result<Option<Progress>, ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        self.ask(Request::Progress { of, answer }, WhenFull::Wait).await?;
-        answered.await.map_err(|_| ProposeError::Stopped)
+    pub async fn progress(&self, member: MemberId) -> Result<Option<Progress>, ProposeError> {
+        let (responder, response) = oneshot::channel();
+        self.send_request(Request::Progress { member, responder }, WhenFull::Wait).await?;
+        response.await.map_err(|_| ProposeError::Stopped)
     }
 
     /// Requests a leadership transfer.
@@ -240,7 +242,7 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn transfer(&self, to: MemberId) -> Result<(), ProposeError> {
-        self.ask(Request::Transfer { to }, WhenFull::Wait).await
+        self.send_request(Request::Transfer { to }, WhenFull::Wait).await
     }
 
     /// Shortens the current election timeout by `ticks`, unless there is a leader.
@@ -248,7 +250,7 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn advance_election(&self, ticks: u32) -> Result<(), ProposeError> {
-        self.ask(Request::AdvanceElection { ticks }, WhenFull::Wait).await
+        self.send_request(Request::AdvanceElection { ticks }, WhenFull::Wait).await
     }
 
     /// Waits until the local store has applied everything that was committed at the time of the call.
@@ -256,9 +258,9 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn read_barrier(&self, when_full: WhenFull) -> Result<ReadTimes, ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        self.ask(Request::Read { answer }, when_full).await?;
-        answered.await.unwrap_or(Err(ProposeError::Stopped))
+        let (responder, response) = oneshot::channel();
+        self.send_request(Request::Read { responder }, when_full).await?;
+        response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
     /// Waits until everything that is applied is durable in the store.
@@ -266,9 +268,9 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn flush(&self) -> Result<(), ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        self.ask(Request::Flush { answer }, WhenFull::Wait).await?;
-        answered.await.map_err(|_| ProposeError::Stopped)
+        let (responder, response) = oneshot::channel();
+        self.send_request(Request::Flush { responder }, WhenFull::Wait).await?;
+        response.await.map_err(|_| ProposeError::Stopped)
     }
 
     /// Signals long-lived requests to end. The driver still serves other requests.
@@ -287,7 +289,7 @@ impl DriverHandle {
 
     /// Waits until the driver exits.
     pub async fn stopped(&self) {
-        self.asks.closed().await;
+        self.requests.closed().await;
     }
 
     /// Like [`Self::propose`], but uses the urgent queue and waits if that is full. Only for leases.
@@ -300,10 +302,10 @@ impl DriverHandle {
         payload: Bytes,
         only_in: Option<Term>,
     ) -> Result<Applied, ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        let ask = Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in, queued: None, answer };
-        self.urgent.send(ask).await.map_err(|_| ProposeError::Stopped)?;
-        answered.await.unwrap_or(Err(ProposeError::Stopped))
+        let (responder, response) = oneshot::channel();
+        let request = Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in, queued: None, responder };
+        self.urgent.send(request).await.map_err(|_| ProposeError::Stopped)?;
+        response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
     /// Like [`Self::read_barrier`], but uses the urgent queue and waits if that is full. Only for leases.
@@ -311,35 +313,37 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn read_barrier_urgently(&self) -> Result<ReadTimes, ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        self.urgent.send(Request::Read { answer }).await.map_err(|_| ProposeError::Stopped)?;
-        answered.await.unwrap_or(Err(ProposeError::Stopped))
+        let (responder, response) = oneshot::channel();
+        self.urgent.send(Request::Read { responder }).await.map_err(|_| ProposeError::Stopped)?;
+        response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
     /// Sends a request to the urgent queue without waiting. Returns whether it was queued. The caller polls for the
     /// response.
-    pub(crate) fn try_urgently(&self, ask: Request) -> bool {
-        self.urgent.try_send(ask).is_ok()
+    pub(crate) fn try_send_urgent(&self, request: Request) -> bool {
+        self.urgent.try_send(request).is_ok()
     }
 
     /// Whether the driver has exited.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.asks.is_closed()
+        self.requests.is_closed()
     }
 
     /// Waits until the driver exits.
     pub(crate) async fn closed(&self) {
-        self.asks.closed().await;
+        self.requests.closed().await;
     }
 
-    async fn ask(&self, ask: Request, when_full: WhenFull) -> Result<(), ProposeError> {
-        match self.asks.try_send(ask) {
+    async fn send_request(&self, send_request: Request, when_full: WhenFull) -> Result<(), ProposeError> {
+        match self.requests.try_send(send_request) {
             Ok(()) => Ok(()),
             Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
             Err(TrySendError::Full(_)) if when_full == WhenFull::Refuse => Err(ProposeError::TooManyRequests),
             // Boxed, so that this rare case does not enlarge every request's future.
-            Err(TrySendError::Full(ask)) => Box::pin(self.asks.send(ask)).await.map_err(|_| ProposeError::Stopped),
+            Err(TrySendError::Full(request)) => {
+                Box::pin(self.requests.send(request)).await.map_err(|_| ProposeError::Stopped)
+            }
         }
     }
 }
@@ -385,9 +389,9 @@ mod tests {
 
     #[test]
     fn payloads_of_cancelled_proposals_stay_bounded_in_bytes() {
-        let ((asks, mut queue), (urgent, _)) = (mpsc::channel(100), mpsc::channel(1));
+        let ((requests, mut queue), (urgent, _)) = (mpsc::channel(100), mpsc::channel(1));
         let memory = MemoryBudget::new(Shares::default().with(Consumer::Requests, 8 << 20));
-        let driver = DriverHandle::new(asks, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
+        let driver = DriverHandle::new(requests, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
         let propose_and_cancel = || {
             let proposing = pin!(driver.propose(driver.ticket(), vec![0; 1 << 20].into(), WhenFull::Wait));
             assert!(proposing.poll(&mut Context::from_waker(Waker::noop())).is_pending());

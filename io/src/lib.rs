@@ -21,6 +21,7 @@ pub mod bbolt;
 pub mod boot;
 pub mod clock;
 pub mod codec;
+pub mod coop;
 pub mod copier;
 pub mod disk;
 pub mod driver;
@@ -37,7 +38,6 @@ pub mod snap;
 pub mod snapshots;
 pub mod stats;
 pub mod store;
-pub mod turn;
 pub mod wal;
 pub mod workers;
 

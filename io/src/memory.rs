@@ -98,7 +98,7 @@ impl MemoryBudget {
     pub fn record(&self, consumer: Consumer, bytes: usize) {
         let account = self.account(consumer);
         account.used.store(bytes, Relaxed);
-        account.note_peak(bytes);
+        account.update_peak(bytes);
     }
 
     /// A charge of zero bytes, to be grown.
@@ -124,7 +124,7 @@ impl MemoryBudget {
 }
 
 impl Account {
-    fn note_peak(&self, used: usize) {
+    fn update_peak(&self, used: usize) {
         // The load avoids writing to a shared cache line in the common case.
         if self.peak.load(Relaxed) < used {
             self.peak.fetch_max(used, Relaxed);
@@ -163,7 +163,7 @@ impl Charge {
         let limit = self.limit(priority);
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
         let Ok(before) = self.account.used.fetch_update(SeqCst, SeqCst, add) else { return bytes == 0 };
-        self.account.note_peak(before + bytes);
+        self.account.update_peak(before + bytes);
         self.bytes += bytes;
         true
     }
@@ -191,8 +191,8 @@ impl Charge {
         if bytes <= self.bytes {
             return self.shrink_to(bytes);
         }
-        let more = bytes - self.bytes;
-        self.account.note_peak(self.account.used.fetch_add(more, SeqCst) + more);
+        let additional = bytes - self.bytes;
+        self.account.update_peak(self.account.used.fetch_add(additional, SeqCst) + additional);
         self.bytes = bytes;
     }
 

@@ -131,20 +131,20 @@ pub enum Mutant {
 
 #[cfg(mutants)]
 std::thread_local! {
-    static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
 /// Sets or clears the active mutant of this thread. Returns the previous one.
 #[cfg(mutants)]
-pub fn plant(mutant: Option<Mutant>) -> Option<Mutant> {
-    PLANTED.replace(mutant)
+pub fn inject(mutant: Option<Mutant>) -> Option<Mutant> {
+    INJECTED.replace(mutant)
 }
 
 /// Whether the mutant is active on this thread.
 #[cfg(mutants)]
 #[must_use]
-pub fn is_planted(mutant: Mutant) -> bool {
-    PLANTED.get() == Some(mutant)
+pub fn is_injected(mutant: Mutant) -> bool {
+    INJECTED.get() == Some(mutant)
 }
 
 /// Removes the range operations from a transaction.
@@ -176,19 +176,19 @@ pub(crate) fn reverse_messages(effects: &mut detcd_core::raft::Effects) {
     let is_message = |effect: &Effect| matches!(effect, Effect::Send { .. });
     let mut messages: Vec<Effect> = effects.iter().filter(|effect| is_message(effect)).cloned().collect();
     for effect in effects.iter_mut().filter(|effect| is_message(effect)) {
-        *effect = messages.pop().expect("there are as many");
+        *effect = messages.pop().expect("one message per send effect");
     }
 }
 
 /// Alters the writes of a membership change according to the active mutant.
 #[cfg(mutants)]
-pub(crate) fn tamper(
+pub(crate) fn mutate_membership_writes(
     is_update: bool,
     membership: &detcd_core::membership::Membership,
     writes: &mut Vec<detcd_core::apply::Write>,
 ) {
     use detcd_core::apply::Write;
-    match PLANTED.get() {
+    match INJECTED.get() {
         Some(Mutant::UpdateMakesVoter) if is_update => {
             for write in writes {
                 if let Write::Member(member) = write {
@@ -198,7 +198,7 @@ pub(crate) fn tamper(
         }
         Some(Mutant::ChangeNotStored) => writes.retain(|write| match write {
             Write::Member(member) => {
-                membership.get(member.id).is_none_or(|known| known.is_learner == member.is_learner)
+                membership.get(member.id).is_none_or(|existing| existing.is_learner == member.is_learner)
             }
             Write::MemberRemoved(_) => false,
             _ => true,
@@ -213,7 +213,7 @@ pub(crate) fn tamper(
 macro_rules! __mutated {
     ($mutant:ident) => {{
         #[cfg(mutants)]
-        let mutated = $crate::mutants::is_planted($crate::mutants::Mutant::$mutant);
+        let mutated = $crate::mutants::is_injected($crate::mutants::Mutant::$mutant);
         #[cfg(not(mutants))]
         let mutated = false;
         mutated

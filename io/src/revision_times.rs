@@ -10,8 +10,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// File names in `member/`.
-const NEWER: &str = "revision-times";
-const OLDER: &str = "revision-times.old";
+const CURRENT_FILE: &str = "revision-times";
+const ROTATED_FILE: &str = "revision-times.old";
 /// The size at which the file is rotated: more than a day at one line per second.
 const BYTES_MAX: u64 = 4 << 20;
 
@@ -28,10 +28,10 @@ pub struct RevisionTime {
 /// # Errors
 /// The disk failed.
 pub fn append(member: &Path, RevisionTime { millis, revision }: RevisionTime) -> io::Result<()> {
-    let mut file = File::options().append(true).create(true).mode(0o600).open(member.join(NEWER))?;
+    let mut file = File::options().append(true).create(true).mode(0o600).open(member.join(CURRENT_FILE))?;
     file.write_all(format!("ms={millis} revision={revision}\n").as_bytes())?;
     if BYTES_MAX <= file.metadata()?.len() {
-        fs::rename(member.join(NEWER), member.join(OLDER))?;
+        fs::rename(member.join(CURRENT_FILE), member.join(ROTATED_FILE))?;
     }
     Ok(())
 }
@@ -42,7 +42,7 @@ pub fn append(member: &Path, RevisionTime { millis, revision }: RevisionTime) ->
 /// The disk failed.
 pub fn read(member: &Path) -> io::Result<Vec<RevisionTime>> {
     let mut times = Vec::new();
-    for name in [OLDER, NEWER] {
+    for name in [ROTATED_FILE, CURRENT_FILE] {
         match fs::read(member.join(name)) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             bytes => times.extend(String::from_utf8_lossy(&bytes?).split_inclusive('\n').filter_map(parse)),
@@ -61,13 +61,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cut_lines_are_passed_over_and_only_two_files_are_kept() {
+    fn truncated_lines_are_skipped_and_rotation_keeps_two_files() {
         let root = tempfile::tempdir().unwrap();
         let (member, time) = (root.path(), |revision| RevisionTime { millis: 7, revision });
-        fs::write(member.join(OLDER), "ms=7 revision=1\n").unwrap();
-        fs::write(member.join(NEWER), "ms=7 revision=2").unwrap();
+        fs::write(member.join(ROTATED_FILE), "ms=7 revision=1\n").unwrap();
+        fs::write(member.join(CURRENT_FILE), "ms=7 revision=2").unwrap();
         assert_eq!(read(member).unwrap(), [time(1)]);
-        File::options().write(true).open(member.join(NEWER)).unwrap().set_len(BYTES_MAX).unwrap();
+        File::options().write(true).open(member.join(CURRENT_FILE)).unwrap().set_len(BYTES_MAX).unwrap();
         append(member, time(30)).unwrap();
         append(member, time(31)).unwrap();
         assert_eq!(read(member).unwrap(), [time(30), time(31)]);

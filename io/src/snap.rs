@@ -19,7 +19,7 @@ use detcd_core::raft::LogPosition;
 use detcd_proto::{raftpb, snappb};
 
 use crate::clock::Instant;
-use crate::disk::{Disk, free_name, read_all, write_whole};
+use crate::disk::{Disk, read_all, unused_broken_path, write_atomically};
 use crate::fault::Fault;
 use crate::stats::CommitStats;
 
@@ -32,7 +32,7 @@ const SUFFIX: &str = ".snap";
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     /// The last entry that it covers.
-    pub mark: LogPosition,
+    pub position: LogPosition,
     /// The members at that entry.
     pub conf_state: raftpb::ConfState,
     /// The membership in the format of etcd's v2 store (see [`membership`]).
@@ -41,7 +41,7 @@ pub struct Snapshot {
 
 /// Why a `.snap` file is corrupt.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Damage {
+pub enum SnapFileError {
     /// The data or the checksum is missing.
     #[error("snap: empty snapshot")]
     Empty,
@@ -55,8 +55,8 @@ pub enum Damage {
 
 /// The file name: term, then index.
 #[must_use]
-pub fn file_name(mark: LogPosition) -> String {
-    format!("{:016x}-{:016x}{SUFFIX}", mark.term.0, mark.index.0)
+pub fn file_name(position: LogPosition) -> String {
+    format!("{:016x}-{:016x}{SUFFIX}", position.term.0, position.index.0)
 }
 
 /// Encodes a `.snap` file.
@@ -64,8 +64,8 @@ pub fn file_name(mark: LogPosition) -> String {
 pub fn encode(snapshot: &Snapshot) -> Vec<u8> {
     let metadata = raftpb::SnapshotMetadata {
         conf_state: Some(snapshot.conf_state.clone()),
-        index: Some(snapshot.mark.index.0),
-        term: Some(snapshot.mark.term.0),
+        index: Some(snapshot.position.index.0),
+        term: Some(snapshot.position.term.0),
     };
     let inner = raftpb::Snapshot { data: Some(snapshot.data.clone()), metadata: Some(metadata) };
     let data = inner.encode_to_vec();
@@ -73,20 +73,20 @@ pub fn encode(snapshot: &Snapshot) -> Vec<u8> {
 }
 
 /// Decodes a `.snap` file and verifies its checksum.
-pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
-    let malformed = |error: prost::DecodeError| Damage::Malformed(error.to_string());
+pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, SnapFileError> {
+    let malformed = |error: prost::DecodeError| SnapFileError::Malformed(error.to_string());
     let outer = snappb::Snapshot::decode(Bytes::from(bytes)).map_err(malformed)?;
     let (crc, data) = (outer.crc.unwrap_or_default(), outer.data.unwrap_or_default());
     if crc == 0 || data.is_empty() {
-        return Err(Damage::Empty);
+        return Err(SnapFileError::Empty);
     }
     if crc32c(&data) != crc {
-        return Err(Damage::Crc);
+        return Err(SnapFileError::Crc);
     }
     let inner = raftpb::Snapshot::decode(data).map_err(malformed)?;
     let metadata = inner.metadata.unwrap_or_default();
     Ok(Snapshot {
-        mark: LogPosition {
+        position: LogPosition {
             term: Term(metadata.term.unwrap_or_default()),
             index: Index(metadata.index.unwrap_or_default()),
         },
@@ -97,7 +97,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
 
 /// Writes a snapshot durably, including its directory entry. The WAL's snapshot record may be written only afterwards.
 pub async fn save<D: Disk>(disk: &D, dir: &Path, snapshot: &Snapshot) -> Result<(), Fault> {
-    write_whole(disk, dir, &file_name(snapshot.mark), &encode(snapshot)).await
+    write_atomically(disk, dir, &file_name(snapshot.position), &encode(snapshot)).await
 }
 
 /// As [`save`], and records how long the encoding and the durable write took.
@@ -107,13 +107,13 @@ pub(crate) async fn save_timed<D: Disk>(
     snapshot: &Snapshot,
     stats: &CommitStats,
 ) -> Result<(), Fault> {
-    let began = Instant::now();
+    let started = Instant::now();
     let bytes = encode(snapshot);
-    let encoded = began.elapsed();
-    write_whole(disk, dir, &file_name(snapshot.mark), &bytes).await?;
-    let total = began.elapsed();
-    stats.snap_encode.observe(encoded);
-    stats.snap_sync.observe(total - encoded);
+    let encode_time = started.elapsed();
+    write_atomically(disk, dir, &file_name(snapshot.position), &bytes).await?;
+    let total = started.elapsed();
+    stats.snap_encode.observe(encode_time);
+    stats.snap_sync.observe(total - encode_time);
     stats.snap.observe(total);
     Ok(())
 }
@@ -135,21 +135,23 @@ pub async fn newest<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Snapshot>, F
     let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
     for name in names.iter().rev().filter_map(|name| name.to_str()).filter(|name| parse_name(name).is_some()) {
         let path = dir.join(name);
-        let read = match read_all(disk, &path, BYTES_MAX).await {
+        let result = match read_all(disk, &path, BYTES_MAX).await {
             Ok(bytes) => decode(bytes),
-            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Err(Damage::Malformed(error.to_string())),
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                Err(SnapFileError::Malformed(error.to_string()))
+            }
             Err(error) => return Err(Fault::disk("read", &path)(error)),
         };
-        match read {
+        match result {
             Ok(snapshot) => return Ok(Some(snapshot)),
-            Err(damage) => set_aside(disk, dir, &path, &damage).await?,
+            Err(error) => quarantine(disk, dir, &path, &error).await?,
         }
     }
     Ok(None)
 }
 
 /// The log position in the newest file's name. The WAL may lack its snapshot record, which is written afterwards.
-pub async fn newest_name<D: Disk>(disk: &D, dir: &Path) -> Result<Option<LogPosition>, Fault> {
+pub async fn newest_position<D: Disk>(disk: &D, dir: &Path) -> Result<Option<LogPosition>, Fault> {
     let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
     Ok(names.iter().rev().find_map(|name| parse_name(name.to_str()?)))
 }
@@ -162,9 +164,9 @@ fn parse_name(name: &str) -> Option<LogPosition> {
     Some(LogPosition { term: Term(number(term)?), index: Index(number(index)?) })
 }
 
-async fn set_aside<D: Disk>(disk: &D, dir: &Path, path: &Path, damage: &Damage) -> Result<(), Fault> {
-    let target = free_name(disk, path).await.map_err(Fault::disk("look beside", path))?;
-    tracing::warn!(path = %path.display(), target = %target.display(), %damage, "set a broken snapshot file aside");
+async fn quarantine<D: Disk>(disk: &D, dir: &Path, path: &Path, error: &SnapFileError) -> Result<(), Fault> {
+    let target = unused_broken_path(disk, path).await.map_err(Fault::disk("find an unused name for", path))?;
+    tracing::warn!(path = %path.display(), target = %target.display(), %error, "renaming a corrupt snapshot file");
     disk.rename(path, &target).await.map_err(Fault::disk("rename", path))?;
     disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))
 }
@@ -178,42 +180,42 @@ mod tests {
     fn sample(index: u64) -> Snapshot {
         let conf_state = raftpb::ConfState { voters: vec![1], auto_leave: Some(false), ..Default::default() };
         Snapshot {
-            mark: LogPosition { term: Term(2), index: Index(index) },
+            position: LogPosition { term: Term(2), index: Index(index) },
             conf_state,
             data: Bytes::from_static(b"{}"),
         }
     }
 
     #[test]
-    fn the_bytes_are_those_of_etcd() {
+    fn snap_file_encoding_matches_etcd() {
         let inner = [0x0a, 2, b'{', b'}', 0x12, 10, 0x0a, 4, 0x08, 1, 0x28, 0, 0x10, 10, 0x18, 2];
         let mut crc = Vec::new();
         prost::encoding::encode_varint(u64::from(crc32c(&inner)), &mut crc);
-        let wanted = [&[0x08][..], &crc, &[0x12, inner.len() as u8], &inner].concat();
-        assert_eq!(encode(&sample(10)), wanted);
-        assert_eq!(file_name(sample(10).mark), "0000000000000002-000000000000000a.snap");
-        assert_eq!(decode(wanted), Ok(sample(10)));
+        let expected = [&[0x08][..], &crc, &[0x12, inner.len() as u8], &inner].concat();
+        assert_eq!(encode(&sample(10)), expected);
+        assert_eq!(file_name(sample(10).position), "0000000000000002-000000000000000a.snap");
+        assert_eq!(decode(expected), Ok(sample(10)));
     }
 
     #[test]
-    fn no_flipped_bit_changes_what_is_read() {
+    fn bit_flips_and_truncation_never_yield_a_different_snapshot() {
         let bytes = encode(&sample(10));
-        for place in 0..bytes.len() * 8 {
+        for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
-            flipped[place / 8] ^= 1 << (place % 8);
+            flipped[bit / 8] ^= 1 << (bit % 8);
             // Some bits are ignored, such as those of a varint beyond its type's width.
-            if let Ok(read) = decode(flipped) {
-                assert_eq!(read, sample(10), "bit {place}");
+            if let Ok(decoded) = decode(flipped) {
+                assert_eq!(decoded, sample(10), "bit {bit}");
             }
         }
-        assert_eq!(decode(Vec::new()), Err(Damage::Empty));
+        assert_eq!(decode(Vec::new()), Err(SnapFileError::Empty));
         for length in 1..bytes.len() {
             assert!(decode(bytes[..length].to_vec()).is_err(), "length {length}");
         }
     }
 
     #[test]
-    fn a_broken_file_is_set_aside_and_the_one_before_is_taken() {
+    fn corrupt_snap_file_is_renamed_and_previous_one_is_used() {
         let (disk, dir) = (MemoryDisk::new(), Path::new("snap"));
         ready(disk.create_dir_all(dir)).unwrap();
         for index in [10, 11] {
@@ -225,19 +227,19 @@ mod tests {
         {
             disk.put(&dir.join(foreign), encode(&sample(12)));
         }
-        assert_eq!(ready(newest_name(&disk, dir)).unwrap(), Some(sample(11).mark));
-        assert_eq!(ready(newest(&disk, dir)).unwrap(), Some(sample(11)), "an unfinished file does not count");
-        let path = dir.join(file_name(sample(11).mark));
+        assert_eq!(ready(newest_position(&disk, dir)).unwrap(), Some(sample(11).position));
+        assert_eq!(ready(newest(&disk, dir)).unwrap(), Some(sample(11)), "a temporary file is ignored");
+        let path = dir.join(file_name(sample(11).position));
         let mut broken = disk.bytes(&path).unwrap();
         *broken.last_mut().unwrap() ^= 1;
         disk.put(&path, broken.clone());
         assert_eq!(ready(newest(&disk, dir)).unwrap(), Some(sample(10)));
         assert_eq!(disk.bytes(&path), None);
-        let aside = dir.join("0000000000000002-000000000000000b.snap.broken");
-        assert_eq!(disk.bytes(&aside), Some(broken.clone()));
+        let broken_path = dir.join("0000000000000002-000000000000000b.snap.broken");
+        assert_eq!(disk.bytes(&broken_path), Some(broken.clone()));
 
         disk.put(&path, b"again".to_vec());
         assert_eq!(ready(newest(&disk, dir)).unwrap(), Some(sample(10)));
-        assert_eq!(disk.bytes(&aside), Some(broken), "an earlier copy is kept");
+        assert_eq!(disk.bytes(&broken_path), Some(broken), "an earlier copy is kept");
     }
 }

@@ -10,13 +10,13 @@ use tokio::sync::oneshot;
 
 use crate::copier::StoreCopy;
 use crate::gauges::Gauges;
-use crate::peer::{SentStore, SnapshotRefused};
+use crate::peer::{SnapshotBody, SnapshotRefused};
 
 /// A result from a snapshot worker.
 #[derive(Debug)]
 pub enum SnapshotEvent {
     /// From the snapshot sender: a copy for a follower.
-    Shipment(OutgoingSnapshot),
+    Created(OutgoingSnapshot),
     /// From the installer: the leader's snapshot is staged.
     Staged(StagedStore),
 }
@@ -26,7 +26,7 @@ pub enum SnapshotEvent {
 pub struct OutgoingSnapshot {
     pub to: MemberId,
     /// `None` if the copy could not be created.
-    pub copied: Option<StoreCopy>,
+    pub copy: Option<StoreCopy>,
 }
 
 /// An incoming snapshot and its Raft message.
@@ -36,11 +36,11 @@ pub struct ReceivedSnapshot {
     pub message: Message,
     /// The snapshot's log position and configuration.
     pub snapshot: Snapshot,
-    pub store: SentStore,
+    pub store: SnapshotBody,
     /// The response to the sender.
-    pub answer: oneshot::Sender<Result<(), SnapshotRefused>>,
+    pub responder: oneshot::Sender<Result<(), SnapshotRefused>>,
     /// Excludes concurrent installs.
-    pub under_way: InstallGuard,
+    pub guard: InstallGuard,
 }
 
 /// Marks a snapshot install as in progress until it is dropped. At most one exists at a time.
@@ -51,14 +51,14 @@ impl InstallGuard {
     /// Sets the install gauge. `None` if an install is already in progress.
     #[must_use]
     pub fn new(gauges: Arc<Gauges>) -> Option<Self> {
-        let is_first = gauges.counted().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
+        let is_first = gauges.counters().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
         is_first.then(|| Self(gauges))
     }
 }
 
 impl Drop for InstallGuard {
     fn drop(&mut self) {
-        self.0.counted().installing.store(0, Ordering::Release);
+        self.0.counters().installing.store(0, Ordering::Release);
     }
 }
 
@@ -73,14 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_store_is_taken_over_at_a_time() {
+    fn only_one_install_guard_exists_at_a_time() {
         let gauges = Arc::new(Gauges::default());
-        let begin = || InstallGuard::new(Arc::clone(&gauges));
-        let first = begin().expect("there is no other");
+        let acquire = || InstallGuard::new(Arc::clone(&gauges));
+        let first = acquire().expect("no install is in progress");
         for _ in 0..2 {
-            assert!(begin().is_none(), "a refusal does not end the first one");
+            assert!(acquire().is_none(), "a failed attempt does not release the guard");
         }
         drop(first);
-        assert!(begin().is_some());
+        assert!(acquire().is_some());
     }
 }

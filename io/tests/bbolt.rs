@@ -16,19 +16,19 @@ use proptest::prelude::*;
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 type Buckets = BTreeMap<Vec<u8>, Rows>;
 /// Buckets and rows in file order.
-type Found = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
+type OrderedBuckets = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
 
 fn ready<F: Future>(future: F) -> F::Output {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
-        Poll::Pending => panic!("a disk in memory has nothing to wait for"),
+        Poll::Pending => panic!("in-memory disk operations never block"),
     }
 }
 
-fn write(buckets: &Buckets, take_after: usize) -> Vec<u8> {
+fn write(buckets: &Buckets, flush_bytes: usize) -> Vec<u8> {
     let mut writer = Writer::new();
     let mut file: Vec<u8> = Vec::new();
-    let mut take = |writer: &mut Writer| {
+    let mut flush = |writer: &mut Writer| {
         let (offset, bytes) = writer.take();
         let start = usize::try_from(offset).unwrap();
         file.resize(file.len().max(start + bytes.len()), 0);
@@ -38,20 +38,20 @@ fn write(buckets: &Buckets, take_after: usize) -> Vec<u8> {
         writer.bucket(name);
         for (key, value) in rows {
             writer.row(key, value);
-            if take_after <= writer.pending_bytes() {
-                take(&mut writer);
+            if flush_bytes <= writer.pending_bytes() {
+                flush(&mut writer);
             }
         }
     }
     let finished = writer.finish();
-    take(&mut writer);
+    flush(&mut writer);
     file[..finished.metas.len()].copy_from_slice(&finished.metas);
     assert_eq!(file.len() as u64, finished.size_bytes);
     file
 }
 
 /// Reads all buckets and rows in file order.
-fn read(bytes: Vec<u8>) -> Result<Found, Fault> {
+fn read(bytes: Vec<u8>) -> Result<OrderedBuckets, Fault> {
     let disk = MemoryDisk::new();
     let path = PathBuf::from("db");
     disk.put(&path, bytes);
@@ -69,10 +69,10 @@ fn read(bytes: Vec<u8>) -> Result<Found, Fault> {
     })
 }
 
-fn plain(buckets: Found) -> Buckets {
+fn to_map(buckets: OrderedBuckets) -> Buckets {
     let rows =
         |rows: Vec<(Bytes, Bytes)>| rows.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
-    buckets.into_iter().map(|(name, found)| (name.to_vec(), rows(found))).collect()
+    buckets.into_iter().map(|(name, entries)| (name.to_vec(), rows(entries))).collect()
 }
 
 /// Rows whose values range from empty to several pages.
@@ -89,20 +89,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_written_is_read(
+    fn buckets_round_trip(
         buckets in prop::collection::btree_map(prop::collection::vec(any::<u8>(), 1..12), any_rows(), 0..5),
-        take_after in 1_usize..30_000,
+        flush_bytes in 1_usize..30_000,
     ) {
-        prop_assert_eq!(plain(read(write(&buckets, take_after)).unwrap()), buckets);
+        prop_assert_eq!(to_map(read(write(&buckets, flush_bytes)).unwrap()), buckets);
     }
 
     /// Whatever bytes are changed, reading terminates with rows or an error.
     #[test]
-    fn damage_is_told_or_harmless(rows in any_rows(), damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)) {
+    fn corruption_is_reported_or_harmless(rows in any_rows(), mutations in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)) {
         let mut file = write(&[(b"key".to_vec(), rows)].into(), usize::MAX);
-        for (place, byte) in damage {
-            let place = place.index(file.len());
-            file[place] = byte;
+        for (offset, byte) in mutations {
+            let offset = offset.index(file.len());
+            file[offset] = byte;
         }
         if let Err(fault) = read(file) {
             prop_assert!(matches!(fault, Fault::Corrupt { .. }), "{}", fault);
@@ -111,11 +111,11 @@ proptest! {
 }
 
 #[test]
-fn a_tree_of_several_levels_is_read_back() {
+fn multi_level_tree_round_trips() {
     let rows: Rows = (0_u32..60_000).map(|number| (number.to_be_bytes().to_vec(), vec![b'v'; 40])).collect();
     let buckets: Buckets = [(b"key".to_vec(), rows)].into();
     let file = write(&buckets, 1 << 20);
-    assert_eq!(plain(read(file).unwrap()), buckets);
+    assert_eq!(to_map(read(file).unwrap()), buckets);
 }
 
 fn golden(name: &str) -> Vec<u8> {
@@ -131,46 +131,46 @@ fn status_hash(buckets: &[(Bytes, Vec<(Bytes, Bytes)>)]) -> u32 {
 }
 
 #[test]
-fn files_that_etcd_wrote_are_read_and_written_again() {
+fn etcd_files_round_trip() {
     for (name, hash, rows) in FILES {
         let file = golden(name);
         let buckets = read(file.clone()).unwrap();
-        let found = buckets.iter().find(|(name, _)| name.as_ref() == b"key").unwrap().1.len();
-        assert_eq!((status_hash(&buckets), found), (hash, rows), "{name}");
-        let again = read(write(&plain(buckets.clone()), usize::MAX)).unwrap();
-        assert_eq!(again, buckets, "{name}");
+        let row_count = buckets.iter().find(|(name, _)| name.as_ref() == b"key").unwrap().1.len();
+        assert_eq!((status_hash(&buckets), row_count), (hash, rows), "{name}");
+        let rewritten = read(write(&to_map(buckets.clone()), usize::MAX)).unwrap();
+        assert_eq!(rewritten, buckets, "{name}");
         // One valid meta page is enough. In a snapshot, either will do.
         for meta in [0, 4096] {
-            let mut one = file.clone();
-            one[meta + 20..meta + 24].fill(0xff);
-            assert_eq!(read(one).unwrap(), buckets, "{name}");
+            let mut corrupted = file.clone();
+            corrupted[meta + 20..meta + 24].fill(0xff);
+            assert_eq!(read(corrupted).unwrap(), buckets, "{name}");
         }
     }
 }
 
 #[test]
-fn what_is_no_database_is_named() {
-    let text = |bytes: Vec<u8>| read(bytes).unwrap_err().to_string();
+fn invalid_database_errors_name_the_cause() {
+    let error_for = |bytes: Vec<u8>| read(bytes).unwrap_err().to_string();
     assert_eq!(
-        text(vec![]),
-        "db is damaged at byte 0: no valid meta page: not a bbolt database, or both metas are damaged"
+        error_for(vec![]),
+        "db is corrupt at byte 0: no valid meta page: not a bbolt database, or both meta pages are corrupt"
     );
-    assert_eq!(text(vec![0; 100_000]), text(vec![]));
+    assert_eq!(error_for(vec![0; 100_000]), error_for(vec![]));
     let file = golden(FILES[0].0);
-    let short = text(file[..file.len() / 4096 * 4096 - 4096].to_vec());
+    let short = error_for(file[..file.len() / 4096 * 4096 - 4096].to_vec());
     assert!(short.contains("the file ends before its page"), "{short}");
 }
 
 /// A page that references itself as its child would be traversed forever.
 #[test]
-fn a_tree_with_a_circle_ends_in_an_error() {
+fn cyclic_tree_is_an_error() {
     let rows: Rows = (0_u32..2_000).map(|number| (number.to_be_bytes().to_vec(), vec![b'v'; 40])).collect();
     let mut file = write(&[(b"key".to_vec(), rows)].into(), usize::MAX);
     let branch = (2..file.len() / 4096).find(|page| file[page * 4096 + 8] == 0x01).unwrap();
     let child = branch * 4096 + 16 + 8;
     file[child..child + 8].copy_from_slice(&(branch as u64).to_le_bytes());
-    let text = read(file).unwrap_err().to_string();
-    assert!(text.contains("twice") || text.contains("levels"), "{text}");
+    let message = read(file).unwrap_err().to_string();
+    assert!(message.contains("twice") || message.contains("levels"), "{message}");
 }
 
 /// Snapshots from etcd 3.7.3, with the hash and key count that `etcdutl snapshot status` reports.

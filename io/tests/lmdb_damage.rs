@@ -9,7 +9,7 @@ use std::path::Path;
 use detcd_core::ids::{Index, Revision, Term};
 use detcd_core::mvcc::KeyValue;
 use detcd_io::Fault;
-use detcd_io::store::backend::{Backend, Slice, Visit};
+use detcd_io::store::backend::{Backend, ScanRange, Visit};
 use detcd_io::store::batch::{Applied, Batch, Change, Row};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::lmdb::Lmdb;
@@ -41,13 +41,13 @@ fn sample() -> Vec<u8> {
 }
 
 /// Opens a file with this content and counts its rows. Returns `None` if it is rejected.
-fn opened(directory: &Path, bytes: &[u8]) -> Option<usize> {
+fn open_and_scan(directory: &Path, bytes: &[u8]) -> Option<usize> {
     fs::write(directory.join("data.mdb"), bytes).unwrap();
     let lmdb = match Lmdb::open(directory) {
         Ok(lmdb) => lmdb,
         Err(Fault::Corrupt { file, cause, .. }) => {
             assert!(file.ends_with("data.mdb") && !cause.is_empty());
-            assert_eq!(fs::read(directory.join("data.mdb")).unwrap(), bytes, "a refused file is left alone");
+            assert_eq!(fs::read(directory.join("data.mdb")).unwrap(), bytes, "a rejected file is unchanged");
             return None;
         }
         Err(Fault::Store { .. } | Fault::Disk { .. }) => return None,
@@ -55,22 +55,22 @@ fn opened(directory: &Path, bytes: &[u8]) -> Option<usize> {
     };
     let mut rows = 0;
     for bucket in Bucket::ALL {
-        let whole = Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
+        let whole_bucket = ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
         // Corruption beyond the meta pages may surface here as an error.
-        let _ = lmdb.scan(whole, &mut |_, _| {
+        let _ = lmdb.scan(whole_bucket, &mut |_, _| {
             rows += 1;
-            Visit::More
+            Visit::Continue
         });
     }
     Some(rows)
 }
 
 #[test]
-fn a_file_that_was_cut_is_refused_before_it_is_mapped() {
+fn truncated_file_is_rejected_before_mapping() {
     let bytes = sample();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data.mdb");
-    let rows = opened(directory.path(), &bytes).expect("the whole file opens");
+    let rows = open_and_scan(directory.path(), &bytes).expect("the whole file opens");
     assert!(rows > 6);
     fs::write(&path, &bytes).unwrap();
     let file = fs::File::options().write(true).open(&path).unwrap();
@@ -79,21 +79,21 @@ fn a_file_that_was_cut_is_refused_before_it_is_mapped() {
         file.set_len(length as u64).unwrap();
         match meta::check(&path) {
             Err(Fault::Corrupt { file, .. }) => assert_eq!(file, path),
-            other => panic!("a file of {length} bytes out of {} was taken: {other:?}", bytes.len()),
+            other => panic!("a file of {length} bytes out of {} was accepted: {other:?}", bytes.len()),
         }
     }
 }
 
 #[test]
-fn a_meta_page_that_lies_is_refused_or_harmless() {
+fn corrupt_meta_page_is_rejected_or_harmless() {
     let bytes = sample();
     let directory = tempfile::tempdir().unwrap();
     let (mut refused, mut harmless) = (0, 0);
     // Only a sample, because each open costs an fsync. It hits different bytes and bits of each field in both pages.
-    for place in (0..META_BYTES).step_by(3).chain((PAGE_BYTES..PAGE_BYTES + META_BYTES).step_by(3)) {
-        let mut lying = bytes.clone();
-        lying[place] ^= [0xff, 0x01, 0x80][place / 3 % 3];
-        match opened(directory.path(), &lying) {
+    for offset in (0..META_BYTES).step_by(3).chain((PAGE_BYTES..PAGE_BYTES + META_BYTES).step_by(3)) {
+        let mut corrupted = bytes.clone();
+        corrupted[offset] ^= [0xff, 0x01, 0x80][offset / 3 % 3];
+        match open_and_scan(directory.path(), &corrupted) {
             Some(_) => harmless += 1,
             None => refused += 1,
         }
@@ -103,30 +103,30 @@ fn a_meta_page_that_lies_is_refused_or_harmless() {
 }
 
 #[test]
-fn a_root_that_is_no_root_is_named() {
+fn invalid_root_page_is_rejected() {
     let bytes = sample();
     let directory = tempfile::tempdir().unwrap();
-    let number = |at: usize| u64::from_ne_bytes(bytes[at..at + 8].try_into().unwrap());
+    let u64_at = |offset: usize| u64::from_ne_bytes(bytes[offset..offset + 8].try_into().unwrap());
     // The transaction ID selects the current meta page. The main tree's root is the last field of its record.
-    let newest = if number(16 + 128) < number(PAGE_BYTES + 16 + 128) { PAGE_BYTES } else { 0 };
-    let root = number(newest + 16 + 112);
-    let mut lying = bytes.clone();
+    let newest = if u64_at(16 + 128) < u64_at(PAGE_BYTES + 16 + 128) { PAGE_BYTES } else { 0 };
+    let root = u64_at(newest + 16 + 112);
+    let mut corrupted = bytes.clone();
     let other = root - 1;
-    lying[newest + 16 + 112..newest + 16 + 120].copy_from_slice(&other.to_ne_bytes());
-    lying[other as usize * PAGE_BYTES + 10..other as usize * PAGE_BYTES + 12].copy_from_slice(&[4, 0]);
-    assert_eq!(opened(directory.path(), &lying), None, "an overflow page is no root");
-    let mut lying = bytes;
-    lying[root as usize * PAGE_BYTES] ^= 1;
-    assert_eq!(opened(directory.path(), &lying), None, "a page of another number is no root");
+    corrupted[newest + 16 + 112..newest + 16 + 120].copy_from_slice(&other.to_ne_bytes());
+    corrupted[other as usize * PAGE_BYTES + 10..other as usize * PAGE_BYTES + 12].copy_from_slice(&[4, 0]);
+    assert_eq!(open_and_scan(directory.path(), &corrupted), None, "an overflow page is not a root");
+    let mut corrupted = bytes;
+    corrupted[root as usize * PAGE_BYTES] ^= 1;
+    assert_eq!(open_and_scan(directory.path(), &corrupted), None, "the root has the wrong page number");
 }
 
 #[test]
-fn the_lock_file_is_there_to_its_last_byte() {
+fn lock_file_is_fully_allocated() {
     use std::os::unix::fs::MetadataExt as _;
     let directory = tempfile::tempdir().unwrap();
     let _store = Lmdb::open(directory.path()).unwrap();
     let lock = fs::metadata(directory.path().join("lock.mdb")).unwrap();
     // With a hole in the file, LMDB's write through its memory map would kill the process on a full disk.
     assert!(lock.len() <= lock.blocks() * 512, "{} bytes in {} blocks", lock.len(), lock.blocks());
-    assert_eq!(lock.len(), 128 + 64 * 512, "LMDB took the length that was given, and needs no more");
+    assert_eq!(lock.len(), 128 + 64 * 512, "LMDB must not extend the lock file");
 }

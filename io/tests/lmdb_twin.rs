@@ -7,17 +7,17 @@ use std::ops::Bound;
 use bytes::Bytes;
 use detcd_core::ids::{Index, LeaseId, Revision, Term};
 use detcd_core::mvcc::KeyValue;
-use detcd_io::store::backend::{Backend, Committed, Frozen, RawRow, Release, Slice, Visit};
+use detcd_io::store::backend::{Backend, CommitOutcome, Frozen, RawRow, Release, ScanRange, Visit};
 use detcd_io::store::batch::{Applied, Batch, Change, Row};
 use detcd_io::store::buckets::{Bucket, RevisionKey};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::memory::MemoryBackend;
-use detcd_io::store::online_copy::{Chunk, CopyProgress, OnlineCopy};
+use detcd_io::store::online_copy::{ChunkLimits, CopyProgress, OnlineCopy};
 use detcd_io::wal::fuzz::ready;
 use proptest::prelude::*;
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     /// The value sizes of new rows, and table changes. A missing value is a removal.
     Commit(Vec<usize>, Vec<(Bucket, Bytes, Option<Bytes>)>),
     Scan(Bucket, Bound<Bytes>, Bound<Bytes>, usize),
@@ -43,59 +43,59 @@ fn key() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-fn bound<T: Clone + std::fmt::Debug>(of: impl Strategy<Value = T> + Clone) -> impl Strategy<Value = Bound<T>> {
-    prop_oneof![of.clone().prop_map(Bound::Included), of.prop_map(Bound::Excluded), Just(Bound::Unbounded)]
+fn bound<T: Clone + std::fmt::Debug>(values: impl Strategy<Value = T> + Clone) -> impl Strategy<Value = Bound<T>> {
+    prop_oneof![values.clone().prop_map(Bound::Included), values.prop_map(Bound::Excluded), Just(Bound::Unbounded)]
 }
 
 /// Keys for scan bounds. Unlike a stored key, a bound may be empty.
-fn edge() -> impl Strategy<Value = Bytes> + Clone {
+fn bound_key() -> impl Strategy<Value = Bytes> + Clone {
     prop::sample::select(vec!["", "a", "ab", "b", "bb", "\0", "c", "zz"])
         .prop_map(|key| Bytes::from_static(key.as_bytes()))
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     let value = prop::option::of(prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from));
     let rows = prop::collection::vec(0_usize..9000, 0..5);
     prop_oneof![
-        4 => (rows, prop::collection::vec((bucket(), key(), value), 0..6)).prop_map(|(rows, tables)| Act::Commit(rows, tables)),
-        4 => (bucket(), bound(edge()), bound(edge()), 0_usize..8).prop_map(|(bucket, start, end, most)| Act::Scan(bucket, start, end, most)),
-        2 => (bound(0_u8..12), bound(0_u8..12), 0_usize..8).prop_map(|(start, end, most)| Act::ScanRows(start, end, most)),
-        2 => (bucket(), prop_oneof![key(), edge()]).prop_map(|(bucket, key)| Act::Get(bucket, key)),
-        1 => Just(Act::Reopen),
-        1 => Just(Act::Freeze),
-        2 => (1_usize..6, prop::collection::vec((0_usize..3, prop::option::of(0_usize..9)), 0..5)).prop_map(|(chunk, batches)| Act::Defragment(chunk, batches)),
+        4 => (rows, prop::collection::vec((bucket(), key(), value), 0..6)).prop_map(|(rows, tables)| Action::Commit(rows, tables)),
+        4 => (bucket(), bound(bound_key()), bound(bound_key()), 0_usize..8).prop_map(|(bucket, start, end, limit)| Action::Scan(bucket, start, end, limit)),
+        2 => (bound(0_u8..12), bound(0_u8..12), 0_usize..8).prop_map(|(start, end, limit)| Action::ScanRows(start, end, limit)),
+        2 => (bucket(), prop_oneof![key(), bound_key()]).prop_map(|(bucket, key)| Action::Get(bucket, key)),
+        1 => Just(Action::Reopen),
+        1 => Just(Action::Freeze),
+        2 => (1_usize..6, prop::collection::vec((0_usize..3, prop::option::of(0_usize..9)), 0..5)).prop_map(|(chunk, batches)| Action::Defragment(chunk, batches)),
     ]
 }
 
-fn scanned(backend: &impl Backend, slice: Slice<'_>, most: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut seen = Vec::new();
+fn scan_rows(backend: &impl Backend, slice: ScanRange<'_>, limit: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
-        seen.push((key.to_vec(), value.to_vec()));
-        if seen.len() < most { Visit::More } else { Visit::Enough }
+        rows.push((key.to_vec(), value.to_vec()));
+        if rows.len() < limit { Visit::Continue } else { Visit::Stop }
     };
     backend.scan(slice, &mut visit).unwrap();
-    seen
+    rows
 }
 
-fn scanned_frozen(frozen: &impl Frozen, slice: Slice<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut seen = Vec::new();
+fn scan_frozen_rows(frozen: &impl Frozen, slice: ScanRange<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
-        seen.push((key.to_vec(), value.to_vec()));
-        Visit::More
+        rows.push((key.to_vec(), value.to_vec()));
+        Visit::Continue
     };
     frozen.scan(slice, &mut visit).unwrap();
-    seen
+    rows
 }
 
-fn everything(backend: &impl Backend) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
-    let whole = |bucket| Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
-    Bucket::ALL.iter().map(|bucket| scanned(backend, whole(*bucket), usize::MAX)).collect()
+fn dump_tables(backend: &impl Backend) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
+    let whole_bucket = |bucket| ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
+    Bucket::ALL.iter().map(|bucket| scan_rows(backend, whole_bucket(*bucket), usize::MAX)).collect()
 }
 
 fn batch(main: &mut i64, index: u64, rows: &[usize], tables: &[(Bucket, Bytes, Option<Bytes>)]) -> Batch {
     let mut batch = Batch { applied: Applied { index: Index(index), term: Term(index / 3) }, ..Batch::default() };
-    for (place, length) in rows.iter().enumerate() {
-        *main += i64::from(place % 2 == 0);
+    for (position, length) in rows.iter().enumerate() {
+        *main += i64::from(position % 2 == 0);
         let key = Bytes::from_static(b"key");
         let kv = KeyValue {
             key: key.clone(),
@@ -106,7 +106,7 @@ fn batch(main: &mut i64, index: u64, rows: &[usize], tables: &[(Bucket, Bytes, O
             lease: LeaseId(0),
         };
         let change = if length % 7 == 0 { Change::Tombstone(key) } else { Change::Put(kv) };
-        batch.push_row(Row { revision: Revision::new(*main, (place % 2) as i64), change });
+        batch.push_row(Row { revision: Revision::new(*main, (position % 2) as i64), change });
     }
     for (bucket, key, value) in tables {
         batch.tables.insert((*bucket, key.clone()), value.clone());
@@ -115,8 +115,8 @@ fn batch(main: &mut i64, index: u64, rows: &[usize], tables: &[(Bucket, Bytes, O
 }
 
 fn commit_both(lmdb: &Lmdb, memory: &MemoryBackend, batch: &Batch) {
-    assert_eq!(ready(lmdb.commit(batch)).unwrap(), Committed::Done);
-    assert_eq!(ready(memory.commit(batch)).unwrap(), Committed::Done);
+    assert_eq!(ready(lmdb.commit(batch)).unwrap(), CommitOutcome::Done);
+    assert_eq!(ready(memory.commit(batch)).unwrap(), CommitOutcome::Done);
 }
 
 /// Defragments LMDB, committing `batches` between the chunks.
@@ -126,12 +126,12 @@ fn defragment(
     (main, index): (&mut i64, &mut u64),
     (chunk, batches): (usize, &[(usize, Option<usize>)]),
 ) {
-    let mut copying = ready(OnlineCopy::begin(lmdb)).unwrap();
+    let mut copier = ready(OnlineCopy::begin(lmdb)).unwrap();
     let mut batches = batches.iter();
     loop {
-        let stands = ready(copying.advance(lmdb, Chunk { rows: chunk, bytes: 10_000 })).unwrap();
+        let progress = ready(copier.advance(lmdb, ChunkLimits { rows: chunk, bytes: 10_000 })).unwrap();
         let Some((rows, dead)) = batches.next() else {
-            if stands == CopyProgress::Equal {
+            if progress == CopyProgress::CaughtUp {
                 break;
             }
             continue;
@@ -139,22 +139,27 @@ fn defragment(
         *index += 1;
         let changes = [(Bucket::Cluster, Bytes::from_static(b"b"), Some(index.to_string().into()))];
         let mut batch = batch(main, *index, &vec![5; *rows], &changes);
-        let present = scanned(lmdb, Slice { bucket: Bucket::Key, start: Bound::Unbounded, end: Bound::Unbounded }, 99);
+        let present =
+            scan_rows(lmdb, ScanRange { bucket: Bucket::Key, start: Bound::Unbounded, end: Bound::Unbounded }, 99);
         if let Some((key, _)) = dead.and_then(|dead| present.get(dead)) {
             let main = i64::from_be_bytes(key[..8].try_into().unwrap());
-            let at = Revision::new(main, i64::from_be_bytes(key[9..17].try_into().unwrap()));
-            batch.dead.push(if key.len() == 17 { RevisionKey::put(at) } else { RevisionKey::tombstone(at) });
+            let revision = Revision::new(main, i64::from_be_bytes(key[9..17].try_into().unwrap()));
+            batch.compacted_rows.push(if key.len() == 17 {
+                RevisionKey::put(revision)
+            } else {
+                RevisionKey::tombstone(revision)
+            });
         }
         commit_both(lmdb, memory, &batch);
-        ready(copying.on_committed(&batch)).unwrap();
+        ready(copier.on_committed(&batch)).unwrap();
     }
-    ready(lmdb.replace(copying.into_copy())).unwrap();
+    ready(lmdb.replace(copier.into_copy())).unwrap();
 }
 
 #[test]
-fn a_replaced_store_gives_its_room_back_in_steps_once_nobody_reads_it() {
-    let above = tempfile::tempdir().unwrap();
-    let directory = above.path().join("lmdb");
+fn replaced_store_is_freed_in_steps_after_last_reader() {
+    let parent = tempfile::tempdir().unwrap();
+    let directory = parent.path().join("lmdb");
     std::fs::create_dir(&directory).unwrap();
     let lmdb = Lmdb::open(&directory).unwrap();
     let value = Bytes::from(vec![7; 1 << 20]);
@@ -167,22 +172,22 @@ fn a_replaced_store_gives_its_room_back_in_steps_once_nobody_reads_it() {
     ready(lmdb.load(&rows)).unwrap();
     assert_eq!(ready(lmdb.release()), Release::Done, "nothing was replaced");
     let frozen = lmdb.freeze().unwrap();
-    let copy = ready(lmdb.beside()).unwrap();
+    let copy = ready(lmdb.create_sibling()).unwrap();
     ready(copy.load(&[row(1, &Bytes::from_static(b"copied"))])).unwrap();
     ready(lmdb.replace(copy)).unwrap();
-    assert_eq!(ready(lmdb.release()), Release::Read);
+    assert_eq!(ready(lmdb.release()), Release::InUse);
     let mut seen = 0;
-    let all = Slice { bucket: Bucket::Cluster, start: Bound::Unbounded, end: Bound::Unbounded };
-    let count = &mut |_: &[u8], found: &[u8]| {
-        assert_eq!(found, value);
+    let all = ScanRange { bucket: Bucket::Cluster, start: Bound::Unbounded, end: Bound::Unbounded };
+    let count = &mut |_: &[u8], actual: &[u8]| {
+        assert_eq!(actual, value);
         seen += 1;
-        Visit::More
+        Visit::Continue
     };
     frozen.scan(all, count).unwrap();
-    assert_eq!(seen, 20, "who reads it sees all of it");
+    assert_eq!(seen, 20, "a reader still sees all rows");
     drop(frozen);
     let steps = (0..100).take_while(|_| ready(lmdb.release()) == Release::More).count();
-    assert!((3..=8).contains(&steps), "20 MB went in {steps} steps");
+    assert!((3..=8).contains(&steps), "20 MB were freed in {steps} steps");
     assert_eq!(ready(lmdb.release()), Release::Done);
     assert_eq!(lmdb.get(Bucket::Cluster, &[1]).unwrap().as_deref(), Some(&b"copied"[..]));
 }
@@ -190,65 +195,65 @@ fn a_replaced_store_gives_its_room_back_in_steps_once_nobody_reads_it() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 120, ..ProptestConfig::default() })]
     #[test]
-    fn lmdb_does_what_a_sorted_map_does(acts in prop::collection::vec(act(), 0..25)) {
-        let above = tempfile::tempdir().unwrap();
-        let directory = above.path().join("lmdb");
+    fn lmdb_matches_sorted_map(actions in prop::collection::vec(action(), 0..25)) {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("lmdb");
         std::fs::create_dir(&directory).unwrap();
         let mut lmdb = Lmdb::open(&directory).unwrap();
         let mut frozen = None;
         let memory = MemoryBackend::default();
         let (mut main, mut index) = (1, 0);
-        for act in &acts {
-            match act {
-                Act::Commit(rows, tables) => {
+        for action in &actions {
+            match action {
+                Action::Commit(rows, tables) => {
                     index += 1;
                     let batch = batch(&mut main, index, rows, tables);
                     commit_both(&lmdb, &memory, &batch);
                     let size = ready(lmdb.size()).unwrap();
                     prop_assert!(0 < size.in_use && size.in_use <= size.allocated);
                 }
-                Act::Scan(bucket, start, end, most) => {
-                    let slice = Slice {
+                Action::Scan(bucket, start, end, limit) => {
+                    let slice = ScanRange {
                         bucket: *bucket,
                         start: start.as_ref().map(Bytes::as_ref),
                         end: end.as_ref().map(Bytes::as_ref),
                     };
-                    prop_assert_eq!(scanned(&lmdb, slice, *most), scanned(&memory, slice, *most));
+                    prop_assert_eq!(scan_rows(&lmdb, slice, *limit), scan_rows(&memory, slice, *limit));
                 }
-                Act::ScanRows(start, end, most) => {
-                    let at = |number: &u8| RevisionKey::put(Revision::new(i64::from(*number), 0));
-                    let (start, end) = (start.as_ref().map(at), end.as_ref().map(at));
-                    let slice = Slice {
+                Action::ScanRows(start, end, limit) => {
+                    let revision_key = |number: &u8| RevisionKey::put(Revision::new(i64::from(*number), 0));
+                    let (start, end) = (start.as_ref().map(revision_key), end.as_ref().map(revision_key));
+                    let slice = ScanRange {
                         bucket: Bucket::Key,
                         start: start.as_ref().map(RevisionKey::as_slice),
                         end: end.as_ref().map(RevisionKey::as_slice),
                     };
-                    prop_assert_eq!(scanned(&lmdb, slice, *most), scanned(&memory, slice, *most));
+                    prop_assert_eq!(scan_rows(&lmdb, slice, *limit), scan_rows(&memory, slice, *limit));
                 }
-                Act::Get(bucket, key) => {
+                Action::Get(bucket, key) => {
                     prop_assert_eq!(lmdb.get(*bucket, key).unwrap(), memory.get(*bucket, key).unwrap());
                 }
-                Act::Reopen => {
+                Action::Reopen => {
                     drop(frozen.take());
                     drop(lmdb);
                     lmdb = Lmdb::open(&directory).unwrap();
                 }
-                Act::Freeze => frozen = Some((lmdb.freeze().unwrap(), everything(&memory))),
-                Act::Defragment(chunk, batches) => {
+                Action::Freeze => frozen = Some((lmdb.freeze().unwrap(), dump_tables(&memory))),
+                Action::Defragment(chunk, batches) => {
                     defragment(&lmdb, &memory, (&mut main, &mut index), (*chunk, batches));
-                    prop_assert_eq!(everything(&lmdb), everything(&memory));
-                    prop_assert_eq!(std::fs::read_dir(above.path()).unwrap().count(), 1, "nothing is left of a copy");
+                    prop_assert_eq!(dump_tables(&lmdb), dump_tables(&memory));
+                    prop_assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 1, "copy not removed");
                 }
             }
         }
-        prop_assert_eq!(everything(&lmdb), everything(&memory));
-        if let Some((frozen, then)) = frozen {
-            let whole = |bucket| Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
-            let rows = Bucket::ALL.iter().map(|bucket| scanned_frozen(&frozen, whole(*bucket)));
-            prop_assert_eq!(rows.collect::<Vec<_>>(), then);
+        prop_assert_eq!(dump_tables(&lmdb), dump_tables(&memory));
+        if let Some((frozen, expected)) = frozen {
+            let whole_bucket = |bucket| ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
+            let rows = Bucket::ALL.iter().map(|bucket| scan_frozen_rows(&frozen, whole_bucket(*bucket)));
+            prop_assert_eq!(rows.collect::<Vec<_>>(), expected);
         }
         drop(lmdb);
         let lmdb = Lmdb::open(&directory).unwrap();
-        prop_assert_eq!(everything(&lmdb), everything(&memory));
+        prop_assert_eq!(dump_tables(&lmdb), dump_tables(&memory));
     }
 }

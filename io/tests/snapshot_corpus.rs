@@ -12,73 +12,76 @@ fn root() -> PathBuf {
 }
 
 /// Fuzzer input: the options byte, followed by the request body for the named store.
-fn input(choices: u8, name: &str) -> Vec<u8> {
-    input_of(choices, &format!("tests/golden/etcd/{name}/member/snap/db"))
+fn input(options: u8, name: &str) -> Vec<u8> {
+    input_from_path(options, &format!("tests/golden/etcd/{name}/member/snap/db"))
 }
 
-fn input_of(choices: u8, database: &str) -> Vec<u8> {
-    [&[choices][..], &body(&fs::read(root().join(database)).unwrap())].concat()
+fn input_from_path(options: u8, database: &str) -> Vec<u8> {
+    [&[options][..], &body(&fs::read(root().join(database)).unwrap())].concat()
 }
 
 /// Like `input`, but with the store encoded as a row stream.
-fn rows(choices: u8, name: &str) -> Vec<u8> {
+fn rows_input(options: u8, name: &str) -> Vec<u8> {
     let database = fs::read(root().join(format!("tests/golden/etcd/{name}/member/snap/db"))).unwrap();
-    [&[choices][..], &rows_of(&database)].concat()
+    [&[options][..], &rows_of(&database)].concat()
 }
 
 /// Covers the intact input and each injected fault, with small and large chunks.
 #[test]
-fn a_store_of_etcd_is_taken_over_unless_something_goes_wrong() {
+fn etcd_snapshot_is_staged_unless_a_fault_is_injected() {
     for name in ["young", "restored", "version-3.6", "unfinished-compaction", "learner"] {
         for step in [0, 63] {
-            let came_to = |trouble: u8| receive(&input(trouble + step * 4, name));
-            assert!(matches!(came_to(0), Outcome::Staged { rows } if rows > 3), "{name}: {:?}", came_to(0));
-            assert!(matches!(receive_rows(&rows(step * 4, name)), Outcome::Staged { rows } if rows > 3), "{name}");
-            for trouble in 1..4 {
-                assert!(matches!(came_to(trouble), Outcome::Refused(_)), "{name}: {:?}", came_to(trouble));
-                assert!(matches!(receive_rows(&rows(trouble + step * 4, name)), Outcome::Refused(_)), "{name}");
+            let outcome_with = |fault: u8| receive(&input(fault + step * 4, name));
+            assert!(matches!(outcome_with(0), Outcome::Staged { rows } if rows > 3), "{name}: {:?}", outcome_with(0));
+            assert!(
+                matches!(receive_rows(&rows_input(step * 4, name)), Outcome::Staged { rows } if rows > 3),
+                "{name}"
+            );
+            for fault in 1..4 {
+                assert!(matches!(outcome_with(fault), Outcome::Failed(_)), "{name}: {:?}", outcome_with(fault));
+                assert!(matches!(receive_rows(&rows_input(fault + step * 4, name)), Outcome::Failed(_)), "{name}");
             }
         }
     }
 }
 
 #[test]
-fn what_is_damaged_is_refused_and_leaves_nothing() {
-    let sound = input(0, "young");
-    let mut told = Vec::new();
-    for place in (1..sound.len()).step_by(97) {
-        let mut cut = sound.clone();
-        cut.truncate(place);
-        told.push(receive(&cut));
-        let mut changed = sound.clone();
-        changed[place] ^= 0x41;
-        told.push(receive(&changed));
+fn corrupt_snapshot_is_rejected_without_leftovers() {
+    let intact = input(0, "young");
+    let mut outcomes = Vec::new();
+    for offset in (1..intact.len()).step_by(97) {
+        let mut truncated = intact.clone();
+        truncated.truncate(offset);
+        outcomes.push(receive(&truncated));
+        let mut changed = intact.clone();
+        changed[offset] ^= 0x41;
+        outcomes.push(receive(&changed));
     }
-    assert!(told.iter().any(|outcome| matches!(outcome, Outcome::NotTaken(_))));
-    assert!(told.iter().filter(|outcome| matches!(outcome, Outcome::Refused(_))).count() > 50);
+    assert!(outcomes.iter().any(|outcome| matches!(outcome, Outcome::HeaderRejected(_))));
+    assert!(outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Failed(_))).count() > 50);
 }
 
 #[test]
-fn rows_that_are_changed_under_right_checksums_keep_every_promise() {
-    let sound = rows(0, "young");
-    let changed = (1..sound.len()).step_by(3).map(|place| {
-        let mut changed = sound.clone();
-        changed[place] ^= 0x41;
+fn mutated_rows_with_valid_checksums_uphold_invariants() {
+    let intact = rows_input(0, "young");
+    let changed = (1..intact.len()).step_by(3).map(|offset| {
+        let mut changed = intact.clone();
+        changed[offset] ^= 0x41;
         receive_rows(&changed)
     });
-    assert!(changed.filter(|outcome| matches!(outcome, Outcome::Refused(_))).count() > 50);
+    assert!(changed.filter(|outcome| matches!(outcome, Outcome::Failed(_))).count() > 50);
 }
 
 #[test]
-fn the_corpus_keeps_every_promise() {
+fn snapshot_seeds_uphold_invariants() {
     let directory = root().join("fuzz/seeds/snapshot");
     if std::env::var("WRITE_SEEDS").is_ok() {
         fs::create_dir_all(&directory).unwrap();
         for name in ["young", "learner"] {
             fs::write(directory.join(name), input(0, name)).unwrap();
         }
-        fs::write(directory.join("rows"), rows(0, "young")).unwrap();
-        fs::write(directory.join("levels"), input_of(0, "fuzz/seeds/bbolt/small-pages")).unwrap();
+        fs::write(directory.join("rows"), rows_input(0, "young")).unwrap();
+        fs::write(directory.join("levels"), input_from_path(0, "fuzz/seeds/bbolt/small-pages")).unwrap();
         fs::write(directory.join("cut"), &input(1, "young")[..300]).unwrap();
     }
     let mut staged = 0;

@@ -14,7 +14,9 @@ use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::disk::{Disk, MemoryDisk};
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{AppliedFloor, DecodeError, Metadata, NOTHING, Options, Recovered, Wal, WalError, names};
+use detcd_io::wal::{
+    AppliedFloor, DecodeError, EMPTY_WRITE, Metadata, Options, Recovered, Wal, WalError, list_segments,
+};
 use twin::{Frame, frames, replay};
 
 const SEGMENT_BYTES: u64 = 4096;
@@ -35,7 +37,7 @@ fn file() -> PathBuf {
 fn sample() -> Vec<u8> {
     let disk = MemoryDisk::new();
     let metadata = Metadata { member: MemberId(u64::MAX), cluster: 5 };
-    let mut wal = ready(Wal::create(disk.clone(), options(), metadata, &NOTHING)).unwrap();
+    let mut wal = ready(Wal::create(disk.clone(), options(), metadata, &EMPTY_WRITE)).unwrap();
     for (index, length) in [(1, 0), (2, 5), (3, 600), (4, 17), (3, 1100), (4, 1)] {
         let payload = Bytes::from((0..length).map(|byte| (byte % 251) as u8 + 1).collect::<Vec<_>>());
         let entry = Entry { term: Term(2), index: Index(index), kind: EntryKind::Normal, payload };
@@ -58,7 +60,7 @@ fn open(disk: &MemoryDisk) -> Result<Recovered, WalError> {
 }
 
 /// The largest number of records whose replay yields `recovered`, or `None` if no prefix does.
-fn prefix(frames: &[Frame], recovered: &Recovered) -> Option<usize> {
+fn prefix_len(frames: &[Frame], recovered: &Recovered) -> Option<usize> {
     (0..=frames.len()).rev().find(|count| {
         let (hard_state, entries) = replay(&frames[..*count], 0);
         hard_state == recovered.hard_state && entries == recovered.entries
@@ -66,78 +68,83 @@ fn prefix(frames: &[Frame], recovered: &Recovered) -> Option<usize> {
 }
 
 /// Checks the invariant for a WAL whose first modified byte is at `corrupt_offset`.
-fn check(sound: &[Frame], damaged: &[u8], place: usize) {
-    let disk = disk_with(damaged);
-    let intact = sound.iter().take_while(|frame| frame.end <= place).count();
+fn check(original: &[Frame], corrupted: &[u8], corrupt_offset: usize) {
+    let disk = disk_with(corrupted);
+    let intact = original.iter().take_while(|frame| frame.end <= corrupt_offset).count();
     match open(&disk) {
         Ok(recovered) => {
-            let read = prefix(sound, &recovered);
-            assert!(read.is_some_and(|read| intact <= read), "no prefix after damage at {place}");
+            let count = prefix_len(original, &recovered);
+            assert!(count.is_some_and(|count| intact <= count), "no prefix after corruption at {corrupt_offset}");
             // The tail may have been extended with zeros to complete its last frame header.
-            let kept = disk.bytes(&file()).unwrap();
-            let was_cut = !kept.starts_with(damaged) || kept[damaged.len()..].iter().any(|byte| *byte != 0);
-            let copies = ready(disk.list(dir())).unwrap().len() - 1;
-            assert_eq!(was_cut, copies == 1, "what is changed is kept, after damage at {place}");
-            assert_eq!(open(&disk).unwrap(), recovered, "it opens again, after damage at {place}");
+            let on_disk = disk.bytes(&file()).unwrap();
+            let was_modified =
+                !on_disk.starts_with(corrupted) || on_disk[corrupted.len()..].iter().any(|byte| *byte != 0);
+            let backups = ready(disk.list(dir())).unwrap().len() - 1;
+            assert_eq!(was_modified, backups == 1, "backup iff modified; offset {corrupt_offset}");
+            assert_eq!(open(&disk).unwrap(), recovered, "reopening after corruption at {corrupt_offset}");
         }
-        Err(WalError::Damaged(DecodeError { file: named, offset, kind })) => {
-            assert_eq!(named, file());
+        Err(WalError::Corrupt(DecodeError { file: reported_file, offset, kind })) => {
+            assert_eq!(reported_file, file());
             // The checksum in the segment's CRC record is trusted, so its corruption is detected only at the next
             // record.
-            assert!(offset <= sound[intact].end as u64, "{kind} at {offset} after damage at {place}");
+            assert!(offset <= original[intact].end as u64, "{kind} at {offset}, corrupted at {corrupt_offset}");
             assert!(
-                intact == 0 || sound[intact - 1].end as u64 <= offset,
-                "{kind} at {offset} after damage at {place}"
+                intact == 0 || original[intact - 1].end as u64 <= offset,
+                "{kind} at {offset} after corruption at {corrupt_offset}"
             );
-            assert_eq!(disk.bytes(&file()).unwrap(), damaged, "damage is not touched");
+            assert_eq!(disk.bytes(&file()).unwrap(), corrupted, "a corrupt WAL must be unchanged");
         }
         Err(WalError::NoMetadata { .. } | WalError::SnapshotNotFound { .. }) => {
-            assert!(intact < 3, "the head is whole before {place}");
+            assert!(intact < 3, "the segment header is intact before {corrupt_offset}");
         }
-        Err(other) => panic!("{other} after damage at {place}"),
+        Err(other) => panic!("{other} after corruption at {corrupt_offset}"),
     }
 }
 
 #[test]
-fn a_changed_byte_anywhere() {
+fn any_corrupt_byte_yields_a_prefix_or_an_error() {
     let bytes = sample();
-    let sound = frames(&bytes, &mut 0);
-    let end = sound.last().unwrap().end;
-    for place in 0..end {
-        for change in [0x01, 0x80, 0xff, bytes[place]] {
+    let original = frames(&bytes, &mut 0);
+    let end = original.last().unwrap().end;
+    for offset in 0..end {
+        for change in [0x01, 0x80, 0xff, bytes[offset]] {
             if change == 0 {
                 continue;
             }
-            let mut damaged = bytes.clone();
-            damaged[place] ^= change;
-            check(&sound, &damaged, place);
+            let mut corrupted = bytes.clone();
+            corrupted[offset] ^= change;
+            check(&original, &corrupted, offset);
         }
     }
 }
 
 /// Corruption below the store's applied index is never mistaken for a torn write.
 #[test]
-fn a_changed_byte_below_what_the_store_has_is_refused() {
+fn corruption_below_applied_index_is_rejected() {
     let bytes = sample();
-    let sound = frames(&bytes, &mut 0);
+    let original = frames(&bytes, &mut 0);
     let applied = Index(4);
     let floor = Some(AppliedFloor { member: MemberId(u64::MAX), applied });
     let mut refused = 0;
-    for place in 0..sound.last().unwrap().end {
-        for damaged in [changed(&bytes, place, 0x08), changed(&bytes, place, bytes[place]), bytes[..place].to_vec()] {
-            let disk = disk_with(&damaged);
+    for offset in 0..original.last().unwrap().end {
+        for corrupted in [
+            with_flipped_bits(&bytes, offset, 0x08),
+            with_flipped_bits(&bytes, offset, bytes[offset]),
+            bytes[..offset].to_vec(),
+        ] {
+            let disk = disk_with(&corrupted);
             match ready(Wal::open_repairing(disk.clone(), options(), LogPosition::ZERO, floor)) {
                 Ok((_, recovered)) => {
                     let last = recovered.entries.last().map_or(Index::ZERO, |entry| entry.index);
-                    assert!(applied <= last, "the log ends at {last} after damage at {place}");
+                    assert!(applied <= last, "the WAL ends at {last} after corruption at {offset}");
                 }
                 Err(error) => {
                     refused += 1;
-                    let names = matches!(&error, WalError::Damaged(error) if error.file == file());
-                    let is_headless = matches!(error, WalError::NoMetadata { .. } | WalError::SnapshotNotFound { .. });
-                    assert!(names || is_headless, "{error} after damage at {place}");
-                    assert_eq!(disk.bytes(&file()).unwrap(), damaged, "it is left as it is, after damage at {place}");
-                    assert_eq!(ready(disk.list(dir())).unwrap().len(), 1, "and alone, after damage at {place}");
+                    let names_file = matches!(&error, WalError::Corrupt(error) if error.file == file());
+                    let lacks_header = matches!(error, WalError::NoMetadata { .. } | WalError::SnapshotNotFound { .. });
+                    assert!(names_file || lacks_header, "{error} after corruption at {offset}");
+                    assert_eq!(disk.bytes(&file()).unwrap(), corrupted, "modified after corruption at {offset}");
+                    assert_eq!(ready(disk.list(dir())).unwrap().len(), 1, "extra file after corruption at {offset}");
                 }
             }
         }
@@ -148,22 +155,22 @@ fn a_changed_byte_below_what_the_store_has_is_refused() {
     assert!(ready(Wal::open_repairing(disk_with(&bytes[..300]), options(), LogPosition::ZERO, other)).is_ok());
 }
 
-fn changed(bytes: &[u8], place: usize, change: u8) -> Vec<u8> {
+fn with_flipped_bits(bytes: &[u8], offset: usize, change: u8) -> Vec<u8> {
     let mut changed = bytes.to_vec();
-    changed[place] ^= change;
+    changed[offset] ^= change;
     changed
 }
 
 #[test]
-fn a_file_that_ends_anywhere() {
+fn truncated_segment_yields_all_complete_records() {
     let bytes = sample();
-    let sound = frames(&bytes, &mut 0);
+    let original = frames(&bytes, &mut 0);
     for length in 0..=bytes.len() {
         let disk = disk_with(&bytes[..length]);
-        let intact = sound.iter().take_while(|frame| frame.end <= length).count();
+        let intact = original.iter().take_while(|frame| frame.end <= length).count();
         match open(&disk) {
             Ok(recovered) => {
-                let (hard_state, entries) = replay(&sound[..intact], 0);
+                let (hard_state, entries) = replay(&original[..intact], 0);
                 assert_eq!((recovered.hard_state, recovered.entries), (hard_state, entries), "length {length}");
             }
             Err(WalError::NoMetadata { .. } | WalError::SnapshotNotFound { .. }) => assert!(intact < 3),
@@ -173,24 +180,25 @@ fn a_file_that_ends_anywhere() {
 }
 
 #[test]
-fn a_sector_that_was_never_written() {
+fn zeroed_sector_is_repaired_as_torn_write() {
     let bytes = sample();
-    let sound = frames(&bytes, &mut 0);
-    let end = sound.last().unwrap().end;
+    let original = frames(&bytes, &mut 0);
+    let end = original.last().unwrap().end;
     for sector in 1..end.div_ceil(512) {
-        let mut damaged = bytes.clone();
-        damaged[sector * 512..(sector + 1) * 512].fill(0);
-        let disk = disk_with(&damaged);
+        let mut corrupted = bytes.clone();
+        corrupted[sector * 512..(sector + 1) * 512].fill(0);
+        let disk = disk_with(&corrupted);
         let recovered = open(&disk).unwrap_or_else(|error| panic!("{error} without sector {sector}"));
         assert!(
-            prefix(&sound, &recovered)
-                .is_some_and(|read| { sound.iter().take_while(|frame| frame.end <= sector * 512).count() <= read })
+            prefix_len(&original, &recovered).is_some_and(|count| {
+                original.iter().take_while(|frame| frame.end <= sector * 512).count() <= count
+            })
         );
     }
 }
 
 #[test]
-fn a_file_of_noise_or_with_a_giant_length() {
+fn garbage_and_oversized_lengths_are_handled() {
     let mut state = 1_u64;
     for length in (0..2000).step_by(7) {
         let noise = (0..length).map(|_| {
@@ -203,11 +211,11 @@ fn a_file_of_noise_or_with_a_giant_length() {
     let mut giant = sample();
     let end = frames(&giant, &mut 0).last().unwrap().end;
     giant[end..end + 8].copy_from_slice(&(1_u64 << 20).to_le_bytes());
-    assert!(open(&disk_with(&giant)).is_ok(), "cut off at the end of the last record");
-    for head in [[0xf8, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0], [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]] {
-        giant[end..end + 8].copy_from_slice(&head);
-        let refused = open(&disk_with(&giant));
-        assert!(matches!(refused, Err(WalError::Damaged(_))), "no writer gives a record this head: {refused:?}");
+    assert!(open(&disk_with(&giant)).is_ok(), "truncated after the last record");
+    for header in [[0xf8, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0], [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]] {
+        giant[end..end + 8].copy_from_slice(&header);
+        let result = open(&disk_with(&giant));
+        assert!(matches!(result, Err(WalError::Corrupt(_))), "no writer produces this header: {result:?}");
     }
-    assert_eq!(ready(names(&disk_with(&giant), dir())).unwrap().len(), 1);
+    assert_eq!(ready(list_segments(&disk_with(&giant), dir())).unwrap().len(), 1);
 }

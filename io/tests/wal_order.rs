@@ -13,11 +13,11 @@ use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::disk::Disk as _;
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{DiskSpace, Metadata, NOTHING, Options, Wal, purge, repair};
+use detcd_io::wal::{DiskSpace, EMPTY_WRITE, Metadata, Options, Wal, purge, repair};
 use recording::RecordingDisk;
 
-const FIRST: &str = "m/wal/0000000000000000-0000000000000000.wal";
-const SECOND: &str = "m/wal/0000000000000001-0000000000000002.wal";
+const FIRST_SEGMENT: &str = "m/wal/0000000000000000-0000000000000000.wal";
+const SECOND_SEGMENT: &str = "m/wal/0000000000000001-0000000000000002.wal";
 
 fn options() -> Options {
     Options { dir: "m/wal".into(), segment_bytes: 4096 }
@@ -30,21 +30,21 @@ fn write(index: u64, length: usize) -> Write {
     Write { snapshot: None, entries: vec![entry], hard_state: Some(hard_state), sync: Sync::Required }
 }
 
-fn new_log() -> (RecordingDisk, Wal<RecordingDisk>) {
+fn new_wal() -> (RecordingDisk, Wal<RecordingDisk>) {
     let disk = RecordingDisk::default();
     ready(disk.create_dir_all(Path::new("m"))).unwrap();
     disk.memory.put(Path::new("m/wal.tmp/left-over"), Vec::new());
-    disk.calls();
-    let wal = ready(Wal::create(disk.clone(), options(), Metadata { member: MemberId(1), cluster: 2 }, &NOTHING));
+    disk.take_calls();
+    let wal = ready(Wal::create(disk.clone(), options(), Metadata { member: MemberId(1), cluster: 2 }, &EMPTY_WRITE));
     (disk, wal.unwrap())
 }
 
 #[test]
-fn a_new_log_appears_whole() {
-    let (disk, _wal) = new_log();
+fn wal_is_created_atomically() {
+    let (disk, _wal) = new_wal();
     let staged = "m/wal.tmp/0000000000000000-0000000000000000.wal";
     assert_eq!(
-        disk.calls(),
+        disk.take_calls(),
         [
             "remove all m/wal.tmp".to_owned(),
             "mkdir m/wal.tmp".to_owned(),
@@ -61,16 +61,16 @@ fn a_new_log_appears_whole() {
 }
 
 #[test]
-fn the_next_file_is_durable_before_it_is_written_to() {
-    let (disk, mut wal) = new_log();
+fn next_segment_is_durable_before_first_append() {
+    let (disk, mut wal) = new_wal();
     wal.append(&write(1, 5000));
-    disk.calls();
+    disk.take_calls();
     ready(wal.cut_if_full()).unwrap();
     wal.append(&write(2, 5));
     ready(wal.sync()).unwrap();
     // The recorder reports the name under which a file was opened, so the renamed segment is still called 0.tmp.
     assert_eq!(
-        disk.calls(),
+        disk.take_calls(),
         [
             "create m/wal/0.tmp".to_owned(),
             "empty m/wal/0.tmp".to_owned(),
@@ -81,93 +81,98 @@ fn the_next_file_is_durable_before_it_is_written_to() {
             "sync m/wal.tmp/0000000000000000-0000000000000000.wal".to_owned(),
             "write m/wal/0.tmp".to_owned(),
             "sync m/wal/0.tmp".to_owned(),
-            format!("rename m/wal/0.tmp to {SECOND}"),
+            format!("rename m/wal/0.tmp to {SECOND_SEGMENT}"),
             "sync m/wal".to_owned(),
             "write m/wal/0.tmp".to_owned(),
             "sync data m/wal/0.tmp".to_owned(),
         ]
     );
     ready(wal.prepare()).unwrap();
-    assert_eq!(disk.calls()[0], "create m/wal/1.tmp", "the two names take turns");
+    assert_eq!(disk.take_calls()[0], "create m/wal/1.tmp", "the two names alternate");
     ready(wal.close()).unwrap();
-    assert_eq!(disk.calls(), ["sync data m/wal/0.tmp"], "the next segment stays as a reserve");
+    assert_eq!(disk.take_calls(), ["sync data m/wal/0.tmp"], "the next segment stays as a reserve");
 }
 
 #[test]
-fn a_file_that_finds_no_room_gives_back_what_it_took() {
-    let (disk, mut wal) = new_log();
+fn failed_preallocation_releases_its_space() {
+    let (disk, mut wal) = new_wal();
     disk.memory.limit_allocation(Some(0));
-    disk.calls();
-    assert_eq!(ready(wal.prepare()).unwrap(), DiskSpace::None);
+    disk.take_calls();
+    assert_eq!(ready(wal.prepare()).unwrap(), DiskSpace::Low);
     let calls = ["create", "empty", "allocate", "empty"].map(|call| format!("{call} m/wal/0.tmp"));
-    assert_eq!(disk.calls(), calls);
+    assert_eq!(disk.take_calls(), calls);
 }
 
 #[test]
-fn a_copy_is_durable_before_anything_is_cut() {
-    let (disk, mut wal) = new_log();
+fn backup_is_durable_before_truncation() {
+    let (disk, mut wal) = new_wal();
     wal.append(&write(1, 5));
     ready(wal.close()).unwrap();
-    let bytes = disk.memory.bytes(Path::new(FIRST)).unwrap();
+    let bytes = disk.memory.bytes(Path::new(FIRST_SEGMENT)).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     let torn = bytes[..end - 20].to_vec();
-    disk.memory.put(Path::new(FIRST), torn.clone());
-    disk.calls();
+    disk.memory.put(Path::new(FIRST_SEGMENT), torn.clone());
+    disk.take_calls();
     ready(repair(&disk, Path::new("m/wal"))).unwrap();
-    let copied = |copy: &str, last: &[&str]| {
+    let backup_calls = |copy: &str, last: &[&str]| {
         let first =
             [format!("create {copy}"), format!("write {copy}"), format!("sync {copy}"), "sync m/wal".to_owned()];
-        let last = last.iter().map(|call| format!("{call} {FIRST}"));
+        let last = last.iter().map(|call| format!("{call} {FIRST_SEGMENT}"));
         first.into_iter().chain(last).collect::<Vec<_>>()
     };
-    assert_eq!(disk.calls(), copied(&format!("{FIRST}.broken"), &["cut", "sync"]));
-    assert_eq!(disk.memory.bytes(Path::new(&format!("{FIRST}.broken"))), Some(torn));
+    assert_eq!(disk.take_calls(), backup_calls(&format!("{FIRST_SEGMENT}.broken"), &["cut", "sync"]));
+    assert_eq!(disk.memory.bytes(Path::new(&format!("{FIRST_SEGMENT}.broken"))), Some(torn));
 
     // Data after the end of the WAL is wiped in the same order.
     let mut garbage = bytes;
     garbage[end + 100] = 1;
-    disk.memory.put(Path::new(FIRST), garbage);
+    disk.memory.put(Path::new(FIRST_SEGMENT), garbage);
     drop(ready(Wal::open(disk.clone(), options(), LogPosition::ZERO)).unwrap());
-    let mut calls = disk.calls();
+    let mut calls = disk.take_calls();
     let rest = calls.split_off(2);
-    assert_eq!(calls, ["sync m/wal", "sync m"], "names of an earlier life may not be durable yet");
-    assert_eq!(rest, copied(&format!("{FIRST}.1.broken"), &["cut", "allocate", "sync"]));
+    assert_eq!(calls, ["sync m/wal", "sync m"], "a previous process may not have synced the names");
+    assert_eq!(rest, backup_calls(&format!("{FIRST_SEGMENT}.1.broken"), &["cut", "allocate", "sync"]));
 }
 
 #[test]
-fn a_copy_that_finds_no_room_leaves_nothing_but_the_file_as_it_was() {
-    let (disk, wal) = new_log();
+fn failed_backup_is_removed_and_segment_is_unchanged() {
+    let (disk, wal) = new_wal();
     ready(wal.close()).unwrap();
-    let mut torn = disk.memory.bytes(Path::new(FIRST)).unwrap();
+    let mut torn = disk.memory.bytes(Path::new(FIRST_SEGMENT)).unwrap();
     torn[2000] = 1;
-    disk.memory.put(Path::new(FIRST), torn.clone());
+    disk.memory.put(Path::new(FIRST_SEGMENT), torn.clone());
     disk.memory.fail_syncs(1);
-    disk.calls();
+    disk.take_calls();
     assert!(ready(Wal::open(disk.clone(), options(), LogPosition::ZERO)).is_err());
-    assert_eq!(disk.calls().last().unwrap(), &format!("remove {FIRST}.broken"), "half a copy helps nobody");
-    assert_eq!(disk.memory.bytes(Path::new(FIRST)), Some(torn));
+    assert_eq!(
+        disk.take_calls().last().unwrap(),
+        &format!("remove {FIRST_SEGMENT}.broken"),
+        "partial backup is removed"
+    );
+    assert_eq!(disk.memory.bytes(Path::new(FIRST_SEGMENT)), Some(torn));
 }
 
 #[test]
-fn old_files_go_one_by_one() {
-    let (disk, mut wal) = new_log();
+fn purge_removes_and_syncs_one_segment_at_a_time() {
+    let (disk, mut wal) = new_wal();
     for index in 1..=4 {
         wal.append(&write(index, 5000));
         ready(wal.cut_if_full()).unwrap();
     }
     ready(wal.close()).unwrap();
-    disk.calls();
+    disk.take_calls();
     let third = "m/wal/0000000000000002-0000000000000003.wal";
     assert_eq!(ready(purge(&disk, Path::new("m/wal"), 2, Index(u64::MAX))).unwrap(), 3);
-    let gone = [FIRST, SECOND, third].map(|name| [format!("remove {name}"), "sync m/wal".to_owned()]);
-    assert_eq!(disk.calls(), gone.concat());
+    let expected =
+        [FIRST_SEGMENT, SECOND_SEGMENT, third].map(|name| [format!("remove {name}"), "sync m/wal".to_owned()]);
+    assert_eq!(disk.take_calls(), expected.concat());
     assert_eq!(ready(purge(&disk, Path::new("m/wal"), 2, Index(u64::MAX))).unwrap(), 0);
 
     let other = Options { dir: "m/other".into(), ..options() };
     let metadata = Metadata { member: MemberId(1), cluster: 2 };
-    let mut wal = ready(Wal::create(disk.clone(), other, metadata, &NOTHING)).unwrap();
+    let mut wal = ready(Wal::create(disk.clone(), other, metadata, &EMPTY_WRITE)).unwrap();
     wal.append(&write(1, 5000));
     ready(wal.cut_if_full()).unwrap();
-    assert_eq!(ready(purge(&disk, Path::new("m/other"), 0, Index(u64::MAX))).unwrap(), 0, "a file in use stays");
+    assert_eq!(ready(purge(&disk, Path::new("m/other"), 0, Index(u64::MAX))).unwrap(), 0, "locked segments stay");
     drop(wal);
 }

@@ -13,7 +13,7 @@ use detcd_core::ids::{Index, MemberId};
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::disk::MemoryDisk;
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{Metadata, NOTHING, Opened, Options, SnapshotRecord, Wal, marks, read};
+use detcd_io::wal::{EMPTY_WRITE, Metadata, Opened, Options, SnapshotRecord, Wal, read, snapshot_records};
 use detcd_proto::raftpb;
 
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ enum Op {
         member: u64,
     },
     Commit,
-    Mark,
+    Snapshot,
     Reopen,
 }
 
@@ -44,7 +44,7 @@ fn op() -> impl Strategy<Value = Op> {
         }),
         1 => (0_u64..3).prop_map(|member| Op::Vote { member }),
         2 => Just(Op::Commit),
-        1 => Just(Op::Mark),
+        1 => Just(Op::Snapshot),
         1 => Just(Op::Reopen),
     ]
 }
@@ -54,7 +54,7 @@ fn op() -> impl Strategy<Value = Op> {
 struct Model {
     entries: Vec<Entry>,
     state: HardState,
-    mark: LogPosition,
+    snapshot: LogPosition,
 }
 
 impl Model {
@@ -66,9 +66,9 @@ impl Model {
                 self.state.term = self.state.term.next();
                 self.entries.truncate(first as usize - 1);
                 let term = self.state.term;
-                let new = lengths.iter().enumerate().map(|(place, length)| Entry {
+                let new = lengths.iter().enumerate().map(|(offset, length)| Entry {
                     term,
-                    index: Index(first + place as u64),
+                    index: Index(first + offset as u64),
                     kind: *kind,
                     payload: Bytes::from(vec![*length as u8; *length]),
                 });
@@ -87,27 +87,27 @@ impl Model {
                 let hard_state = Some(self.state).filter(|_| !is_first);
                 Some(Write { snapshot: None, entries: Vec::new(), hard_state, sync: Sync::NotNeeded })
             }
-            Op::Mark | Op::Reopen => None,
+            Op::Snapshot | Op::Reopen => None,
         }
     }
 
     /// The snapshot record at the commit index, if that is newer than the last one.
-    fn new_mark(&mut self) -> Option<SnapshotRecord> {
+    fn next_snapshot(&mut self) -> Option<SnapshotRecord> {
         let index = self.state.commit;
-        if index <= self.mark.index {
+        if index <= self.snapshot.index {
             return None;
         }
-        self.mark = self.entries[index.0 as usize - 1].mark();
+        self.snapshot = self.entries[index.0 as usize - 1].mark();
         let conf_state = raftpb::ConfState { voters: vec![1], auto_leave: Some(false), ..Default::default() };
-        Some(SnapshotRecord { mark: self.mark, conf_state: Some(conf_state) })
+        Some(SnapshotRecord { position: self.snapshot, conf_state: Some(conf_state) })
     }
 }
 
-fn play(ops: &[Op], segment_bytes: u64) {
+fn run_history(ops: &[Op], segment_bytes: u64) {
     let (disk, dir) = (MemoryDisk::new(), Path::new("wal"));
     let options = Options { segment_bytes, ..Options::new(dir) };
     let metadata = Metadata { member: MemberId(1), cluster: 2 };
-    let mut wal = ready(Wal::create(disk.clone(), options.clone(), metadata, &NOTHING)).unwrap();
+    let mut wal = ready(Wal::create(disk.clone(), options.clone(), metadata, &EMPTY_WRITE)).unwrap();
     let mut model = Model::default();
     for op in ops {
         if let Some(write) = model.write(op) {
@@ -115,49 +115,49 @@ fn play(ops: &[Op], segment_bytes: u64) {
             ready(wal.cut_if_full()).unwrap();
         }
         match op {
-            Op::Mark => {
-                if let Some(marked) = model.new_mark() {
-                    ready(wal.save_mark(&marked)).unwrap();
+            Op::Snapshot => {
+                if let Some(snapshot) = model.next_snapshot() {
+                    ready(wal.save_snapshot(&snapshot)).unwrap();
                 }
             }
             Op::Reopen => {
                 ready(wal.close()).unwrap();
-                let (opened, recovered) = ready(Wal::open(disk.clone(), options.clone(), model.mark)).unwrap();
+                let (reopened, recovered) = ready(Wal::open(disk.clone(), options.clone(), model.snapshot)).unwrap();
                 assert_eq!(recovered.hard_state, model.state);
-                assert_eq!(recovered.entries, model.entries[model.mark.index.0 as usize..]);
-                wal = opened;
+                assert_eq!(recovered.entries, model.entries[model.snapshot.index.0 as usize..]);
+                wal = reopened;
             }
             Op::Append { .. } | Op::Vote { .. } | Op::Commit => {}
         }
     }
     ready(wal.close()).unwrap();
 
-    let marks = ready(marks(&disk, dir)).unwrap();
-    let newest = marks.last().unwrap().mark;
-    assert_eq!(newest, model.mark);
+    let snapshots = ready(snapshot_records(&disk, dir)).unwrap();
+    let newest = snapshots.last().unwrap().position;
+    assert_eq!(newest, model.snapshot);
     let beyond = LogPosition { index: newest.index.next(), ..newest };
-    for believed in marks.iter().map(|marked| marked.mark).chain([beyond]) {
-        let opened = ready(Wal::open_newest(disk.clone(), options.clone(), believed, None)).unwrap();
-        let Opened { wal, recovered, mark } = opened;
-        assert_eq!((recovered.hard_state, mark), (model.state, newest), "{believed:?}");
-        assert_eq!(recovered.entries, model.entries[newest.index.0 as usize..], "{believed:?}");
+    for hint in snapshots.iter().map(|snapshot| snapshot.position).chain([beyond]) {
+        let opened = ready(Wal::open_newest(disk.clone(), options.clone(), hint, None)).unwrap();
+        let Opened { wal, recovered, snapshot } = opened;
+        assert_eq!((recovered.hard_state, snapshot), (model.state, newest), "{hint:?}");
+        assert_eq!(recovered.entries, model.entries[newest.index.0 as usize..], "{hint:?}");
         drop(wal);
     }
     let frames = twin::all_frames(&disk, dir);
     for start in [LogPosition::ZERO, newest] {
-        let slow = twin::replay(&frames, start.index.0);
-        let fast = ready(read(&disk, dir, start)).unwrap();
-        assert_eq!((fast.hard_state, &fast.entries[..]), (model.state, &model.entries[start.index.0 as usize..]));
-        assert_eq!((fast.hard_state, fast.entries), slow);
+        let expected = twin::replay(&frames, start.index.0);
+        let actual = ready(read(&disk, dir, start)).unwrap();
+        assert_eq!((actual.hard_state, &actual.entries[..]), (model.state, &model.entries[start.index.0 as usize..]));
+        assert_eq!((actual.hard_state, actual.entries), expected);
     }
 }
 
 proptest! {
     #[test]
-    fn the_log_gives_back_what_was_written(
+    fn wal_recovery_matches_reference(
         ops in prop::collection::vec(op(), 0..60),
         segment_bytes in 300_u64..3000,
     ) {
-        play(&ops, segment_bytes);
+        run_history(&ops, segment_bytes);
     }
 }

@@ -11,15 +11,15 @@ use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::Fault;
 use detcd_io::disk::{Disk, MemoryDisk};
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{Batch, DiskSpace, Metadata, NOTHING, Options, Report, SnapshotRecord, Wal, Writer, read};
+use detcd_io::wal::{Batch, DiskSpace, EMPTY_WRITE, Metadata, Options, Report, SnapshotRecord, Wal, Writer, read};
 
 fn dir() -> &'static Path {
     Path::new("wal")
 }
 
-fn new_log(disk: &MemoryDisk) -> Wal<MemoryDisk> {
+fn new_wal(disk: &MemoryDisk) -> Wal<MemoryDisk> {
     let options = Options { segment_bytes: 4096, ..Options::new(dir()) };
-    ready(Wal::create(disk.clone(), options, Metadata { member: MemberId(1), cluster: 2 }, &NOTHING)).unwrap()
+    ready(Wal::create(disk.clone(), options, Metadata { member: MemberId(1), cluster: 2 }, &EMPTY_WRITE)).unwrap()
 }
 
 fn batch(indexes: std::ops::RangeInclusive<u64>) -> Batch {
@@ -29,7 +29,7 @@ fn batch(indexes: std::ops::RangeInclusive<u64>) -> Batch {
         let hard_state = HardState { term: Term(1), vote: None, commit: Index(index) };
         Write { snapshot: None, entries: vec![entry], hard_state: Some(hard_state), sync: Sync::Required }
     };
-    Batch { writes: indexes.map(write).collect(), mark: None }
+    Batch { writes: indexes.map(write).collect(), snapshot: None }
 }
 
 /// Queues all batches, runs the writer to completion, and returns its reports as text.
@@ -45,10 +45,10 @@ fn run(wal: Wal<MemoryDisk>, batches: Vec<Batch>) -> Vec<String> {
     while let Ok(report) = report_receiver.try_recv() {
         reports.push(match report {
             Report::Persisted { writes } => format!("persisted {writes}"),
-            Report::Marked { index } => format!("marked {index}"),
-            Report::Room(DiskSpace::None) => "no room".to_owned(),
-            Report::Room(DiskSpace::Exhausted) => "exhausted".to_owned(),
-            Report::Room(DiskSpace::Enough) => "room".to_owned(),
+            Report::SnapshotSaved { index } => format!("marked {index}"),
+            Report::Space(DiskSpace::Low) => "no room".to_owned(),
+            Report::Space(DiskSpace::Exhausted) => "exhausted".to_owned(),
+            Report::Space(DiskSpace::Enough) => "room".to_owned(),
             Report::Failed(Fault::Disk { op, .. }) => format!("failed {op}"),
             Report::Failed(other) => format!("failed: {other}"),
         });
@@ -57,38 +57,38 @@ fn run(wal: Wal<MemoryDisk>, batches: Vec<Batch>) -> Vec<String> {
 }
 
 #[test]
-fn what_waits_is_synced_once_and_counted() {
+fn queued_batches_are_synced_once_and_counted() {
     let disk = MemoryDisk::new();
-    let wal = new_log(&disk);
-    let before = disk.syncs();
+    let wal = new_wal(&disk);
+    let syncs_before = disk.syncs();
     assert_eq!(run(wal, vec![batch(1..=1), batch(2..=6), Batch::default(), batch(7..=7)]), ["persisted 7"]);
-    assert_eq!(disk.syncs(), before + 2, "one for the group, one for the clean end");
+    assert_eq!(disk.syncs(), syncs_before + 2, "one sync for the group, one for the clean shutdown");
     assert_eq!(ready(read(&disk, dir(), LogPosition::ZERO)).unwrap().entries.len(), 7);
 }
 
 #[test]
-fn a_mark_is_reported_after_the_writes_before_it() {
+fn snapshot_record_is_reported_after_preceding_writes() {
     let disk = MemoryDisk::new();
-    let mark = LogPosition { index: Index(2), term: Term(1) };
-    let marked = Batch { mark: Some(SnapshotRecord { mark, conf_state: None }), ..batch(1..=2) };
-    assert_eq!(run(new_log(&disk), vec![marked]), ["persisted 2", "marked 2"]);
-    assert!(ready(read(&disk, dir(), mark)).unwrap().entries.is_empty());
+    let position = LogPosition { index: Index(2), term: Term(1) };
+    let snapshot_batch = Batch { snapshot: Some(SnapshotRecord { position, conf_state: None }), ..batch(1..=2) };
+    assert_eq!(run(new_wal(&disk), vec![snapshot_batch]), ["persisted 2", "marked 2"]);
+    assert!(ready(read(&disk, dir(), position)).unwrap().entries.is_empty());
 }
 
 #[test]
-fn a_failed_sync_is_the_last_thing_the_log_does() {
+fn writer_stops_after_failed_sync() {
     let disk = MemoryDisk::new();
-    let wal = new_log(&disk);
+    let wal = new_wal(&disk);
     disk.fail_syncs(1);
-    let before = disk.syncs();
+    let syncs_before = disk.syncs();
     assert_eq!(run(wal, vec![batch(1..=3), batch(4..=4)]), ["failed sync"]);
-    assert_eq!(disk.syncs(), before + 1);
+    assert_eq!(disk.syncs(), syncs_before + 1);
 }
 
 #[test]
-fn a_failure_before_the_first_batch_is_the_last_thing_too() {
+fn writer_stops_after_failure_before_first_batch() {
     let disk = MemoryDisk::new();
-    let wal = new_log(&disk);
+    let wal = new_wal(&disk);
     // A directory at the path of the preallocated segment makes creating it fail.
     ready(disk.create_dir_all(&dir().join("0.tmp"))).unwrap();
     assert_eq!(run(wal, vec![batch(1..=3)]), ["failed create"]);
@@ -96,11 +96,11 @@ fn a_failure_before_the_first_batch_is_the_last_thing_too() {
 }
 
 #[test]
-fn writes_beyond_the_allocated_space_wait_in_order_and_resume() {
+fn writes_beyond_allocated_space_wait_in_order_and_resume() {
     let disk = MemoryDisk::new();
     let (batches, batch_receiver) = mpsc::channel(1);
     let (report_sender, mut reports) = mpsc::channel(10);
-    let mut writer = Box::pin(Writer::new(new_log(&disk), batch_receiver, report_sender).run());
+    let mut writer = Box::pin(Writer::new(new_wal(&disk), batch_receiver, report_sender).run());
     let mut send = |batch| {
         batches.try_send(batch).unwrap();
         assert!(writer.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_pending());
@@ -108,7 +108,7 @@ fn writes_beyond_the_allocated_space_wait_in_order_and_resume() {
         while let Ok(report) = reports.try_recv() {
             match report {
                 Report::Persisted { writes } => persisted += writes,
-                Report::Room(room) => space = Some(room),
+                Report::Space(reported_space) => space = Some(reported_space),
                 other => panic!("{other:?}"),
             }
         }
@@ -118,21 +118,21 @@ fn writes_beyond_the_allocated_space_wait_in_order_and_resume() {
     disk.limit_allocation(Some(0));
     let (persisted, space) = send(batch(2..=300));
     assert_eq!(space, Some(DiskSpace::Exhausted));
-    let segments = ready(detcd_io::wal::names(&disk, dir())).unwrap();
+    let segments = ready(detcd_io::wal::list_segments(&disk, dir())).unwrap();
     assert_eq!(segments.len(), 2, "the preallocated segment is used");
     for name in segments {
         assert!(disk.bytes(&dir().join(name.to_string())).unwrap().len() <= 4096, "{name} grew on a full disk");
     }
-    assert_eq!(send(batch(301..=301)), (0, None), "a later write does not overtake");
+    assert_eq!(send(batch(301..=301)), (0, None), "a later write must not overtake a blocked one");
     disk.limit_allocation(None);
     assert_eq!(send(Batch::default()), (300 - persisted, Some(DiskSpace::Enough)));
     assert_eq!(ready(read(&disk, dir(), LogPosition::ZERO)).unwrap().entries.len(), 301);
 }
 
 #[test]
-fn a_start_on_a_full_disk_keeps_the_preallocated_segment() {
+fn open_on_full_disk_keeps_preallocated_segment() {
     let disk = MemoryDisk::new();
-    assert_eq!(run(new_log(&disk), vec![batch(1..=80)]), ["persisted 80"]);
+    assert_eq!(run(new_wal(&disk), vec![batch(1..=80)]), ["persisted 80"]);
     disk.limit_allocation(Some(0));
     let options = Options { segment_bytes: 4096, ..Options::new(dir()) };
     let (wal, _) = ready(Wal::open(disk.clone(), options, LogPosition::ZERO)).unwrap();
@@ -140,9 +140,9 @@ fn a_start_on_a_full_disk_keeps_the_preallocated_segment() {
 }
 
 #[test]
-fn a_full_disk_closes_the_door_and_room_opens_it_again() {
+fn writer_reports_full_disk_and_recovered_space() {
     let disk = MemoryDisk::new();
-    let wal = new_log(&disk);
+    let wal = new_wal(&disk);
     disk.limit_allocation(Some(0));
     assert_eq!(run(wal, vec![batch(1..=2)]), ["no room", "persisted 2"]);
     let options = Options { segment_bytes: 4096, ..Options::new(dir()) };
@@ -157,11 +157,11 @@ fn a_full_disk_closes_the_door_and_room_opens_it_again() {
         writer.as_mut().poll(&mut context).is_ready()
     };
     assert!(!poll());
-    assert!(matches!(report_receiver.try_recv(), Ok(Report::Room(DiskSpace::None))));
+    assert!(matches!(report_receiver.try_recv(), Ok(Report::Space(DiskSpace::Low))));
     disk.limit_allocation(None);
     batch_sender.try_send(Batch::default()).unwrap();
     assert!(!poll());
-    assert!(matches!(report_receiver.try_recv(), Ok(Report::Room(DiskSpace::Enough))));
+    assert!(matches!(report_receiver.try_recv(), Ok(Report::Space(DiskSpace::Enough))));
     drop(batch_sender);
     assert!(poll());
     assert!(report_receiver.try_recv().is_err());

@@ -18,7 +18,7 @@ fn table(text: &str, columns: usize) -> BTreeSet<Vec<String>> {
     text.lines().skip(1).map(|line| line.split('\t').take(columns).map(str::to_owned).collect()).collect()
 }
 
-fn is_etcds(package: &str) -> bool {
+fn is_etcd_package(package: &str) -> bool {
     !package.starts_with("google.") && !package.starts_with("opentelemetry.") && package != "detcdpb"
 }
 
@@ -41,11 +41,11 @@ fn label(message: &MessageDescriptor, field: &FieldDescriptor) -> &'static str {
 
 fn field_row(message: &MessageDescriptor, field: &FieldDescriptor) -> Vec<String> {
     let package = message.package_name();
-    let local = message.full_name().strip_prefix(package).unwrap().trim_start_matches('.');
+    let short_name = message.full_name().strip_prefix(package).unwrap().trim_start_matches('.');
     let oneof = field.containing_oneof().map_or(String::new(), |oneof| oneof.name().to_owned());
     vec![
         package.to_owned(),
-        local.to_owned(),
+        short_name.to_owned(),
         field.name().to_owned(),
         field.number().to_string(),
         type_name(field),
@@ -55,33 +55,40 @@ fn field_row(message: &MessageDescriptor, field: &FieldDescriptor) -> Vec<String
 }
 
 #[test]
-fn every_field_is_as_in_the_reference() {
+fn fields_match_etcd() {
     let golden: BTreeSet<_> =
         table(include_str!("reference.tsv"), 7).into_iter().filter(|row| !row[2].is_empty()).collect();
-    let mut seen = BTreeSet::new();
-    for message in pool().all_messages().filter(|message| is_etcds(message.package_name()) && !message.is_map_entry()) {
+    let mut actual = BTreeSet::new();
+    for message in
+        pool().all_messages().filter(|message| is_etcd_package(message.package_name()) && !message.is_map_entry())
+    {
         for field in message.fields() {
-            seen.insert(field_row(&message, &field));
+            actual.insert(field_row(&message, &field));
         }
     }
-    assert_eq!(golden.difference(&seen).collect::<Vec<_>>(), Vec::<&Vec<String>>::new(), "missing");
-    assert_eq!(seen.difference(&golden).collect::<Vec<_>>(), Vec::<&Vec<String>>::new(), "not in the reference");
+    assert_eq!(golden.difference(&actual).collect::<Vec<_>>(), Vec::<&Vec<String>>::new(), "missing");
+    assert_eq!(actual.difference(&golden).collect::<Vec<_>>(), Vec::<&Vec<String>>::new(), "not in etcd");
     assert!(golden.len() >= 366);
 }
 
 #[test]
-fn every_enum_value_is_as_in_the_reference() {
+fn enum_values_match_etcd() {
     let golden: BTreeSet<_> =
         table(include_str!("enums.tsv"), 4).into_iter().filter(|row| !row[2].is_empty()).collect();
-    let mut seen = BTreeSet::new();
-    for kind in pool().all_enums().filter(|kind| is_etcds(kind.package_name())) {
-        let package = kind.package_name().to_owned();
-        let local = kind.full_name().strip_prefix(&package).unwrap().trim_start_matches('.').to_owned();
-        for value in kind.values() {
-            seen.insert(vec![package.clone(), local.clone(), value.name().to_owned(), value.number().to_string()]);
+    let mut actual = BTreeSet::new();
+    for enum_type in pool().all_enums().filter(|enum_type| is_etcd_package(enum_type.package_name())) {
+        let package = enum_type.package_name().to_owned();
+        let short_name = enum_type.full_name().strip_prefix(&package).unwrap().trim_start_matches('.').to_owned();
+        for value in enum_type.values() {
+            actual.insert(vec![
+                package.clone(),
+                short_name.clone(),
+                value.name().to_owned(),
+                value.number().to_string(),
+            ]);
         }
     }
-    assert_eq!(golden, seen);
+    assert_eq!(golden, actual);
 }
 
 fn kind(method: &MethodDescriptor) -> &'static str {
@@ -94,12 +101,12 @@ fn kind(method: &MethodDescriptor) -> &'static str {
 }
 
 #[test]
-fn every_method_is_as_in_the_reference() {
+fn methods_match_etcd() {
     let golden = table(include_str!("methods.tsv"), 4);
-    let mut seen = BTreeSet::new();
-    for service in pool().services().filter(|service| is_etcds(service.package_name())) {
+    let mut actual = BTreeSet::new();
+    for service in pool().services().filter(|service| is_etcd_package(service.package_name())) {
         for method in service.methods() {
-            seen.insert(vec![
+            actual.insert(vec![
                 format!("/{}/{}", service.full_name(), method.name()),
                 method.input().full_name().to_owned(),
                 method.output().full_name().to_owned(),
@@ -107,6 +114,6 @@ fn every_method_is_as_in_the_reference() {
             ]);
         }
     }
-    assert_eq!(golden, seen);
+    assert_eq!(golden, actual);
     assert_eq!(golden.len(), 49 + 3);
 }

@@ -31,8 +31,8 @@ use detcd_core::mvcc::auto_compact::Retention;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::StartOptions;
 use detcd_io::boot::url::Url;
-use detcd_io::store::online_copy::Chunk;
-use detcd_io::store::overlay::OverlayMax;
+use detcd_io::store::online_copy::ChunkLimits;
+use detcd_io::store::overlay::OverlayLimits;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
@@ -48,7 +48,7 @@ pub use tls::Tls;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Config {
     /// The member's identity and cluster bootstrap options.
-    pub asked: StartOptions,
+    pub start_options: StartOptions,
     pub data: Data,
     pub urls: Urls,
     pub sockets: Sockets,
@@ -66,7 +66,7 @@ pub struct Config {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Data {
     /// The data directory and the WAL directory.
-    pub places: MemberPaths,
+    pub paths: MemberPaths,
     /// Whether a graceful shutdown leaves a database that etcd opens in place.
     pub exports_on_stop: bool,
     /// The number of applied entries between snapshots.
@@ -165,7 +165,7 @@ pub struct PeerTimeouts {
 
 impl PeerTimeouts {
     /// The default and the minimum. Lower values are raised to it, as in etcd.
-    pub const LEAST: Self = Self { read: Duration::from_secs(5), write: Duration::from_secs(5) };
+    pub const MIN: Self = Self { read: Duration::from_secs(5), write: Duration::from_secs(5) };
 }
 
 /// Limits on clients and their requests.
@@ -184,14 +184,14 @@ pub struct Limits {
     /// The memory budget, by consumer.
     pub memory: Shares,
     pub keepalive: Keepalive,
-    pub browsers: Browsers,
+    pub http_access: HttpAccess,
     /// Whether the gRPC JSON gateway is enabled.
     pub json_gateway: bool,
 }
 
 /// CORS origins and the host allowlist for HTTP requests. `*` in a list allows everything.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Browsers {
+pub struct HttpAccess {
     /// The allowed CORS origins (`--cors`).
     pub origins: Vec<String>,
     /// The allowed `Host` header values (`--host-whitelist`).
@@ -206,13 +206,13 @@ pub struct Store {
     /// The maximum number of operations between commits.
     pub batch_ops_max: u64,
     /// The limit on applied data that is not yet durable. Has no flag.
-    pub overlay_max: OverlayMax,
+    pub overlay_max: OverlayLimits,
     /// How much the driver applies before it yields to other work. Has no flag.
-    pub apply_turn: ApplyBudget,
+    pub apply_budget: ApplyBudget,
     /// The rate at which compaction deletes rows.
-    pub sweeps: CompactionPace,
+    pub compaction_pace: CompactionPace,
     /// The chunk size for copying the store. Has no flag.
-    pub copy_chunk: Chunk,
+    pub copy_chunk: ChunkLimits,
     /// The auto-compaction retention; `None` keeps all history.
     pub retention: Option<Retention>,
     /// Defragment after startup if at least this many bytes can be reclaimed; `None` disables this.

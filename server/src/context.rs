@@ -19,7 +19,7 @@ use detcd_io::fault::Fault;
 use detcd_io::handle::{Applied, DriverHandle, ProposeError, WhenFull};
 use detcd_io::peer::Transport;
 use detcd_io::stats::ops::{self, Op};
-use detcd_io::stats::{self, Histogram, Outcomes};
+use detcd_io::stats::{self, Histogram, OutcomeHistograms};
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::defragment;
@@ -33,7 +33,7 @@ use crate::auth::refusals::Refusals;
 use crate::auth::{Administrator, Caller};
 use crate::cluster::forward::MemberClient;
 use crate::cluster::promotions::Promotions;
-use crate::corruption::found::Found;
+use crate::corruption::findings::Findings;
 use crate::header;
 use crate::overload;
 use crate::respond::reply_budget::ReplyBudget;
@@ -71,15 +71,15 @@ pub struct RequestLimits {
     /// How long a request may wait for Raft: 5 s plus two election timeouts.
     pub timeout: Duration,
     /// The longest expected time from losing a leader to electing the next: two election timeouts.
-    pub leader_loss: Duration,
+    pub failover_timeout: Duration,
     /// The backend size in bytes at which writes are rejected. A negative value disables the quota.
     pub quota_bytes: i64,
     /// The size at which a watch response is fragmented, if the watcher enabled fragmentation.
     pub fragment_bytes: usize,
     /// Whether lease revocations are still accepted when other requests are rejected for overload.
-    pub revokes_first: bool,
+    pub prioritize_revokes: bool,
     /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
-    pub steps_aside_to_defragment: bool,
+    pub stop_grpc_on_defrag: bool,
 }
 
 /// Handles to the store's maintenance workers.
@@ -88,38 +88,38 @@ pub struct MaintenanceHandles {
     /// Sends defragmentation requests to the committer.
     pub defragment: mpsc::Sender<defragment::Request>,
     /// Requests snapshots of the store.
-    pub copies: CopierHandle,
+    pub copier: CopierHandle,
     /// The number of live guards that make the health service report `NOT_SERVING`.
-    pub aside: watch::Sender<usize>,
+    pub not_serving: watch::Sender<usize>,
 }
 
 /// Makes the health service report `NOT_SERVING` until it is dropped.
-pub(crate) struct Aside(watch::Sender<usize>);
+pub(crate) struct NotServingGuard(watch::Sender<usize>);
 
-impl Drop for Aside {
+impl Drop for NotServingGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|reasons| *reasons -= 1);
+        self.0.send_modify(|count| *count -= 1);
     }
 }
 
 impl MaintenanceHandles {
     /// The health status starts as `SERVING`.
     #[must_use]
-    pub fn new(defragment: mpsc::Sender<defragment::Request>, copies: CopierHandle) -> Self {
-        Self { defragment, copies, aside: watch::Sender::new(0) }
+    pub fn new(defragment: mpsc::Sender<defragment::Request>, copier: CopierHandle) -> Self {
+        Self { defragment, copier, not_serving: watch::Sender::new(0) }
     }
 
     /// Makes the health service report `NOT_SERVING` while the guard lives, so that clients use other members.
-    pub(crate) fn step_aside(&self) -> Aside {
-        self.aside.send_modify(|reasons| *reasons += 1);
-        Aside(self.aside.clone())
+    pub(crate) fn report_not_serving(&self) -> NotServingGuard {
+        self.not_serving.send_modify(|count| *count += 1);
+        NotServingGuard(self.not_serving.clone())
     }
 
     /// Defragments the store and returns once the new file is in place. Returns `None` if the member is stopping.
-    pub async fn defragment(&self, _: &Administrator) -> Option<defragment::Answer> {
-        let (ask, answered) = oneshot::channel();
-        self.defragment.send(ask).await.ok()?;
-        answered.await.ok()
+    pub async fn defragment(&self, _: &Administrator) -> Option<defragment::Response> {
+        let (sender, receiver) = oneshot::channel();
+        self.defragment.send(sender).await.ok()?;
+        receiver.await.ok()
     }
 }
 
@@ -140,18 +140,18 @@ pub struct ServiceCounters {
     /// Failed linearizable reads.
     pub reads_failed: AtomicU64,
     /// The latency of proposed requests from proposal to reply, by [`Op`].
-    pub requests: Box<[Outcomes]>,
+    pub requests: Box<[OutcomeHistograms]>,
     /// Range latency, including the ReadIndex wait.
-    pub ranges: Outcomes,
+    pub ranges: OutcomeHistograms,
     /// Read-only transaction latency, excluding the ReadIndex wait.
-    pub read_txns: Outcomes,
+    pub read_txns: OutcomeHistograms,
     pub maintenance: MaintenanceTimes,
     pub(crate) writers: Writers,
     pub promotions: Promotions,
     /// Failed logins and denied requests.
     pub refusals: Refusals,
     /// The findings of the corruption checks.
-    pub corruption: Found,
+    pub corruption: Findings,
 }
 
 /// Latency histograms of the Maintenance service.
@@ -172,9 +172,9 @@ impl Default for ServiceCounters {
             proposals_failed: counter(),
             proposals_pending: counter(),
             reads_failed: counter(),
-            requests: ops::NAMES.iter().map(|_| Outcomes::new(stats::DISK)).collect(),
-            ranges: Outcomes::new(stats::DISK),
-            read_txns: Outcomes::new(stats::DISK),
+            requests: ops::NAMES.iter().map(|_| OutcomeHistograms::new(stats::DISK)).collect(),
+            ranges: OutcomeHistograms::new(stats::DISK),
+            read_txns: OutcomeHistograms::new(stats::DISK),
             maintenance: MaintenanceTimes {
                 hashes: Histogram::new(stats::HASH),
                 key_hashes: Histogram::new(stats::HASH),
@@ -183,29 +183,29 @@ impl Default for ServiceCounters {
             writers: Writers::default(),
             promotions: Promotions::default(),
             refusals: Refusals::default(),
-            corruption: Found::default(),
+            corruption: Findings::default(),
         }
     }
 }
 
 /// Counts a proposal as pending. On drop it counts as failed unless it was applied, which includes client cancellation.
-struct Pending<'a> {
-    counts: &'a ServiceCounters,
+struct PendingProposal<'a> {
+    counters: &'a ServiceCounters,
     is_applied: bool,
 }
 
-impl<'a> Pending<'a> {
-    fn count(counts: &'a ServiceCounters) -> Self {
-        counts.proposals_pending.fetch_add(1, Ordering::Relaxed);
-        Self { counts, is_applied: false }
+impl<'a> PendingProposal<'a> {
+    fn new(counters: &'a ServiceCounters) -> Self {
+        counters.proposals_pending.fetch_add(1, Ordering::Relaxed);
+        Self { counters, is_applied: false }
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingProposal<'_> {
     fn drop(&mut self) {
-        self.counts.proposals_pending.fetch_sub(1, Ordering::Relaxed);
+        self.counters.proposals_pending.fetch_sub(1, Ordering::Relaxed);
         if !self.is_applied {
-            self.counts.proposals_failed.fetch_add(1, Ordering::Relaxed);
+            self.counters.proposals_failed.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -236,7 +236,7 @@ struct Inner<B> {
     store: Store<B>,
     identity: Identity,
     limits: RequestLimits,
-    counts: ServiceCounters,
+    counters: ServiceCounters,
     reply_budget: ReplyBudget,
     admission: Admission,
     fanout: FanoutHandle,
@@ -257,14 +257,14 @@ impl<B: Backend> ServerContext<B> {
     pub fn new(parts: ContextParts<B>) -> Self {
         let ContextParts { driver, store, identity, limits, fanout, maintenance, network, auth, faults } = parts;
         let reply_budget = ReplyBudget::new(driver.memory().clone(), limits.timeout);
-        let counts = ServiceCounters::default();
+        let counters = ServiceCounters::default();
         Self {
             inner: Arc::new(Inner {
                 driver,
                 store,
                 identity,
                 limits,
-                counts,
+                counters,
                 reply_budget,
                 admission: Admission::default(),
                 fanout,
@@ -337,7 +337,7 @@ impl<B: Backend> ServerContext<B> {
 
     #[must_use]
     pub fn counters(&self) -> &ServiceCounters {
-        &self.inner.counts
+        &self.inner.counters
     }
 
     /// A response header with the store's `revision`.
@@ -365,29 +365,29 @@ impl<B: Backend> ServerContext<B> {
         if self.is_learner() {
             return Err(Refused::Learner.into());
         }
-        self.check_metadata_at_any(request)
+        self.check_metadata_allow_learner(request)
     }
 
     /// The metadata checks for requests that a learner also serves, such as status and serializable reads.
     ///
     /// # Errors
     /// As [`Self::check_metadata`], except that a learner is accepted.
-    pub fn check_metadata_at_any<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+    pub fn check_metadata_allow_learner<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let metadata = request.metadata();
         if let Some(version) = header::find(metadata.as_ref(), "client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
             return Err(Refused::ClientApiVersion.into());
         }
-        if self.wants_leader(metadata) && self.inner.driver.gauges().leader().is_none() {
+        if self.requires_leader(metadata) && self.inner.driver.gauges().leader().is_none() {
             return Err(Refused::NoLeader.into());
         }
-        Ok(Caller::of(request))
+        Ok(Caller::from_request(request))
     }
 
     /// Whether the client set the require-leader metadata.
     #[must_use]
-    pub fn wants_leader(&self, metadata: &MetadataMap) -> bool {
+    pub fn requires_leader(&self, metadata: &MetadataMap) -> bool {
         header::find(metadata.as_ref(), "hasleader").is_some_and(|value| value.as_bytes() == b"true")
     }
 
@@ -401,18 +401,18 @@ impl<B: Backend> ServerContext<B> {
         field: Field,
         message: &impl prost::Message,
     ) -> Result<Applied, Status> {
-        let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
+        let info = self.identify(caller).await.map_err(|reason| status::status(status::rejected(reason)))?;
         if matches!(field, Field::Put | Field::Txn | Field::DeleteRange) {
             let address = caller.timeline.as_ref().and_then(|timeline| Some(timeline.client()?.ip().to_canonical()));
-            self.inner.counts.writers.on_write(&info.username, address, message);
+            self.inner.counters.writers.on_write(&info.username, address, message);
         }
-        let began = Instant::now();
-        let answered = self.propose_in_time(caller, info, field, message).await;
-        self.inner.counts.requests[Op::from(field) as usize].observe(answered.is_ok(), began.elapsed());
-        answered
+        let started = Instant::now();
+        let result = self.propose_with_timeout(caller, info, field, message).await;
+        self.inner.counters.requests[Op::from(field) as usize].observe(result.is_ok(), started.elapsed());
+        result
     }
 
-    async fn propose_in_time(
+    async fn propose_with_timeout(
         &self,
         caller: &Caller,
         info: AuthInfo,
@@ -425,18 +425,18 @@ impl<B: Backend> ServerContext<B> {
             return Err(Refused::TooLarge.into());
         }
         let leaderless = AtomicBool::new(false);
-        let is_urgent = field == Field::LeaseRevoke && self.inner.limits.revokes_first;
+        let is_urgent = field == Field::LeaseRevoke && self.inner.limits.prioritize_revokes;
         // Pinned here so that it is stored once, instead of in every future that it is passed to.
-        let proposing = pin!(self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless));
+        let proposal = pin!(self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless));
         caller.enter(Phase::Unanswered);
-        let answer = self.wait_for_answer(proposing, &leaderless).await?;
-        if let (Some(timeline), Some(times)) = (&caller.timeline, answer.times) {
+        let applied = self.wait_for_apply(proposal, &leaderless).await?;
+        if let (Some(timeline), Some(times)) = (&caller.timeline, applied.times) {
             timeline.on_applied(times);
         }
-        if let Err(why) = answer.reply {
-            self.on_rejected(caller, &payload, why);
+        if let Err(reason) = applied.reply {
+            self.on_rejected(caller, &payload, reason);
         }
-        Ok(answer)
+        Ok(applied)
     }
 
     /// Proposes a membership change and waits until this member has applied it.
@@ -451,62 +451,63 @@ impl<B: Backend> ServerContext<B> {
         let ticket = self.inner.driver.ticket();
         let payload = encode(ticket);
         let leaderless = AtomicBool::new(false);
-        let proposing = async {
+        let proposal = async {
             loop {
                 leaderless.store(self.inner.driver.gauges().leader().is_none(), Ordering::Relaxed);
                 let propose = || self.inner.driver.propose_change(ticket, payload.clone());
                 match overload::retry(WhenFull::Wait, propose).await {
                     // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
                     Err(ProposeError::Refused(
-                        why @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
+                        reason @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
                     )) => {
-                        leaderless.store(why == Refusal::NoLeader, Ordering::Relaxed);
+                        leaderless.store(reason == Refusal::NoLeader, Ordering::Relaxed);
                         tokio::time::sleep(LEADER_POLL).await;
                     }
-                    answered => return answered,
+                    result => return result,
                 }
             }
         };
-        self.wait_for_answer(proposing, &leaderless).await
+        self.wait_for_apply(proposal, &leaderless).await
     }
 
-    async fn wait_for_answer(
+    async fn wait_for_apply(
         &self,
-        proposing: impl Future<Output = Result<Applied, ProposeError>>,
+        proposal: impl Future<Output = Result<Applied, ProposeError>>,
         leaderless: &AtomicBool,
     ) -> Result<Applied, Status> {
-        let mut pending = Pending::count(&self.inner.counts);
-        let began = Instant::now();
-        let waited = tokio::time::timeout(self.inner.limits.timeout, proposing).await;
-        let answer = match waited {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(why)) => Err(status::of_proposal(why)),
+        let mut pending = PendingProposal::new(&self.inner.counters);
+        let started = Instant::now();
+        let timeout_result = tokio::time::timeout(self.inner.limits.timeout, proposal).await;
+        let result = match timeout_result {
+            Ok(Ok(applied)) => Ok(applied),
+            Ok(Err(reason)) => Err(status::from_propose_error(reason)),
             // A request that found no leader was never proposed and gets the plain deadline error. One that was
             // proposed gets etcd's timeout error, even if the leader has been lost since.
             Err(_) if leaderless.load(Ordering::Relaxed) => Err(Refused::DeadlineExceeded.into()),
-            Err(_) => Err(self.why_late(began).into()),
+            Err(_) => Err(self.timeout_error(started).into()),
         };
-        answer.inspect(|_| pending.is_applied = true)
+        result.inspect(|_| pending.is_applied = true)
     }
 
-    /// Chooses etcd's timeout error for a proposal that started at `began`, from what this member knows.
-    fn why_late(&self, began: Instant) -> Refused {
+    /// Chooses etcd's timeout error for a proposal that started at `started`, from what this member knows.
+    fn timeout_error(&self, started: Instant) -> Refused {
         let Inner { driver, store, limits, identity, network, .. } = &*self.inner;
-        if driver.gauges().elected_at().is_some_and(|at| at < began + limits.leader_loss && began < at) {
+        if driver.gauges().elected_at().is_some_and(|at| at < started + limits.failover_timeout && started < at) {
             return Refused::TimeoutLeaderFailed;
         }
-        let own = identity.member;
-        let is_connected = |id| network.transport.active_since(id).is_some_and(|since| since < began);
-        let is_lost = match driver.gauges().leader() {
+        let local_id = identity.member;
+        let is_connected = |id| network.transport.active_since(id).is_some_and(|since| since < started);
+        let is_disconnected = match driver.gauges().leader() {
             None => false,
-            Some(leader) if leader == own => {
+            Some(leader) if leader == local_id => {
                 let membership = store.membership();
-                let connected = membership.iter().filter(|member| member.id == own || is_connected(member.id)).count();
+                let connected =
+                    membership.iter().filter(|member| member.id == local_id || is_connected(member.id)).count();
                 connected < membership.iter().len() / 2 + 1
             }
             Some(leader) => !is_connected(leader),
         };
-        if is_lost { Refused::TimeoutConnectionLost } else { Refused::Timeout }
+        if is_disconnected { Refused::TimeoutConnectionLost } else { Refused::Timeout }
     }
 
     /// Proposes, retrying until a leader accepts proposals. `leaderless` tracks whether there currently is none.
@@ -517,21 +518,21 @@ impl<B: Backend> ServerContext<B> {
         when_full: WhenFull,
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
-        let (driver, mut pause) = (&self.inner.driver, FIRST_LEADER_POLL);
+        let (driver, mut backoff) = (&self.inner.driver, FIRST_LEADER_POLL);
         loop {
             leaderless.store(driver.gauges().leader().is_none(), Ordering::Relaxed);
-            let answered = match is_urgent {
+            let result = match is_urgent {
                 true => driver.propose_urgently(ticket, payload.clone(), None).await,
                 false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
             };
-            match answered {
+            match result {
                 // Nothing was appended or forwarded, so a retry cannot apply it twice.
                 Err(ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)) => {
                     leaderless.store(true, Ordering::Relaxed);
-                    tokio::time::sleep(pause).await;
-                    pause = (2 * pause).min(LEADER_POLL);
+                    tokio::time::sleep(backoff).await;
+                    backoff = (2 * backoff).min(LEADER_POLL);
                 }
-                answered => return answered,
+                result => return result,
             }
         }
     }
@@ -542,29 +543,29 @@ impl<B: Backend> ServerContext<B> {
     /// There was no leader within the request timeout, or the leader changed.
     pub async fn read_barrier(&self, caller: &Caller) -> Result<(), Status> {
         caller.enter(Phase::Unanswered);
-        let asking = async {
+        let read_index = async {
             loop {
                 match overload::retry(caller.when_full, || self.inner.driver.read_barrier(caller.when_full)).await {
                     Err(ProposeError::Refused(Refusal::NoLeader)) => tokio::time::sleep(LEADER_POLL).await,
-                    answered => return answered,
+                    result => return result,
                 }
             }
         };
-        let result = match tokio::time::timeout(self.inner.limits.timeout, asking).await {
+        let result = match tokio::time::timeout(self.inner.limits.timeout, read_index).await {
             Ok(Ok(times)) => {
                 if let Some(timeline) = &caller.timeline {
                     timeline.on_readable(times);
                 }
                 Ok(())
             }
-            Ok(Err(why)) => Err(status::status(status::unanswered(why))),
+            Ok(Err(reason)) => Err(status::status(status::propose_error(reason))),
             Err(_) => {
-                self.driver().gauges().counted().slow_reads.fetch_add(1, Ordering::Relaxed);
+                self.driver().gauges().counters().slow_reads.fetch_add(1, Ordering::Relaxed);
                 return Err(Refused::Timeout.into());
             }
         };
         result.inspect_err(|_| {
-            self.inner.counts.reads_failed.fetch_add(1, Ordering::Relaxed);
+            self.inner.counters.reads_failed.fetch_add(1, Ordering::Relaxed);
         })
     }
 

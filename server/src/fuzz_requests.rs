@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use self::wire::{Input, Transport};
 use crate::process::run::run;
-use crate::process::signals::Told;
+use crate::process::signals::ShutdownSignal;
 
 /// The timeout for a response that must arrive.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,13 +96,13 @@ impl Member {
     fn start(name: &str) -> Self {
         let directory = std::env::temp_dir().join(format!("detcd-fuzz-{}-{name}", std::process::id()));
         std::fs::create_dir(&directory).expect("a new temporary directory");
-        let at = directory.display();
+        let dir = directory.display();
         let flags = [
-            format!("--data-dir={at}/data"),
-            format!("--listen-client-urls=unix://{at}/client"),
-            format!("--advertise-client-urls=unix://{at}/client"),
-            format!("--listen-metrics-urls=unix://{at}/metrics"),
-            format!("--listen-peer-urls=unix://{at}/peer"),
+            format!("--data-dir={dir}/data"),
+            format!("--listen-client-urls=unix://{dir}/client"),
+            format!("--advertise-client-urls=unix://{dir}/client"),
+            format!("--listen-metrics-urls=unix://{dir}/metrics"),
+            format!("--listen-peer-urls=unix://{dir}/peer"),
             "--unsafe-no-fsync".to_owned(),
             "--enable-pprof".to_owned(),
             "--metrics=extensive".to_owned(),
@@ -111,16 +111,17 @@ impl Member {
         let outcome = config::read(&flags, &[], |path| std::fs::read(path));
         let Ok(Request::Start(config)) = outcome.result else { panic!("invalid flags: {:?}", outcome.result) };
         let log = Log::new(Severity::Error, Format::Json, Box::new(std::io::stderr()));
-        let (info, (signal, told)) = (ProcessInfo { settings: outcome.settings, log }, Told::by_channel());
-        let live = move || {
-            if let Err(failure) = run(&config, &told, &info) {
+        let (info, (signal, shutdown)) =
+            (ProcessInfo { settings: outcome.settings, log }, ShutdownSignal::from_channel());
+        let run_member = move || {
+            if let Err(failure) = run(&config, &shutdown, &info) {
                 panic!("the member failed: {:?}", failure.line());
             }
         };
-        let thread = std::thread::Builder::new().name("detcd-main".to_owned()).spawn(live).expect("a thread");
-        let (member, began) = (Self { directory, signal, thread: Some(thread) }, Instant::now());
+        let thread = std::thread::Builder::new().name("detcd-main".to_owned()).spawn(run_member).expect("a thread");
+        let (member, started) = (Self { directory, signal, thread: Some(thread) }, Instant::now());
         while UnixStream::connect(member.directory.join("client")).is_err() {
-            assert!(began.elapsed() < TIMEOUT, "the member does not listen");
+            assert!(started.elapsed() < TIMEOUT, "the member did not start listening");
             std::thread::sleep(IDLE);
         }
         member.post("/v3/kv/put", r#"{"key":"YQ==","value":"YQ=="}"#);
@@ -157,8 +158,8 @@ impl Member {
 
     /// An active alarm would make the member reject most later inputs.
     fn disarm_alarms(&self) {
-        let mut listed = self.post("/v3/maintenance/alarm", "{}");
-        for alarm in listed["alarms"].as_array_mut().into_iter().flatten() {
+        let mut response = self.post("/v3/maintenance/alarm", "{}");
+        for alarm in response["alarms"].as_array_mut().into_iter().flatten() {
             alarm["action"] = "DEACTIVATE".into();
             self.post("/v3/maintenance/alarm", &alarm.to_string());
         }
@@ -170,9 +171,9 @@ impl Drop for Member {
         self.signal.send_replace(Some(nix::libc::SIGTERM));
         // After a panic the member may never stop.
         if let Some(thread) = self.thread.take().filter(|_| !std::thread::panicking()) {
-            let began = Instant::now();
+            let started = Instant::now();
             while !thread.is_finished() {
-                assert!(began.elapsed() < TIMEOUT, "the member does not stop: a request has leaked its services");
+                assert!(started.elapsed() < TIMEOUT, "the member did not stop: a request leaked its services");
                 std::thread::sleep(IDLE);
             }
             thread.join().expect("a graceful shutdown");

@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_value_of_exactly_that_name_is_found() {
+    fn find_returns_first_value_of_exact_name() {
         let mut headers = HeaderMap::new();
         for (name, value) in [("tokens", "a"), ("token", "b"), ("token", "c")] {
             headers.append(name, HeaderValue::from_static(value));

@@ -16,10 +16,10 @@
 //! - [`watch`]: watchers and event fan-out
 //! - [`grpc`]: the services
 //! - [`json`]: their messages as JSON, for browsers and scripts
-//! - [`life`]: a member from startup to graceful shutdown
+//! - [`lifecycle`]: a member from startup to graceful shutdown
 //! - [`corruption`]: detection of inconsistent members
 //! - [`cluster::election`], [`cluster::publish`]: the first election and attribute publication after startup
-//! - [`maintenance::auto_compact`], [`maintenance::first_defragment`]: automatic maintenance
+//! - [`maintenance::auto_compact`], [`maintenance::startup_defragment`]: automatic maintenance
 #![cfg_attr(fuzzing, allow(dead_code, reason = "only `main` uses parts of the binary's modules"))]
 
 pub mod auth;
@@ -34,7 +34,7 @@ pub mod grpc;
 pub mod header;
 pub mod json;
 pub mod lease;
-pub mod life;
+pub mod lifecycle;
 pub mod log;
 pub mod maintenance;
 pub mod overload;

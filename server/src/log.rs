@@ -24,7 +24,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-pub use output::{OpenFault, Output, open};
+pub use output::{OpenError, Output, open};
 pub use queue::LineQueue;
 use recent::RecentLines;
 pub use rotate::Rotation;
@@ -107,7 +107,7 @@ impl Severity {
         }
     }
 
-    fn of(level: Level) -> Self {
+    fn from_level(level: Level) -> Self {
         match level {
             Level::ERROR => Self::Error,
             Level::WARN => Self::Warn,
@@ -146,8 +146,8 @@ impl Log {
     /// Writes one line with the caller's source location.
     #[track_caller]
     pub fn write(&self, line: &Line) {
-        let place = Location::caller();
-        self.write_at(line, &short_place(place.file(), place.line()), SystemTime::now());
+        let location = Location::caller();
+        self.write_at(line, &short_location(location.file(), location.line()), SystemTime::now());
     }
 
     fn write_at(&self, line: &Line, caller: &str, now: SystemTime) {
@@ -156,14 +156,14 @@ impl Log {
         }
         let time = timestamp(now);
         let render = |line: &Line| match self.format {
-            Format::Json => json(line, caller, &time) + "\n",
-            Format::Console => console(line, caller, &time) + "\n",
+            Format::Json => format_json(line, caller, &time) + "\n",
+            Format::Console => format_console(line, caller, &time) + "\n",
         };
         let mut text = render(line);
         let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
         sink.recent.push(&text);
         if sink.lost > 0 {
-            let lost = Line::new(Severity::Warn, "log lines were lost: the log's output did not take them");
+            let lost = Line::new(Severity::Warn, "log lines were lost: failed to write to the log output");
             text.insert_str(0, &render(&lost.with("lines", sink.lost)));
         }
         sink.lost = if sink.output.write_all(text.as_bytes()).is_ok() { 0 } else { sink.lost + 1 };
@@ -190,7 +190,7 @@ impl fmt::Debug for Log {
 
 impl<S: Subscriber> Layer<S> for Log {
     fn enabled(&self, metadata: &Metadata<'_>, _context: Context<'_, S>) -> bool {
-        self.threshold <= Severity::of(*metadata.level())
+        self.threshold <= Severity::from_level(*metadata.level())
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -205,10 +205,10 @@ impl<S: Subscriber> Layer<S> for Log {
 
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
         let metadata = event.metadata();
-        let mut line = Line::new(Severity::of(*metadata.level()), "");
-        event.record(&mut Fields(&mut line));
+        let mut line = Line::new(Severity::from_level(*metadata.level()), "");
+        event.record(&mut FieldVisitor(&mut line));
         let caller = match metadata.file() {
-            Some(file) => short_place(file, metadata.line().unwrap_or(0)),
+            Some(file) => short_location(file, metadata.line().unwrap_or(0)),
             None => metadata.target().to_owned(),
         };
         self.write_at(&line, &caller, SystemTime::now());
@@ -216,10 +216,10 @@ impl<S: Subscriber> Layer<S> for Log {
 }
 
 /// Collects the fields of an event into a line.
-struct Fields<'a>(&'a mut Line);
+struct FieldVisitor<'a>(&'a mut Line);
 
-impl Fields<'_> {
-    fn take(&mut self, field: &Field, value: impl Into<Value>) {
+impl FieldVisitor<'_> {
+    fn add_field(&mut self, field: &Field, value: impl Into<Value>) {
         let value = value.into();
         match (field.name(), value) {
             ("message", Value::String(text)) => self.0.message = text,
@@ -228,37 +228,37 @@ impl Fields<'_> {
     }
 }
 
-impl Visit for Fields<'_> {
+impl Visit for FieldVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.take(field, format!("{value:?}"));
+        self.add_field(field, format!("{value:?}"));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.take(field, value);
+        self.add_field(field, value);
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.take(field, value);
+        self.add_field(field, value);
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.take(field, value);
+        self.add_field(field, value);
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
-        self.take(field, value);
+        self.add_field(field, value);
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.take(field, value);
+        self.add_field(field, value);
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.take(field, value.to_string());
+        self.add_field(field, value.to_string());
     }
 }
 
-fn json(line: &Line, caller: &str, time: &str) -> String {
+fn format_json(line: &Line, caller: &str, time: &str) -> String {
     let mut text = format!(
         "{{\"level\":\"{}\",\"ts\":\"{time}\",\"caller\":{},\"msg\":{}",
         line.severity.name(),
@@ -266,25 +266,25 @@ fn json(line: &Line, caller: &str, time: &str) -> String {
         Value::from(line.message.as_str())
     );
     for (name, value) in &line.fields {
-        write!(text, ",{}:{value}", Value::from(*name)).expect("a String takes every write");
+        write!(text, ",{}:{value}", Value::from(*name)).expect("writing to a String cannot fail");
     }
     text.push('}');
     text
 }
 
-fn console(line: &Line, caller: &str, time: &str) -> String {
+fn format_console(line: &Line, caller: &str, time: &str) -> String {
     let mut text = format!("{time}\t{}\t{caller}\t{}", line.severity.name(), line.message.replace('\n', "\\n"));
     let fields: Vec<String> =
         line.fields.iter().map(|(name, value)| format!("{}: {value}", Value::from(*name))).collect();
     if !fields.is_empty() {
-        write!(text, "\t{{{}}}", fields.join(", ")).expect("a String takes every write");
+        write!(text, "\t{{{}}}", fields.join(", ")).expect("writing to a String cannot fail");
     }
     text
 }
 
 /// Formats a source location as directory, file and line, omitting `src`: `server/main.rs:64`.
-fn short_place(file: &str, line: u32) -> String {
-    let mut parts = file.rsplit(['/', '\\']).filter(|part| *part != "src" && !part.is_empty());
+fn short_location(file: &str, line: u32) -> String {
+    let mut parts = file.rsplit(['/', '\\']).filter(|component| *component != "src" && !component.is_empty());
     let name = parts.next().unwrap_or(file);
     match parts.next() {
         Some(folder) => format!("{folder}/{name}:{line}"),
@@ -297,15 +297,15 @@ fn short_place(file: &str, line: u32) -> String {
 pub fn timestamp(now: SystemTime) -> String {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     let seconds = since.as_secs();
-    let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = civil(days);
-    let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
+    let (days, second_of_day) = (seconds / 86_400, seconds % 86_400);
+    let (year, month, day) = civil_from_days(days);
+    let (hour, minute, second) = (second_of_day / 3_600, second_of_day / 60 % 60, second_of_day % 60);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros())
 }
 
 /// Converts days since 1970 to year, month and day. Works in 400-year eras that start in March, so that the leap day
 /// comes last.
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
     let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
@@ -327,9 +327,9 @@ mod tests {
 
     /// An in-memory sink.
     #[derive(Clone, Default)]
-    struct Memory(Arc<Mutex<Vec<u8>>>);
+    struct MemorySink(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Memory {
+    impl Write for MemorySink {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -340,7 +340,7 @@ mod tests {
         }
     }
 
-    impl Memory {
+    impl MemorySink {
         fn log(&self, threshold: Severity, format: Format) -> Log {
             Log::new(threshold, format, Box::new(self.clone()))
         }
@@ -355,14 +355,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_have_etcds_shape() {
+    fn lines_match_etcd_json_and_console_formats() {
         let line = Line::new(Severity::Fatal, "say \"no\"\n").with("path", "a\tb").with("args", vec!["x", "y"]);
         let line = line.with("count", 3);
-        let memory = Memory::default();
-        memory.log(Severity::Info, Format::Json).write_at(&line, "server/main.rs:7", at(1));
-        memory.log(Severity::Info, Format::Console).write_at(&line, "server/main.rs:7", at(1));
+        let sink = MemorySink::default();
+        sink.log(Severity::Info, Format::Json).write_at(&line, "server/main.rs:7", at(1));
+        sink.log(Severity::Info, Format::Console).write_at(&line, "server/main.rs:7", at(1));
         assert_eq!(
-            memory.text(),
+            sink.text(),
             concat!(
                 r#"{"level":"fatal","ts":"1970-01-01T00:00:00.000001Z","caller":"server/main.rs:7","msg":"say \"no\"\n","path":"a\tb","args":["x","y"],"count":3}"#,
                 "\n",
@@ -374,14 +374,14 @@ mod tests {
     }
 
     #[test]
-    fn what_tracing_says_becomes_lines_above_the_threshold() {
-        let memory = Memory::default();
-        let subscriber = tracing_subscriber::registry().with(memory.log(Severity::Info, Format::Json));
+    fn tracing_events_at_or_above_threshold_are_logged() {
+        let sink = MemorySink::default();
+        let subscriber = tracing_subscriber::registry().with(sink.log(Severity::Info, Format::Json));
         tracing::subscriber::with_default(subscriber, || {
             tracing::debug!("not shown");
             tracing::info!(port = 2379_u64, ok = true, who = "me", from = %"display", "serving {}", "clients");
         });
-        let text = memory.text();
+        let text = sink.text();
         let line: Value = serde_json::from_str(&text).expect("exactly one line");
         assert_eq!(line["level"], "info");
         assert_eq!(line["msg"], "serving clients");
@@ -391,19 +391,19 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_hides_what_matters_less() {
-        let memory = Memory::default();
-        let log = memory.log(Severity::Panic, Format::Json);
+    fn lines_below_threshold_are_dropped() {
+        let sink = MemorySink::default();
+        let log = sink.log(Severity::Panic, Format::Json);
         log.write(&Line::new(Severity::Error, "hidden"));
         log.write(&Line::new(Severity::Fatal, "shown"));
-        assert!(memory.text().contains("shown") && !memory.text().contains("hidden"));
-        assert!(memory.text().contains("\"caller\":\"server/log.rs:"));
+        assert!(sink.text().contains("shown") && !sink.text().contains("hidden"));
+        assert!(sink.text().contains("\"caller\":\"server/log.rs:"));
         assert_eq!(Severity::parse("WARN"), Some(Severity::Warn));
         assert_eq!(Severity::parse("x"), None);
     }
 
     #[test]
-    fn times_are_civil() {
+    fn timestamps_are_rfc3339_dates() {
         let rows = [
             (0, "1970-01-01T00:00:00.000000Z"),
             (951_782_400, "2000-02-29T00:00:00.000000Z"),

@@ -30,30 +30,30 @@ use detcd_server::config::{self, Config, Logging, Request};
 use detcd_server::flags::help;
 use detcd_server::flags::redact::redacted_command_line;
 use detcd_server::grpc::diagnostics::ProcessInfo;
-use detcd_server::life::Ended;
+use detcd_server::lifecycle::ExitReason;
 use detcd_server::log::{Format, Line, LineQueue, Log, Severity};
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::process::run::run;
-use crate::process::signals::Told;
+use crate::process::signals::ShutdownSignal;
 
 fn main() -> ExitCode {
-    process::allocator::delay_giving_back();
-    let told = match Told::listen(end_by) {
-        Ok(told) => told,
+    process::allocator::defer_purging();
+    let shutdown = match ShutdownSignal::listen(exit_by_signal) {
+        Ok(shutdown) => shutdown,
         Err(error) => {
-            let _ = writeln!(std::io::stderr(), "cannot listen to signals: {error}");
+            let _ = writeln!(std::io::stderr(), "failed to install signal handlers: {error}");
             return ExitCode::FAILURE;
         }
     };
-    let words: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let outcome = config::read_bytes(&words, std::env::vars_os(), |path| std::fs::read(path));
+    let args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let outcome = config::read_bytes(&args, std::env::vars_os(), |path| std::fs::read(path));
     match outcome.result {
         Ok(Request::Help) => print(&help::help(), help::usage()),
         Ok(Request::Version) => print(&help::version(go_arch(std::env::consts::ARCH)), ""),
-        Ok(Request::Start(config)) => start(&config, &told, &outcome.lines, outcome.settings),
-        Err(refused) => {
-            let report = refused.report();
+        Ok(Request::Start(config)) => start(&config, &shutdown, &outcome.lines, outcome.settings),
+        Err(error) => {
+            let report = error.report();
             if let Some(log) = open_log(&Logging::default()) {
                 outcome.lines.iter().chain(&report.lines).for_each(|line| log.write(line));
                 log.flush();
@@ -74,39 +74,39 @@ fn print(stdout: &str, stderr: &str) -> ExitCode {
 fn open_log(logging: &Logging) -> Option<Log> {
     let (error, hint) = match detcd_server::log::open(&logging.outputs).map(LineQueue::start) {
         Ok(Ok(queue)) => return Some(Log::new(logging.threshold, logging.format, Box::new(queue))),
-        Ok(Err(error)) => (error.to_string(), "raise the limits of threads and memory (ulimit -u, -v)".to_owned()),
+        Ok(Err(error)) => (error.to_string(), "raise the thread and memory limits (ulimit -u, -v)".to_owned()),
         Err(fault) => (fault.to_string(), fault.hint()),
     };
-    let line = Line::new(Severity::Fatal, "cannot open the log").with("error", error).with("hint", hint);
+    let line = Line::new(Severity::Fatal, "failed to open the log").with("error", error).with("hint", hint);
     Log::new(Severity::Info, Format::Json, Box::new(std::io::stderr())).write(&line);
     None
 }
 
-fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) -> ExitCode {
+fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: Vec<String>) -> ExitCode {
     let Some(log) = open_log(&config.logging) else { return ExitCode::FAILURE };
     let subscriber = tracing_subscriber::registry().with(log.clone());
-    tracing::subscriber::set_global_default(subscriber).expect("nobody else sets the subscriber");
+    tracing::subscriber::set_global_default(subscriber).expect("the subscriber is set only once");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
-    peer::times::configure(config.raft.timeouts);
+    peer::timeouts::configure(config.raft.timeouts);
     let info = ProcessInfo { settings, log: log.clone() };
     let prepared = check_mangled_data_dir(config).and_then(|()| lock_memory(config));
-    let ended = prepared.and_then(|()| run(config, told, &info).map_err(|failure| failure.line()));
-    match &ended {
+    let result = prepared.and_then(|()| run(config, shutdown, &info).map_err(|failure| failure.line()));
+    match &result {
         Ok(_) => log.write(&Line::new(Severity::Info, "closed etcd server")),
         Err(line) => log.write(line),
     }
     log.flush();
-    if let Ok(Ended::Signal(signal)) = ended {
-        end_by(signal);
+    if let Ok(ExitReason::Signal(signal)) = result {
+        exit_by_signal(signal);
     }
-    if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Earlier builds replaced invalid UTF-8 in `--data-dir` with U+FFFD. A member that ran with such a path must not start
 /// with an empty directory.
 fn check_mangled_data_dir(config: &Config) -> Result<(), Line> {
-    let data_dir = &config.data.places.data_dir;
+    let data_dir = &config.data.paths.data_dir;
     let mangled = data_dir.to_string_lossy();
     if data_dir.join("member").exists() || !Path::new(&*mangled).join("member").exists() {
         return Ok(());
@@ -120,14 +120,14 @@ fn lock_memory(config: &Config) -> Result<(), Line> {
         return Ok(());
     }
     process::memory_lock::lock_memory().map_err(|error| {
-        let hint = "let it lock any amount (ulimit -l unlimited, LimitMEMLOCK=infinity), or leave out --memory-mlock";
-        let line = Line::new(Severity::Fatal, "cannot keep the process in memory");
+        let hint = "remove the memlock limit (ulimit -l unlimited, LimitMEMLOCK=infinity), or omit --memory-mlock";
+        let line = Line::new(Severity::Fatal, "failed to lock process memory");
         line.with("error", error.to_string()).with("hint", hint)
     })
 }
 
 /// Terminates the process with the signal's default action. PID 1 has no default action, so it exits with code 0.
-fn end_by(signal: i32) {
+fn exit_by_signal(signal: i32) {
     if std::process::id() != 1 {
         // Returns only if the signal's default action does not terminate the process.
         let _ = signal_hook::low_level::emulate_default_handler(signal);

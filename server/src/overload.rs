@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::status;
 
 /// Delay before retrying a request that the driver rejected because apply or the followers are lagging.
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// After this many attempts the request is rejected anyway, since the cause is a stuck disk rather than a flood.
 const ATTEMPTS_MAX: usize = 400;
 
@@ -24,21 +24,21 @@ pub struct BusyConnection;
 #[must_use]
 pub fn over_budget(memory: &MemoryBudget, consumer: Consumer) -> Status {
     memory.count_refusal(consumer);
-    status::status(status::unanswered(ProposeError::TooManyRequests))
+    status::status(status::propose_error(ProposeError::TooManyRequests))
 }
 
 /// Submits a request to the driver, and retries on `TooManyRequests` if the caller may wait. This is safe because such
 /// a request was not executed.
-pub(crate) async fn retry<T, F>(when_full: WhenFull, ask: impl Fn() -> F) -> Result<T, ProposeError>
+pub(crate) async fn retry<T, F>(when_full: WhenFull, submit: impl Fn() -> F) -> Result<T, ProposeError>
 where
     F: Future<Output = Result<T, ProposeError>>,
 {
     for _ in 0..ATTEMPTS_MAX {
-        match ask().await {
+        match submit().await {
             Err(ProposeError::TooManyRequests) if when_full == WhenFull::Wait => {}
-            answered => return answered,
+            result => return result,
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Err(ProposeError::TooManyRequests)
 }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_may_wait_asks_again_and_only_what_was_not_carried_out() {
+    async fn only_waiting_callers_retry_and_only_on_too_many_requests() {
         let too_many = ProposeError::TooManyRequests;
         for (when_full, refusal, refusals, expected) in [
             (WhenFull::Wait, too_many, 3, (Ok(()), 4)),
@@ -58,9 +58,10 @@ mod tests {
             (WhenFull::Refuse, too_many, 3, (Err(too_many), 1)),
             (WhenFull::Wait, ProposeError::Stopped, 3, (Err(ProposeError::Stopped), 1)),
         ] {
-            let asked = Cell::new(0);
-            let ask = || async { if asked.replace(asked.get() + 1) < refusals { Err(refusal) } else { Ok(()) } };
-            assert_eq!((retry(when_full, ask).await, asked.get()), expected);
+            let attempts = Cell::new(0);
+            let submit =
+                || async { if attempts.replace(attempts.get() + 1) < refusals { Err(refusal) } else { Ok(()) } };
+            assert_eq!((retry(when_full, submit).await, attempts.get()), expected);
         }
     }
 }

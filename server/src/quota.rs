@@ -73,8 +73,8 @@ impl<B: Backend> ServerContext<B> {
     }
 
     fn fits(&self, cost: Cost) -> bool {
-        let one_more = i64::from(mutated!(QuotaReached));
-        fits(self.store().size().for_quota(), cost, self.limits().quota_bytes + one_more)
+        let mutant_offset = i64::from(mutated!(QuotaReached));
+        fits(self.store().size().for_quota(), cost, self.limits().quota_bytes + mutant_offset)
     }
 
     #[must_use]
@@ -91,7 +91,7 @@ impl<B: Backend> ServerContext<B> {
         // The request is rejected whether or not this succeeds. Boxed, because it would otherwise enlarge the future of
         // every write.
         if let Err(status) = Box::pin(self.propose(&Caller::MEMBER, Field::Alarm, &request)).await {
-            tracing::warn!(%status, "the alarm of a full store could not be raised");
+            tracing::warn!(%status, "failed to raise the NOSPACE alarm");
         }
     }
 }
@@ -101,11 +101,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_quota_is_reached_when_size_and_cost_reach_it() {
+    fn request_fits_only_if_size_plus_cost_is_below_quota() {
         assert!(fits(100, Cost(99), 200));
         assert!(!fits(100, Cost(100), 200));
-        assert!(fits(1000, Cost(0), 200), "what costs nothing passes");
-        assert!(fits(u64::MAX, Cost(1), -1), "a negative quota is none");
+        assert!(fits(1000, Cost(0), 200), "a zero-cost request always fits");
+        assert!(fits(u64::MAX, Cost(1), -1), "a negative quota is unlimited");
         assert!(!fits(u64::MAX, Cost(1), i64::MAX));
     }
 }

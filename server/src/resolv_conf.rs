@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unusual_lines_hide_no_name_server() {
+    fn unknown_lines_do_not_hide_name_servers() {
         let text = "lookup file bind\r\nnameserver 10.0.0.1 # first\noptions timeout:x ndots:3\n  ; comment\n\
                     nameserver dns.example\nnameserver\nfamily inet4\n\tnameserver 10.0.0.2\n";
         let conf = parse(text);

@@ -72,12 +72,12 @@ pub enum Refused {
 
 /// The gRPC code and message for a state machine rejection.
 #[must_use]
-pub const fn rejected(why: Rejected) -> (Code, &'static str) {
+pub const fn rejected(reason: Rejected) -> (Code, &'static str) {
     use Code::{
         DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied, ResourceExhausted,
     };
     use Code::{Unauthenticated, Unimplemented, Unknown};
-    match why {
+    match reason {
         Rejected::EmptyKey => (InvalidArgument, "etcdserver: key is not provided"),
         Rejected::KeyNotFound => (InvalidArgument, "etcdserver: key not found"),
         Rejected::ValueProvided => (InvalidArgument, "etcdserver: value is provided"),
@@ -123,8 +123,8 @@ pub const fn rejected(why: Rejected) -> (Code, &'static str) {
 
 /// The gRPC code and message for a local error.
 #[must_use]
-pub const fn refused(why: Refused) -> (Code, &'static str) {
-    match why {
+pub const fn refused(reason: Refused) -> (Code, &'static str) {
+    match reason {
         Refused::TooLarge => (Code::InvalidArgument, "etcdserver: request is too large"),
         Refused::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         Refused::Timeout => (Code::Unavailable, "etcdserver: request timed out"),
@@ -171,8 +171,8 @@ pub const fn refused(why: Refused) -> (Code, &'static str) {
 /// The gRPC code and message for a request that got no result from Raft. etcd also returns Unknown for
 /// `TooManyRequests`.
 #[must_use]
-pub const fn unanswered(why: ProposeError) -> (Code, &'static str) {
-    match why {
+pub const fn propose_error(reason: ProposeError) -> (Code, &'static str) {
+    match reason {
         ProposeError::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
         ProposeError::NoSpace => rejected(Rejected::NoSpace),
         ProposeError::LeaderChanged | ProposeError::Refused(Refusal::LeaderChanged) => {
@@ -189,17 +189,17 @@ pub const fn unanswered(why: ProposeError) -> (Code, &'static str) {
 
 /// The `cancel_reason` for a watcher that was not created. It is sent in a watch response, not as a status.
 #[must_use]
-pub fn watch_refused(why: WatchRefusal) -> String {
-    match why {
+pub fn watch_cancel_reason(reason: WatchRefusal) -> String {
+    match reason {
         WatchRefusal::Invalid(CreateError::NegativeStart) => rejected(Rejected::Compacted).1.to_owned(),
         WatchRefusal::Invalid(CreateError::EmptyRange) => "mvcc: watcher range is empty".to_owned(),
         WatchRefusal::Invalid(CreateError::DuplicateId) => {
             "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
         }
-        WatchRefusal::Denied(why) => {
+        WatchRefusal::Denied(reason) => {
             // Formatted as grpc-go formats a status. Like etcd, report any other error as permission denied.
-            let (code, text) = match why {
-                Rejected::InvalidAuthToken | Rejected::AuthOldRevision | Rejected::UserEmpty => rejected(why),
+            let (code, text) = match reason {
+                Rejected::InvalidAuthToken | Rejected::AuthOldRevision | Rejected::UserEmpty => rejected(reason),
                 _ => rejected(Rejected::PermissionDenied),
             };
             format!("rpc error: code = {code:?} desc = {text}")
@@ -232,12 +232,12 @@ pub fn no_space(cause: &'static str) -> Status {
 
 /// The status of a proposal that was rejected or got no result.
 #[must_use]
-pub fn of_proposal(why: ProposeError) -> Status {
-    if why == ProposeError::NoSpace { no_space(CAUSE_DISK_FULL) } else { status(unanswered(why)) }
+pub fn from_propose_error(reason: ProposeError) -> Status {
+    if reason == ProposeError::NoSpace { no_space(CAUSE_DISK_FULL) } else { status(propose_error(reason)) }
 }
 
 impl From<Refused> for Status {
-    fn from(why: Refused) -> Self {
-        status(refused(why))
+    fn from(reason: Refused) -> Self {
+        status(refused(reason))
     }
 }

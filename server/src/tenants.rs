@@ -21,26 +21,26 @@ use tonic::Status;
 
 use crate::auth::Caller;
 use crate::context::ServerContext;
-use crate::log::repeats::Repeats;
+use crate::log::repeats::LogLimiter;
 use crate::status;
 use crate::timeline::Phase;
 
 /// The most distinct rejections that are logged per rate-limit interval.
-const TOLD_MAX: usize = 32;
+const LOGGED_REJECTIONS_MAX: usize = 32;
 /// How often to check whether a tenant's usage has been counted.
-const COUNT_POLL: Duration = Duration::from_millis(10);
+const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A member's state for tenant admission control.
 #[derive(Debug)]
 pub(crate) struct Admission {
     /// The time origin of the rate limiters.
-    began: Instant,
-    told: Mutex<Repeats<(Bytes, &'static str)>>,
+    started: Instant,
+    log_limiter: Mutex<LogLimiter<(Bytes, &'static str)>>,
 }
 
 impl Default for Admission {
     fn default() -> Self {
-        Self { began: Instant::now(), told: Mutex::new(Repeats::new(TOLD_MAX)) }
+        Self { started: Instant::now(), log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)) }
     }
 }
 
@@ -55,25 +55,25 @@ impl<B: Backend> Drop for Reservation<'_, B> {
 
 /// A request, or one operation of a transaction.
 #[derive(Clone, Copy)]
-enum Part<'a> {
+enum Operation<'a> {
     Read(&'a [u8]),
     Put(&'a PutRequest),
     Delete(&'a DeleteRangeRequest),
     Txn(&'a TxnRequest),
 }
 
-impl<'a> Part<'a> {
-    fn of(action: Action<'a>) -> Self {
+impl<'a> Operation<'a> {
+    fn from_action(action: Action<'a>) -> Self {
         match action {
             Action::Range(range) => Self::Read(&range.key),
             Action::Apply(Command::Put(put)) => Self::Put(put),
             Action::Apply(Command::DeleteRange(delete)) => Self::Delete(delete),
             Action::Apply(Command::Txn(txn)) | Action::ReadTxn(txn) => Self::Txn(txn),
-            other => unreachable!("only requests for keys have tenants, not {other:?}"),
+            other => unreachable!("only KV requests have tenants, not {other:?}"),
         }
     }
 
-    fn all(ops: &'a [Op]) -> impl Iterator<Item = Self> {
+    fn from_ops(ops: &'a [Op]) -> impl Iterator<Item = Self> {
         ops.iter().filter_map(|op| match op {
             Op::Range(range) => Some(Self::Read(&range.key)),
             Op::Put(put) => Some(Self::Put(put)),
@@ -84,16 +84,16 @@ impl<'a> Part<'a> {
     }
 
     /// Whether this may change a quota. If no quotas exist, even a delete of all keys changes none.
-    fn changes_quotas(self, are_any: bool) -> bool {
+    fn changes_quotas(self, has_quotas: bool) -> bool {
         match self {
             Self::Read(_) => false,
             Self::Put(put) => put.key.starts_with(QUOTAS),
             Self::Delete(DeleteRangeRequest { key, range_end, .. }) => {
-                are_any && (key.starts_with(QUOTAS) || KeyRange::parse(key, range_end).contains(QUOTAS))
+                has_quotas && (key.starts_with(QUOTAS) || KeyRange::parse(key, range_end).contains(QUOTAS))
             }
-            Self::Txn(txn) => {
-                Self::all(&txn.success).chain(Self::all(&txn.failure)).any(|part| part.changes_quotas(are_any))
-            }
+            Self::Txn(txn) => Self::from_ops(&txn.success)
+                .chain(Self::from_ops(&txn.failure))
+                .any(|operation| operation.changes_quotas(has_quotas)),
         }
     }
 }
@@ -105,7 +105,7 @@ impl<B: Backend> ServerContext<B> {
         caller: &Caller,
         action: Action<'_>,
     ) -> Result<Option<Reservation<'_, B>>, Status> {
-        if !self.store().has_tenants() && !Part::of(action).changes_quotas(false) {
+        if !self.store().has_tenants() && !Operation::from_action(action).changes_quotas(false) {
             return Ok(None);
         }
         // Boxed, so that a cluster without quotas does not pay for a larger future on every request.
@@ -117,16 +117,16 @@ impl<B: Backend> ServerContext<B> {
         caller: &Caller,
         action: Action<'_>,
     ) -> Result<Option<Reservation<'_, B>>, Status> {
-        let (request, mut is_up_to_date) = (Part::of(action), false);
+        let (request, mut is_up_to_date) = (Operation::from_action(action), false);
         if request.changes_quotas(true) {
-            self.administrator(caller.clone()).await?;
+            self.require_admin(caller.clone()).await?;
         }
         loop {
             let demand = self.demand(request)?;
             if demand.is_empty() {
                 return Ok(None);
             }
-            let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
+            let info = self.identify(caller).await.map_err(|reason| status::status(status::rejected(reason)))?;
             if permit::check(&self.store().view(), &info, action).is_err() {
                 // The normal path rejects it. A write, however, is authorized at apply time, and the Raft log may hold
                 // a grant that this member has not applied yet.
@@ -136,16 +136,16 @@ impl<B: Backend> ServerContext<B> {
                 self.read_barrier(caller).await?;
                 continue;
             }
-            let admitted = self.store().tenants().admit(&demand, self.admission().began.elapsed());
-            match admitted {
-                Ok(wait) => {
-                    let room = Reservation(self.store(), demand);
-                    hold_back(caller, wait).await;
+            let result = self.store().tenants().admit(&demand, self.admission().started.elapsed());
+            match result {
+                Ok(delay) => {
+                    let reservation = Reservation(self.store(), demand);
+                    throttle(caller, delay).await;
                     caller.enter(Phase::Other);
-                    return Ok(Some(room));
+                    return Ok(Some(reservation));
                 }
                 Err(exceeded) if is_up_to_date || exceeded.resource == Resource::Rate => {
-                    return Err(self.refuse(caller, &exceeded).await);
+                    return Err(self.reject_over_quota(caller, &exceeded).await);
                 }
                 // The client may just have freed space through another member.
                 Err(exceeded) => {
@@ -159,93 +159,95 @@ impl<B: Backend> ServerContext<B> {
 
     /// A large delete releases its quota only once the remaining keys have been counted.
     async fn wait_for_count(&self, caller: &Caller, prefix: &[u8]) {
-        let end = Instant::now() + self.limits().timeout;
+        let deadline = Instant::now() + self.limits().timeout;
         let is_counting = || self.store().tenants().all().get(prefix).is_some_and(|tenant| tenant.used().is_none());
-        while is_counting() && Instant::now() < end {
-            hold_back(caller, COUNT_POLL).await;
+        while is_counting() && Instant::now() < deadline {
+            throttle(caller, COUNT_POLL_INTERVAL).await;
         }
     }
 
     /// A range is attributed by its start key, so that a busy tenant does not throttle reads across all tenants.
-    fn demand(&self, part: Part<'_>) -> Result<Demand, Status> {
-        let touched = |key: &[u8]| {
-            Demand::from_iter(self.store().tenants().of(key).map(|prefix| (prefix.clone(), Usage::default())))
+    fn demand(&self, operation: Operation<'_>) -> Result<Demand, Status> {
+        let empty_demand = |key: &[u8]| {
+            Demand::from_iter(self.store().tenants().prefixes_of(key).map(|prefix| (prefix.clone(), Usage::default())))
         };
-        match part {
-            Part::Read(key) => Ok(touched(key)),
+        match operation {
+            Operation::Read(key) => Ok(empty_demand(key)),
             // A throttled tenant must still be able to release a lock. The put of the key has already paid for it.
-            Part::Delete(delete) if delete.range_end.is_empty() && self.row(&delete.key).is_some() => Ok(Demand::new()),
-            Part::Delete(delete) => Ok(touched(&delete.key)),
-            Part::Put(put) => {
+            Operation::Delete(delete) if delete.range_end.is_empty() && self.current_row(&delete.key).is_some() => {
+                Ok(Demand::new())
+            }
+            Operation::Delete(delete) => Ok(empty_demand(&delete.key)),
+            Operation::Put(put) => {
                 if let Some(prefix) = put.key.strip_prefix(QUOTAS) {
-                    let checked = match self.store().tenants().has_place_for(prefix) {
+                    let result = match self.store().tenants().has_capacity_for(prefix) {
                         true => quota::decode(&put.value),
-                        false => Err(format!("there are {TENANTS_MAX} already")),
+                        false => Err(format!("limit of {TENANTS_MAX} quotas reached")),
                     };
-                    checked.map_err(|cause| Status::invalid_argument(format!("detcd: invalid quota: {cause}")))?;
+                    result.map_err(|cause| Status::invalid_argument(format!("detcd: invalid quota: {cause}")))?;
                 }
-                let mut demand = touched(&put.key);
+                let mut demand = empty_demand(&put.key);
                 if !demand.is_empty() {
-                    let growth = self.growth(put);
+                    let growth = self.usage_growth(put);
                     demand.values_mut().for_each(|usage| *usage = growth);
                 }
                 Ok(demand)
             }
-            Part::Txn(txn) => {
+            Operation::Txn(txn) => {
                 let sum = |ops| {
-                    Part::all(ops).try_fold(Demand::new(), |sum, part| {
-                        self.demand(part).map(|more| merge(sum, more, |one, other| one + other))
+                    Operation::from_ops(ops).try_fold(Demand::new(), |sum, operation| {
+                        self.demand(operation).map(|additional| merge(sum, additional, |one, other| one + other))
                     })
                 };
-                let compared = txn.compare.iter().flat_map(|compare| touched(&compare.key)).collect();
+                let compared = txn.compare.iter().flat_map(|compare| empty_demand(&compare.key)).collect();
                 Ok(merge(merge(compared, sum(&txn.success)?, Usage::max), sum(&txn.failure)?, Usage::max))
             }
         }
     }
 
     /// An unreadable row is treated as absent. If the cause is corruption, apply hits it too.
-    fn row(&self, key: &[u8]) -> Option<KeyValue> {
+    fn current_row(&self, key: &[u8]) -> Option<KeyValue> {
         let view = self.store().view();
         view.row(view.key_at(key, ReadPoint::now(&view).at)?.modified).ok()
     }
 
-    fn growth(&self, put: &PutRequest) -> Usage {
-        let before = self.row(&put.key).map(|row| Usage::of(&row.key, &row.value)).unwrap_or_default();
+    fn usage_growth(&self, put: &PutRequest) -> Usage {
+        let before = self.current_row(&put.key).map(|row| Usage::of(&row.key, &row.value)).unwrap_or_default();
         (Usage::of(&put.key, &put.value) - before).max(Usage::default())
     }
 
-    async fn refuse(&self, caller: &Caller, exceeded: &Exceeded) -> Status {
-        let (Admission { began, told }, resource) = (self.admission(), exceeded.resource.name());
-        if told.lock().expect("a panic ends the process").may_tell((exceeded.prefix.clone(), resource)) {
-            let hint = "detcdctl quota list shows what it has; quota set gives it more";
+    async fn reject_over_quota(&self, caller: &Caller, exceeded: &Exceeded) -> Status {
+        let (Admission { started, log_limiter }, resource) = (self.admission(), exceeded.resource.name());
+        if log_limiter.lock().expect("a panic aborts the process").should_log((exceeded.prefix.clone(), resource)) {
+            let hint = "check usage with detcdctl quota list; raise the limit with detcdctl quota set";
             tracing::warn!(prefix = excerpt(&exceeded.prefix), resource, hint, "a prefix has reached its quota");
         }
-        let delay = self.store().tenants().refuse(exceeded, began.elapsed());
-        hold_back(caller, delay).await;
+        let delay = self.store().tenants().reject(exceeded, started.elapsed());
+        throttle(caller, delay).await;
         match exceeded.resource {
-            Resource::Rate => status::of_proposal(ProposeError::TooManyRequests),
+            Resource::Rate => status::from_propose_error(ProposeError::TooManyRequests),
             Resource::Bytes | Resource::Keys => status::no_space(status::CAUSE_PREFIX_QUOTA),
         }
     }
 }
 
-async fn hold_back(caller: &Caller, time: Duration) {
+async fn throttle(caller: &Caller, delay: Duration) {
     // Timers have a resolution of one millisecond.
-    if Duration::from_millis(1) < time {
+    if Duration::from_millis(1) < delay {
         caller.enter(Phase::Quota);
-        tokio::time::sleep(time).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
-fn merge(mut all: Demand, more: Demand, join: fn(Usage, Usage) -> Usage) -> Demand {
-    for (prefix, growth) in more {
-        all.entry(prefix).and_modify(|own| *own = join(*own, growth)).or_insert(growth);
+fn merge(mut total: Demand, additional: Demand, combine: fn(Usage, Usage) -> Usage) -> Demand {
+    for (prefix, growth) in additional {
+        total.entry(prefix).and_modify(|usage| *usage = combine(*usage, growth)).or_insert(growth);
     }
-    all
+    total
 }
 
 /// Counts tenant usage until the member stops.
-pub(crate) async fn count<B: Backend>(member: ServerContext<B>) {
+pub(crate) async fn count_usage<B: Backend>(member: ServerContext<B>) {
     tokio::select! {
         biased;
         () = member.driver().stopped() => {}

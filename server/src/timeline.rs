@@ -11,7 +11,7 @@ use detcd_io::clock::Instant;
 use detcd_io::handle::{ProposalTimes, ReadTimes};
 
 /// The most phase transitions that are recorded. A lock or a stream may have any number.
-const STEPS_MAX: usize = 64;
+const TRANSITIONS_MAX: usize = 64;
 
 /// What a request is doing or waiting for.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -58,23 +58,21 @@ impl Phase {
     pub const fn hint(self) -> &'static str {
         match self {
             Self::Queue => {
-                "there was no leader, or more work than the member can take: see etcd_server_has_leader and detcdctl top"
+                "there was no leader, or the member is overloaded: see etcd_server_has_leader and detcdctl top"
             }
-            Self::LogSync => "the disk of the log is slow: see etcd_disk_wal_fsync_duration_seconds",
+            Self::LogSync => "the WAL disk is slow: see etcd_disk_wal_fsync_duration_seconds",
             Self::Peers => {
                 "other members or the network are slow: see their logs and etcd_network_peer_round_trip_time_seconds"
             }
             Self::Apply => {
-                "large deletes or transactions, or a member that catches up: see the lines 'apply request took too long'"
+                "large deletes or transactions, or the member is catching up: see the log for 'apply request took too long'"
             }
-            Self::Store => {
-                "a large range, or the disk of the store is slow: see etcd_disk_backend_commit_duration_seconds"
-            }
-            Self::Unanswered => "no leader, no majority, or a disk that hangs: ask detcdctl endpoint status --cluster",
+            Self::Store => "a large range, or the backend disk is slow: see etcd_disk_backend_commit_duration_seconds",
+            Self::Unanswered => "no leader, no quorum, or a stalled disk: run detcdctl endpoint status --cluster",
             Self::Quota => "see detcdctl quota list",
-            Self::Password => "many logins at once, or a high --bcrypt-cost: see etcd_server_auth_logins_total",
+            Self::Password => "many concurrent logins, or a high --bcrypt-cost: see etcd_server_auth_logins_total",
             Self::Other => {
-                "a slow client or busy processors, unless the method takes long by itself, as locks, new passwords and maintenance do"
+                "a slow client, CPU saturation, or an inherently slow method (locks, password changes, maintenance)"
             }
         }
     }
@@ -88,7 +86,7 @@ pub struct Timeline(Arc<Shared>);
 struct Shared {
     client: Option<SocketAddr>,
     /// Each phase with its start time. Never empty.
-    steps: Mutex<Vec<(Phase, Instant)>>,
+    transitions: Mutex<Vec<(Phase, Instant)>>,
 }
 
 impl Timeline {
@@ -96,9 +94,9 @@ impl Timeline {
     #[must_use]
     pub fn new(client: Option<SocketAddr>, now: Instant) -> Self {
         // Enough capacity for a put.
-        let mut steps = Vec::with_capacity(10);
-        steps.push((Phase::Other, now));
-        Self(Arc::new(Shared { client, steps: Mutex::new(steps) }))
+        let mut transitions = Vec::with_capacity(10);
+        transitions.push((Phase::Other, now));
+        Self(Arc::new(Shared { client, transitions: Mutex::new(transitions) }))
     }
 
     #[must_use]
@@ -108,7 +106,7 @@ impl Timeline {
 
     /// Whether the request was delayed on purpose: it exceeded a quota, or was a failed login.
     #[must_use]
-    pub fn is_held_back(&self) -> bool {
+    pub fn is_throttled(&self) -> bool {
         matches!(self.lock().last(), Some((Phase::Quota | Phase::Password, _)))
     }
 
@@ -117,8 +115,8 @@ impl Timeline {
     }
 
     pub(crate) fn on_applied(&self, times: ProposalTimes) {
-        self.on_answered(&[
-            (Phase::Peers, times.taken),
+        self.on_driver_response(&[
+            (Phase::Peers, times.dequeued),
             (Phase::LogSync, times.appended),
             (Phase::Peers, times.synced),
             (Phase::Store, times.committed),
@@ -128,27 +126,27 @@ impl Timeline {
     }
 
     pub(crate) fn on_readable(&self, times: ReadTimes) {
-        self.on_answered(&[
-            (Phase::Peers, times.taken),
+        self.on_driver_response(&[
+            (Phase::Peers, times.dequeued),
             (Phase::Apply, times.confirmed),
             (Phase::Other, Instant::now()),
         ]);
     }
 
-    fn on_answered(&self, since_taken: &[(Phase, Instant)]) {
-        let mut steps = self.lock();
-        if let Some((waiting @ Phase::Unanswered, _)) = steps.last_mut() {
+    fn on_driver_response(&self, driver_phases: &[(Phase, Instant)]) {
+        let mut transitions = self.lock();
+        if let Some((waiting @ Phase::Unanswered, _)) = transitions.last_mut() {
             *waiting = Phase::Queue;
         }
-        since_taken.iter().for_each(|step| push(&mut steps, *step));
+        driver_phases.iter().for_each(|transition| push(&mut transitions, *transition));
     }
 
     /// The non-empty phases up to `end`, in order.
     #[must_use]
     pub fn phases(&self, end: Instant) -> Vec<(Phase, Range<Instant>)> {
-        let steps = self.lock();
-        let ends = steps.iter().skip(1).map(|(_, at)| *at).chain([end]);
-        steps
+        let transitions = self.lock();
+        let ends = transitions.iter().skip(1).map(|(_, at)| *at).chain([end]);
+        transitions
             .iter()
             .zip(ends)
             .map(|((phase, from), to)| (*phase, *from..to))
@@ -170,15 +168,15 @@ impl Timeline {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(Phase, Instant)>> {
-        self.0.steps.lock().expect("a panic ends the process")
+        self.0.transitions.lock().expect("a panic aborts the process")
     }
 }
 
 /// Records a transition. Times never go backwards: a phase that ended before its predecessor gets zero duration.
-fn push(steps: &mut Vec<(Phase, Instant)>, (phase, at): (Phase, Instant)) {
-    let at = steps.last().map_or(at, |(_, last)| at.max(*last));
-    if steps.len() < STEPS_MAX {
-        steps.push((if steps.len() + 1 < STEPS_MAX { phase } else { Phase::Other }, at));
+fn push(transitions: &mut Vec<(Phase, Instant)>, (phase, at): (Phase, Instant)) {
+    let at = transitions.last().map_or(at, |(_, last)| at.max(*last));
+    if transitions.len() < TRANSITIONS_MAX {
+        transitions.push((if transitions.len() + 1 < TRANSITIONS_MAX { phase } else { Phase::Other }, at));
     }
 }
 
@@ -187,18 +185,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_add_up_also_where_they_went_on_side_by_side() {
+    fn overlapping_phases_add_up_to_the_total() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let timeline = Timeline::new(None, start);
         timeline.enter(Phase::Unanswered, at(1));
         assert_eq!(timeline.explain(at(9)).0, "unanswered 8.0ms, other 1.0ms");
         // A follower whose own WAL sync finishes last.
-        let [taken, appended, synced, committed, admitted, applied] = [4, 10, 60, 20, 67, 71].map(at);
-        timeline.on_applied(ProposalTimes { taken, appended, synced, committed, admitted, applied });
+        let [dequeued, appended, synced, committed, admitted, applied] = [4, 10, 60, 20, 67, 71].map(at);
+        timeline.on_applied(ProposalTimes { dequeued, appended, synced, committed, admitted, applied });
         let text = "log sync 50.0ms, store 7.0ms, other members 6.0ms, apply 4.0ms, queue 3.0ms, other 2.0ms";
         assert_eq!(timeline.explain(at(72)), (text.to_owned(), Phase::LogSync.hint()));
         (100..1_000).for_each(|millis| timeline.enter(Phase::Store, at(millis)));
-        assert_eq!(timeline.lock().len(), STEPS_MAX);
+        assert_eq!(timeline.lock().len(), TRANSITIONS_MAX);
     }
 }

@@ -4,11 +4,11 @@
 
 use std::path::PathBuf;
 
-use crate::failures::{Subject, Wanted};
+use crate::failures::{Artifacts, RunSpec};
 use crate::mutants::{self, Mutant};
 use crate::options::Kind;
 use crate::overrides::Overrides;
-use crate::record::Lines;
+use crate::record::TraceOutput;
 
 /// The parsed command line.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -16,173 +16,175 @@ pub(crate) struct Arguments {
     pub(crate) seed: u64,
     pub(crate) count: u64,
     pub(crate) jobs: u64,
-    pub(crate) lines: Lines,
+    pub(crate) lines: TraceOutput,
     pub(crate) check_determinism: bool,
     pub(crate) scoreboard: Option<PathBuf>,
     pub(crate) ledger: Option<PathBuf>,
-    pub(crate) subject: Subject,
-    pub(crate) wanted: Wanted,
+    pub(crate) subject: RunSpec,
+    pub(crate) wanted: Artifacts,
 }
 
 /// Each flag's name, value placeholder and help text.
-const WORDS: [(&str, &str, &str); 18] = [
-    ("--kind", "KIND", "engine: a member below gRPC, the fastest; server: a whole server (the default);"),
-    ("", "", "cluster: several members; services: several whole servers; users: with authentication"),
-    ("--engine", "", "the same as --kind engine"),
-    ("--seed", "S", "the first seed (1)"),
-    ("--count", "N", "how many seeds from there on (1); of a hunt, at most (2000)"),
-    ("--jobs", "J", "how many runs at a time (1)"),
-    ("--check-determinism", "", "plays the first run, and then one of twenty, twice: both must be the same"),
-    ("--overrides", "WORDS", "takes something away from what the seeds draw: crashes,clients=2,trouble=12"),
-    ("--trace", "", "prints everything that happens"),
-    ("--report", "", "draws every run: target/sim/<kind>-<seed>.html"),
-    ("--history", "DIRECTORY", "writes what clients saw, as JSON lines (docs/format/history.md)"),
-    ("--only-broken", "", "... or draws it, only of runs that break a promise"),
-    ("--mutant", "NAME", "puts a known bug into the runs (a build with --cfg mutants)"),
-    ("--scoreboard", "FILE", "hunts every known bug, or that of --mutant, and writes the table (such a build, too)"),
-    ("--ledger", "FILE", "adds the campaign: commit, kind, seeds, verdict"),
-    ("--commit", "HASH", "which code this is, for pages, histories, the table and the ledger"),
-    ("--help", "", "this text"),
-    ("-h", "", "this text"),
+const FLAGS: [(&str, &str, &str); 18] = [
+    ("--kind", "KIND", "engine: one member without gRPC (fastest); server: one full server (default);"),
+    ("", "", "cluster: several members; services: several full servers; users: with authentication"),
+    ("--engine", "", "same as --kind engine"),
+    ("--seed", "S", "first seed (default: 1)"),
+    ("--count", "N", "number of seeds (default: 1); with --scoreboard, the limit per search (default: 2000)"),
+    ("--jobs", "J", "number of parallel runs (default: 1)"),
+    ("--check-determinism", "", "repeat the first run and one in twenty after it; the traces must match"),
+    ("--overrides", "LIST", "disable or limit what the seeds generate: crashes,clients=2,trouble=12"),
+    ("--trace", "", "print the full trace"),
+    ("--report", "", "write an HTML report of every run to target/sim/<kind>-<seed>.html"),
+    ("--history", "DIRECTORY", "write the client history as JSON lines (docs/format/history.md)"),
+    ("--only-broken", "", "write histories and reports only for runs that violate an invariant"),
+    ("--mutant", "NAME", "inject this bug into the runs (needs a build with --cfg mutants)"),
+    ("--scoreboard", "FILE", "search for every mutant, or --mutant, and write the table (needs --cfg mutants)"),
+    ("--ledger", "FILE", "append the campaign to this file: commit, kind, seeds, verdict"),
+    ("--commit", "HASH", "commit to record in reports, histories, the scoreboard and the ledger"),
+    ("--help", "", "print this help"),
+    ("-h", "", "print this help"),
 ];
 
 /// The `--help` text.
 pub(crate) fn help() -> String {
-    let line = |(word, value, meaning): &(&str, &str, &str)| format!("  {:<24}{meaning}\n", format!("{word} {value}"));
+    let line =
+        |(flag, value, description): &(&str, &str, &str)| format!("  {:<24}{description}\n", format!("{flag} {value}"));
     format!(
-        "detcd-sim plays members of detcd under simulated time and troubles, a run from each seed, and says which promises broke.
+        "detcd-sim runs detcd with simulated time and faults, one run per seed, and reports invariant violations.
 
 {}
-The first two failures are shrunk and drawn by themselves (docs/simulation.md).
-Ends with 0 if every promise was kept or every bug found, with 1 if not, and with 2 if it was asked wrongly or a file cannot be written.",
-        WORDS.iter().map(line).collect::<String>()
+The first two failures are automatically shrunk and rendered as HTML reports (docs/simulation.md).
+Exit status: 0 if all invariants held or all mutants were found, 1 if not, 2 on a usage or file write error.",
+        FLAGS.iter().map(line).collect::<String>()
     )
 }
 
-pub(crate) fn asks_for_help(words: &[String]) -> bool {
-    words.iter().any(|word| word == "--help" || word == "-h")
+pub(crate) fn is_help_requested(args: &[String]) -> bool {
+    args.iter().any(|flag| flag == "--help" || flag == "-h")
 }
 
 /// Parses the command line.
 ///
 /// # Errors
 /// A message that describes the invalid argument.
-pub(crate) fn parse(words: &[String]) -> Result<Arguments, String> {
-    let mut asked = Arguments {
+pub(crate) fn parse(args: &[String]) -> Result<Arguments, String> {
+    let mut arguments = Arguments {
         seed: 1,
         count: 1,
         jobs: 1,
-        lines: Lines::Forget,
+        lines: TraceOutput::Discard,
         check_determinism: false,
         scoreboard: None,
         ledger: None,
-        subject: Subject { kind: Kind::Server, overrides: Overrides::nothing(), mutant: None, commit: String::new() },
-        wanted: Wanted::default(),
+        subject: RunSpec { kind: Kind::Server, overrides: Overrides::none(), mutant: None, commit: String::new() },
+        wanted: Artifacts::default(),
     };
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
-        let number = |text: &str| text.parse().map_err(|_| format!("{word}: {text:?} is no number"));
-        match word.as_str() {
-            "--seed" => asked.seed = number(value()?)?,
-            "--count" => asked.count = number(value()?)?,
-            "--jobs" => asked.jobs = number(value()?)?.max(1),
-            "--trace" => asked.lines = Lines::Print,
-            "--check-determinism" => asked.check_determinism = true,
-            "--mutant" => asked.subject.mutant = Some(mutant(value()?)?),
-            "--scoreboard" => asked.scoreboard = Some(PathBuf::from(value()?)),
-            "--ledger" => asked.ledger = Some(PathBuf::from(value()?)),
-            "--commit" => value()?.clone_into(&mut asked.subject.commit),
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
+        let number = |text: &str| text.parse().map_err(|_| format!("{arg}: {text:?} is not a number"));
+        match arg.as_str() {
+            "--seed" => arguments.seed = number(value()?)?,
+            "--count" => arguments.count = number(value()?)?,
+            "--jobs" => arguments.jobs = number(value()?)?.max(1),
+            "--trace" => arguments.lines = TraceOutput::Print,
+            "--check-determinism" => arguments.check_determinism = true,
+            "--mutant" => arguments.subject.mutant = Some(parse_mutant(value()?)?),
+            "--scoreboard" => arguments.scoreboard = Some(PathBuf::from(value()?)),
+            "--ledger" => arguments.ledger = Some(PathBuf::from(value()?)),
+            "--commit" => value()?.clone_into(&mut arguments.subject.commit),
             // `--less` is the flag's name in earlier releases.
-            "--overrides" | "--less" => asked.subject.overrides = Overrides::parse(value()?)?,
-            "--report" => asked.wanted.report = true,
-            "--history" => asked.wanted.history = Some(PathBuf::from(value()?)),
-            "--only-broken" => asked.wanted.only_broken = true,
-            "--engine" => asked.subject.kind = Kind::Engine,
+            "--overrides" | "--less" => arguments.subject.overrides = Overrides::parse(value()?)?,
+            "--report" => arguments.wanted.report = true,
+            "--history" => arguments.wanted.history = Some(PathBuf::from(value()?)),
+            "--only-broken" => arguments.wanted.only_on_failure = true,
+            "--engine" => arguments.subject.kind = Kind::Engine,
             "--kind" => {
-                let word = value()?;
-                asked.subject.kind = Kind::parse(word)
-                    .ok_or_else(|| format!("no kind {word:?}: engine, server, cluster, services or users"))?;
+                let arg = value()?;
+                arguments.subject.kind = Kind::parse(arg)
+                    .ok_or_else(|| format!("unknown kind {arg:?}: use engine, server, cluster, services or users"))?;
             }
-            _ => return Err(format!("unknown word {word:?}")),
+            _ => return Err(format!("unknown flag {arg:?}")),
         }
     }
-    asked.agree()?;
-    Ok(asked)
+    arguments.validate()?;
+    Ok(arguments)
 }
 
-fn mutant(name: &str) -> Result<(Mutant, String), String> {
-    let mutant = Mutant::parse(name).ok_or_else(|| unknown(name, &mutants::names(None)))?;
+fn parse_mutant(name: &str) -> Result<(Mutant, String), String> {
+    let mutant = Mutant::parse(name).ok_or_else(|| unknown_mutant_error(name, &mutants::names(None)))?;
     Ok((mutant, name.to_owned()))
 }
 
-fn unknown(name: &str, known: &[String]) -> String {
-    if known.is_empty() { NO_MUTANTS.to_owned() } else { format!("no known bug {name:?}: {}", known.join(" ")) }
+fn unknown_mutant_error(name: &str, known: &[String]) -> String {
+    if known.is_empty() { NO_MUTANTS.to_owned() } else { format!("unknown mutant {name:?}: {}", known.join(" ")) }
 }
 
 /// Rejects a search for a mutant that this kind of run cannot trigger, because its result would be meaningless.
-fn is_hunted(name: Option<&str>, kind: Kind, hunted: &[String]) -> Result<(), String> {
+fn check_mutant_applies(name: Option<&str>, kind: Kind, applicable: &[String]) -> Result<(), String> {
     match name {
-        _ if hunted.is_empty() => Err(NO_MUTANTS.to_owned()),
-        Some(name) if hunted.iter().all(|hunted| hunted != name) => {
-            Err(format!("--scoreboard: {} runs do not hunt {name}. They hunt {}", kind.word(), hunted.join(" ")))
+        _ if applicable.is_empty() => Err(NO_MUTANTS.to_owned()),
+        Some(name) if applicable.iter().all(|candidate| candidate != name) => {
+            Err(format!("--scoreboard: {} runs do not cover {name}. They cover {}", kind.name(), applicable.join(" ")))
         }
         _ => Ok(()),
     }
 }
 
-const NO_MUTANTS: &str = "this build holds no known bugs: --mutant and --scoreboard need one with --cfg mutants";
+const NO_MUTANTS: &str = "this build has no mutants: --mutant and --scoreboard need a build with --cfg mutants";
 
 impl Arguments {
     /// Rejects invalid flag combinations.
-    fn agree(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let Self { count, lines, wanted, scoreboard, ledger, .. } = self;
-        let refused = |is_so: bool, why: &str| if is_so { Err(why.to_owned()) } else { Ok(()) };
-        refused(*count == 0, "--count: there is nothing to run")?;
-        let is_traced = *lines == Lines::Print;
-        refused(is_traced && wanted.report, "--trace and --report: a run is printed or drawn, not both")?;
-        let is_written = wanted.report || wanted.history.is_some();
-        refused(wanted.only_broken && !is_written, "--only-broken needs --history or --report")?;
+        let reject_if = |condition: bool, reason: &str| if condition { Err(reason.to_owned()) } else { Ok(()) };
+        reject_if(*count == 0, "--count: must be at least 1")?;
+        let is_traced = *lines == TraceOutput::Print;
+        reject_if(is_traced && wanted.report, "--trace and --report are mutually exclusive")?;
+        let has_output = wanted.report || wanted.history.is_some();
+        reject_if(wanted.only_on_failure && !has_output, "--only-broken needs --history or --report")?;
         if ledger.is_some() {
-            self.is_for_the_ledger()?;
+            self.validate_ledger()?;
         }
         if scoreboard.is_some() {
-            self.is_a_hunt()?;
+            self.validate_scoreboard()?;
         }
         Ok(())
     }
 
     /// A ledger entry records only the commit and the seeds, so nothing else may affect the runs.
-    fn is_for_the_ledger(&self) -> Result<(), String> {
-        let Subject { overrides, mutant, commit, .. } = &self.subject;
-        let why = if self.scoreboard.is_some() {
-            "--scoreboard: a hunt is no campaign"
+    fn validate_ledger(&self) -> Result<(), String> {
+        let RunSpec { overrides, mutant, commit, .. } = &self.subject;
+        let reason = if self.scoreboard.is_some() {
+            "--scoreboard: a mutant search is not a campaign"
         } else if mutant.is_some() {
-            "--mutant: what has a bug put into it says nothing of the product"
-        } else if !overrides.is_nothing() {
-            "--overrides: its seeds are not what the ledger's reader would repeat"
+            "--mutant: runs with an injected bug do not test the real code"
+        } else if !overrides.is_empty() {
+            "--overrides: the runs could not be reproduced from their seeds alone"
         } else if commit.is_empty() {
-            "it needs --commit, since nobody knows otherwise what ran"
+            "--commit is required to identify the code that ran"
         } else {
             return Ok(());
         };
-        Err(format!("nothing is entered into --ledger. {why}"))
+        Err(format!("cannot use --ledger: {reason}"))
     }
 
     /// A mutant search needs a kind that has a scoreboard, a mutant that the kind covers, and runs without overrides.
-    fn is_a_hunt(&self) -> Result<(), String> {
-        let Subject { kind, overrides, mutant, .. } = &self.subject;
+    fn validate_scoreboard(&self) -> Result<(), String> {
+        let RunSpec { kind, overrides, mutant, .. } = &self.subject;
         if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users | Kind::Services) {
             return Err(format!(
-                "--scoreboard: there is no table of {} runs, only of engine, cluster, users and services",
-                kind.word()
+                "--scoreboard: there is no scoreboard for {} runs, only for engine, cluster, users and services",
+                kind.name()
             ));
         }
-        let is_plain = overrides.is_nothing() && self.wanted == Wanted::default() && self.lines == Lines::Forget;
+        let is_plain =
+            overrides.is_empty() && self.wanted == Artifacts::default() && self.lines == TraceOutput::Discard;
         if !is_plain || self.check_determinism {
-            return Err("--scoreboard goes with --kind, --seed, --count, --jobs, --mutant and --commit only".to_owned());
+            return Err("--scoreboard allows only --kind, --seed, --count, --jobs, --mutant and --commit".to_owned());
         }
-        is_hunted(mutant.as_ref().map(|(_, name)| name.as_str()), *kind, &mutants::names(Some(*kind)))
+        check_mutant_applies(mutant.as_ref().map(|(_, name)| name.as_str()), *kind, &mutants::names(Some(*kind)))
     }
 }
 
@@ -190,76 +192,81 @@ impl Arguments {
 mod tests {
     use super::*;
 
-    fn asked(line: &str) -> Result<Arguments, String> {
+    fn parse_line(line: &str) -> Result<Arguments, String> {
         parse(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     }
 
-    fn refusal(line: &str) -> String {
-        asked(line).expect_err(line)
+    fn parse_error(line: &str) -> String {
+        parse_line(line).expect_err(line)
     }
 
     #[test]
-    fn every_word_has_its_meaning() {
-        for (word, value, meaning) in WORDS.iter().filter(|(word, ..)| !word.is_empty()) {
-            assert!(!meaning.is_empty() && help().contains(&format!("  {word} ")), "{word}");
-            let line = format!("{word} {}", if value.is_empty() { "" } else { "1" });
-            let is_known = asks_for_help(&[(*word).to_owned()]);
-            assert!(is_known || !asked(&line).is_err_and(|why| why.starts_with("unknown word")), "{line}");
+    fn every_flag_is_documented_and_parsed() {
+        for (flag, value, description) in FLAGS.iter().filter(|(flag, ..)| !flag.is_empty()) {
+            assert!(!description.is_empty() && help().contains(&format!("  {flag} ")), "{flag}");
+            let line = format!("{flag} {}", if value.is_empty() { "" } else { "1" });
+            let is_help = is_help_requested(&[(*flag).to_owned()]);
+            assert!(is_help || !parse_line(&line).is_err_and(|error| error.starts_with("unknown flag")), "{line}");
             // A flag takes a value exactly when the help shows one.
-            assert_eq!(!value.is_empty(), asked(word).is_err_and(|why| why.ends_with("needs a value")), "{word}");
+            assert_eq!(
+                !value.is_empty(),
+                parse_line(flag).is_err_and(|error| error.ends_with("needs a value")),
+                "{flag}"
+            );
         }
-        assert!(refusal("--sed 1").starts_with("unknown word"));
+        assert!(parse_error("--sed 1").starts_with("unknown flag"));
     }
 
     #[test]
-    fn the_ledger_takes_whole_seeds_of_a_named_commit() {
-        assert!(asked("--kind engine --count 9 --ledger f --commit abc --check-determinism").is_ok());
-        assert!(refusal("--ledger f --commit abc --less trouble=2").contains("--overrides"));
-        assert!(refusal("--ledger f").contains("--commit"));
-        assert!(refusal("--ledger f --commit abc --kind engine --scoreboard g").contains("--scoreboard"));
+    fn ledger_requires_commit_and_unmodified_runs() {
+        assert!(parse_line("--kind engine --count 9 --ledger f --commit abc --check-determinism").is_ok());
+        assert!(parse_error("--ledger f --commit abc --less trouble=2").contains("--overrides"));
+        assert!(parse_error("--ledger f").contains("--commit"));
+        assert!(parse_error("--ledger f --commit abc --kind engine --scoreboard g").contains("--scoreboard"));
         if let Some(name) = mutants::names(None).first() {
-            assert!(refusal(&format!("--ledger f --commit abc --mutant {name}")).contains("--mutant"));
+            assert!(parse_error(&format!("--ledger f --commit abc --mutant {name}")).contains("--mutant"));
         }
     }
 
     #[test]
-    fn no_runs_are_refused() {
-        assert!(refusal("--count 0").starts_with("--count"));
-        assert!(refusal("--count 0 --ledger f --commit abc").starts_with("--count"));
+    fn zero_count_is_rejected() {
+        assert!(parse_error("--count 0").starts_with("--count"));
+        assert!(parse_error("--count 0 --ledger f --commit abc").starts_with("--count"));
     }
 
     #[test]
-    fn a_word_that_would_do_nothing_is_refused() {
-        assert!(refusal("--trace --report").contains("--trace and --report"));
-        assert!(refusal("--only-broken").contains("--history"));
-        assert!(asked("--only-broken --report").is_ok());
-        for word in ["--less crashes", "--trace", "--report", "--history d", "--check-determinism"] {
-            assert!(refusal(&format!("--kind engine --scoreboard f {word}")).contains("only"), "{word}");
+    fn flag_without_effect_is_rejected() {
+        assert!(parse_error("--trace --report").contains("--trace and --report"));
+        assert!(parse_error("--only-broken").contains("--history"));
+        assert!(parse_line("--only-broken --report").is_ok());
+        for flag in ["--less crashes", "--trace", "--report", "--history d", "--check-determinism"] {
+            assert!(parse_error(&format!("--kind engine --scoreboard f {flag}")).contains("only"), "{flag}");
         }
     }
 
     #[test]
-    fn only_kinds_with_a_table_hunt() {
-        let why = refusal("--kind server --scoreboard f");
-        assert!(why.contains("engine, cluster, users and services"), "{why}");
+    fn scoreboard_is_rejected_for_server_kind() {
+        let error = parse_error("--kind server --scoreboard f");
+        assert!(error.contains("engine, cluster, users and services"), "{error}");
     }
 
     #[cfg(not(mutants))]
     #[test]
-    fn a_build_without_bugs_says_so() {
+    fn mutant_flags_are_rejected_in_build_without_mutants() {
         for line in ["--mutant VoteTwice", "--kind engine --scoreboard f"] {
-            assert_eq!(refusal(line), NO_MUTANTS);
+            assert_eq!(parse_error(line), NO_MUTANTS);
         }
     }
 
     #[test]
-    fn bugs_that_are_unknown_or_not_hunted_are_answered_with_those_that_are() {
+    fn unknown_or_inapplicable_mutant_error_lists_valid_names() {
         let names = ["SyncErrorIgnored", "TornTailAccepted"].map(str::to_owned);
-        assert_eq!(unknown("Nope", &names), "no known bug \"Nope\": SyncErrorIgnored TornTailAccepted");
-        let why = is_hunted(Some("VoteTwice"), Kind::Engine, &names).expect_err("of clusters");
-        assert!(why.contains("engine runs do not hunt VoteTwice") && why.contains("SyncErrorIgnored"), "{why}");
+        assert_eq!(unknown_mutant_error("Nope", &names), "unknown mutant \"Nope\": SyncErrorIgnored TornTailAccepted");
+        let error =
+            check_mutant_applies(Some("VoteTwice"), Kind::Engine, &names).expect_err("VoteTwice needs a cluster");
+        assert!(error.contains("engine runs do not cover VoteTwice") && error.contains("SyncErrorIgnored"), "{error}");
         for name in [None, Some("TornTailAccepted")] {
-            assert_eq!(is_hunted(name, Kind::Engine, &names), Ok(()));
+            assert_eq!(check_mutant_applies(name, Kind::Engine, &names), Ok(()));
         }
     }
 }

@@ -10,35 +10,35 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::check::{Promise, Violation};
-use crate::cli::{Arguments, asks_for_help, help, parse};
-use crate::failures::{Wanted, cannot_write};
+use crate::check::{Invariant, Violation};
+use crate::cli::{Arguments, help, is_help_requested, parse};
+use crate::failures::{Artifacts, cannot_write};
 use crate::ledger::{self, Entry};
 use crate::run::Verdict;
 
 /// The determinism check reruns one seed in this many and compares the traces.
-const REPEAT_EVERY: u64 = 20;
+const DETERMINISM_CHECK_INTERVAL: u64 = 20;
 /// Maximum number of failures per campaign that are shrunk and get a diagram.
-const EXPLAINED_MAX: usize = 2;
+const EXPLAINED_FAILURES_MAX: usize = 2;
 
 /// Runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if asks_for_help(&words) {
-        say(&help());
+    let raw_args: Vec<String> = std::env::args().skip(1).collect();
+    if is_help_requested(&raw_args) {
+        print_line(&help());
         return ExitCode::SUCCESS;
     }
-    match parse(&words) {
-        Err(why) => {
-            say(&format!("{why}\n--help tells all words"));
+    match parse(&raw_args) {
+        Err(message) => {
+            print_line(&format!("{message}\nrun with --help for usage"));
             ExitCode::from(2)
         }
-        Ok(asked) => match work(&asked) {
+        Ok(args) => match dispatch(&args) {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(error) => {
-                say(&error.to_string());
+                print_line(&error.to_string());
                 ExitCode::from(2)
             }
         },
@@ -46,23 +46,23 @@ pub fn main() -> ExitCode {
 }
 
 /// Runs the scoreboard or a campaign. Returns whether it passed.
-fn work(asked: &Arguments) -> io::Result<bool> {
-    match &asked.scoreboard {
-        Some(path) => crate::mutants::score(asked, path),
-        None => campaign(asked),
+fn dispatch(args: &Arguments) -> io::Result<bool> {
+    match &args.scoreboard {
+        Some(path) => crate::mutants::score(args, path),
+        None => run_campaign(args),
     }
 }
 
 /// Calls `work` for `count` seeds starting at `first`, on `jobs` threads and in no particular order. Stops early once a
 /// call returns `false`.
-pub(crate) fn on_threads(jobs: u64, first: u64, count: u64, work: &(dyn Fn(u64) -> bool + Sync)) {
+pub(crate) fn for_each_seed_in_parallel(jobs: u64, first: u64, count: u64, work: &(dyn Fn(u64) -> bool + Sync)) {
     let next = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {
                 loop {
-                    let place = next.fetch_add(1, Ordering::Relaxed);
-                    if count <= place || !work(first.wrapping_add(place)) {
+                    let offset = next.fetch_add(1, Ordering::Relaxed);
+                    if count <= offset || !work(first.wrapping_add(offset)) {
                         next.fetch_max(count, Ordering::Relaxed);
                         return;
                     }
@@ -82,80 +82,84 @@ struct Tally {
     error: Option<io::Error>,
 }
 
-fn campaign(asked: &Arguments) -> io::Result<bool> {
-    let ledger = asked.ledger.as_deref();
+fn run_campaign(args: &Arguments) -> io::Result<bool> {
+    let ledger = args.ledger.as_deref();
     let mut ledger = ledger.map(|path| ledger::open(path).map_err(cannot_write(path))).transpose()?;
-    let begin = Instant::now();
+    let started = Instant::now();
     let tally: Mutex<Tally> = Mutex::default();
-    on_threads(asked.jobs, asked.seed, asked.count, &|seed| {
-        let played = one(asked, seed);
-        let mut tally = tally.lock().expect("runs catch their panics");
-        match played {
-            Ok(verdict) => tally.add(asked, seed, verdict),
+    for_each_seed_in_parallel(args.jobs, args.seed, args.count, &|seed| {
+        let result = run_seed(args, seed);
+        let mut tally = tally.lock().expect("runs catch panics, so the lock is not poisoned");
+        match result {
+            Ok(verdict) => tally.add(args, seed, verdict),
             Err(error) => tally.error = Some(error),
         }
         tally.error.is_none()
     });
-    let Tally { seconds, operations, failed, error } = tally.into_inner().expect("runs catch their panics");
+    let Tally { seconds, operations, failed, error } =
+        tally.into_inner().expect("runs catch panics, so the lock is not poisoned");
     error.map_or(Ok(()), Err)?;
     // Measured before shrinking, so that its extra runs count toward neither total.
-    let (real, busy) = (begin.elapsed().as_secs_f64(), busy_seconds());
-    for (seed, violation) in failed.iter().take(EXPLAINED_MAX) {
-        match asked.subject.explain(*seed, violation, &asked.wanted) {
-            Ok(lines) => lines.iter().for_each(|line| say(line)),
-            Err(error) => say(&format!("no diagram of seed {seed}: {error}")),
+    let (wall_seconds, cpu_time) = (started.elapsed().as_secs_f64(), cpu_seconds());
+    for (seed, violation) in failed.iter().take(EXPLAINED_FAILURES_MAX) {
+        match args.subject.explain(*seed, violation, &args.wanted) {
+            Ok(lines) => lines.iter().for_each(|line| print_line(line)),
+            Err(error) => print_line(&format!("no diagram of seed {seed}: {error}")),
         }
     }
-    say(&format!("{seconds} virtual seconds and {operations} operations in {real:.1} s"));
-    if let Some(busy) = busy.filter(|busy| *busy > 0.0) {
-        say(&format!("{:.0} virtual seconds per second of one core", seconds as f64 / busy));
+    print_line(&format!("{seconds} virtual seconds and {operations} operations in {wall_seconds:.1} s"));
+    if let Some(cpu_time) = cpu_time.filter(|cpu_time| *cpu_time > 0.0) {
+        print_line(&format!("{:.0} virtual seconds per second of one core", seconds as f64 / cpu_time));
     }
-    say(&format!("{} passed, {} failed", asked.count - failed.len() as u64, failed.len()));
-    if let (Some(file), Some(path)) = (&mut ledger, &asked.ledger) {
+    print_line(&format!("{} passed, {} failed", args.count - failed.len() as u64, failed.len()));
+    if let (Some(file), Some(path)) = (&mut ledger, &args.ledger) {
         let failed: Vec<u64> = failed.keys().copied().collect();
-        let (commit, kind) = (asked.subject.commit.as_str(), asked.subject.kind.word());
-        let entry = Entry { commit, kind, first: asked.seed, count: asked.count, failed: &failed };
+        let (commit, kind) = (args.subject.commit.as_str(), args.subject.kind.name());
+        let entry = Entry { commit, kind, first_seed: args.seed, count: args.count, failed: &failed };
         entry.write(file).map_err(cannot_write(path))?;
     }
     Ok(failed.is_empty())
 }
 
 impl Tally {
-    fn add(&mut self, asked: &Arguments, seed: u64, verdict: Verdict) {
+    fn add(&mut self, args: &Arguments, seed: u64, verdict: Verdict) {
         self.seconds += verdict.seconds;
         self.operations += verdict.operations;
         if let Some(violation) = verdict.violation {
-            say(&format!("FAILED seed {seed}: {violation}\n  repeat: {}", asked.subject.repeat(seed, &violation)));
+            print_line(&format!(
+                "FAILED seed {seed}: {violation}\n  repeat: {}",
+                args.subject.repro_command(seed, &violation)
+            ));
             self.failed.insert(seed, violation);
         }
     }
 }
 
-fn one(asked: &Arguments, seed: u64) -> io::Result<Verdict> {
-    let Arguments { subject, lines, wanted, .. } = asked;
-    let (mut verdict, made) = subject.play(seed, *lines, wanted)?;
-    made.iter().for_each(|line| say(line));
-    if asked.check_determinism && (seed.wrapping_sub(asked.seed)).is_multiple_of(REPEAT_EVERY) {
-        let (again, _) = subject.play(seed, *lines, &Wanted::default())?;
-        verdict.seconds += again.seconds;
-        if again.hash != verdict.hash {
-            let what = format!("trace {:016x}, then {:016x}", verdict.hash, again.hash);
-            verdict.violation = verdict.violation.or_else(|| Some(Violation::new(Promise::Determinism, what)));
+fn run_seed(args: &Arguments, seed: u64) -> io::Result<Verdict> {
+    let Arguments { subject, lines, wanted, .. } = args;
+    let (mut verdict, messages) = subject.run(seed, *lines, wanted)?;
+    messages.iter().for_each(|line| print_line(line));
+    if args.check_determinism && (seed.wrapping_sub(args.seed)).is_multiple_of(DETERMINISM_CHECK_INTERVAL) {
+        let (rerun, _) = subject.run(seed, *lines, &Artifacts::default())?;
+        verdict.seconds += rerun.seconds;
+        if rerun.hash != verdict.hash {
+            let detail = format!("trace {:016x}, then {:016x}", verdict.hash, rerun.hash);
+            verdict.violation = verdict.violation.or_else(|| Some(Violation::new(Invariant::Determinism, detail)));
         }
     }
     Ok(verdict)
 }
 
 /// CPU time used by this process, in seconds, if available. Linux reports it in ticks of 1/100 s.
-fn busy_seconds() -> Option<f64> {
+fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The parenthesized process name may contain anything. User and system time are the 12th and 13th fields after it.
-    let mut words = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut ticks = || words.next()?.parse::<f64>().ok();
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    let mut ticks = || fields.next()?.parse::<f64>().ok();
     Some((ticks()? + ticks()?) / 100.0)
 }
 
-#[expect(clippy::print_stdout, reason = "a command speaks to its caller")]
-pub(crate) fn say(text: &str) {
+#[expect(clippy::print_stdout, reason = "this is the command's output")]
+pub(crate) fn print_line(text: &str) {
     println!("{text}");
 }

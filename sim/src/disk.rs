@@ -14,17 +14,17 @@ use std::path::Path;
 use detcd_io::disk::{Access, Disk, File, Kind, Lock, Stat};
 
 use self::image::{Inode, Node};
-use crate::machine::{Life, Work};
+use crate::machine::{CallKind, Incarnation};
 
 /// The disk as seen by one incarnation of a member.
 #[derive(Clone)]
 pub struct SimDisk {
-    life: Life,
+    incarnation: Incarnation,
 }
 
 /// An open file of a [`SimDisk`].
 pub struct SimFile {
-    life: Life,
+    incarnation: Incarnation,
     inode: Inode,
     access: Access,
     handle: u64,
@@ -33,28 +33,28 @@ pub struct SimFile {
 
 impl SimDisk {
     #[must_use]
-    pub const fn new(life: Life) -> Self {
-        Self { life }
+    pub const fn new(incarnation: Incarnation) -> Self {
+        Self { incarnation }
     }
 }
 
 /// The error for an injected device failure.
-pub(crate) fn failed() -> io::Error {
+pub(crate) fn device_error() -> io::Error {
     io::Error::other("the device reported an error")
 }
 
-fn said(what: &str, path: &Path) -> String {
-    format!("{what} {}", path.display())
+fn describe_call(operation: &str, path: &Path) -> String {
+    format!("{operation} {}", path.display())
 }
 
 impl Disk for SimDisk {
     type File = SimFile;
 
     async fn open(&self, path: &Path, access: Access) -> io::Result<SimFile> {
-        let work = if access == Access::Read { Work::Read } else { Work::Write };
-        let opened = self.life.call(
-            work,
-            || said("open", path),
+        let call_kind = if access == Access::Read { CallKind::Read } else { CallKind::Write };
+        let future = self.incarnation.call(
+            call_kind,
+            || describe_call("open", path),
             |inner| {
                 let inode = match (inner.image.node(path), access) {
                     (Ok(Node::Directory(_)), _) => return Err(io::ErrorKind::IsADirectory.into()),
@@ -62,53 +62,59 @@ impl Disk for SimDisk {
                     (Ok(Node::File(inode)), _) => inode,
                     (Err(error), Access::Read | Access::Write) => return Err(error),
                     (Err(_), Access::WriteOrCreate | Access::CreateNew) => {
-                        inner.check_room_for_name(path)?;
+                        inner.check_dir_entry_space(path)?;
                         inner.image.create(path)?
                     }
                 };
                 Ok((inode, inner.next_handle()))
             },
         );
-        let (inode, handle) = opened.await?;
+        let (inode, handle) = future.await?;
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        Ok(SimFile { life: self.life.clone(), inode, access, handle, name })
+        Ok(SimFile { incarnation: self.incarnation.clone(), inode, access, handle, name })
     }
 
     async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.life.call(Work::Write, || said("mkdir", path), |inner| inner.image.create_dir_all(path)).await
+        self.incarnation
+            .call(CallKind::Write, || describe_call("mkdir", path), |inner| inner.image.create_dir_all(path))
+            .await
     }
 
     async fn list(&self, path: &Path) -> io::Result<Vec<OsString>> {
-        self.life.call(Work::Read, || said("list", path), |inner| inner.image.list(path)).await
+        self.incarnation.call(CallKind::Read, || describe_call("list", path), |inner| inner.image.list(path)).await
     }
 
     async fn rename(&self, source: &Path, target: &Path) -> io::Result<()> {
-        let name = || format!("rename {} to {}", source.display(), target.display());
+        let description = || format!("rename {} to {}", source.display(), target.display());
         let is_received = |path: &Path| path.to_string_lossy().contains("/lmdb.received-");
-        let work = match (is_received(source), is_received(target)) {
-            (true, _) => Work::Install,
-            (_, true) => Work::Receive,
-            _ => Work::Rename,
+        let call_kind = match (is_received(source), is_received(target)) {
+            (true, _) => CallKind::Install,
+            (_, true) => CallKind::Receive,
+            _ => CallKind::Rename,
         };
-        self.life
-            .call(work, name, |inner| {
-                inner.check_room_for_name(target).and_then(|()| inner.image.rename(source, target))
+        self.incarnation
+            .call(call_kind, description, |inner| {
+                inner.check_dir_entry_space(target).and_then(|()| inner.image.rename(source, target))
             })
             .await
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.life.call(Work::Write, || said("remove", path), |inner| inner.image.remove_file(path)).await
+        self.incarnation
+            .call(CallKind::Write, || describe_call("remove", path), |inner| inner.image.remove_file(path))
+            .await
     }
 
     async fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.life.call(Work::Write, || said("remove all", path), |inner| inner.image.remove_dir_all(path)).await
+        self.incarnation
+            .call(CallKind::Write, || describe_call("remove all", path), |inner| inner.image.remove_dir_all(path))
+            .await
     }
 
     async fn stat(&self, path: &Path) -> io::Result<Stat> {
-        let stat = self.life.call(
-            Work::Read,
-            || said("stat", path),
+        let stat = self.incarnation.call(
+            CallKind::Read,
+            || describe_call("stat", path),
             |inner| {
                 Ok(match inner.image.node(path)? {
                     Node::Directory(_) => Stat { kind: Kind::Directory, size_bytes: 0, mode: 0o700 },
@@ -123,12 +129,18 @@ impl Disk for SimDisk {
     }
 
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let synced = self.life.call(
-            Work::Sync,
-            || said("sync directory", path),
-            |inner| if inner.fails(|failing| &mut failing.names) { Err(failed()) } else { inner.image.sync_dir(path) },
+        let future = self.incarnation.call(
+            CallKind::Sync,
+            || describe_call("sync directory", path),
+            |inner| {
+                if inner.should_fail(|failing| &mut failing.dir_syncs) {
+                    Err(device_error())
+                } else {
+                    inner.image.sync_dir(path)
+                }
+            },
         );
-        synced.await
+        future.await
     }
 }
 
@@ -139,72 +151,72 @@ impl SimFile {
         self.inode
     }
 
-    fn expect_writable(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         if self.access == Access::Read { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(()) }
     }
 
-    async fn sync(&self, what: &str) -> io::Result<()> {
-        let name = || format!("{what} {}", self.name);
-        let synced = self.life.sync(
-            name,
-            |inner| inner.image.content(self.inode).mark(),
-            |inner, mark| {
-                if !inner.fails(|failing| &mut failing.syncs) {
-                    inner.image.content(self.inode).sync(mark);
+    async fn sync(&self, operation: &str) -> io::Result<()> {
+        let description = || format!("{operation} {}", self.name);
+        let future = self.incarnation.sync(
+            description,
+            |inner| inner.image.content(self.inode).sync_point(),
+            |inner, sync_point| {
+                if !inner.should_fail(|failing| &mut failing.syncs) {
+                    inner.image.content(self.inode).sync(sync_point);
                     return Ok(());
                 }
-                let crate::machine::Inner { image, dice, .. } = inner;
-                image.content(self.inode).fail_sync(mark, &mut dice.fate);
-                Err(failed())
+                let crate::machine::MachineState { image, rngs, .. } = inner;
+                image.content(self.inode).fail_sync(sync_point, &mut rngs.data_loss);
+                Err(device_error())
             },
         );
-        synced.await
+        future.await
     }
 
-    async fn resize(&self, what: &str, size_bytes: u64, only_longer: bool) -> io::Result<()> {
-        self.expect_writable()?;
-        let name = || format!("{what} {} to {size_bytes}", self.name);
-        let resized = self.life.call(Work::Write, name, |inner| {
+    async fn resize(&self, operation: &str, size_bytes: u64, grow_only: bool) -> io::Result<()> {
+        self.check_writable()?;
+        let description = || format!("{operation} {} to {size_bytes}", self.name);
+        let future = self.incarnation.call(CallKind::Write, description, |inner| {
             let size = inner.image.content(self.inode).bytes().len() as u64;
-            if only_longer {
+            if grow_only {
                 if size_bytes <= size {
                     return Ok(());
                 }
-                inner.check_file_room(size_bytes - size)?;
+                inner.check_file_space(size_bytes - size)?;
             }
             inner.image.content(self.inode).resize(size_bytes);
             Ok(())
         });
-        resized.await
+        future.await
     }
 }
 
 impl File for SimFile {
     async fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let name = || format!("read {} at {offset}", self.name);
-        let read = self.life.call(Work::Read, name, |inner| {
+        let description = || format!("read {} at {offset}", self.name);
+        let future = self.incarnation.call(CallKind::Read, description, |inner| {
             let bytes = inner.image.content(self.inode).bytes();
             let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
             let count = buffer.len().min(bytes.len() - start);
             buffer[..count].copy_from_slice(&bytes[start..start + count]);
             count
         });
-        Ok(read.await)
+        Ok(future.await)
     }
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.expect_writable()?;
-        let name = || format!("write {} bytes to {} at {offset}", bytes.len(), self.name);
-        let written = self.life.call(Work::Write, name, |inner| {
+        self.check_writable()?;
+        let description = || format!("write {} bytes to {} at {offset}", bytes.len(), self.name);
+        let future = self.incarnation.call(CallKind::Write, description, |inner| {
             let size = inner.image.content(self.inode).bytes().len() as u64;
             let end = offset + bytes.len() as u64;
             if size < end {
-                inner.check_file_room(end - size)?;
+                inner.check_file_space(end - size)?;
             }
             inner.image.content(self.inode).write(offset, bytes);
             Ok(())
         });
-        written.await
+        future.await
     }
 
     async fn sync_data(&self) -> io::Result<()> {
@@ -216,8 +228,11 @@ impl File for SimFile {
     }
 
     async fn size(&self) -> io::Result<u64> {
-        let name = || format!("size of {}", self.name);
-        Ok(self.life.call(Work::Read, name, |inner| inner.image.content(self.inode).bytes().len() as u64).await)
+        let description = || format!("size of {}", self.name);
+        Ok(self
+            .incarnation
+            .call(CallKind::Read, description, |inner| inner.image.content(self.inode).bytes().len() as u64)
+            .await)
     }
 
     async fn set_size(&self, size_bytes: u64) -> io::Result<()> {
@@ -229,30 +244,30 @@ impl File for SimFile {
     }
 
     async fn lock(&self) -> io::Result<Lock> {
-        self.expect_writable()?;
-        let name = || format!("lock {}", self.name);
-        let locked = self.life.call(Work::Write, name, |inner| {
+        self.check_writable()?;
+        let description = || format!("lock {}", self.name);
+        let future = self.incarnation.call(CallKind::Write, description, |inner| {
             let content = inner.image.content(self.inode);
-            match content.holder {
-                Some(holder) if holder != self.handle => Lock::Elsewhere,
+            match content.lock_holder {
+                Some(holder) if holder != self.handle => Lock::Contended,
                 _ => {
-                    content.holder = Some(self.handle);
-                    Lock::Taken
+                    content.lock_holder = Some(self.handle);
+                    Lock::Acquired
                 }
             }
         });
-        Ok(locked.await)
+        Ok(future.await)
     }
 }
 
 impl Drop for SimFile {
     fn drop(&mut self) {
         // After a crash the lock is already released, and the inode number may be stale.
-        if self.life.is_alive() {
-            let mut inner = self.life.peek();
+        if self.incarnation.is_alive() {
+            let mut inner = self.incarnation.lock_machine();
             let content = inner.image.content(self.inode);
-            if content.holder == Some(self.handle) {
-                content.holder = None;
+            if content.lock_holder == Some(self.handle) {
+                content.lock_holder = None;
             }
         }
     }

@@ -14,11 +14,11 @@ use crate::cluster::net::Net;
 use crate::record::Recorder;
 use crate::store::SimBackend;
 
-const PAUSE: Duration = Duration::from_millis(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Peak values across all incarnations of the member.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Fullest {
+pub struct HighWaterMarks {
     /// Changes that are applied but not yet durable.
     pub overlay_operations: usize,
     /// The size of those changes.
@@ -30,21 +30,21 @@ pub struct Fullest {
     /// Messages queued on one watch stream, excluding responses to requests.
     pub outbox_messages: u64,
     /// MVCC history rows fetched in a single read.
-    pub rows_at_once: usize,
+    pub max_rows_per_read: usize,
     /// Applied entries that the Raft log still retained.
-    pub entries_kept: u64,
+    pub retained_entries: u64,
     /// Bytes of the reply budget still held at the last sample. This is not a peak.
-    pub reply_bytes_left: usize,
+    pub reply_bytes_held: usize,
     /// A consumer that exceeded its share of the memory budget, and the bytes that it held.
-    pub overdraft: Option<(Consumer, usize)>,
+    pub over_budget: Option<(Consumer, usize)>,
 }
 
 /// Gauges shared by all incarnations of a member.
 #[derive(Clone)]
 pub struct Gauges {
-    fullest: Arc<Mutex<Fullest>>,
+    peaks: Arc<Mutex<HighWaterMarks>>,
     /// Updated on every engine step.
-    entries_kept: Arc<AtomicU64>,
+    retained_entries: Arc<AtomicU64>,
     /// Receives the store size as the member sees it.
     recorder: Recorder,
 }
@@ -52,55 +52,55 @@ pub struct Gauges {
 impl Gauges {
     #[must_use]
     pub fn new(recorder: Recorder) -> Self {
-        Self { fullest: Arc::default(), entries_kept: Arc::default(), recorder }
+        Self { peaks: Arc::default(), retained_entries: Arc::default(), recorder }
     }
 
     /// The high-water marks so far.
     #[must_use]
-    pub fn fullest(&self) -> Fullest {
-        Fullest { entries_kept: self.entries_kept.load(Ordering::Relaxed), ..*self.lock() }
+    pub fn high_water_marks(&self) -> HighWaterMarks {
+        HighWaterMarks { retained_entries: self.retained_entries.load(Ordering::Relaxed), ..*self.lock() }
     }
 
     /// Periodically samples a standalone member, until its node is killed.
-    pub async fn watch(self, member: ServerContext<SimBackend>) {
+    pub async fn run_sampler(self, member: ServerContext<SimBackend>) {
         loop {
-            self.look(&member);
-            tokio::time::sleep(PAUSE).await;
+            self.sample(&member);
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
     /// Periodically samples every running member of a cluster. `all` is indexed by member.
-    pub async fn watch_all(all: Vec<Self>, net: Net) {
+    pub async fn run_cluster_sampler(all: Vec<Self>, net: Net) {
         loop {
-            net.visit(|place, member| all[place].look(member));
-            tokio::time::sleep(PAUSE).await;
+            net.visit(|index, member| all[index].sample(member));
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
-    fn look(&self, member: &ServerContext<SimBackend>) {
-        self.recorder.told(member.store().size().allocated);
+    fn sample(&self, member: &ServerContext<SimBackend>) {
+        self.recorder.observe_size(member.store().size().allocated);
         let (operations, bytes) = member.store().pending();
         let (recent, counts) = (member.store().recent_bytes(), member.fanout().counts());
-        let mut fullest = self.lock();
-        fullest.overlay_operations = fullest.overlay_operations.max(operations);
-        fullest.overlay_bytes = fullest.overlay_bytes.max(bytes);
-        fullest.recent_bytes = fullest.recent_bytes.max(recent);
-        fullest.outbox_bytes = fullest.outbox_bytes.max(counts.fullest_bytes.load(Ordering::Relaxed));
-        fullest.outbox_messages = fullest.outbox_messages.max(counts.fullest_messages.load(Ordering::Relaxed));
-        fullest.reply_bytes_left = member.reply_budget().held_bytes();
-        fullest.overdraft = fullest.overdraft.or_else(|| memory::overdraft(member.driver().memory()));
+        let mut peaks = self.lock();
+        peaks.overlay_operations = peaks.overlay_operations.max(operations);
+        peaks.overlay_bytes = peaks.overlay_bytes.max(bytes);
+        peaks.recent_bytes = peaks.recent_bytes.max(recent);
+        peaks.outbox_bytes = peaks.outbox_bytes.max(counts.peak_bytes.load(Ordering::Relaxed));
+        peaks.outbox_messages = peaks.outbox_messages.max(counts.peak_messages.load(Ordering::Relaxed));
+        peaks.reply_bytes_held = member.reply_budget().held_bytes();
+        peaks.over_budget = peaks.over_budget.or_else(|| memory::overdraft(member.driver().memory()));
     }
 
-    fn lock(&self) -> MutexGuard<'_, Fullest> {
-        self.fullest.lock().expect("a panic ends the run")
+    fn lock(&self) -> MutexGuard<'_, HighWaterMarks> {
+        self.peaks.lock().expect("a panic ends the run")
     }
 }
 
 impl EngineObserver for Gauges {
-    fn look(&self, raft: &Raft) {
-        let kept = raft.applied().0.saturating_sub(raft.log().base().index.0);
-        if self.entries_kept.load(Ordering::Relaxed) < kept {
-            self.entries_kept.store(kept, Ordering::Relaxed);
+    fn observe(&self, raft: &Raft) {
+        let retained = raft.applied().0.saturating_sub(raft.log().base().index.0);
+        if self.retained_entries.load(Ordering::Relaxed) < retained {
+            self.retained_entries.store(retained, Ordering::Relaxed);
         }
     }
 }

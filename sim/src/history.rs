@@ -13,21 +13,21 @@ use pb::compare::TargetUnion;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-use crate::failures::Subject;
+use crate::failures::RunSpec;
 use crate::json::{Object, list, text};
 use crate::lease_writes::{LeaseRequest, LeaseWrite};
 use crate::options::Options;
-use crate::record::{Answer, Ask, History, Operation, Outcome};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
 
 /// Values up to this length are written in full.
-const WHOLE_BYTES_MAX: usize = 24;
+const FULL_VALUE_BYTES_MAX: usize = 24;
 /// Number of leading bytes written for a longer value.
-const HEAD_BYTES: usize = 16;
+const VALUE_PREFIX_BYTES: usize = 16;
 
 /// The contents of the first line, which identifies the run.
 #[derive(Clone, Copy, Debug)]
-pub struct Head<'a> {
-    pub subject: &'a Subject,
+pub struct Header<'a> {
+    pub run_spec: &'a RunSpec,
     pub seed: u64,
     pub options: &'a Options,
 }
@@ -36,9 +36,9 @@ pub struct Head<'a> {
 ///
 /// # Errors
 /// The file cannot be created or written.
-pub fn write(path: &Path, head: &Head<'_>, history: &History) -> io::Result<()> {
+pub fn write(path: &Path, header: &Header<'_>, history: &History) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
-    writeln!(file, "{}", first_line(head, history))?;
+    writeln!(file, "{}", header_line(header, history))?;
     let mut lease_writes = history.lease_writes.iter().peekable();
     for operation in &history.operations {
         while let Some(write) = lease_writes.next_if(|write| write.completed < operation.completed) {
@@ -50,36 +50,36 @@ pub fn write(path: &Path, head: &Head<'_>, history: &History) -> io::Result<()> 
     file.flush()
 }
 
-fn first_line(head: &Head<'_>, history: &History) -> String {
-    let Head { subject, seed, options } = head;
-    let unasked = history.unasked.iter().flatten().map(ToString::to_string);
-    let unasked = list(&unasked.collect::<Vec<_>>());
-    let is_known = history.unasked.is_some() || options.member.retention_seconds == 0;
-    let mutant = subject.mutant.as_ref().map_or("", |(_, name)| name.as_str());
-    let head = Object::default()
+fn header_line(header: &Header<'_>, history: &History) -> String {
+    let Header { run_spec, seed, options } = header;
+    let auto_compactions = history.auto_compactions.iter().flatten().map(ToString::to_string);
+    let auto_compactions = list(&auto_compactions.collect::<Vec<_>>());
+    let are_compactions_known = history.auto_compactions.is_some() || options.member.retention_seconds == 0;
+    let mutant = run_spec.mutant.as_ref().map_or("", |(_, name)| name.as_str());
+    let object = Object::default()
         .with("format", &text("detcd-history"))
         .with("version", "1")
-        .with("kind", &text(subject.kind.word()))
+        .with("kind", &text(run_spec.kind.name()))
         .with("seed", &seed.to_string())
-        .with("less", &text(&subject.overrides.to_string()))
+        .with("less", &text(&run_spec.overrides.to_string()))
         .with("mutant", &text(mutant))
-        .with("commit", &text(&subject.commit))
+        .with("commit", &text(&run_spec.commit))
         .with("members", &options.cluster.members.to_string());
-    let head = if is_known { head.with("compacted", &unasked) } else { head };
-    head.with("operations", &(history.operations.len() + history.lease_writes.len()).to_string()).close()
+    let object = if are_compactions_known { object.with("compacted", &auto_compactions) } else { object };
+    object.with("operations", &(history.operations.len() + history.lease_writes.len()).to_string()).finish()
 }
 
 /// The JSON line for one operation.
 #[must_use]
 pub fn line(operation: &Operation) -> String {
-    let Operation { client, ask, invoked, completed, outcome, .. } = operation;
+    let Operation { client, request, invoked, completed, outcome, .. } = operation;
     Object::default()
         .with("client", &client.to_string())
         .with("invoked", &invoked.to_string())
         .with("completed", &completed.to_string())
-        .with("ask", &asked(ask))
-        .with("outcome", &ended(outcome))
-        .close()
+        .with("ask", &encode_request(request))
+        .with("outcome", &encode_outcome(outcome))
+        .finish()
 }
 
 fn lease_line(write: &LeaseWrite) -> String {
@@ -88,73 +88,76 @@ fn lease_line(write: &LeaseWrite) -> String {
         LeaseRequest::Revoke(id) => ("revoke", id),
     };
     let outcome = match &write.result {
-        Ok(revision) => named("answered", &Object::default().number("revision", *revision).close()),
-        Err(status) if write.is_not_found() => ended(&Outcome::Rejected(status.code(), status.message().to_owned())),
-        Err(status) => named("unknown", &text(status.message())),
+        Ok(revision) => tagged("answered", &Object::default().number("revision", *revision).finish()),
+        Err(status) if write.is_not_found() => {
+            encode_outcome(&Outcome::Rejected(status.code(), status.message().to_owned()))
+        }
+        Err(status) => tagged("unknown", &text(status.message())),
     };
     Object::default()
         .with("client", &write.client.to_string())
         .with("invoked", &write.invoked.to_string())
         .with("completed", &write.completed.to_string())
-        .with("ask", &named(name, &Object::default().number("id", id).close()))
+        .with("ask", &tagged(name, &Object::default().number("id", id).finish()))
         .with("outcome", &outcome)
-        .close()
+        .finish()
 }
 
-fn named(name: &str, value: &str) -> String {
-    Object::default().with(name, value).close()
+fn tagged(name: &str, value: &str) -> String {
+    Object::default().with(name, value).finish()
 }
 
-fn asked(ask: &Ask) -> String {
-    match ask {
-        Ask::Put(request) => named("put", &put(request)),
-        Ask::Range(request) => named("range", &range(request)),
-        Ask::Stream(request) => named("stream", &range(request)),
-        Ask::Delete(request) => named("delete", &delete(request)),
-        Ask::Txn(request) => named("txn", &txn(request)),
-        Ask::HashKv(request) => named("hash", &Object::default().number("revision", request.revision).close()),
-        Ask::Compact(request) => {
+fn encode_request(operation: &KvRequest) -> String {
+    match operation {
+        KvRequest::Put(request) => tagged("put", &put(request)),
+        KvRequest::Range(request) => tagged("range", &range(request)),
+        KvRequest::Stream(request) => tagged("stream", &range(request)),
+        KvRequest::Delete(request) => tagged("delete", &delete(request)),
+        KvRequest::Txn(request) => tagged("txn", &txn(request)),
+        KvRequest::HashKv(request) => tagged("hash", &Object::default().number("revision", request.revision).finish()),
+        KvRequest::Compact(request) => {
             let compact = Object::default().number("revision", request.revision).flag("physical", request.physical);
-            named("compact", &compact.close())
+            tagged("compact", &compact.finish())
         }
     }
 }
 
-fn ended(outcome: &Outcome) -> String {
+fn encode_outcome(outcome: &Outcome) -> String {
     match outcome {
-        Outcome::Answered(answer) => named("answered", &answered(answer)),
-        Outcome::Rejected(code, said) => {
-            let rejected = Object::default().with("code", &text(&format!("{code:?}"))).with("text", &text(said));
-            named("rejected", &rejected.close())
+        Outcome::Success(response) => tagged("answered", &encode_response(response)),
+        Outcome::Rejected(code, message) => {
+            let rejected = Object::default().with("code", &text(&format!("{code:?}"))).with("text", &text(message));
+            tagged("rejected", &rejected.finish())
         }
-        Outcome::Refused(said) => named("refused", &text(said)),
-        Outcome::Uncertain(said) => named("unknown", &text(said)),
+        Outcome::Refused(message) => tagged("refused", &text(message)),
+        Outcome::Uncertain(message) => tagged("unknown", &text(message)),
     }
 }
 
 /// Encodes bytes as a string with one character per byte. A long value is cut to a prefix, followed by its length and
 /// CRC-32C.
 fn bytes(value: &[u8]) -> String {
-    let letters = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect::<String>();
-    if value.len() <= WHOLE_BYTES_MAX {
-        return text(&letters(value));
+    let to_chars = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect::<String>();
+    if value.len() <= FULL_VALUE_BYTES_MAX {
+        return text(&to_chars(value));
     }
-    text(&format!("{}~{}~{:08x}", letters(&value[..HEAD_BYTES]), value.len(), crc32c::crc32c(value)))
+    text(&format!("{}~{}~{:08x}", to_chars(&value[..VALUE_PREFIX_BYTES]), value.len(), crc32c::crc32c(value)))
 }
 
 /// Adds a bytes field unless it is empty.
-fn some(object: Object, name: &str, value: &[u8]) -> Object {
+fn with_nonempty_bytes(object: Object, name: &str, value: &[u8]) -> Object {
     if value.is_empty() { object } else { object.with(name, &bytes(value)) }
 }
 
 fn put(request: &pb::PutRequest) -> String {
-    let object = some(Object::default().with("key", &bytes(&request.key)), "value", &request.value);
+    let object = with_nonempty_bytes(Object::default().with("key", &bytes(&request.key)), "value", &request.value);
     let object = object.number("lease", request.lease).flag("prev_kv", request.prev_kv);
-    object.flag("ignore_value", request.ignore_value).flag("ignore_lease", request.ignore_lease).close()
+    object.flag("ignore_value", request.ignore_value).flag("ignore_lease", request.ignore_lease).finish()
 }
 
 fn range(request: &pb::RangeRequest) -> String {
-    let object = some(Object::default().with("key", &bytes(&request.key)), "range_end", &request.range_end);
+    let object =
+        with_nonempty_bytes(Object::default().with("key", &bytes(&request.key)), "range_end", &request.range_end);
     object
         .number("limit", request.limit)
         .number("revision", request.revision)
@@ -167,23 +170,24 @@ fn range(request: &pb::RangeRequest) -> String {
         .number("max_mod_revision", request.max_mod_revision)
         .number("min_create_revision", request.min_create_revision)
         .number("max_create_revision", request.max_create_revision)
-        .close()
+        .finish()
 }
 
 fn delete(request: &pb::DeleteRangeRequest) -> String {
-    let object = some(Object::default().with("key", &bytes(&request.key)), "range_end", &request.range_end);
-    object.flag("prev_kv", request.prev_kv).close()
+    let object =
+        with_nonempty_bytes(Object::default().with("key", &bytes(&request.key)), "range_end", &request.range_end);
+    object.flag("prev_kv", request.prev_kv).finish()
 }
 
 fn txn(request: &pb::TxnRequest) -> String {
     let compares: Vec<_> = request.compare.iter().map(compare).collect();
     let branch = |ops: &[pb::RequestOp]| {
         let ops = ops.iter().map(|op| match &op.request {
-            Some(Request::RequestPut(request)) => named("put", &put(request)),
-            Some(Request::RequestRange(request)) => named("range", &range(request)),
-            Some(Request::RequestDeleteRange(request)) => named("delete", &delete(request)),
-            Some(Request::RequestTxn(request)) => named("txn", &txn(request)),
-            None => Object::default().close(),
+            Some(Request::RequestPut(request)) => tagged("put", &put(request)),
+            Some(Request::RequestRange(request)) => tagged("range", &range(request)),
+            Some(Request::RequestDeleteRange(request)) => tagged("delete", &delete(request)),
+            Some(Request::RequestTxn(request)) => tagged("txn", &txn(request)),
+            None => Object::default().finish(),
         });
         list(&ops.collect::<Vec<_>>())
     };
@@ -191,33 +195,34 @@ fn txn(request: &pb::TxnRequest) -> String {
         .with("compare", &list(&compares))
         .with("success", &branch(&request.success))
         .with("failure", &branch(&request.failure))
-        .close()
+        .finish()
 }
 
 fn compare(compare: &pb::Compare) -> String {
     let result = usize::try_from(compare.result).ok();
     let result = result.and_then(|result| ["equal", "greater", "less", "not_equal"].get(result).copied());
-    let object = some(Object::default().with("key", &bytes(&compare.key)), "range_end", &compare.range_end);
+    let object =
+        with_nonempty_bytes(Object::default().with("key", &bytes(&compare.key)), "range_end", &compare.range_end);
     let object = match result {
         Some(result) => object.with("result", &text(result)),
         None => object,
     };
-    let (object, own) = match &compare.target_union {
-        Some(TargetUnion::Version(given)) => (object.with("version", &given.to_string()), Some(0)),
-        Some(TargetUnion::CreateRevision(given)) => (object.with("create_revision", &given.to_string()), Some(1)),
-        Some(TargetUnion::ModRevision(given)) => (object.with("mod_revision", &given.to_string()), Some(2)),
-        Some(TargetUnion::Value(given)) => (object.with("value", &bytes(given)), Some(3)),
-        Some(TargetUnion::Lease(given)) => (object.with("lease", &given.to_string()), Some(4)),
+    let (object, implied_target) = match &compare.target_union {
+        Some(TargetUnion::Version(operand)) => (object.with("version", &operand.to_string()), Some(0)),
+        Some(TargetUnion::CreateRevision(operand)) => (object.with("create_revision", &operand.to_string()), Some(1)),
+        Some(TargetUnion::ModRevision(operand)) => (object.with("mod_revision", &operand.to_string()), Some(2)),
+        Some(TargetUnion::Value(operand)) => (object.with("value", &bytes(operand)), Some(3)),
+        Some(TargetUnion::Lease(operand)) => (object.with("lease", &operand.to_string()), Some(4)),
         None => (object, None),
     };
-    if own == Some(compare.target) {
-        return object.close();
+    if implied_target == Some(compare.target) {
+        return object.finish();
     }
-    object.with("target", &compare.target.to_string()).close()
+    object.with("target", &compare.target.to_string()).finish()
 }
 
-fn answered(answer: &Answer) -> String {
-    let header = |object: Object| match answer.header() {
+fn encode_response(result: &KvResponse) -> String {
+    let header = |object: Object| match result.header() {
         None => object,
         Some(header) => {
             let member = text(&format!("{:016x}", header.member_id));
@@ -225,17 +230,17 @@ fn answered(answer: &Answer) -> String {
         }
     };
     let object = header(Object::default());
-    match answer {
-        Answer::Put(response) => put_told(object, response),
-        Answer::Range(response) => range_told(object, response),
-        Answer::Delete(response) => delete_told(object, response),
-        Answer::Txn(response) => txn_told(object, response),
-        Answer::HashKv(response) => revision(object, response.header.as_ref())
+    match result {
+        KvResponse::Put(response) => put_response(object, response),
+        KvResponse::Range(response) => range_response(object, response),
+        KvResponse::Delete(response) => delete_response(object, response),
+        KvResponse::Txn(response) => txn_response(object, response),
+        KvResponse::HashKv(response) => revision(object, response.header.as_ref())
             .with("hash", &response.hash.to_string())
             .number("hash_revision", response.hash_revision)
             .number("compact_revision", response.compact_revision)
-            .close(),
-        Answer::Compact(response) => revision(object, response.header.as_ref()).close(),
+            .finish(),
+        KvResponse::Compact(response) => revision(object, response.header.as_ref()).finish(),
     }
 }
 
@@ -243,35 +248,35 @@ fn revision(object: Object, header: Option<&pb::ResponseHeader>) -> Object {
     object.number("revision", header.map_or(0, |header| header.revision))
 }
 
-fn put_told(object: Object, response: &pb::PutResponse) -> String {
+fn put_response(object: Object, response: &pb::PutResponse) -> String {
     let object = revision(object, response.header.as_ref());
     match &response.prev_kv {
-        Some(kv) => object.with("prev_kv", &key_value(kv)).close(),
-        None => object.close(),
+        Some(kv) => object.with("prev_kv", &key_value(kv)).finish(),
+        None => object.finish(),
     }
 }
 
-fn range_told(object: Object, response: &pb::RangeResponse) -> String {
+fn range_response(object: Object, response: &pb::RangeResponse) -> String {
     let object = revision(object, response.header.as_ref()).with("kvs", &key_values(&response.kvs));
-    object.number("count", response.count).flag("more", response.more).close()
+    object.number("count", response.count).flag("more", response.more).finish()
 }
 
-fn delete_told(object: Object, response: &pb::DeleteRangeResponse) -> String {
+fn delete_response(object: Object, response: &pb::DeleteRangeResponse) -> String {
     let object = revision(object, response.header.as_ref()).number("deleted", response.deleted);
-    object.with("prev_kvs", &key_values(&response.prev_kvs)).close()
+    object.with("prev_kvs", &key_values(&response.prev_kvs)).finish()
 }
 
-fn txn_told(object: Object, response: &pb::TxnResponse) -> String {
+fn txn_response(object: Object, response: &pb::TxnResponse) -> String {
     let responses = response.responses.iter().filter_map(|op| op.response.as_ref());
     let responses = responses.map(|response| match response {
-        Response::ResponsePut(response) => named("put", &put_told(Object::default(), response)),
-        Response::ResponseRange(response) => named("range", &range_told(Object::default(), response)),
-        Response::ResponseDeleteRange(response) => named("delete", &delete_told(Object::default(), response)),
-        Response::ResponseTxn(response) => named("txn", &txn_told(Object::default(), response)),
+        Response::ResponsePut(response) => tagged("put", &put_response(Object::default(), response)),
+        Response::ResponseRange(response) => tagged("range", &range_response(Object::default(), response)),
+        Response::ResponseDeleteRange(response) => tagged("delete", &delete_response(Object::default(), response)),
+        Response::ResponseTxn(response) => tagged("txn", &txn_response(Object::default(), response)),
     });
     let responses: Vec<_> = responses.collect();
     let object = revision(object, response.header.as_ref()).flag("succeeded", response.succeeded);
-    object.with("responses", &list(&responses)).close()
+    object.with("responses", &list(&responses)).finish()
 }
 
 fn key_values(kvs: &[KeyValue]) -> String {
@@ -279,11 +284,11 @@ fn key_values(kvs: &[KeyValue]) -> String {
 }
 
 fn key_value(kv: &KeyValue) -> String {
-    let object = some(Object::default().with("key", &bytes(&kv.key)), "value", &kv.value);
+    let object = with_nonempty_bytes(Object::default().with("key", &bytes(&kv.key)), "value", &kv.value);
     object
         .number("create_revision", kv.create_revision)
         .number("mod_revision", kv.mod_revision)
         .number("version", kv.version)
         .number("lease", kv.lease)
-        .close()
+        .finish()
 }

@@ -11,18 +11,18 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_core::raft::Config;
-use detcd_io::boot::execute::{Start, boot};
+use detcd_io::boot::execute::{BootConfig, boot};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::machine::Machine as Computer;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions};
 use detcd_io::store::leases::LeaseSettings;
 use madsim::runtime::Handle;
 
-use crate::check::{Promise, Violation};
+use crate::check::{Invariant, Violation};
 use crate::disk::SimDisk;
 use crate::machine::{Crash, CrashPoint, Machine};
-use crate::record::{Lines, Recorder, Trace};
-use crate::run::on_thread;
+use crate::record::{Recorder, Trace, TraceOutput};
+use crate::run::run_on_thread;
 use crate::store::{SimBackend, Tables};
 use crate::world::DATA_DIR;
 
@@ -30,7 +30,7 @@ use crate::world::DATA_DIR;
 pub type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Imported {
+pub struct ImportResult {
     /// The store's tables after the import.
     pub tables: Tables,
     /// Number of calls made by the first start.
@@ -45,62 +45,62 @@ const STARTS_MAX: usize = 3;
 ///
 /// # Errors
 /// An invariant was violated.
-pub fn play(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<Imported, Violation> {
+pub fn run_scenario(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<ImportResult, Violation> {
     let files = files.clone();
-    on_thread(seed, move || async move { acts(&files, point, seed).await })?
+    run_on_thread(seed, move || async move { run_steps(&files, point, seed).await })?
 }
 
-async fn acts(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<Imported, Violation> {
-    let broken = |what: String| Violation::new(Promise::Durability, what);
-    let machine = Machine::new(seed, seed, Trace::new(Lines::Forget), Recorder::default());
+async fn run_steps(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<ImportResult, Violation> {
+    let violation = |detail: String| Violation::new(Invariant::Durability, detail);
+    let machine = Machine::new(seed, seed, Trace::new(TraceOutput::Discard), Recorder::default());
     for (path, bytes) in files {
-        machine.look().image.place(&Path::new(DATA_DIR).join(path), bytes);
+        machine.lock().image.preload_file(&Path::new(DATA_DIR).join(path), bytes);
     }
     machine.crash_at(point);
-    let first = start(&machine).await;
+    let first_result = start(&machine).await;
     let calls = machine.calls();
     machine.crash_at(None);
     if point.is_none() {
-        first.clone().map_err(broken)?;
+        first_result.clone().map_err(violation)?;
     }
     machine.crash(Crash::PowerCut);
-    let mut last = Err("never tried".to_owned());
+    let mut last_result = Err("no start was attempted".to_owned());
     for _ in 0..STARTS_MAX {
-        last = start(&machine).await;
-        if last.is_ok() {
+        last_result = start(&machine).await;
+        if last_result.is_ok() {
             break;
         }
     }
-    last.map_err(|error| broken(format!("no start succeeds after a crash: {error}")))?;
+    last_result.map_err(|error| violation(format!("every start failed after the crash: {error}")))?;
     machine.crash(Crash::PowerCut);
-    start(&machine).await.map_err(|error| broken(format!("the imported member does not start again: {error}")))?;
-    check(&machine, files).map_err(broken)?;
-    let tables = machine.look().tables().clone();
-    Ok(Imported { tables, calls })
+    start(&machine).await.map_err(|error| violation(format!("failed to restart after the import: {error}")))?;
+    check(&machine, files).map_err(violation)?;
+    let tables = machine.lock().tables().clone();
+    Ok(ImportResult { tables, calls })
 }
 
 /// Runs one boot until it finishes or crashes.
 async fn start(machine: &Machine) -> Result<(), String> {
     let node = Handle::current().create_node().name("member").build();
-    let life = machine.begin_life(node.id());
+    let incarnation = machine.begin_incarnation(node.id());
     let task = node.spawn(async move {
-        let opening = |directory: PathBuf| SimBackend::open(life.clone(), directory);
-        let booted = boot(&SimDisk::new(life.clone()), &asked(), opening).await;
-        booted.map(drop).map_err(|error| error.to_string())
+        let open_backend = |directory: PathBuf| SimBackend::open(incarnation.clone(), directory);
+        let result = boot(&SimDisk::new(incarnation.clone()), &start_settings(), open_backend).await;
+        result.map(drop).map_err(|error| error.to_string())
     });
-    let ended = tokio::select! {
+    let outcome = tokio::select! {
         biased;
         () = machine.crashed() => Err("crashed".to_owned()),
-        ended = task => ended.unwrap_or_else(|error| Err(error.to_string())),
+        outcome = task => outcome.unwrap_or_else(|error| Err(error.to_string())),
     };
     machine.end_process();
-    ended
+    outcome
 }
 
-fn asked() -> Start {
-    Start {
-        places: MemberPaths::new(PathBuf::from(DATA_DIR), None),
-        asked: StartOptions {
+fn start_settings() -> BootConfig {
+    BootConfig {
+        paths: MemberPaths::new(PathBuf::from(DATA_DIR), None),
+        options: StartOptions {
             name: "a".to_owned(),
             initial_cluster: String::new(),
             token: String::new(),
@@ -108,30 +108,30 @@ fn asked() -> Start {
             advertise_peer_urls: Vec::new(),
             learners_max: 1,
             recovery: Recovery::Ordinary,
-            others: None,
+            running_cluster: None,
             resolved: BTreeMap::new(),
         },
         machine: Computer { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 1024 },
         segment_bytes: 4 << 10,
         raft: Config::new(MemberId(0)),
         leases: LeaseSettings::new(Duration::from_millis(100), 10),
-        gathered_rows_max: IndexLoader::ROWS_MAX,
+        index_batch_rows_max: IndexLoader::ROWS_MAX,
     }
 }
 
 /// Checks that etcd's database is intact under its new name and that no temporary files remain.
 fn check(machine: &Machine, files: &Files) -> Result<(), String> {
-    let inner = machine.look();
+    let inner = machine.lock();
     let member = Path::new(DATA_DIR).join("member");
-    let snap = inner.image.below(&member.join("snap"), |_| true);
-    let kept: Vec<&Path> = snap.keys().filter_map(|path| path.file_name().map(Path::new)).collect();
+    let snap = inner.image.files_in(&member.join("snap"), |_| true);
+    let file_names: Vec<&Path> = snap.keys().filter_map(|path| path.file_name().map(Path::new)).collect();
     let database = Path::new("member/snap/db");
     if snap.get(&member.join("snap/db.imported")) != files.get(database) || snap.contains_key(&member.join("snap/db")) {
-        return Err(format!("the database of etcd is not kept under its other name: {kept:?}"));
+        return Err(format!("etcd's database was not preserved as db.imported: {file_names:?}"));
     }
     for name in ["lmdb.tmp", "lmdb/importing"] {
         if inner.image.node(&member.join(name)).is_ok() {
-            return Err(format!("{name} is left over"));
+            return Err(format!("{name} was not cleaned up"));
         }
     }
     Ok(())

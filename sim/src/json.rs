@@ -19,15 +19,15 @@ pub(crate) fn list(items: &[String]) -> String {
 /// Builds an object field by field. Zero numbers and false flags are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Object {
-    members: String,
+    fields: String,
 }
 
 impl Object {
     /// Adds a field whose value is already encoded.
     #[must_use]
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
-        let comma = if self.members.is_empty() { "" } else { "," };
-        let _ = write!(self.members, "{comma}{}:{value}", text(name));
+        let comma = if self.fields.is_empty() { "" } else { "," };
+        let _ = write!(self.fields, "{comma}{}:{value}", text(name));
         self
     }
 
@@ -39,13 +39,13 @@ impl Object {
 
     /// Adds a boolean field if it is true.
     #[must_use]
-    pub(crate) fn flag(self, name: &str, is_so: bool) -> Self {
-        if is_so { self.with(name, "true") } else { self }
+    pub(crate) fn flag(self, name: &str, value: bool) -> Self {
+        if value { self.with(name, "true") } else { self }
     }
 
     /// Returns the encoded object.
     #[must_use]
-    pub(crate) fn close(self) -> String {
-        format!("{{{}}}", self.members)
+    pub(crate) fn finish(self) -> String {
+        format!("{{{}}}", self.fields)
     }
 }

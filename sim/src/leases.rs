@@ -11,13 +11,13 @@ use bytes::Bytes;
 
 /// A client's action on a lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Did {
+pub enum LeaseAction {
     /// Grants the lease with this TTL, in seconds.
     Grant(i64),
     /// Sends a keep-alive.
     Renew,
     /// Queries the remaining TTL.
-    Look,
+    TimeToLive,
     /// Searches for the lease in the list of all leases.
     List,
     Revoke,
@@ -27,13 +27,13 @@ pub enum Did {
 
 /// The result that the client observed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Saw {
+pub enum LeaseOutcome {
     /// The lease exists, with this TTL in seconds.
     Alive(i64),
     /// The request succeeded.
     Done,
     /// The lease does not exist.
-    Gone,
+    NotFound,
     /// The result is indeterminate.
     Unknown,
 }
@@ -43,23 +43,23 @@ pub enum Saw {
 pub struct LeaseOperation {
     /// The lease ID.
     pub id: i64,
-    pub did: Did,
+    pub action: LeaseAction,
     /// When the request was sent.
     pub sent: Duration,
     /// When the request completed.
-    pub ended: Duration,
-    pub saw: Saw,
+    pub completed: Duration,
+    pub outcome: LeaseOutcome,
     /// Index of the member that the request was last sent to.
-    pub place: usize,
+    pub member_index: usize,
 }
 
 /// The contents of a `LeaseTimeToLive` response, apart from the remaining TTL.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct LeaseDetails {
     /// The lease ID.
     pub id: i64,
     /// The granted TTL, in seconds.
-    pub granted: i64,
+    pub granted_ttl: i64,
     /// The attached keys.
     pub keys: BTreeSet<Bytes>,
     /// A revision that the client knew when it sent the request, and the revision in the response.
@@ -75,16 +75,16 @@ pub struct LeaseHistory {
     /// Client operations, in order of completion.
     pub operations: Vec<LeaseOperation>,
     /// Details from `LeaseTimeToLive` responses.
-    pub looks: Vec<Look>,
+    pub details: Vec<LeaseDetails>,
     /// Intervals in which the member was serving or, in a cluster, in which there was a leader.
-    pub lives: Vec<Span>,
-    pub is_of_several: bool,
+    pub serving_spans: Vec<Span>,
+    pub is_multi_member: bool,
     /// Intervals in which a member was paused or its disk was slow or full.
-    pub troubles: Vec<Span>,
-    pub(crate) life: Option<Duration>,
+    pub fault_spans: Vec<Span>,
+    pub(crate) serving_since: Option<Duration>,
     /// The start of the current fault interval, and the members that it affects.
-    pub(crate) trouble: Option<Duration>,
-    pub(crate) troubled: BTreeSet<usize>,
+    pub(crate) faulty_since: Option<Duration>,
+    pub(crate) faulty_members: BTreeSet<usize>,
 }
 
 /// A lease history shared by the clients and the world.
@@ -92,7 +92,7 @@ pub struct LeaseHistory {
 pub struct LeaseRecorder {
     history: Arc<Mutex<LeaseHistory>>,
     /// Index of the member whose faults this handle records.
-    place: usize,
+    member_index: usize,
 }
 
 /// Virtual time since the start of the run.
@@ -103,50 +103,55 @@ pub fn now() -> Duration {
 
 impl LeaseRecorder {
     /// Records an operation that was sent at `sent` and has just completed on the given member.
-    pub fn end(&self, (id, did): (i64, Did), sent: Duration, (saw, place): (Saw, usize)) {
-        self.lock().operations.push(LeaseOperation { id, did, sent, ended: now(), saw, place });
+    pub fn record_operation(
+        &self,
+        (id, action): (i64, LeaseAction),
+        sent: Duration,
+        (outcome, member_index): (LeaseOutcome, usize),
+    ) {
+        self.lock().operations.push(LeaseOperation { id, action, sent, completed: now(), outcome, member_index });
     }
 
     /// Records a `LeaseTimeToLive` response.
-    pub fn looked(&self, look: Look) {
-        self.lock().looks.push(look);
+    pub fn record_details(&self, details: LeaseDetails) {
+        self.lock().details.push(details);
     }
 
     /// Records that the member started serving.
-    pub fn up(&self) {
-        self.lock().life = Some(now());
+    pub fn start_serving(&self) {
+        self.lock().serving_since = Some(now());
     }
 
     /// Records that the member stopped serving.
-    pub fn down(&self) {
+    pub fn stop_serving(&self) {
         let mut history = self.lock();
-        if let Some(up) = history.life.take() {
-            history.lives.push((up, now()));
+        if let Some(since) = history.serving_since.take() {
+            history.serving_spans.push((since, now()));
         }
     }
 
     /// A handle to the same history that records the faults of the given member, or those between members.
     #[must_use]
-    pub fn of_member(&self, place: usize) -> Self {
-        Self { place, ..self.clone() }
+    pub fn for_member(&self, member_index: usize) -> Self {
+        Self { member_index, ..self.clone() }
     }
 
     /// Records the start of a fault on this member's machine.
-    pub fn trouble(&self) {
+    pub fn begin_fault(&self) {
         let mut history = self.lock();
-        history.troubled.insert(self.place);
-        history.trouble.get_or_insert_with(now);
+        history.faulty_members.insert(self.member_index);
+        history.faulty_since.get_or_insert_with(now);
     }
 
     /// Records the end of this member's faults. The interval closes once no member is affected.
-    pub fn relief(&self) {
+    pub fn end_fault(&self) {
         let mut history = self.lock();
-        history.troubled.remove(&self.place);
-        if !history.troubled.is_empty() {
+        history.faulty_members.remove(&self.member_index);
+        if !history.faulty_members.is_empty() {
             return;
         }
-        if let Some(since) = history.trouble.take() {
-            history.troubles.push((since, now()));
+        if let Some(since) = history.faulty_since.take() {
+            history.fault_spans.push((since, now()));
         }
     }
 
@@ -154,8 +159,8 @@ impl LeaseRecorder {
     #[must_use]
     pub fn history(&self) -> LeaseHistory {
         let mut history = self.lock().clone();
-        if let Some(up) = history.life {
-            history.lives.push((up, now()));
+        if let Some(since) = history.serving_since {
+            history.serving_spans.push((since, now()));
         }
         history
     }

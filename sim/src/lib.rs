@@ -12,8 +12,8 @@
 //!
 //! 1. [`options`]: derives a run from a seed.
 //! 2. [`machine`]: numbered calls, crashes and faults. [`disk`] and [`store`]: what survives a power cut.
-//! 3. [`world`]: a member and its supervisor. `life`: the member's process.
-//! 4. [`cluster`]: several members. `orders`: operator actions on a member's machine.
+//! 3. [`world`]: a member and its supervisor. `member_process`: the member's process.
+//! 4. [`cluster`]: several members. `operator_commands`: operator actions on a member's machine.
 //! 5. [`users`]: permissions. [`read_gate`]: slow readers. [`local_client`]: runs without a network.
 //! 6. [`gauges`]: high-water marks. [`clients`]: the workload.
 //! 7. [`record`]: history and trace. [`leases`]: the timed lease history.
@@ -55,17 +55,17 @@ pub mod leases;
 #[cfg(madsim)]
 pub(crate) mod ledger;
 #[cfg(madsim)]
-pub(crate) mod life;
-#[cfg(madsim)]
 pub mod local_client;
 #[cfg(madsim)]
 pub mod machine;
 #[cfg(madsim)]
+pub(crate) mod member_process;
+#[cfg(madsim)]
 pub mod mutants;
 #[cfg(madsim)]
-pub mod options;
+pub(crate) mod operator_commands;
 #[cfg(madsim)]
-pub(crate) mod orders;
+pub mod options;
 #[cfg(madsim)]
 pub mod overrides;
 #[cfg(madsim)]

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::store::SimBackend;
 
 /// Interval between checks for in-flight requests while draining.
-const LOOK: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A member's gRPC services. Every in-flight request holds a reference to them.
 pub struct Services {
@@ -59,34 +59,34 @@ impl Services {
 /// A handle to the currently serving incarnation, if any. Clones share state.
 #[derive(Clone, Default)]
 pub struct LocalClient {
-    open: Arc<Mutex<Option<Open>>>,
+    target: Arc<Mutex<Option<ServingMember>>>,
 }
 
 #[derive(Clone)]
-struct Open {
+struct ServingMember {
     services: Arc<Services>,
     node: NodeHandle,
 }
 
 /// A task on the member's node that is aborted when its caller drops it.
-struct Errand<T>(JoinHandle<T>);
+struct AbortOnDrop<T>(JoinHandle<T>);
 
-impl<T> Drop for Errand<T> {
+impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// A response stream and the task that feeds it.
-pub struct Fetched<T> {
+pub struct LocalStream<T> {
     pub responses: Streaming<T>,
-    _errand: Errand<()>,
+    _task: AbortOnDrop<()>,
 }
 
 impl LocalClient {
     /// Starts routing requests to the member on `node`.
     pub fn open(&self, services: Services, node: NodeHandle) {
-        *self.lock() = Some(Open { services: Arc::new(services), node });
+        *self.lock() = Some(ServingMember { services: Arc::new(services), node });
     }
 
     /// Whether a member is serving.
@@ -102,16 +102,16 @@ impl LocalClient {
 
     /// Rejects new requests and waits for those in flight.
     pub async fn drain(&self) {
-        let Some(Open { services, .. }) = self.lock().take() else { return };
-        let served = Arc::downgrade(&services);
+        let Some(ServingMember { services, .. }) = self.lock().take() else { return };
+        let weak_services = Arc::downgrade(&services);
         drop(services);
-        while served.strong_count() > 0 {
-            tokio::time::sleep(LOOK).await;
+        while weak_services.strong_count() > 0 {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
     /// The serving member, or "connection refused" if there is none.
-    fn enter(&self) -> Result<Open, Status> {
+    fn connect(&self) -> Result<ServingMember, Status> {
         self.lock().clone().ok_or_else(|| Status::unavailable("connection refused"))
     }
 
@@ -119,45 +119,45 @@ impl LocalClient {
     ///
     /// # Errors
     /// The member returned an error, is not serving, or exited during the request.
-    pub async fn ask<T, F>(&self, ask: impl FnOnce(Arc<Services>) -> F) -> Result<T, Status>
+    pub async fn call<T, F>(&self, call: impl FnOnce(Arc<Services>) -> F) -> Result<T, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
     {
-        let Open { services, node } = self.enter()?;
-        let mut errand = Errand(node.spawn(ask(services)));
-        let answered = (&mut errand.0).await;
-        Ok(answered.map_err(|_| Status::unavailable("the member is gone"))??.into_inner())
+        let ServingMember { services, node } = self.connect()?;
+        let mut task = AbortOnDrop(node.spawn(call(services)));
+        let result = (&mut task.0).await;
+        Ok(result.map_err(|_| Status::unavailable("the member is gone"))??.into_inner())
     }
 
-    /// Opens a watch stream that buffers up to `appetite` messages for the client.
+    /// Opens a watch stream that buffers up to `capacity` messages for the client.
     ///
     /// # Errors
     /// No member is serving.
     pub fn watch(
         &self,
         requests: Request<mpsc::Receiver<pb::WatchRequest>>,
-        appetite: u64,
-    ) -> Result<Fetched<pb::WatchResponse>, Status> {
-        let Open { services, node } = self.enter()?;
+        capacity: u64,
+    ) -> Result<LocalStream<pb::WatchResponse>, Status> {
+        let ServingMember { services, node } = self.connect()?;
         let requests = requests.map(|requests| Streaming::from_stream(Box::pin(ReceiverStream::new(requests).map(Ok))));
-        let (plate, responses) = mpsc::channel(usize::try_from(appetite).unwrap_or(usize::MAX));
-        let fetching = node.spawn(async move {
+        let (sender, responses) = mpsc::channel(usize::try_from(capacity).unwrap_or(usize::MAX));
+        let task = node.spawn(async move {
             let mut responses = match services.watch.watch(requests).await {
                 Ok(responses) => responses.into_inner(),
-                Err(status) => return drop(plate.send(Err(status)).await),
+                Err(status) => return drop(sender.send(Err(status)).await),
             };
             // Emulates flow control: poll for the next message only when the buffer has capacity.
-            while let Ok(place) = plate.reserve().await {
+            while let Ok(permit) = sender.reserve().await {
                 let Some(response) = responses.next().await else { return };
-                place.send(response);
+                permit.send(response);
             }
         });
         let responses = Streaming::from_stream(Box::pin(ReceiverStream::new(responses)));
-        Ok(Fetched { responses, _errand: Errand(fetching) })
+        Ok(LocalStream { responses, _task: AbortOnDrop(task) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<ServingMember>> {
+        self.target.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

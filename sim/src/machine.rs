@@ -45,21 +45,21 @@ pub enum Side {
 
 /// Selects the call that triggers a crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum At {
+pub enum CrashTrigger {
     /// The call with this sequence number.
     Call(u64),
     /// The next rename. Random crashes rarely hit one, although they do the most harm there.
     Rename,
     /// The next rename that completes the receipt of a snapshot.
-    Received,
+    SnapshotReceive,
     /// The next rename that replaces the current store with a received snapshot.
-    Installed,
+    SnapshotInstall,
 }
 
 /// Where and how to crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct CrashPoint {
-    pub at: At,
+    pub at: CrashTrigger,
     pub side: Side,
     pub crash: Crash,
 }
@@ -70,10 +70,12 @@ impl CrashPoint {
     pub fn around(calls: RangeInclusive<u64>) -> Vec<Self> {
         let sides = [Side::Before, Side::After];
         let crashes = [Crash::Kill, Crash::PowerCut];
-        let at = |call| {
-            sides.into_iter().flat_map(move |side| crashes.map(|crash| Self { at: At::Call(call), side, crash }))
+        let points_at = |call| {
+            sides
+                .into_iter()
+                .flat_map(move |side| crashes.map(|crash| Self { at: CrashTrigger::Call(call), side, crash }))
         };
-        calls.flat_map(at).collect()
+        calls.flat_map(points_at).collect()
     }
 }
 
@@ -81,13 +83,13 @@ impl CrashPoint {
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ActiveFaults {
     /// Upcoming calls that will fail, by kind.
-    pub failing: Failing,
+    pub pending_errors: PendingErrors,
     /// The disk's capacity in bytes, if it is limited.
-    pub room: Option<u64>,
+    pub capacity: Option<u64>,
     /// Whether the store has free pages, as after a compaction, so that its commits succeed on a full disk.
     pub has_free_pages: bool,
     /// Whether new directory entries fail on a full disk, as on XFS or without free inodes.
-    pub names_need_room: bool,
+    pub dir_entries_need_space: bool,
     /// Maximum latency of a call, in milliseconds. A sync takes up to four times as long.
     pub slow_millis: u64,
     /// Maximum additional latency of a store commit, in milliseconds.
@@ -96,18 +98,18 @@ pub struct ActiveFaults {
 
 /// How many of the next calls of each kind fail with a disk error.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Failing {
+pub struct PendingErrors {
     /// File syncs.
     pub syncs: u64,
     /// Directory syncs.
-    pub names: u64,
+    pub dir_syncs: u64,
     /// Store commits.
     pub commits: u64,
 }
 
 /// The kind of a call, which determines its latency and the crash triggers that it matches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Work {
+pub enum CallKind {
     /// Reads data or metadata.
     Read,
     /// Changes only the page cache.
@@ -127,44 +129,44 @@ pub enum Work {
 /// A handle to a simulated machine. Clones share state.
 #[derive(Clone)]
 pub struct Machine {
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<MachineState>>,
     crashed: Arc<Notify>,
 }
 
 /// The machine's state, guarded by its mutex.
-pub struct Inner {
+pub struct MachineState {
     /// The file system.
     pub image: Image,
     /// The committed contents of each store.
     pub stores: Stores,
-    pub trouble: ActiveFaults,
-    pub dice: Dice,
+    pub faults: ActiveFaults,
+    pub rngs: MachineRngs,
     pub trace: Trace,
     /// Records what clients observed, and the store size at the time.
     pub recorder: Recorder,
     pub counts: Counts,
     /// The current incarnation number. Calls from an earlier incarnation never return.
-    life: u64,
-    point: Option<CrashPoint>,
+    incarnation: u64,
+    crash_point: Option<CrashPoint>,
     /// The crash point for the next incarnation. Its call number is relative to the preceding crash.
-    next_point: Option<CrashPoint>,
+    next_crash_point: Option<CrashPoint>,
     process: Option<Process>,
     /// Number of injected I/O errors that this incarnation has hit. After one, it may exit with a fault.
-    excuses: u64,
+    io_errors: u64,
 }
 
 /// The running member's process.
 struct Process {
     node: NodeId,
-    signals: Signals,
+    on_sigterm: SigtermAction,
 }
 
 /// How a process reacts to SIGTERM.
-enum Signals {
+enum SigtermAction {
     /// The process dies immediately.
     Kill,
     /// Dropping the sender notifies the member.
-    Tell { _told: oneshot::Sender<()> },
+    Notify { _sender: oneshot::Sender<()> },
     /// The member is already shutting down.
     Ignore,
 }
@@ -175,21 +177,21 @@ pub struct Counts {
     calls: u64,
     handles: u64,
     /// The largest number of MVCC history rows fetched in a single read.
-    pub rows_at_once: usize,
+    pub max_rows_per_read: usize,
 }
 
 /// The machine's random number generators.
-pub struct Dice {
+pub struct MachineRngs {
     /// Determines call latencies.
     pub delays: Entropy,
     /// Determines what survives a power cut or a failed sync. It is separate so that a crash does not affect anything
     /// before it.
-    pub fate: Entropy,
+    pub data_loss: Entropy,
 }
 
 /// One process lifetime of a member on the machine. Its disk and store are opened with this handle.
 #[derive(Clone)]
-pub struct Life {
+pub struct Incarnation {
     machine: Machine,
     number: u64,
 }
@@ -197,104 +199,104 @@ pub struct Life {
 impl Machine {
     /// A machine with an empty disk. `seed` determines the latencies, and the second seed the data loss.
     #[must_use]
-    pub fn new(seed: u64, fate: u64, trace: Trace, recorder: Recorder) -> Self {
-        let inner = Inner {
+    pub fn new(seed: u64, data_loss_seed: u64, trace: Trace, recorder: Recorder) -> Self {
+        let inner = MachineState {
             image: Image::default(),
             stores: Stores::default(),
-            trouble: ActiveFaults::default(),
-            dice: Dice { delays: Entropy::seeded(seed), fate: Entropy::seeded(fate) },
+            faults: ActiveFaults::default(),
+            rngs: MachineRngs { delays: Entropy::seeded(seed), data_loss: Entropy::seeded(data_loss_seed) },
             trace,
             recorder,
             counts: Counts::default(),
-            life: 0,
-            point: None,
-            next_point: None,
+            incarnation: 0,
+            crash_point: None,
+            next_crash_point: None,
             process: None,
-            excuses: 0,
+            io_errors: 0,
         };
         Self { inner: Arc::new(Mutex::new(inner)), crashed: Arc::new(Notify::new()) }
     }
 
     /// Locks the machine's state, for access between two simulation steps.
-    pub fn look(&self) -> MutexGuard<'_, Inner> {
+    pub fn lock(&self) -> MutexGuard<'_, MachineState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a new incarnation on `node`.
     #[must_use]
-    pub fn begin_life(&self, node: NodeId) -> Life {
-        let mut inner = self.look();
-        inner.life += 1;
-        inner.process = Some(Process { node, signals: Signals::Kill });
-        inner.excuses = 0;
-        let number = inner.life;
+    pub fn begin_incarnation(&self, node: NodeId) -> Incarnation {
+        let mut inner = self.lock();
+        inner.incarnation += 1;
+        inner.process = Some(Process { node, on_sigterm: SigtermAction::Kill });
+        inner.io_errors = 0;
+        let number = inner.incarnation;
         drop(inner);
-        Life { machine: self.clone(), number }
+        Incarnation { machine: self.clone(), number }
     }
 
     /// Number of calls so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
-        self.look().counts.calls
+        self.lock().counts.calls
     }
 
     /// Whether this incarnation has hit an injected I/O error, which permits it to exit with a fault.
     #[must_use]
-    pub fn has_excuse(&self) -> bool {
-        self.look().excuses > 0
+    pub fn has_hit_io_error(&self) -> bool {
+        self.lock().io_errors > 0
     }
 
     /// Sets or clears the next crash point.
     pub fn crash_at(&self, point: Option<CrashPoint>) {
-        self.look().point = point;
+        self.lock().crash_point = point;
     }
 
     /// Clears all active faults and the pending crash point.
-    pub fn relieve(&self) {
-        let mut inner = self.look();
-        (inner.trouble, inner.point) = (ActiveFaults::default(), None);
+    pub fn clear_faults(&self) {
+        let mut inner = self.lock();
+        (inner.faults, inner.crash_point) = (ActiveFaults::default(), None);
     }
 
     /// Whether a crash point is set and has not been reached yet.
     #[must_use]
-    pub fn awaits_crash(&self) -> bool {
-        self.look().point.is_some()
+    pub fn has_pending_crash(&self) -> bool {
+        self.lock().crash_point.is_some()
     }
 
     /// Sets the crash point that follows the next crash. Its call number is relative to that crash.
     pub fn crash_again_at(&self, point: Option<CrashPoint>) {
-        self.look().next_point = point;
+        self.lock().next_crash_point = point;
     }
 
     /// Crashes the member now, if it is running.
     pub fn crash(&self, crash: Crash) {
-        self.strike(crash);
+        self.try_crash(crash);
     }
 
     /// Crashes the member now, and returns whether it was running.
-    pub(crate) fn strike(&self, crash: Crash) -> bool {
-        let mut inner = self.look();
+    pub(crate) fn try_crash(&self, crash: Crash) -> bool {
+        let mut inner = self.lock();
         let Some(process) = &mut inner.process else { return false };
         let node = process.node;
-        let is_over = crash != Crash::Stop || matches!(process.signals, Signals::Kill);
+        let exits_immediately = crash != Crash::Stop || matches!(process.on_sigterm, SigtermAction::Kill);
         let calls = inner.counts.calls;
-        inner.point = inner.next_point.take().map(|point| match point.at {
-            At::Call(call) => CrashPoint { at: At::Call(calls + call), ..point },
+        inner.crash_point = inner.next_crash_point.take().map(|point| match point.at {
+            CrashTrigger::Call(call) => CrashPoint { at: CrashTrigger::Call(calls + call), ..point },
             _ => point,
         });
-        inner.trace.line(|| format!("crash: {crash:?}"));
-        if !is_over {
-            inner.trace.show(|| TraceEvent::Note("told to end".to_owned()));
-            inner.begin_end();
+        inner.trace.log(|| format!("crash: {crash:?}"));
+        if !exits_immediately {
+            inner.trace.record_event(|| TraceEvent::Note("SIGTERM".to_owned()));
+            inner.begin_shutdown();
             return true;
         }
         inner.process = None;
-        inner.life += 1;
+        inner.incarnation += 1;
         match crash {
             Crash::Stop | Crash::Kill => inner.image.end_process(),
             Crash::PowerCut => {
-                let Inner { image, dice, .. } = &mut *inner;
-                image.cut_power(&mut dice.fate);
+                let MachineState { image, rngs, .. } = &mut *inner;
+                image.cut_power(&mut rngs.data_loss);
             }
         }
         drop(inner);
@@ -305,26 +307,26 @@ impl Machine {
 
     /// Replaces the machine with one that has an empty disk. The member must be down.
     pub fn replace(&self) {
-        let mut inner = self.look();
-        assert!(inner.process.is_none(), "nobody lives here");
-        inner.trace.line(|| "replaced".to_owned());
+        let mut inner = self.lock();
+        assert!(inner.process.is_none(), "the member must be down");
+        inner.trace.log(|| "replaced".to_owned());
         (inner.image, inner.stores) = (Image::default(), Stores::default());
-        (inner.trouble.failing, inner.trouble.room) = (Failing::default(), None);
+        (inner.faults.pending_errors, inner.faults.capacity) = (PendingErrors::default(), None);
     }
 
     /// Records that the member exited on its own, which releases its file locks.
     pub fn end_process(&self) {
-        let mut inner = self.look();
+        let mut inner = self.lock();
         if inner.process.take().is_some() {
-            inner.life += 1;
+            inner.incarnation += 1;
             inner.image.end_process();
         }
     }
 
     /// Whether the running member is shutting down.
     #[must_use]
-    pub fn is_ending(&self) -> bool {
-        matches!(self.look().process, Some(Process { signals: Signals::Ignore, .. }))
+    pub fn is_shutting_down(&self) -> bool {
+        matches!(self.lock().process, Some(Process { on_sigterm: SigtermAction::Ignore, .. }))
     }
 
     /// Waits for the next crash.
@@ -333,7 +335,7 @@ impl Machine {
     }
 }
 
-impl Inner {
+impl MachineState {
     /// The store's tables as the next start will find them.
     #[must_use]
     pub fn tables(&self) -> &Tables {
@@ -351,133 +353,140 @@ impl Inner {
     }
 
     /// Marks the member as shutting down, and notifies it if it was waiting for the signal.
-    fn begin_end(&mut self) {
+    fn begin_shutdown(&mut self) {
         if let Some(process) = &mut self.process {
-            process.signals = Signals::Ignore;
+            process.on_sigterm = SigtermAction::Ignore;
         }
     }
 
     /// Records that the member hit an injected I/O error.
-    pub fn excuse(&mut self) {
-        self.excuses += 1;
+    pub fn record_io_error(&mut self) {
+        self.io_errors += 1;
     }
 
     /// Whether the next call of a kind must fail. If so, consumes one pending error and records it.
-    pub fn fails(&mut self, kind: impl FnOnce(&mut Failing) -> &mut u64) -> bool {
-        let left = kind(&mut self.trouble.failing);
-        if *left == 0 {
+    pub fn should_fail(&mut self, kind: impl FnOnce(&mut PendingErrors) -> &mut u64) -> bool {
+        let remaining = kind(&mut self.faults.pending_errors);
+        if *remaining == 0 {
             return false;
         }
-        *left -= 1;
-        self.excuse();
-        self.trace.line(|| "it failed".to_owned());
+        *remaining -= 1;
+        self.record_io_error();
+        self.trace.log(|| "it failed".to_owned());
         true
     }
 
-    /// Returns a disk-full error unless files can grow by `more` bytes. Unlike a failed sync, this error does not
-    /// permit the member to exit.
-    pub fn check_file_room(&self, more: u64) -> io::Result<()> {
-        let is_full = self.trouble.room.is_some_and(|room| room < self.image.used_bytes() + more);
+    /// Returns a disk-full error unless files can grow by `extra_bytes` bytes. Unlike a failed sync, this error does
+    /// not permit the member to exit.
+    pub fn check_file_space(&self, extra_bytes: u64) -> io::Result<()> {
+        let is_full = self.faults.capacity.is_some_and(|capacity| capacity < self.image.used_bytes() + extra_bytes);
         if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    /// Returns a disk-full error unless the store has free pages or can grow by `more` bytes.
-    pub fn check_room(&self, more: u64) -> io::Result<()> {
-        if self.trouble.has_free_pages { Ok(()) } else { self.check_file_room(more) }
+    /// Returns a disk-full error unless the store has free pages or can grow by `extra_bytes` bytes.
+    pub fn check_store_space(&self, extra_bytes: u64) -> io::Result<()> {
+        if self.faults.has_free_pages { Ok(()) } else { self.check_file_space(extra_bytes) }
     }
 
     /// Returns a disk-full error if there is no space for a new directory entry among the WAL segments or `.snap`
     /// files.
-    pub fn check_room_for_name(&self, path: &Path) -> io::Result<()> {
+    pub fn check_dir_entry_space(&self, path: &Path) -> io::Result<()> {
         const ENTRY_BYTES: u64 = 4_096;
         let is_affected = path.parent().is_some_and(|parent| parent.ends_with("wal") || parent.ends_with("snap"));
-        if self.trouble.names_need_room && is_affected { self.check_file_room(ENTRY_BYTES) } else { Ok(()) }
+        if self.faults.dir_entries_need_space && is_affected { self.check_file_space(ENTRY_BYTES) } else { Ok(()) }
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Performs one call: numbers it, delays it and applies its effect. A matching crash point fires before or after.
-    pub async fn call<T>(&self, work: Work, name: impl FnOnce() -> String, effect: impl FnOnce(&mut Inner) -> T) -> T {
-        let Some((number, millis)) = self.take_number(work, name) else { return std::future::pending().await };
-        self.crash_if(work, number, Side::Before).await;
+    pub async fn call<T>(
+        &self,
+        kind: CallKind,
+        description: impl FnOnce() -> String,
+        effect: impl FnOnce(&mut MachineState) -> T,
+    ) -> T {
+        let Some((number, millis)) = self.begin_call(kind, description) else { return std::future::pending().await };
+        self.maybe_crash(kind, number, Side::Before).await;
         if millis > 0 {
             tokio::time::sleep(Duration::from_millis(millis)).await;
         }
         let Some(value) = self.while_alive(effect) else { return std::future::pending().await };
-        self.crash_if(work, number, Side::After).await;
+        self.maybe_crash(kind, number, Side::After).await;
         value
     }
 
     /// Like [`Self::call`], for a sync, which covers only the state at its start. `before` captures that state.
     pub async fn sync<M, T>(
         &self,
-        name: impl FnOnce() -> String,
-        before: impl FnOnce(&mut Inner) -> M,
-        effect: impl FnOnce(&mut Inner, M) -> T,
+        description: impl FnOnce() -> String,
+        before: impl FnOnce(&mut MachineState) -> M,
+        effect: impl FnOnce(&mut MachineState, M) -> T,
     ) -> T {
-        let Some(mark) = self.while_alive(before) else { return std::future::pending().await };
-        self.call(Work::Sync, name, |inner| effect(inner, mark)).await
+        let Some(sync_point) = self.while_alive(before) else { return std::future::pending().await };
+        self.call(CallKind::Sync, description, |inner| effect(inner, sync_point)).await
     }
 
     /// Enables graceful shutdown once the member has booted. The receiver resolves on SIGTERM.
     #[must_use]
-    pub fn hear_signals(&self) -> oneshot::Receiver<()> {
-        let (tell, told) = oneshot::channel();
+    pub fn install_signal_handler(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
         self.while_alive(|inner| {
             if let Some(process) = &mut inner.process {
-                process.signals = Signals::Tell { _told: tell };
+                process.on_sigterm = SigtermAction::Notify { _sender: sender };
             }
         });
-        told
+        receiver
     }
 
     /// Marks the member as shutting down, for any reason.
-    pub fn begin_end(&self) {
-        self.while_alive(Inner::begin_end);
+    pub fn begin_shutdown(&self) {
+        self.while_alive(MachineState::begin_shutdown);
     }
 
-    fn while_alive<T>(&self, effect: impl FnOnce(&mut Inner) -> T) -> Option<T> {
-        let mut inner = self.machine.look();
-        if inner.life == self.number { Some(effect(&mut inner)) } else { None }
+    fn while_alive<T>(&self, effect: impl FnOnce(&mut MachineState) -> T) -> Option<T> {
+        let mut inner = self.machine.lock();
+        if inner.incarnation == self.number { Some(effect(&mut inner)) } else { None }
     }
 
     /// Locks the machine's state without a numbered call, for operations that must not wait.
-    pub fn peek(&self) -> MutexGuard<'_, Inner> {
-        self.machine.look()
+    pub fn lock_machine(&self) -> MutexGuard<'_, MachineState> {
+        self.machine.lock()
     }
 
     /// Whether this incarnation is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.machine.look().life == self.number
+        self.machine.lock().incarnation == self.number
     }
 
     /// Returns the next call's sequence number and latency in milliseconds, or `None` if this incarnation has ended.
-    fn take_number(&self, work: Work, name: impl FnOnce() -> String) -> Option<(u64, u64)> {
+    fn begin_call(&self, kind: CallKind, description: impl FnOnce() -> String) -> Option<(u64, u64)> {
         self.while_alive(|inner| {
             inner.counts.calls += 1;
             let number = inner.counts.calls;
-            let slow = inner.trouble.slow_millis;
-            let millis = match work {
-                Work::Sync | Work::Rename | Work::Receive | Work::Install => inner.dice.delays.draw(0, 1 + 4 * slow),
-                Work::Commit => inner.dice.delays.draw(0, 1 + 4 * slow + inner.trouble.slow_commit_millis),
-                Work::Read | Work::Write if slow > 0 => inner.dice.delays.draw(0, slow),
-                Work::Read | Work::Write => 0,
+            let slow = inner.faults.slow_millis;
+            let millis = match kind {
+                CallKind::Sync | CallKind::Rename | CallKind::Receive | CallKind::Install => {
+                    inner.rngs.delays.draw(0, 1 + 4 * slow)
+                }
+                CallKind::Commit => inner.rngs.delays.draw(0, 1 + 4 * slow + inner.faults.slow_commit_millis),
+                CallKind::Read | CallKind::Write if slow > 0 => inner.rngs.delays.draw(0, slow),
+                CallKind::Read | CallKind::Write => 0,
             };
-            inner.trace.note(&[number, work as u64, millis], || format!("call {number}: {}", name()));
+            inner.trace.log_values(&[number, kind as u64, millis], || format!("call {number}: {}", description()));
             (number, millis)
         })
     }
 
-    async fn crash_if(&self, work: Work, number: u64, side: Side) {
-        let point = self.machine.look().point;
-        let is_here = |at: At| match at {
-            At::Call(call) => call == number,
-            At::Rename => matches!(work, Work::Rename | Work::Receive | Work::Install),
-            At::Received => work == Work::Receive,
-            At::Installed => work == Work::Install,
+    async fn maybe_crash(&self, kind: CallKind, number: u64, side: Side) {
+        let point = self.machine.lock().crash_point;
+        let is_triggered = |at: CrashTrigger| match at {
+            CrashTrigger::Call(call) => call == number,
+            CrashTrigger::Rename => matches!(kind, CallKind::Rename | CallKind::Receive | CallKind::Install),
+            CrashTrigger::SnapshotReceive => kind == CallKind::Receive,
+            CrashTrigger::SnapshotInstall => kind == CallKind::Install,
         };
-        if let Some(point) = point.filter(|point| is_here(point.at) && point.side == side) {
+        if let Some(point) = point.filter(|point| is_triggered(point.at) && point.side == side) {
             self.machine.crash(point.crash);
             if !self.is_alive() {
                 std::future::pending().await

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::store::SimBackend;
 
 /// The request metadata key that holds a stream's gate ID.
-pub const GATE: &str = "sim-gate";
+pub const GATE_METADATA_KEY: &str = "sim-gate";
 
 /// The gates of all streams in a run. Clones share the same gates.
 #[derive(Clone, Default)]
@@ -29,7 +29,7 @@ pub struct ReadGates {
 #[derive(Default)]
 struct Gate {
     credits: u64,
-    waiting: Option<Waker>,
+    waker: Option<Waker>,
 }
 
 impl ReadGates {
@@ -37,34 +37,34 @@ impl ReadGates {
     #[must_use]
     pub fn open(&self, credits: u64) -> u64 {
         let mut gates = self.lock();
-        let number = gates.keys().next_back().map_or(1, |last| last + 1);
-        gates.insert(number, Gate { credits, waiting: None });
-        number
+        let gate_id = gates.keys().next_back().map_or(1, |last| last + 1);
+        gates.insert(gate_id, Gate { credits, waker: None });
+        gate_id
     }
 
     /// Returns a credit after the client has read a message.
-    pub fn give(&self, number: u64) {
-        let waiting = self.lock().get_mut(&number).and_then(|gate| {
+    pub fn return_credit(&self, gate_id: u64) {
+        let waker = self.lock().get_mut(&gate_id).and_then(|gate| {
             gate.credits += 1;
-            gate.waiting.take()
+            gate.waker.take()
         });
-        if let Some(waiting) = waiting {
-            waiting.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
-    fn poll_take(&self, number: u64, context: &Context<'_>) -> Poll<()> {
+    fn poll_credit(&self, gate_id: u64, context: &Context<'_>) -> Poll<()> {
         let mut gates = self.lock();
-        let Some(gate) = gates.get_mut(&number) else { return Poll::Ready(()) };
+        let Some(gate) = gates.get_mut(&gate_id) else { return Poll::Ready(()) };
         if gate.credits == 0 {
-            gate.waiting = Some(context.waker().clone());
+            gate.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
         Poll::Ready(())
     }
 
-    fn took(&self, number: u64) {
-        if let Some(gate) = self.lock().get_mut(&number) {
+    fn consume_credit(&self, gate_id: u64) {
+        if let Some(gate) = self.lock().get_mut(&gate_id) {
             gate.credits -= 1;
         }
     }
@@ -92,11 +92,15 @@ impl Watch for GatedWatch {
     type WatchStream = GatedResponses;
 
     async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<Response<GatedResponses>, Status> {
-        let number = request.metadata().get(GATE).and_then(|number| number.to_str().ok()?.parse().ok()).unwrap_or(0);
+        let gate_id = request
+            .metadata()
+            .get(GATE_METADATA_KEY)
+            .and_then(|gate_id| gate_id.to_str().ok()?.parse().ok())
+            .unwrap_or(0);
         let gates = self.gates.clone();
         let response = self.inner.watch(request).await?;
         let service = Arc::clone(&self.inner);
-        Ok(response.map(|inner| GatedResponses { inner, gates, number, _service: service }))
+        Ok(response.map(|inner| GatedResponses { inner, gates, gate_id, _service: service }))
     }
 }
 
@@ -104,7 +108,7 @@ impl Watch for GatedWatch {
 pub struct GatedResponses {
     inner: Responses<SimBackend>,
     gates: ReadGates,
-    number: u64,
+    gate_id: u64,
     /// Keeps the service alive for the lifetime of the stream.
     _service: Arc<WatchService<SimBackend>>,
 }
@@ -113,9 +117,9 @@ impl Stream for GatedResponses {
     type Item = Result<pb::WatchResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        std::task::ready!(self.gates.poll_take(self.number, context));
+        std::task::ready!(self.gates.poll_credit(self.gate_id, context));
         let next = std::task::ready!(Pin::new(&mut self.inner).poll_next(context));
-        self.gates.took(self.number);
+        self.gates.consume_credit(self.gate_id);
         Poll::Ready(next)
     }
 }

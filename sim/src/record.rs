@@ -14,14 +14,14 @@ use madsim::time::TimeHandle;
 use tonic::Code;
 
 use crate::check::durability::revision_of;
-use crate::check::rights::Claim;
+use crate::check::permissions::AuthObservation;
 use crate::lease_writes::LeaseWrite;
 use crate::leases::now;
 use crate::timeline::{Timeline, TimelineEntry, TraceEvent};
 
 /// A client request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
+pub enum KvRequest {
     Put(pb::PutRequest),
     Range(pb::RangeRequest),
     /// A streamed range.
@@ -35,9 +35,9 @@ pub enum Ask {
 /// The error for a request that the store has no space for. Under a quota, the request may still have been applied.
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// A successful response to an [`Ask`].
+/// A successful response to an [`KvRequest`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum KvResponse {
     Put(pb::PutResponse),
     /// A range response, or the merged chunks of a streamed range.
     Range(pb::RangeResponse),
@@ -47,7 +47,7 @@ pub enum Answer {
     Compact(pb::CompactionResponse),
 }
 
-impl Ask {
+impl KvRequest {
     /// A checksum of the request, for the trace hash.
     #[must_use]
     pub fn digest(&self) -> u64 {
@@ -62,7 +62,7 @@ impl Ask {
     }
 }
 
-impl Answer {
+impl KvResponse {
     /// A checksum of the response, for the trace hash.
     #[must_use]
     pub fn digest(&self) -> u64 {
@@ -104,7 +104,7 @@ impl Answer {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     /// The request succeeded.
-    Answered(Answer),
+    Success(KvResponse),
     /// Failed with an error that every member would return. Nothing was changed.
     Rejected(Code, String),
     /// Refused before it was proposed. Nothing was changed.
@@ -118,7 +118,7 @@ impl Outcome {
     #[must_use]
     pub fn digest(&self) -> u64 {
         match self {
-            Self::Answered(answer) => answer.digest(),
+            Self::Success(response) => response.digest(),
             Self::Rejected(_, text) | Self::Refused(text) | Self::Uncertain(text) => {
                 1 << 32 | u64::from(crc32c::crc32c(text.as_bytes()))
             }
@@ -130,39 +130,48 @@ impl Outcome {
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub client: u64,
-    pub ask: Ask,
+    pub request: KvRequest,
     /// Event number of the invocation.
     pub invoked: u64,
     /// Event number of the completion.
     pub completed: u64,
     /// Index of the member that the request was last sent to.
-    pub place: usize,
+    pub member_index: usize,
     pub outcome: Outcome,
     /// Virtual time at which the request was sent.
     pub sent: Duration,
-    pub took: Duration,
+    pub latency: Duration,
 }
 
 impl Operation {
     /// Creates an operation of client 0 with zero latency, for testing oracles.
     #[must_use]
-    pub const fn told(ask: Ask, (invoked, completed): (u64, u64), outcome: Outcome) -> Self {
-        Self { client: 0, ask, invoked, completed, place: 0, outcome, sent: Duration::ZERO, took: Duration::ZERO }
+    pub const fn for_test(request: KvRequest, (invoked, completed): (u64, u64), outcome: Outcome) -> Self {
+        Self {
+            client: 0,
+            request,
+            invoked,
+            completed,
+            member_index: 0,
+            outcome,
+            sent: Duration::ZERO,
+            latency: Duration::ZERO,
+        }
     }
 
     /// The revision of the response, or 1 if the operation did not succeed.
     #[must_use]
     pub fn revision(&self) -> i64 {
         match &self.outcome {
-            Outcome::Answered(answer) => revision_of(answer),
+            Outcome::Success(response) => revision_of(response),
             _ => 1,
         }
     }
 
     /// The compaction revision, if this is a successful compaction.
-    const fn compacted(&self) -> Option<i64> {
-        match (&self.ask, &self.outcome) {
-            (Ask::Compact(request), Outcome::Answered(_)) => Some(request.revision),
+    const fn compaction_revision(&self) -> Option<i64> {
+        match (&self.request, &self.outcome) {
+            (KvRequest::Compact(request), Outcome::Success(_)) => Some(request.revision),
             _ => None,
         }
     }
@@ -176,14 +185,14 @@ pub struct History {
     /// Lease grants and revokes, in completion order.
     pub lease_writes: Vec<LeaseWrite>,
     /// Store size measurements, in order.
-    pub sizes: Vec<Sized>,
+    pub sizes: Vec<SizeSample>,
     /// Revisions of the members' periodic auto-compactions, set once the log has been read. Their timing is not
     /// recorded.
-    pub unasked: Option<Vec<i64>>,
+    pub auto_compactions: Option<Vec<i64>>,
     /// Results of requests that need a permission, from clients outside the KV workload.
-    pub claims: Vec<Claim>,
+    pub claims: Vec<AuthObservation>,
     /// Each process start, as (member index, event number).
-    lives: Vec<(usize, u64)>,
+    incarnations: Vec<(usize, u64)>,
     /// Send time of each in-flight operation, by event number.
     sent: BTreeMap<u64, Duration>,
     events: u64,
@@ -210,35 +219,39 @@ impl History {
     }
 
     /// Records that a member's process started after `events` events.
-    pub fn begin_life(&mut self, place: usize, events: u64) {
-        self.lives.push((place, events));
+    pub fn begin_incarnation(&mut self, member_index: usize, events: u64) {
+        self.incarnations.push((member_index, events));
     }
 
     /// The event number at which the member's process that was current at `event` started.
     #[must_use]
-    pub fn life_at(&self, place: usize, event: u64) -> u64 {
-        let lives = self.lives.iter().filter(|life| life.0 == place && life.1 < event);
-        lives.map(|life| life.1).max().unwrap_or(0)
+    pub fn incarnation_at(&self, member_index: usize, event: u64) -> u64 {
+        let incarnations =
+            self.incarnations.iter().filter(|incarnation| incarnation.0 == member_index && incarnation.1 < event);
+        incarnations.map(|incarnation| incarnation.1).max().unwrap_or(0)
     }
 
     /// The event number at which the member's latest process started.
     #[must_use]
-    pub fn begin_of_life(&self, place: usize) -> u64 {
-        self.lives.iter().rfind(|life| life.0 == place).map_or(0, |life| life.1)
+    pub fn latest_incarnation(&self, member_index: usize) -> u64 {
+        self.incarnations
+            .iter()
+            .rfind(|incarnation| incarnation.0 == member_index)
+            .map_or(0, |incarnation| incarnation.1)
     }
 }
 
 /// One measurement of a store's size.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Sized {
+pub struct SizeSample {
     /// Event number of the measurement.
     pub event: u64,
     /// The store's applied index at that time.
     pub applied: u64,
     pub bytes: u64,
-    pub place: usize,
+    pub member_index: usize,
     /// Event number at which the member was first seen using this size.
-    pub told: Option<u64>,
+    pub observed: Option<u64>,
 }
 
 /// A handle to the history, shared by clients and machines.
@@ -246,14 +259,14 @@ pub struct Sized {
 pub struct Recorder {
     history: Arc<Mutex<History>>,
     /// The owning member, if this is a machine's recorder.
-    place: usize,
+    member_index: usize,
 }
 
 impl Recorder {
     /// Returns a handle to the same history for a member's machine.
     #[must_use]
-    pub fn of_member(&self, place: usize) -> Self {
-        Self { history: Arc::clone(&self.history), place }
+    pub fn for_member(&self, member_index: usize) -> Self {
+        Self { history: Arc::clone(&self.history), member_index }
     }
 
     /// Records an invocation and returns its event number.
@@ -267,58 +280,68 @@ impl Recorder {
     }
 
     /// Records the completion of an operation, with the member that it was last sent to.
-    pub fn end(&self, (client, place): (u64, usize), ask: Ask, invoked: u64, outcome: Outcome) {
+    pub fn end(&self, (client, member_index): (u64, usize), request: KvRequest, invoked: u64, outcome: Outcome) {
         let mut history = self.lock();
         history.events += 1;
         let completed = history.events;
-        let ended = now();
-        let sent = history.sent.remove(&invoked).unwrap_or(ended);
-        let took = ended.saturating_sub(sent);
-        history.operations.push(Operation { client, ask, invoked, completed, place, outcome, sent, took });
+        let completed_at = now();
+        let sent = history.sent.remove(&invoked).unwrap_or(completed_at);
+        let latency = completed_at.saturating_sub(sent);
+        history.operations.push(Operation {
+            client,
+            request,
+            invoked,
+            completed,
+            member_index,
+            outcome,
+            sent,
+            latency,
+        });
     }
 
     /// Records that a request that needs a permission was allowed or denied.
-    pub fn claim(&self, claim: Claim) {
+    pub fn claim(&self, claim: AuthObservation) {
         self.lock().claims.push(claim);
     }
 
     /// Records that this machine's member process started.
-    pub fn begin_life(&self) {
+    pub fn begin_incarnation(&self) {
         let mut history = self.lock();
         let event = history.events;
-        history.begin_life(self.place, event);
+        history.begin_incarnation(self.member_index, event);
     }
 
     /// Records a measurement of the store's size.
-    pub fn size(&self, applied: u64, bytes: u64) {
+    pub fn record_size(&self, applied: u64, bytes: u64) {
         let mut history = self.lock();
         history.events += 1;
         let event = history.events;
-        history.sizes.push(Sized { event, applied, bytes, place: self.place, told: None });
+        history.sizes.push(SizeSample { event, applied, bytes, member_index: self.member_index, observed: None });
     }
 
     /// Records that the member is using this store size, if it matches the latest measurement.
-    pub fn told(&self, bytes: u64) {
+    pub fn observe_size(&self, bytes: u64) {
         let mut history = self.lock();
         let event = history.events + 1;
-        let last = history.sizes.iter_mut().rfind(|sized| sized.place == self.place);
-        if let Some(last) = last.filter(|last| last.told.is_none() && last.bytes == bytes) {
-            last.told = Some(event);
+        let last = history.sizes.iter_mut().rfind(|sample| sample.member_index == self.member_index);
+        if let Some(last) = last.filter(|last| last.observed.is_none() && last.bytes == bytes) {
+            last.observed = Some(event);
             history.events = event;
         }
     }
 
     /// Takes the revisions of all compactions in the log, and records those that no client requested as
     /// auto-compactions.
-    pub fn compacted(&self, logged: &[i64]) {
+    pub fn record_compactions(&self, logged: &[i64]) {
         let mut history = self.lock();
-        let asked: BTreeSet<i64> = history.operations.iter().filter_map(Operation::compacted).collect();
-        history.unasked = Some(logged.iter().copied().filter(|revision| !asked.contains(revision)).collect());
+        let requested: BTreeSet<i64> = history.operations.iter().filter_map(Operation::compaction_revision).collect();
+        history.auto_compactions =
+            Some(logged.iter().copied().filter(|revision| !requested.contains(revision)).collect());
     }
 
     /// The number of completed operations.
     #[must_use]
-    pub fn ended(&self) -> usize {
+    pub fn completed_count(&self) -> usize {
         self.lock().operations.len()
     }
 
@@ -340,29 +363,30 @@ impl Recorder {
 
 /// The responses that one watcher received on one stream.
 #[derive(Clone, Debug)]
-pub struct Watched {
+pub struct WatcherHistory {
     pub client: u64,
     /// The member on which the watcher was created.
     pub member: MemberId,
     pub request: pb::WatchCreateRequest,
     /// Virtual time of creation.
-    pub begun: Duration,
+    pub created_at: Duration,
     /// The store's revision at creation.
-    pub created: i64,
+    pub created_revision: i64,
     /// All later responses, in order: events, progress notifications and the cancellation.
     pub responses: Vec<pb::WatchResponse>,
     /// Virtual arrival time of each response.
     pub times: Vec<Duration>,
 }
 
-impl Watched {
+impl WatcherHistory {
     /// Starts the history of a watcher from its creation response.
     #[must_use]
     pub fn new(client: u64, request: pb::WatchCreateRequest, response: &pb::WatchResponse) -> Self {
-        let (created, member) = response.header.as_ref().map_or((0, 0), |header| (header.revision, header.member_id));
-        let begun = Duration::from_nanos(nanos());
+        let (created_revision, member) =
+            response.header.as_ref().map_or((0, 0), |header| (header.revision, header.member_id));
+        let created_at = Duration::from_nanos(nanos());
         let (responses, times) = (Vec::new(), Vec::new());
-        Self { client, member: MemberId(member), request, begun, created, responses, times }
+        Self { client, member: MemberId(member), request, created_at, created_revision, responses, times }
     }
 
     /// Records a response and its arrival time.
@@ -373,19 +397,19 @@ impl Watched {
 
     /// The watcher's effective start revision.
     #[must_use]
-    pub fn first(&self) -> i64 {
-        if self.request.start_revision == 0 { self.created + 1 } else { self.request.start_revision }
+    pub fn start_revision(&self) -> i64 {
+        if self.request.start_revision == 0 { self.created_revision + 1 } else { self.request.start_revision }
     }
 
     /// The first revision that the watcher has not received, as far as a client can know.
     #[must_use]
-    pub fn next(&self) -> i64 {
-        let told = |response: &pb::WatchResponse| match response.events.last() {
+    pub fn next_revision(&self) -> i64 {
+        let last_revision = |response: &pb::WatchResponse| match response.events.last() {
             _ if response.fragment || response.canceled => 0,
             Some(event) => event.kv.as_ref().map_or(0, |kv| kv.mod_revision),
             None => response.header.as_ref().map_or(0, |header| header.revision),
         };
-        self.responses.iter().map(told).max().map_or(0, |told| told + 1).max(self.first())
+        self.responses.iter().map(last_revision).max().map_or(0, |revision| revision + 1).max(self.start_revision())
     }
 }
 
@@ -393,52 +417,52 @@ impl Watched {
 #[derive(Debug, Default)]
 pub struct WatchRecord {
     /// One entry per watcher and stream.
-    pub all: Vec<Watched>,
+    pub watchers: Vec<WatcherHistory>,
     /// The clients that have finished, and whether each had received every event.
-    pub ended: BTreeMap<u64, bool>,
+    pub finished: BTreeMap<u64, bool>,
 }
 
 /// A handle to the watch record, shared by all watch clients.
 #[derive(Clone, Default)]
-pub struct Watches {
+pub struct WatchRecorder {
     record: Arc<Mutex<WatchRecord>>,
 }
 
-impl Watches {
+impl WatchRecorder {
     /// Locks and returns the record.
     pub fn record(&self) -> std::sync::MutexGuard<'_, WatchRecord> {
-        self.record.lock().expect("a panic ends the run")
+        self.record.lock().expect("watch record lock poisoned")
     }
 
     /// Registers a new watcher and returns its index.
     #[must_use]
-    pub fn begin(&self, watched: Watched) -> usize {
+    pub fn begin(&self, watcher: WatcherHistory) -> usize {
         let mut record = self.record();
-        record.all.push(watched);
-        record.all.len() - 1
+        record.watchers.push(watcher);
+        record.watchers.len() - 1
     }
 
     /// Records a response for a watcher.
-    pub fn add(&self, number: usize, response: &pb::WatchResponse) {
-        self.record().all[number].add(response);
+    pub fn add(&self, index: usize, response: &pb::WatchResponse) {
+        self.record().watchers[index].add(response);
     }
 
     /// The revision from which a watcher would resume.
     #[must_use]
-    pub fn next_of(&self, number: usize) -> Option<i64> {
-        self.record().all.get(number).map(Watched::next)
+    pub fn next_revision(&self, index: usize) -> Option<i64> {
+        self.record().watchers.get(index).map(WatcherHistory::next_revision)
     }
 
     /// Records that a client has finished.
-    pub fn end(&self, client: u64, has_seen: bool) {
-        self.record().ended.insert(client, has_seen);
+    pub fn end(&self, client: u64, is_caught_up: bool) {
+        self.record().finished.insert(client, is_caught_up);
     }
 }
 
 /// What happens to trace lines after they are hashed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Lines {
-    Forget,
+pub enum TraceOutput {
+    Discard,
     /// Print them to stdout.
     Print,
 }
@@ -447,69 +471,70 @@ pub enum Lines {
 #[derive(Clone)]
 pub struct Trace {
     hash: Arc<Mutex<u64>>,
-    lines: Lines,
+    output: TraceOutput,
     /// The member that this handle writes about, in multi-member runs.
     member: Option<usize>,
     /// The timeline for a diagram, if one was requested.
-    film: Option<Timeline>,
+    timeline: Option<Timeline>,
     /// The run's clock, once the run has started.
     clock: Arc<OnceLock<TimeHandle>>,
 }
 
-const FNV_START: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 impl Trace {
     #[must_use]
-    pub fn new(lines: Lines) -> Self {
-        let (hash, clock) = (Arc::new(Mutex::new(FNV_START)), Arc::default());
-        Self { hash, lines, member: None, film: None, clock }
+    pub fn new(output: TraceOutput) -> Self {
+        let (hash, clock) = (Arc::new(Mutex::new(FNV_OFFSET_BASIS)), Arc::default());
+        Self { hash, output, member: None, timeline: None, clock }
     }
 
     /// Creates an empty trace that also records a timeline.
     #[must_use]
-    pub fn filmed(film: Timeline) -> Self {
-        Self { film: Some(film), ..Self::new(Lines::Forget) }
+    pub fn with_timeline(timeline: Timeline) -> Self {
+        Self { timeline: Some(timeline), ..Self::new(TraceOutput::Discard) }
     }
 
     /// Returns a handle to the same trace that attributes its lines to one member.
     #[must_use]
-    pub fn of_member(&self, place: usize) -> Self {
-        Self { member: Some(place), ..self.clone() }
+    pub fn for_member(&self, member_index: usize) -> Self {
+        Self { member: Some(member_index), ..self.clone() }
     }
 
     /// Adds a line, stamped with the virtual time.
-    pub fn line(&self, text: impl FnOnce() -> String) {
+    pub fn log(&self, text: impl FnOnce() -> String) {
         let text = text();
-        self.show(|| TraceEvent::Note(text.clone()));
-        self.note(&[u64::from(crc32c::crc32c(text.as_bytes()))], || text);
+        self.record_event(|| TraceEvent::Note(text.clone()));
+        self.log_values(&[u64::from(crc32c::crc32c(text.as_bytes()))], || text);
     }
 
-    /// Adds a high-frequency line. Only `facts` are hashed, and the text is formatted only if it is printed.
-    pub fn note(&self, facts: &[u64], text: impl FnOnce() -> String) {
+    /// Adds a high-frequency line. Only `values` are hashed, and the text is formatted only if it is printed.
+    pub fn log_values(&self, values: &[u64], text: impl FnOnce() -> String) {
         let nanos = self.nanos();
-        let mut hash = self.hash.lock().expect("a panic ends the run");
-        let begun = self.member.map_or_else(|| mix(*hash, nanos), |place| mix(mix(*hash, nanos), place as u64));
-        *hash = facts.iter().fold(begun, |hash, fact| mix(hash, *fact));
-        if self.lines == Lines::Print {
+        let mut hash = self.hash.lock().expect("trace lock poisoned");
+        let stamped =
+            self.member.map_or_else(|| mix(*hash, nanos), |member_index| mix(mix(*hash, nanos), member_index as u64));
+        *hash = values.iter().fold(stamped, |hash, value| mix(hash, *value));
+        if self.output == TraceOutput::Print {
             let text = text();
             match self.member {
                 None => print(nanos, &text),
-                Some(place) => print(nanos, &format!("m{place} {text}")),
+                Some(member_index) => print(nanos, &format!("m{member_index} {text}")),
             }
         }
     }
 
     /// Adds a timeline event for this handle's member. The event is not hashed, and is built only if there is a
     /// timeline.
-    pub fn show(&self, scene: impl FnOnce() -> TraceEvent) {
-        self.show_at(self.member, scene);
+    pub fn record_event(&self, event: impl FnOnce() -> TraceEvent) {
+        self.record_event_for(self.member, event);
     }
 
     /// Adds a timeline event for the given member.
-    pub fn show_at(&self, place: Option<usize>, scene: impl FnOnce() -> TraceEvent) {
-        if let Some(film) = &self.film {
-            film.add(TimelineEntry { nanos: self.nanos(), place, scene: scene() });
+    pub fn record_event_for(&self, member_index: Option<usize>, event: impl FnOnce() -> TraceEvent) {
+        if let Some(timeline) = &self.timeline {
+            timeline.add(TimelineEntry { nanos: self.nanos(), member_index, event: event() });
         }
     }
 
@@ -520,33 +545,33 @@ impl Trace {
         {
             let _ = self.clock.set(clock);
         }
-        nanos_by(self.clock.get())
+        elapsed_nanos(self.clock.get())
     }
 
     /// The hash of all lines so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        *self.hash.lock().expect("a panic ends the run")
+        *self.hash.lock().expect("trace lock poisoned")
     }
 }
 
 /// Virtual nanoseconds since the start of the run, for callers without a trace.
 fn nanos() -> u64 {
-    nanos_by(TimeHandle::try_current().as_ref())
+    elapsed_nanos(TimeHandle::try_current().as_ref())
 }
 
-fn nanos_by(clock: Option<&TimeHandle>) -> u64 {
+fn elapsed_nanos(clock: Option<&TimeHandle>) -> u64 {
     u64::try_from(clock.map_or(0, |clock| clock.elapsed().as_nanos())).unwrap_or(u64::MAX)
 }
 
-#[expect(clippy::print_stdout, reason = "the caller asked for the trace")]
+#[expect(clippy::print_stdout, reason = "the caller requested trace output")]
 fn print(nanos: u64, text: &str) {
     println!("{:>6}.{:09} {text}", nanos / 1_000_000_000, nanos % 1_000_000_000);
 }
 
-const fn mix(hash: u64, fact: u64) -> u64 {
+const fn mix(hash: u64, value: u64) -> u64 {
     // Multiplication only propagates bits upward. The rotation brings the high bits back down.
-    (hash ^ fact).wrapping_mul(FNV_PRIME).rotate_left(29)
+    (hash ^ value).wrapping_mul(FNV_PRIME).rotate_left(29)
 }
 
 /// The CRC-32C of a message's encoding.

@@ -10,9 +10,9 @@ use madsim::net::Config as NetConfig;
 use madsim::runtime::Runtime;
 use madsim::task::JoinHandle;
 
-use crate::check::judge::judge;
+use crate::check::end_of_run::check_run;
 use crate::check::quiet_period::QuietPeriod;
-use crate::check::{Promise, Violation};
+use crate::check::{Invariant, Violation};
 use crate::clients::context::ClientContext;
 use crate::clients::start::Clients;
 use crate::cluster::members::Cluster;
@@ -20,7 +20,7 @@ use crate::fault_schedule::FaultSchedule;
 use crate::machine::Machine;
 use crate::mutants::Mutant;
 use crate::options::Options;
-use crate::record::{Lines, Recorder, Trace};
+use crate::record::{Recorder, Trace, TraceOutput};
 use crate::world::World;
 
 /// The result of a run.
@@ -38,36 +38,36 @@ pub struct Verdict {
 }
 
 /// XORed with a machine's seed to derive the seed for its crashes.
-pub(crate) const FATE: u64 = 0x6661_7465;
+pub(crate) const CRASH_SEED_SALT: u64 = 0x6661_7465;
 /// Virtual time after which a run is considered hung.
-const LIFETIME_MAX: Duration = Duration::from_secs(600);
+const TIME_LIMIT: Duration = Duration::from_secs(600);
 /// How long operations on a single member may remain uncertain after healing. Longer than any of them waits.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Runs a simulation with these options.
 #[must_use]
-pub fn run(options: &Options, mutant: Option<Mutant>, lines: Lines) -> Verdict {
-    run_into(options, mutant, &Trace::new(lines), &Recorder::default())
+pub fn run(options: &Options, mutant: Option<Mutant>, output: TraceOutput) -> Verdict {
+    run_into(options, mutant, &Trace::new(output), &Recorder::default())
 }
 
 /// Runs a simulation into the caller's trace and recorder, which remain available even if the run panics.
 #[must_use]
 pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Verdict {
     let (options, seed) = (options.clone(), options.seed);
-    let (on_trace, recorder) = (trace.clone(), recorder.clone());
-    let mut verdict = on_thread(seed, move || async move {
-        on_trace.line(|| format!("{options:?}"));
-        let violation = if options.kind.is_of_several() {
-            play(Cluster::new(&options, mutant, &on_trace, &recorder), &options, &on_trace, &recorder).await
+    let (run_trace, recorder) = (trace.clone(), recorder.clone());
+    let mut verdict = run_on_thread(seed, move || async move {
+        run_trace.log(|| format!("{options:?}"));
+        let result = if options.kind.is_multi_member() {
+            run_phases(Cluster::new(&options, mutant, &run_trace, &recorder), &options, &run_trace, &recorder).await
         } else {
-            let machine = Machine::new(seed, seed ^ FATE, on_trace.clone(), recorder.clone());
-            play(World::new(&options, machine, mutant), &options, &on_trace, &recorder).await
+            let machine = Machine::new(seed, seed ^ CRASH_SEED_SALT, run_trace.clone(), recorder.clone());
+            run_phases(World::new(&options, machine, mutant), &options, &run_trace, &recorder).await
         };
         Verdict {
             seed,
-            violation: violation.err(),
+            violation: result.err(),
             hash: 0,
-            operations: recorder.ended(),
+            operations: recorder.completed_count(),
             seconds: madsim::time::TimeHandle::current().elapsed().as_secs(),
         }
     })
@@ -77,7 +77,7 @@ pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, record
 }
 
 /// Runs a simulation on a dedicated thread. A panic is reported as an assertion violation.
-pub(crate) fn on_thread<T, F>(seed: u64, play: impl FnOnce() -> F + Send + 'static) -> Result<T, Violation>
+pub(crate) fn run_on_thread<T, F>(seed: u64, make_future: impl FnOnce() -> F + Send + 'static) -> Result<T, Violation>
 where
     T: Send + 'static,
     F: Future<Output = T>,
@@ -86,24 +86,24 @@ where
         let net =
             NetConfig { packet_loss_rate: 0.0, send_latency: Duration::from_micros(50)..Duration::from_micros(800) };
         let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config { net, ..madsim::Config::default() });
-        runtime.set_time_limit(LIFETIME_MAX);
-        let ended = runtime.block_on(play());
-        end_tasks(&runtime);
-        ended
+        runtime.set_time_limit(TIME_LIMIT);
+        let output = runtime.block_on(make_future());
+        kill_tasks(&runtime);
+        output
     };
     let thread = std::thread::Builder::new().name(format!("run {seed}"));
     let thread = thread.spawn(|| catch_unwind(AssertUnwindSafe(simulate)));
-    let ended = thread.expect("the system has room for a thread").join().expect("the run's panic was caught");
-    ended.map_err(|panic| {
+    let result = thread.expect("failed to spawn the run thread").join().expect("the run thread catches panics");
+    result.map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        Violation::new(Promise::Assertion, text.unwrap_or_else(|| "a panic".to_owned()))
+        Violation::new(Invariant::Assertion, text.unwrap_or_else(|| "panic without a message".to_owned()))
     })
 }
 
 /// Drops the tasks of all members and clients. A suspended madsim task owns itself, so each run would otherwise leak
 /// several megabytes. A run that panics skips this and does leak.
-fn end_tasks(runtime: &Runtime) {
+fn kill_tasks(runtime: &Runtime) {
     let handle = runtime.handle();
     for node in handle.metrics().num_tasks_by_node().into_keys() {
         handle.kill(node);
@@ -127,7 +127,7 @@ pub(crate) trait Members {
     async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation>;
 
     /// Supervises the members for this many whole seconds.
-    async fn rest(&mut self, time: Duration) -> Result<(), Violation>;
+    async fn run_for(&mut self, duration: Duration) -> Result<(), Violation>;
 
     /// Waits for the clients to finish.
     async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation>;
@@ -137,7 +137,7 @@ pub(crate) trait Members {
 }
 
 /// Runs all phases, from the first start to the oracle checks.
-async fn play(
+async fn run_phases(
     mut members: impl Members,
     options: &Options,
     trace: &Trace,
@@ -146,15 +146,15 @@ async fn play(
     let context = ClientContext::new(options, members.worlds(), trace, recorder);
     let clients = Clients::start(&context, || members.start_operators(&context));
     members.inject_faults(options).await?;
-    trace.line(|| "healed".to_owned());
+    trace.log(|| "healed".to_owned());
     let quiet = members.heal(&context).await?;
-    members.rest(Duration::from_secs(options.calm_seconds)).await?;
-    members.wait_for(clients.end()).await?;
-    end(&mut members, &context, &quiet).await
+    members.run_for(Duration::from_secs(options.quiet_seconds)).await?;
+    members.wait_for(clients.stop()).await?;
+    stop_and_check(&mut members, &context, &quiet).await
 }
 
 /// Shuts the members down gracefully and runs all oracles. All writes must have stopped.
-pub(crate) async fn end(
+pub(crate) async fn stop_and_check(
     members: &mut impl Members,
     context: &ClientContext,
     quiet: &QuietPeriod,
@@ -162,18 +162,18 @@ pub(crate) async fn end(
     // Capture the lease history now: once members stop, there may be no leader left to expire a lease.
     let mut leases = context.leases.history();
     if let Some(ledger) = members.worlds()[0].ledger() {
-        (leases.lives, leases.is_of_several) = (ledger.reigns(), true);
+        (leases.serving_spans, leases.is_multi_member) = (ledger.leader_spans(), true);
     }
     members.stop().await?;
     for world in members.worlds() {
-        note_end(world.machine(), &context.trace);
+        trace_final_state(world.machine(), &context.trace);
     }
-    judge(context, members.worlds(), &leases, quiet)
+    check_run(context, members.worlds(), &leases, quiet)
 }
 
 /// Adds a checksum of the machine's final contents to the trace, as a proxy for every byte written during the run.
-fn note_end(machine: &Machine, trace: &Trace) {
-    let inner = machine.look();
+fn trace_final_state(machine: &Machine, trace: &Trace) {
+    let inner = machine.lock();
     let mut crc = 0;
     for (key, value) in inner.tables().values().flatten() {
         crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, key), value);
@@ -181,7 +181,7 @@ fn note_end(machine: &Machine, trace: &Trace) {
     for bytes in inner.image.contents() {
         crc = crc32c::crc32c_append(crc, bytes);
     }
-    trace.note(&[u64::from(crc)], || format!("the end: {crc:08x}"));
+    trace.log_values(&[u64::from(crc)], || format!("final state: {crc:08x}"));
 }
 
 impl Members for World {
@@ -190,21 +190,21 @@ impl Members for World {
     }
 
     async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation> {
-        let faults = FaultSchedule::new(options.faults.clone(), options.seed, options.trouble_seconds, self);
-        faults.reign(self).await?;
-        self.machine().relieve();
+        let faults = FaultSchedule::new(options.faults.clone(), options.seed, options.fault_seconds, self);
+        faults.run(self).await?;
+        self.machine().clear_faults();
         Ok(())
     }
 
     async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation> {
         self.recover().await?;
-        tokio::time::sleep(context.options.faults.slowest_call() + SETTLE).await;
-        Ok(QuietPeriod::from(context.recorder.begin()))
+        tokio::time::sleep(context.options.faults.slowest_call() + SETTLE_TIME).await;
+        Ok(QuietPeriod::starting_at(context.recorder.begin()))
     }
 
-    async fn rest(&mut self, time: Duration) -> Result<(), Violation> {
-        for _ in 0..time.as_secs() {
-            self.watch(Duration::from_secs(1)).await;
+    async fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
+        for _ in 0..duration.as_secs() {
+            self.wait_for_event(Duration::from_secs(1)).await;
         }
         Ok(())
     }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use crate::options::Kind;
 
 /// Placeholder for a row whose commit is unknown.
-pub(crate) const UNKNOWN: &str = "-";
+pub(crate) const UNKNOWN_COMMIT: &str = "-";
 /// Number of cells per row.
 const CELLS: usize = 6;
 
 /// The scoreboard page: the parsed table being updated, and the other sections verbatim.
 pub(crate) struct ScoreboardPage {
     /// The text before the first heading, then the text under each of [`HEADINGS`].
-    parts: [String; 4],
+    sections: [String; 4],
     /// Rows by mutant name.
     pub(crate) rows: BTreeMap<String, String>,
     /// The text after the table.
@@ -23,7 +23,7 @@ pub(crate) struct ScoreboardPage {
 }
 
 /// The index of the section that holds a kind's table.
-const fn part_of(kind: Kind) -> usize {
+const fn section_index(kind: Kind) -> usize {
     match kind {
         Kind::Engine | Kind::Server => 0,
         Kind::Cluster => 1,
@@ -33,35 +33,35 @@ const fn part_of(kind: Kind) -> usize {
 }
 
 impl ScoreboardPage {
-    pub(crate) fn read(page: &str, kind: Kind) -> Self {
+    pub(crate) fn parse(page: &str, kind: Kind) -> Self {
         let [clusters, users, locks] = HEADINGS;
-        let (rest, with_locks) = page.split_once(locks).unwrap_or((page, ""));
-        let (rest, with_users) = rest.split_once(users).unwrap_or((rest, ""));
-        let (alone, together) = rest.split_once(clusters).unwrap_or((rest, ""));
-        let parts = [alone, together, with_users, with_locks];
-        let mine = parts[part_of(kind)];
+        let (rest, locks_section) = page.split_once(locks).unwrap_or((page, ""));
+        let (rest, users_section) = rest.split_once(users).unwrap_or((rest, ""));
+        let (single_section, cluster_section) = rest.split_once(clusters).unwrap_or((rest, ""));
+        let sections = [single_section, cluster_section, users_section, locks_section];
+        let own_section = sections[section_index(kind)];
         let name =
             |row: &str| row.strip_prefix("| `").and_then(|row| row.split_once('`')).map(|(name, _)| name.to_owned());
-        let rows = mine.lines().filter_map(|row| Some((name(row)?, whole(row)))).collect();
-        let lines: Vec<&str> = mine.lines().collect();
-        let behind = lines.iter().rposition(|line| line.starts_with('|')).map_or(lines.len(), |last| last + 1);
-        let notes = lines[behind..].join("\n").trim().to_owned();
-        Self { parts: parts.map(|part| part.trim().to_owned()), rows, notes }
+        let rows = own_section.lines().filter_map(|row| Some((name(row)?, upgrade_row(row)))).collect();
+        let lines: Vec<&str> = own_section.lines().collect();
+        let table_end = lines.iter().rposition(|line| line.starts_with('|')).map_or(lines.len(), |last| last + 1);
+        let notes = lines[table_end..].join("\n").trim().to_owned();
+        Self { sections: sections.map(|section| section.trim().to_owned()), rows, notes }
     }
 
     /// Renders the page with the rows of these mutants, in this order.
-    pub(crate) fn page(&self, kind: Kind, hunted: &[String]) -> String {
-        let rows = hunted.iter().filter_map(|name| self.rows.get(name));
+    pub(crate) fn render(&self, kind: Kind, mutant_names: &[String]) -> String {
+        let rows = mutant_names.iter().filter_map(|name| self.rows.get(name));
         let rows: String = rows.map(|row| format!("{row}\n")).collect();
-        let own = part_of(kind);
-        let mut parts = self.parts.clone();
-        parts[own] = format!("{}{rows}\n{}", HEADS[own], self.notes).trim().to_owned();
-        let [mut page, rest @ ..] = parts;
+        let index = section_index(kind);
+        let mut sections = self.sections.clone();
+        sections[index] = format!("{}{rows}\n{}", PREAMBLES[index], self.notes).trim().to_owned();
+        let [mut page, rest @ ..] = sections;
         if page.is_empty() {
-            HEADS[0].trim().clone_into(&mut page);
+            PREAMBLES[0].trim().clone_into(&mut page);
         }
-        for (heading, part) in HEADINGS.iter().zip(rest).filter(|(_, part)| !part.is_empty()) {
-            page = format!("{page}\n\n{heading}\n{part}");
+        for (heading, section) in HEADINGS.iter().zip(rest).filter(|(_, section)| !section.is_empty()) {
+            page = format!("{page}\n\n{heading}\n{section}");
         }
         page + "\n"
     }
@@ -70,78 +70,79 @@ impl ScoreboardPage {
 /// The headings of all tables but the first.
 const HEADINGS: [&str; 3] = ["## Between members\n", "## Of rights\n", "## Of locks\n"];
 /// The introduction and header row of each table.
-const HEADS: [&str; 4] = [HEAD, CLUSTERS_HEAD, USERS_HEAD, LOCKS_HEAD];
+const PREAMBLES: [&str; 4] = [SINGLE_MEMBER_PREAMBLE, CLUSTER_PREAMBLE, USERS_PREAMBLE, LOCKS_PREAMBLE];
 
-const HEAD: &str = "# Scoreboard: known bugs and what finds them
+const SINGLE_MEMBER_PREAMBLE: &str = "# Scoreboard: injected bugs and the oracles that detect them
 
-Written by `make mutants`. Each bug is put into the member, and engine runs of the simulator look for it, five times from different seeds on. *Seeds* is how many runs that took: the median, and the
-range. *Virtual time* is the median of their length together. *Commit* is the one at which the bug was looked for last.
+Generated by `make mutants`. Each bug is injected into the member, and engine runs of the simulator search for it five times, from different first seeds. *Seeds* is the number of runs needed: median and
+range. *Virtual time* is the median total length of those runs. *Commit* is the commit of the last search.
 
-| Bug | What it is | Seeds | Oracle | Virtual time | Commit |
+| Bug | Action it is | Seeds | Oracle | Virtual time | Commit |
 |---|---|---|---|---|---|
 ";
 
-const CLUSTERS_HEAD: &str = "
-The same, looked for by cluster runs (`make mutants KIND=cluster`).
+const CLUSTER_PREAMBLE: &str = "
+Bugs searched for by cluster runs (`make mutants KIND=cluster`).
 
-| Bug | What it is | Seeds | Oracle | Virtual time | Commit |
+| Bug | Action it is | Seeds | Oracle | Virtual time | Commit |
 |---|---|---|---|---|---|
 ";
 
-const USERS_HEAD: &str = "
-The same, looked for by runs with authentication (`make mutants KIND=users`).
+const USERS_PREAMBLE: &str = "
+Bugs searched for by runs with authentication (`make mutants KIND=users`).
 
-| Bug | What it is | Seeds | Oracle | Virtual time | Commit |
+| Bug | Action it is | Seeds | Oracle | Virtual time | Commit |
 |---|---|---|---|---|---|
 ";
 
-const LOCKS_HEAD: &str = "
-The same, looked for by runs with clients that take locks (`make mutants KIND=services`).
+const LOCKS_PREAMBLE: &str = "
+Bugs searched for by runs with clients that take locks (`make mutants KIND=services`).
 
-| Bug | What it is | Seeds | Oracle | Virtual time | Commit |
+| Bug | Action it is | Seeds | Oracle | Virtual time | Commit |
 |---|---|---|---|---|---|
 ";
 
 /// Adds the commit cell to a row in the old format, which had none.
-fn whole(row: &str) -> String {
-    let is_older = row.matches('|').count() == CELLS;
-    if is_older { format!("{row} {UNKNOWN} |") } else { row.to_owned() }
+fn upgrade_row(row: &str) -> String {
+    let is_old_format = row.matches('|').count() == CELLS;
+    if is_old_format { format!("{row} {UNKNOWN_COMMIT} |") } else { row.to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const OLDER: &str = "| `Second` | a bug | 1 (1 to 2) | Watch | 3 s |";
+    const OLD_FORMAT_ROW: &str = "| `Second` | a bug | 1 (1 to 2) | Watch | 3 s |";
 
     #[test]
-    fn rows_from_before_they_had_a_commit_stay() {
+    fn rows_without_commit_cell_are_preserved() {
         let [clusters, users, _] = HEADINGS;
-        let page = format!("# Scoreboard\n\n| Bug |\n|---|\n{OLDER}\n\nA note.\n\n{clusters}\n{OLDER}\n");
-        let mut board = ScoreboardPage::read(&page, Kind::Engine);
-        let hunted = "| `First` | a bug | not found in 9, 5 times of 5 | |  | c0ffee |".to_owned();
-        board.rows.insert("First".to_owned(), hunted.clone());
-        let page = board.page(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
-        let (mine, other) = page.split_once(clusters).expect("both tables");
-        assert!(mine.contains(&format!("|\n{hunted}\n{OLDER} - |\n\nA note.\n")), "{mine}");
-        assert_eq!(other.trim(), OLDER, "the other table stays as it is");
+        let page =
+            format!("# Scoreboard\n\n| Bug |\n|---|\n{OLD_FORMAT_ROW}\n\nA note.\n\n{clusters}\n{OLD_FORMAT_ROW}\n");
+        let mut board = ScoreboardPage::parse(&page, Kind::Engine);
+        let new_row = "| `First` | a bug | not found in 9, 5 times of 5 | |  | c0ffee |".to_owned();
+        board.rows.insert("First".to_owned(), new_row.clone());
+        let page = board.render(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
+        let (own_section, other) = page.split_once(clusters).expect("page has both tables");
+        assert!(own_section.contains(&format!("|\n{new_row}\n{OLD_FORMAT_ROW} - |\n\nA note.\n")), "{own_section}");
+        assert_eq!(other.trim(), OLD_FORMAT_ROW, "the other table is unchanged");
         // The rendered page round-trips.
-        let again =
-            ScoreboardPage::read(&page, Kind::Engine).page(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
-        assert_eq!(again, page);
-        let mut board = ScoreboardPage::read(&page, Kind::Users);
-        board.rows.insert("Third".to_owned(), OLDER.replace("Second", "Third"));
-        let three = board.page(Kind::Users, &["Third".to_owned()]);
-        let (before, with_users) = three.split_once(users).expect("a third table");
-        assert_eq!((before.trim(), with_users.contains("`Third`")), (page.trim(), true));
+        let round_tripped =
+            ScoreboardPage::parse(&page, Kind::Engine).render(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
+        assert_eq!(round_tripped, page);
+        let mut board = ScoreboardPage::parse(&page, Kind::Users);
+        board.rows.insert("Third".to_owned(), OLD_FORMAT_ROW.replace("Second", "Third"));
+        let three_tables = board.render(Kind::Users, &["Third".to_owned()]);
+        let (before, users_section) = three_tables.split_once(users).expect("page has a third table");
+        assert_eq!((before.trim(), users_section.contains("`Third`")), (page.trim(), true));
     }
 
     #[test]
-    fn every_row_has_the_cells_of_its_head() {
-        for head in HEADS {
-            let lines: Vec<&str> = head.lines().filter(|line| line.starts_with('|')).collect();
+    fn headers_and_rows_have_the_same_cell_count() {
+        for preamble in PREAMBLES {
+            let lines: Vec<&str> = preamble.lines().filter(|line| line.starts_with('|')).collect();
             assert!(lines.iter().all(|line| line.matches('|').count() == CELLS + 1), "{lines:?}");
         }
-        assert_eq!(whole(OLDER).matches('|').count(), CELLS + 1);
+        assert_eq!(upgrade_row(OLD_FORMAT_ROW).matches('|').count(), CELLS + 1);
     }
 }

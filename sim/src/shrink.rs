@@ -3,11 +3,11 @@
 //! Shrinking is deterministic: the order of attempts depends only on the options, and so does each run. It is limited
 //! by the number of runs and by their total virtual time. Only faults and load are reduced; the oracles are unchanged.
 
-use crate::check::{Promise, Violation};
+use crate::check::{Invariant, Violation};
 use crate::mutants::Mutant;
 use crate::options::{Kind, Options};
-use crate::overrides::{Overrides, WORDS};
-use crate::record::Lines;
+use crate::overrides::{Overrides, SWITCHES};
+use crate::record::TraceOutput;
 use crate::run::{Verdict, run};
 
 /// Maximum number of runs to try.
@@ -16,11 +16,11 @@ pub const ATTEMPTS_MAX: u64 = 250;
 pub const SECONDS_MAX: u64 = 3_000;
 /// Number of leading characters of a violation's message that must match, for invariants that are too broad on their
 /// own.
-const TEXT_MAX: usize = 60;
+const MESSAGE_PREFIX_CHARS: usize = 60;
 
 /// A run that violated an invariant.
 #[derive(Clone, Debug)]
-pub struct Broken {
+pub struct FailedRun {
     pub kind: Kind,
     pub seed: u64,
     /// The overrides already applied.
@@ -32,9 +32,9 @@ pub struct Broken {
 
 /// The result of shrinking.
 #[derive(Clone, Debug)]
-pub struct Shrunk {
+pub struct ShrinkResult {
     /// The smallest failing run found.
-    pub broken: Broken,
+    pub failed_run: FailedRun,
     /// Number of runs tried.
     pub attempts: u64,
     /// Total virtual time of those runs.
@@ -42,104 +42,106 @@ pub struct Shrunk {
 }
 
 /// Executes a run with the given options.
-pub type Play<'a> = &'a mut dyn FnMut(&Options) -> Verdict;
+pub type Runner<'a> = &'a mut dyn FnMut(&Options) -> Verdict;
 
 /// Searches for a smaller run that violates the same invariant.
 #[must_use]
-pub fn shrink(broken: &Broken) -> Shrunk {
-    shrink_by(broken, &mut |options| run(options, broken.mutant, Lines::Forget))
+pub fn shrink(failed_run: &FailedRun) -> ShrinkResult {
+    shrink_with(failed_run, &mut |options| run(options, failed_run.mutant, TraceOutput::Discard))
 }
 
 /// Like `shrink`, with a custom function that executes each run.
 #[must_use]
-pub fn shrink_by(broken: &Broken, play: Play<'_>) -> Shrunk {
-    let mut shrunk = Shrunk { broken: broken.clone(), attempts: 0, seconds: 0 };
+pub fn shrink_with(failed_run: &FailedRun, runner: Runner<'_>) -> ShrinkResult {
+    let mut result = ShrinkResult { failed_run: failed_run.clone(), attempts: 0, seconds: 0 };
     loop {
         let mut is_smaller = false;
-        for (name, number) in steps(&shrunk.broken) {
-            is_smaller |= shrunk.attempt(name, number, play);
+        for (name, number) in candidates(&result.failed_run) {
+            is_smaller |= result.attempt(name, number, runner);
         }
-        if !is_smaller || shrunk.is_spent() {
-            return shrunk;
+        if !is_smaller || result.is_budget_exhausted() {
+            return result;
         }
     }
 }
 
 /// The overrides to try, in order. Those that shorten all later attempts come first.
-fn steps(broken: &Broken) -> Vec<(&'static str, Option<u64>)> {
-    let options = broken.overrides.of(broken.kind, broken.seed);
-    let mut steps = Vec::new();
+fn candidates(failed_run: &FailedRun) -> Vec<(&'static str, Option<u64>)> {
+    let options = failed_run.overrides.options_for(failed_run.kind, failed_run.seed);
+    let mut overrides = Vec::new();
     // These invariants are about the responses in the quiet phase, so keep its length and its clients.
-    let is_about_the_end = matches!(broken.violation.promise, Promise::Progress | Promise::Latency);
-    if !is_about_the_end {
-        steps.push(("calm", Some(2)));
+    let needs_quiet_phase = matches!(failed_run.violation.invariant, Invariant::Progress | Invariant::Latency);
+    if !needs_quiet_phase {
+        overrides.push(("calm", Some(2)));
     }
     // Ending the fault phase just after the violation changes nothing before it.
-    let seen = broken.violation.evidence.at.map(|at| ("trouble", Some(at.as_secs() + 1)));
-    steps.extend(seen);
-    steps.extend([3, 8, 20].map(|seconds| ("trouble", Some(seconds))));
-    steps.extend(WORDS.map(|word| (word, None)));
-    if !is_about_the_end {
-        steps.extend([("clients", Some(2)), ("clients", Some(options.load.clients.div_ceil(2)))]);
+    let until_violation = failed_run.violation.evidence.at.map(|at| ("trouble", Some(at.as_secs() + 1)));
+    overrides.extend(until_violation);
+    overrides.extend([3, 8, 20].map(|seconds| ("trouble", Some(seconds))));
+    overrides.extend(SWITCHES.map(|name| (name, None)));
+    if !needs_quiet_phase {
+        overrides.extend([("clients", Some(2)), ("clients", Some(options.load.clients.div_ceil(2)))]);
     }
-    steps.extend([("members", Some(3)), ("keys", Some(3)), ("value-bytes", Some(16)), ("rate", Some(50))]);
-    steps.extend([1, 2, 3].map(|fewer| ("trouble", Some(options.trouble_seconds.saturating_sub(fewer)))));
-    steps
+    overrides.extend([("members", Some(3)), ("keys", Some(3)), ("value-bytes", Some(16)), ("rate", Some(50))]);
+    overrides.extend([1, 2, 3].map(|fewer| ("trouble", Some(options.fault_seconds.saturating_sub(fewer)))));
+    overrides
 }
 
-impl Shrunk {
-    const fn is_spent(&self) -> bool {
+impl ShrinkResult {
+    const fn is_budget_exhausted(&self) -> bool {
         ATTEMPTS_MAX <= self.attempts || SECONDS_MAX <= self.seconds
     }
 
     /// Tries one more override, first with the current seed and then with a different one. Returns whether the
     /// violation still reproduces.
-    fn attempt(&mut self, name: &'static str, number: Option<u64>, play: Play<'_>) -> bool {
-        let before = self.options(&self.broken.overrides);
-        let overrides = self.broken.overrides.and(name, number);
-        if !is_less(&self.options(&overrides), &before) {
+    fn attempt(&mut self, name: &'static str, number: Option<u64>, runner: Runner<'_>) -> bool {
+        let before = self.options(&self.failed_run.overrides);
+        let overrides = self.failed_run.overrides.with(name, number);
+        if !is_reduction(&self.options(&overrides), &before) {
             return false;
         }
-        let other = self.broken.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.attempts) >> 40;
-        self.still_breaks(overrides.clone(), play) || self.still_breaks(overrides.and("dice", Some(other)), play)
+        let new_seed = self.failed_run.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.attempts) >> 40;
+        self.reproduces(overrides.clone(), runner) || self.reproduces(overrides.with("dice", Some(new_seed)), runner)
     }
 
     fn options(&self, overrides: &Overrides) -> Options {
-        overrides.of(self.broken.kind, self.broken.seed)
+        overrides.options_for(self.failed_run.kind, self.failed_run.seed)
     }
 
-    fn still_breaks(&mut self, overrides: Overrides, play: Play<'_>) -> bool {
-        if self.is_spent() {
+    fn reproduces(&mut self, overrides: Overrides, runner: Runner<'_>) -> bool {
+        if self.is_budget_exhausted() {
             return false;
         }
         let options = self.options(&overrides);
-        let verdict = play(&options);
+        let verdict = runner(&options);
         self.attempts += 1;
         // A run that panicked reports no duration.
-        self.seconds += if verdict.seconds == 0 { options.trouble_seconds } else { verdict.seconds };
-        let Some(violation) = verdict.violation.filter(|violation| is_same(violation, &self.broken.violation)) else {
+        self.seconds += if verdict.seconds == 0 { options.fault_seconds } else { verdict.seconds };
+        let Some(violation) =
+            verdict.violation.filter(|violation| is_same_violation(violation, &self.failed_run.violation))
+        else {
             return false;
         };
-        (self.broken.overrides, self.broken.violation) = (overrides, violation);
+        (self.failed_run.overrides, self.failed_run.violation) = (overrides, violation);
         true
     }
 }
 
 /// Whether the options are a real reduction. Some overrides have no effect, or disable what is already off.
-fn is_less(options: &Options, before: &Options) -> bool {
-    let is_longer = options.trouble_seconds > before.trouble_seconds
+fn is_reduction(options: &Options, before: &Options) -> bool {
+    let is_longer = options.fault_seconds > before.fault_seconds
         || options.load.clients > before.load.clients
-        || options.calm_seconds > before.calm_seconds;
+        || options.quiet_seconds > before.quiet_seconds;
     !is_longer && options != before
 }
 
 /// Whether two runs violated the same invariant. For broad invariants, the message prefixes must also match, ignoring
 /// digits.
-fn is_same(violation: &Violation, other: &Violation) -> bool {
-    let words = |violation: &Violation| {
-        let letters = violation.what.chars().filter(|letter| !letter.is_ascii_digit());
-        letters.take(TEXT_MAX).collect::<String>()
+fn is_same_violation(violation: &Violation, other: &Violation) -> bool {
+    let prefix = |violation: &Violation| {
+        let chars = violation.message.chars().filter(|character| !character.is_ascii_digit());
+        chars.take(MESSAGE_PREFIX_CHARS).collect::<String>()
     };
-    let is_vague = matches!(violation.promise, Promise::Assertion | Promise::Fault | Promise::Recovery);
-    violation.promise == other.promise && (!is_vague || words(violation) == words(other))
+    let is_broad = matches!(violation.invariant, Invariant::Assertion | Invariant::Fault | Invariant::Recovery);
+    violation.invariant == other.invariant && (!is_broad || prefix(violation) == prefix(other))
 }

@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use detcd_io::disk::{Access, Disk as _};
 use detcd_io::fault::Fault;
-use detcd_io::store::backend::{Backend, Committed, Frozen, RawRow, Size, Slice, Visit};
+use detcd_io::store::backend::{Backend, CommitOutcome, Frozen, RawRow, ScanRange, Size, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::{self, Bucket};
 
 use crate::disk::image::Inode;
-use crate::disk::{SimDisk, failed};
-use crate::machine::{Inner, Life, Work};
+use crate::disk::{SimDisk, device_error};
+use crate::machine::{CallKind, Incarnation, MachineState};
 use crate::options::chance;
 
 /// Name prefix of a copy's directory. A number follows it.
@@ -37,14 +37,14 @@ pub type Stores = BTreeMap<Inode, Tables>;
 /// The store as seen by one incarnation of a member. Clones share the same store.
 #[derive(Clone)]
 pub struct SimBackend {
-    life: Life,
-    home: PathBuf,
+    process: Incarnation,
+    directory: PathBuf,
     /// The file that holds the tables.
     inode: Arc<AtomicU64>,
-    copies: Arc<AtomicU64>,
+    next_copy_id: Arc<AtomicU64>,
     /// Whether the [`detcd_io::mutants::Mutant::ReceivedNameNotSynced`] bug is injected.
     #[cfg(mutants)]
-    pub forgets_names: bool,
+    pub skips_dir_sync: bool,
 }
 
 /// A point-in-time copy of the tables.
@@ -55,30 +55,30 @@ impl SimBackend {
     ///
     /// # Errors
     /// A disk operation failed.
-    pub async fn open(life: Life, directory: PathBuf) -> Result<Self, Fault> {
-        let (path, disk) = (directory.join("data.mdb"), SimDisk::new(life.clone()));
-        let opened = disk.open(&path, Access::WriteOrCreate).await;
-        let inode = opened.map_err(Fault::disk("open", &path))?.inode();
-        let backend = Self::of(life, directory, inode);
+    pub async fn open(process: Incarnation, directory: PathBuf) -> Result<Self, Fault> {
+        let (path, disk) = (directory.join("data.mdb"), SimDisk::new(process.clone()));
+        let result = disk.open(&path, Access::WriteOrCreate).await;
+        let inode = result.map_err(Fault::disk("open", &path))?.inode();
+        let backend = Self::new(process, directory, inode);
         backend.remove_copies().await?;
         Ok(backend)
     }
 
-    fn of(life: Life, home: PathBuf, inode: Inode) -> Self {
+    fn new(process: Incarnation, directory: PathBuf, inode: Inode) -> Self {
         Self {
-            life,
-            home,
+            process,
+            directory,
             inode: Arc::new(inode.into()),
-            copies: Arc::default(),
+            next_copy_id: Arc::default(),
             #[cfg(mutants)]
-            forgets_names: false,
+            skips_dir_sync: false,
         }
     }
 
     /// Removes copies left by an earlier process.
     async fn remove_copies(&self) -> Result<(), Fault> {
-        let Some(parent) = self.home.parent() else { return Ok(()) };
-        let disk = SimDisk::new(self.life.clone());
+        let Some(parent) = self.directory.parent() else { return Ok(()) };
+        let disk = SimDisk::new(self.process.clone());
         for name in disk.list(parent).await.map_err(Fault::disk("list", parent))? {
             if name.to_string_lossy().starts_with(COPY_PREFIX) {
                 let path = parent.join(name);
@@ -93,31 +93,31 @@ impl SimBackend {
     }
 
     /// Commits a change to the tables, if the disk has `bytes` of free space.
-    async fn change(
+    async fn commit_change(
         &self,
         name: impl FnOnce() -> String,
         bytes: usize,
         change: impl FnOnce(&mut Tables),
-    ) -> Result<Committed, Fault> {
+    ) -> Result<CommitOutcome, Fault> {
         let inode = self.inode();
-        let changed = self.life.call(Work::Commit, name, |inner| {
-            if inner.check_room(bytes as u64).is_err() {
-                return Ok(Committed::NoRoom);
+        let call = self.process.call(CallKind::Commit, name, |inner| {
+            if inner.check_store_space(bytes as u64).is_err() {
+                return Ok(CommitOutcome::NoSpace);
             }
-            let fails = inner.fails(|failing| &mut failing.commits);
+            let fails = inner.should_fail(|failing| &mut failing.commits);
             // A failed commit may still have written the page that makes the transaction visible.
-            if !fails || chance(&mut inner.dice.fate, 500) {
+            if !fails || chance(&mut inner.rngs.data_loss, 500) {
                 change(inner.stores.entry(inode).or_default());
             }
-            if fails { Err(Fault::disk("commit", &self.home)(failed())) } else { Ok(Committed::Done) }
+            if fails { Err(Fault::disk("commit", &self.directory)(device_error())) } else { Ok(CommitOutcome::Done) }
         });
-        changed.await
+        call.await
     }
 }
 
 /// Reads a big-endian `u64` from the `meta` table. Returns zero if it is missing.
 #[must_use]
-pub fn number(tables: &Tables, key: &[u8]) -> u64 {
+pub fn meta_u64(tables: &Tables, key: &[u8]) -> u64 {
     let bytes = tables.get(&Bucket::Meta).and_then(|meta| meta.get(key));
     bytes.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes)
 }
@@ -131,11 +131,11 @@ pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
     for row in &batch.rows {
         let mut value = Vec::new();
         row.encode_value(&mut value);
-        let fresh = rows.insert(Bytes::copy_from_slice(row.key().as_slice()), value.into());
-        assert!(fresh.is_none(), "revision {} is written a second time", row.revision);
+        let previous = rows.insert(Bytes::copy_from_slice(row.key().as_slice()), value.into());
+        assert!(previous.is_none(), "revision {} is written twice", row.revision);
     }
-    for key in &batch.dead {
-        assert!(rows.remove(key.as_slice()).is_some(), "a row is removed once");
+    for key in &batch.compacted_rows {
+        assert!(rows.remove(key.as_slice()).is_some(), "removed a row that does not exist");
     }
     for (bucket, key, value) in batch.table_changes() {
         let table = tables.entry(bucket).or_default();
@@ -150,14 +150,14 @@ impl Backend for SimBackend {
     type Frozen = SimFrozen;
 
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        let inner = self.life.peek();
+        let inner = self.process.lock_machine();
         let tables = inner.stores.get(&self.inode());
         Ok(tables.and_then(|tables| tables.get(&bucket)).and_then(|table| table.get(key)).cloned())
     }
 
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
-        let mut inner = self.life.peek();
-        let (mut rows, is_history) = (0, is_history(&slice));
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+        let mut inner = self.process.lock_machine();
+        let (mut rows, is_history) = (0, is_history_scan(&slice));
         if let Some(tables) = inner.stores.get(&self.inode()) {
             scan(tables, slice, &mut |key, value| {
                 rows += 1;
@@ -165,33 +165,33 @@ impl Backend for SimBackend {
             });
         }
         if is_history {
-            inner.counts.rows_at_once = inner.counts.rows_at_once.max(rows);
+            inner.counts.max_rows_per_read = inner.counts.max_rows_per_read.max(rows);
         }
         Ok(())
     }
 
-    async fn commit(&self, batch: &Batch) -> Result<Committed, Fault> {
+    async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
         let name = || format!("commit {} rows at {}", batch.rows.len(), batch.applied.index);
-        self.change(name, batch.row_bytes, |tables| apply_batch(tables, batch)).await
+        self.commit_change(name, batch.row_bytes, |tables| apply_batch(tables, batch)).await
     }
 
     async fn size(&self) -> Result<Size, Fault> {
         let inode = self.inode();
-        let measured = |inner: &mut Inner| {
+        let measure = |inner: &mut MachineState| {
             let tables = inner.stores.get(&inode);
             let rows = tables.map_or(0, |tables| tables.values().map(BTreeMap::len).sum::<usize>()) as u64;
             let bytes = rows * ROW_BYTES;
-            inner.recorder.size(tables.map_or(0, |tables| number(tables, buckets::APPLIED_INDEX)), bytes);
+            inner.recorder.record_size(tables.map_or(0, |tables| meta_u64(tables, buckets::APPLIED_INDEX)), bytes);
             Size { allocated: bytes, in_use: bytes }
         };
-        Ok(self.life.call(Work::Read, || "size of the store".to_owned(), measured).await)
+        Ok(self.process.call(CallKind::Read, || "size of the store".to_owned(), measure).await)
     }
 
     fn freeze(&self) -> Result<SimFrozen, Fault> {
-        Ok(SimFrozen(self.life.peek().stores.get(&self.inode()).cloned().unwrap_or_default()))
+        Ok(SimFrozen(self.process.lock_machine().stores.get(&self.inode()).cloned().unwrap_or_default()))
     }
 
-    async fn load(&self, rows: &[RawRow]) -> Result<Committed, Fault> {
+    async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
         let bytes = rows.iter().map(|row| row.value.as_ref().map_or(0, Bytes::len)).sum();
         let change = |tables: &mut Tables| {
             for RawRow { bucket, key, value } in rows {
@@ -202,26 +202,26 @@ impl Backend for SimBackend {
                 }
             }
         };
-        self.change(|| format!("load {} rows", rows.len()), bytes, change).await
+        self.commit_change(|| format!("load {} rows", rows.len()), bytes, change).await
     }
 
-    async fn beside(&self) -> Result<Self, Fault> {
-        let number = self.copies.fetch_add(1, Ordering::Relaxed);
-        let directory = self.home.with_file_name(format!("{COPY_PREFIX}{number}"));
-        let (path, disk) = (directory.join("data.mdb"), SimDisk::new(self.life.clone()));
+    async fn create_sibling(&self) -> Result<Self, Fault> {
+        let copy_id = self.next_copy_id.fetch_add(1, Ordering::Relaxed);
+        let directory = self.directory.with_file_name(format!("{COPY_PREFIX}{copy_id}"));
+        let (path, disk) = (directory.join("data.mdb"), SimDisk::new(self.process.clone()));
         disk.create_dir_all(&directory).await.map_err(Fault::disk("create", &directory))?;
-        let opened = disk.open(&path, Access::CreateNew).await;
-        let inode = opened.map_err(Fault::disk("open", &path))?.inode();
-        Ok(Self::of(self.life.clone(), directory, inode))
+        let result = disk.open(&path, Access::CreateNew).await;
+        let inode = result.map_err(Fault::disk("open", &path))?.inode();
+        Ok(Self::new(self.process.clone(), directory, inode))
     }
 
     async fn replace(&self, copy: Self) -> Result<(), Fault> {
-        let (file, disk) = (copy.home.join("data.mdb"), SimDisk::new(self.life.clone()));
-        let renamed = disk.rename(&file, &self.home.join("data.mdb")).await;
-        renamed.map_err(Fault::disk("rename", &file))?;
-        disk.sync_dir(&self.home).await.map_err(Fault::disk("sync", &self.home))?;
+        let (file, disk) = (copy.directory.join("data.mdb"), SimDisk::new(self.process.clone()));
+        let result = disk.rename(&file, &self.directory.join("data.mdb")).await;
+        result.map_err(Fault::disk("rename", &file))?;
+        disk.sync_dir(&self.directory).await.map_err(Fault::disk("sync", &self.directory))?;
         self.inode.store(copy.inode(), Ordering::Relaxed);
-        let _ = disk.remove_dir_all(&copy.home).await;
+        let _ = disk.remove_dir_all(&copy.directory).await;
         Ok(())
     }
 
@@ -230,38 +230,38 @@ impl Backend for SimBackend {
     }
 
     async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
-        let (file, disk) = (copy.home.join("data.mdb"), SimDisk::new(self.life.clone()));
+        let (file, disk) = (copy.directory.join("data.mdb"), SimDisk::new(self.process.clone()));
         disk.rename(&file, to).await.map_err(Fault::disk("rename", &file))?;
         let parent = to.parent().unwrap_or(to);
         #[cfg(mutants)]
-        if self.forgets_names {
-            let _ = disk.remove_dir_all(&copy.home).await;
+        if self.skips_dir_sync {
+            let _ = disk.remove_dir_all(&copy.directory).await;
             return Ok(());
         }
         disk.sync_dir(parent).await.map_err(Fault::disk("sync", parent))?;
-        let _ = disk.remove_dir_all(&copy.home).await;
+        let _ = disk.remove_dir_all(&copy.directory).await;
         Ok(())
     }
 
     async fn discard(&self, copy: Self) {
-        let _ = SimDisk::new(self.life.clone()).remove_dir_all(&copy.home).await;
+        let _ = SimDisk::new(self.process.clone()).remove_dir_all(&copy.directory).await;
     }
 }
 
 impl Frozen for SimFrozen {
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         scan(&self.0, slice, visit);
         Ok(())
     }
 }
 
-fn scan(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) {
+fn scan(tables: &Tables, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) {
     let Some(table) = tables.get(&slice.bucket) else { return };
     if is_empty(&slice) {
         return;
     }
     for (key, value) in table.range::<[u8], _>((slice.start, slice.end)) {
-        if visit(key, value) == Visit::Enough {
+        if visit(key, value) == Visit::Stop {
             return;
         }
     }
@@ -269,12 +269,12 @@ fn scan(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -
 
 /// Whether this is a watcher's scan of the history, from one revision to another. Hashing and startup scan from the
 /// first row.
-const fn is_history(slice: &Slice<'_>) -> bool {
+const fn is_history_scan(slice: &ScanRange<'_>) -> bool {
     matches!((slice.bucket, slice.start, slice.end), (Bucket::Key, Bound::Included(_), Bound::Excluded(_)))
 }
 
 /// Detects empty and inverted ranges, because a `BTreeMap` panics on inverted ones.
-fn is_empty(slice: &Slice<'_>) -> bool {
+fn is_empty(slice: &ScanRange<'_>) -> bool {
     match (slice.start, slice.end) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(start), Bound::Included(end)) => end < start,

@@ -8,17 +8,17 @@ use pb::compare::TargetUnion;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-use crate::record::{Answer, Ask, Outcome};
+use crate::record::{KvRequest, KvResponse, Outcome};
 
 /// Maximum number of key-value pairs shown per response. The rest are only counted.
 const SHOWN_MAX: usize = 4;
 /// Maximum number of bytes shown per key or value.
 const VALUE_BYTES_MAX: usize = 12;
 
-impl Ask {
+impl KvRequest {
     /// A one-line summary of the request.
     #[must_use]
-    pub fn sketch(&self) -> String {
+    pub fn summary(&self) -> String {
         match self {
             Self::Put(request) => put(request),
             Self::Range(request) => format!("get {}", range(request)),
@@ -36,11 +36,11 @@ impl Ask {
 impl Outcome {
     /// A one-line summary of the outcome.
     #[must_use]
-    pub fn sketch(&self) -> String {
+    pub fn summary(&self) -> String {
         match self {
-            Self::Answered(answer) => {
-                let revision = answer.header().map_or(0, |header| header.revision);
-                format!("revision {revision}{}", told(answer))
+            Self::Success(response) => {
+                let revision = response.header().map_or(0, |header| header.revision);
+                format!("revision {revision}{}", response_summary(response))
             }
             Self::Rejected(_, text) => format!("rejected: {text}"),
             Self::Refused(text) => format!("refused: {text}"),
@@ -50,59 +50,59 @@ impl Outcome {
 }
 
 /// Escapes and truncates bytes for display.
-fn text(bytes: &[u8], max: usize) -> String {
+fn abbreviate(bytes: &[u8], max: usize) -> String {
     // A value starts with a unique tag that ends in `;`. The rest is padding.
-    let own = bytes.iter().position(|byte| *byte == b';').map_or(bytes.len(), |end| end + 1);
-    let cut = own.min(max);
-    let dots = if cut < own { "…" } else { "" };
-    format!("{}{dots}", bytes[..cut].escape_ascii())
+    let tag_len = bytes.iter().position(|byte| *byte == b';').map_or(bytes.len(), |end| end + 1);
+    let shown_len = tag_len.min(max);
+    let ellipsis = if shown_len < tag_len { "…" } else { "" };
+    format!("{}{ellipsis}", bytes[..shown_len].escape_ascii())
 }
 
-fn span(key: &[u8], range_end: &[u8]) -> String {
-    let first = text(key, VALUE_BYTES_MAX);
+fn key_range(key: &[u8], range_end: &[u8]) -> String {
+    let first = abbreviate(key, VALUE_BYTES_MAX);
     match range_end {
         [] => first,
         [0] => format!("{first}.."),
-        end => format!("{first}..{}", text(end, VALUE_BYTES_MAX)),
+        end => format!("{first}..{}", abbreviate(end, VALUE_BYTES_MAX)),
     }
 }
 
 fn put(request: &pb::PutRequest) -> String {
-    let mut said = format!("put {} ", text(&request.key, VALUE_BYTES_MAX));
+    let mut summary = format!("put {} ", abbreviate(&request.key, VALUE_BYTES_MAX));
     if request.ignore_value {
-        said.push_str("as it is");
+        summary.push_str("(ignore value)");
     } else {
-        let _ = write!(said, "= {}", text(&request.value, VALUE_BYTES_MAX));
+        let _ = write!(summary, "= {}", abbreviate(&request.value, VALUE_BYTES_MAX));
     }
     if request.lease != 0 {
-        let _ = write!(said, " lease {}", request.lease);
+        let _ = write!(summary, " lease {}", request.lease);
     }
-    said
+    summary
 }
 
 fn range(request: &pb::RangeRequest) -> String {
-    let mut said = span(&request.key, &request.range_end);
+    let mut summary = key_range(&request.key, &request.range_end);
     if request.revision > 0 {
-        let _ = write!(said, " at {}", request.revision);
+        let _ = write!(summary, " at {}", request.revision);
     }
     if request.limit > 0 {
-        let _ = write!(said, " limit {}", request.limit);
+        let _ = write!(summary, " limit {}", request.limit);
     }
-    for (is_so, word) in [
+    for (is_set, label) in [
         (request.serializable, " serializable"),
         (request.keys_only, " keys only"),
         (request.count_only, " count only"),
         (request.sort_order != 0, " sorted"),
     ] {
-        if is_so {
-            said.push_str(word);
+        if is_set {
+            summary.push_str(label);
         }
     }
-    said
+    summary
 }
 
 fn delete(request: &pb::DeleteRangeRequest) -> String {
-    format!("delete {}", span(&request.key, &request.range_end))
+    format!("delete {}", key_range(&request.key, &request.range_end))
 }
 
 fn txn(request: &pb::TxnRequest) -> String {
@@ -122,49 +122,53 @@ fn op(request: &Request) -> String {
 }
 
 fn compare(compare: &pb::Compare) -> String {
-    let sign = ["=", ">", "<", "≠"].get(compare.result.unsigned_abs() as usize).copied().unwrap_or("?");
-    let key = span(&compare.key, &compare.range_end);
+    let operator = ["=", ">", "<", "≠"].get(compare.result.unsigned_abs() as usize).copied().unwrap_or("?");
+    let key = key_range(&compare.key, &compare.range_end);
     match &compare.target_union {
-        Some(TargetUnion::Version(given)) => format!("version({key}) {sign} {given}"),
-        Some(TargetUnion::CreateRevision(given)) => format!("created({key}) {sign} {given}"),
-        Some(TargetUnion::ModRevision(given)) => format!("modified({key}) {sign} {given}"),
-        Some(TargetUnion::Value(given)) => format!("value({key}) {sign} {}", text(given, VALUE_BYTES_MAX)),
-        Some(TargetUnion::Lease(given)) => format!("lease({key}) {sign} {given}"),
-        None => format!("{key} {sign} nothing"),
+        Some(TargetUnion::Version(operand)) => format!("version({key}) {operator} {operand}"),
+        Some(TargetUnion::CreateRevision(operand)) => format!("created({key}) {operator} {operand}"),
+        Some(TargetUnion::ModRevision(operand)) => format!("modified({key}) {operator} {operand}"),
+        Some(TargetUnion::Value(operand)) => {
+            format!("value({key}) {operator} {}", abbreviate(operand, VALUE_BYTES_MAX))
+        }
+        Some(TargetUnion::Lease(operand)) => format!("lease({key}) {operator} {operand}"),
+        None => format!("{key} {operator} nothing"),
     }
 }
 
-fn told(answer: &Answer) -> String {
-    match answer {
-        Answer::Put(response) => response.prev_kv.as_ref().map_or_else(String::new, |kv| format!(", was {}", pair(kv))),
-        Answer::Range(response) => ranged(response),
-        Answer::Delete(response) => format!(", {} deleted", response.deleted),
-        Answer::Txn(response) => txn_told(response),
-        Answer::HashKv(response) => format!(", hash {:08x} at {}", response.hash, response.hash_revision),
-        Answer::Compact(_) => String::new(),
+fn response_summary(kv_response: &KvResponse) -> String {
+    match kv_response {
+        KvResponse::Put(response) => {
+            response.prev_kv.as_ref().map_or_else(String::new, |kv| format!(", was {}", key_value(kv)))
+        }
+        KvResponse::Range(response) => range_response(response),
+        KvResponse::Delete(response) => format!(", {} deleted", response.deleted),
+        KvResponse::Txn(response) => txn_response(response),
+        KvResponse::HashKv(response) => format!(", hash {:08x} at {}", response.hash, response.hash_revision),
+        KvResponse::Compact(_) => String::new(),
     }
 }
 
-fn ranged(response: &pb::RangeResponse) -> String {
-    let pairs: Vec<_> = response.kvs.iter().take(SHOWN_MAX).map(pair).collect();
+fn range_response(response: &pb::RangeResponse) -> String {
+    let pairs: Vec<_> = response.kvs.iter().take(SHOWN_MAX).map(key_value).collect();
     let more = if SHOWN_MAX < response.kvs.len() { ", …" } else { "" };
     format!(": {} of [{}{more}]", response.count, pairs.join(", "))
 }
 
-fn pair(kv: &KeyValue) -> String {
-    let (key, value) = (text(&kv.key, VALUE_BYTES_MAX), text(&kv.value, VALUE_BYTES_MAX));
+fn key_value(kv: &KeyValue) -> String {
+    let (key, value) = (abbreviate(&kv.key, VALUE_BYTES_MAX), abbreviate(&kv.value, VALUE_BYTES_MAX));
     format!("{key}={value}@{}", kv.mod_revision)
 }
 
-fn txn_told(response: &pb::TxnResponse) -> String {
+fn txn_response(response: &pb::TxnResponse) -> String {
     let responses = response.responses.iter().filter_map(|op| op.response.as_ref());
-    let told: Vec<_> = responses
+    let summaries: Vec<_> = responses
         .map(|response| match response {
-            Response::ResponseRange(response) => format!("got{}", ranged(response)),
+            Response::ResponseRange(response) => format!("got{}", range_response(response)),
             Response::ResponsePut(_) => "put".to_owned(),
             Response::ResponseDeleteRange(response) => format!("{} deleted", response.deleted),
-            Response::ResponseTxn(response) => format!("txn{}", txn_told(response)),
+            Response::ResponseTxn(response) => format!("txn{}", txn_response(response)),
         })
         .collect();
-    format!(" {} [{}]", if response.succeeded { "then" } else { "else" }, told.join(", "))
+    format!(" {} [{}]", if response.succeeded { "then" } else { "else" }, summaries.join(", "))
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A state of a member's process.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Stage {
+pub enum ProcessStage {
     /// Started, but not yet serving.
     Starting,
     Serving,
@@ -19,10 +19,10 @@ pub enum Stage {
     Resumed,
 }
 
-impl Stage {
+impl ProcessStage {
     /// The name used in the report page.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Serving => "serving",
@@ -37,11 +37,11 @@ impl Stage {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum TraceEvent {
     /// A member's process enters this stage.
-    Stage(Stage),
+    Stage(ProcessStage),
     /// A member's term or leadership changed.
     Role {
         term: u64,
-        leads: bool,
+        is_leader: bool,
         /// The member ID.
         id: u64,
     },
@@ -63,12 +63,12 @@ pub enum TraceEvent {
         /// Identifies the message.
         number: u64,
         /// What happened to the message, such as "arrived" or "held".
-        fate: &'static str,
+        delivery: &'static str,
     },
     /// From now on, exactly these directed links (from, to) are cut.
-    Cut(Vec<(usize, usize)>),
+    Partition(Vec<(usize, usize)>),
     /// A client sends a request.
-    Asked {
+    Invoked {
         client: u64,
         /// Event number of the invocation.
         invoked: u64,
@@ -76,7 +76,7 @@ pub enum TraceEvent {
         text: String,
     },
     /// A client receives a response or gives up.
-    Answered {
+    Completed {
         /// Event number of the invocation.
         invoked: u64,
         /// A summary of the outcome.
@@ -90,13 +90,13 @@ pub struct TimelineEntry {
     /// Virtual nanoseconds since the start of the run.
     pub nanos: u64,
     /// The member that the event is about, in multi-member runs.
-    pub place: Option<usize>,
-    pub scene: TraceEvent,
+    pub member_index: Option<usize>,
+    pub event: TraceEvent,
 }
 
 #[derive(Debug, Default)]
-struct Reel {
-    shots: Vec<TimelineEntry>,
+struct TimelineState {
+    entries: Vec<TimelineEntry>,
     /// Each member's last role. Roles are sampled after every step, and recorded only when they change.
     roles: BTreeMap<usize, (u64, bool, u64)>,
 }
@@ -104,29 +104,29 @@ struct Reel {
 /// The timeline of a run. Clones share the same timeline.
 #[derive(Clone, Debug, Default)]
 pub struct Timeline {
-    reel: Arc<Mutex<Reel>>,
+    state: Arc<Mutex<TimelineState>>,
 }
 
 impl Timeline {
     /// Appends an entry, unless it repeats the member's current role.
-    pub fn add(&self, shot: TimelineEntry) {
-        let mut reel = self.lock();
-        if let (TraceEvent::Role { term, leads, id }, Some(place)) = (&shot.scene, shot.place) {
-            let role = (*term, *leads, *id);
-            if reel.roles.insert(place, role) == Some(role) {
+    pub fn add(&self, entry: TimelineEntry) {
+        let mut state = self.lock();
+        if let (TraceEvent::Role { term, is_leader, id }, Some(member_index)) = (&entry.event, entry.member_index) {
+            let role = (*term, *is_leader, *id);
+            if state.roles.insert(member_index, role) == Some(role) {
                 return;
             }
         }
-        reel.shots.push(shot);
+        state.entries.push(entry);
     }
 
     /// Returns all entries so far, in order.
     #[must_use]
-    pub fn shots(&self) -> Vec<TimelineEntry> {
-        self.lock().shots.clone()
+    pub fn entries(&self) -> Vec<TimelineEntry> {
+        self.lock().entries.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Reel> {
-        self.reel.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, TimelineState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

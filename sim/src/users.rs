@@ -7,7 +7,7 @@ use std::sync::Arc;
 use detcd_io::entropy::Entropy;
 use madsim::task::JoinHandle;
 
-use crate::check::rights::model::ROOT;
+use crate::check::permissions::model::ROOT;
 use crate::clients::administrator::Administrator;
 use crate::clients::context::ClientContext;
 use crate::clients::identity::{Identity, Passwords};
@@ -35,23 +35,23 @@ impl UserOptions {
     /// Derives the options from `seed`.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
-        let dice = &mut Entropy::seeded(seed ^ 0x7573_6572_7300);
+        let rng = &mut Entropy::seeded(seed ^ 0x7573_6572_7300);
         Self {
-            users: dice.draw(1, 5),
-            roles: dice.draw(1, 5),
-            change_millis: pick(dice, &[0, 300, 1_000, 1_000, 4_000]),
-            token_seconds: pick(dice, &[300, 300, 300, 3]),
-            restricted: dice.draw(1, 4),
+            users: rng.draw(1, 5),
+            roles: rng.draw(1, 5),
+            change_millis: pick(rng, &[0, 300, 1_000, 1_000, 4_000]),
+            token_seconds: pick(rng, &[300, 300, 300, 3]),
+            restricted: rng.draw(1, 4),
         }
     }
 
     #[must_use]
-    pub fn user(number: u64) -> String {
+    pub fn user_name(number: u64) -> String {
         format!("u{number}")
     }
 
     #[must_use]
-    pub fn role(number: u64) -> String {
+    pub fn role_name(number: u64) -> String {
         format!("r{number}")
     }
 
@@ -60,9 +60,10 @@ impl UserOptions {
     /// Every third workload client is root, so that there is always data to read. Lease holders and maintenance clients
     /// are also root.
     #[must_use]
-    pub fn name_of(&self, client: u64) -> String {
-        let is_restricted = if client < lease::FIRST { !client.is_multiple_of(3) } else { restricted::FIRST <= client };
-        if is_restricted { Self::user(client % self.users) } else { ROOT.to_owned() }
+    pub fn user_of_client(&self, client: u64) -> String {
+        let is_restricted =
+            if client < lease::FIRST_ID { !client.is_multiple_of(3) } else { restricted::FIRST_ID <= client };
+        if is_restricted { Self::user_name(client % self.users) } else { ROOT.to_owned() }
     }
 }
 
@@ -83,7 +84,7 @@ impl Users {
     /// Returns the identity of a workload client. Root authenticates with a certificate.
     #[must_use]
     pub fn identity_of(&self, client: u64) -> Identity {
-        match self.options.name_of(client) {
+        match self.options.user_of_client(client) {
             name if name == ROOT => Identity::root(),
             name => Identity::user(name, self.passwords.clone()),
         }
@@ -93,13 +94,13 @@ impl Users {
     #[must_use]
     pub(crate) fn start(&self, context: &Arc<ClientContext>) -> Vec<JoinHandle<()>> {
         let administrator = Administrator::new(&self.options, self.passwords.clone(), context);
-        let mut started = vec![spawn_on_node("administrator", (8, 1), administrator.run())];
+        let mut tasks = vec![spawn_on_node("administrator", (8, 1), administrator.run())];
         for number in 0..self.options.restricted {
-            let id = restricted::FIRST + number;
-            let client = RestrictedClient::new(id, self.options.name_of(id), context);
-            started.push(spawn_on_node(&format!("client {id}"), (9, number + 1), client.run()));
+            let id = restricted::FIRST_ID + number;
+            let client = RestrictedClient::new(id, self.options.user_of_client(id), context);
+            tasks.push(spawn_on_node(&format!("client {id}"), (9, number + 1), client.run()));
         }
-        started
+        tasks
     }
 }
 
@@ -109,10 +110,11 @@ mod tests {
     use crate::clients::quota;
 
     #[test]
-    fn some_clients_of_the_load_may_do_everything_and_all_who_need_to() {
+    fn every_third_workload_client_and_privileged_clients_are_root() {
         let options = UserOptions { users: 2, ..UserOptions::draw(1) };
-        let names = [0, 1, 2, 3, lease::FIRST, quota::STEWARD, restricted::FIRST, restricted::FIRST + 1];
-        let names = names.map(|client| options.name_of(client));
+        let names =
+            [0, 1, 2, 3, lease::FIRST_ID, quota::QUOTA_CLIENT_ID, restricted::FIRST_ID, restricted::FIRST_ID + 1];
+        let names = names.map(|client| options.user_of_client(client));
         assert_eq!(names, [ROOT, "u1", "u0", ROOT, ROOT, ROOT, "u0", "u1"]);
     }
 }

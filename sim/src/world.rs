@@ -10,61 +10,61 @@ use std::time::Duration;
 
 use detcd_core::ids::MemberId;
 use detcd_core::raft;
-use detcd_io::boot::execute::{BootError, Start};
+use detcd_io::boot::execute::{BootConfig, BootError};
 use detcd_io::boot::machine::Machine as Hardware;
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::clock::wall_millis;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::wal::WalError;
-use detcd_server::compose::lease_rules;
+use detcd_server::compose::lease_settings;
 use detcd_server::config::{self, Config};
 use madsim::runtime::{Handle, NodeHandle};
 use tokio::sync::mpsc;
 
-use crate::check::consensus::Ledger;
-use crate::check::{Promise, Violation};
+use crate::check::consensus::ConsensusLedger;
+use crate::check::{Invariant, Violation};
 use crate::clients::link::Endpoints;
 use crate::cluster::node_config::{NodeConfig, ip};
-use crate::gauges::{Fullest, Gauges};
+use crate::gauges::{Gauges, HighWaterMarks};
 use crate::leases::LeaseRecorder;
-use crate::life::{Given, News, Running, live};
 use crate::machine::{Crash, Machine};
+use crate::member_process::{IncarnationParams, MemberEvent, MemberSetup, run_incarnation};
 use crate::mutants::Mutant;
-use crate::options::{MemberOptions, Options, chance, dice_of};
-use crate::orders::{Order, Standing};
-use crate::timeline::{Stage, TraceEvent};
+use crate::operator_commands::{DesiredState, OperatorAction};
+use crate::options::{MemberOptions, Options, chance, rng_for};
+use crate::timeline::{ProcessStage, TraceEvent};
 
 pub const DATA_DIR: &str = "/data";
 /// The file that backs the store's tables.
 pub const STORE_FILE: &str = "/data/member/lmdb/data.mdb";
 /// The WAL directory when it is outside the data directory.
-const LOG_APART: &str = "/log/wal";
+const SEPARATE_WAL_DIR: &str = "/log/wal";
 const CLIENT_PORT: u16 = 2379;
 /// Minimum lease TTL in seconds: 15 heartbeat intervals, rounded up.
 pub const LEASE_TTL_MIN: i64 = 2;
 /// Lease checkpoint interval in milliseconds. Short enough for checkpoints to occur in a one-minute run.
 pub const CHECKPOINT_MILLIS: u64 = 3_000;
 /// Probability, per mille, that a removed member is restarted.
-const AGAIN: u64 = 300;
+const RESTART_REMOVED_PER_MILLE: u64 = 300;
 /// Maximum time from start until a member serves requests, in the absence of faults.
-const READY_PATIENCE: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the client address of the member with this index. A single member has index 0.
 #[must_use]
-pub fn address(place: usize) -> SocketAddr {
-    SocketAddr::new(ip(place), CLIENT_PORT)
+pub fn address(index: usize) -> SocketAddr {
+    SocketAddr::new(ip(index), CLIENT_PORT)
 }
 
 /// Builds the configuration of a single member, using the binary's flag parser.
 #[must_use]
 pub fn configure(options: &MemberOptions) -> Config {
-    configure_as(options, &["--name=sim".to_owned()])
+    configure_with_args(options, &["--name=sim".to_owned()])
 }
 
-/// Builds the configuration of the member that the `who` flags identify.
-pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
-    let mut words: Vec<String> = [
+/// Builds the configuration of the member that the `identity_args` flags identify.
+pub(crate) fn configure_with_args(options: &MemberOptions, identity_args: &[String]) -> Config {
+    let mut args: Vec<String> = [
         format!("--data-dir={DATA_DIR}"),
         format!("--snapshot-count={}", options.snapshot_entries),
         format!("--snapshot-catchup-entries={}", options.catch_up_entries),
@@ -77,24 +77,24 @@ pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
         "--bcrypt-cost=4".to_owned(),
     ]
     .into();
-    words.extend_from_slice(who);
+    args.extend_from_slice(identity_args);
     if options.quota_bytes > 0 {
-        words.push(format!("--quota-backend-bytes={}", options.quota_bytes));
+        args.push(format!("--quota-backend-bytes={}", options.quota_bytes));
     }
     if options.retention_seconds > 0 {
-        words.push(format!("--auto-compaction-retention={}s", options.retention_seconds));
+        args.push(format!("--auto-compaction-retention={}s", options.retention_seconds));
     }
-    if options.log_apart {
-        words.push(format!("--wal-dir={LOG_APART}"));
+    if options.separate_wal_dir {
+        args.push(format!("--wal-dir={SEPARATE_WAL_DIR}"));
     }
-    let outcome = config::read(&words, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
+    let outcome = config::read(&args, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
     match outcome.result {
         Ok(config::Request::Start(mut config)) => {
             config.store.copy_chunk = options.steps.copy;
-            config.store.apply_turn.keys = options.steps.apply_keys;
+            config.store.apply_budget.keys = options.steps.apply_keys;
             *config
         }
-        other => panic!("these flags are lawful: {other:?}"),
+        other => panic!("failed to parse the simulator's member flags: {other:?}"),
     }
 }
 
@@ -102,18 +102,18 @@ pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
 ///
 /// The member's clock may drift, which makes its heartbeat interval, and every timeout derived from it, shorter or
 /// longer than those of other members.
-pub(crate) fn limited(mut config: Config, options: &Options, place: usize) -> Config {
-    let load = &options.watch;
-    config.watch.limits = load.limits;
+pub(crate) fn with_sim_settings(mut config: Config, options: &Options, index: usize) -> Config {
+    let watch_load = &options.watch;
+    config.watch.limits = watch_load.limits;
     config.limits.memory = options.memory_shares();
     config.store.overlay_max = options.member.overlay_max;
     let drift = options.cluster.clocks.drift;
     if drift > 0 {
-        let mut dice = dice_of(options.seed ^ place as u64, "drift\0");
+        let mut rng = rng_for(options.seed ^ index as u64, "drift\0");
         let micros = config.raft.heartbeat.as_micros() as u64;
-        config.raft.heartbeat = Duration::from_micros(micros * dice.draw(1_000 - drift, 1_000 + drift) / 1_000);
+        config.raft.heartbeat = Duration::from_micros(micros * rng.draw(1_000 - drift, 1_000 + drift) / 1_000);
     }
-    config.watch.progress_interval = Duration::from_millis(load.progress_millis);
+    config.watch.progress_interval = Duration::from_millis(watch_load.progress_millis);
     if let Some(users) = options.users() {
         config.auth.token_ttl = Duration::from_secs(users.token_seconds);
     }
@@ -121,16 +121,16 @@ pub(crate) fn limited(mut config: Config, options: &Options, place: usize) -> Co
 }
 
 /// A member that fails to start on a corrupt WAL must name the WAL in its error.
-fn judge_refusal(error: &BootError) -> Option<Violation> {
+fn check_corrupt_wal_error(error: &BootError) -> Option<Violation> {
     let text = error.to_string();
-    let names_log = matches!(error, BootError::Malformed(_)) || text.contains(".wal") || text.contains("/wal");
-    let what = || format!("on a log that has rotted the member says: {text}");
-    (!names_log).then(|| Violation::new(Promise::Recovery, what()))
+    let mentions_wal = matches!(error, BootError::Malformed(_)) || text.contains(".wal") || text.contains("/wal");
+    let message = || format!("the boot error for a corrupt WAL does not name the WAL: {text}");
+    (!mentions_wal).then(|| Violation::new(Invariant::Recovery, message()))
 }
 
-fn founded_again() -> Violation {
-    let what = "a member that lost its disk serves again under its old name".to_owned();
-    Violation::new(Promise::Recovery, what)
+fn rebootstrap_violation() -> Violation {
+    let message = "a member that lost its disk is serving again under its old name".to_owned();
+    Violation::new(Invariant::Recovery, message)
 }
 
 /// A member, its machine and the supervisor state that manages it.
@@ -138,12 +138,12 @@ pub struct World {
     pub(crate) machine: Machine,
     pub(crate) config: Config,
     pub(crate) options: Options,
-    pub(crate) given: Given,
+    pub(crate) shared: MemberSetup,
     node: NodeHandle,
-    dice: Entropy,
-    talk: Talk,
+    rng: Entropy,
+    channels: Channels,
     state: State,
-    pub(crate) standing: Standing,
+    pub(crate) desired_state: DesiredState,
     /// Records lease operations and the member's state changes that affect leases.
     pub leases: LeaseRecorder,
     /// The first violation observed during the run.
@@ -151,20 +151,20 @@ pub struct World {
 }
 
 /// The supervisor's input channels.
-struct Talk {
+struct Channels {
     /// Events from the member process.
-    news: mpsc::UnboundedReceiver<News>,
-    tell: mpsc::UnboundedSender<News>,
+    event_rx: mpsc::UnboundedReceiver<MemberEvent>,
+    event_tx: mpsc::UnboundedSender<MemberEvent>,
     /// Commands from the operator.
-    orders: mpsc::UnboundedReceiver<Order>,
-    operator: mpsc::UnboundedSender<Order>,
+    command_rx: mpsc::UnboundedReceiver<OperatorAction>,
+    command_tx: mpsc::UnboundedSender<OperatorAction>,
 }
 
 /// The reason that the supervisor woke up.
-enum Woken {
+enum Wakeup {
     Crashed,
-    News(News),
-    Order(Order),
+    Event(MemberEvent),
+    Command(OperatorAction),
 }
 
 /// Lifecycle state of the member process.
@@ -179,31 +179,40 @@ impl World {
     /// Creates a single-member world. The member is not started.
     #[must_use]
     pub fn new(options: &Options, machine: Machine, mutant: Option<Mutant>) -> Self {
-        Self::seated(options, machine, mutant, None)
+        Self::with_node_config(options, machine, mutant, None)
     }
 
-    /// Creates the world of a cluster member, or of a single member if `seat` is `None`.
+    /// Creates the world of a cluster member, or of a single member if `node_config` is `None`.
     #[must_use]
-    pub fn seated(options: &Options, machine: Machine, mutant: Option<Mutant>, seat: Option<NodeConfig>) -> Self {
-        let (tell, news) = mpsc::unbounded_channel();
-        let (operator, orders) = mpsc::unbounded_channel();
-        let is_idle = seat.as_ref().is_some_and(|seat| seat.founders <= seat.place);
-        let gauges = Gauges::new(machine.look().recorder.clone());
-        let (node, config, salt) = match &seat {
+    pub fn with_node_config(
+        options: &Options,
+        machine: Machine,
+        mutant: Option<Mutant>,
+        node_config: Option<NodeConfig>,
+    ) -> Self {
+        let (event_tx, event_rx) = mpsc::unbounded_channel();
+        let (command_tx, command_rx) = mpsc::unbounded_channel();
+        let is_idle = node_config.as_ref().is_some_and(|node_config| node_config.initial_members <= node_config.slot);
+        let gauges = Gauges::new(machine.lock().recorder.clone());
+        let (node, config, salt) = match &node_config {
             None => (("member".to_owned(), ip(0)), configure(&options.member), 0),
-            Some(seat) => ((seat.name(), seat.ip()), configure_as(&options.member, &seat.words()), seat.place as u64),
+            Some(node_config) => (
+                (node_config.name(), node_config.ip()),
+                configure_with_args(&options.member, &node_config.bootstrap_args()),
+                node_config.slot as u64,
+            ),
         };
         let (name, ip) = node;
         Self {
             machine,
-            config: limited(config, options, usize::try_from(salt).expect("a cluster is small")),
+            config: with_sim_settings(config, options, usize::try_from(salt).expect("the member index fits in usize")),
             options: options.clone(),
-            given: Given { mutant, kind: options.kind, ways: Endpoints::default(), gauges, seat },
+            shared: MemberSetup { mutant, kind: options.kind, endpoints: Endpoints::default(), gauges, node_config },
             node: Handle::current().create_node().name(name).ip(ip).build(),
-            dice: dice_of(options.seed ^ salt << 40, "world"),
-            talk: Talk { news, tell, orders, operator },
+            rng: rng_for(options.seed ^ salt << 40, "world"),
+            channels: Channels { event_rx, event_tx, command_rx, command_tx },
             state: State::Down,
-            standing: if is_idle { Standing::Idle } else { Standing::Wanted },
+            desired_state: if is_idle { DesiredState::Idle } else { DesiredState::Running },
             leases: LeaseRecorder::default(),
             violation: None,
         }
@@ -215,21 +224,21 @@ impl World {
     /// Returns the violation, if there is one.
     pub fn check(&self) -> Result<(), Violation> {
         // Consensus violations take precedence, since they may cause the others.
-        let agreed = self.given.seat.as_ref().map_or(Ok(()), NodeConfig::check);
-        agreed.and_then(|()| self.violation.clone().map_or(Ok(()), Err))
+        let consensus = self.shared.node_config.as_ref().map_or(Ok(()), NodeConfig::check);
+        consensus.and_then(|()| self.violation.clone().map_or(Ok(()), Err))
     }
 
     /// The endpoints through which clients reach the member.
     #[must_use]
-    pub const fn ways(&self) -> &Endpoints {
-        &self.given.ways
+    pub const fn endpoints(&self) -> &Endpoints {
+        &self.shared.endpoints
     }
 
     /// High-water marks of the member's bounded resources.
     #[must_use]
-    pub fn fullest(&self) -> Fullest {
-        let rows_at_once = self.machine.look().counts.rows_at_once;
-        Fullest { rows_at_once, ..self.given.gauges.fullest() }
+    pub fn high_water_marks(&self) -> HighWaterMarks {
+        let max_rows_per_read = self.machine.lock().counts.max_rows_per_read;
+        HighWaterMarks { max_rows_per_read, ..self.shared.gauges.high_water_marks() }
     }
 
     #[must_use]
@@ -239,45 +248,45 @@ impl World {
 
     /// Whether the member is the leader. Always true for a single member.
     #[must_use]
-    pub fn leads(&self) -> bool {
-        self.given.seat.as_ref().is_none_or(|seat| seat.ledger.leads(seat.place))
+    pub fn is_leader(&self) -> bool {
+        self.shared.node_config.as_ref().is_none_or(|node_config| node_config.ledger.is_leader(node_config.slot))
     }
 
-    fn film(&self, stage: Stage) {
-        self.machine.look().trace.show(|| TraceEvent::Stage(stage));
+    fn record_stage(&self, stage: ProcessStage) {
+        self.machine.lock().trace.record_event(|| TraceEvent::Stage(stage));
     }
 
     /// Whether the member is serving and not shutting down.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        self.state == State::Serving && !self.machine.is_ending()
+        self.state == State::Serving && !self.machine.is_shutting_down()
     }
 
     /// Returns a sender for operator commands.
-    pub(crate) fn operator(&self) -> mpsc::UnboundedSender<Order> {
-        self.talk.operator.clone()
+    pub(crate) fn command_sender(&self) -> mpsc::UnboundedSender<OperatorAction> {
+        self.channels.command_tx.clone()
     }
 
     #[must_use]
-    pub fn log_dir(&self) -> &Path {
-        &self.config.data.places.wal_dir
+    pub fn wal_dir(&self) -> &Path {
+        &self.config.data.paths.wal_dir
     }
 
     /// The cluster-wide consensus record, or `None` for a single member.
     #[must_use]
-    pub fn ledger(&self) -> Option<&Ledger> {
-        self.given.seat.as_ref().map(|seat| &seat.ledger)
+    pub fn ledger(&self) -> Option<&ConsensusLedger> {
+        self.shared.node_config.as_ref().map(|node_config| &node_config.ledger)
     }
 
     /// The member's index in the cluster, or `None` for a single member.
     #[must_use]
-    pub fn place(&self) -> Option<usize> {
-        self.given.seat.as_ref().map(|seat| seat.place)
+    pub fn index(&self) -> Option<usize> {
+        self.shared.node_config.as_ref().map(|node_config| node_config.slot)
     }
 
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
-        self.standing != Standing::Idle
+    pub fn should_run(&self) -> bool {
+        self.desired_state != DesiredState::Idle
     }
 
     /// Whether the member was started and has not exited.
@@ -288,43 +297,44 @@ impl World {
 
     /// Suspends the member's process. Time continues to pass.
     pub fn pause(&self) {
-        self.machine.look().trace.line(|| "pause".to_owned());
-        self.film(Stage::Paused);
+        self.machine.lock().trace.log(|| "pause".to_owned());
+        self.record_stage(ProcessStage::Paused);
         Handle::current().pause(self.node.id());
-        if let Some(seat) = &self.given.seat {
-            seat.net.pause(seat.place);
+        if let Some(node_config) = &self.shared.node_config {
+            node_config.net.pause(node_config.slot);
         }
     }
 
     /// Resumes a paused member.
     pub fn resume(&self) {
-        self.machine.look().trace.line(|| "resume".to_owned());
-        self.film(Stage::Resumed);
+        self.machine.lock().trace.log(|| "resume".to_owned());
+        self.record_stage(ProcessStage::Resumed);
         Handle::current().resume(self.node.id());
-        if let Some(seat) = &self.given.seat {
-            seat.net.resume(seat.place);
+        if let Some(node_config) = &self.shared.node_config {
+            node_config.net.resume(node_config.slot);
         }
     }
 
     /// Starts the member.
     pub fn start(&mut self) {
-        assert!(self.state == State::Down, "one life at a time");
+        assert!(self.state == State::Down, "the member is already running");
         // Discard stale events from the previous incarnation.
-        while self.talk.news.try_recv().is_ok() {}
+        while self.channels.event_rx.try_recv().is_ok() {}
         Handle::current().restart(self.node.id());
-        self.node = Handle::current().get_node(self.node.id()).expect("the node was made");
-        let life = self.machine.begin_life(self.node.id());
-        self.machine.look().recorder.begin_life();
-        self.machine.look().trace.line(|| "start".to_owned());
-        self.film(Stage::Starting);
-        let settings = self.settings();
-        let (config, tell, seed) = (self.config.clone(), self.talk.tell.clone(), self.dice.draw(0, u64::MAX));
-        let (given, node) = (self.given.clone(), self.node.clone());
+        self.node = Handle::current().get_node(self.node.id()).expect("the node exists");
+        let incarnation = self.machine.begin_incarnation(self.node.id());
+        self.machine.lock().recorder.begin_incarnation();
+        self.machine.lock().trace.log(|| "start".to_owned());
+        self.record_stage(ProcessStage::Starting);
+        let settings = self.boot_settings();
+        let (config, event_tx, seed) =
+            (self.config.clone(), self.channels.event_tx.clone(), self.rng.draw(0, u64::MAX));
+        let (shared, node) = (self.shared.clone(), self.node.clone());
         let wall_millis = self.wall_millis();
         self.node.spawn(async move {
-            let running = Running { seed, wall_millis, given, node, tell: tell.clone() };
-            let news = live(life, settings, config, running).await;
-            let _ = tell.send(news);
+            let running = IncarnationParams { seed, wall_millis, setup: shared, node, event_sender: event_tx.clone() };
+            let event = run_incarnation(incarnation, settings, config, running).await;
+            let _ = event_tx.send(event);
         });
         self.state = State::Starting;
     }
@@ -333,92 +343,93 @@ impl World {
     fn wall_millis(&mut self) -> u64 {
         match self.options.cluster.clocks.jump_millis {
             0 => wall_millis(),
-            jump => (wall_millis() + self.dice.draw(0, 2 * jump)).saturating_sub(jump),
+            jump => (wall_millis() + self.rng.draw(0, 2 * jump)).saturating_sub(jump),
         }
     }
 
-    fn settings(&self) -> Start {
-        let ticks = u32::try_from(self.config.raft.election_ticks).expect("a run is short");
+    fn boot_settings(&self) -> BootConfig {
+        let ticks = u32::try_from(self.config.raft.election_ticks).expect("election ticks fit in u32");
         let election = raft::Delay::between(ticks, ticks * 2 - 1);
         let raft = raft::Config { election, pre_vote: self.config.raft.pre_vote, ..raft::Config::new(MemberId(0)) };
-        let mut leases = lease_rules(&self.config);
-        assert!(leases.ttl_min == LEASE_TTL_MIN, "the oracles know the rule");
-        leases.pace.checkpoint_interval = CHECKPOINT_MILLIS;
-        let start = Start {
-            places: self.config.data.places.clone(),
-            asked: self.config.asked.clone(),
+        let mut leases = lease_settings(&self.config);
+        assert!(leases.ttl_min == LEASE_TTL_MIN, "the oracles assume this minimum lease TTL");
+        leases.lessor_config.checkpoint_interval = CHECKPOINT_MILLIS;
+        let start = BootConfig {
+            paths: self.config.data.paths.clone(),
+            options: self.config.start_options.clone(),
             machine: Hardware { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 65_536 },
             segment_bytes: self.options.member.segment_bytes,
             raft,
             leases,
-            gathered_rows_max: self.options.member.steps.gathered_rows,
+            index_batch_rows_max: self.options.member.steps.index_load_rows,
         };
-        crate::mutants::infect(start, self.given.mutant)
+        crate::mutants::inject_mutant(start, self.shared.mutant)
     }
 
-    /// Waits up to `patience` for a crash, a member event or an operator command, and handles it.
-    pub async fn watch(&mut self, patience: Duration) {
-        let waited = tokio::time::timeout(patience, async {
+    /// Waits up to `timeout` for a crash, a member event or an operator command, and handles it.
+    pub async fn wait_for_event(&mut self, timeout: Duration) {
+        let wakeup = tokio::time::timeout(timeout, async {
             tokio::select! {
                 biased;
-                () = self.machine.crashed() => Woken::Crashed,
-                Some(news) = self.talk.news.recv() => Woken::News(news),
-                Some(order) = self.talk.orders.recv() => Woken::Order(order),
+                () = self.machine.crashed() => Wakeup::Crashed,
+                Some(event) = self.channels.event_rx.recv() => Wakeup::Event(event),
+                Some(command) = self.channels.command_rx.recv() => Wakeup::Command(command),
             }
         });
-        match waited.await {
+        match wakeup.await {
             Err(_) => {}
-            Ok(Woken::Crashed) => self.on_crashed(),
-            Ok(Woken::News(news)) => self.on_news(news),
-            Ok(Woken::Order(order)) => self.carry_out(order).await,
+            Ok(Wakeup::Crashed) => self.on_crashed(),
+            Ok(Wakeup::Event(event)) => self.on_event(event),
+            Ok(Wakeup::Command(command)) => self.execute(command).await,
         }
     }
 
     /// Marks the member as down, reverts injected corruption and checks that its on-disk state is consistent.
     pub(crate) fn on_crashed(&mut self) {
         self.on_down();
-        self.machine.look().mend();
-        self.after_crash();
+        self.machine.lock().undo_corruption();
+        self.check_disk_state();
     }
 
-    fn on_news(&mut self, news: News) {
+    fn on_event(&mut self, event: MemberEvent) {
         if self.state == State::Down {
             // The event was sent before a crash and received after it.
             return;
         }
-        self.machine.look().trace.line(|| format!("news: {news:?}"));
-        let violation = match news {
-            News::Ready if self.standing == Standing::OnTrial => Some(founded_again()),
-            News::Ready => {
+        self.machine.lock().trace.log(|| format!("news: {event:?}"));
+        let violation = match event {
+            MemberEvent::Ready if self.desired_state == DesiredState::MustRefuseStart => Some(rebootstrap_violation()),
+            MemberEvent::Ready => {
                 self.state = State::Serving;
-                self.film(Stage::Serving);
-                if self.given.seat.is_none() {
-                    self.leases.up();
+                self.record_stage(ProcessStage::Serving);
+                if self.shared.node_config.is_none() {
+                    self.leases.start_serving();
                 }
                 return;
             }
-            News::Stopped => None,
+            MemberEvent::Stopped => None,
             // The store reports the removal before the WAL is read, so this also happens with a corrupt WAL.
-            News::Removed
-            | News::Refused(BootError::Refused(StartRefusal::Removed))
-            | News::Rotten(BootError::Refused(StartRefusal::Removed)) => self.on_removed(),
-            News::Refused(BootError::Refused(StartRefusal::AlreadyBootstrapped { .. }))
-                if self.standing == Standing::OnTrial =>
+            MemberEvent::Removed
+            | MemberEvent::BootFailed(BootError::Refused(StartRefusal::Removed))
+            | MemberEvent::BootFailedOnCorruptWal(BootError::Refused(StartRefusal::Removed)) => self.on_removed(),
+            MemberEvent::BootFailed(BootError::Refused(StartRefusal::AlreadyBootstrapped { .. }))
+                if self.desired_state == DesiredState::MustRefuseStart =>
             {
-                self.standing = Standing::Idle;
+                self.desired_state = DesiredState::Idle;
                 None
             }
-            News::Refused(BootError::Fault(fault) | BootError::Wal(WalError::Fault(fault))) | News::Faulted(fault) => {
-                self.judge_fault(&fault)
-            }
-            News::Rotten(
+            MemberEvent::BootFailed(BootError::Fault(fault) | BootError::Wal(WalError::Fault(fault)))
+            | MemberEvent::Faulted(fault) => self.check_fault(&fault),
+            MemberEvent::BootFailedOnCorruptWal(
                 BootError::Fault(fault @ Fault::Disk { .. })
                 | BootError::Wal(WalError::Fault(fault @ Fault::Disk { .. })),
-            ) => self.judge_fault(&fault),
-            News::Inconsistent(why) => Some(Violation::new(Promise::Corruption, why.to_string())),
-            News::Rotten(error) => judge_refusal(&error),
-            News::Refused(error) => {
-                Some(Violation::new(Promise::Recovery, format!("the member does not start: {error}")))
+            ) => self.check_fault(&fault),
+            MemberEvent::Inconsistent(inconsistency) => {
+                Some(Violation::new(Invariant::Corruption, inconsistency.to_string()))
+            }
+            MemberEvent::BootFailedOnCorruptWal(error) => check_corrupt_wal_error(&error),
+            MemberEvent::BootFailed(error) => {
+                Some(Violation::new(Invariant::Recovery, format!("the member failed to start: {error}")))
             }
         };
         self.on_down();
@@ -426,71 +437,71 @@ impl World {
         // Kill the member's remaining tasks.
         Handle::current().kill(self.node.id());
         self.violation = self.violation.take().or(violation);
-        self.after_crash();
+        self.check_disk_state();
     }
 
     /// Records that the process has exited and disconnects it.
     fn on_down(&mut self) {
         self.state = State::Down;
-        self.film(Stage::Down);
-        self.given.ways.door.close();
-        match &self.given.seat {
-            None => self.leases.down(),
-            Some(seat) => seat.leave(),
+        self.record_stage(ProcessStage::Down);
+        self.shared.endpoints.local_client.close();
+        match &self.shared.node_config {
+            None => self.leases.stop_serving(),
+            Some(node_config) => node_config.leave(),
         }
     }
 
     /// Handles a member that exited because it was permanently removed. Some such members are restarted, and must
     /// report the removal again.
     fn on_removed(&mut self) -> Option<Violation> {
-        let Some(seat) = self.given.seat.as_ref() else {
-            let what = "a member that is alone ends as one that was removed".to_owned();
-            return Some(Violation::new(Promise::Recovery, what));
+        let Some(node_config) = self.shared.node_config.as_ref() else {
+            let message = "the only member exited as if it had been removed".to_owned();
+            return Some(Violation::new(Invariant::Recovery, message));
         };
-        if !seat.ledger.has_removed(seat.net.id_at(seat.place)) {
-            let what = "a member that nobody removed ends as one that was".to_owned();
-            return Some(Violation::new(Promise::Consensus, what));
+        if !node_config.ledger.is_removed(node_config.net.id_at(node_config.slot)) {
+            let message = "a member exited as removed, but was never removed".to_owned();
+            return Some(Violation::new(Invariant::Consensus, message));
         }
-        if !chance(&mut self.dice, AGAIN) {
-            self.standing = Standing::Idle;
+        if !chance(&mut self.rng, RESTART_REMOVED_PER_MILLE) {
+            self.desired_state = DesiredState::Idle;
         }
         None
     }
 
     /// A member may exit with a disk fault only if the disk failed during this incarnation. A full disk does not count
     /// as a failure; it may only prevent the creation of a new member's WAL.
-    fn judge_fault(&self, fault: &Fault) -> Option<Violation> {
-        if fault.is_no_room()
+    fn check_fault(&self, fault: &Fault) -> Option<Violation> {
+        if fault.is_no_space()
             && self.state == State::Starting
-            && self.machine.look().image.list(self.log_dir()).is_err()
+            && self.machine.lock().image.list(self.wal_dir()).is_err()
         {
             return None;
         }
-        let is_disk = matches!(fault, Fault::Disk { .. } | Fault::AfterFault { .. });
-        if is_disk && self.machine.has_excuse() {
+        let is_disk_fault = matches!(fault, Fault::Disk { .. } | Fault::Poisoned { .. });
+        if is_disk_fault && self.machine.has_hit_io_error() {
             return None;
         }
-        let promise = if self.state == State::Starting { Promise::Recovery } else { Promise::Fault };
-        Some(Violation::new(promise, format!("the member ended: {fault}")))
+        let invariant = if self.state == State::Starting { Invariant::Recovery } else { Invariant::Fault };
+        Some(Violation::new(invariant, format!("the member exited: {fault}")))
     }
 
     /// Checks that the on-disk state is consistent while the member is down.
-    fn after_crash(&mut self) {
-        let covers = crate::check::replay::covers(&self.machine, self.log_dir());
-        self.violation = self.violation.take().or_else(|| covers.err());
+    fn check_disk_state(&mut self) {
+        let coverage = crate::check::replay::check_wal_covers_store(&self.machine, self.wal_dir());
+        self.violation = self.violation.take().or_else(|| coverage.err());
     }
 
     /// Brings the member up after all faults are healed. Fails if it is not serving within the timeout.
     pub async fn recover(&mut self) -> Result<(), Violation> {
-        let begin = madsim::time::Instant::now();
-        while !self.is_serving() && self.is_wanted() {
+        let started = madsim::time::Instant::now();
+        while !self.is_serving() && self.should_run() {
             if !self.is_up() {
                 self.start();
             }
-            self.watch(Duration::from_secs(1)).await;
+            self.wait_for_event(Duration::from_secs(1)).await;
             self.check()?;
-            if begin.elapsed() > READY_PATIENCE {
-                return Err(Violation::new(Promise::Progress, format!("no member serves after {READY_PATIENCE:?}")));
+            if started.elapsed() > READY_TIMEOUT {
+                return Err(Violation::new(Invariant::Progress, format!("member not serving after {READY_TIMEOUT:?}")));
             }
         }
         Ok(())
@@ -503,14 +514,14 @@ impl World {
             if !self.is_up() {
                 return self.check();
             }
-            self.watch(Duration::from_secs(1)).await;
+            self.wait_for_event(Duration::from_secs(1)).await;
         }
-        Err(Violation::new(Promise::Progress, "the member does not stop".to_owned()))
+        Err(Violation::new(Invariant::Progress, "the member failed to shut down".to_owned()))
     }
 
     /// Crashes the member immediately, if it is running.
     pub async fn crash(&mut self, crash: Crash) {
         self.machine.crash(crash);
-        self.watch(Duration::ZERO).await;
+        self.wait_for_event(Duration::ZERO).await;
     }
 }

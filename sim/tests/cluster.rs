@@ -1,9 +1,9 @@
 //! Runs a few cluster simulations: fresh seeds, regression seeds and corruption detection.
 #![cfg(madsim)]
 
-use detcd_sim::cluster::rotten_rows::{self, Check};
+use detcd_sim::cluster::corrupt_rows::{self, Check};
 use detcd_sim::options::{Kind, Options};
-use detcd_sim::record::Lines;
+use detcd_sim::record::TraceOutput;
 use detcd_sim::run::run;
 
 /// Regression seeds. They once reported violations in these cases:
@@ -22,17 +22,17 @@ use detcd_sim::run::run;
 ///   time.
 /// - A removed member correctly reported its removal while its WAL was also corrupt.
 #[test]
-fn clusters_that_once_failed_keep_every_promise() {
+fn cluster_regression_seeds_satisfy_all_invariants() {
     for seed in [5_061, 1_795_318_447, 26, 100_160, 102_231, 103_059, 108_608, 110_903, 129_465, 1_796_037_105] {
-        let verdict = run(&Options::draw(Kind::Cluster, seed), None, Lines::Forget);
+        let verdict = run(&Options::draw(Kind::Cluster, seed), None, TraceOutput::Discard);
         assert_eq!(verdict.violation, None, "cluster run {seed}");
     }
 }
 
 #[test]
-fn clusters_keep_every_promise() {
+fn cluster_runs_satisfy_all_invariants() {
     for seed in 1..=4 {
-        let verdict = run(&Options::draw(Kind::Cluster, seed), None, Lines::Forget);
+        let verdict = run(&Options::draw(Kind::Cluster, seed), None, TraceOutput::Discard);
         assert_eq!(verdict.violation, None, "cluster run {seed}");
         assert!(verdict.operations > 2_000, "cluster run {seed} did only {} operations", verdict.operations);
     }
@@ -40,14 +40,14 @@ fn clusters_keep_every_promise() {
 
 /// With seed 3, a healthy member is late with its compaction. Set `SEEDS=500` for a longer campaign.
 #[test]
-fn a_member_with_a_rotten_row_is_named_and_nobody_else() {
+fn corruption_check_flags_only_the_member_with_a_corrupt_row() {
     let seeds = std::env::var("SEEDS").map_or(12, |seeds| seeds.parse().expect("SEEDS is a number"));
     for check in [Check::Initial, Check::Periodic, Check::Compactions] {
-        let play = |seed| {
-            rotten_rows::play(seed, check, Lines::Forget)
-                .unwrap_or_else(|why| panic!("{check:?}, seed {seed}: {why:?}"))
+        let run_seed = |seed| {
+            corrupt_rows::run_scenario(seed, check, TraceOutput::Discard)
+                .unwrap_or_else(|error| panic!("{check:?}, seed {seed}: {error:?}"))
         };
-        let was_leader: Vec<bool> = (1..=seeds).map(play).collect();
+        let was_leader: Vec<bool> = (1..=seeds).map(run_seed).collect();
         assert!(was_leader.contains(&true) && was_leader.contains(&false), "{check:?}: {was_leader:?}");
     }
 }

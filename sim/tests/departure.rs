@@ -3,27 +3,33 @@
 
 use std::time::Duration;
 
-use detcd_sim::cluster::departure::{Departure, play};
-use detcd_sim::record::Lines;
+use detcd_sim::cluster::departure::{Departure, run_scenario};
+use detcd_sim::record::TraceOutput;
 
 /// Half of the shortest election timeout.
-const LONGEST: Duration = Duration::from_millis(500);
+const STALL_MAX: Duration = Duration::from_millis(500);
 
-fn writes_go_on(departure: Departure) {
-    let play = |seed| (seed, play(seed, departure, None, Lines::Forget).expect("every promise is kept"));
-    let stalls: Vec<(u64, Duration)> = (1..=60).map(play).collect();
-    let late: Vec<_> = stalls.iter().filter(|(_, stall)| LONGEST <= *stall).collect();
-    assert!(late.is_empty(), "in {} of {} runs nobody could write for long: {late:?}", late.len(), stalls.len());
+fn assert_writes_continue(departure: Departure) {
+    let run_seed =
+        |seed| (seed, run_scenario(seed, departure, None, TraceOutput::Discard).expect("all invariants hold"));
+    let stalls: Vec<(u64, Duration)> = (1..=60).map(run_seed).collect();
+    let long_stalls: Vec<_> = stalls.iter().filter(|(_, stall)| STALL_MAX <= *stall).collect();
+    assert!(
+        long_stalls.is_empty(),
+        "writes stalled for too long in {} of {} runs: {long_stalls:?}",
+        long_stalls.len(),
+        stalls.len()
+    );
 }
 
 #[test]
-fn writes_go_on_when_the_leader_is_told_to_end() {
-    writes_go_on(Departure::Stopped);
+fn writes_continue_when_leader_shuts_down() {
+    assert_writes_continue(Departure::Stopped);
 }
 
 /// Regression test: members that applied the leader's removal before the leader did then ignored its messages. That
 /// dropped its final message, which makes another member take over immediately.
 #[test]
-fn writes_go_on_when_the_leader_is_removed_by_another_member() {
-    writes_go_on(Departure::Removed);
+fn writes_continue_when_leader_is_removed_via_another_member() {
+    assert_writes_continue(Departure::Removed);
 }

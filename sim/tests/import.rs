@@ -3,22 +3,22 @@
 
 use std::path::Path;
 
-use detcd_sim::import::{Files, play};
+use detcd_sim::import::{Files, run_scenario};
 use detcd_sim::machine::CrashPoint;
 
 /// An import makes reads, writes, syncs and renames. This lower bound detects a sweep that has lost coverage.
-const POINTS_LEAST: usize = 120;
+const POINTS_MIN: usize = 120;
 /// The data that survives a power cut is random, so each crash point runs with this many seeds.
-const DRAWS: u64 = 3;
+const SEEDS_PER_POINT: u64 = 3;
 
 fn files(case: &str) -> Files {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/etcd").join(case);
     let mut files = Files::new();
-    for part in ["member/wal", "member/snap"] {
-        for entry in std::fs::read_dir(root.join(part)).expect("the directory is in the repository") {
-            let path = entry.expect("it can be listed").path();
-            let name = path.strip_prefix(&root).expect("it lies below").to_owned();
-            files.insert(name, std::fs::read(&path).expect("it can be read"));
+    for subdir in ["member/wal", "member/snap"] {
+        for entry in std::fs::read_dir(root.join(subdir)).expect("the directory is in the repository") {
+            let path = entry.expect("the directory entry is readable").path();
+            let name = path.strip_prefix(&root).expect("the path is under the root").to_owned();
+            files.insert(name, std::fs::read(&path).expect("the file is readable"));
         }
     }
     files
@@ -26,26 +26,26 @@ fn files(case: &str) -> Files {
 
 fn sweep(case: &str) {
     let files = files(case);
-    let undisturbed = play(&files, None, 1).expect("nothing goes wrong without a crash");
-    assert!(!undisturbed.tables.is_empty());
-    let points = CrashPoint::around(1..=undisturbed.calls);
-    assert!(points.len() >= POINTS_LEAST, "only {} points", points.len());
+    let baseline = run_scenario(&files, None, 1).expect("the import succeeds without a crash");
+    assert!(!baseline.tables.is_empty());
+    let points = CrashPoint::around(1..=baseline.calls);
+    assert!(points.len() >= POINTS_MIN, "only {} points", points.len());
     for point in points {
-        for seed in 0..DRAWS {
-            match play(&files, Some(point), seed) {
-                Ok(imported) => assert!(imported.tables == undisturbed.tables, "{point:?}, draw {seed}: other tables"),
-                Err(violation) => panic!("{point:?}, draw {seed}: {violation}"),
+        for seed in 0..SEEDS_PER_POINT {
+            match run_scenario(&files, Some(point), seed) {
+                Ok(imported) => assert!(imported.tables == baseline.tables, "{point:?}, seed {seed}: tables differ"),
+                Err(violation) => panic!("{point:?}, seed {seed}: {violation}"),
             }
         }
     }
 }
 
 #[test]
-fn an_import_survives_a_crash_at_every_call() {
+fn import_survives_crash_at_every_call() {
     sweep("killed");
 }
 
 #[test]
-fn and_one_of_a_restored_directory() {
+fn import_of_restored_directory_survives_crash_at_every_call() {
     sweep("restored");
 }

@@ -34,7 +34,7 @@ for kind in cluster engine; do
 done
 
 # The test that reads such pages writes them, too.
-BROKEN_PAGES="$PWD/target/sim/broken" RUSTFLAGS="--cfg madsim" cargo test --quiet --profile sim --target-dir target/sim -p detcd-sim --test report a_page_is_whole
+BROKEN_PAGES="$PWD/target/sim/broken" RUSTFLAGS="--cfg madsim" cargo test --quiet --profile sim --target-dir target/sim -p detcd-sim --test report page_is_well_formed
 for kind in cluster engine; do
   check "target/sim/broken/$kind.html" "[1-9][0-9]*"
 done

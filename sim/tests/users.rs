@@ -2,13 +2,13 @@
 #![cfg(madsim)]
 
 use detcd_sim::options::{Kind, Options};
-use detcd_sim::record::Lines;
+use detcd_sim::record::TraceOutput;
 use detcd_sim::run::run;
 
 #[test]
-fn users_are_served_by_right_alone() {
+fn users_are_served_only_with_permission() {
     for seed in 1..=3 {
-        let verdict = run(&Options::draw(Kind::Users, seed), None, Lines::Forget);
+        let verdict = run(&Options::draw(Kind::Users, seed), None, TraceOutput::Discard);
         assert_eq!(verdict.violation, None, "users run {seed}");
         assert!(verdict.operations > 1_000, "users run {seed} did only {} operations", verdict.operations);
     }
@@ -23,9 +23,9 @@ fn users_are_served_by_right_alone() {
 /// - 13776: a sole voter that was waiting for a second one counted as a leader that can commit.
 /// - 18839 and 19710: a snapshot replaced a longer log from an older term, but the ledger kept that log.
 #[test]
-fn runs_that_once_failed_keep_every_promise() {
+fn auth_regression_seeds_satisfy_all_invariants() {
     for seed in [6, 17, 3662, 7361, 11221, 13776, 18839, 19710] {
-        let verdict = run(&Options::draw(Kind::Users, seed), None, Lines::Forget);
+        let verdict = run(&Options::draw(Kind::Users, seed), None, TraceOutput::Discard);
         assert_eq!(verdict.violation, None, "users run {seed}");
     }
 }

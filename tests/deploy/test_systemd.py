@@ -88,7 +88,7 @@ class Systemd(Test):
         self.systemctl("start", "--no-block")
         time.sleep(7)
         self.assertEqual((self.show("SubState"), self.show("NRestarts")), ("start", "0"))
-        until("it says why", lambda: self.show("StatusText") == "waiting for more than half of the voters")
+        until("it says why", lambda: self.show("StatusText") == "waiting for quorum")
         self.start_other()
         self.systemctl("start")
         self.assertTrue(is_ok("127.0.0.1", 2379, "/readyz"))

@@ -1,6 +1,6 @@
 //! An in-memory WAL for one member: writes are queued until synced, and a crash loses a suffix of the queue.
 //!
-//! Invariant: `kept` is what survives a power loss; everything in `queue` was written after it.
+//! Invariant: `durable` is what survives a power loss; everything in `queue` was written after it.
 
 use std::collections::VecDeque;
 
@@ -10,13 +10,13 @@ use detcd_core::raft::{Configuration, Entry, HardState, LogPosition, Restored, W
 /// One member's WAL.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Disk {
-    kept: Kept,
+    durable: DurableState,
     queue: VecDeque<Write>,
 }
 
 /// The state that survives a power loss.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-struct Kept {
+struct DurableState {
     hard_state: HardState,
     base: LogPosition,
     /// The members as of `base`.
@@ -29,8 +29,8 @@ impl Disk {
     #[must_use]
     pub fn new(restored: &Restored) -> Self {
         let Restored { hard_state, base, configuration, entries, .. } = restored.clone();
-        let kept = Kept { hard_state, base, configuration, entries };
-        Self { kept, queue: VecDeque::new() }
+        let durable = DurableState { hard_state, base, configuration, entries };
+        Self { durable, queue: VecDeque::new() }
     }
 
     /// Queues a write. It is not durable until synced.
@@ -48,7 +48,7 @@ impl Disk {
     pub fn sync(&mut self, writes: usize) {
         assert!(writes <= self.queue.len());
         for write in self.queue.drain(..writes) {
-            self.kept.take(write);
+            self.durable.apply(write);
         }
     }
 
@@ -62,49 +62,49 @@ impl Disk {
     #[must_use]
     pub fn restored(&self) -> Restored {
         Restored {
-            hard_state: self.kept.hard_state,
-            base: self.kept.base,
-            configuration: self.kept.configuration.clone(),
-            entries: self.kept.entries.clone(),
-            applied: self.kept.base.index,
+            hard_state: self.durable.hard_state,
+            base: self.durable.base,
+            configuration: self.durable.configuration.clone(),
+            entries: self.durable.entries.clone(),
+            applied: self.durable.base.index,
         }
     }
 
     /// The durable term.
     #[must_use]
     pub const fn term(&self) -> Term {
-        self.kept.hard_state.term
+        self.durable.hard_state.term
     }
 
     /// Whether an entry is durable, in the log or covered by a snapshot.
     #[must_use]
     pub fn has(&self, entry: &Entry) -> bool {
-        entry.index <= self.kept.base.index || self.entry(entry.index) == Some(entry)
+        entry.index <= self.durable.base.index || self.entry(entry.index) == Some(entry)
     }
 
     /// The last durable index.
     #[must_use]
     pub fn last(&self) -> Index {
-        self.kept.entries.last().map_or(self.kept.base.index, |entry| entry.index)
+        self.durable.entries.last().map_or(self.durable.base.index, |entry| entry.index)
     }
 
     /// The durable entry at `index`.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
-        let offset = index.0.checked_sub(self.kept.base.index.0)?.checked_sub(1)?;
-        self.kept.entries.get(usize::try_from(offset).ok()?)
+        let offset = index.0.checked_sub(self.durable.base.index.0)?.checked_sub(1)?;
+        self.durable.entries.get(usize::try_from(offset).ok()?)
     }
 }
 
-impl Kept {
-    fn take(&mut self, write: Write) {
+impl DurableState {
+    fn apply(&mut self, write: Write) {
         if let Some(snapshot) = write.snapshot {
             (self.base, self.configuration) = (snapshot.mark, snapshot.configuration);
             self.entries.clear();
         }
         if let Some(first) = write.entries.first() {
             let keep = first.index.distance_from(self.base.index) - 1;
-            self.entries.truncate(usize::try_from(keep).expect("a test's log is short"));
+            self.entries.truncate(usize::try_from(keep).expect("the log length fits in usize"));
         }
         self.entries.extend(write.entries);
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
@@ -113,7 +113,7 @@ impl Kept {
 
 /// The state at first boot: nothing on disk but the configuration.
 #[must_use]
-pub const fn first_life(configuration: Configuration) -> Restored {
+pub const fn initial_state(configuration: Configuration) -> Restored {
     Restored {
         hard_state: HardState { term: Term(0), vote: None, commit: Index::ZERO },
         base: LogPosition::ZERO,

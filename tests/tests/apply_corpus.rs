@@ -16,7 +16,7 @@ use pb::request_op::Request;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-fn seeds() -> PathBuf {
+fn seed_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds/apply")
 }
 
@@ -44,11 +44,11 @@ fn op(request: Request) -> pb::RequestOp {
 fn keys() -> Vec<Bytes> {
     let sorted = pb::RangeRequest { sort_order: 2, sort_target: 3, limit: 2, min_mod_revision: 2, ..range("a", "\0") };
     let earlier = pb::RangeRequest { revision: 3, keys_only: true, ..range("\0", "\0") };
-    let keep = pb::PutRequest { ignore_lease: true, ..put("a", "3", 0) };
+    let keep_lease = pb::PutRequest { ignore_lease: true, ..put("a", "3", 0) };
     vec![
         payload(Field::Put, &put("a", "1", 0)),
         payload(Field::Put, &put("b", "2", 1)),
-        payload(Field::Put, &keep),
+        payload(Field::Put, &keep_lease),
         payload(Field::DeleteRange, &delete("b", "")),
         payload(Field::Put, &put("b", "4", -2)),
         payload(Field::Compaction, &pb::CompactionRequest { revision: 4, physical: true }),
@@ -122,7 +122,7 @@ fn cluster() -> Vec<Bytes> {
     use detcd_proto::membershippb as members;
     let version = || "3.7.0".to_owned();
     let attributes = members::Attributes { name: "a".to_owned(), client_urls: vec!["http://a:2379".to_owned()] };
-    let of_member = members::ClusterMemberAttrSetRequest { member_id: 1, member_attributes: Some(attributes) };
+    let attr_set = members::ClusterMemberAttrSetRequest { member_id: 1, member_attributes: Some(attributes) };
     let test = pb::DowngradeVersionTestRequest { ver: version() };
     let others = [
         pb::InternalRaftRequest { downgrade_version_test: Some(test), ..Default::default() },
@@ -131,57 +131,57 @@ fn cluster() -> Vec<Bytes> {
     let others = others.iter().map(|request| prost::Message::encode_to_vec(request).into());
     let set = [
         payload(Field::ClusterVersionSet, &members::ClusterVersionSetRequest { ver: version() }),
-        payload(Field::ClusterMemberAttrSet, &of_member),
+        payload(Field::ClusterMemberAttrSet, &attr_set),
         payload(Field::DowngradeInfoSet, &members::DowngradeInfoSetRequest { enabled: true, ver: version() }),
     ];
     set.into_iter().chain(others).collect()
 }
 
-fn written() -> [(&'static str, Bytes, Tally); 5] {
-    let tally = |applied, refused| Tally { applied, refused, turned_away: 0 };
-    let choices: Vec<u8> = (0..400_u32).map(|at| (at * at / 3 % 251) as u8).collect();
+fn expected_seeds() -> [(&'static str, Bytes, Tally); 5] {
+    let tally = |applied, rejected| Tally { applied, rejected, invalid: 0 };
+    let choices: Vec<u8> = (0..400_u32).map(|index| (index * index / 3 % 251) as u8).collect();
     [
-        ("choices", fuzz::drawn_input(3, &choices).into(), Tally { applied: 26, refused: 9, turned_away: 1 }),
-        ("cluster", input(0, &cluster()), Tally { applied: 4, refused: 0, turned_away: 1 }),
+        ("choices", fuzz::generator_input(3, &choices).into(), Tally { applied: 26, rejected: 9, invalid: 1 }),
+        ("cluster", input(0, &cluster()), Tally { applied: 4, rejected: 0, invalid: 1 }),
         ("keys", input(1, &keys()), tally(8, 1)),
         ("leases", input(0, &leases()), tally(7, 3)),
         ("transactions", input(9, &transactions()), tally(4, 0)),
     ]
 }
 
-fn play(bytes: &[u8]) -> Tally {
-    fuzz::play(bytes, commands)
+fn replay(bytes: &[u8]) -> Tally {
+    fuzz::replay(bytes, commands)
 }
 
 /// `WRITE_SEEDS=1` regenerates the seed files.
 #[test]
-fn the_seeds_come_to_what_they_should() {
-    for (name, bytes, tally) in written() {
-        let path = seeds().join(name);
+fn seed_files_are_up_to_date_and_give_expected_results() {
+    for (name, bytes, tally) in expected_seeds() {
+        let path = seed_dir().join(name);
         if std::env::var_os("WRITE_SEEDS").is_some() {
-            fs::create_dir_all(seeds()).unwrap();
+            fs::create_dir_all(seed_dir()).unwrap();
             fs::write(&path, &bytes).unwrap();
         }
         assert_eq!(fs::read(&path).unwrap(), bytes, "{name}");
-        assert_eq!(play(&bytes), tally, "{name}");
+        assert_eq!(replay(&bytes), tally, "{name}");
     }
 }
 
 #[test]
-fn whatever_was_found_stays_found() {
-    for file in fs::read_dir(seeds()).unwrap() {
-        play(&fs::read(file.unwrap().path()).unwrap());
+fn whole_seed_corpus_matches_reference() {
+    for file in fs::read_dir(seed_dir()).unwrap() {
+        replay(&fs::read(file.unwrap().path()).unwrap());
     }
 }
 
 #[test]
-fn a_changed_byte_changes_both_alike() {
-    for (_, bytes, _) in written() {
-        for at in 0..bytes.len() {
-            for change in [1, 2, 8, 0x40, 0x80, 0xff] {
-                let mut changed = bytes.to_vec();
-                changed[at] ^= change;
-                play(&changed);
+fn single_byte_mutations_match_reference() {
+    for (_, bytes, _) in expected_seeds() {
+        for offset in 0..bytes.len() {
+            for mask in [1, 2, 8, 0x40, 0x80, 0xff] {
+                let mut mutated = bytes.to_vec();
+                mutated[offset] ^= mask;
+                replay(&mutated);
             }
         }
     }
@@ -191,7 +191,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_choices_come_to_the_same(pace in 0_u8..128, choices in vec(any::<u8>(), 0..600)) {
-        play(&fuzz::drawn_input(pace, &choices));
+    fn generated_requests_match_reference(pace in 0_u8..128, choices in vec(any::<u8>(), 0..600)) {
+        replay(&fuzz::generator_input(pace, &choices));
     }
 }

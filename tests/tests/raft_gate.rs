@@ -1,7 +1,7 @@
 //! Property test: for arbitrary peer messages in any order, a member never panics, its commit index never decreases,
 //! and the entries it applies have no gaps.
 
-#![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
@@ -9,7 +9,7 @@ use detcd_core::raft::{
     Cause, Change, Config, Configuration, Effect, Effects, Entry, EntryKind, Ignored, Input, LogLost, LogPosition,
     Message, Proposal, Raft, Received, Refusal, Snapshot, Timer,
 };
-use detcd_tests::disk::first_life;
+use detcd_tests::disk::initial_state;
 use proptest::prelude::*;
 
 /// Mostly small numbers, sometimes boundary values.
@@ -22,7 +22,7 @@ fn bytes() -> impl Strategy<Value = Bytes> {
     prop_oneof![Just(Bytes::new()), token, prop::collection::vec(any::<u8>(), 0..12).prop_map(Bytes::from)]
 }
 
-fn mark() -> impl Strategy<Value = LogPosition> {
+fn position() -> impl Strategy<Value = LogPosition> {
     (number(), number()).prop_map(|(index, term)| LogPosition::new(Index(index), Term(term)))
 }
 
@@ -33,11 +33,11 @@ fn kind() -> impl Strategy<Value = EntryKind> {
 /// An append whose entries usually, but not always, follow `previous` contiguously.
 fn append() -> impl Strategy<Value = Message> {
     let entries = prop::collection::vec((0..2_u64, kind(), bytes(), prop::bool::weighted(0.05)), 0..4);
-    (number(), mark(), entries, number()).prop_map(|(term, previous, entries, commit)| {
+    (number(), position(), entries, number()).prop_map(|(term, previous, entries, commit)| {
         let mut last = previous;
-        let entry = |(step, kind, payload, odd)| {
+        let entry = |(step, kind, payload, has_gap)| {
             last = LogPosition::new(
-                Index(last.index.0.wrapping_add(1 + u64::from(odd))),
+                Index(last.index.0.wrapping_add(1 + u64::from(has_gap))),
                 Term(last.term.0.wrapping_add(step)),
             );
             Entry { term: last.term, index: last.index, kind, payload }
@@ -50,14 +50,16 @@ fn append() -> impl Strategy<Value = Message> {
 /// A snapshot whose configuration usually includes the member under test.
 fn snapshot() -> impl Strategy<Value = Snapshot> {
     let members = || prop::collection::btree_set(prop_oneof![8 => 1..5_u64, 1 => Just(0)].prop_map(MemberId), 0..4);
-    (mark(), members(), members(), prop::bool::weighted(0.8)).prop_map(|(mark, mut voters, learners, sensible)| {
-        if sensible {
-            voters.insert(MemberId(1));
-            voters.remove(&MemberId(0));
-        }
-        let learners = learners.into_iter().filter(|id| !sensible || (!voters.contains(id) && id.0 != 0)).collect();
-        Snapshot { mark, configuration: Configuration { voters, learners } }
-    })
+    (position(), members(), members(), prop::bool::weighted(0.8)).prop_map(
+        |(position, mut voters, learners, is_valid)| {
+            if is_valid {
+                voters.insert(MemberId(1));
+                voters.remove(&MemberId(0));
+            }
+            let learners = learners.into_iter().filter(|id| !is_valid || (!voters.contains(id) && id.0 != 0)).collect();
+            Snapshot { mark: position, configuration: Configuration { voters, learners } }
+        },
+    )
 }
 
 fn change() -> impl Strategy<Value = Option<Change>> {
@@ -77,11 +79,11 @@ fn message() -> impl Strategy<Value = Message> {
     prop_oneof![
         6 => append(),
         2 => (term(), index()).prop_map(|(term, index)| Message::AppendAccepted { term, index }),
-        2 => (term(), index(), mark()).prop_map(|(term, index, hint)| Message::AppendRejected { term, index, hint }),
-        1 => (term(), mark(), cause).prop_map(|(term, last, cause)| Message::VoteRequest { term, last, cause }),
+        2 => (term(), index(), position()).prop_map(|(term, index, hint)| Message::AppendRejected { term, index, hint }),
+        1 => (term(), position(), cause).prop_map(|(term, last, cause)| Message::VoteRequest { term, last, cause }),
         3 => term().prop_map(|term| Message::VoteGranted { term }),
         1 => term().prop_map(|term| Message::VoteRefused { term }),
-        1 => (term(), mark()).prop_map(|(term, last)| Message::PreVoteRequest { term, last }),
+        1 => (term(), position()).prop_map(|(term, last)| Message::PreVoteRequest { term, last }),
         3 => term().prop_map(|term| Message::PreVoteGranted { term }),
         1 => term().prop_map(|term| Message::PreVoteRefused { term }),
         2 => (term(), index(), bytes()).prop_map(|(term, commit, context)| Message::Heartbeat { term, commit, context }),
@@ -112,34 +114,34 @@ fn input() -> impl Strategy<Value = Input> {
     ]
 }
 
-/// Rewrites a message as a peer in term `present` would send it.
-fn of_term(present: Term, message: Message) -> Message {
+/// Rewrites a message as a peer in term `current` would send it.
+fn in_term(current: Term, message: Message) -> Message {
     match message {
         Message::Append { previous, entries, commit, .. } => {
-            Message::Append { term: present, previous, entries, commit }
+            Message::Append { term: current, previous, entries, commit }
         }
-        Message::AppendAccepted { index, .. } => Message::AppendAccepted { term: present, index },
-        Message::AppendRejected { index, hint, .. } => Message::AppendRejected { term: present, index, hint },
-        Message::VoteGranted { .. } => Message::VoteGranted { term: present },
-        Message::TimeoutNow { .. } => Message::TimeoutNow { term: present },
+        Message::AppendAccepted { index, .. } => Message::AppendAccepted { term: current, index },
+        Message::AppendRejected { index, hint, .. } => Message::AppendRejected { term: current, index, hint },
+        Message::VoteGranted { .. } => Message::VoteGranted { term: current },
+        Message::TimeoutNow { .. } => Message::TimeoutNow { term: current },
         Message::Snapshot { mut snapshot, .. } => {
-            snapshot.mark.term = snapshot.mark.term.min(present);
-            Message::Snapshot { term: present, snapshot }
+            snapshot.mark.term = snapshot.mark.term.min(current);
+            Message::Snapshot { term: current, snapshot }
         }
-        Message::PreVoteGranted { .. } => Message::PreVoteGranted { term: present.next() },
-        Message::Heartbeat { commit, context, .. } => Message::Heartbeat { term: present, commit, context },
-        Message::HeartbeatAnswered { context, .. } => Message::HeartbeatAnswered { term: present, context },
-        Message::ReadIndexAnswered { index, token, .. } => Message::ReadIndexAnswered { term: present, index, token },
+        Message::PreVoteGranted { .. } => Message::PreVoteGranted { term: current.next() },
+        Message::Heartbeat { commit, context, .. } => Message::Heartbeat { term: current, commit, context },
+        Message::HeartbeatAnswered { context, .. } => Message::HeartbeatAnswered { term: current, context },
+        Message::ReadIndexAnswered { index, token, .. } => Message::ReadIndexAnswered { term: current, index, token },
         message => message,
     }
 }
 
 /// A Raft instance and a minimal driver for it.
-struct Shell {
+struct Harness {
     raft: Raft,
     effects: Effects,
     /// The last index passed to the state machine, as an entry or a snapshot.
-    handed: Index,
+    applied: Index,
     /// The results of conf change entries, used cyclically.
     changes: Vec<Option<Change>>,
     /// A copy of the member that detected lost entries through `step`. It also gets every later input.
@@ -162,7 +164,7 @@ fn assert_halted(raft: &mut Raft, input: &Input) {
     assert_eq!((&*raft, effects), (&before, expected));
 }
 
-impl Shell {
+impl Harness {
     fn step(&mut self, input: Input) {
         if let Some(halted) = &mut self.halted {
             assert_halted(halted, &input);
@@ -178,11 +180,11 @@ impl Shell {
     /// Delivers a message through both `step` and `receive`. They must behave the same, and the result of `receive`
     /// must agree with the effects.
     fn receive(&mut self, from: MemberId, message: Message) {
-        let (mut twin, mut effects) = (self.raft.clone(), Effects::new());
-        twin.step(Input::Received { from, message: message.clone() }, &mut effects);
-        let (before, fresh) = (self.raft.clone(), self.effects.len());
+        let (mut stepped, mut effects) = (self.raft.clone(), Effects::new());
+        stepped.step(Input::Received { from, message: message.clone() }, &mut effects);
+        let (before, first_new) = (self.raft.clone(), self.effects.len());
         let received = self.raft.receive(from, message, &mut self.effects);
-        assert_eq!((&twin, &effects[..]), (&self.raft, &self.effects[fresh..]));
+        assert_eq!((&stepped, &effects[..]), (&self.raft, &self.effects[first_new..]));
         let is_lost = |effect: &Effect| matches!(effect, Effect::Ignored { why: Ignored::CommitBeyondLog, .. });
         let is_accepted = |effect: &Effect| matches!(effect, Effect::Append(write) if write.snapshot.is_some());
         let expected = match effects.iter().any(is_accepted) {
@@ -190,12 +192,12 @@ impl Shell {
             true => Ok(Received::SnapshotAccepted),
             false => Ok(Received::Handled),
         };
-        assert_eq!((received, twin.log_lost()), (expected, expected.err()));
+        assert_eq!((received, stepped.log_lost()), (expected, expected.err()));
         if received.is_err() {
             assert!(!effects.iter().any(|effect| matches!(effect, Effect::Send { .. } | Effect::Apply { .. })));
             // Continues as if the message had been dropped, so that later inputs still reach a running member.
-            (self.raft, self.halted) = (before, Some(twin));
-            self.effects.truncate(fresh);
+            (self.raft, self.halted) = (before, Some(stepped));
+            self.effects.truncate(first_new);
         }
     }
 
@@ -205,14 +207,14 @@ impl Shell {
             match effect {
                 Effect::Apply { entries } => self.apply(&entries),
                 Effect::Install { snapshot } => {
-                    assert!(self.handed < snapshot.mark.index);
+                    assert!(self.applied < snapshot.mark.index);
                     assert!(snapshot.mark.index <= self.raft.persisted());
-                    self.handed = snapshot.mark.index;
-                    self.step(Input::Applied { upto: self.handed });
+                    self.applied = snapshot.mark.index;
+                    self.step(Input::Applied { upto: self.applied });
                 }
                 Effect::MakeSnapshot { to } => {
-                    let mark = LogPosition::new(self.handed, self.raft.log().term_at(self.handed).unwrap());
-                    let snapshot = Some(Snapshot { mark, configuration: self.raft.configuration().clone() });
+                    let position = LogPosition::new(self.applied, self.raft.log().term_at(self.applied).unwrap());
+                    let snapshot = Some(Snapshot { mark: position, configuration: self.raft.configuration().clone() });
                     self.step(Input::SnapshotMade { to, snapshot });
                 }
                 _ => {}
@@ -222,32 +224,32 @@ impl Shell {
 
     fn apply(&mut self, entries: &[Entry]) {
         for entry in entries {
-            assert_eq!(entry.index, self.handed.next());
-            self.handed = entry.index;
+            assert_eq!(entry.index, self.applied.next());
+            self.applied = entry.index;
             if entry.kind == EntryKind::ConfChange && !self.changes.is_empty() {
                 self.changes.rotate_left(1);
                 self.step(Input::ConfigurationChanged { index: entry.index, change: self.changes[0] });
             }
         }
-        assert!(self.handed <= self.raft.persisted());
-        self.step(Input::Applied { upto: self.handed });
+        assert!(self.applied <= self.raft.persisted());
+        self.step(Input::Applied { upto: self.applied });
     }
 }
 
-fn live(voters: u64, pre_vote: bool, changes: Vec<Option<Change>>, inputs: Vec<(Input, bool)>) {
+fn run_member(voters: u64, pre_vote: bool, changes: Vec<Option<Change>>, inputs: Vec<(Input, bool)>) {
     let config = Config { pre_vote, ..Config::new(MemberId(1)) };
     let configuration = Configuration::of_voters((1..=voters).map(MemberId));
-    let raft = Raft::restore(config, first_life(configuration)).unwrap();
-    let mut shell = Shell { raft, effects: Vec::new(), handed: Index::ZERO, changes, halted: None };
-    shell.raft.start(&mut shell.effects);
-    for (input, sensible) in inputs {
-        shell.settle();
+    let raft = Raft::restore(config, initial_state(configuration)).unwrap();
+    let mut harness = Harness { raft, effects: Vec::new(), applied: Index::ZERO, changes, halted: None };
+    harness.raft.start(&mut harness.effects);
+    for (input, is_valid) in inputs {
+        harness.settle();
         let input = match input {
-            Input::Received { from, message } if sensible => {
-                Input::Received { from, message: of_term(shell.raft.term(), message) }
+            Input::Received { from, message } if is_valid => {
+                Input::Received { from, message: in_term(harness.raft.term(), message) }
             }
             Input::Persisted { writes } => {
-                let writes = writes.min(u32::try_from(shell.raft.writing()).unwrap());
+                let writes = writes.min(u32::try_from(harness.raft.writing()).unwrap());
                 if writes == 0 {
                     continue;
                 }
@@ -255,21 +257,21 @@ fn live(voters: u64, pre_vote: bool, changes: Vec<Option<Change>>, inputs: Vec<(
             }
             input => input,
         };
-        shell.step(input);
+        harness.step(input);
     }
-    shell.settle();
+    harness.settle();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_that_arrives_stops_a_member(
+    fn arbitrary_inputs_preserve_raft_invariants(
         voters in 0..4_u64,
         pre_vote in any::<bool>(),
         changes in prop::collection::vec(change(), 0..5),
         inputs in prop::collection::vec((input(), prop::bool::weighted(0.8)), 0..60),
     ) {
-        live(voters, pre_vote, changes, inputs);
+        run_member(voters, pre_vote, changes, inputs);
     }
 }

@@ -1,7 +1,7 @@
 //! Compares Raft's optimized functions with naive reference implementations: quorums, log matching and follower
 //! progress.
 
-#![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use detcd_core::raft::quorum::{self, VoteReply, VoteResult, Votes};
 use detcd_core::raft::{
     Config, Configuration, Effects, Entry, EntryKind, Input, Limits, LogPosition, Message, Raft, Timer,
 };
-use detcd_tests::disk::first_life;
+use detcd_tests::disk::initial_state;
 use proptest::prelude::*;
 
 fn voters(count: u64) -> BTreeSet<MemberId> {
@@ -22,19 +22,19 @@ fn voters(count: u64) -> BTreeSet<MemberId> {
 }
 
 /// The highest value that a quorum has reached: the lower median.
-fn reached_slow(values: &[u64]) -> u64 {
+fn reference_quorum_value(values: &[u64]) -> u64 {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
     sorted[(sorted.len() - 1) / 2]
 }
 
 #[test]
-fn a_quorum_has_reached_what_the_middle_has() {
+fn quorum_value_is_the_lower_median() {
     for count in 1..=5_u32 {
         for code in 0..6_u64.pow(count) {
-            let values: Vec<u64> = (0..count).map(|at| code / 6_u64.pow(at) % 6).collect();
+            let values: Vec<u64> = (0..count).map(|position| code / 6_u64.pow(position) % 6).collect();
             let value = |member: MemberId| values[usize::try_from(member.0).unwrap() - 1];
-            assert_eq!(quorum::reached(&voters(count.into()), value), reached_slow(&values), "{values:?}");
+            assert_eq!(quorum::reached(&voters(count.into()), value), reference_quorum_value(&values), "{values:?}");
         }
     }
 }
@@ -43,7 +43,7 @@ fn a_quorum_has_reached_what_the_middle_has() {
 fn leader(configuration: Configuration, length: u64) -> Raft {
     let mut effects = Effects::new();
     let config = Config { pre_vote: false, ..Config::new(MemberId(1)) };
-    let mut raft = Raft::restore(config, first_life(configuration.clone())).unwrap();
+    let mut raft = Raft::restore(config, initial_state(configuration.clone())).unwrap();
     raft.step(Input::Expired(Timer::Election), &mut effects);
     raft.step(Input::Persisted { writes: 1 }, &mut effects);
     for &from in configuration.voters.iter().filter(|voter| **voter != MemberId(1)) {
@@ -60,38 +60,38 @@ fn leader(configuration: Configuration, length: u64) -> Raft {
 proptest! {
     /// A leader commits the median of the voters' match indexes, whatever learners acknowledge.
     #[test]
-    fn learners_count_for_nothing(
+    fn learners_do_not_count_toward_commit(
         voters in 1..6_u64,
         learners in 0..4_u64,
-        answers in prop::collection::vec((2..9_u64, 1..6_u64), 0..30),
-        own in 0..5_u32,
+        acks in prop::collection::vec((2..9_u64, 1..6_u64), 0..30),
+        own_writes in 0..5_u32,
     ) {
         let mut configuration = Configuration::of_voters((1..=voters).map(MemberId));
         configuration.learners.extend((voters + 1..=voters + learners).map(MemberId));
         let mut raft = leader(configuration, 5);
-        let mut has = vec![0; usize::try_from(voters).unwrap()];
+        let mut matched = vec![0; usize::try_from(voters).unwrap()];
         let mut effects = Effects::new();
-        for (from, index) in answers {
+        for (from, index) in acks {
             let message = Message::AppendAccepted { term: Term(1), index: Index(index) };
             raft.step(Input::Received { from: MemberId(from), message }, &mut effects);
             if from <= voters {
-                let at = usize::try_from(from - 1).unwrap();
-                has[at] = index.max(has[at]);
+                let position = usize::try_from(from - 1).unwrap();
+                matched[position] = index.max(matched[position]);
             }
         }
-        if 0 < own {
-            raft.step(Input::Persisted { writes: own }, &mut effects);
-            has[0] = u64::from(own);
+        if 0 < own_writes {
+            raft.step(Input::Persisted { writes: own_writes }, &mut effects);
+            matched[0] = u64::from(own_writes);
         }
-        prop_assert_eq!(raft.commit().0, reached_slow(&has));
+        prop_assert_eq!(raft.commit().0, reference_quorum_value(&matched));
     }
 }
 
 /// Tries every possible outcome of the missing votes.
-fn verdict_slow(answers: &[Option<VoteReply>]) -> VoteResult {
-    let missing = answers.iter().filter(|answer| answer.is_none()).count();
-    let granted = answers.iter().filter(|answer| **answer == Some(VoteReply::Granted)).count();
-    let wins: BTreeSet<bool> = (0..=missing).map(|more| answers.len() < (granted + more) * 2).collect();
+fn reference_vote_result(replies: &[Option<VoteReply>]) -> VoteResult {
+    let missing = replies.iter().filter(|reply| reply.is_none()).count();
+    let granted = replies.iter().filter(|reply| **reply == Some(VoteReply::Granted)).count();
+    let wins: BTreeSet<bool> = (0..=missing).map(|more| replies.len() < (granted + more) * 2).collect();
     match (wins.contains(&true), wins.contains(&false)) {
         (true, false) => VoteResult::Won,
         (false, true) => VoteResult::Lost,
@@ -100,27 +100,28 @@ fn verdict_slow(answers: &[Option<VoteReply>]) -> VoteResult {
 }
 
 #[test]
-fn an_election_is_decided_when_no_answer_can_change_it() {
+fn election_is_decided_once_missing_votes_cannot_change_it() {
     for count in 1..=7_u32 {
         for code in 0..3_u32.pow(count) {
-            let answer =
-                |at| [None, Some(VoteReply::Granted), Some(VoteReply::Refused)][(code / 3_u32.pow(at) % 3) as usize];
-            let answers: Vec<_> = (0..count).map(answer).collect();
+            let reply = |position| {
+                [None, Some(VoteReply::Granted), Some(VoteReply::Refused)][(code / 3_u32.pow(position) % 3) as usize]
+            };
+            let replies: Vec<_> = (0..count).map(reply).collect();
             let mut votes = Votes::default();
-            for (member, answer) in (1..).zip(&answers) {
-                assert!(answer.is_none_or(|answer| votes.note(MemberId(member), answer)));
+            for (member, reply) in (1..).zip(&replies) {
+                assert!(reply.is_none_or(|reply| votes.note(MemberId(member), reply)));
                 // Duplicate votes and votes from non-members are ignored.
-                assert!(answer.is_none() || !votes.note(MemberId(member), VoteReply::Granted));
+                assert!(reply.is_none() || !votes.note(MemberId(member), VoteReply::Granted));
                 votes.note(MemberId(100 + member), VoteReply::Granted);
             }
-            assert_eq!(votes.verdict(&voters(count.into())), verdict_slow(&answers), "{answers:?}");
+            assert_eq!(votes.verdict(&voters(count.into())), reference_vote_result(&replies), "{replies:?}");
         }
     }
 }
 
 prop_compose! {
     /// A log that follows a base position, with non-decreasing terms.
-    fn some_log()(base in 0..5_u64, base_term in 1..4_u64, steps in prop::collection::vec((0..3_u64, 0..4_usize), 0..12)) -> Log {
+    fn arbitrary_log()(base in 0..5_u64, base_term in 1..4_u64, steps in prop::collection::vec((0..3_u64, 0..4_usize), 0..12)) -> Log {
         let base_term = if base == 0 { 0 } else { base_term };
         let mut term = base_term.max(1);
         let entries = (base + 1..).zip(steps).map(|(index, (step, size))| {
@@ -132,45 +133,45 @@ prop_compose! {
 }
 
 /// Scans backwards one index at a time.
-fn newest_within_slow(log: &Log, index: Index, term: Term) -> Option<LogPosition> {
+fn reference_newest_within(log: &Log, index: Index, term: Term) -> Option<LogPosition> {
     let newest = index.0.min(log.last().index.0);
-    let mut places = (log.base().index.0..=newest).rev();
-    let found = places.find(|&place| log.term_at(Index(place)).unwrap() <= term)?;
+    let mut indexes = (log.base().index.0..=newest).rev();
+    let found = indexes.find(|&candidate| log.term_at(Index(candidate)).unwrap() <= term)?;
     Some(LogPosition::new(Index(found), log.term_at(Index(found)).unwrap()))
 }
 
 /// Takes entries one at a time until one does not fit.
-fn slice_slow(log: &Log, after: u64, upto: u64, entries_max: usize, bytes_max: u64) -> Vec<Entry> {
-    let mut taken: Vec<Entry> = Vec::new();
+fn reference_slice(log: &Log, after: u64, upto: u64, entries_max: usize, bytes_max: u64) -> Vec<Entry> {
+    let mut entries: Vec<Entry> = Vec::new();
     for entry in log.entries().filter(|entry| after < entry.index.0 && entry.index.0 <= upto) {
-        let bytes: u64 = taken.iter().map(Entry::size).sum();
-        if taken.len() == entries_max || (!taken.is_empty() && bytes_max < bytes + entry.size()) {
+        let bytes: u64 = entries.iter().map(Entry::size).sum();
+        if entries.len() == entries_max || (!entries.is_empty() && bytes_max < bytes + entry.size()) {
             break;
         }
-        taken.push(entry.clone());
+        entries.push(entry.clone());
     }
-    taken
+    entries
 }
 
 proptest! {
     #[test]
-    fn the_place_where_logs_may_agree_is_found(log in some_log(), index in 0..20_u64, term in 0..25_u64) {
-        let found = log.newest_within(Index(index), Term(term));
-        prop_assert_eq!(found, newest_within_slow(&log, Index(index), Term(term)));
+    fn conflict_search_matches_reference(log in arbitrary_log(), index in 0..20_u64, term in 0..25_u64) {
+        let position = log.newest_within(Index(index), Term(term));
+        prop_assert_eq!(position, reference_newest_within(&log, Index(index), Term(term)));
     }
 
     #[test]
-    fn a_slice_is_as_long_as_it_may_be(log in some_log(), a in 0..13_u64, b in 0..13_u64, count in 1..6_usize, eighths in 0..40_u64) {
+    fn log_slice_is_longest_within_limits(log in arbitrary_log(), a in 0..13_u64, b in 0..13_u64, count in 1..6_usize, eighths in 0..40_u64) {
         let (base, last) = (log.base().index.0, log.last().index.0);
         let (after, upto) = ((base + a).min(last), (base + b).min(last));
         // Small units, so that entries often fit exactly.
         let bytes = eighths * 8;
         let slice = log.slice(Index(after), Index(upto), count, bytes);
-        prop_assert_eq!(slice, slice_slow(&log, after, upto, count, bytes));
+        prop_assert_eq!(slice, reference_slice(&log, after, upto, count, bytes));
     }
 
     #[test]
-    fn a_trimmed_and_truncated_log_keeps_its_middle(log in some_log(), a in 0..13_u64, b in 0..13_u64) {
+    fn trim_and_truncate_keep_the_entries_in_between(log in arbitrary_log(), a in 0..13_u64, b in 0..13_u64) {
         let (base, last) = (log.base().index.0, log.last().index.0);
         let (one, other) = ((base + a).min(last), (base + b).min(last));
         let (from, upto) = (one.min(other), one.max(other));
@@ -187,7 +188,7 @@ proptest! {
 
 /// Reference implementation of a follower's progress, which keeps every sent append in a list.
 #[derive(Debug)]
-struct SlowProgress {
+struct ReferenceProgress {
     matched: u64,
     next: u64,
     probing: bool,
@@ -195,23 +196,23 @@ struct SlowProgress {
     sent: Vec<(u64, u64)>,
     /// `None`: no snapshot. `Some(None)`: a snapshot is being made. `Some(Some(index))`: it was sent, at this index.
     snapshot: Option<Option<u64>>,
-    heard: bool,
+    recently_active: bool,
 }
 
-impl SlowProgress {
+impl ReferenceProgress {
     fn is_full(&self, limits: &Limits) -> bool {
-        let open: Vec<_> = self.sent.iter().filter(|(upto, _)| self.matched < *upto).collect();
-        let bytes: u64 = open.iter().map(|(_, bytes)| bytes).sum();
+        let in_flight: Vec<_> = self.sent.iter().filter(|(upto, _)| self.matched < *upto).collect();
+        let bytes: u64 = in_flight.iter().map(|(_, bytes)| bytes).sum();
         self.snapshot.is_some()
             || !self.probing
-                && (limits.in_flight_messages_max as usize <= open.len() || limits.in_flight_bytes_max <= bytes)
+                && (limits.in_flight_messages_max as usize <= in_flight.len() || limits.in_flight_bytes_max <= bytes)
     }
 
     fn probe(&mut self, next: u64) {
         *self = Self { next, probing: true, waiting: false, sent: Vec::new(), snapshot: None, ..*self };
     }
 
-    fn stream(&mut self) {
+    fn replicate(&mut self) {
         *self = Self { probing: false, waiting: false, sent: Vec::new(), snapshot: None, ..*self };
     }
 
@@ -233,7 +234,7 @@ impl SlowProgress {
             self.next = index + 1;
         }
         if self.probing || (self.snapshot.is_some() && base <= index) {
-            self.stream();
+            self.replicate();
         }
         self.next = self.next.max(index + 1);
         true
@@ -257,18 +258,18 @@ impl SlowProgress {
         true
     }
 
-    fn on_entries_gone(&mut self) -> bool {
+    fn on_entries_compacted(&mut self) -> bool {
         self.probe(self.matched + 1);
         self.waiting = true;
-        if self.heard {
+        if self.recently_active {
             (self.probing, self.snapshot) = (false, Some(None));
         }
-        self.heard
+        self.recently_active
     }
 
-    /// Ends a snapshot transfer. `arrived` is the snapshot's index if it was received.
-    fn on_snapshot(&mut self, arrived: Option<u64>) {
-        self.probe(arrived.unwrap_or(0).max(self.matched) + 1);
+    /// Ends a snapshot transfer. `received` is the snapshot's index if it was received.
+    fn on_snapshot(&mut self, received: Option<u64>) {
+        self.probe(received.unwrap_or(0).max(self.matched) + 1);
         self.waiting = true;
     }
 }
@@ -290,83 +291,83 @@ enum Event {
     HeartbeatAnswered,
     Unreachable,
     /// The leader ran its quorum check.
-    Looked,
-    EntriesGone,
+    QuorumChecked,
+    EntriesCompacted,
     SnapshotMade {
-        at: u64,
+        index: u64,
     },
     SnapshotSent {
         is_received: bool,
     },
 }
 
-fn some_event() -> impl Strategy<Value = Event> {
+fn arbitrary_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => (0..4_u64, 0..50_u64).prop_map(|(entries, bytes)| Event::Sent { entries, bytes }),
         3 => (0..20_u64, 0..20_u64).prop_map(|(upto, base)| Event::Accepted { upto, base }),
         2 => (0..4_u64, 0..20_u64).prop_map(|(back, hint)| Event::Rejected { back, hint }),
         1 => Just(Event::HeartbeatAnswered),
         1 => Just(Event::Unreachable),
-        1 => Just(Event::Looked),
-        2 => Just(Event::EntriesGone),
-        2 => (0..20_u64).prop_map(|at| Event::SnapshotMade { at }),
+        1 => Just(Event::QuorumChecked),
+        2 => Just(Event::EntriesCompacted),
+        2 => (0..20_u64).prop_map(|index| Event::SnapshotMade { index }),
         2 => any::<bool>().prop_map(|is_received| Event::SnapshotSent { is_received }),
     ]
 }
 
 proptest! {
     #[test]
-    fn a_member_is_seen_as_by_someone_who_forgets_nothing(
+    fn progress_matches_reference(
         start in 1..6_u64,
-        events in prop::collection::vec(some_event(), 0..60),
+        events in prop::collection::vec(arbitrary_event(), 0..60),
     ) {
         let limits = Limits { in_flight_messages_max: 3, in_flight_bytes_max: 80, ..Limits::DEFAULT };
-        let mut quick = Progress::new(Index(start));
-        let mut slow = SlowProgress { matched: 0, next: start, probing: true, waiting: false, sent: Vec::new(), snapshot: None, heard: false };
+        let mut progress = Progress::new(Index(start));
+        let mut reference = ReferenceProgress { matched: 0, next: start, probing: true, waiting: false, sent: Vec::new(), snapshot: None, recently_active: false };
         for event in events {
             match event {
-                Event::Sent { entries, bytes } if !quick.is_full(&limits) => {
-                    quick.on_sent(Index(quick.next.0 - 1 + entries), bytes, Index(0));
-                    slow.on_sent(entries, bytes);
+                Event::Sent { entries, bytes } if !progress.is_full(&limits) => {
+                    progress.on_sent(Index(progress.next.0 - 1 + entries), bytes, Index(0));
+                    reference.on_sent(entries, bytes);
                 }
                 Event::Sent { .. } => {}
                 Event::Accepted { upto, base } => {
-                    prop_assert_eq!(quick.on_accepted(Index(upto), Index(base)), slow.on_accepted(upto, base));
+                    prop_assert_eq!(progress.on_accepted(Index(upto), Index(base)), reference.on_accepted(upto, base));
                 }
                 Event::Rejected { back, hint } => {
-                    let index = (quick.next.0 - 1).saturating_sub(back);
-                    prop_assert_eq!(quick.on_rejected(Index(index), Index(hint)), slow.on_rejected(index, hint));
+                    let index = (progress.next.0 - 1).saturating_sub(back);
+                    prop_assert_eq!(progress.on_rejected(Index(index), Index(hint)), reference.on_rejected(index, hint));
                 }
                 Event::HeartbeatAnswered => {
-                    quick.on_heartbeat_answered();
-                    (slow.waiting, slow.heard) = (false, true);
+                    progress.on_heartbeat_answered();
+                    (reference.waiting, reference.recently_active) = (false, true);
                 }
                 Event::Unreachable => {
-                    quick.on_unreachable();
-                    if !slow.probing && slow.snapshot.is_none() {
-                        slow.probe(slow.matched + 1);
+                    progress.on_unreachable();
+                    if !reference.probing && reference.snapshot.is_none() {
+                        reference.probe(reference.matched + 1);
                     }
                 }
-                Event::Looked => (quick.heard, slow.heard) = (false, false),
-                Event::EntriesGone if slow.snapshot.is_none() => {
-                    prop_assert_eq!(quick.on_entries_gone(), slow.on_entries_gone());
+                Event::QuorumChecked => (progress.heard, reference.recently_active) = (false, false),
+                Event::EntriesCompacted if reference.snapshot.is_none() => {
+                    prop_assert_eq!(progress.on_entries_gone(), reference.on_entries_compacted());
                 }
-                Event::SnapshotMade { at } if slow.snapshot == Some(None) => {
-                    quick.flow = ProgressState::Snapshot(SnapshotState::Sent(Index(at)));
-                    slow.snapshot = Some(Some(at));
+                Event::SnapshotMade { index } if reference.snapshot == Some(None) => {
+                    progress.flow = ProgressState::Snapshot(SnapshotState::Sent(Index(index)));
+                    reference.snapshot = Some(Some(index));
                 }
-                Event::SnapshotSent { is_received } if slow.snapshot.flatten().is_some() => {
-                    if is_received { quick.on_snapshot_received() } else { quick.on_snapshot_failed() }
-                    slow.on_snapshot(slow.snapshot.flatten().filter(|_| is_received));
+                Event::SnapshotSent { is_received } if reference.snapshot.flatten().is_some() => {
+                    if is_received { progress.on_snapshot_received() } else { progress.on_snapshot_failed() }
+                    reference.on_snapshot(reference.snapshot.flatten().filter(|_| is_received));
                 }
-                Event::EntriesGone | Event::SnapshotMade { .. } | Event::SnapshotSent { .. } => {}
+                Event::EntriesCompacted | Event::SnapshotMade { .. } | Event::SnapshotSent { .. } => {}
             }
-            prop_assert_eq!((quick.matched.0, quick.next.0), (slow.matched, slow.next));
-            prop_assert_eq!(matches!(quick.flow, ProgressState::Probe(_)), slow.probing);
-            prop_assert_eq!(matches!(quick.flow, ProgressState::Snapshot(_)), slow.snapshot.is_some());
-            prop_assert_eq!(quick.is_full(&limits), slow.is_full(&limits));
-            prop_assert_eq!(quick.is_paused(&limits), slow.is_full(&limits) || (slow.probing && slow.waiting));
-            prop_assert!(quick.matched < quick.next);
+            prop_assert_eq!((progress.matched.0, progress.next.0), (reference.matched, reference.next));
+            prop_assert_eq!(matches!(progress.flow, ProgressState::Probe(_)), reference.probing);
+            prop_assert_eq!(matches!(progress.flow, ProgressState::Snapshot(_)), reference.snapshot.is_some());
+            prop_assert_eq!(progress.is_full(&limits), reference.is_full(&limits));
+            prop_assert_eq!(progress.is_paused(&limits), reference.is_full(&limits) || (reference.probing && reference.waiting));
+            prop_assert!(progress.matched < progress.next);
         }
     }
 }

@@ -19,25 +19,25 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
+fn walk(directory: &Path, paths: &mut Vec<PathBuf>) {
     let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();
         if path.is_dir() && name != "target" && !name.starts_with('.') {
-            walk(&path, found);
+            walk(&path, paths);
         } else if path.is_file() {
-            found.push(path);
+            paths.push(path);
         }
     }
 }
 
 /// Every Rust file of a package, with its text.
 fn sources(package: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    walk(&root().join(package), &mut found);
-    found.sort();
-    let rust = found.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    let mut paths = Vec::new();
+    walk(&root().join(package), &mut paths);
+    paths.sort();
+    let rust = paths.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
     rust.map(|path| {
         let name = path.strip_prefix(root()).unwrap().display().to_string();
         (name, fs::read_to_string(path).unwrap())
@@ -59,17 +59,17 @@ fn production(text: &str) -> &str {
 }
 
 #[test]
-fn every_file_says_why_it_exists() {
-    let silent: Vec<_> = all_sources()
+fn every_file_has_a_module_doc() {
+    let undocumented: Vec<_> = all_sources()
         .into_iter()
         .filter(|(_, text)| !text.trim_start().starts_with("//!"))
         .map(|(name, _)| name)
         .collect();
-    assert_eq!(silent, Vec::<String>::new());
+    assert_eq!(undocumented, Vec::<String>::new());
 }
 
 #[test]
-fn files_stay_within_their_budget() {
+fn files_have_at_most_600_lines() {
     let long: Vec<_> = all_sources()
         .into_iter()
         .filter(|(name, _)| !is_test(name))
@@ -82,7 +82,7 @@ fn files_stay_within_their_budget() {
 /// Finds functions of more than 70 lines, counted from the `fn` line to the closing brace at the same indentation.
 fn long_functions(name: &str, text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().collect();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (start, line) in lines.iter().enumerate() {
         let trimmed = line.trim_start();
         let indent = line.len() - trimmed.len();
@@ -94,14 +94,14 @@ fn long_functions(name: &str, text: &str) -> Vec<String> {
         if let Some(length) = lines[start..].iter().position(|line| *line == close)
             && length + 1 > 70
         {
-            found.push(format!("{name}:{} ({} lines)", start + 1, length + 1));
+            violations.push(format!("{name}:{} ({} lines)", start + 1, length + 1));
         }
     }
-    found
+    violations
 }
 
 #[test]
-fn functions_fit_on_a_screen() {
+fn functions_have_at_most_70_lines() {
     let long: Vec<_> = all_sources()
         .iter()
         .filter(|(name, _)| !is_test(name))
@@ -111,20 +111,20 @@ fn functions_fit_on_a_screen() {
 }
 
 #[test]
-fn structs_have_few_fields() {
+fn structs_have_at_most_12_fields() {
     let mut wide = Vec::new();
     for (name, text) in all_sources().iter().filter(|(name, _)| !is_test(name)) {
         let mut open: Option<(usize, String, usize)> = None;
         for line in production(text).lines() {
             let trimmed = line.trim_start();
             let indent = line.len() - trimmed.len();
-            if let Some((at, title, fields)) = &mut open {
-                if trimmed.starts_with('}') && indent == *at {
+            if let Some((struct_indent, title, fields)) = &mut open {
+                if trimmed.starts_with('}') && indent == *struct_indent {
                     if *fields > 12 {
                         wide.push(format!("{name}: {title} ({fields} fields)"));
                     }
                     open = None;
-                } else if indent == *at + 4
+                } else if indent == *struct_indent + 4
                     && trimmed.contains(": ")
                     && !trimmed.starts_with("//")
                     && !trimmed.starts_with('#')
@@ -177,20 +177,20 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
 ];
 
 #[test]
-fn banned_words_stay_out() {
-    let mut found = Vec::new();
+fn banned_strings_are_absent_from_production_code() {
+    let mut violations = Vec::new();
     for (word, packages, exempt) in BANNED {
         for (name, text) in packages.iter().flat_map(|package| sources(package)) {
-            let counts = |line: &&str| !line.trim_start().starts_with("//") && line.contains(word);
+            let is_violation = |line: &&str| !line.trim_start().starts_with("//") && line.contains(word);
             if !exempt.contains(&name.as_str())
                 && !is_test(&name)
-                && production(&text).lines().any(|line| counts(&line))
+                && production(&text).lines().any(|line| is_violation(&line))
             {
-                found.push(format!("{name}: {word}"));
+                violations.push(format!("{name}: {word}"));
             }
         }
     }
-    assert_eq!(found, Vec::<String>::new());
+    assert_eq!(violations, Vec::<String>::new());
 }
 
 /// The workspace packages that each package's production code may depend on.
@@ -220,12 +220,12 @@ fn dependencies(package: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn packages_use_only_what_the_map_allows() {
+fn packages_have_only_allowed_dependencies() {
     for (package, allowed) in EDGES {
         let allowed: BTreeSet<String> = allowed.iter().map(|name| format!("detcd-{name}")).collect();
-        let ours: BTreeSet<String> =
+        let internal: BTreeSet<String> =
             dependencies(package).into_iter().filter(|name| name.starts_with("detcd-")).collect();
-        assert!(ours.is_subset(&allowed), "{package} uses {ours:?}, allowed are {allowed:?}");
+        assert!(internal.is_subset(&allowed), "{package} uses {internal:?}, but may only use {allowed:?}");
     }
     assert_eq!(dependencies("core"), BTreeSet::from(["bytes".to_owned()]), "the engine uses bytes only");
     let core = fs::read_to_string(root().join("core/src/lib.rs")).unwrap();
@@ -240,22 +240,22 @@ fn named_paths(text: &str) -> Vec<String> {
 
 /// Every page of the documentation, with its text.
 fn documents() -> Vec<(PathBuf, String)> {
-    let mut found = Vec::new();
-    walk(&root().join("docs"), &mut found);
-    found.extend(["README.md", "CONTRIBUTING.md"].map(|name| root().join(name)));
-    found.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
-    found.into_iter().map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+    let mut paths = Vec::new();
+    walk(&root().join("docs"), &mut paths);
+    paths.extend(["README.md", "CONTRIBUTING.md"].map(|name| root().join(name)));
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
 }
 
 #[test]
-fn documents_name_only_files_that_exist() {
+fn docs_mention_only_existing_files() {
     let named = documents().into_iter().flat_map(|(_, text)| named_paths(&text));
     let missing: Vec<_> = named.filter(|name| !root().join(name).exists()).collect();
     assert_eq!(missing, Vec::<String>::new());
 }
 
 #[test]
-fn links_of_documents_lead_somewhere() {
+fn docs_have_no_broken_links() {
     let mut broken = Vec::new();
     for (page, text) in documents() {
         let links = text.split("](").skip(1).map(|rest| rest.split([')', '#']).next().unwrap());
@@ -266,14 +266,14 @@ fn links_of_documents_lead_somewhere() {
 }
 
 #[test]
-fn code_and_verbs_name_only_pages_that_exist() {
+fn sources_and_makefile_mention_only_existing_docs() {
     let mut texts = all_sources();
     texts.push(("Makefile".to_owned(), fs::read_to_string(root().join("Makefile")).unwrap()));
-    let is_of_a_name = |letter: char| letter.is_alphanumeric() || "-_/.".contains(letter);
+    let is_path_char = |letter: char| letter.is_alphanumeric() || "-_/.".contains(letter);
     let mut missing = Vec::new();
     for (name, text) in &texts {
-        for (at, _) in text.match_indices("docs/") {
-            let page = text[at..].split(|letter| !is_of_a_name(letter)).next().unwrap().trim_end_matches('.');
+        for (offset, _) in text.match_indices("docs/") {
+            let page = text[offset..].split(|letter| !is_path_char(letter)).next().unwrap().trim_end_matches('.');
             if page.ends_with(".md") && !root().join(page).exists() {
                 missing.push(format!("{name}: {page}"));
             }
@@ -283,21 +283,23 @@ fn code_and_verbs_name_only_pages_that_exist() {
 }
 
 /// Performs shell brace expansion, as in `a/{b,c}.rs`.
-fn expanded(pattern: &str) -> Vec<String> {
+fn expand_braces(pattern: &str) -> Vec<String> {
     let Some((before, rest)) = pattern.split_once('{') else { return vec![pattern.to_owned()] };
     let (names, after) = rest.split_once('}').unwrap();
-    names.split(',').flat_map(|name| expanded(&format!("{before}{name}{after}"))).collect()
+    names.split(',').flat_map(|name| expand_braces(&format!("{before}{name}{after}"))).collect()
 }
 
 #[test]
-fn scripts_name_only_sources_that_exist() {
+fn coverage_scripts_mention_only_existing_sources() {
     let packages = ["core/src", "io/src", "server/src"];
     for script in ["fuzz/coverage.sh", "sim/tests/coverage.sh"] {
         let text = fs::read_to_string(root().join(script)).unwrap();
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let words = lines.flat_map(str::split_whitespace).map(|word| word.trim_end_matches(')'));
-        let named: Vec<_> =
-            words.filter(|word| packages.iter().any(|package| word.starts_with(package))).flat_map(expanded).collect();
+        let named: Vec<_> = words
+            .filter(|word| packages.iter().any(|package| word.starts_with(package)))
+            .flat_map(expand_braces)
+            .collect();
         assert!(!named.is_empty(), "{script}");
         let missing: Vec<_> = named.iter().filter(|name| !root().join(name).exists()).collect();
         assert_eq!(missing, Vec::<&String>::new(), "{script}");
@@ -305,17 +307,17 @@ fn scripts_name_only_sources_that_exist() {
 }
 
 /// The commands that `make` would run for this target and these variables.
-fn dry_run(words: &[&str]) -> String {
-    let output = Command::new("make").arg("-n").args(words).current_dir(root()).output().unwrap();
+fn dry_run(args: &[&str]) -> String {
+    let output = Command::new("make").arg("-n").args(args).current_dir(root()).output().unwrap();
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
-fn simulated_runs_do_what_was_asked_and_nothing_more() {
+fn make_sim_passes_only_requested_flags() {
     let plain = dry_run(&["sim"]);
     assert!(plain.contains("--kind engine"), "{plain}");
-    for word in ["--report", "--trace", "--history", "--overrides", "--check-determinism", "--mutant"] {
-        assert!(!plain.contains(word), "{word} in {plain}");
+    for flag in ["--report", "--trace", "--history", "--overrides", "--check-determinism", "--mutant"] {
+        assert!(!plain.contains(flag), "{flag} in {plain}");
     }
     for variable in ["OVERRIDES", "LESS"] {
         assert!(dry_run(&["sim", &format!("{variable}=crashes")]).contains("--overrides crashes"), "{variable}");
@@ -323,14 +325,14 @@ fn simulated_runs_do_what_was_asked_and_nothing_more() {
 }
 
 #[test]
-fn every_known_bug_that_is_planted_is_on_the_scoreboard() {
+fn every_injected_known_bug_is_on_the_scoreboard() {
     let page = |name: &str| fs::read_to_string(root().join("docs").join(name)).unwrap();
     let (bugs, scoreboard) = (page("known-bugs.md"), page("scoreboard.md"));
     let is_name = |word: &&str| word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphanumeric);
-    let rows = bugs.lines().filter_map(|line| line.rsplit_once(" | ")).map(|(_, here)| here);
-    let planted: Vec<&str> = rows.flat_map(|here| here.split('`').skip(1).step_by(2)).filter(is_name).collect();
-    assert!(planted.len() > 20, "{planted:?}");
-    let missing: Vec<_> = planted.iter().filter(|name| !scoreboard.contains(&format!("| `{name}` |"))).collect();
+    let rows = bugs.lines().filter_map(|line| line.rsplit_once(" | ")).map(|(_, last_cell)| last_cell);
+    let mutants: Vec<&str> = rows.flat_map(|cell| cell.split('`').skip(1).step_by(2)).filter(is_name).collect();
+    assert!(mutants.len() > 20, "{mutants:?}");
+    let missing: Vec<_> = mutants.iter().filter(|name| !scoreboard.contains(&format!("| `{name}` |"))).collect();
     assert_eq!(missing, Vec::<&&str>::new());
 }
 
@@ -344,7 +346,7 @@ fn modules(package: &str) -> BTreeSet<String> {
 
 /// The dependencies between a package's modules. Tests and fuzz harnesses are excluded, because they drive many modules
 /// at once.
-fn uses(package: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn module_dependencies(package: &str) -> BTreeMap<String, BTreeSet<String>> {
     let modules = modules(package);
     let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
     for (name, text) in sources(package) {
@@ -368,16 +370,16 @@ fn uses(package: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn modules_point_one_way() {
+fn modules_have_no_dependency_cycles() {
     for package in ["core", "io"] {
-        let mut uses = uses(package);
+        let mut uses = module_dependencies(package);
         // A module with no remaining dependencies is not part of a cycle.
-        while let Some(free) = uses.iter().find(|(_, used)| used.is_empty()).map(|(module, _)| module.clone()) {
-            uses.remove(&free);
+        while let Some(leaf) = uses.iter().find(|(_, used)| used.is_empty()).map(|(module, _)| module.clone()) {
+            uses.remove(&leaf);
             for used in uses.values_mut() {
-                used.remove(&free);
+                used.remove(&leaf);
             }
         }
-        assert_eq!(uses, BTreeMap::new(), "modules of {package} that use each other in a circle, or use one that does");
+        assert_eq!(uses, BTreeMap::new(), "modules of {package} that are in a dependency cycle or depend on one");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It is single-threaded, so that the load generator takes as little CPU as possible from the servers on the same
 //! cores.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the page and its progress are what this binary is for")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints the report and its progress")]
 
 use std::error::Error;
 use std::fs;
@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use clap::Parser;
 use detcd_bench::scenario::Scenario;
-use detcd_bench::scenario::page::section;
-use detcd_bench::scenario::stage::{Sample, perform};
+use detcd_bench::scenario::markdown::section;
+use detcd_bench::scenario::runner::{Sample, run_scenarios};
 use detcd_bench::stop::until_signalled;
 use detcd_bench::table::machine::Machine;
+use detcd_bench::table::markdown::{RunInfo, render};
 use detcd_bench::table::measure::{Cell, Options, measure};
-use detcd_bench::table::page::{Setting, page};
 use detcd_bench::table::pauses::Pauses;
 use detcd_bench::table::rows::{Row, Size};
 use detcd_bench::table::server::{Kind, version};
@@ -82,15 +82,17 @@ async fn main() -> ExitCode {
 async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let options = arguments.options();
     if options.programs.is_empty() {
-        return Err("none of --detcd, --etcd and --floor is given: nothing to measure".into());
+        return Err("at least one of --detcd, --etcd and --floor is required".into());
     }
-    let setting = setting(&options)?;
-    let table = measure(&options, |row, kind, cell| eprintln!("{}", progress(row, kind, cell))).await?;
-    let scenes = perform(&options, |scene, kind, sample| eprintln!("{}", played(scene, kind, sample))).await?;
-    let page = page(&setting, &table, section(&options, &scenes));
-    println!("{page}");
+    let run_info = run_info(&options)?;
+    let table = measure(&options, |row, kind, cell| eprintln!("{}", row_progress(row, kind, cell))).await?;
+    let scenarios =
+        run_scenarios(&options, |scenario, kind, sample| eprintln!("{}", scenario_progress(scenario, kind, sample)))
+            .await?;
+    let report = render(&run_info, &table, section(&options, &scenarios));
+    println!("{report}");
     if let Some(out) = &arguments.out {
-        fs::write(out, page)?;
+        fs::write(out, report)?;
     }
     Ok(())
 }
@@ -126,15 +128,15 @@ impl Arguments {
     }
 }
 
-fn setting(options: &Options) -> io::Result<Setting> {
+fn run_info(options: &Options) -> io::Result<RunInfo> {
     let mut versions = Vec::new();
     for (kind, program) in &options.programs {
         versions.push((*kind, version_of(program)?));
     }
-    let machine = Machine::here();
+    let machine = Machine::machine();
     let pauses = Pauses::measure(machine.cores, &options.directory, options.warm_up * 3)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", options.directory.display())))?;
-    Ok(Setting {
+    Ok(RunInfo {
         machine,
         pauses,
         versions,
@@ -150,7 +152,7 @@ fn version_of(program: &Path) -> io::Result<String> {
     version(program).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", program.display())))
 }
 
-fn progress(row: Row, kind: Kind, cell: &Cell) -> String {
+fn row_progress(row: Row, kind: Kind, cell: &Cell) -> String {
     let Cell { per_second, p50_ms, p99_ms, p999_ms, cpu_us } = cell;
     let (name, clients) = (row.name(), row.clients);
     format!(
@@ -159,12 +161,12 @@ fn progress(row: Row, kind: Kind, cell: &Cell) -> String {
     )
 }
 
-fn played(scene: Scenario, kind: Kind, sample: &Sample) -> String {
-    let name = scene.name();
+fn scenario_progress(scenario: Scenario, kind: Kind, sample: &Sample) -> String {
+    let name = scenario.name();
     let Some(figures) = sample else { return format!("{name:<28} {kind:<5} not served") };
-    let shown = scene.metrics().iter().zip(figures).map(|(metric, figure)| {
+    let formatted = scenario.metrics().iter().zip(figures).map(|(metric, figure)| {
         let decimals = metric.decimals;
         format!("{} {figure:.decimals$}", metric.name)
     });
-    format!("{name:<28} {kind:<5} {}", shown.collect::<Vec<_>>().join("; "))
+    format!("{name:<28} {kind:<5} {}", formatted.collect::<Vec<_>>().join("; "))
 }

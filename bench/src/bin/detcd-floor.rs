@@ -1,5 +1,5 @@
 //! The baseline ("floor") server binary: runs the gRPC listener and the writer thread, and exits when either stops.
-#![expect(clippy::print_stderr, reason = "why it ended is the only thing this binary has to say")]
+#![expect(clippy::print_stderr, reason = "this binary prints only the error it exits with")]
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -37,11 +37,11 @@ async fn main() -> ExitCode {
 async fn serve(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     std::fs::create_dir_all(&arguments.data_dir)?;
     let (service, writer) = floor::open(&arguments.data_dir)?;
-    let (stopped, writer_stopped) = oneshot::channel();
-    thread::Builder::new().name("floor-writer".to_owned()).spawn(move || stopped.send(writer.run()).is_ok())?;
+    let (result_sender, writer_result) = oneshot::channel();
+    thread::Builder::new().name("floor-writer".to_owned()).spawn(move || result_sender.send(writer.run()).is_ok())?;
     tokio::select! {
-        served = floor::serve(service, arguments.listen) => served?,
-        stopped = writer_stopped => stopped??,
+        result = floor::serve(service, arguments.listen) => result?,
+        result = writer_result => result??,
     }
     Ok(())
 }

@@ -1,9 +1,5 @@
 //! Compares the startup time of three-member detcd and etcd clusters, alternating between the two.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "the table and its progress are what this binary is for"
-)]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints the table and its progress")]
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -53,7 +49,7 @@ async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let programs = [(Kind::Detcd, &arguments.detcd), (Kind::Etcd, &arguments.etcd)];
     let programs: Vec<_> = programs.into_iter().filter_map(|(kind, path)| Some((kind, path.as_ref()?))).collect();
     if programs.is_empty() {
-        return Err("neither --detcd nor --etcd is given: nothing to measure".into());
+        return Err("at least one of --detcd and --etcd is required".into());
     }
     for _ in 0..arguments.busy {
         // Never joined: these threads run until the process exits.
@@ -66,16 +62,16 @@ async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let mut times: Vec<_> = programs.iter().map(|(kind, _)| (*kind, Vec::new())).collect();
     for _ in 0..arguments.rounds {
         for ((kind, program), (_, times)) in programs.iter().zip(&mut times) {
-            let taken = round(*kind, program, &arguments.directory).await?;
-            eprintln!("{kind:<5} {}", taken.map(|time| format!("{:.2}", time.as_secs_f64())).join("  "));
-            times.push(taken);
+            let durations = round(*kind, program, &arguments.directory).await?;
+            eprintln!("{kind:<5} {}", durations.map(|time| format!("{:.2}", time.as_secs_f64())).join("  "));
+            times.push(durations);
         }
     }
     for (kind, program) in &programs {
         println!("- {kind}: {}", version(program)?);
     }
-    let Machine { cores, processor, .. } = Machine::here();
-    println!("- {cores} cores, {processor}; {} threads that keep them busy", arguments.busy);
-    println!("- median, smallest and largest of {} starts\n\n{}", arguments.rounds, table(&times));
+    let Machine { cores, processor, .. } = Machine::machine();
+    println!("- {cores} cores, {processor}; {} spinning threads", arguments.busy);
+    println!("- median, minimum and maximum of {} starts\n\n{}", arguments.rounds, table(&times));
     Ok(())
 }

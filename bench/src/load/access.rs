@@ -43,21 +43,21 @@ impl Certificate {
     pub fn generate() -> io::Result<Self> {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed([HOST.to_owned(), "127.0.0.1".to_owned()]).map_err(io::Error::other)?;
-        let access = Access { tls: Some(Arc::new(trusting(cert.der().clone())?)), token: None };
+        let access = Access { tls: Some(Arc::new(client_config(cert.der().clone())?)), token: None };
         Ok(Self { certificate: cert.pem(), key: signing_key.serialize_pem(), access })
     }
 }
 
 /// A TLS 1.3 client config that trusts only `certificate`. It offers one cipher suite, so every server pays the same
 /// encryption cost.
-#[expect(deprecated, reason = "what is after the handshake does not depend on its algorithms")]
-fn trusting(certificate: CertificateDer<'static>) -> io::Result<ClientConfig> {
-    let mut trusted = RootCertStore::empty();
-    trusted.add(certificate).map_err(io::Error::other)?;
+#[expect(deprecated, reason = "the handshake's algorithms do not affect the traffic after it")]
+fn client_config(certificate: CertificateDer<'static>) -> io::Result<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate).map_err(io::Error::other)?;
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
     let provider = Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() });
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
-    let mut config = builder.map_err(io::Error::other)?.with_root_certificates(trusted).with_no_client_auth();
+    let mut config = builder.map_err(io::Error::other)?.with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }

@@ -21,7 +21,7 @@ pub struct BackgroundWork {
 pub struct Ready(Arc<Notify>);
 
 impl Ready {
-    pub fn tell(&self) {
+    pub fn notify(&self) {
         self.0.notify_one();
     }
 }
@@ -34,40 +34,40 @@ impl BackgroundWork {
         F: Future<Output = Result<(), LoadError>>,
     {
         let ready = Ready::default();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let (ended, has_ended) = oneshot::channel::<()>();
-        let telling = ready.clone();
+        let (stop_sender, stop_receiver) = oneshot::channel::<()>();
+        let (exit_sender, exit_receiver) = oneshot::channel::<()>();
+        let thread_ready = ready.clone();
         let thread = thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().map_err(LoadError::Thread)?;
             let result = runtime.block_on(async {
                 tokio::select! {
                     biased;
-                    result = work(telling) => result,
-                    _ = stopped => Ok(()),
+                    result = work(thread_ready) => result,
+                    _ = stop_receiver => Ok(()),
                 }
             });
-            drop(ended);
+            drop(exit_sender);
             result
         });
-        let mut apart = Self { stop: Some(stop), thread: Some(thread) };
+        let mut background = Self { stop: Some(stop_sender), thread: Some(thread) };
         tokio::select! {
             biased;
-            () = ready.0.notified() => Ok(apart),
-            _ = has_ended => Err(apart.end().err().unwrap_or(LoadError::NothingDone)),
+            () = ready.0.notified() => Ok(background),
+            _ = exit_receiver => Err(background.stop_and_join().err().unwrap_or(LoadError::NoResponses)),
         }
     }
 
     /// Whether the thread has already exited.
-    pub fn has_ended(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
     /// Stops the work and returns its result.
     pub fn stop(mut self) -> Result<(), LoadError> {
-        self.end()
+        self.stop_and_join()
     }
 
-    fn end(&mut self) -> Result<(), LoadError> {
+    fn stop_and_join(&mut self) -> Result<(), LoadError> {
         // Dropping the sender is the stop signal. It has no effect if the thread has already exited.
         drop(self.stop.take());
         match self.thread.take().map(JoinHandle::join) {
@@ -83,27 +83,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_goes_on_until_it_is_stopped() {
-        let apart = BackgroundWork::start(|ready| async move {
-            ready.tell();
+    async fn work_runs_until_stopped() {
+        let background = BackgroundWork::start(|ready| async move {
+            ready.notify();
             std::future::pending().await
         });
-        assert!(apart.await.expect("it is ready").stop().is_ok());
+        assert!(background.await.expect("work becomes ready").stop().is_ok());
     }
 
     #[tokio::test]
-    async fn work_that_fails_before_it_is_ready_is_told() {
-        let apart = BackgroundWork::start(|_| async { Err(LoadError::Stalled) }).await;
-        assert!(matches!(apart, Err(LoadError::Stalled)), "{apart:?}");
+    async fn error_before_ready_is_returned_by_start() {
+        let background = BackgroundWork::start(|_| async { Err(LoadError::Stalled) }).await;
+        assert!(matches!(background, Err(LoadError::Stalled)), "{background:?}");
     }
 
     #[tokio::test]
-    async fn work_that_fails_later_is_told_when_it_is_stopped() {
-        let apart = BackgroundWork::start(|ready| async move {
-            ready.tell();
+    async fn error_after_ready_is_returned_by_stop() {
+        let background = BackgroundWork::start(|ready| async move {
+            ready.notify();
             Err(LoadError::Stalled)
         });
-        let stopped = apart.await.expect("it was ready").stop();
-        assert!(matches!(stopped, Err(LoadError::Stalled)), "{stopped:?}");
+        let result = background.await.expect("work becomes ready").stop();
+        assert!(matches!(result, Err(LoadError::Stalled)), "{result:?}");
     }
 }

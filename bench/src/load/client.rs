@@ -16,9 +16,9 @@ use http::{Method, StatusCode, Uri, Version};
 use prost::Message;
 
 use super::access::Access;
-use super::framing::{Malformed, Refusal, refusal, unframe};
+use super::framing::{Malformed, Refusal, parse_status, unframe};
 use super::requests::{Request, Rpc};
-use super::stream::{Call, Next};
+use super::stream::{Call, StreamItem};
 
 /// HTTP/2's default window size. With it, a client that does not read soon stalls the stream.
 const NARROW_WINDOW_BYTES: u32 = 65_535;
@@ -32,7 +32,7 @@ const _: () = assert!(REPLY_BYTES_MAX <= STREAM_WINDOW_BYTES as usize);
 
 /// The server's response to a unary call.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Answer {
+pub enum Response {
     /// The reply's message, not yet decoded.
     Message(Bytes),
     /// An error status.
@@ -59,7 +59,7 @@ pub enum CallError {
 #[derive(Clone)]
 pub struct Caller {
     /// Scheme and authority of request URIs.
-    root: Arc<str>,
+    base_uri: Arc<str>,
     sender: SendRequest<Bytes>,
     uris: Uris,
     token: Option<HeaderValue>,
@@ -84,63 +84,64 @@ impl Caller {
     async fn connect_with(
         server: SocketAddr,
         access: &Access,
-        stream: u32,
-        connection: u32,
+        stream_window: u32,
+        connection_window: u32,
     ) -> Result<Self, CallError> {
         let (sender, driver) = Builder::new()
-            .initial_window_size(stream)
-            .initial_connection_window_size(connection)
+            .initial_window_size(stream_window)
+            .initial_connection_window_size(connection_window)
             .enable_push(false)
             .handshake::<_, Bytes>(access.connect(server).await?)
             .await?;
         // Each call sees a connection error on its own stream.
         tokio::spawn(async move { driver.await.ok() });
-        let root = format!("{}://{server}", access.scheme());
-        Ok(Self { sender, uris: Uris::of(&root), root: root.into(), token: access.token.clone() })
+        let base_uri = format!("{}://{server}", access.scheme());
+        Ok(Self { sender, uris: Uris::new(&base_uri), base_uri: base_uri.into(), token: access.token.clone() })
     }
 
     /// Opens a streaming call to any method.
     pub async fn open(&mut self, path: &str) -> Result<Call, CallError> {
         poll_fn(|context| self.sender.poll_ready(context)).await?;
-        let (response, upload) = self.sender.send_request(head(uri(&self.root, path), self.token.as_ref()), false)?;
-        Ok(Call::new(upload, response))
+        let (response, send_stream) =
+            self.sender.send_request(request_head(uri(&self.base_uri, path), self.token.as_ref()), false)?;
+        Ok(Call::new(send_stream, response))
     }
 
     /// Makes one call of any unary method.
-    pub async fn ask(&mut self, path: &str, message: &impl Message) -> Result<Answer, CallError> {
+    pub async fn unary(&mut self, path: &str, message: &impl Message) -> Result<Response, CallError> {
         let mut call = self.open(path).await?;
         call.send(message)?;
         call.close()?;
         let message = match call.next().await? {
-            Next::Message(message) => message,
-            Next::Ended(Some(refusal)) => return Ok(Answer::Refused(refusal)),
-            Next::Ended(None) => return Err(Malformed::Short(0).into()),
+            StreamItem::Message(message) => message,
+            StreamItem::Ended(Some(refusal)) => return Ok(Response::Refused(refusal)),
+            StreamItem::Ended(None) => return Err(Malformed::Short(0).into()),
         };
         match call.next().await? {
-            Next::Ended(None) => Ok(Answer::Message(message)),
-            Next::Ended(Some(refusal)) => Ok(Answer::Refused(refusal)),
-            Next::Message(second) => Err(Malformed::Length { announced: 0, carried: second.len() }.into()),
+            StreamItem::Ended(None) => Ok(Response::Message(message)),
+            StreamItem::Ended(Some(refusal)) => Ok(Response::Refused(refusal)),
+            StreamItem::Message(second) => Err(Malformed::Length { declared: 0, actual: second.len() }.into()),
         }
     }
 
     /// Makes one call and waits for its message and its status.
-    pub async fn call(&mut self, request: Request) -> Result<Answer, CallError> {
+    pub async fn call(&mut self, request: Request) -> Result<Response, CallError> {
         poll_fn(|context| self.sender.poll_ready(context)).await?;
-        let head = head(self.uris.of_rpc(request.rpc).clone(), self.token.as_ref());
-        let (response, mut upload) = self.sender.send_request(head, false)?;
-        upload.send_data(request.body, true)?;
+        let head = request_head(self.uris.for_rpc(request.rpc).clone(), self.token.as_ref());
+        let (response, mut send_stream) = self.sender.send_request(head, false)?;
+        send_stream.send_data(request.body, true)?;
 
-        let (parts, mut download) = response.await?.into_parts();
+        let (parts, mut recv_stream) = response.await?.into_parts();
         if parts.status != StatusCode::OK {
             return Err(CallError::HttpStatus(parts.status));
         }
-        let body = gather(&mut download).await?;
-        let trailers = download.trailers().await?;
+        let body = read_body(&mut recv_stream).await?;
+        let trailers = recv_stream.trailers().await?;
         // A reply without a body carries its status in the headers.
-        if let Some(refusal) = refusal(trailers.as_ref().unwrap_or(&parts.headers))? {
-            return Ok(Answer::Refused(refusal));
+        if let Some(refusal) = parse_status(trailers.as_ref().unwrap_or(&parts.headers))? {
+            return Ok(Response::Refused(refusal));
         }
-        Ok(Answer::Message(unframe(body)?))
+        Ok(Response::Message(unframe(body)?))
     }
 }
 
@@ -153,12 +154,12 @@ struct Uris {
 }
 
 impl Uris {
-    fn of(root: &str) -> Self {
-        let of = |rpc: Rpc| uri(root, rpc.path());
-        Self { put: of(Rpc::Put), range: of(Rpc::Range), txn: of(Rpc::Txn) }
+    fn new(base_uri: &str) -> Self {
+        let uri_for = |rpc: Rpc| uri(base_uri, rpc.path());
+        Self { put: uri_for(Rpc::Put), range: uri_for(Rpc::Range), txn: uri_for(Rpc::Txn) }
     }
 
-    fn of_rpc(&self, rpc: Rpc) -> &Uri {
+    fn for_rpc(&self, rpc: Rpc) -> &Uri {
         match rpc {
             Rpc::Put => &self.put,
             Rpc::Range => &self.range,
@@ -167,11 +168,11 @@ impl Uris {
     }
 }
 
-fn uri(root: &str, path: &str) -> Uri {
-    format!("{root}{path}").parse().expect("an address and a method's path make a URI")
+fn uri(base_uri: &str, path: &str) -> Uri {
+    format!("{base_uri}{path}").parse().expect("address and method path form a valid URI")
 }
 
-fn head(uri: Uri, token: Option<&HeaderValue>) -> http::Request<()> {
+fn request_head(uri: Uri, token: Option<&HeaderValue>) -> http::Request<()> {
     let mut head = http::Request::new(());
     *head.method_mut() = Method::POST;
     *head.uri_mut() = uri;
@@ -185,23 +186,23 @@ fn head(uri: Uri, token: Option<&HeaderValue>) -> http::Request<()> {
 }
 
 /// Reads a reply's whole body. The common single-chunk reply is not copied.
-async fn gather(download: &mut RecvStream) -> Result<Bytes, CallError> {
-    let Some(first) = next_chunk(download).await? else { return Ok(Bytes::new()) };
-    let Some(second) = next_chunk(download).await? else { return Ok(first) };
+async fn read_body(recv_stream: &mut RecvStream) -> Result<Bytes, CallError> {
+    let Some(first) = next_chunk(recv_stream).await? else { return Ok(Bytes::new()) };
+    let Some(second) = next_chunk(recv_stream).await? else { return Ok(first) };
     let mut body = BytesMut::from(&first[..]);
     body.extend_from_slice(&second);
-    while let Some(chunk) = next_chunk(download).await? {
+    while let Some(chunk) = next_chunk(recv_stream).await? {
         if REPLY_BYTES_MAX < body.len() + chunk.len() {
-            return Err(Malformed::Endless(REPLY_BYTES_MAX).into());
+            return Err(Malformed::TooLarge(REPLY_BYTES_MAX).into());
         }
         body.extend_from_slice(&chunk);
     }
     Ok(body.freeze())
 }
 
-async fn next_chunk(download: &mut RecvStream) -> Result<Option<Bytes>, h2::Error> {
-    let Some(chunk) = download.data().await else { return Ok(None) };
+async fn next_chunk(recv_stream: &mut RecvStream) -> Result<Option<Bytes>, h2::Error> {
+    let Some(chunk) = recv_stream.data().await else { return Ok(None) };
     let chunk = chunk?;
-    download.flow_control().release_capacity(chunk.len())?;
+    recv_stream.flow_control().release_capacity(chunk.len())?;
     Ok(Some(chunk))
 }

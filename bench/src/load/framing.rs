@@ -20,16 +20,13 @@ pub enum Malformed {
     #[error("the reply is compressed (flag {0}), which was not offered")]
     Compressed(u8),
     /// The length in the prefix differs from the length of the payload.
-    #[error("the reply announces {announced} bytes and carries {carried}")]
-    Length {
-        announced: usize,
-        carried: usize,
-    },
+    #[error("the reply declares {declared} bytes but contains {actual}")]
+    Length { declared: usize, actual: usize },
     /// Larger than any valid reply to the generator's requests.
     #[error("the reply has more than {0} bytes")]
-    Endless(usize),
+    TooLarge(usize),
     /// Neither the trailers nor the headers have a valid `grpc-status`.
-    #[error("the reply carries no readable grpc-status")]
+    #[error("the reply has no valid grpc-status")]
     NoStatus,
 }
 
@@ -48,7 +45,7 @@ pub fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
     framed.put_u8(0);
-    framed.put_u32(u32::try_from(length).expect("a request of the generator is far below 4 GiB"));
+    framed.put_u32(u32::try_from(length).expect("generated requests are far below 4 GiB"));
     message.encode(&mut framed).expect("the buffer grows as needed");
     framed.freeze()
 }
@@ -62,15 +59,15 @@ pub fn unframe(mut body: Bytes) -> Result<Bytes, Malformed> {
     if compressed != 0 {
         return Err(Malformed::Compressed(compressed));
     }
-    let announced = body.get_u32() as usize;
-    if announced != body.len() {
-        return Err(Malformed::Length { announced, carried: body.len() });
+    let declared = body.get_u32() as usize;
+    if declared != body.len() {
+        return Err(Malformed::Length { declared, actual: body.len() });
     }
     Ok(body)
 }
 
 /// Parses the gRPC status. Returns `None` if it is OK.
-pub fn refusal(trailers: &HeaderMap) -> Result<Option<Refusal>, Malformed> {
+pub fn parse_status(trailers: &HeaderMap) -> Result<Option<Refusal>, Malformed> {
     let status = trailers.get("grpc-status").ok_or(Malformed::NoStatus)?;
     if status.as_bytes() == b"0" {
         return Ok(None);
@@ -90,43 +87,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_framed_message_comes_back_whole() {
+    fn framed_message_round_trips() {
         let request =
             PutRequest { key: b"k".as_slice().into(), value: vec![7_u8; 300].into(), ..PutRequest::default() };
         let framed = frame(&request);
         assert_eq!(framed[0], 0);
         assert_eq!(framed.len(), PREFIX_BYTES + request.encoded_len());
-        let message = unframe(framed).expect("framed by us");
-        assert_eq!(PutRequest::decode(message).expect("encoded by us"), request);
+        let message = unframe(framed).expect("valid frame");
+        assert_eq!(PutRequest::decode(message).expect("valid message"), request);
     }
 
     #[test]
-    fn an_empty_message_is_a_message() {
+    fn empty_message_is_valid() {
         assert_eq!(unframe(Bytes::from_static(&[0, 0, 0, 0, 0])), Ok(Bytes::new()));
     }
 
     #[test]
-    fn whatever_is_not_one_plain_message_is_malformed() {
+    fn invalid_frames_are_malformed() {
         assert_eq!(unframe(Bytes::new()), Err(Malformed::Short(0)));
         assert_eq!(unframe(Bytes::from_static(&[0, 0, 0, 0])), Err(Malformed::Short(4)));
         assert_eq!(unframe(Bytes::from_static(&[1, 0, 0, 0, 0])), Err(Malformed::Compressed(1)));
         let shorter = unframe(Bytes::from_static(&[0, 0, 0, 0, 2, 9]));
-        assert_eq!(shorter, Err(Malformed::Length { announced: 2, carried: 1 }));
+        assert_eq!(shorter, Err(Malformed::Length { declared: 2, actual: 1 }));
         let longer = unframe(Bytes::from_static(&[0, 0, 0, 0, 1, 9, 9]));
-        assert_eq!(longer, Err(Malformed::Length { announced: 1, carried: 2 }));
+        assert_eq!(longer, Err(Malformed::Length { declared: 1, actual: 2 }));
     }
 
     #[test]
-    fn the_status_is_read_from_the_trailers() {
+    fn status_is_parsed_from_trailers() {
         let mut trailers = HeaderMap::new();
-        assert_eq!(refusal(&trailers), Err(Malformed::NoStatus));
+        assert_eq!(parse_status(&trailers), Err(Malformed::NoStatus));
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
-        assert_eq!(refusal(&trailers), Ok(None));
+        assert_eq!(parse_status(&trailers), Ok(None));
         trailers.insert("grpc-status", HeaderValue::from_static("8"));
         trailers.insert("grpc-message", HeaderValue::from_static("etcdserver: too many requests"));
         let expected = Refusal { code: 8, message: "etcdserver: too many requests".to_owned() };
-        assert_eq!(refusal(&trailers), Ok(Some(expected)));
+        assert_eq!(parse_status(&trailers), Ok(Some(expected)));
         trailers.insert("grpc-status", HeaderValue::from_static("eight"));
-        assert_eq!(refusal(&trailers), Err(Malformed::NoStatus));
+        assert_eq!(parse_status(&trailers), Err(Malformed::NoStatus));
     }
 }

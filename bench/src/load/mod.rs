@@ -4,8 +4,8 @@
 //! - [`client`], [`access`], [`framing`]: the transport.
 //! - [`mod@run`]: pacing and duration of a run.
 //! - [`report`]: results.
-//! - [`background`]: dedicated threads, so that [`watchers`] and background loads ([`disturb`]) do not delay the
-//!   clients.
+//! - [`background`]: dedicated threads, so that [`watchers`] and background loads ([`background_load`]) do not delay
+//!   the clients.
 //! - [`leases`], [`gateway`]: lease and JSON workloads with their own loops, measured in a [`window`].
 //! - [`users`]: enables authentication.
 //!
@@ -15,17 +15,17 @@
 
 pub mod access;
 pub mod background;
+pub mod background_load;
 pub mod client;
-pub mod disturb;
 pub mod framing;
 pub mod gateway;
 pub mod leases;
 pub mod report;
 pub mod requests;
 pub mod run;
-pub mod stamp;
 pub mod stream;
 pub mod tenants;
+pub mod timestamp;
 pub mod users;
 pub mod watchers;
 pub mod window;
@@ -33,4 +33,4 @@ pub mod window;
 pub use access::Access;
 pub use report::{Latency, Report};
 pub use requests::{KeyOrder, Shape, Workload};
-pub use run::{Edge, LoadError, Pace, Plan, Span, run, run_as};
+pub use run::{LoadError, Pace, Plan, Span, WindowEdge, run, run_as};

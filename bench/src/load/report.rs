@@ -24,7 +24,7 @@ pub struct Latency {
 impl Default for Latency {
     fn default() -> Self {
         let histogram = Histogram::new_with_bounds(LATENCY_NANOS_MIN, LATENCY_NANOS_MAX, SIGNIFICANT_DIGITS)
-            .expect("the bounds are constant and in order");
+            .expect("the histogram bounds are valid");
         Self { histogram }
     }
 }
@@ -39,9 +39,9 @@ impl Latency {
     }
 
     /// The latency at the given quantile; 0.5 is the median.
-    pub fn quantile(&self, part: f64) -> Duration {
-        assert!((0.0..=1.0).contains(&part));
-        Duration::from_nanos(self.histogram.value_at_quantile(part))
+    pub fn quantile(&self, quantile: f64) -> Duration {
+        assert!((0.0..=1.0).contains(&quantile));
+        Duration::from_nanos(self.histogram.value_at_quantile(quantile))
     }
 
     /// The number of recorded requests.
@@ -60,20 +60,20 @@ pub struct Report {
     /// The same latencies by method, in the order of [`Rpc::ALL`].
     pub by_rpc: [Latency; Rpc::ALL.len()],
     /// Requests completed in the whole run, with any status.
-    pub answered: u64,
+    pub completed: u64,
     /// Requests that got an error status in the whole run.
     pub refused: u64,
 }
 
 impl Report {
-    pub fn new(elapsed: Duration, by_rpc: [Latency; Rpc::ALL.len()], answered: u64, refused: u64) -> Self {
+    pub fn new(elapsed: Duration, by_rpc: [Latency; Rpc::ALL.len()], completed: u64, refused: u64) -> Self {
         let mut latency = Latency::default();
         by_rpc.iter().for_each(|part| latency.merge(part));
-        Self { elapsed, latency, by_rpc, answered, refused }
+        Self { elapsed, latency, by_rpc, completed, refused }
     }
 
     /// Latencies of one method.
-    pub fn of(&self, rpc: Rpc) -> &Latency {
+    pub fn for_rpc(&self, rpc: Rpc) -> &Latency {
         &self.by_rpc[rpc as usize]
     }
 
@@ -92,23 +92,23 @@ impl Report {
 mod tests {
     use super::*;
 
-    fn near(measured: Duration, expected: Duration) -> bool {
+    fn approx_eq(measured: Duration, expected: Duration) -> bool {
         measured.abs_diff(expected) <= expected / 500
     }
 
     #[test]
-    fn quantiles_are_those_of_what_was_recorded() {
+    fn quantiles_match_recorded_latencies() {
         let mut latency = Latency::default();
         (1..=1000).for_each(|micros| latency.record(Duration::from_micros(micros * 10)));
         assert_eq!(latency.requests(), 1000);
-        for (part, micros) in [(0.5, 5_000), (0.99, 9_900), (0.999, 9_990), (1.0, 10_000)] {
-            let measured = latency.quantile(part);
-            assert!(near(measured, Duration::from_micros(micros)), "{part}: {measured:?}");
+        for (quantile, micros) in [(0.5, 5_000), (0.99, 9_900), (0.999, 9_990), (1.0, 10_000)] {
+            let measured = latency.quantile(quantile);
+            assert!(approx_eq(measured, Duration::from_micros(micros)), "{quantile}: {measured:?}");
         }
     }
 
     #[test]
-    fn merged_parts_equal_the_whole() {
+    fn merging_histograms_is_lossless() {
         let (mut whole, mut odd, mut even) = (Latency::default(), Latency::default(), Latency::default());
         for number in 1..=10_000_u64 {
             let latency = Duration::from_nanos(number * number * 7 + 1_000);
@@ -123,21 +123,21 @@ mod tests {
     }
 
     #[test]
-    fn latencies_out_of_range_are_counted_at_its_end() {
+    fn out_of_range_latency_is_clamped() {
         let mut latency = Latency::default();
         latency.record(Duration::from_secs(1_000_000));
         assert_eq!(latency.requests(), 1);
-        assert!(near(latency.quantile(1.0), Duration::from_nanos(LATENCY_NANOS_MAX)));
+        assert!(approx_eq(latency.quantile(1.0), Duration::from_nanos(LATENCY_NANOS_MAX)));
     }
 
     #[test]
-    fn throughput_counts_what_was_answered() {
+    fn throughput_counts_only_measured_requests() {
         let mut by_rpc = <[Latency; 3]>::default();
         (0..200).for_each(|_| by_rpc[Rpc::Put as usize].record(Duration::from_millis(1)));
         (0..100).for_each(|_| by_rpc[Rpc::Range as usize].record(Duration::from_millis(1)));
         let report = Report::new(Duration::from_secs(2), by_rpc, 400, 7);
-        assert_eq!((report.requests(), report.answered, report.refused), (300, 400, 7));
-        assert_eq!((report.of(Rpc::Put).requests(), report.of(Rpc::Txn).requests()), (200, 0));
+        assert_eq!((report.requests(), report.completed, report.refused), (300, 400, 7));
+        assert_eq!((report.for_rpc(Rpc::Put).requests(), report.for_rpc(Rpc::Txn).requests()), (200, 0));
         assert_eq!(report.per_second(), 150.0);
     }
 }

@@ -12,7 +12,7 @@ use detcd_proto::etcdserverpb::{
 use prost::Message;
 
 use super::framing::frame;
-use super::stamp::{self, STAMP_BYTES};
+use super::timestamp::{self, TIMESTAMP_BYTES};
 
 /// Length of every key.
 pub const KEY_BYTES: usize = 16;
@@ -23,9 +23,9 @@ pub const KEY_PREFIX: &[u8] = b"bench/";
 /// The `range_end` that covers all keys.
 pub const KEY_PREFIX_END: &[u8] = b"bench0";
 const KEY_ZERO: &[u8; KEY_BYTES] = b"bench/0000000000";
-const KEY_DIGITS_AT: usize = 6;
+const KEY_DIGITS_OFFSET: usize = 6;
 /// Placeholder for the key in an encoded template. This byte sequence occurs nowhere else in a template.
-const KEY_MARK: &[u8; KEY_BYTES] = &[0xff; KEY_BYTES];
+const KEY_PLACEHOLDER: &[u8; KEY_BYTES] = &[0xff; KEY_BYTES];
 
 /// A method of the KV service.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -64,8 +64,8 @@ pub struct Request {
 pub enum Workload {
     /// Single-key puts.
     Put,
-    /// Single-key puts whose value starts with a creation timestamp ([`super::stamp`]).
-    StampedPut,
+    /// Single-key puts whose value starts with a creation timestamp ([`super::timestamp`]).
+    TimestampedPut,
     /// Linearizable single-key reads.
     LinearizableRange,
     /// Serializable single-key reads, served from the member's local state.
@@ -73,9 +73,7 @@ pub enum Workload {
     /// A transaction that compares a key's mod revision and then puts the key.
     Txn,
     /// Linearizable reads and puts.
-    Mixed {
-        reads_percent: u64,
-    },
+    Mixed { reads_percent: u64 },
 }
 
 /// The order in which keys are picked from the key space.
@@ -103,7 +101,7 @@ pub struct Shape {
 /// A correctly framed reply that is wrong for the request.
 #[derive(Debug, thiserror::Error)]
 pub enum WrongReply {
-    #[error("the reply does not decode: {0}")]
+    #[error("failed to decode the reply: {0}")]
     Undecodable(#[from] prost::DecodeError),
     /// The mandatory response header is missing.
     #[error("the reply to a put has no header")]
@@ -135,8 +133,8 @@ impl Requests {
     pub fn new(shape: Shape) -> Self {
         assert!(1 <= shape.keys);
         assert!(shape.keys <= KEYS_MAX);
-        assert!(shape.workload != Workload::StampedPut || STAMP_BYTES <= shape.value_bytes);
-        let key = || KEY_MARK.as_slice().into();
+        assert!(shape.workload != Workload::TimestampedPut || TIMESTAMP_BYTES <= shape.value_bytes);
+        let key = || KEY_PLACEHOLDER.as_slice().into();
         let serializable = shape.workload == Workload::SerializableRange;
         let range = RangeRequest { key: key(), serializable, ..RangeRequest::default() };
         let put = PutRequest { key: key(), value: value(shape.value_bytes).into(), ..PutRequest::default() };
@@ -161,29 +159,29 @@ impl Requests {
     }
 
     /// Returns the request for operation number `op`.
-    pub fn draw(&self, op: u64) -> Request {
-        let chance = scramble(self.shape.seed, op);
-        let number = match self.shape.key_order {
+    pub fn generate(&self, op: u64) -> Request {
+        let random = splitmix(self.shape.seed, op);
+        let key_number = match self.shape.key_order {
             KeyOrder::Sequential => op % self.shape.keys,
-            KeyOrder::Random => chance % self.shape.keys,
+            KeyOrder::Random => random % self.shape.keys,
         };
         let template = match self.shape.workload {
-            Workload::StampedPut => return self.stamped(&key(number)),
+            Workload::TimestampedPut => return self.timestamped_put(&key(key_number)),
             Workload::Put => &self.put,
             Workload::LinearizableRange | Workload::SerializableRange => &self.range,
             Workload::Txn => &self.txn,
-            Workload::Mixed { reads_percent } if scramble(chance, op) % 100 < reads_percent => &self.range,
+            Workload::Mixed { reads_percent } if splitmix(random, op) % 100 < reads_percent => &self.range,
             Workload::Mixed { .. } => &self.put,
         };
-        template.with_key(&key(number))
+        template.with_key(&key(key_number))
     }
 
     /// Builds a put whose value starts with the current timestamp. Relies on the value being the last field encoded.
-    fn stamped(&self, key: &[u8; KEY_BYTES]) -> Request {
+    fn timestamped_put(&self, key: &[u8; KEY_BYTES]) -> Request {
         let Request { rpc, body } = self.put.with_key(key);
         let mut body = BytesMut::from(body);
-        let value_at = body.len() - self.shape.value_bytes;
-        body[value_at..value_at + STAMP_BYTES].copy_from_slice(&stamp::now());
+        let offset = body.len() - self.shape.value_bytes;
+        body[offset..offset + TIMESTAMP_BYTES].copy_from_slice(&timestamp::now());
         Request { rpc, body: body.freeze() }
     }
 
@@ -196,11 +194,11 @@ impl Requests {
                 None => Err(WrongReply::NoHeader),
             },
             Rpc::Range => {
-                let found = RangeResponse::decode(message)?.kvs;
+                let kvs = RangeResponse::decode(message)?.kvs;
                 let value_bytes = self.shape.value_bytes;
-                match found.as_slice() {
-                    [pair] if pair.value.len() == value_bytes => Ok(()),
-                    _ => Err(WrongReply::NotFound { found: found.len(), value_bytes }),
+                match kvs.as_slice() {
+                    [kv] if kv.value.len() == value_bytes => Ok(()),
+                    _ => Err(WrongReply::NotFound { found: kvs.len(), value_bytes }),
                 }
             }
             Rpc::Txn => match TxnResponse::decode(message)?.succeeded {
@@ -216,21 +214,22 @@ impl Requests {
 struct Template {
     rpc: Rpc,
     framed: Bytes,
-    key_at: Vec<usize>,
+    key_offsets: Vec<usize>,
 }
 
 impl Template {
     fn new(rpc: Rpc, framed: Bytes, keys: usize) -> Self {
         let windows = framed.windows(KEY_BYTES).enumerate();
-        let key_at: Vec<usize> = windows.filter_map(|(at, window)| (window == KEY_MARK).then_some(at)).collect();
-        assert_eq!(key_at.len(), keys);
-        Self { rpc, framed, key_at }
+        let key_offsets: Vec<usize> =
+            windows.filter_map(|(offset, window)| (window == KEY_PLACEHOLDER).then_some(offset)).collect();
+        assert_eq!(key_offsets.len(), keys);
+        Self { rpc, framed, key_offsets }
     }
 
     fn with_key(&self, key: &[u8; KEY_BYTES]) -> Request {
         let mut body = BytesMut::from(&self.framed[..]);
-        for &at in &self.key_at {
-            body[at..at + KEY_BYTES].copy_from_slice(key);
+        for &offset in &self.key_offsets {
+            body[offset..offset + KEY_BYTES].copy_from_slice(key);
         }
         Request { rpc: self.rpc, body: body.freeze() }
     }
@@ -240,7 +239,7 @@ impl Template {
 pub fn key(mut number: u64) -> [u8; KEY_BYTES] {
     assert!(number < KEYS_MAX);
     let mut key = *KEY_ZERO;
-    for digit in key[KEY_DIGITS_AT..].iter_mut().rev() {
+    for digit in key[KEY_DIGITS_OFFSET..].iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;
     }
@@ -249,11 +248,11 @@ pub fn key(mut number: u64) -> [u8; KEY_BYTES] {
 
 /// A value that looks like text and compresses badly.
 fn value(bytes: usize) -> Vec<u8> {
-    (0..bytes as u64).map(|at| b'a' + (scramble(0, at) % 26) as u8).collect()
+    (0..bytes as u64).map(|index| b'a' + (splitmix(0, index) % 26) as u8).collect()
 }
 
 /// Hashes both inputs with the SplitMix64 finalizer.
-fn scramble(seed: u64, number: u64) -> u64 {
+fn splitmix(seed: u64, number: u64) -> u64 {
     let mut mixed = seed.wrapping_add(number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -272,24 +271,24 @@ mod tests {
 
     fn put(request: Request) -> PutRequest {
         assert_eq!(request.rpc, Rpc::Put);
-        PutRequest::decode(unframe(request.body).expect("framed by us")).expect("encoded by us")
+        PutRequest::decode(unframe(request.body).expect("valid frame")).expect("valid message")
     }
 
     fn keys(shape: Shape, ops: u64) -> Vec<Vec<u8>> {
         let requests = Requests::new(shape);
-        (0..ops).map(|op| put(requests.draw(op)).key.to_vec()).collect()
+        (0..ops).map(|op| put(requests.generate(op)).key.to_vec()).collect()
     }
 
     #[test]
-    fn a_key_is_its_number_in_digits() {
+    fn key_is_zero_padded_number() {
         assert_eq!(&key(0), b"bench/0000000000");
         assert_eq!(&key(9_876_543_210), b"bench/9876543210");
     }
 
     #[test]
-    fn a_drawn_put_differs_from_another_in_its_key_only() {
+    fn generated_puts_differ_only_in_key() {
         let requests = Requests::new(SHAPE);
-        let (first, second) = (put(requests.draw(3)), put(requests.draw(4)));
+        let (first, second) = (put(requests.generate(3)), put(requests.generate(4)));
         assert_eq!(first.key.to_vec(), b"bench/0000000003");
         assert_eq!(second.key.to_vec(), b"bench/0000000004");
         assert_eq!(first.value.len(), 256);
@@ -297,12 +296,12 @@ mod tests {
     }
 
     #[test]
-    fn a_stamped_put_tells_its_age_and_keeps_its_length() {
-        let requests = Requests::new(Shape { workload: Workload::StampedPut, ..SHAPE });
-        let (plain, stamped) = (put(Requests::new(SHAPE).draw(3)), put(requests.draw(3)));
-        assert_eq!((&stamped.key, stamped.value.len()), (&plain.key, plain.value.len()));
-        assert_eq!(stamped.value[STAMP_BYTES..], plain.value[STAMP_BYTES..]);
-        let age = stamp::age(&stamped.value).expect("a stamp");
+    fn timestamped_put_has_valid_age_and_same_length() {
+        let requests = Requests::new(Shape { workload: Workload::TimestampedPut, ..SHAPE });
+        let (plain, timestamped) = (put(Requests::new(SHAPE).generate(3)), put(requests.generate(3)));
+        assert_eq!((&timestamped.key, timestamped.value.len()), (&plain.key, plain.value.len()));
+        assert_eq!(timestamped.value[TIMESTAMP_BYTES..], plain.value[TIMESTAMP_BYTES..]);
+        let age = timestamp::age(&timestamped.value).expect("valid timestamp");
         assert!(age < std::time::Duration::from_secs(60), "{age:?}");
     }
 
@@ -314,20 +313,20 @@ mod tests {
     }
 
     #[test]
-    fn random_keys_follow_from_the_seed_and_reach_the_whole_key_space() {
+    fn random_keys_are_deterministic_and_cover_the_key_space() {
         let random = Shape { key_order: KeyOrder::Random, ..SHAPE };
-        let drawn = keys(random, 1000);
-        assert_eq!(drawn, keys(random, 1000));
-        assert_ne!(drawn, keys(Shape { seed: 8, ..random }, 1000));
-        assert_eq!(drawn.iter().collect::<BTreeSet<_>>().len(), 50);
+        let generated = keys(random, 1000);
+        assert_eq!(generated, keys(random, 1000));
+        assert_ne!(generated, keys(Shape { seed: 8, ..random }, 1000));
+        assert_eq!(generated.iter().collect::<BTreeSet<_>>().len(), 50);
     }
 
     #[test]
-    fn a_transaction_names_one_key_in_all_its_parts() {
+    fn txn_uses_same_key_in_compare_and_both_branches() {
         let requests = Requests::new(Shape { workload: Workload::Txn, ..SHAPE });
-        let drawn = requests.draw(12);
-        assert_eq!(drawn.rpc, Rpc::Txn);
-        let txn = TxnRequest::decode(unframe(drawn.body).expect("framed by us")).expect("encoded by us");
+        let request = requests.generate(12);
+        assert_eq!(request.rpc, Rpc::Txn);
+        let txn = TxnRequest::decode(unframe(request.body).expect("valid frame")).expect("valid message");
         let expected = b"bench/0000000012".to_vec();
         assert_eq!(txn.compare[0].key.to_vec(), expected);
         let Some(request_op::Request::RequestPut(put)) = &txn.success[0].request else { panic!("not a put") };
@@ -337,24 +336,24 @@ mod tests {
     }
 
     #[test]
-    fn only_the_serializable_load_reads_serializably() {
+    fn only_serializable_workload_sets_serializable_flag() {
         for (workload, serializable) in [(Workload::LinearizableRange, false), (Workload::SerializableRange, true)] {
-            let drawn = Requests::new(Shape { workload, ..SHAPE }).draw(0);
-            assert_eq!(drawn.rpc, Rpc::Range);
-            let range = RangeRequest::decode(unframe(drawn.body).expect("framed by us")).expect("encoded by us");
+            let request = Requests::new(Shape { workload, ..SHAPE }).generate(0);
+            assert_eq!(request.rpc, Rpc::Range);
+            let range = RangeRequest::decode(unframe(request.body).expect("valid frame")).expect("valid message");
             assert_eq!(range.serializable, serializable);
         }
     }
 
     #[test]
-    fn a_mixed_load_reads_as_often_as_it_says() {
+    fn mixed_workload_matches_its_read_percentage() {
         let requests = Requests::new(Shape { workload: Workload::Mixed { reads_percent: 90 }, ..SHAPE });
-        let reads = (0..10_000).filter(|&op| requests.draw(op).rpc == Rpc::Range).count();
+        let reads = (0..10_000).filter(|&op| requests.generate(op).rpc == Rpc::Range).count();
         assert!((8_800..=9_200).contains(&reads), "{reads} reads of 10000");
     }
 
     #[test]
-    fn a_reply_that_does_not_answer_is_found_out() {
+    fn verify_detects_wrong_replies() {
         let requests = Requests::new(SHAPE);
         let empty = Bytes::new;
         assert!(matches!(requests.verify(Rpc::Put, empty()), Err(WrongReply::NoHeader)));
@@ -362,7 +361,7 @@ mod tests {
         assert!(matches!(requests.verify(Rpc::Txn, empty()), Err(WrongReply::NotSucceeded)));
         let garbage = Bytes::from_static(&[0xff]);
         assert!(matches!(requests.verify(Rpc::Put, garbage), Err(WrongReply::Undecodable(_))));
-        let yes = TxnResponse { succeeded: true, ..TxnResponse::default() }.encode_to_vec();
-        assert!(requests.verify(Rpc::Txn, yes.into()).is_ok());
+        let succeeded = TxnResponse { succeeded: true, ..TxnResponse::default() }.encode_to_vec();
+        assert!(requests.verify(Rpc::Txn, succeeded.into()).is_ok());
     }
 }

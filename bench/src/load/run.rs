@@ -18,7 +18,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::access::Access;
-use super::client::{Answer, CallError, Caller};
+use super::client::{CallError, Caller, Response};
 use super::framing::Refusal;
 use super::report::{Latency, Report};
 use super::requests::{KEYS_MAX, Requests, Rpc, Shape, WrongReply};
@@ -26,7 +26,7 @@ use super::requests::{KEYS_MAX, Requests, Rpc, Shape, WrongReply};
 /// Number of histograms the clients share: few enough to stay in the CPU cache, enough to keep contention low.
 const SHARDS: usize = 4;
 /// A run fails if no response arrives for this long.
-pub(super) const STALL: Duration = Duration::from_secs(15);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const CLIENTS_MAX: usize = 100_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
@@ -50,10 +50,7 @@ pub struct Plan {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Span {
     /// A warm-up followed by a measurement window.
-    Window {
-        warm_up: Duration,
-        measured: Duration,
-    },
+    Window { warm_up: Duration, measured: Duration },
     /// A fixed number of operations, all measured.
     Count(u64),
 }
@@ -62,16 +59,14 @@ pub enum Span {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Pace {
     /// Each client sends its next request as soon as it gets a response.
-    Closed,
+    ClosedLoop,
     /// A fixed total rate across all clients.
-    Scheduled {
-        per_second: u64,
-    },
+    Scheduled { per_second: u64 },
 }
 
 /// The start or end of the measurement window.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Edge {
+pub enum WindowEdge {
     /// The window is about to open.
     Opened,
     /// The window has just closed.
@@ -89,7 +84,7 @@ pub enum LoadError {
     Call(#[from] CallError),
     /// The reply is wrong for the request.
     #[error(transparent)]
-    Wrong(#[from] WrongReply),
+    WrongReply(#[from] WrongReply),
     /// The server returned more error statuses than allowed.
     #[error("{count} requests were refused, the last with {refusal}")]
     Refused {
@@ -99,84 +94,81 @@ pub enum LoadError {
         refusal: Refusal,
     },
     /// No response arrived within the stall timeout.
-    #[error("no request was answered for {} seconds", STALL.as_secs())]
+    #[error("no response received for {} seconds", STALL_TIMEOUT.as_secs())]
     Stalled,
     /// No request succeeded in the measurement window.
-    #[error("no request was answered in the measured time")]
-    NothingDone,
+    #[error("no request succeeded in the measurement window")]
+    NoResponses,
     /// The server does not implement the method.
-    #[error("not served: {0}")]
-    NotServed(Refusal),
+    #[error("not implemented: {0}")]
+    Unimplemented(Refusal),
     /// A stream ended early, or another step had an unexpected result.
-    #[error("a stream ended: {0}")]
-    Ended(String),
+    #[error("run aborted: {0}")]
+    Aborted(String),
     /// The number of events received does not match the number of puts.
-    #[error("{told} events for {written} that were due")]
-    Events {
-        told: u64,
-        written: u64,
-    },
+    #[error("received {received} events, expected {expected}")]
+    EventCount { received: u64, expected: u64 },
     /// A background thread or its runtime could not be started.
-    #[error("a thread: {0}")]
+    #[error("failed to start a background thread: {0}")]
     Thread(std::io::Error),
     /// A client task panicked or was cancelled.
-    #[error("a client stopped: {0}")]
+    #[error("client task failed: {0}")]
     Client(#[from] JoinError),
 }
 
 /// Runs the plan with anonymous plaintext clients. `on_edge` is called when the measurement window opens and closes, so
 /// the caller can read other clocks.
-pub async fn run(plan: &Plan, on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
+pub async fn run(plan: &Plan, on_edge: impl FnMut(WindowEdge)) -> Result<Report, LoadError> {
     run_as(plan, &Access::default(), on_edge).await
 }
 
 /// Runs the plan with the given TLS settings and token.
-pub async fn run_as(plan: &Plan, access: &Access, mut on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
-    plan.check()?;
+pub async fn run_as(plan: &Plan, access: &Access, mut on_edge: impl FnMut(WindowEdge)) -> Result<Report, LoadError> {
+    plan.validate()?;
     let callers = connect(plan, access).await?;
-    let work = Arc::new(Work::new(plan));
+    let state = Arc::new(RunState::new(plan));
     let mut clients = JoinSet::new();
     if let Span::Count(_) = plan.span {
-        on_edge(Edge::Opened);
-        work.enter(Phase::Measured);
+        on_edge(WindowEdge::Opened);
+        state.enter(Phase::Measured);
     }
-    let mut opened = Instant::now();
+    let mut opened_at = Instant::now();
     for client in 0..plan.clients {
         let caller = callers[client % callers.len()].clone();
-        clients.spawn(drive(caller, Arc::clone(&work), client % SHARDS));
+        clients.spawn(run_client(caller, Arc::clone(&state), client % SHARDS));
     }
 
     if let Span::Window { warm_up, measured } = plan.span {
-        pass(&mut clients, warm_up).await?;
-        on_edge(Edge::Opened);
-        opened = Instant::now();
-        work.enter(Phase::Measured);
-        pass(&mut clients, measured).await?;
-        work.enter(Phase::Closed);
-        let elapsed = opened.elapsed();
-        on_edge(Edge::Closed);
-        finish(&mut clients, &work).await?;
-        return work.report(elapsed);
+        run_for(&mut clients, warm_up).await?;
+        on_edge(WindowEdge::Opened);
+        opened_at = Instant::now();
+        state.enter(Phase::Measured);
+        run_for(&mut clients, measured).await?;
+        state.enter(Phase::Closed);
+        let elapsed = opened_at.elapsed();
+        on_edge(WindowEdge::Closed);
+        finish(&mut clients, &state).await?;
+        return state.report(elapsed);
     }
-    finish(&mut clients, &work).await?;
-    let elapsed = opened.elapsed();
-    on_edge(Edge::Closed);
-    work.report(elapsed)
+    finish(&mut clients, &state).await?;
+    let elapsed = opened_at.elapsed();
+    on_edge(WindowEdge::Closed);
+    state.report(elapsed)
 }
 
 impl Plan {
-    fn check(&self) -> Result<(), LoadError> {
+    fn validate(&self) -> Result<(), LoadError> {
         if !(1..=CLIENTS_MAX).contains(&self.clients) {
-            return Err(LoadError::Plan("there must be at least one client and at most 100000"));
+            return Err(LoadError::Plan("the number of clients must be between 1 and 100000"));
         }
         if !(1..=self.clients).contains(&self.connections) {
-            return Err(LoadError::Plan("there must be at least one connection and at most one per client"));
+            return Err(LoadError::Plan("the number of connections must be between 1 and the number of clients"));
         }
         if !(1..=KEYS_MAX).contains(&self.shape.keys) {
-            return Err(LoadError::Plan("there must be at least one key and at most 10000000000"));
+            return Err(LoadError::Plan("the number of keys must be between 1 and 10000000000"));
         }
         if VALUE_BYTES_MAX < self.shape.value_bytes {
-            return Err(LoadError::Plan("values must not be longer than a mebibyte"));
+            return Err(LoadError::Plan("values must not exceed 1 MiB"));
         }
         if self.pace == (Pace::Scheduled { per_second: 0 }) {
             return Err(LoadError::Plan("a scheduled pace must be at least one operation per second"));
@@ -193,7 +185,7 @@ enum Phase {
 }
 
 /// State shared by the clients of a run.
-struct Work {
+struct RunState {
     requests: Requests,
     pace: Pace,
     /// Exclusive upper bound of operation numbers.
@@ -201,8 +193,8 @@ struct Work {
     refusals_allowed: u64,
     /// The start time of operation 0 at a scheduled pace.
     epoch: Instant,
-    op_next: AtomicU64,
-    answered: AtomicU64,
+    next_op: AtomicU64,
+    completed: AtomicU64,
     refused: AtomicU64,
     phase: AtomicU8,
     /// When the window closes, wakes clients that are waiting for their scheduled start.
@@ -210,7 +202,7 @@ struct Work {
     latencies: [Mutex<[Latency; Rpc::ALL.len()]>; SHARDS],
 }
 
-impl Work {
+impl RunState {
     fn new(plan: &Plan) -> Self {
         Self {
             requests: Requests::new(plan.shape),
@@ -221,8 +213,8 @@ impl Work {
             },
             refusals_allowed: plan.refusals_allowed,
             epoch: Instant::now(),
-            op_next: AtomicU64::new(0),
-            answered: AtomicU64::new(0),
+            next_op: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             phase: AtomicU8::new(Phase::WarmUp as u8),
             closed: watch::Sender::new(false),
@@ -244,7 +236,7 @@ impl Work {
         if self.is_in(Phase::Closed) {
             return None;
         }
-        let op = self.op_next.fetch_add(1, Ordering::Relaxed);
+        let op = self.next_op.fetch_add(1, Ordering::Relaxed);
         (op < self.ops_max).then_some(op)
     }
 
@@ -252,10 +244,10 @@ impl Work {
     ///
     /// That is the scheduled start if the client was still busy then, because the server caused the delay. It is the
     /// current time if only the timer was late. Returns `None` if the window closes first.
-    async fn start(&self, op: u64, closed: &mut watch::Receiver<bool>) -> Option<Instant> {
+    async fn wait_for_start(&self, op: u64, closed: &mut watch::Receiver<bool>) -> Option<Instant> {
         let Pace::Scheduled { per_second } = self.pace else { return Some(Instant::now()) };
-        let after = u128::from(op) * 1_000_000_000 / u128::from(per_second);
-        let due = self.epoch + Duration::from_nanos(u64::try_from(after).ok()?);
+        let offset_nanos = u128::from(op) * 1_000_000_000 / u128::from(per_second);
+        let due = self.epoch + Duration::from_nanos(u64::try_from(offset_nanos).ok()?);
         if due <= Instant::now() {
             return Some(due);
         }
@@ -266,14 +258,14 @@ impl Work {
     }
 
     fn on_message(&self, shard: usize, rpc: Rpc, latency: Duration) {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+        self.completed.fetch_add(1, Ordering::Relaxed);
         if self.is_in(Phase::Measured) {
-            self.latencies[shard].lock().expect("recording does not panic")[rpc as usize].record(latency);
+            self.latencies[shard].lock().expect("lock is not poisoned")[rpc as usize].record(latency);
         }
     }
 
     fn on_refused(&self, refusal: Refusal) -> Result<(), LoadError> {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+        self.completed.fetch_add(1, Ordering::Relaxed);
         let count = self.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if self.refusals_allowed < count { Err(LoadError::Refused { count, refusal }) } else { Ok(()) }
     }
@@ -281,12 +273,12 @@ impl Work {
     fn report(&self, elapsed: Duration) -> Result<Report, LoadError> {
         let mut by_rpc = <[Latency; Rpc::ALL.len()]>::default();
         for shard in &self.latencies {
-            let shard = shard.lock().expect("recording does not panic");
-            by_rpc.iter_mut().zip(shard.iter()).for_each(|(whole, part)| whole.merge(part));
+            let shard = shard.lock().expect("lock is not poisoned");
+            by_rpc.iter_mut().zip(shard.iter()).for_each(|(total, part)| total.merge(part));
         }
-        let (answered, refused) = (self.answered.load(Ordering::Relaxed), self.refused.load(Ordering::Relaxed));
-        let report = Report::new(elapsed, by_rpc, answered, refused);
-        if report.requests() == 0 { Err(LoadError::NothingDone) } else { Ok(report) }
+        let (completed, refused) = (self.completed.load(Ordering::Relaxed), self.refused.load(Ordering::Relaxed));
+        let report = Report::new(elapsed, by_rpc, completed, refused);
+        if report.requests() == 0 { Err(LoadError::NoResponses) } else { Ok(report) }
     }
 }
 
@@ -300,21 +292,21 @@ async fn connect(plan: &Plan, access: &Access) -> Result<Vec<Caller>, CallError>
 }
 
 /// One client's request loop. Only the first response of each method is verified.
-async fn drive(mut caller: Caller, work: Arc<Work>, shard: usize) -> Result<(), LoadError> {
-    let mut closed = work.closed.subscribe();
+async fn run_client(mut caller: Caller, state: Arc<RunState>, shard: usize) -> Result<(), LoadError> {
+    let mut closed = state.closed.subscribe();
     let mut verified: Vec<Rpc> = Vec::new();
-    while let Some(op) = work.take_op() {
-        let Some(started) = work.start(op, &mut closed).await else { break };
-        let request = work.requests.draw(op);
+    while let Some(op) = state.take_op() {
+        let Some(started) = state.wait_for_start(op, &mut closed).await else { break };
+        let request = state.requests.generate(op);
         let rpc = request.rpc;
-        let answer = caller.call(request).await?;
+        let response = caller.call(request).await?;
         let latency = started.elapsed();
-        match answer {
-            Answer::Refused(refusal) => work.on_refused(refusal)?,
-            Answer::Message(message) => {
-                work.on_message(shard, rpc, latency);
+        match response {
+            Response::Refused(refusal) => state.on_refused(refusal)?,
+            Response::Message(message) => {
+                state.on_message(shard, rpc, latency);
                 if !verified.contains(&rpc) {
-                    work.requests.verify(rpc, message)?;
+                    state.requests.verify(rpc, message)?;
                     verified.push(rpc);
                 }
             }
@@ -326,40 +318,40 @@ async fn drive(mut caller: Caller, work: Arc<Work>, shard: usize) -> Result<(), 
 async fn until_closed(closed: &mut watch::Receiver<bool>) {
     while !*closed.borrow_and_update() {
         // The sender is part of the shared state that the waiting client holds.
-        closed.changed().await.expect("the run is not over while a client takes part in it");
+        closed.changed().await.expect("the sender outlives the clients");
     }
 }
 
 type Clients = JoinSet<Result<(), LoadError>>;
 
 /// Lets the clients run for `time`. Returns early on the first failure.
-async fn pass(clients: &mut Clients, time: Duration) -> Result<(), LoadError> {
+async fn run_for(clients: &mut Clients, time: Duration) -> Result<(), LoadError> {
     tokio::select! {
         () = sleep(time) => Ok(()),
-        ended = all_ended(clients) => {
-            ended?;
-            Err(LoadError::NothingDone)
+        result = join_all(clients) => {
+            result?;
+            Err(LoadError::NoResponses)
         }
     }
 }
 
 /// Waits for all clients to finish. Fails if responses stop arriving.
-async fn finish(clients: &mut Clients, work: &Work) -> Result<(), LoadError> {
-    let mut ended = pin!(all_ended(clients));
+async fn finish(clients: &mut Clients, state: &RunState) -> Result<(), LoadError> {
+    let mut result = pin!(join_all(clients));
     loop {
-        let answered = work.answered.load(Ordering::Relaxed);
-        if let Ok(ended) = timeout(STALL, ended.as_mut()).await {
-            return ended;
+        let completed = state.completed.load(Ordering::Relaxed);
+        if let Ok(result) = timeout(STALL_TIMEOUT, result.as_mut()).await {
+            return result;
         }
-        if answered == work.answered.load(Ordering::Relaxed) {
+        if completed == state.completed.load(Ordering::Relaxed) {
             return Err(LoadError::Stalled);
         }
     }
 }
 
-async fn all_ended(clients: &mut Clients) -> Result<(), LoadError> {
-    while let Some(ended) = clients.join_next().await {
-        ended??;
+async fn join_all(clients: &mut Clients) -> Result<(), LoadError> {
+    while let Some(result) = clients.join_next().await {
+        result??;
     }
     Ok(())
 }
@@ -382,16 +374,16 @@ mod tests {
                 seed: 1,
             },
             span: Span::Count(100),
-            pace: Pace::Closed,
+            pace: Pace::ClosedLoop,
             refusals_allowed: 0,
         }
     }
 
     #[test]
-    fn a_plan_without_sense_is_refused_before_anything_is_opened() {
-        assert!(plan().check().is_ok());
+    fn invalid_plan_fails_validation() {
+        assert!(plan().validate().is_ok());
         let shape = plan().shape;
-        for senseless in [
+        for invalid in [
             Plan { clients: 0, ..plan() },
             Plan { connections: 0, ..plan() },
             Plan { connections: 11, ..plan() },
@@ -399,55 +391,55 @@ mod tests {
             Plan { shape: Shape { value_bytes: VALUE_BYTES_MAX + 1, ..shape }, ..plan() },
             Plan { pace: Pace::Scheduled { per_second: 0 }, ..plan() },
         ] {
-            assert!(matches!(senseless.check(), Err(LoadError::Plan(_))), "{senseless:?}");
+            assert!(matches!(invalid.validate(), Err(LoadError::Plan(_))), "{invalid:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_late_operation_counts_from_its_scheduled_start() {
-        let work = Work::new(&Plan { pace: Pace::Scheduled { per_second: 1_000_000_000 }, ..plan() });
+    async fn late_operation_latency_counts_from_scheduled_start() {
+        let state = RunState::new(&Plan { pace: Pace::Scheduled { per_second: 1_000_000_000 }, ..plan() });
         sleep(Duration::from_millis(1)).await;
-        let mut closed = work.closed.subscribe();
-        let started = work.start(500_000, &mut closed).await;
-        assert_eq!(started, Some(work.epoch + Duration::from_nanos(500_000)));
+        let mut closed = state.closed.subscribe();
+        let started = state.wait_for_start(500_000, &mut closed).await;
+        assert_eq!(started, Some(state.epoch + Duration::from_nanos(500_000)));
     }
 
     #[tokio::test]
-    async fn a_client_that_waits_for_its_turn_stops_when_the_window_closes() {
-        let work = Work::new(&Plan { pace: Pace::Scheduled { per_second: 1 }, ..plan() });
-        let mut closed = work.closed.subscribe();
-        work.enter(Phase::Closed);
-        assert_eq!(work.start(1_000_000, &mut closed).await, None);
-        assert_eq!(work.take_op(), None);
+    async fn waiting_client_stops_when_window_closes() {
+        let state = RunState::new(&Plan { pace: Pace::Scheduled { per_second: 1 }, ..plan() });
+        let mut closed = state.closed.subscribe();
+        state.enter(Phase::Closed);
+        assert_eq!(state.wait_for_start(1_000_000, &mut closed).await, None);
+        assert_eq!(state.take_op(), None);
     }
 
     #[test]
-    fn a_fixed_count_ends_after_so_many_operations() {
-        let work = Work::new(&Plan { span: Span::Count(3), ..plan() });
-        let taken: Vec<u64> = std::iter::from_fn(|| work.take_op()).collect();
-        assert_eq!(taken, [0, 1, 2]);
+    fn count_span_yields_exactly_that_many_operations() {
+        let state = RunState::new(&Plan { span: Span::Count(3), ..plan() });
+        let ops: Vec<u64> = std::iter::from_fn(|| state.take_op()).collect();
+        assert_eq!(ops, [0, 1, 2]);
     }
 
     #[test]
-    fn only_what_is_answered_in_the_window_is_measured() {
-        let work = Work::new(&plan());
-        work.on_message(0, Rpc::Put, Duration::from_millis(1));
-        assert!(matches!(work.report(Duration::from_secs(1)), Err(LoadError::NothingDone)));
-        work.enter(Phase::Measured);
-        work.on_message(1, Rpc::Put, Duration::from_millis(1));
-        work.on_message(3, Rpc::Range, Duration::from_millis(1));
-        work.enter(Phase::Closed);
-        work.on_message(1, Rpc::Put, Duration::from_millis(1));
-        let report = work.report(Duration::from_secs(1)).expect("two were answered");
-        assert_eq!((report.requests(), report.answered), (2, 4));
-        assert_eq!(Rpc::ALL.map(|rpc| report.of(rpc).requests()), [1, 1, 0]);
+    fn only_responses_inside_window_are_measured() {
+        let state = RunState::new(&plan());
+        state.on_message(0, Rpc::Put, Duration::from_millis(1));
+        assert!(matches!(state.report(Duration::from_secs(1)), Err(LoadError::NoResponses)));
+        state.enter(Phase::Measured);
+        state.on_message(1, Rpc::Put, Duration::from_millis(1));
+        state.on_message(3, Rpc::Range, Duration::from_millis(1));
+        state.enter(Phase::Closed);
+        state.on_message(1, Rpc::Put, Duration::from_millis(1));
+        let report = state.report(Duration::from_secs(1)).expect("two requests were measured");
+        assert_eq!((report.requests(), report.completed), (2, 4));
+        assert_eq!(Rpc::ALL.map(|rpc| report.for_rpc(rpc).requests()), [1, 1, 0]);
     }
 
     #[test]
-    fn refusals_beyond_the_allowed_fail_the_run() {
-        let work = Work::new(&Plan { refusals_allowed: 1, ..plan() });
+    fn exceeding_allowed_refusals_fails_the_run() {
+        let state = RunState::new(&Plan { refusals_allowed: 1, ..plan() });
         let refusal = Refusal { code: 8, message: "too many requests".to_owned() };
-        assert!(work.on_refused(refusal.clone()).is_ok());
-        assert!(matches!(work.on_refused(refusal), Err(LoadError::Refused { count: 2, .. })));
+        assert!(state.on_refused(refusal.clone()).is_ok());
+        assert!(matches!(state.on_refused(refusal), Err(LoadError::Refused { count: 2, .. })));
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use detcd_proto::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;
 
-use super::client::{Answer, Caller};
+use super::client::{Caller, Response};
 use super::requests::{Rpc, key};
 use super::run::LoadError;
 
@@ -16,17 +16,17 @@ const QUIET_TENANTS: u64 = 9;
 
 /// The largest key count, up to `keys`, that divides evenly among the nine prefixes.
 pub fn quiet_keys(keys: u64) -> u64 {
-    QUIET_TENANTS * 10_u64.pow(digits(keys))
+    QUIET_TENANTS * 10_u64.pow(suffix_digits(keys))
 }
 
 /// Number of key digits after a quiet tenant's prefix.
-fn digits(keys: u64) -> u32 {
+fn suffix_digits(keys: u64) -> u32 {
     (keys / QUIET_TENANTS).max(1).ilog10()
 }
 
 /// Sets the quotas. The quiet tenants never reach theirs. etcd treats quota keys as ordinary keys.
 pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> {
-    let (mut caller, digits) = (Caller::connect(server).await?, digits(keys));
+    let (mut caller, digits) = (Caller::connect(server).await?, suffix_digits(keys));
     let quiet = (0..QUIET_TENANTS).map(|tenant| {
         let first = key(tenant * 10_u64.pow(digits));
         (first[..first.len() - digits as usize].to_vec(), 1_000_000)
@@ -35,7 +35,7 @@ pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> 
         let (key, value) =
             ([b"/_detcd/quota/", &prefix[..]].concat(), format!(r#"{{"bytes":2000000000,"rate":{rate}}}"#));
         let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-        if let Answer::Refused(refusal) = caller.ask(Rpc::Put.path(), &put).await? {
+        if let Response::Refused(refusal) = caller.unary(Rpc::Put.path(), &put).await? {
             return Err(LoadError::Refused { count: 1, refusal });
         }
     }
@@ -44,15 +44,15 @@ pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> 
 
 /// Runs closed-loop puts for the noisy tenant, ignoring error statuses.
 pub(super) async fn flood(caller: &Caller, clients: usize) -> Result<(), LoadError> {
-    let mut putting = JoinSet::<Result<(), LoadError>>::new();
+    let mut tasks = JoinSet::<Result<(), LoadError>>::new();
     for client in 0..clients {
         let (mut caller, key) = (caller.clone(), format!("{NOISY_PREFIX}{client}"));
         let put = PutRequest { key: key.into(), value: vec![0; 1024].into(), ..PutRequest::default() };
-        putting.spawn(async move {
+        tasks.spawn(async move {
             loop {
-                caller.ask(Rpc::Put.path(), &put).await?;
+                caller.unary(Rpc::Put.path(), &put).await?;
             }
         });
     }
-    putting.join_next().await.unwrap_or(Ok(Ok(())))?
+    tasks.join_next().await.unwrap_or(Ok(Ok(())))?
 }

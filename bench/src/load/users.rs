@@ -12,7 +12,7 @@ use detcd_proto::etcdserverpb::{
 use prost::Message;
 
 use super::access::Access;
-use super::client::{Answer, Caller};
+use super::client::{Caller, Response};
 use super::requests::{KEY_PREFIX, KEY_PREFIX_END, WrongReply};
 use super::run::LoadError;
 
@@ -24,35 +24,35 @@ pub(super) const USER: &str = "bench";
 const PASSWORD: &str = "secret";
 
 /// Enables authentication on a server that has no users yet. Returns client settings with the benchmark user's token.
-pub async fn guard(server: SocketAddr, access: &Access) -> Result<Access, LoadError> {
+pub async fn enable_auth(server: SocketAddr, access: &Access) -> Result<Access, LoadError> {
     let mut caller = Caller::connect_as(server, access).await?;
     let permission =
         Permission { perm_type: Type::Readwrite as i32, key: KEY_PREFIX.into(), range_end: KEY_PREFIX_END.into() };
     for name in [ROOT, USER] {
         let role = AuthRoleAddRequest { name: name.to_owned() };
-        ask(&mut caller, "RoleAdd", &role).await?;
+        auth_call(&mut caller, "RoleAdd", &role).await?;
         let user = AuthUserAddRequest { name: name.to_owned(), password: PASSWORD.to_owned(), ..Default::default() };
-        ask(&mut caller, "UserAdd", &user).await?;
+        auth_call(&mut caller, "UserAdd", &user).await?;
         let grant = AuthUserGrantRoleRequest { user: name.to_owned(), role: name.to_owned() };
-        ask(&mut caller, "UserGrantRole", &grant).await?;
+        auth_call(&mut caller, "UserGrantRole", &grant).await?;
     }
     let grant = AuthRoleGrantPermissionRequest { name: USER.to_owned(), perm: Some(permission) };
-    ask(&mut caller, "RoleGrantPermission", &grant).await?;
-    ask(&mut caller, "AuthEnable", &AuthEnableRequest {}).await?;
+    auth_call(&mut caller, "RoleGrantPermission", &grant).await?;
+    auth_call(&mut caller, "AuthEnable", &AuthEnableRequest {}).await?;
     log_in(server, access, USER).await
 }
 
 async fn log_in(server: SocketAddr, access: &Access, name: &str) -> Result<Access, LoadError> {
     let mut caller = Caller::connect_as(server, access).await?;
     let request = AuthenticateRequest { name: name.to_owned(), password: PASSWORD.to_owned() };
-    let answer = ask(&mut caller, "Authenticate", &request).await?;
-    let token = AuthenticateResponse::decode(answer).map_err(WrongReply::from)?.token;
-    access.with_token(&token).map_err(|_| LoadError::Ended(format!("a token that is no text: {token:?}")))
+    let response = auth_call(&mut caller, "Authenticate", &request).await?;
+    let token = AuthenticateResponse::decode(response).map_err(WrongReply::from)?.token;
+    access.with_token(&token).map_err(|_| LoadError::Aborted(format!("token is not a valid header value: {token:?}")))
 }
 
-async fn ask(caller: &mut Caller, method: &str, message: &impl Message) -> Result<Bytes, LoadError> {
-    match caller.ask(&format!("/etcdserverpb.Auth/{method}"), message).await? {
-        Answer::Message(message) => Ok(message),
-        Answer::Refused(refusal) => Err(LoadError::Refused { count: 1, refusal }),
+async fn auth_call(caller: &mut Caller, method: &str, message: &impl Message) -> Result<Bytes, LoadError> {
+    match caller.unary(&format!("/etcdserverpb.Auth/{method}"), message).await? {
+        Response::Message(message) => Ok(message),
+        Response::Refused(refusal) => Err(LoadError::Refused { count: 1, refusal }),
     }
 }

@@ -8,14 +8,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::report::Latency;
-use super::run::{Edge, LoadError, STALL};
+use super::run::{LoadError, STALL_TIMEOUT, WindowEdge};
 
 const MEASURED: u8 = 1;
 const CLOSED: u8 = 2;
 
 /// The result of a run.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct WindowReport {
     /// Length of the measurement window.
     pub elapsed: Duration,
     pub latency: Latency,
@@ -35,9 +35,9 @@ impl Window {
     }
 
     /// Records the latency of a request that has just completed, if the window is open.
-    pub(super) fn answered(&self, asked: Instant) {
+    pub(super) fn on_response(&self, sent_at: Instant) {
         if self.phase.load(Ordering::Acquire) == MEASURED {
-            self.latency.lock().expect("recording does not panic").record(asked.elapsed());
+            self.latency.lock().expect("lock is not poisoned").record(sent_at.elapsed());
         }
     }
 
@@ -46,26 +46,26 @@ impl Window {
         self,
         clients: JoinSet<Result<(), LoadError>>,
         (warm_up, measured): (Duration, Duration),
-        mut on_edge: impl FnMut(Edge),
-    ) -> Result<Measured, LoadError> {
+        mut on_edge: impl FnMut(WindowEdge),
+    ) -> Result<WindowReport, LoadError> {
         sleep(warm_up).await;
-        on_edge(Edge::Opened);
+        on_edge(WindowEdge::Opened);
         self.phase.store(MEASURED, Ordering::Release);
-        let opened = Instant::now();
+        let opened_at = Instant::now();
         sleep(measured).await;
         self.phase.store(CLOSED, Ordering::Release);
-        let elapsed = opened.elapsed();
-        on_edge(Edge::Closed);
-        timeout(STALL, all(clients)).await.map_err(|_| LoadError::Stalled)??;
-        let latency = self.latency.lock().expect("recording does not panic").clone();
-        if latency.requests() == 0 { Err(LoadError::NothingDone) } else { Ok(Measured { elapsed, latency }) }
+        let elapsed = opened_at.elapsed();
+        on_edge(WindowEdge::Closed);
+        timeout(STALL_TIMEOUT, join_all(clients)).await.map_err(|_| LoadError::Stalled)??;
+        let latency = self.latency.lock().expect("lock is not poisoned").clone();
+        if latency.requests() == 0 { Err(LoadError::NoResponses) } else { Ok(WindowReport { elapsed, latency }) }
     }
 }
 
 /// Waits for all clients, returning early on the first failure.
-pub(super) async fn all(mut clients: JoinSet<Result<(), LoadError>>) -> Result<(), LoadError> {
-    while let Some(ended) = clients.join_next().await {
-        ended??;
+pub(super) async fn join_all(mut clients: JoinSet<Result<(), LoadError>>) -> Result<(), LoadError> {
+    while let Some(result) = clients.join_next().await {
+        result??;
     }
     Ok(())
 }

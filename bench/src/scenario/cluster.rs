@@ -12,13 +12,13 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::play::{micros, millis};
+use super::empty_store::{micros, millis};
 use super::process::Meter;
-use super::stage::{ScenarioError, ScenarioRunner};
+use super::runner::{ScenarioError, ScenarioRunner};
 use super::{ClusterScale, ClusterScenario, Scale};
-use crate::load::client::{Answer, CallError, Caller};
+use crate::load::client::{CallError, Caller, Response};
 use crate::load::requests::Requests;
-use crate::load::{Edge, KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
+use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, WindowEdge, Workload, run};
 use crate::table::cpu::CpuClock;
 use crate::table::node_config::NodeConfig;
 use crate::table::rows::Size;
@@ -27,11 +27,11 @@ use crate::table::server::{Kind, Server};
 pub const MEMBERS: usize = 3;
 const VALUE_BYTES: usize = 256;
 /// Timeout for a member to start serving or to catch up.
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a single request.
-const ATTEMPT_PATIENCE: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for polling whether a member is ready.
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between put attempts during a failover.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -40,8 +40,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Cluster {
     kind: Kind,
     program: PathBuf,
-    home: TempDir,
-    seats: [NodeConfig; MEMBERS],
+    temp_dir: TempDir,
+    configs: [NodeConfig; MEMBERS],
     members: [Option<Server>; MEMBERS],
 }
 
@@ -49,11 +49,11 @@ impl Cluster {
     /// Starts the members on empty directories and waits until each has acknowledged a put.
     pub async fn start(kind: Kind, program: &Path, parent: &Path) -> Result<Self, ScenarioError> {
         std::fs::create_dir_all(parent)?;
-        let home = tempfile::Builder::new().prefix(&format!("{kind}-cluster-")).tempdir_in(parent)?;
-        let seats = NodeConfig::together(home.path())?;
-        let mut cluster = Self { kind, program: program.to_owned(), home, seats, members: Default::default() };
+        let temp_dir = tempfile::Builder::new().prefix(&format!("{kind}-cluster-")).tempdir_in(parent)?;
+        let configs = NodeConfig::new_cluster(temp_dir.path())?;
+        let mut cluster = Self { kind, program: program.to_owned(), temp_dir, configs, members: Default::default() };
         for member in 0..MEMBERS {
-            cluster.begin(member)?;
+            cluster.start_member(member)?;
         }
         for member in 0..MEMBERS {
             cluster.wait_until_serving(member).await?;
@@ -63,7 +63,7 @@ impl Cluster {
 
     /// The members' client addresses.
     pub fn addresses(&self) -> [SocketAddr; MEMBERS] {
-        self.seats.each_ref().map(|seat| seat.client)
+        self.configs.each_ref().map(|config| config.client)
     }
 
     /// The CPU clocks of the running members.
@@ -71,9 +71,9 @@ impl Cluster {
         self.members.iter().flatten().map(Server::cpu_clock).collect()
     }
 
-    fn begin(&mut self, member: usize) -> Result<(), ScenarioError> {
-        let started = Server::start_member(self.kind, &self.program, self.home.path(), &self.seats[member])?;
-        self.members[member] = Some(started);
+    fn start_member(&mut self, member: usize) -> Result<(), ScenarioError> {
+        let server = Server::start_member(self.kind, &self.program, self.temp_dir.path(), &self.configs[member])?;
+        self.members[member] = Some(server);
         Ok(())
     }
 
@@ -83,44 +83,44 @@ impl Cluster {
     }
 
     async fn wait_until_serving(&self, member: usize) -> Result<(), ScenarioError> {
-        let deadline = Instant::now() + PATIENCE;
-        while !puts(self.seats[member].client).await {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !try_put(self.configs[member].client).await {
             if deadline < Instant::now() {
-                return Err(LoadError::Ended(format!("member {} does not serve", member + 1)).into());
+                return Err(LoadError::Aborted(format!("member {} did not start serving", member + 1)).into());
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Returns the member that reports itself as leader.
     async fn leader(&self) -> Result<usize, ScenarioError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
-            for (member, seat) in self.seats.iter().enumerate() {
-                if let Some(status) = status(seat.client).await
+            for (member, config) in self.configs.iter().enumerate() {
+                if let Some(status) = status(config.client).await
                     && status.header.as_ref().is_some_and(|header| header.member_id == status.leader)
                 {
                     return Ok(member);
                 }
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        Err(LoadError::Ended("there is no leader".to_owned()).into())
+        Err(LoadError::Aborted("no leader was elected".to_owned()).into())
     }
 
     /// Waits until `member` reaches the current applied index of another member.
-    async fn wait_until_level(&self, member: usize, with: usize) -> Result<(), ScenarioError> {
-        let goal = status(self.seats[with].client).await.map(|status| status.raft_applied_index);
-        let Some(goal) = goal else {
-            return Err(LoadError::Ended("a member that runs has no status".to_owned()).into());
+    async fn wait_until_caught_up(&self, member: usize, other: usize) -> Result<(), ScenarioError> {
+        let target = status(self.configs[other].client).await.map(|status| status.raft_applied_index);
+        let Some(target) = target else {
+            return Err(LoadError::Aborted("failed to get a running member's status".to_owned()).into());
         };
-        let deadline = Instant::now() + PATIENCE;
-        while status(self.seats[member].client).await.is_none_or(|status| status.raft_applied_index < goal) {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while status(self.configs[member].client).await.is_none_or(|status| status.raft_applied_index < target) {
             if deadline < Instant::now() {
-                return Err(LoadError::Ended(format!("member {} does not catch up", member + 1)).into());
+                return Err(LoadError::Aborted(format!("member {} did not catch up", member + 1)).into());
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -128,40 +128,41 @@ impl Cluster {
 
 /// Fetches a member's status. Returns `None` on any error or timeout.
 async fn status(server: SocketAddr) -> Option<StatusResponse> {
-    let asked = async {
-        let answer = Caller::connect(server).await?.ask("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await?;
-        let Answer::Message(message) = answer else { return Ok(None) };
+    let attempt = async {
+        let response =
+            Caller::connect(server).await?.unary("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await?;
+        let Response::Message(message) = response else { return Ok(None) };
         Ok::<_, CallError>(StatusResponse::decode(message).ok())
     };
-    timeout(ATTEMPT_PATIENCE, asked).await.ok()?.ok()?
+    timeout(ATTEMPT_TIMEOUT, attempt).await.ok()?.ok()?
 }
 
 /// Returns whether a put succeeds.
-async fn puts(server: SocketAddr) -> bool {
+async fn try_put(server: SocketAddr) -> bool {
     let shape =
         Shape { workload: Workload::Put, key_order: KeyOrder::Sequential, keys: 1, value_bytes: VALUE_BYTES, seed: 0 };
-    let asked = async { Caller::connect(server).await?.call(Requests::new(shape).draw(0)).await };
-    matches!(timeout(ATTEMPT_PATIENCE, asked).await, Ok(Ok(Answer::Message(_))))
+    let attempt = async { Caller::connect(server).await?.call(Requests::new(shape).generate(0)).await };
+    matches!(timeout(ATTEMPT_TIMEOUT, attempt).await, Ok(Ok(Response::Message(_))))
 }
 
 /// Sends a put to the servers round-robin every few milliseconds, until one succeeds.
-async fn until_one_puts(servers: &[SocketAddr]) -> io::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_for_put(servers: &[SocketAddr]) -> io::Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut attempts = JoinSet::new();
     for &server in servers.iter().cycle() {
-        attempts.spawn(puts(server));
-        let next = Instant::now() + PROBE_INTERVAL;
-        while let Ok(Some(answered)) = tokio::time::timeout_at(next, attempts.join_next()).await {
-            if answered? {
+        attempts.spawn(try_put(server));
+        let next_probe = Instant::now() + PROBE_INTERVAL;
+        while let Ok(Some(succeeded)) = tokio::time::timeout_at(next_probe, attempts.join_next()).await {
+            if succeeded? {
                 return Ok(());
             }
         }
-        tokio::time::sleep_until(next).await;
+        tokio::time::sleep_until(next_probe).await;
         if deadline < Instant::now() {
             break;
         }
     }
-    Err(io::Error::new(io::ErrorKind::TimedOut, "no leader came"))
+    Err(io::Error::new(io::ErrorKind::TimedOut, "no leader was elected"))
 }
 
 impl ScenarioRunner<'_> {
@@ -174,15 +175,19 @@ impl ScenarioRunner<'_> {
     }
 
     /// Runs a three-member scenario.
-    pub(super) async fn clustered(&mut self, kind: Kind, scene: ClusterScenario) -> Result<Vec<f64>, ScenarioError> {
-        match scene {
+    pub(super) async fn run_cluster(
+        &mut self,
+        kind: Kind,
+        scenario: ClusterScenario,
+    ) -> Result<Vec<f64>, ScenarioError> {
+        match scenario {
             ClusterScenario::PutOne => self.requests(kind, Workload::Put, 1).await,
             ClusterScenario::PutMany => self.requests(kind, Workload::Put, self.scale.cluster.clients).await,
             ClusterScenario::RangeMany => {
                 self.requests(kind, Workload::LinearizableRange, self.scale.cluster.clients).await
             }
             ClusterScenario::Idle => self.idle(kind).await,
-            ClusterScenario::LeaderLost => self.leader_lost(kind).await,
+            ClusterScenario::Failover => self.failover(kind).await,
             ClusterScenario::CatchUp => self.catch_up(kind).await,
         }
     }
@@ -198,11 +203,11 @@ impl ScenarioRunner<'_> {
         let mut meter = Meter::start(cluster.clocks()?)?;
         let mut cost = None;
         let report = run(&plan, |edge| match edge {
-            Edge::Opened => meter.restart(),
-            Edge::Closed => cost = Some(meter.read()),
+            WindowEdge::Opened => meter.restart(),
+            WindowEdge::Closed => cost = Some(meter.read()),
         })
         .await?;
-        let cost = cost.expect("a window that is over was closed")?;
+        let cost = cost.expect("the window has closed")?;
         let latency = &report.latency;
         let (p50, p99) = (millis(latency, 0.5), millis(latency, 0.99));
         Ok(vec![report.per_second(), p50, p99, micros(cost.server, latency.requests()), cost.generator])
@@ -212,27 +217,27 @@ impl ScenarioRunner<'_> {
     async fn idle(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let cluster = self.cluster(kind).await?;
         sleep(self.options.warm_up).await;
-        let (meter, began) = (Meter::start(cluster.clocks()?)?, Instant::now());
+        let (meter, started) = (Meter::start(cluster.clocks()?)?, Instant::now());
         sleep(self.options.measured).await;
         let cost = meter.read()?;
-        Ok(vec![cost.server.as_secs_f64() / began.elapsed().as_secs_f64() * 100.0])
+        Ok(vec![cost.server.as_secs_f64() / started.elapsed().as_secs_f64() * 100.0])
     }
 
     /// Repeatedly kills the leader and measures the time until a put succeeds on a survivor.
-    async fn leader_lost(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
+    async fn failover(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let mut cluster = self.cluster(kind).await?;
         let mut times = Vec::new();
-        for _ in 0..self.scale.cluster.leaders_lost {
+        for _ in 0..self.scale.cluster.failovers {
             let leader = cluster.leader().await?;
             let others: Vec<usize> = (0..MEMBERS).filter(|&member| member != leader).collect();
-            let survivors: Vec<SocketAddr> = others.iter().map(|&other| cluster.seats[other].client).collect();
-            let killed = Instant::now();
+            let survivors: Vec<SocketAddr> = others.iter().map(|&other| cluster.configs[other].client).collect();
+            let killed_at = Instant::now();
             cluster.kill(leader);
-            until_one_puts(&survivors).await?;
-            times.push(killed.elapsed().as_secs_f64() * 1e3);
-            cluster.begin(leader)?;
+            wait_for_put(&survivors).await?;
+            times.push(killed_at.elapsed().as_secs_f64() * 1e3);
+            cluster.start_member(leader)?;
             cluster.wait_until_serving(leader).await?;
-            cluster.wait_until_level(leader, others[0]).await?;
+            cluster.wait_until_caught_up(leader, others[0]).await?;
             sleep(Duration::from_millis(self.scale.settle_ms / 5)).await;
         }
         let mean = times.iter().sum::<f64>() / times.len() as f64;
@@ -244,31 +249,31 @@ impl ScenarioRunner<'_> {
         let rate = self.cluster_rate().await?;
         let mut cluster = self.cluster(kind).await?;
         let leader = cluster.leader().await?;
-        let [away, other] = [(leader + 1) % MEMBERS, (leader + 2) % MEMBERS];
-        cluster.kill(away);
-        let present = [leader, other, leader].map(|member| cluster.seats[member].client);
-        let Scale { clients, disturbed_ms, settle_ms, cluster: ClusterScale { clients: many, .. }, .. } = self.scale;
+        let [stopped, other] = [(leader + 1) % MEMBERS, (leader + 2) % MEMBERS];
+        cluster.kill(stopped);
+        let running = [leader, other, leader].map(|member| cluster.configs[member].client);
+        let Scale { clients, window_ms, settle_ms, cluster: ClusterScale { clients: many, .. }, .. } = self.scale;
         let shape = self.shape(Workload::Put, self.options.dataset, VALUE_BYTES);
-        let fill = self.plan_for(present, many, shape);
-        run(&Plan { span: Span::Count(self.options.dataset), ..fill }, |_| ()).await?;
+        let preload = self.plan_for(running, many, shape);
+        run(&Plan { span: Span::Count(self.options.dataset), ..preload }, |_| ()).await?;
         sleep(Duration::from_millis(settle_ms)).await;
 
-        let window = Duration::from_millis(disturbed_ms);
+        let window = Duration::from_millis(window_ms);
         let span = Span::Count((window.as_secs_f64() * rate as f64).ceil() as u64);
         let pace = Pace::Scheduled { per_second: rate };
-        let plan = Plan { pace, span, ..self.plan_for(present, clients, shape) };
+        let plan = Plan { pace, span, ..self.plan_for(running, clients, shape) };
         let quiet = run(&plan, |_| ()).await?;
-        let began = Instant::now();
-        cluster.begin(away)?;
-        let level = async {
-            cluster.wait_until_level(away, leader).await?;
-            Ok::<_, ScenarioError>(began.elapsed())
+        let started = Instant::now();
+        cluster.start_member(stopped)?;
+        let catch_up = async {
+            cluster.wait_until_caught_up(stopped, leader).await?;
+            Ok::<_, ScenarioError>(started.elapsed())
         };
-        let disturbed = async { run(&plan, |_| ()).await.map_err(ScenarioError::from) };
-        let (took, disturbed) = tokio::try_join!(level, disturbed)?;
+        let during = async { run(&plan, |_| ()).await.map_err(ScenarioError::from) };
+        let (elapsed, during) = tokio::try_join!(catch_up, during)?;
         // From now on the member shares CPUs and disk with the others, which adds latency even after it has caught up.
         let afterwards = run(&plan, |_| ()).await?;
-        let [quiet, disturbed, afterwards] = [quiet, disturbed, afterwards].map(|report| millis(&report.latency, 0.99));
-        Ok(vec![took.as_secs_f64(), quiet, disturbed, afterwards, disturbed / quiet, disturbed / afterwards])
+        let [quiet, during, afterwards] = [quiet, during, afterwards].map(|report| millis(&report.latency, 0.99));
+        Ok(vec![elapsed.as_secs_f64(), quiet, during, afterwards, during / quiet, during / afterwards])
     }
 }

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::process::{anonymous_bytes, copy_directory, disk_bytes};
-use super::stage::ScenarioError;
-use crate::load::client::{Answer, Caller};
+use super::runner::ScenarioError;
+use crate::load::client::{Caller, Response};
 use crate::load::requests::WrongReply;
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
 use crate::table::server::{Kind, Server};
@@ -56,7 +56,7 @@ impl Contents {
 
 /// Parameters for building a dataset.
 #[derive(Clone, Copy, Debug)]
-pub struct Recipe<'a> {
+pub struct DatasetSpec<'a> {
     pub kind: Kind,
     /// Path of the server binary.
     pub program: &'a Path,
@@ -73,7 +73,7 @@ pub struct Recipe<'a> {
 /// The data directory of a server that was loaded and then shut down gracefully.
 #[derive(Debug)]
 pub struct Dataset {
-    home: TempDir,
+    temp_dir: TempDir,
     /// The server's anonymous memory after loading.
     pub anonymous_bytes: u64,
     /// The store's last revision.
@@ -82,11 +82,11 @@ pub struct Dataset {
 
 impl Dataset {
     /// Starts a server, loads it and stops it.
-    pub async fn build(recipe: Recipe<'_>) -> Result<Self, ScenarioError> {
-        let Recipe { kind, program, parent, contents, puts, connections_max, settle } = recipe;
+    pub async fn build(spec: DatasetSpec<'_>) -> Result<Self, ScenarioError> {
+        let DatasetSpec { kind, program, parent, contents, puts, connections_max, settle } = spec;
         std::fs::create_dir_all(parent)?;
-        let home = tempfile::Builder::new().prefix(&format!("{kind}-data-")).tempdir_in(parent)?;
-        let (server, _) = Server::start_on(kind, program, parent, &home.path().join("data")).await?;
+        let temp_dir = tempfile::Builder::new().prefix(&format!("{kind}-data-")).tempdir_in(parent)?;
+        let (server, _) = Server::start_on(kind, program, parent, &temp_dir.path().join("data")).await?;
         let plan = Plan {
             servers: [server.address(); 3],
             clients: FILL_CLIENTS,
@@ -99,19 +99,19 @@ impl Dataset {
                 seed: 0,
             },
             span: Span::Count(puts.max(contents.keys(puts))),
-            pace: Pace::Closed,
+            pace: Pace::ClosedLoop,
             refusals_allowed: 0,
         };
         run(&plan, |_| ()).await?;
         sleep(settle).await;
-        let (anonymous_bytes, revision) = (anonymous_bytes(server.process())?, revision(&server).await?);
+        let (anonymous_bytes, revision) = (anonymous_bytes(server.process_id())?, revision(&server).await?);
         server.stop().await?;
-        Ok(Self { home, anonymous_bytes, revision })
+        Ok(Self { temp_dir, anonymous_bytes, revision })
     }
 
     /// The data directory. A server started on it modifies it.
     pub fn path(&self) -> PathBuf {
-        self.home.path().join("data")
+        self.temp_dir.path().join("data")
     }
 
     /// Makes a disposable copy.
@@ -137,9 +137,9 @@ impl Dataset {
 
 async fn revision(server: &Server) -> Result<i64, LoadError> {
     let request = RangeRequest { key: "none".into(), ..RangeRequest::default() };
-    match Caller::connect(server.address()).await?.ask("/etcdserverpb.KV/Range", &request).await? {
-        Answer::Refused(refusal) => Err(LoadError::Refused { count: 1, refusal }),
-        Answer::Message(message) => {
+    match Caller::connect(server.address()).await?.unary("/etcdserverpb.KV/Range", &request).await? {
+        Response::Refused(refusal) => Err(LoadError::Refused { count: 1, refusal }),
+        Response::Message(message) => {
             let header = RangeResponse::decode(message).map_err(WrongReply::from)?.header;
             Ok(header.ok_or(WrongReply::NoHeader)?.revision)
         }

@@ -3,22 +3,22 @@
 //! A *scenario* runs a server under a specific load and reports several metrics: many watchers, leases, a large store,
 //! or requests under background load.
 //!
-//! - [`play`], [`guarded`], [`bulk`], [`crowd`], [`tools`], [`cluster`]: the scenarios.
-//! - [`stage`]: the runner and its shared state (datasets built once per server, etcd's capacity).
-//! - [`page`]: the section of the report.
+//! - [`empty_store`], [`security`], [`full_store`], [`population`], [`tools`], [`cluster`]: the scenarios.
+//! - [`runner`]: the runner and its shared state (datasets built once per server, etcd's capacity).
+//! - [`markdown`]: the section of the report.
 //!
 //! As in the request table, only successful responses count. A server that lacks a method has no results for the
 //! scenarios that need it.
 
-pub mod bulk;
 pub mod cluster;
-pub mod crowd;
 pub mod dataset;
-pub mod guarded;
-pub mod page;
-pub mod play;
+pub mod empty_store;
+pub mod full_store;
+pub mod markdown;
+pub mod population;
 pub mod process;
-pub mod stage;
+pub mod runner;
+pub mod security;
 pub mod tools;
 
 use crate::table::rows::{Bound, Size};
@@ -38,11 +38,11 @@ pub enum Scenario {
     Grant,
     /// Authenticated requests compared with anonymous ones.
     Users,
-    PutByTls,
+    TlsPut,
     /// Linearizable reads over TLS.
-    RangeByTls,
+    TlsRange,
     /// Puts through the JSON gateway.
-    PutInJson,
+    JsonPut,
     /// A script that puts with the command-line client.
     ToolPuts,
     /// Restore of a large backup.
@@ -52,16 +52,16 @@ pub enum Scenario {
     /// The same with ten times the keys.
     TenMillion,
     /// Very many watchers, leases or connections.
-    Crowd(Crowd),
+    Population(Population),
     /// Requests at a fixed rate under a background load.
-    Disturbed(Background),
+    UnderLoad(Background),
     /// A three-member cluster.
     Cluster(ClusterScenario),
 }
 
 /// The kind of object that a scenario creates in large numbers.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Crowd {
+pub enum Population {
     /// Single-key watchers on a few streams.
     Watchers,
     Leases,
@@ -81,7 +81,7 @@ pub enum ClusterScenario {
     /// No requests.
     Idle,
     /// The leader is killed repeatedly.
-    LeaderLost,
+    Failover,
     /// A follower restarts after missing many entries.
     CatchUp,
 }
@@ -119,32 +119,32 @@ pub struct Metric {
     pub name: &'static str,
     /// Decimal places in the report.
     pub decimals: usize,
-    pub demand: Option<Demand>,
+    pub goal: Option<MetricGoal>,
 }
 
 /// The target that detcd should meet for a metric.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Demand {
+pub enum MetricGoal {
     /// A bound on detcd's value divided by etcd's.
-    OfEtcd(Bound),
+    Relative(Bound),
     /// A bound on detcd's value itself.
-    Own(Bound),
+    Absolute(Bound),
 }
 
 const fn metric(name: &'static str, decimals: usize) -> Metric {
-    Metric { name, decimals, demand: None }
+    Metric { name, decimals, goal: None }
 }
 
 const fn at_most_of_etcd(limit: f64, name: &'static str, decimals: usize) -> Metric {
-    Metric { name, decimals, demand: Some(Demand::OfEtcd(Bound::AtMost(limit))) }
+    Metric { name, decimals, goal: Some(MetricGoal::Relative(Bound::AtMost(limit))) }
 }
 
 const fn at_least_of_etcd(limit: f64, name: &'static str, decimals: usize) -> Metric {
-    Metric { name, decimals, demand: Some(Demand::OfEtcd(Bound::AtLeast(limit))) }
+    Metric { name, decimals, goal: Some(MetricGoal::Relative(Bound::AtLeast(limit))) }
 }
 
 const fn at_most(limit: f64, name: &'static str, decimals: usize) -> Metric {
-    Metric { name, decimals, demand: Some(Demand::Own(Bound::AtMost(limit))) }
+    Metric { name, decimals, goal: Some(MetricGoal::Absolute(Bound::AtMost(limit))) }
 }
 
 /// CPU seconds per second used by all generator threads. A value near the core count means that the generator is the
@@ -182,11 +182,11 @@ const USERS: &[Metric] = &[
     metric("CPU µs/range, with users", 1),
     at_most(1.1, "CPU/range, with / without", 2),
 ];
-const PUT_BY_TLS: &[Metric] =
+const TLS_PUT: &[Metric] =
     &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.45, "CPU µs/put", 1), GENERATOR];
-const RANGE_BY_TLS: &[Metric] =
+const TLS_RANGE: &[Metric] =
     &[metric("ranges/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), metric("CPU µs/range", 1), GENERATOR];
-const PUT_IN_JSON: &[Metric] =
+const JSON_PUT: &[Metric] =
     &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.4, "CPU µs/put", 1), GENERATOR];
 const TOOL_PUTS: &[Metric] = &[at_most_of_etcd(0.5, "all puts, s", 2)];
 const TOOL_RESTORE: &[Metric] =
@@ -198,14 +198,14 @@ const MILLION: &[Metric] = &[
     metric("disk MB, store alone", 0),
     at_most_of_etcd(0.1, "start to `/readyz`, s", 3),
 ];
-const CROWD: &[Metric] = &[
+const POPULATION: &[Metric] = &[
     metric("all there, s", 2),
     metric("anonymous memory MB", 0),
     metric("idle, % of a core", 2),
     metric("put p99 ms", 2),
     metric("CPU µs/put", 1),
 ];
-const DISTURBED: &[Metric] = &[
+const UNDER_LOAD: &[Metric] = &[
     metric("put p99 ms, quiet", 2),
     metric("put p99 ms, disturbed", 2),
     at_most(1.5, "put p99, disturbed / quiet", 2),
@@ -238,7 +238,7 @@ const CLUSTER_RANGE_MANY: &[Metric] = &[
     GENERATOR,
 ];
 const CLUSTER_IDLE: &[Metric] = &[at_most_of_etcd(0.2, "% of a core, all members", 2)];
-const CLUSTER_LEADER_LOST: &[Metric] =
+const CLUSTER_FAILOVER: &[Metric] =
     &[at_most_of_etcd(1.0, "kill to next put, mean ms", 0), metric("kill to next put, longest ms", 0)];
 const CLUSTER_CATCH_UP: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "start to level, s", 2),
@@ -258,32 +258,32 @@ impl Scenario {
         Self::KeepAlive,
         Self::Grant,
         Self::Users,
-        Self::PutByTls,
-        Self::RangeByTls,
-        Self::PutInJson,
+        Self::TlsPut,
+        Self::TlsRange,
+        Self::JsonPut,
         Self::ToolPuts,
         Self::ToolRestore,
         Self::Million,
         Self::TenMillion,
-        Self::Crowd(Crowd::Watchers),
-        Self::Crowd(Crowd::Leases),
-        Self::Crowd(Crowd::Connections),
-        Self::Disturbed(Background::Compaction),
-        Self::Disturbed(Background::HotCompaction),
-        Self::Disturbed(Background::Defragmentation),
-        Self::Disturbed(Background::Snapshot),
-        Self::Disturbed(Background::StuckWatchers),
-        Self::Disturbed(Background::LateWatcher),
-        Self::Disturbed(Background::LargeRange),
-        Self::Disturbed(Background::WholeRange),
-        Self::Disturbed(Background::SortedRange),
-        Self::Disturbed(Background::WrongPasswords),
-        Self::Disturbed(Background::NoisyTenant),
+        Self::Population(Population::Watchers),
+        Self::Population(Population::Leases),
+        Self::Population(Population::Connections),
+        Self::UnderLoad(Background::Compaction),
+        Self::UnderLoad(Background::HotCompaction),
+        Self::UnderLoad(Background::Defragmentation),
+        Self::UnderLoad(Background::Snapshot),
+        Self::UnderLoad(Background::StuckWatchers),
+        Self::UnderLoad(Background::LateWatcher),
+        Self::UnderLoad(Background::LargeRange),
+        Self::UnderLoad(Background::WholeRange),
+        Self::UnderLoad(Background::SortedRange),
+        Self::UnderLoad(Background::WrongPasswords),
+        Self::UnderLoad(Background::NoisyTenant),
         Self::Cluster(ClusterScenario::PutOne),
         Self::Cluster(ClusterScenario::PutMany),
         Self::Cluster(ClusterScenario::RangeMany),
         Self::Cluster(ClusterScenario::Idle),
-        Self::Cluster(ClusterScenario::LeaderLost),
+        Self::Cluster(ClusterScenario::Failover),
         Self::Cluster(ClusterScenario::CatchUp),
     ];
 
@@ -296,32 +296,32 @@ impl Scenario {
             Self::KeepAlive => "lease keep-alive",
             Self::Grant => "lease grant",
             Self::Users => "users",
-            Self::PutByTls => "put by TLS",
-            Self::RangeByTls => "range by TLS",
-            Self::PutInJson => "put in JSON",
+            Self::TlsPut => "put by TLS",
+            Self::TlsRange => "range by TLS",
+            Self::JsonPut => "put in JSON",
             Self::ToolPuts => "tools, a loop of puts",
             Self::ToolRestore => "tools, a backup",
             Self::Million => "store",
             Self::TenMillion => "ten times the data",
-            Self::Crowd(Crowd::Watchers) => "crowd of watchers",
-            Self::Crowd(Crowd::Leases) => "crowd of leases",
-            Self::Crowd(Crowd::Connections) => "crowd of connections",
-            Self::Disturbed(Background::Compaction) => "disturbed by compaction",
-            Self::Disturbed(Background::HotCompaction) => "disturbed by hot compaction",
-            Self::Disturbed(Background::Defragmentation) => "disturbed by defragmentation",
-            Self::Disturbed(Background::Snapshot) => "disturbed by snapshot",
-            Self::Disturbed(Background::StuckWatchers) => "disturbed by stuck watchers",
-            Self::Disturbed(Background::LateWatcher) => "disturbed by late watcher",
-            Self::Disturbed(Background::LargeRange) => "disturbed by large range",
-            Self::Disturbed(Background::WholeRange) => "disturbed by whole range",
-            Self::Disturbed(Background::SortedRange) => "disturbed by sorted range",
-            Self::Disturbed(Background::WrongPasswords) => "disturbed by wrong passwords",
-            Self::Disturbed(Background::NoisyTenant) => "disturbed by noisy tenant",
+            Self::Population(Population::Watchers) => "crowd of watchers",
+            Self::Population(Population::Leases) => "crowd of leases",
+            Self::Population(Population::Connections) => "crowd of connections",
+            Self::UnderLoad(Background::Compaction) => "disturbed by compaction",
+            Self::UnderLoad(Background::HotCompaction) => "disturbed by hot compaction",
+            Self::UnderLoad(Background::Defragmentation) => "disturbed by defragmentation",
+            Self::UnderLoad(Background::Snapshot) => "disturbed by snapshot",
+            Self::UnderLoad(Background::StuckWatchers) => "disturbed by stuck watchers",
+            Self::UnderLoad(Background::LateWatcher) => "disturbed by late watcher",
+            Self::UnderLoad(Background::LargeRange) => "disturbed by large range",
+            Self::UnderLoad(Background::WholeRange) => "disturbed by whole range",
+            Self::UnderLoad(Background::SortedRange) => "disturbed by sorted range",
+            Self::UnderLoad(Background::WrongPasswords) => "disturbed by wrong passwords",
+            Self::UnderLoad(Background::NoisyTenant) => "disturbed by noisy tenant",
             Self::Cluster(ClusterScenario::PutOne) => "cluster put one",
             Self::Cluster(ClusterScenario::PutMany) => "cluster put many",
             Self::Cluster(ClusterScenario::RangeMany) => "cluster range",
             Self::Cluster(ClusterScenario::Idle) => "cluster idle",
-            Self::Cluster(ClusterScenario::LeaderLost) => "cluster leader lost",
+            Self::Cluster(ClusterScenario::Failover) => "cluster leader lost",
             Self::Cluster(ClusterScenario::CatchUp) => "cluster catch-up",
         }
     }
@@ -333,19 +333,19 @@ impl Scenario {
             Self::KeepAlive => KEEP_ALIVE,
             Self::Grant => GRANT,
             Self::Users => USERS,
-            Self::PutByTls => PUT_BY_TLS,
-            Self::RangeByTls => RANGE_BY_TLS,
-            Self::PutInJson => PUT_IN_JSON,
+            Self::TlsPut => TLS_PUT,
+            Self::TlsRange => TLS_RANGE,
+            Self::JsonPut => JSON_PUT,
             Self::ToolPuts => TOOL_PUTS,
             Self::ToolRestore => TOOL_RESTORE,
             Self::Million | Self::TenMillion => MILLION,
-            Self::Crowd(_) => CROWD,
-            Self::Disturbed(_) => DISTURBED,
+            Self::Population(_) => POPULATION,
+            Self::UnderLoad(_) => UNDER_LOAD,
             Self::Cluster(ClusterScenario::PutOne) => CLUSTER_PUT_ONE,
             Self::Cluster(ClusterScenario::PutMany) => CLUSTER_PUT_MANY,
             Self::Cluster(ClusterScenario::RangeMany) => CLUSTER_RANGE_MANY,
             Self::Cluster(ClusterScenario::Idle) => CLUSTER_IDLE,
-            Self::Cluster(ClusterScenario::LeaderLost) => CLUSTER_LEADER_LOST,
+            Self::Cluster(ClusterScenario::Failover) => CLUSTER_FAILOVER,
             Self::Cluster(ClusterScenario::CatchUp) => CLUSTER_CATCH_UP,
         }
     }
@@ -369,18 +369,18 @@ pub struct Scale {
     /// Number of leases that are granted and left to expire, and their TTL in seconds.
     pub leases: (i64, i64),
     /// Watchers that never read.
-    pub stuck: usize,
+    pub stuck_watchers: usize,
     /// Length of the measurement windows with and without background load.
-    pub disturbed_ms: u64,
+    pub window_ms: u64,
     /// Idle time after preloading a server.
     pub settle_ms: u64,
     pub cluster: ClusterScale,
-    pub crowd: CrowdScale,
+    pub population: PopulationScale,
 }
 
-/// The size of each [`Crowd`].
+/// The size of each [`Population`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct CrowdScale {
+pub struct PopulationScale {
     pub watchers: usize,
     pub leases: i64,
     pub connections: usize,
@@ -394,7 +394,7 @@ pub struct ClusterScale {
     /// Client count of the high-concurrency scenarios.
     pub clients: usize,
     /// Number of times the leader is killed per round.
-    pub leaders_lost: usize,
+    pub failovers: usize,
 }
 
 impl Scale {
@@ -408,11 +408,11 @@ impl Scale {
                 key_puts: 4_000,
                 clients: 100,
                 leases: (10_000, 10),
-                stuck: 100,
-                disturbed_ms: 10_000,
+                stuck_watchers: 100,
+                window_ms: 10_000,
                 settle_ms: 5_000,
-                cluster: ClusterScale { clients: 1_000, leaders_lost: 5 },
-                crowd: CrowdScale { watchers: 100_000, leases: 100_000, connections: 10_000, puts: 2_000 },
+                cluster: ClusterScale { clients: 1_000, failovers: 5 },
+                population: PopulationScale { watchers: 100_000, leases: 100_000, connections: 10_000, puts: 2_000 },
             },
             Size::Smoke => Self {
                 prefix_watchers: 20,
@@ -422,11 +422,11 @@ impl Scale {
                 key_puts: 400,
                 clients: 10,
                 leases: (100, 2),
-                stuck: 5,
-                disturbed_ms: 300,
+                stuck_watchers: 5,
+                window_ms: 300,
                 settle_ms: 100,
-                cluster: ClusterScale { clients: 50, leaders_lost: 1 },
-                crowd: CrowdScale { watchers: 100, leases: 100, connections: 20, puts: 200 },
+                cluster: ClusterScale { clients: 50, failovers: 1 },
+                population: PopulationScale { watchers: 100, leases: 100, connections: 20, puts: 200 },
             },
         }
     }
@@ -439,22 +439,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scene_has_a_name_of_its_own_and_figures() {
+    fn scenario_and_metric_names_are_unique() {
         let names: BTreeSet<_> = Scenario::ALL.into_iter().map(Scenario::name).collect();
         assert_eq!(names.len(), Scenario::ALL.len());
-        for scene in Scenario::ALL {
-            let metrics: BTreeSet<_> = scene.metrics().iter().map(|metric| metric.name).collect();
-            assert_eq!(metrics.len(), scene.metrics().len(), "{}", scene.name());
+        for scenario in Scenario::ALL {
+            let metrics: BTreeSet<_> = scenario.metrics().iter().map(|metric| metric.name).collect();
+            assert_eq!(metrics.len(), scenario.metrics().len(), "{}", scenario.name());
         }
     }
 
     #[test]
-    fn a_smoke_plays_the_same_scenes_smaller() {
+    fn smoke_scale_is_smaller_and_valid() {
         let (full, smoke) = (Scale::of(Size::Full), Scale::of(Size::Smoke));
         assert!(smoke.prefix_watchers < full.prefix_watchers && smoke.key_watchers < full.key_watchers);
         for scale in [full, smoke] {
             assert!(scale.key_streams <= scale.key_watchers);
-            assert!(0 < scale.stuck && 0 < scale.leases.0 && 0 < scale.disturbed_ms);
+            assert!(0 < scale.stuck_watchers && 0 < scale.leases.0 && 0 < scale.window_ms);
         }
     }
 }

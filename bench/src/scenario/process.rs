@@ -15,27 +15,27 @@ use crate::table::cpu::CpuClock;
 const BLOCK_BYTES: u64 = 512;
 
 /// Anonymous resident memory of a process, in bytes. Excludes mapped files.
-pub fn anonymous_bytes(process: u32) -> io::Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{process}/status"))?;
+pub fn anonymous_bytes(pid: u32) -> io::Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     rss_anon(&status).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no RssAnon in the process's status"))
 }
 
 /// Peak resident memory of a process, including mapped files. Returns `None` once it has exited.
-pub fn peak_bytes(process: u32) -> Option<u64> {
-    bytes_of(&fs::read_to_string(format!("/proc/{process}/status")).ok()?, "VmHWM:")
+pub fn peak_bytes(pid: u32) -> Option<u64> {
+    parse_bytes(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?, "VmHWM:")
 }
 
 /// Raises this process's open file limit to the hard limit.
 pub fn raise_open_files() -> io::Result<()> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    Ok(setrlimit(Resource::RLIMIT_NOFILE, most, most)?)
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?)
 }
 
 fn rss_anon(status: &str) -> Option<u64> {
-    bytes_of(status, "RssAnon:")
+    parse_bytes(status, "RssAnon:")
 }
 
-fn bytes_of(status: &str, name: &str) -> Option<u64> {
+fn parse_bytes(status: &str, name: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = value.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
@@ -79,7 +79,7 @@ pub fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
 pub struct Meter {
     servers: Vec<CpuClock>,
     generator: CpuClock,
-    began: Result<Reading, Errno>,
+    initial: Result<Reading, Errno>,
 }
 
 /// CPU times at one instant.
@@ -103,21 +103,21 @@ impl Meter {
     /// Starts measuring now.
     pub fn start(servers: impl IntoIterator<Item = CpuClock>) -> Result<Self, Errno> {
         let (servers, generator) = (servers.into_iter().collect::<Vec<_>>(), CpuClock::of(std::process::id())?);
-        let began = Reading::now(&servers, generator);
-        Ok(Self { servers, generator, began })
+        let initial = Reading::now(&servers, generator);
+        Ok(Self { servers, generator, initial })
     }
 
     /// Restarts the interval now.
     pub fn restart(&mut self) {
-        self.began = Reading::now(&self.servers, self.generator);
+        self.initial = Reading::now(&self.servers, self.generator);
     }
 
     /// CPU usage since the last start or restart.
     pub fn read(&self) -> Result<Cost, Errno> {
-        let (began, now) = (self.began?, Reading::now(&self.servers, self.generator)?);
-        let generator = now.generator.saturating_sub(began.generator).as_secs_f64();
-        let server = now.server.saturating_sub(began.server);
-        Ok(Cost { server, generator: generator / now.at.duration_since(began.at).as_secs_f64() })
+        let (initial, now) = (self.initial?, Reading::now(&self.servers, self.generator)?);
+        let generator = now.generator.saturating_sub(initial.generator).as_secs_f64();
+        let server = now.server.saturating_sub(initial.server);
+        Ok(Cost { server, generator: generator / now.at.duration_since(initial.at).as_secs_f64() })
     }
 }
 
@@ -133,45 +133,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn anonymous_memory_is_read_from_the_status() {
+    fn anonymous_memory_is_read_from_proc_status() {
         assert_eq!(rss_anon("VmRSS:\t 9 kB\nRssAnon:\t    3000 kB\nRssFile:\t 1 kB\n"), Some(3_072_000));
         assert_eq!(rss_anon("VmRSS:\t 9 kB\n"), None);
-        let before = anonymous_bytes(std::process::id()).expect("ourselves");
-        let kept = std::hint::black_box(vec![1_u8; 32 << 20]);
-        let after = anonymous_bytes(std::process::id()).expect("ourselves");
+        let before = anonymous_bytes(std::process::id()).expect("own process");
+        let allocation = std::hint::black_box(vec![1_u8; 32 << 20]);
+        let after = anonymous_bytes(std::process::id()).expect("own process");
         assert!(before + (16 << 20) < after, "{before} {after}");
-        drop(kept);
+        drop(allocation);
     }
 
     #[test]
-    fn what_is_allocated_counts_and_not_what_is_announced() {
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let inner = home.path().join("a").join("b");
+    fn disk_bytes_counts_allocated_blocks_not_file_length() {
+        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let inner = temp_dir.path().join("a").join("b");
         fs::create_dir_all(&inner).expect("an empty directory");
-        fs::write(inner.join("full"), vec![1; 1 << 20]).expect("room");
-        fs::File::create(home.path().join("hollow")).and_then(|file| file.set_len(1 << 30)).expect("room");
-        let bytes = disk_bytes(home.path()).expect("it is there");
+        fs::write(inner.join("full"), vec![1; 1 << 20]).expect("write file");
+        fs::File::create(temp_dir.path().join("hollow")).and_then(|file| file.set_len(1 << 30)).expect("sparse file");
+        let bytes = disk_bytes(temp_dir.path()).expect("directory exists");
         assert!((1 << 20..2 << 20).contains(&bytes), "{bytes}");
-        assert_eq!(disk_bytes(&inner.join("full")).expect("it is there"), bytes);
-        assert_eq!(disk_bytes(&inner.join("none")).expect("nothing is no error"), 0);
+        assert_eq!(disk_bytes(&inner.join("full")).expect("file exists"), bytes);
+        assert_eq!(disk_bytes(&inner.join("none")).expect("a missing path is not an error"), 0);
     }
 
     #[test]
-    fn a_copy_has_everything() {
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let (from, to) = (home.path().join("from"), home.path().join("to"));
+    fn copy_directory_is_recursive() {
+        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let (from, to) = (temp_dir.path().join("from"), temp_dir.path().join("to"));
         fs::create_dir_all(from.join("a")).expect("an empty directory");
-        fs::write(from.join("a").join("one"), "1").expect("room");
-        fs::write(from.join("two"), "22").expect("room");
+        fs::write(from.join("a").join("one"), "1").expect("write file");
+        fs::write(from.join("two"), "22").expect("write file");
         copy_directory(&from, &to).expect("a copy");
         assert_eq!(fs::read(to.join("a").join("one")).expect("copied"), b"1");
         assert_eq!(fs::read(to.join("two")).expect("copied"), b"22");
     }
 
     #[test]
-    fn a_meter_counts_from_its_last_start() {
-        let here = CpuClock::of(std::process::id()).expect("ourselves");
-        let mut meter = Meter::start([here]).expect("ourselves");
+    fn meter_counts_from_last_restart() {
+        let own_clock = CpuClock::of(std::process::id()).expect("own process");
+        let mut meter = Meter::start([own_clock]).expect("own process");
         let until = Instant::now() + Duration::from_millis(60);
         while Instant::now() < until {
             std::hint::spin_loop();

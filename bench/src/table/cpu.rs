@@ -34,25 +34,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_counts_the_work_of_its_process_only() {
-        let mut idle = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().expect("sleep is everywhere");
-        let others = CpuClock::of(idle.id()).expect("a running child");
-        let ours = CpuClock::of(std::process::id()).expect("ourselves");
+    fn clock_counts_only_its_own_process() {
+        let mut idle = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().expect("spawn sleep");
+        let child_clock = CpuClock::of(idle.id()).expect("a running child");
+        let own_clock = CpuClock::of(std::process::id()).expect("own process");
         // Let the child finish starting up and go to sleep.
         std::thread::sleep(Duration::from_millis(50));
-        let (others_before, ours_before) = (others.now().expect("alive"), ours.now().expect("alive"));
-        let patience = Instant::now() + Duration::from_secs(20);
-        while ours.now().expect("alive") < ours_before + Duration::from_millis(50) {
-            assert!(Instant::now() < patience, "the clock stands still while this loop works");
+        let (child_before, own_before) = (child_clock.now().expect("alive"), own_clock.now().expect("alive"));
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while own_clock.now().expect("alive") < own_before + Duration::from_millis(50) {
+            assert!(Instant::now() < deadline, "the CPU clock did not advance during a busy loop");
         }
-        let others_used = others.now().expect("alive") - others_before;
+        let child_used = child_clock.now().expect("alive") - child_before;
         idle.kill().expect("our child");
         idle.wait().expect("our child");
-        assert!(others_used < Duration::from_millis(25), "sleeping took {others_used:?} of processor time");
+        assert!(child_used < Duration::from_millis(25), "sleeping took {child_used:?} of CPU time");
     }
 
     #[test]
-    fn there_is_no_clock_for_an_impossible_process() {
+    fn invalid_pid_has_no_clock() {
         assert!(CpuClock::of(u32::MAX).is_err());
     }
 }

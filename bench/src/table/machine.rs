@@ -16,7 +16,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn here() -> Self {
+    pub fn machine() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         Self {
             cores: available_parallelism().map_or(1, usize::from),
@@ -44,25 +44,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_from_the_kernels_list() {
-        let list = "MemTotal:       24684084 kB\nMemFree:        1024 kB\n";
-        assert_eq!(memory_mib(list), Some(24_105));
+    fn memory_is_parsed_from_meminfo() {
+        let meminfo = "MemTotal:       24684084 kB\nMemFree:        1024 kB\n";
+        assert_eq!(memory_mib(meminfo), Some(24_105));
         assert_eq!(memory_mib("MemFree: 1 kB\n"), None);
         assert_eq!(memory_mib("MemTotal: many kB\n"), None);
     }
 
     #[test]
-    fn the_first_processor_stands_for_all() {
-        let list = "processor\t: 0\nmodel name\t: A 1\n\nprocessor\t: 1\nmodel name\t: A 2\n";
-        assert_eq!(field(list, "model name"), Some("A 1".to_owned()));
-        assert_eq!(field(list, "model"), None);
+    fn cpu_model_comes_from_first_entry() {
+        let cpuinfo = "processor\t: 0\nmodel name\t: A 1\n\nprocessor\t: 1\nmodel name\t: A 2\n";
+        assert_eq!(field(cpuinfo, "model name"), Some("A 1".to_owned()));
+        assert_eq!(field(cpuinfo, "model"), None);
     }
 
     #[test]
-    fn this_machine_has_memory_and_a_kernel() {
-        let here = Machine::here();
-        assert!(0 < here.cores);
-        assert!(0 < here.memory_mib);
-        assert!(!here.kernel.is_empty());
+    fn current_machine_reports_cores_memory_and_kernel() {
+        let machine = Machine::machine();
+        assert!(0 < machine.cores);
+        assert!(0 < machine.memory_mib);
+        assert!(!machine.kernel.is_empty());
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 
-use crate::load::{Edge, KeyOrder, LoadError, Pace, Plan, Report, Shape, Span, Workload, run};
+use crate::load::{KeyOrder, LoadError, Pace, Plan, Report, Shape, Span, WindowEdge, Workload, run};
 use crate::table::rows::{Figure, Row, Size, rows};
 use crate::table::server::{Kind, Server, ServerError};
 use crate::table::stats::{Spread, ratios};
@@ -41,8 +41,8 @@ pub struct Options {
 
 impl Options {
     /// Whether the row or scenario with this name is selected.
-    pub fn wants(&self, name: &str) -> bool {
-        self.rows.is_empty() || self.rows.iter().any(|part| name.contains(part.as_str()))
+    pub fn is_selected(&self, name: &str) -> bool {
+        self.rows.is_empty() || self.rows.iter().any(|pattern| name.contains(pattern.as_str()))
     }
 }
 
@@ -62,11 +62,8 @@ pub enum MeasureError {
         error: LoadError,
     },
     /// The server's CPU clock could not be read, because the process has exited.
-    #[error("the CPU clock of {kind}: {error}")]
-    Clock {
-        kind: Kind,
-        error: Errno,
-    },
+    #[error("failed to read the CPU clock of {kind}: {error}")]
+    Clock { kind: Kind, error: Errno },
 }
 
 /// One server's results for one row and round.
@@ -83,7 +80,7 @@ pub struct Cell {
 
 impl Cell {
     fn new(report: &Report, cpu: Duration) -> Self {
-        let millis = |part| report.latency.quantile(part).as_secs_f64() * 1e3;
+        let millis = |quantile| report.latency.quantile(quantile).as_secs_f64() * 1e3;
         Self {
             per_second: report.per_second(),
             p50_ms: millis(0.5),
@@ -106,13 +103,13 @@ impl Cell {
 
 /// All results of one row.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct RowResult {
     pub row: Row,
     /// One cell per round, by server. A server that does not support the row has no entry.
     pub cells: BTreeMap<Kind, Vec<Cell>>,
 }
 
-impl Measured {
+impl RowResult {
     /// The spread of one server's figure across rounds.
     pub fn spread(&self, kind: Kind, figure: Figure) -> Option<Spread> {
         Spread::of(&self.values(kind, figure))
@@ -132,15 +129,15 @@ impl Measured {
 pub async fn measure(
     options: &Options,
     mut on_cell: impl FnMut(Row, Kind, &Cell),
-) -> Result<Vec<Measured>, MeasureError> {
+) -> Result<Vec<RowResult>, MeasureError> {
     let mut rows = rows(options.size);
-    rows.retain(|row| options.wants(&format!("{} {}", row.name(), row.clients)));
-    let mut table: Vec<Measured> = rows.into_iter().map(|row| Measured { row, cells: BTreeMap::new() }).collect();
+    rows.retain(|row| options.is_selected(&format!("{} {}", row.name(), row.clients)));
+    let mut table: Vec<RowResult> = rows.into_iter().map(|row| RowResult { row, cells: BTreeMap::new() }).collect();
     for round in 0..options.rounds {
-        for (number, measured) in table.iter_mut().enumerate() {
-            let row = measured.row;
-            for (kind, program) in turns(&options.programs, round + number) {
-                if !row.suits(*kind) {
+        for (index, result) in table.iter_mut().enumerate() {
+            let row = result.row;
+            for (kind, program) in rotated(&options.programs, round + index) {
+                if !row.is_supported_by(*kind) {
                     continue;
                 }
                 if options.size == Size::Full {
@@ -148,34 +145,34 @@ pub async fn measure(
                     nix::unistd::sync();
                 }
                 let server = Server::start(*kind, program, &options.directory).await?;
-                let cell = fill(options, row, *kind, &server).await?;
+                let cell = measure_cell(options, row, *kind, &server).await?;
                 on_cell(row, *kind, &cell);
-                measured.cells.entry(*kind).or_default().push(cell);
+                result.cells.entry(*kind).or_default().push(cell);
             }
         }
     }
     Ok(table)
 }
 
-/// The servers rotated by `turn`, so that each one gets to run first.
-pub(crate) fn turns<T>(servers: &[T], turn: usize) -> impl Iterator<Item = &T> {
-    servers.iter().cycle().skip(turn % servers.len().max(1)).take(servers.len())
+/// The servers rotated by `offset`, so that each one gets to run first.
+pub(crate) fn rotated<T>(servers: &[T], offset: usize) -> impl Iterator<Item = &T> {
+    servers.iter().cycle().skip(offset % servers.len().max(1)).take(servers.len())
 }
 
-async fn fill(options: &Options, row: Row, kind: Kind, server: &Server) -> Result<Cell, MeasureError> {
+async fn measure_cell(options: &Options, row: Row, kind: Kind, server: &Server) -> Result<Cell, MeasureError> {
     let on_error = |error| MeasureError::Load { kind, row: row.name(), clients: row.clients, error };
     let on_clock_error = |error| MeasureError::Clock { kind, error };
     if row.needs_keys() {
         run(&preload_plan(options, server), |_| ()).await.map_err(on_error)?;
     }
     let clock = server.cpu_clock().map_err(on_clock_error)?;
-    let (mut opened, mut closed) = (Ok(Duration::ZERO), Ok(Duration::ZERO));
+    let (mut cpu_before, mut cpu_after) = (Ok(Duration::ZERO), Ok(Duration::ZERO));
     let read_clock = |edge| match edge {
-        Edge::Opened => opened = clock.now(),
-        Edge::Closed => closed = clock.now(),
+        WindowEdge::Opened => cpu_before = clock.now(),
+        WindowEdge::Closed => cpu_after = clock.now(),
     };
     let report = run(&row_plan(options, row, server), read_clock).await.map_err(on_error)?;
-    let cpu = closed.map_err(on_clock_error)?.saturating_sub(opened.map_err(on_clock_error)?);
+    let cpu = cpu_after.map_err(on_clock_error)?.saturating_sub(cpu_before.map_err(on_clock_error)?);
     Ok(Cell::new(&report, cpu))
 }
 
@@ -192,7 +189,7 @@ fn row_plan(options: &Options, row: Row, server: &Server) -> Plan {
             seed: row.clients as u64,
         },
         span: Span::Window { warm_up: options.warm_up, measured: options.measured },
-        pace: Pace::Closed,
+        pace: Pace::ClosedLoop,
         refusals_allowed: 0,
     }
 }
@@ -215,17 +212,17 @@ mod tests {
     }
 
     #[test]
-    fn every_server_has_the_first_turn_in_turn() {
-        let order = |turn| turns(&["a", "b", "c"], turn).copied().collect::<Vec<_>>();
+    fn rotation_lets_every_server_run_first() {
+        let order = |offset| rotated(&["a", "b", "c"], offset).copied().collect::<Vec<_>>();
         assert_eq!(order(0), ["a", "b", "c"]);
         assert_eq!(order(1), ["b", "c", "a"]);
         assert_eq!(order(2), ["c", "a", "b"]);
         assert_eq!(order(3), order(0));
-        assert_eq!(turns(&[] as &[u8], 5).count(), 0);
+        assert_eq!(rotated(&[] as &[u8], 5).count(), 0);
     }
 
     #[test]
-    fn a_cell_divides_the_servers_time_by_its_requests() {
+    fn cell_divides_cpu_time_by_request_count() {
         let mut by_rpc = <[Latency; 3]>::default();
         (0..200).for_each(|_| by_rpc[0].record(Duration::from_millis(4)));
         let report = Report::new(Duration::from_secs(2), by_rpc, 200, 0);
@@ -235,15 +232,15 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_the_median_of_the_rounds_ratios() {
+    fn ratio_is_median_of_per_round_ratios() {
         let row = Row { workload: Workload::Put, clients: 1 };
-        let ours = vec![cell(10.0, 5.0), cell(30.0, 5.0), cell(20.0, 5.0)];
-        let theirs = vec![cell(10.0, 10.0), cell(10.0, 20.0), cell(5.0, 50.0)];
-        let measured = Measured { row, cells: BTreeMap::from([(Kind::Detcd, ours), (Kind::Etcd, theirs)]) };
+        let detcd = vec![cell(10.0, 5.0), cell(30.0, 5.0), cell(20.0, 5.0)];
+        let etcd = vec![cell(10.0, 10.0), cell(10.0, 20.0), cell(5.0, 50.0)];
+        let result = RowResult { row, cells: BTreeMap::from([(Kind::Detcd, detcd), (Kind::Etcd, etcd)]) };
         let expected = Spread { median: 3.0, min: 1.0, max: 4.0 };
-        assert_eq!(measured.ratio(Kind::Etcd, Figure::Throughput), Some(expected));
-        let spread = measured.spread(Kind::Etcd, Figure::Cpu).expect("three rounds");
+        assert_eq!(result.ratio(Kind::Etcd, Figure::Throughput), Some(expected));
+        let spread = result.spread(Kind::Etcd, Figure::Cpu).expect("three rounds");
         assert_eq!(spread, Spread { median: 20.0, min: 10.0, max: 50.0 });
-        assert_eq!(measured.ratio(Kind::Floor, Figure::Cpu), None);
+        assert_eq!(result.ratio(Kind::Floor, Figure::Cpu), None);
     }
 }

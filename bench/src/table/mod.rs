@@ -6,9 +6,9 @@
 
 pub mod cpu;
 pub mod machine;
+pub mod markdown;
 pub mod measure;
 pub mod node_config;
-pub mod page;
 pub mod pauses;
 pub mod rows;
 pub mod server;

@@ -29,7 +29,7 @@ pub struct NodeConfig {
 
 impl NodeConfig {
     /// The configuration of a single-member cluster.
-    pub fn alone(data: PathBuf) -> io::Result<Self> {
+    pub fn standalone(data: PathBuf) -> io::Result<Self> {
         let [(client, peer)] = free_addresses()?;
         Ok(Self {
             name: "default".to_owned(),
@@ -42,11 +42,11 @@ impl NodeConfig {
     }
 
     /// The configurations of a new cluster, with data directories under `parent`.
-    pub fn together<const N: usize>(parent: &Path) -> io::Result<[Self; N]> {
+    pub fn new_cluster<const N: usize>(parent: &Path) -> io::Result<[Self; N]> {
         let addresses = free_addresses::<N>()?;
         let names: [String; N] = array::from_fn(|i| format!("m{}", i + 1));
-        let one = |(name, (_, peer)): (&String, &(SocketAddr, SocketAddr))| format!("{name}=http://{peer}");
-        let cluster = names.iter().zip(&addresses).map(one).collect::<Vec<_>>().join(",");
+        let entry = |(name, (_, peer)): (&String, &(SocketAddr, SocketAddr))| format!("{name}=http://{peer}");
+        let cluster = names.iter().zip(&addresses).map(entry).collect::<Vec<_>>().join(",");
         Ok(array::from_fn(|i| {
             let (name, (client, peer)) = (names[i].clone(), addresses[i]);
             Self { data: parent.join(&name), name, client, peer, cluster: cluster.clone(), tls: None }
@@ -81,17 +81,17 @@ impl NodeConfig {
 
 /// Finds pairs of unused loopback addresses.
 fn free_addresses<const N: usize>() -> io::Result<[(SocketAddr, SocketAddr); N]> {
-    let mut held = Vec::new();
-    let mut free = || -> io::Result<SocketAddr> {
+    let mut listeners = Vec::new();
+    let mut next_free = || -> io::Result<SocketAddr> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr();
         // Keep the listener open until all ports are chosen, so that none is chosen twice.
-        held.push(listener);
+        listeners.push(listener);
         address
     };
     let mut pairs = [(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), SocketAddr::from((Ipv4Addr::LOCALHOST, 0))); N];
     for pair in &mut pairs {
-        *pair = (free()?, free()?);
+        *pair = (next_free()?, next_free()?);
     }
     Ok(pairs)
 }
@@ -101,25 +101,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcd_and_detcd_are_started_alike() {
-        let seat = NodeConfig::alone("d".into()).expect("free ports");
-        assert_ne!(seat.client, seat.peer);
-        let etcd = seat.arguments(Kind::Etcd);
-        assert_eq!(etcd, seat.arguments(Kind::Detcd));
-        assert!(etcd.contains(&format!("--initial-cluster=default=http://{}", seat.peer)));
+    fn etcd_and_detcd_get_the_same_arguments() {
+        let config = NodeConfig::standalone("d".into()).expect("free ports");
+        assert_ne!(config.client, config.peer);
+        let etcd = config.arguments(Kind::Etcd);
+        assert_eq!(etcd, config.arguments(Kind::Detcd));
+        assert!(etcd.contains(&format!("--initial-cluster=default=http://{}", config.peer)));
         assert!(etcd.contains(&"--snapshot-count=100000".to_owned()));
-        let floor = seat.arguments(Kind::Floor);
-        assert_eq!(floor, ["--data-dir=d".to_owned(), format!("--listen={}", seat.client)]);
+        let floor = config.arguments(Kind::Floor);
+        assert_eq!(floor, ["--data-dir=d".to_owned(), format!("--listen={}", config.client)]);
     }
 
     #[test]
-    fn members_know_each_other_and_share_nothing() {
-        let seats = NodeConfig::together::<3>(Path::new("p")).expect("free ports");
-        for (i, seat) in seats.iter().enumerate() {
-            assert_eq!(seat.cluster, seats[0].cluster);
-            assert!(seat.cluster.contains(&format!("{}=http://{}", seat.name, seat.peer)));
-            for other in &seats[..i] {
-                assert!(seat.client != other.client && seat.peer != other.peer && seat.data != other.data);
+    fn members_share_initial_cluster_but_not_ports_or_directories() {
+        let configs = NodeConfig::new_cluster::<3>(Path::new("p")).expect("free ports");
+        for (i, config) in configs.iter().enumerate() {
+            assert_eq!(config.cluster, configs[0].cluster);
+            assert!(config.cluster.contains(&format!("{}=http://{}", config.name, config.peer)));
+            for other in &configs[..i] {
+                assert!(config.client != other.client && config.peer != other.peer && config.data != other.data);
             }
         }
     }

@@ -11,11 +11,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Shorter gaps do not count as pauses.
-const LEAST: Duration = Duration::from_millis(2);
+const PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Simulates the WALs of three members.
 const WRITERS: usize = 3;
 /// Pause between a writer's syncs.
-const WRITER_REST: Duration = Duration::from_micros(500);
+const SYNC_INTERVAL: Duration = Duration::from_micros(500);
 
 /// A time interval, relative to the start of the measurement.
 type Gap = Range<Duration>;
@@ -32,19 +32,19 @@ impl Pauses {
     /// Keeps `cores` CPUs and the disk of `directory` busy for `span`, and measures the pauses.
     pub fn measure(cores: usize, directory: &Path, span: Duration) -> io::Result<Self> {
         std::fs::create_dir_all(directory)?;
-        let began = Instant::now();
+        let started = Instant::now();
         thread::scope(|scope| {
-            let writers = [(); WRITERS].map(|()| scope.spawn(|| keep_syncing(directory, began + span)));
-            let spinners: Vec<_> = (0..cores).map(|_| scope.spawn(|| gaps(began, span))).collect();
-            let seen = spinners.into_iter().map(|spinner| spinner.join().expect("it only reads the clock")).collect();
-            writers.into_iter().try_for_each(|writer| writer.join().expect("it answers its errors"))?;
-            Ok(Self::of(seen, span))
+            let writers = [(); WRITERS].map(|()| scope.spawn(|| keep_syncing(directory, started + span)));
+            let spinners: Vec<_> = (0..cores).map(|_| scope.spawn(|| gaps(started, span))).collect();
+            let thread_gaps = spinners.into_iter().map(|spinner| spinner.join().expect("no panic")).collect();
+            writers.into_iter().try_for_each(|writer| writer.join().expect("no panic"))?;
+            Ok(Self::from_gaps(thread_gaps, span))
         })
     }
 
     /// One thread's gap may just mean that another was scheduled, so only gaps common to all threads count.
-    fn of(gaps_of_threads: Vec<Vec<Gap>>, span: Duration) -> Self {
-        let shared = gaps_of_threads.into_iter().reduce(|ours, theirs| overlaps(&ours, &theirs)).unwrap_or_default();
+    fn from_gaps(thread_gaps: Vec<Vec<Gap>>, span: Duration) -> Self {
+        let shared = thread_gaps.into_iter().reduce(|left, right| overlaps(&left, &right)).unwrap_or_default();
         let mut lengths: Vec<_> = shared.iter().map(|gap| gap.end - gap.start).collect();
         lengths.sort_unstable();
         let median = lengths.get(lengths.len() / 2).copied().unwrap_or_default();
@@ -52,17 +52,17 @@ impl Pauses {
     }
 }
 
-fn overlaps(ours: &[Gap], theirs: &[Gap]) -> Vec<Gap> {
-    let pairs = ours.iter().flat_map(|a| theirs.iter().map(|b| a.start.max(b.start)..a.end.min(b.end)));
-    pairs.filter(|gap| gap.start + LEAST <= gap.end).collect()
+fn overlaps(left: &[Gap], right: &[Gap]) -> Vec<Gap> {
+    let pairs = left.iter().flat_map(|a| right.iter().map(|b| a.start.max(b.start)..a.end.min(b.end)));
+    pairs.filter(|gap| gap.start + PAUSE_MIN <= gap.end).collect()
 }
 
 /// Spins and returns the intervals in which this thread did not run.
-fn gaps(began: Instant, span: Duration) -> Vec<Gap> {
-    let (mut gaps, mut last) = (Vec::new(), began.elapsed());
+fn gaps(started: Instant, span: Duration) -> Vec<Gap> {
+    let (mut gaps, mut last) = (Vec::new(), started.elapsed());
     while last < span {
-        let now = began.elapsed();
-        if last + LEAST <= now {
+        let now = started.elapsed();
+        if last + PAUSE_MIN <= now {
             gaps.push(last..now);
         }
         last = now;
@@ -75,7 +75,7 @@ fn keep_syncing(directory: &Path, until: Instant) -> io::Result<()> {
     while Instant::now() < until {
         file.write_all_at(&[1; 4096], 0)?;
         file.sync_data()?;
-        thread::sleep(WRITER_REST);
+        thread::sleep(SYNC_INTERVAL);
     }
     Ok(())
 }
@@ -85,12 +85,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_what_all_threads_missed() {
+    fn pause_is_a_gap_common_to_all_threads() {
         let millis = Duration::from_millis;
         let gaps = |gaps: &[(u64, u64)]| gaps.iter().map(|&(start, end)| millis(start)..millis(end)).collect();
         let one = gaps(&[(10, 20), (50, 55), (100, 110), (200, 203), (300, 340)]);
         let other = gaps(&[(12, 25), (54, 60), (100, 104), (250, 260), (290, 330)]);
-        assert_eq!(Pauses::of(vec![one, other], millis(500)), Pauses { per_second: 6.0, median: millis(8) });
-        assert_eq!(Pauses::of(vec![gaps(&[(10, 20)]), Vec::new()], millis(500)), Pauses::default());
+        assert_eq!(Pauses::from_gaps(vec![one, other], millis(500)), Pauses { per_second: 6.0, median: millis(8) });
+        assert_eq!(Pauses::from_gaps(vec![gaps(&[(10, 20)]), Vec::new()], millis(500)), Pauses::default());
     }
 }

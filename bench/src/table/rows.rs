@@ -18,7 +18,7 @@ impl Row {
     /// The workload's name in the table.
     pub fn name(self) -> String {
         match self.workload {
-            Workload::Put | Workload::StampedPut => "put".to_owned(),
+            Workload::Put | Workload::TimestampedPut => "put".to_owned(),
             Workload::LinearizableRange => "range, linearizable".to_owned(),
             Workload::SerializableRange => "range, serializable".to_owned(),
             Workload::Txn => "txn".to_owned(),
@@ -27,7 +27,7 @@ impl Row {
     }
 
     /// Whether the server supports the workload. The baseline server implements only puts.
-    pub fn suits(self, kind: Kind) -> bool {
+    pub fn is_supported_by(self, kind: Kind) -> bool {
         kind != Kind::Floor || self.workload == Workload::Put
     }
 
@@ -102,7 +102,7 @@ impl Figure {
     }
 
     /// Formats a value of this figure for the table.
-    pub fn show(self, value: f64) -> String {
+    pub fn format(self, value: f64) -> String {
         match self {
             Self::Throughput => format!("{value:.0}"),
             Self::P50 | Self::P99 | Self::P999 => format!("{value:.2}"),
@@ -119,7 +119,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    pub fn admits(self, ratio: f64) -> bool {
+    pub fn is_met_by(self, ratio: f64) -> bool {
         match self {
             Self::AtMost(limit) => ratio <= limit,
             Self::AtLeast(limit) => limit <= ratio,
@@ -129,7 +129,7 @@ impl Bound {
 
 /// A performance goal: a bound on the ratio of detcd's figure to another server's, in one row.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Bar {
+pub struct Goal {
     pub row: Row,
     pub figure: Figure,
     /// The server that detcd is compared with.
@@ -137,22 +137,22 @@ pub struct Bar {
     pub bound: Bound,
 }
 
-pub fn bars() -> Vec<Bar> {
+pub fn goals() -> Vec<Goal> {
     let put = |clients| Row { workload: Workload::Put, clients };
     let range = |clients| Row { workload: Workload::LinearizableRange, clients };
-    let bar = |row, figure, against, bound| Bar { row, figure, against, bound };
+    let goal = |row, figure, against, bound| Goal { row, figure, against, bound };
     vec![
-        bar(put(1), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.33)),
-        bar(put(100), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.35)),
-        bar(put(1000), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.4)),
-        bar(put(1000), Figure::Throughput, Kind::Etcd, Bound::AtLeast(2.0)),
-        bar(put(1000), Figure::Throughput, Kind::Floor, Bound::AtLeast(0.75)),
-        bar(put(100), Figure::P99, Kind::Etcd, Bound::AtMost(0.5)),
-        bar(put(1000), Figure::P99, Kind::Etcd, Bound::AtMost(0.5)),
-        bar(put(1), Figure::P50, Kind::Etcd, Bound::AtMost(0.7)),
-        bar(range(1), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.5)),
-        bar(range(100), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.5)),
-        bar(range(1000), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.5)),
+        goal(put(1), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.33)),
+        goal(put(100), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.35)),
+        goal(put(1000), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.4)),
+        goal(put(1000), Figure::Throughput, Kind::Etcd, Bound::AtLeast(2.0)),
+        goal(put(1000), Figure::Throughput, Kind::Floor, Bound::AtLeast(0.75)),
+        goal(put(100), Figure::P99, Kind::Etcd, Bound::AtMost(0.5)),
+        goal(put(1000), Figure::P99, Kind::Etcd, Bound::AtMost(0.5)),
+        goal(put(1), Figure::P50, Kind::Etcd, Bound::AtMost(0.7)),
+        goal(range(1), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.5)),
+        goal(range(100), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.5)),
+        goal(range(1000), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.5)),
     ]
 }
 
@@ -161,16 +161,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bar_can_be_measured() {
+    fn every_goal_refers_to_a_measurable_row() {
         let rows = rows(Size::Full);
-        for bar in bars() {
-            assert!(rows.contains(&bar.row), "{bar:?}");
-            assert!(bar.row.suits(bar.against), "{bar:?}");
+        for goal in goals() {
+            assert!(rows.contains(&goal.row), "{goal:?}");
+            assert!(goal.row.is_supported_by(goal.against), "{goal:?}");
         }
     }
 
     #[test]
-    fn a_smoke_has_a_row_of_every_kind() {
+    fn smoke_run_covers_every_workload() {
         let smoke: Vec<String> = rows(Size::Smoke).into_iter().map(Row::name).collect();
         for row in rows(Size::Full) {
             assert!(smoke.contains(&row.name()), "{row:?}");
@@ -178,10 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_holds_at_its_limit_and_not_beyond() {
-        assert!(Bound::AtMost(0.4).admits(0.4));
-        assert!(!Bound::AtMost(0.4).admits(0.41));
-        assert!(Bound::AtLeast(2.0).admits(2.0));
-        assert!(!Bound::AtLeast(2.0).admits(1.99));
+    fn bound_is_inclusive() {
+        assert!(Bound::AtMost(0.4).is_met_by(0.4));
+        assert!(!Bound::AtMost(0.4).is_met_by(0.41));
+        assert!(Bound::AtLeast(2.0).is_met_by(2.0));
+        assert!(!Bound::AtLeast(2.0).is_met_by(1.99));
     }
 }

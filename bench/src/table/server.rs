@@ -21,25 +21,25 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::load::access::{Access, Certificate};
-use crate::load::client::{Answer, CallError, Caller};
+use crate::load::client::{CallError, Caller, Response};
 use crate::load::requests::Requests;
 use crate::load::{KeyOrder, Shape, Workload};
 use crate::table::cpu::CpuClock;
 use crate::table::node_config::NodeConfig;
 
 /// Timeout for a server to acknowledge its first put.
-const START_PATIENCE: Duration = Duration::from_secs(300);
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a single readiness check.
-const ATTEMPT_PATIENCE: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
 /// A shorter poll interval, used when the startup time is being measured.
 const READY_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for a graceful shutdown.
-const STOP_PATIENCE: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A `/readyz` response is only a few lines.
 const READY_BYTES_MAX: u64 = 64 << 10;
 /// How much of the end of a server's log is included in errors.
-const LAST_WORDS_BYTES: usize = 2000;
+const LOG_TAIL_BYTES: usize = 2000;
 
 /// The servers that are compared.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -65,23 +65,13 @@ impl fmt::Display for Kind {
 pub enum ServerError {
     /// The process or its files could not be created.
     #[error("{kind}: {error}")]
-    Start {
-        kind: Kind,
-        error: io::Error,
-    },
+    Start { kind: Kind, error: io::Error },
     /// The process exited before it was ready.
-    #[error("{kind} ended with {status}: {last_words}")]
-    Ended {
-        kind: Kind,
-        status: ExitStatus,
-        last_words: String,
-    },
+    #[error("{kind} exited with {status}: {log_tail}")]
+    Exited { kind: Kind, status: ExitStatus, log_tail: String },
     /// The process is running, but did not become ready or stop in time.
-    #[error("{kind} is not ready, or does not end, for long: {last_words}")]
-    Silent {
-        kind: Kind,
-        last_words: String,
-    },
+    #[error("{kind} timed out while starting or stopping: {log_tail}")]
+    TimedOut { kind: Kind, log_tail: String },
 }
 
 /// A running server.
@@ -90,7 +80,7 @@ pub struct Server {
     kind: Kind,
     address: SocketAddr,
     child: Child,
-    home: TempDir,
+    temp_dir: TempDir,
     /// When the process was started.
     started: Instant,
 }
@@ -104,9 +94,9 @@ impl Server {
     }
 
     /// Like `start`, but serves clients over TLS. Also returns the client settings.
-    pub async fn start_secured(kind: Kind, program: &Path, parent: &Path) -> Result<(Self, Access), ServerError> {
-        let spawned = Self::spawn_secured(kind, program, parent);
-        let (mut server, access) = spawned.map_err(|error| ServerError::Start { kind, error })?;
+    pub async fn start_tls(kind: Kind, program: &Path, parent: &Path) -> Result<(Self, Access), ServerError> {
+        let result = Self::spawn_tls(kind, program, parent);
+        let (mut server, access) = result.map_err(|error| ServerError::Start { kind, error })?;
         server.wait_until_ready(&access).await?;
         Ok((server, access))
     }
@@ -119,24 +109,24 @@ impl Server {
         parent: &Path,
         data: &Path,
     ) -> Result<(Self, Duration), ServerError> {
-        let started = Self::spawn_on(kind, program, parent, Some(data));
-        let mut server = started.map_err(|error| ServerError::Start { kind, error })?;
-        server.wait_until_it_says_ready().await?;
-        let took = server.started.elapsed();
-        Ok((server, took))
+        let result = Self::spawn_on(kind, program, parent, Some(data));
+        let mut server = result.map_err(|error| ServerError::Start { kind, error })?;
+        server.wait_for_readyz().await?;
+        let elapsed = server.started.elapsed();
+        Ok((server, elapsed))
     }
 
     /// Polls `/readyz` until it succeeds.
-    pub async fn wait_until_it_says_ready(&mut self) -> Result<(), ServerError> {
-        let deadline = Instant::now() + START_PATIENCE;
+    pub async fn wait_for_readyz(&mut self) -> Result<(), ServerError> {
+        let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             self.check_alive()?;
-            if let Ok(Ok(true)) = timeout(ATTEMPT_PATIENCE, says_ready(self.address)).await {
+            if let Ok(Ok(true)) = timeout(ATTEMPT_TIMEOUT, is_ready(self.address)).await {
                 return Ok(());
             }
             sleep(READY_INTERVAL).await;
         }
-        Err(ServerError::Silent { kind: self.kind, last_words: self.last_words() })
+        Err(ServerError::TimedOut { kind: self.kind, log_tail: self.log_tail() })
     }
 
     /// Sends SIGTERM and waits for the process to exit.
@@ -144,14 +134,14 @@ impl Server {
         let kind = self.kind;
         let on_error = |error| ServerError::Start { kind, error };
         kill(self.pid(), Signal::SIGTERM).map_err(|error| on_error(error.into()))?;
-        let deadline = Instant::now() + STOP_PATIENCE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while Instant::now() < deadline {
             if self.child.try_wait().map_err(on_error)?.is_some() {
                 return Ok(());
             }
             sleep(ATTEMPT_INTERVAL).await;
         }
-        Err(ServerError::Silent { kind, last_words: self.last_words() })
+        Err(ServerError::TimedOut { kind, log_tail: self.log_tail() })
     }
 
     /// The client address.
@@ -159,7 +149,7 @@ impl Server {
         self.address
     }
 
-    pub fn process(&self) -> u32 {
+    pub fn process_id(&self) -> u32 {
         self.child.id()
     }
 
@@ -172,57 +162,57 @@ impl Server {
     }
 
     /// Starts a cluster member on its data directory, which is not deleted. Does not wait for readiness.
-    pub fn start_member(kind: Kind, program: &Path, parent: &Path, seat: &NodeConfig) -> Result<Self, ServerError> {
-        let spawned = home(kind, parent).and_then(|home| Self::spawn_in(home, kind, program, seat));
-        spawned.map_err(|error| ServerError::Start { kind, error })
+    pub fn start_member(kind: Kind, program: &Path, parent: &Path, config: &NodeConfig) -> Result<Self, ServerError> {
+        let result = create_temp_dir(kind, parent).and_then(|temp_dir| Self::spawn_in(temp_dir, kind, program, config));
+        result.map_err(|error| ServerError::Start { kind, error })
     }
 
     fn spawn_on(kind: Kind, program: &Path, parent: &Path, data: Option<&Path>) -> io::Result<Self> {
-        let home = home(kind, parent)?;
-        let data = data.map_or_else(|| home.path().join("data"), PathBuf::from);
-        Self::spawn_in(home, kind, program, &NodeConfig::alone(data)?)
+        let temp_dir = create_temp_dir(kind, parent)?;
+        let data = data.map_or_else(|| temp_dir.path().join("data"), PathBuf::from);
+        Self::spawn_in(temp_dir, kind, program, &NodeConfig::standalone(data)?)
     }
 
-    fn spawn_in(home: TempDir, kind: Kind, program: &Path, seat: &NodeConfig) -> io::Result<Self> {
-        let log = File::create(home.path().join("log"))?;
-        let address = seat.client;
+    fn spawn_in(temp_dir: TempDir, kind: Kind, program: &Path, config: &NodeConfig) -> io::Result<Self> {
+        let log = File::create(temp_dir.path().join("log"))?;
+        let address = config.client;
         let started = Instant::now();
         let child = Command::new(program)
-            .args(seat.arguments(kind))
+            .args(config.arguments(kind))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .process_group(0)
             .spawn()?;
-        Ok(Self { kind, address, child, home, started })
+        Ok(Self { kind, address, child, temp_dir, started })
     }
 
-    fn spawn_secured(kind: Kind, program: &Path, parent: &Path) -> io::Result<(Self, Access)> {
-        let (home, shown) = (home(kind, parent)?, Certificate::generate()?);
-        let files = ["certificate.pem", "key.pem"].map(|name| home.path().join(name));
-        fs::write(&files[0], shown.certificate)?;
-        fs::write(&files[1], shown.key)?;
-        let config = NodeConfig { tls: Some(files), ..NodeConfig::alone(home.path().join("data"))? };
-        Ok((Self::spawn_in(home, kind, program, &config)?, shown.access))
+    fn spawn_tls(kind: Kind, program: &Path, parent: &Path) -> io::Result<(Self, Access)> {
+        let (temp_dir, identity) = (create_temp_dir(kind, parent)?, Certificate::generate()?);
+        let files = ["certificate.pem", "key.pem"].map(|name| temp_dir.path().join(name));
+        fs::write(&files[0], identity.certificate)?;
+        fs::write(&files[1], identity.key)?;
+        let config = NodeConfig { tls: Some(files), ..NodeConfig::standalone(temp_dir.path().join("data"))? };
+        Ok((Self::spawn_in(temp_dir, kind, program, &config)?, identity.access))
     }
 
     async fn wait_until_ready(&mut self, access: &Access) -> Result<(), ServerError> {
-        let deadline = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             self.check_alive()?;
             // Until then, the server may have no listener or no leader.
-            if let Ok(Ok(Answer::Message(_))) = timeout(ATTEMPT_PATIENCE, put_once(self.address, access)).await {
+            if let Ok(Ok(Response::Message(_))) = timeout(ATTEMPT_TIMEOUT, put_once(self.address, access)).await {
                 return Ok(());
             }
             sleep(ATTEMPT_INTERVAL).await;
         }
-        Err(ServerError::Silent { kind: self.kind, last_words: self.last_words() })
+        Err(ServerError::TimedOut { kind: self.kind, log_tail: self.log_tail() })
     }
 
     fn check_alive(&mut self) -> Result<(), ServerError> {
         let kind = self.kind;
         match self.child.try_wait().map_err(|error| ServerError::Start { kind, error })? {
-            Some(status) => Err(ServerError::Ended { kind, status, last_words: self.last_words() }),
+            Some(status) => Err(ServerError::Exited { kind, status, log_tail: self.log_tail() }),
             None => Ok(()),
         }
     }
@@ -231,9 +221,9 @@ impl Server {
         Pid::from_raw(i32::try_from(self.child.id()).expect("the kernel's process ids are positive"))
     }
 
-    fn last_words(&self) -> String {
-        let log = fs::read(self.home.path().join("log")).unwrap_or_default();
-        let tail = &log[log.len().saturating_sub(LAST_WORDS_BYTES)..];
+    fn log_tail(&self) -> String {
+        let log = fs::read(self.temp_dir.path().join("log")).unwrap_or_default();
+        let tail = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
         String::from_utf8_lossy(tail).trim().to_owned()
     }
 }
@@ -249,7 +239,7 @@ impl Drop for Server {
 }
 
 /// Creates a directory for a server's log, and for its data unless another is given.
-fn home(kind: Kind, parent: &Path) -> io::Result<TempDir> {
+fn create_temp_dir(kind: Kind, parent: &Path) -> io::Result<TempDir> {
     fs::create_dir_all(parent)?;
     tempfile::Builder::new().prefix(&format!("{kind}-")).tempdir_in(parent)
 }
@@ -261,17 +251,17 @@ pub fn version(program: &Path) -> io::Result<String> {
 }
 
 /// Whether `/readyz` returns 200.
-async fn says_ready(server: SocketAddr) -> io::Result<bool> {
+async fn is_ready(server: SocketAddr) -> io::Result<bool> {
     let mut socket = TcpStream::connect(server).await?;
     socket.write_all(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
-    let mut answer = Vec::new();
-    socket.take(READY_BYTES_MAX).read_to_end(&mut answer).await?;
-    Ok(answer.starts_with(b"HTTP/1.1 200 "))
+    let mut response = Vec::new();
+    socket.take(READY_BYTES_MAX).read_to_end(&mut response).await?;
+    Ok(response.starts_with(b"HTTP/1.1 200 "))
 }
 
-async fn put_once(server: SocketAddr, access: &Access) -> Result<Answer, CallError> {
+async fn put_once(server: SocketAddr, access: &Access) -> Result<Response, CallError> {
     let shape = Shape { workload: Workload::Put, key_order: KeyOrder::Sequential, keys: 1, value_bytes: 16, seed: 0 };
-    Caller::connect_as(server, access).await?.call(Requests::new(shape).draw(0)).await
+    Caller::connect_as(server, access).await?.call(Requests::new(shape).generate(0)).await
 }
 
 #[cfg(test)]
@@ -286,62 +276,64 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_ends_is_told_with_its_last_words() {
+    async fn early_exit_is_reported_with_log_tail() {
         let mut server = shell(Kind::Etcd).expect("a shell");
         match server.wait_until_ready(&Access::default()).await {
-            Err(ServerError::Ended { kind: Kind::Etcd, status, last_words }) => {
+            Err(ServerError::Exited { kind: Kind::Etcd, status, log_tail }) => {
                 assert!(!status.success());
-                assert!(!last_words.is_empty());
+                assert!(!log_tail.is_empty());
             }
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_dropped_server_leaves_no_process_and_no_directory() {
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let path = home.path().to_owned();
-        let child = Command::new("sleep").arg("60").process_group(0).spawn().expect("sleep is everywhere");
+    fn dropping_server_removes_process_and_directory() {
+        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let path = temp_dir.path().to_owned();
+        let child = Command::new("sleep").arg("60").process_group(0).spawn().expect("spawn sleep");
         let id = child.id();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        drop(Server { kind: Kind::Floor, address, child, home, started: Instant::now() });
+        drop(Server { kind: Kind::Floor, address, child, temp_dir, started: Instant::now() });
         assert!(!path.exists());
         assert!(!Path::new(&format!("/proc/{id}")).exists());
     }
 
     #[tokio::test]
-    async fn only_a_good_answer_says_ready() {
-        for (answer, ready) in [("HTTP/1.1 200 OK", true), ("HTTP/1.1 503 Service Unavailable", false), ("", false)] {
+    async fn only_status_200_counts_as_ready() {
+        for (status_line, ready) in
+            [("HTTP/1.1 200 OK", true), ("HTTP/1.1 503 Service Unavailable", false), ("", false)]
+        {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-            let address = listener.local_addr().expect("it is bound");
+            let address = listener.local_addr().expect("the listener is bound");
             let server = tokio::spawn(async move {
                 let (mut socket, _) = listener.accept().await.expect("a client");
                 let mut request = [0; 16];
                 socket.read_exact(&mut request).await.expect("a request");
                 assert_eq!(&request, b"GET /readyz HTTP");
-                socket.write_all(format!("{answer}\r\n\r\n").as_bytes()).await.expect("a reader");
+                socket.write_all(format!("{status_line}\r\n\r\n").as_bytes()).await.expect("a reader");
                 socket.shutdown().await.expect("a reader");
                 // Closing with unread data would send a TCP reset.
                 socket.read_to_end(&mut Vec::new()).await.expect("the rest of the request");
             });
-            assert_eq!(says_ready(address).await.expect("an answer"), ready, "{answer}");
+            assert_eq!(is_ready(address).await.expect("a response"), ready, "{status_line}");
             server.await.expect("no panic");
         }
     }
 
     #[tokio::test]
-    async fn a_stopped_server_has_ended() {
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let child = Command::new("sleep").arg("60").process_group(0).spawn().expect("sleep is everywhere");
+    async fn stop_waits_for_process_exit() {
+        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let child = Command::new("sleep").arg("60").process_group(0).spawn().expect("spawn sleep");
         let id = child.id();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        let server = Server { kind: Kind::Floor, address, child, home, started: Instant::now() };
-        server.stop().await.expect("it ends when asked");
+        let server = Server { kind: Kind::Floor, address, child, temp_dir, started: Instant::now() };
+        server.stop().await.expect("the process exits on SIGTERM");
         assert!(!Path::new(&format!("/proc/{id}")).exists());
     }
 
     #[test]
-    fn a_program_that_is_not_there_has_no_version() {
+    fn version_fails_for_missing_program() {
         assert!(version(Path::new("/nonexistent/etcd")).is_err());
     }
 }

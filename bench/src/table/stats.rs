@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_is_in_the_middle_whatever_the_order() {
+    fn median_is_independent_of_input_order() {
         assert_eq!(Spread::of(&[]), None);
         assert_eq!(Spread::of(&[4.0]), Some(Spread { median: 4.0, min: 4.0, max: 4.0 }));
         assert_eq!(Spread::of(&[9.0, 1.0, 2.0]), Some(Spread { median: 2.0, min: 1.0, max: 9.0 }));
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_taken_inside_a_round() {
+    fn ratios_are_computed_per_round() {
         assert_eq!(ratios(&[2.0, 9.0], &[4.0, 3.0]), [0.5, 3.0]);
         assert_eq!(ratios(&[2.0, 9.0], &[0.0, 3.0]), [3.0]);
         assert!(ratios(&[2.0], &[]).is_empty());

@@ -12,11 +12,11 @@ use crate::quota;
 use crate::reply::{Rejected, Reply};
 
 /// The rejection that an active alarm causes for `command`, if any. CORRUPT takes precedence over NOSPACE.
-pub(super) fn refuse(alarms: &Alarms, command: &Command) -> Option<Rejected> {
+pub(super) fn rejection(alarms: &Alarms, command: &Command) -> Option<Rejected> {
     if alarms.any(AlarmKind::Corrupt) && touches_data(command) {
         return Some(Rejected::Corrupt);
     }
-    if alarms.any(AlarmKind::NoSpace) && grows(command) {
+    if alarms.any(AlarmKind::NoSpace) && consumes_space(command) {
         return Some(Rejected::NoSpace);
     }
     None
@@ -41,7 +41,7 @@ const fn touches_data(command: &Command) -> bool {
     }
 }
 
-fn grows(command: &Command) -> bool {
+fn consumes_space(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant(_) => true,
         Command::Txn(request) => 0 < quota::txn_cost(request),
@@ -51,20 +51,20 @@ fn grows(command: &Command) -> bool {
 
 pub(super) fn apply(alarms: &Alarms, request: &AlarmRequest) -> Step {
     let alarm = Alarm { member: request.member, kind: request.alarm };
-    let answer = |listed: Vec<Alarm>| Step::answer(Reply::Alarms(listed));
+    let reply = |list: Vec<Alarm>| Step::reply(Reply::Alarms(list));
     match request.action {
-        AlarmAction::Get => answer(alarms.of_kind(alarm.kind).collect()),
-        AlarmAction::Activate if alarm.kind == AlarmKind::None => answer(Vec::new()),
-        AlarmAction::Activate if alarms.contains(alarm) => answer(vec![alarm]),
-        AlarmAction::Activate => changed(alarm, Write::AlarmRaised(alarm)),
-        AlarmAction::Deactivate if alarms.contains(alarm) => changed(alarm, Write::AlarmLowered(alarm)),
-        AlarmAction::Deactivate => answer(Vec::new()),
+        AlarmAction::Get => reply(alarms.of_kind(alarm.kind).collect()),
+        AlarmAction::Activate if alarm.kind == AlarmKind::None => reply(Vec::new()),
+        AlarmAction::Activate if alarms.contains(alarm) => reply(vec![alarm]),
+        AlarmAction::Activate => reply_and_write(alarm, Write::AlarmRaised(alarm)),
+        AlarmAction::Deactivate if alarms.contains(alarm) => reply_and_write(alarm, Write::AlarmCleared(alarm)),
+        AlarmAction::Deactivate => reply(Vec::new()),
         // An etcd member that accepts such a request exits. The other members skip it, as does that member after a
         // restart.
-        AlarmAction::Unknown(_) => answer(Vec::new()),
+        AlarmAction::Unknown(_) => reply(Vec::new()),
     }
 }
 
-fn changed(alarm: Alarm, write: Write) -> Step {
+fn reply_and_write(alarm: Alarm, write: Write) -> Step {
     Step::Done(Outcome { reply: Ok(Reply::Alarms(vec![alarm])), writes: vec![write], events: Vec::new() })
 }

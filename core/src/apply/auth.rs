@@ -20,34 +20,38 @@ const FIRST_REVISION: u64 = 1;
 /// The maximum key length of the backend's tables.
 const NAME_BYTES_MAX: usize = 511;
 
-type Changed = Result<Vec<AuthWrite>, Rejected>;
+type AuthResult = Result<Vec<AuthWrite>, Rejected>;
 
 /// Initializes the auth revision if it is unset. etcd members do this on their own at bootstrap, and those that receive
 /// a snapshot expect to find a revision in it.
-pub(super) fn begin(auth: &AuthStore) -> Option<Write> {
+pub(super) fn initialize(auth: &AuthStore) -> Option<Write> {
     (auth.revision() == 0).then_some(Write::Auth(AuthWrite::Revision(FIRST_REVISION)))
 }
 
 /// Applies an auth command. It always completes in one step.
 #[must_use]
 pub fn auth_command(auth: &AuthStore, command: AuthCommand) -> Step {
-    let changed = match command {
+    let result = match command {
         AuthCommand::Status => {
             let (is_enabled, revision) = (auth.is_enabled(), auth.revision().max(FIRST_REVISION));
-            return Step::answer(Reply::AuthStatus { is_enabled, revision });
+            return Step::reply(Reply::AuthStatus { is_enabled, revision });
         }
-        AuthCommand::UserList => return names(Ok(auth.users().map(|user| user.name.clone()).collect())),
-        AuthCommand::RoleList => return names(Ok(auth.roles().map(|role| role.name.clone()).collect())),
-        AuthCommand::UserGet { name } => return names(known_user(auth, &name).map(|user| user.roles.clone())),
+        AuthCommand::UserList => return reply_with_names(Ok(auth.users().map(|user| user.name.clone()).collect())),
+        AuthCommand::RoleList => return reply_with_names(Ok(auth.roles().map(|role| role.name.clone()).collect())),
+        AuthCommand::UserGet { name } => {
+            return reply_with_names(find_user(auth, &name).map(|user| user.roles.clone()));
+        }
         AuthCommand::RoleGet { role } => {
             return match permissions(auth, &role) {
-                Ok(permissions) => Step::answer(Reply::Permissions(permissions)),
-                Err(why) => Step::refuse(why),
+                Ok(permissions) => Step::reply(Reply::Permissions(permissions)),
+                Err(reason) => Step::reject(reason),
             };
         }
-        AuthCommand::Authenticate { name, simple_token, .. } => return answer(authenticate(auth, name, simple_token)),
-        AuthCommand::Enable => return answer(enable(auth)),
-        AuthCommand::Disable if !auth.is_enabled() => return answer(Ok(Vec::new())),
+        AuthCommand::Authenticate { name, simple_token, .. } => {
+            return into_step(authenticate(auth, name, simple_token));
+        }
+        AuthCommand::Enable => return into_step(enable(auth)),
+        AuthCommand::Disable if !auth.is_enabled() => return into_step(Ok(Vec::new())),
         AuthCommand::Disable => Ok(alloc::vec![AuthWrite::Enabled(false)]),
         AuthCommand::UserAdd(request) => add_user(auth, request),
         AuthCommand::UserDelete { name } => delete_user(auth, name),
@@ -59,7 +63,7 @@ pub fn auth_command(auth: &AuthStore, command: AuthCommand) -> Step {
         AuthCommand::RoleGrantPermission(request) => grant_permission(auth, request),
         AuthCommand::RoleRevokePermission(request) => revoke_permission(auth, &request),
     };
-    answer(changed.map(|mut writes| {
+    into_step(result.map(|mut writes| {
         if !writes.is_empty() {
             writes.push(AuthWrite::Revision(auth.revision().max(FIRST_REVISION) + 1));
         }
@@ -67,33 +71,33 @@ pub fn auth_command(auth: &AuthStore, command: AuthCommand) -> Step {
     }))
 }
 
-fn answer(changed: Changed) -> Step {
-    match changed {
+fn into_step(result: AuthResult) -> Step {
+    match result {
         Ok(writes) => {
             let writes = writes.into_iter().map(Write::Auth).collect();
             Step::Done(Outcome { reply: Ok(Reply::Empty), writes, events: Vec::new() })
         }
-        Err(why) => Step::refuse(why),
+        Err(reason) => Step::reject(reason),
     }
 }
 
-fn names(found: Result<Vec<String>, Rejected>) -> Step {
-    match found {
-        Ok(names) => Step::answer(Reply::Names(names)),
-        Err(why) => Step::refuse(why),
+fn reply_with_names(result: Result<Vec<String>, Rejected>) -> Step {
+    match result {
+        Ok(names) => Step::reply(Reply::Names(names)),
+        Err(reason) => Step::reject(reason),
     }
 }
 
-fn known_user<'a>(auth: &'a AuthStore, name: &str) -> Result<&'a User, Rejected> {
+fn find_user<'a>(auth: &'a AuthStore, name: &str) -> Result<&'a User, Rejected> {
     auth.user(name).ok_or(Rejected::UserNotFound)
 }
 
-fn known_role<'a>(auth: &'a AuthStore, name: &str) -> Result<&'a Role, Rejected> {
+fn find_role<'a>(auth: &'a AuthStore, name: &str) -> Result<&'a Role, Rejected> {
     auth.role(name).ok_or(Rejected::RoleNotFound)
 }
 
 fn permissions(auth: &AuthStore, role: &str) -> Result<Vec<Permission>, Rejected> {
-    let role = known_role(auth, role)?;
+    let role = find_role(auth, role)?;
     if role.name != ROOT {
         return Ok(role.permissions.clone());
     }
@@ -102,29 +106,29 @@ fn permissions(auth: &AuthStore, role: &str) -> Result<Vec<Permission>, Rejected
 }
 
 /// Enabling authentication does not increment the auth revision.
-fn enable(auth: &AuthStore) -> Changed {
+fn enable(auth: &AuthStore) -> AuthResult {
     if auth.is_enabled() {
         return Ok(Vec::new());
     }
     let root = auth.user(ROOT).ok_or(Rejected::RootUserNotExist)?;
-    if !root.has(ROOT) {
+    if !root.has_role(ROOT) {
         return Err(Rejected::RootRoleNotExist);
     }
     Ok(alloc::vec![AuthWrite::Enabled(true)])
 }
 
 /// The member that received the request has already verified the password.
-fn authenticate(auth: &AuthStore, name: String, prefix: String) -> Changed {
+fn authenticate(auth: &AuthStore, name: String, prefix: String) -> AuthResult {
     if !auth.is_enabled() {
         return Err(Rejected::AuthNotEnabled);
     }
     match auth.user(&name) {
-        Some(user) if user.no_password != Some(true) => Ok(alloc::vec![AuthWrite::TokenGiven { user: name, prefix }]),
+        Some(user) if user.no_password != Some(true) => Ok(alloc::vec![AuthWrite::TokenIssued { user: name, prefix }]),
         Some(_) | None => Err(Rejected::AuthFailed),
     }
 }
 
-fn add_user(auth: &AuthStore, request: UserAdd) -> Changed {
+fn add_user(auth: &AuthStore, request: UserAdd) -> AuthResult {
     if request.name.is_empty() {
         return Err(Rejected::UserEmpty);
     }
@@ -133,47 +137,51 @@ fn add_user(auth: &AuthStore, request: UserAdd) -> Changed {
     }
     check_name(&request.name)?;
     let no_password = request.no_password.unwrap_or(false);
-    let password = if no_password { Bytes::new() } else { hash(&request.hashed_password)? };
-    Ok(user(User { name: request.name, password, roles: Vec::new(), no_password: Some(no_password) }))
+    let password = if no_password { Bytes::new() } else { decode_password_hash(&request.hashed_password)? };
+    Ok(write_user(User { name: request.name, password, roles: Vec::new(), no_password: Some(no_password) }))
 }
 
-fn delete_user(auth: &AuthStore, name: String) -> Changed {
+fn delete_user(auth: &AuthStore, name: String) -> AuthResult {
     if auth.is_enabled() && name == ROOT {
         return Err(Rejected::InvalidAuthManagement);
     }
-    known_user(auth, &name)?;
+    find_user(auth, &name)?;
     Ok(alloc::vec![AuthWrite::UserRemoved(name)])
 }
 
-fn change_password(auth: &AuthStore, request: &UserChangePassword) -> Changed {
-    let known = known_user(auth, &request.name)?;
-    let password = if known.no_password == Some(true) { Bytes::new() } else { hash(&request.hashed_password)? };
-    Ok(alloc::vec![AuthWrite::User(User { password, ..known.clone() }), AuthWrite::TokensVoid(request.name.clone())])
+fn change_password(auth: &AuthStore, request: &UserChangePassword) -> AuthResult {
+    let existing = find_user(auth, &request.name)?;
+    let password =
+        if existing.no_password == Some(true) { Bytes::new() } else { decode_password_hash(&request.hashed_password)? };
+    Ok(alloc::vec![
+        AuthWrite::User(User { password, ..existing.clone() }),
+        AuthWrite::TokensInvalidated(request.name.clone())
+    ])
 }
 
 /// The root role can be granted even if it does not exist.
-fn grant_role(auth: &AuthStore, name: &str, role: String) -> Changed {
-    let mut known = known_user(auth, name)?.clone();
+fn grant_role(auth: &AuthStore, name: &str, role: String) -> AuthResult {
+    let mut existing = find_user(auth, name)?.clone();
     if role != ROOT {
-        known_role(auth, &role)?;
+        find_role(auth, &role)?;
     }
-    if known.has(&role) {
+    if existing.has_role(&role) {
         return Ok(Vec::new());
     }
-    known.roles.push(role);
-    known.roles.sort();
-    Ok(user(known))
+    existing.roles.push(role);
+    existing.roles.sort();
+    Ok(write_user(existing))
 }
 
-fn revoke_role(auth: &AuthStore, name: &str, role: &str) -> Changed {
+fn revoke_role(auth: &AuthStore, name: &str, role: &str) -> AuthResult {
     if auth.is_enabled() && name == ROOT && role == ROOT {
         return Err(Rejected::InvalidAuthManagement);
     }
-    let known = known_user(auth, name)?;
-    without(known, role).map(user).ok_or(Rejected::RoleNotGranted)
+    let existing = find_user(auth, name)?;
+    without_role(existing, role).map(write_user).ok_or(Rejected::RoleNotGranted)
 }
 
-fn add_role(auth: &AuthStore, name: String) -> Changed {
+fn add_role(auth: &AuthStore, name: String) -> AuthResult {
     if name.is_empty() {
         return Err(Rejected::RoleEmpty);
     }
@@ -184,51 +192,53 @@ fn add_role(auth: &AuthStore, name: String) -> Changed {
     Ok(alloc::vec![AuthWrite::Role(Role { name, permissions: Vec::new() })])
 }
 
-fn delete_role(auth: &AuthStore, role: String) -> Changed {
+fn delete_role(auth: &AuthStore, role: String) -> AuthResult {
     if auth.is_enabled() && role == ROOT {
         return Err(Rejected::InvalidAuthManagement);
     }
-    known_role(auth, &role)?;
+    find_role(auth, &role)?;
     let mut writes: Vec<AuthWrite> =
-        auth.users().filter_map(|user| without(user, &role)).map(AuthWrite::User).collect();
+        auth.users().filter_map(|user| without_role(user, &role)).map(AuthWrite::User).collect();
     writes.push(AuthWrite::RoleRemoved(role));
     Ok(writes)
 }
 
-fn grant_permission(auth: &AuthStore, request: RoleGrantPermission) -> Changed {
-    let given = request.permission.ok_or(Rejected::PermissionNotGiven)?;
-    if !is_valid_range(&given.key, &given.range_end) {
+fn grant_permission(auth: &AuthStore, request: RoleGrantPermission) -> AuthResult {
+    let permission = request.permission.ok_or(Rejected::PermissionNotGiven)?;
+    if !is_valid_range(&permission.key, &permission.range_end) {
         return Err(Rejected::InvalidAuthManagement);
     }
-    let mut role = known_role(auth, &request.name)?.clone();
-    let place = role.permissions.partition_point(|own| own.key < given.key);
+    let mut role = find_role(auth, &request.name)?.clone();
+    let index = role.permissions.partition_point(|granted| granted.key < permission.key);
     // Like etcd, update only the first permission with this key. Otherwise etcd members and detcd members could end up
     // allowing different things.
-    match role.permissions.get_mut(place) {
-        Some(own) if own.key == given.key && own.range_end == given.range_end => own.kind = given.kind,
-        _ => insert_permission(&mut role.permissions, given),
+    match role.permissions.get_mut(index) {
+        Some(granted) if granted.key == permission.key && granted.range_end == permission.range_end => {
+            granted.kind = permission.kind
+        }
+        _ => insert_permission(&mut role.permissions, permission),
     }
     Ok(alloc::vec![AuthWrite::Role(role)])
 }
 
-fn revoke_permission(auth: &AuthStore, request: &RoleRevokePermission) -> Changed {
-    let known = known_role(auth, &request.role)?;
-    let is_other = |own: &&Permission| own.key != request.key || own.range_end != request.range_end;
-    let permissions: Vec<Permission> = known.permissions.iter().filter(is_other).cloned().collect();
-    if permissions.len() == known.permissions.len() {
+fn revoke_permission(auth: &AuthStore, request: &RoleRevokePermission) -> AuthResult {
+    let role = find_role(auth, &request.role)?;
+    let is_other = |granted: &&Permission| granted.key != request.key || granted.range_end != request.range_end;
+    let permissions: Vec<Permission> = role.permissions.iter().filter(is_other).cloned().collect();
+    if permissions.len() == role.permissions.len() {
         return Err(Rejected::PermissionNotGranted);
     }
-    Ok(alloc::vec![AuthWrite::Role(Role { name: known.name.clone(), permissions })])
+    Ok(alloc::vec![AuthWrite::Role(Role { name: role.name.clone(), permissions })])
 }
 
-fn user(user: User) -> Vec<AuthWrite> {
+fn write_user(user: User) -> Vec<AuthWrite> {
     alloc::vec![AuthWrite::User(user)]
 }
 
 /// A copy of `user` without `role`, or `None` if the user does not have the role.
-fn without(user: &User, role: &str) -> Option<User> {
-    let roles = user.roles.iter().filter(|own| *own != role).cloned().collect();
-    user.has(role).then(|| User { roles, ..user.clone() })
+fn without_role(user: &User, role: &str) -> Option<User> {
+    let roles = user.roles.iter().filter(|name| *name != role).cloned().collect();
+    user.has_role(role).then(|| User { roles, ..user.clone() })
 }
 
 fn check_name(name: &str) -> Result<(), Rejected> {
@@ -237,7 +247,7 @@ fn check_name(name: &str) -> Result<(), Rejected> {
 
 /// Decodes the base64 password hash of a log entry. Entries from before etcd 3.5 carry the plaintext password and no
 /// hash; those users need a new password.
-fn hash(base64: &str) -> Result<Bytes, Rejected> {
+fn decode_password_hash(base64: &str) -> Result<Bytes, Rejected> {
     decode_base64(base64.as_bytes()).ok_or(Rejected::NoPasswordUser)
 }
 

@@ -19,22 +19,23 @@ use crate::reply::{LeaseGranted, Rejected, Reply};
 pub(super) fn grant(view: &impl View, request: &LeaseGrantRequest) -> Step {
     let LeaseGrantRequest { ttl, id } = *request;
     if id == LeaseId(0) {
-        return Step::refuse(Rejected::LeaseNotFound);
+        return Step::reject(Rejected::LeaseNotFound);
     }
     if ttl > TTL_SECONDS_MAX {
-        return Step::refuse(Rejected::LeaseTtlTooLarge);
+        return Step::reject(Rejected::LeaseTtlTooLarge);
     }
     if view.lease(id).is_some() {
-        return Step::refuse(Rejected::LeaseExists);
+        return Step::reject(Rejected::LeaseExists);
     }
     let row = LeaseRow { id, ttl: ttl.max(view.lease_ttl_min()), remaining: 0 };
-    Step::wrote(Reply::LeaseGrant(LeaseGranted { id, ttl: row.ttl }), Write::Lease(row))
+    Step::reply_with_write(Reply::LeaseGrant(LeaseGranted { id, ttl: row.ttl }), Write::Lease(row))
 }
 
 /// Persists the remaining TTLs of leases. A lease that was revoked in the meantime is skipped.
 pub(super) fn checkpoint(view: &impl View, request: &LeaseCheckpointRequest) -> Step {
     let row = |id, remaining| view.lease(id).map(|row| Write::Lease(LeaseRow { remaining, ..row }));
-    let writes = request.checkpoints.iter().filter_map(|each| row(each.id, each.remaining_ttl)).collect();
+    let writes =
+        request.checkpoints.iter().filter_map(|checkpoint| row(checkpoint.id, checkpoint.remaining_ttl)).collect();
     Step::Done(Outcome { reply: Ok(Reply::Empty), writes, events: Vec::new() })
 }
 
@@ -58,7 +59,7 @@ impl RevokeRun {
     pub(super) fn advance(
         &mut self,
         view: &impl View,
-        draft: &mut PendingWrites,
+        pending: &mut PendingWrites,
         budget: &mut usize,
     ) -> Option<Result<Reply, Rejected>> {
         if view.lease(self.id).is_none() {
@@ -71,11 +72,11 @@ impl RevokeRun {
             self.after = Some(last.clone());
         }
         let keys = keys.into_iter().map(|key| {
-            let found = draft.find(view, &key);
-            assert!(found.now.is_some(), "a key that hangs on a lease is alive");
-            (key, found.before)
+            let state = pending.find(view, &key);
+            assert!(state.current.is_some(), "a key attached to a lease must be live");
+            (key, state.before)
         });
-        draft.delete_all(keys.collect());
+        pending.delete_all(keys.collect());
         is_last.then_some(Ok(Reply::Empty))
     }
 }

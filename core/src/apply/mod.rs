@@ -17,7 +17,7 @@ use crate::auth::AuthInfo;
 use crate::command::{Command, CompactionRequest, DowngradeInfoSetRequest, PutRequest, Request, TxnRequest};
 use crate::membership::{ConfChange, Downgrade};
 use crate::mvcc::delete::DeleteRun;
-use crate::mvcc::pending_writes::{PendingWrites, Reread};
+use crate::mvcc::pending_writes::{PendingWrites, ReadOwnWrites};
 use crate::mvcc::txn::TxnRun;
 use crate::mvcc::{ReadPoint, View, put};
 use crate::reply::{RangeAt, Rejected, Reply};
@@ -52,7 +52,7 @@ pub enum Step {
     More,
     Done(Outcome),
     /// This version does not support the command, so the member must stop. The string describes the command.
-    Unbuilt(&'static str),
+    Unsupported(&'static str),
 }
 
 /// A command being applied. The view must not change between steps.
@@ -63,8 +63,8 @@ pub struct ApplyRun {
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Task {
-    Begun(AuthInfo, Command),
-    Once(Command),
+    Unchecked(AuthInfo, Command),
+    SingleStep(Command),
     ConfChange(ConfChange),
     Delete(DeleteRun, Option<PendingWrites>),
     Txn(Box<TxnRun>, Option<PendingWrites>),
@@ -77,14 +77,14 @@ impl ApplyRun {
     #[must_use]
     pub fn begin(request: impl Into<Request>) -> Self {
         let Request { header, command } = request.into();
-        Self { task: Task::Begun(AuthInfo { username: header.username, revision: header.auth_revision }, command) }
+        Self { task: Task::Unchecked(AuthInfo { username: header.username, revision: header.auth_revision }, command) }
     }
 
     /// Starts a read-only transaction outside the Raft log. Alarms do not block it.
     #[must_use]
     pub fn begin_read(request: TxnRequest) -> Self {
-        assert!(request.is_read_only(), "what writes goes through the log");
-        Self { task: Task::of(Command::Txn(request)) }
+        assert!(request.is_read_only(), "a write transaction must go through the Raft log");
+        Self { task: Task::from_command(Command::Txn(request)) }
     }
 
     /// Starts applying a membership change.
@@ -95,62 +95,63 @@ impl ApplyRun {
 
     /// Processes up to `budget` keys or operations. Must not be called after completion.
     pub fn advance<V: View>(&mut self, view: &V, mut budget: usize) -> Result<Step, V::Fault> {
-        assert!(0 < budget, "a step without budget would never end");
-        if let Task::Begun(info, command) = &mut self.task {
-            let permitted = || permit::check(view, info, permit::Action::Apply(command)).err().map(|denial| denial.why);
-            let refused = alarm::refuse(view.alarms(), command).or_else(permitted);
-            if let Some(why) = refused {
+        assert!(0 < budget, "the step budget must be positive");
+        if let Task::Unchecked(info, command) = &mut self.task {
+            let check_permission =
+                || permit::check(view, info, permit::Action::Apply(command)).err().map(|denial| denial.reason);
+            let rejection = alarm::rejection(view.alarms(), command).or_else(check_permission);
+            if let Some(reason) = rejection {
                 self.task = Task::Finished;
-                return Ok(Step::refuse(why));
+                return Ok(Step::reject(reason));
             }
             let command = core::mem::replace(command, Command::DowngradeVersionTest(Default::default()));
-            self.task = Task::of(command);
+            self.task = Task::from_command(command);
         }
         match &mut self.task {
-            Task::Delete(run, draft) => {
-                let draft = draft.get_or_insert_with(|| PendingWrites::new(view, Reread::Never));
-                let Some(reply) = run.advance(view, draft, &mut budget) else {
+            Task::Delete(run, pending) => {
+                let pending = pending.get_or_insert_with(|| PendingWrites::new(view, ReadOwnWrites::No));
+                let Some(reply) = run.advance(view, pending, &mut budget) else {
                     return Ok(Step::More);
                 };
                 Ok(self.finish(Ok(Reply::DeleteRange(reply))))
             }
-            Task::Txn(run, draft) => {
-                let draft = draft.get_or_insert_with(|| PendingWrites::new(view, Reread::Later));
-                let Some(reply) = run.advance(view, draft, &mut budget)? else {
+            Task::Txn(run, pending) => {
+                let pending = pending.get_or_insert_with(|| PendingWrites::new(view, ReadOwnWrites::Yes));
+                let Some(reply) = run.advance(view, pending, &mut budget)? else {
                     return Ok(Step::More);
                 };
                 Ok(self.finish(reply.map(Reply::Txn)))
             }
-            Task::Revoke(run, draft) => {
-                let draft = draft.get_or_insert_with(|| PendingWrites::new(view, Reread::Never));
-                let Some(reply) = run.advance(view, draft, &mut budget) else {
+            Task::Revoke(run, pending) => {
+                let pending = pending.get_or_insert_with(|| PendingWrites::new(view, ReadOwnWrites::No));
+                let Some(reply) = run.advance(view, pending, &mut budget) else {
                     return Ok(Step::More);
                 };
                 Ok(self.finish(reply))
             }
-            Task::Once(_) | Task::ConfChange(_) => match core::mem::replace(&mut self.task, Task::Finished) {
-                Task::Once(command) => apply_once(view, command),
+            Task::SingleStep(_) | Task::ConfChange(_) => match core::mem::replace(&mut self.task, Task::Finished) {
+                Task::SingleStep(command) => apply_single_step(view, command),
                 Task::ConfChange(change) => Ok(conf_change(view.membership(), change)),
-                Task::Begun(..) | Task::Delete(..) | Task::Txn(..) | Task::Revoke(..) | Task::Finished => {
-                    unreachable!("just matched")
+                Task::Unchecked(..) | Task::Delete(..) | Task::Txn(..) | Task::Revoke(..) | Task::Finished => {
+                    unreachable!("excluded by the enclosing match")
                 }
             },
-            Task::Begun(..) => unreachable!("begun above"),
-            Task::Finished => unreachable!("an application that is done is advanced no more"),
+            Task::Unchecked(..) => unreachable!("replaced above"),
+            Task::Finished => unreachable!("advanced after completion"),
         }
     }
 
     /// Turns the pending writes into the outcome, or discards them if the command was rejected.
     fn finish(&mut self, reply: Result<Reply, Rejected>) -> Step {
-        let (draft, revoked) = match core::mem::replace(&mut self.task, Task::Finished) {
-            Task::Delete(_, draft) | Task::Txn(_, draft) => (draft, None),
-            Task::Revoke(run, draft) => (draft, Some(run.id())),
-            Task::Begun(..) | Task::Once(_) | Task::ConfChange(_) | Task::Finished => {
-                unreachable!("only tasks in slices have a draft")
+        let (pending, revoked) = match core::mem::replace(&mut self.task, Task::Finished) {
+            Task::Delete(_, pending) | Task::Txn(_, pending) => (pending, None),
+            Task::Revoke(run, pending) => (pending, Some(run.id())),
+            Task::Unchecked(..) | Task::SingleStep(_) | Task::ConfChange(_) | Task::Finished => {
+                unreachable!("only multi-step tasks have pending writes")
             }
         };
-        let draft = draft.expect("an advanced task has its draft");
-        let mut outcome = outcome(draft, reply);
+        let pending = pending.expect("an advanced task has pending writes");
+        let mut outcome = outcome(pending, reply);
         if outcome.reply.is_ok() {
             outcome.writes.extend(revoked.map(Write::LeaseRemoved));
         }
@@ -159,27 +160,29 @@ impl ApplyRun {
 }
 
 impl Task {
-    fn of(command: Command) -> Self {
+    fn from_command(command: Command) -> Self {
         match command {
             Command::DeleteRange(request) => Self::Delete(DeleteRun::new(&request), None),
             Command::Txn(request) => Self::Txn(Box::new(TxnRun::new(request)), None),
             Command::LeaseRevoke(request) => Self::Revoke(RevokeRun::new(&request), None),
-            command => Self::Once(command),
+            command => Self::SingleStep(command),
         }
     }
 }
 
 /// Applies a command that touches a bounded number of keys.
-fn apply_once<V: View>(view: &V, command: Command) -> Result<Step, V::Fault> {
+fn apply_single_step<V: View>(view: &V, command: Command) -> Result<Step, V::Fault> {
     Ok(match command {
         Command::Put(request) => apply_put(view, &request)?,
         Command::Range(request) => {
             let read = RangeAt { request, point: ReadPoint::now(view) };
-            Step::answer(Reply::Range(read.into()))
+            Step::reply(Reply::Range(read.into()))
         }
-        Command::ClusterVersionSet(request) => Step::wrote(Reply::Empty, Write::ClusterVersion(request.version)),
-        Command::ClusterMemberAttrSet(request) => member::attributes(view.membership(), view.auth(), request),
-        Command::DowngradeVersionTest(_) => Step::answer(Reply::Empty),
+        Command::ClusterVersionSet(request) => {
+            Step::reply_with_write(Reply::Empty, Write::ClusterVersion(request.version))
+        }
+        Command::ClusterMemberAttrSet(request) => member::set_attributes(view.membership(), view.auth(), request),
+        Command::DowngradeVersionTest(_) => Step::reply(Reply::Empty),
         Command::Compaction(request) => compact(view, &request),
         Command::LeaseGrant(request) => lease::grant(view, &request),
         Command::LeaseCheckpoint(request) => lease::checkpoint(view, &request),
@@ -187,7 +190,7 @@ fn apply_once<V: View>(view: &V, command: Command) -> Result<Step, V::Fault> {
         Command::Auth(command) => auth_command(view.auth(), command),
         Command::DowngradeInfoSet(request) => downgrade(request),
         Command::DeleteRange(_) | Command::Txn(_) | Command::LeaseRevoke(_) => {
-            unreachable!("these are worked off in slices")
+            unreachable!("these commands are applied in multiple steps")
         }
     })
 }
@@ -195,43 +198,43 @@ fn apply_once<V: View>(view: &V, command: Command) -> Result<Step, V::Fault> {
 fn downgrade(request: DowngradeInfoSetRequest) -> Step {
     let DowngradeInfoSetRequest { enabled, version } = request;
     let target = if enabled { version } else { String::new() };
-    Step::wrote(Reply::Empty, Write::Downgrade(Downgrade { enabled, target }))
+    Step::reply_with_write(Reply::Empty, Write::Downgrade(Downgrade { enabled, target }))
 }
 
 fn compact(view: &impl View, request: &CompactionRequest) -> Step {
     if request.revision <= view.compacted() {
-        return Step::refuse(Rejected::Compacted);
+        return Step::reject(Rejected::Compacted);
     }
     if request.revision > view.current() {
-        return Step::refuse(Rejected::FutureRevision);
+        return Step::reject(Rejected::FutureRevision);
     }
-    Step::wrote(Reply::Empty, Write::Compacted(request.revision))
+    Step::reply_with_write(Reply::Empty, Write::Compacted(request.revision))
 }
 
 fn apply_put<V: View>(view: &V, request: &PutRequest) -> Result<Step, V::Fault> {
-    let mut draft = PendingWrites::new(view, Reread::Never);
-    let reply = put::run_alone(view, &mut draft, request)?;
-    Ok(Step::Done(outcome(draft, reply.map(Reply::Put))))
+    let mut pending = PendingWrites::new(view, ReadOwnWrites::No);
+    let reply = put::run_standalone(view, &mut pending, request)?;
+    Ok(Step::Done(outcome(pending, reply.map(Reply::Put))))
 }
 
-fn outcome(draft: PendingWrites, reply: Result<Reply, Rejected>) -> Outcome {
+fn outcome(pending: PendingWrites, reply: Result<Reply, Rejected>) -> Outcome {
     if reply.is_err() {
         return Outcome { reply, writes: Vec::new(), events: Vec::new() };
     }
-    let (writes, events) = draft.finish();
+    let (writes, events) = pending.finish();
     Outcome { reply, writes, events }
 }
 
 impl Step {
-    const fn answer(reply: Reply) -> Self {
+    const fn reply(reply: Reply) -> Self {
         Self::Done(Outcome { reply: Ok(reply), writes: Vec::new(), events: Vec::new() })
     }
 
-    const fn refuse(rejected: Rejected) -> Self {
+    const fn reject(rejected: Rejected) -> Self {
         Self::Done(Outcome { reply: Err(rejected), writes: Vec::new(), events: Vec::new() })
     }
 
-    fn wrote(reply: Reply, write: Write) -> Self {
+    fn reply_with_write(reply: Reply, write: Write) -> Self {
         Self::Done(Outcome { reply: Ok(reply), writes: alloc::vec![write], events: Vec::new() })
     }
 }

@@ -14,7 +14,7 @@ use crate::mvcc::View;
 use crate::reply::Rejected;
 
 /// The number of a lease's keys that are fetched at a time.
-const LEASE_KEYS_STEP: usize = 1_024;
+const LEASE_KEYS_BATCH: usize = 1_024;
 
 /// The operation to authorize.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub enum Action<'a> {
     /// Learn that these keys exist.
     ReadKeys(&'a [Bytes]),
     /// Requires an authenticated user, but no permission.
-    BeKnown,
+    Authenticated,
     /// Requires the root role.
     Administer,
 }
@@ -48,7 +48,7 @@ pub enum Action<'a> {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Denial {
     /// The error that etcd returns.
-    pub why: Rejected,
+    pub reason: Rejected,
     /// The keys that caused the denial, if any.
     pub keys: Option<DeniedKeys>,
 }
@@ -65,18 +65,18 @@ pub struct DeniedKeys {
 }
 
 impl From<Rejected> for Denial {
-    fn from(why: Rejected) -> Self {
-        Self { why, keys: None }
+    fn from(reason: Rejected) -> Self {
+        Self { reason, keys: None }
     }
 }
 
-type Checked = Result<(), Denial>;
+type CheckResult = Result<(), Denial>;
 
 /// Checks whether the user in `info` may perform `action`.
 ///
 /// # Errors
 /// The reason for the denial.
-pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> Checked {
+pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> CheckResult {
     let auth = view.auth();
     if !auth.is_enabled() {
         return Ok(());
@@ -90,31 +90,31 @@ pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> Checked {
             check_keys(view, info, Access::Read, key, b"")
         }
         Action::Watch { key, range_end } => check_keys(view, info, Access::Read, key, range_end),
-        Action::RenewLease(_) if mutated!(RenewUnchecked) => check_name(info),
-        Action::ReadLease(_) | Action::ReadKeys(_) if mutated!(LeaseKeysUnchecked) => check_name(info),
-        Action::RenewLease(id) => check_name(info).and_then(|()| check_lease(view, info, Access::Write, id)),
-        Action::ReadLease(id) => check_name(info).and_then(|()| check_lease(view, info, Access::Read, id)),
+        Action::RenewLease(_) if mutated!(RenewUnchecked) => check_authenticated(info),
+        Action::ReadLease(_) | Action::ReadKeys(_) if mutated!(LeaseKeysUnchecked) => check_authenticated(info),
+        Action::RenewLease(id) => check_authenticated(info).and_then(|()| check_lease(view, info, Access::Write, id)),
+        Action::ReadLease(id) => check_authenticated(info).and_then(|()| check_lease(view, info, Access::Read, id)),
         // As with leases, an administrator passes even with a token from an old auth revision.
         Action::ReadKeys(_) if auth.check_admin(info).is_ok() => Ok(()),
         Action::ReadKeys(keys) => keys.iter().try_for_each(|key| check_keys(view, info, Access::Read, key, b"")),
-        Action::BeKnown => check_name(info),
-        Action::Administer if mutated!(AdministratorUnchecked) => check_name(info),
+        Action::Authenticated => check_authenticated(info),
+        Action::Administer if mutated!(AdministratorUnchecked) => check_authenticated(info),
         Action::Administer => Ok(auth.check_admin(info)?),
     }
 }
 
-fn check_name(info: &AuthInfo) -> Checked {
+fn check_authenticated(info: &AuthInfo) -> CheckResult {
     if *info == AuthInfo::default() { Err(Rejected::UserEmpty.into()) } else { Ok(()) }
 }
 
-fn check_keys(view: &impl View, info: &AuthInfo, access: Access, key: &[u8], range_end: &[u8]) -> Checked {
-    view.auth().check(info, access, key, range_end).map_err(|why| {
+fn check_keys(view: &impl View, info: &AuthInfo, access: Access, key: &[u8], range_end: &[u8]) -> CheckResult {
+    view.auth().check(info, access, key, range_end).map_err(|reason| {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
-        Denial { why, keys: Some(DeniedKeys { access, key, range_end }) }
+        Denial { reason, keys: Some(DeniedKeys { access, key, range_end }) }
     })
 }
 
-fn check_applied(view: &impl View, info: &AuthInfo, command: &Command) -> Checked {
+fn check_applied(view: &impl View, info: &AuthInfo, command: &Command) -> CheckResult {
     match command {
         Command::Put(request) => check_put(view, info, request),
         Command::Range(request) => check_range(view, info, request),
@@ -135,11 +135,11 @@ fn check_applied(view: &impl View, info: &AuthInfo, command: &Command) -> Checke
     }
 }
 
-fn check_range(view: &impl View, info: &AuthInfo, request: &RangeRequest) -> Checked {
+fn check_range(view: &impl View, info: &AuthInfo, request: &RangeRequest) -> CheckResult {
     check_keys(view, info, Access::Read, &request.key, &request.range_end)
 }
 
-fn check_put(view: &impl View, info: &AuthInfo, request: &PutRequest) -> Checked {
+fn check_put(view: &impl View, info: &AuthInfo, request: &PutRequest) -> CheckResult {
     check_keys(view, info, Access::Write, &request.key, b"")?;
     // Attaching a key to a lease requires permission to revoke the lease.
     if !mutated!(AttachUnchecked) {
@@ -152,14 +152,14 @@ fn check_put(view: &impl View, info: &AuthInfo, request: &PutRequest) -> Checked
     }
 }
 
-fn check_delete(view: &impl View, info: &AuthInfo, request: &DeleteRangeRequest) -> Checked {
+fn check_delete(view: &impl View, info: &AuthInfo, request: &DeleteRangeRequest) -> CheckResult {
     let DeleteRangeRequest { key, range_end, prev_kv } = request;
     check_keys(view, info, Access::Write, key, range_end)?;
     if *prev_kv && !mutated!(PrevUnchecked) { check_keys(view, info, Access::Read, key, range_end) } else { Ok(()) }
 }
 
 /// Checks both branches, regardless of which one will run.
-fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> Checked {
+fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> CheckResult {
     for compare in request.compare.iter().filter(|_| !mutated!(CompareUnchecked)) {
         check_keys(view, info, Access::Read, &compare.key, &compare.range_end)?;
     }
@@ -175,29 +175,29 @@ fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> Checked
 }
 
 /// Revoking a lease deletes its keys and renewing it keeps them, so access is checked on each attached key.
-fn check_lease(view: &impl View, info: &AuthInfo, access: Access, id: LeaseId) -> Checked {
+fn check_lease(view: &impl View, info: &AuthInfo, access: Access, id: LeaseId) -> CheckResult {
     if view.lease(id).is_none() || view.auth().check_admin(info).is_ok() {
         return Ok(());
     }
     let mut after = None;
     loop {
-        let keys = view.lease_keys(id, after.as_deref(), LEASE_KEYS_STEP);
+        let keys = view.lease_keys(id, after.as_deref(), LEASE_KEYS_BATCH);
         for key in &keys {
             check_keys(view, info, access, key, b"")?;
         }
-        if keys.len() < LEASE_KEYS_STEP {
+        if keys.len() < LEASE_KEYS_BATCH {
             return Ok(());
         }
         after = keys.last().cloned();
     }
 }
 
-fn check_command(auth: &AuthStore, info: &AuthInfo, command: &AuthCommand) -> Checked {
+fn check_command(auth: &AuthStore, info: &AuthInfo, command: &AuthCommand) -> CheckResult {
     match command {
         AuthCommand::Status | AuthCommand::Authenticate { .. } => Ok(()),
         // Everybody may know what they are allowed.
         AuthCommand::UserGet { name } if *name == info.username => Ok(()),
-        AuthCommand::RoleGet { role } if auth.user(&info.username).is_some_and(|user| user.has(role)) => Ok(()),
+        AuthCommand::RoleGet { role } if auth.user(&info.username).is_some_and(|user| user.has_role(role)) => Ok(()),
         AuthCommand::Enable
         | AuthCommand::Disable
         | AuthCommand::UserAdd(_)

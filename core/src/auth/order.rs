@@ -10,41 +10,41 @@ use alloc::vec::Vec;
 use crate::command::Permission;
 
 /// Slices up to this length use insertion sort, which is stable.
-const INSERTED_MAX: usize = 12;
+const INSERTION_SORT_LEN_MAX: usize = 12;
 /// Above this length, Go's sort also moves the appended element into place as insertion sort would.
-const SPLIT_MAX: usize = 49;
+const QUICKSORT_LEN_MAX: usize = 49;
 
 /// Inserts a permission into a role's sorted permissions.
-pub(crate) fn insert(permissions: &mut Vec<Permission>, given: Permission) {
-    permissions.push(given);
+pub(crate) fn insert(permissions: &mut Vec<Permission>, permission: Permission) {
+    permissions.push(permission);
     let count = permissions.len();
-    if count <= SPLIT_MAX {
+    if count <= QUICKSORT_LEN_MAX {
         sort(permissions, 0, count);
     } else {
-        insertion(permissions);
+        stable_sort(permissions);
     }
 }
 
-fn insertion(part: &mut [Permission]) {
-    part.sort_by(|one, other| one.key.cmp(&other.key));
+fn stable_sort(part: &mut [Permission]) {
+    part.sort_by(|a, b| a.key.cmp(&b.key));
 }
 
 fn sort(all: &mut [Permission], mut from: usize, mut to: usize) {
     let (mut is_balanced, mut was_sorted) = (true, true);
-    while INSERTED_MAX < to - from {
+    while INSERTION_SORT_LEN_MAX < to - from {
         if !is_balanced {
-            shuffle(&mut all[from..to]);
+            break_patterns(&mut all[from..to]);
         }
-        let (pivot, is_rising) = pivot(all, from, to);
-        if is_balanced && was_sorted && is_rising && all[from..to].is_sorted_by_key(|permission| &permission.key) {
+        let (pivot, is_ascending) = choose_pivot(all, from, to);
+        if is_balanced && was_sorted && is_ascending && all[from..to].is_sorted_by_key(|permission| &permission.key) {
             return;
         }
         if 0 < from && all[pivot].key <= all[from - 1].key {
             // Elements equal to the end of the preceding partition are already in place.
-            (from, _) = split(all, from, to, pivot, |one, pivot| one.key <= pivot.key);
+            (from, _) = partition(all, from, to, pivot, |item, pivot| item.key <= pivot.key);
             continue;
         }
-        let (begin, is_sorted) = split(all, from, to, pivot, |one, pivot| one.key < pivot.key);
+        let (begin, is_sorted) = partition(all, from, to, pivot, |item, pivot| item.key < pivot.key);
         was_sorted = is_sorted;
         let middle = begin - 1;
         all.swap(from, middle);
@@ -58,26 +58,26 @@ fn sort(all: &mut [Permission], mut from: usize, mut to: usize) {
             to = middle;
         }
     }
-    insertion(&mut all[from..to]);
+    stable_sort(&mut all[from..to]);
 }
 
 /// The index of the median of three samples, and whether the samples were in ascending order.
-fn pivot(all: &[Permission], from: usize, to: usize) -> (usize, bool) {
+fn choose_pivot(all: &[Permission], from: usize, to: usize) -> (usize, bool) {
     let quarter = (to - from) / 4;
-    let mut places = [1, 2, 3].map(|times| from + times * quarter);
-    let mut is_rising = true;
-    for one in [0, 1, 0] {
-        if all[places[one + 1]].key < all[places[one]].key {
-            places.swap(one, one + 1);
-            is_rising = false;
+    let mut indices = [1, 2, 3].map(|times| from + times * quarter);
+    let mut is_ascending = true;
+    for index in [0, 1, 0] {
+        if all[indices[index + 1]].key < all[indices[index]].key {
+            indices.swap(index, index + 1);
+            is_ascending = false;
         }
     }
-    (places[1], is_rising)
+    (indices[1], is_ascending)
 }
 
 /// Moves the pivot to the front, followed by the elements for which `stays_left` holds. Returns the index where the
 /// other elements begin, and whether the slice was already partitioned.
-fn split(
+fn partition(
     all: &mut [Permission],
     from: usize,
     to: usize,
@@ -102,17 +102,17 @@ fn split(
 }
 
 /// After a bad pivot, swaps three elements in the middle with pseudorandom ones. The RNG is seeded with the length.
-fn shuffle(part: &mut [Permission]) {
+fn break_patterns(part: &mut [Permission]) {
     let length = part.len();
     let mut state = length as u64;
     let mask = (length + 1).next_power_of_two() - 1;
     let middle = length / 4 * 2;
-    for place in middle - 1..=middle + 1 {
+    for index in middle - 1..=middle + 1 {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        let drawn = usize::try_from(state & mask as u64).expect("it is less than twice the length");
-        part.swap(place, drawn.checked_sub(length).unwrap_or(drawn));
+        let random = usize::try_from(state & mask as u64).expect("less than twice the length");
+        part.swap(index, random.checked_sub(length).unwrap_or(random));
     }
 }
 
@@ -125,27 +125,27 @@ mod tests {
 
     /// The checksum of Go's own results. `TestOrderOfPermissions` in `tests/conformance/internal/refusals` computes it
     /// with Go's sort.
-    const ORDERED_BY_GO: u32 = 1_375_887_906;
+    const GO_CHECKSUM: u32 = 1_375_887_906;
 
     #[test]
-    fn permissions_under_one_key_come_in_the_order_of_go() {
+    fn order_of_permissions_with_equal_keys_matches_go_sort() {
         let mut state = 1_u64;
-        let mut draw = |below: usize| {
+        let mut random_below = |bound: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            u8::try_from(usize::try_from(state >> 33).expect("31 bits") % below).expect("a small one")
+            u8::try_from(usize::try_from(state >> 33).expect("31 bits") % bound).expect("fits in u8")
         };
-        let mut said = 0_u32;
+        let mut checksum = 0_u32;
         for _ in 0..400 {
-            let keys = usize::from(1 + draw(20));
+            let keys = usize::from(1 + random_below(20));
             let mut role = Vec::new();
             for serial in 0..60_u8 {
-                let (key, range_end) = (Bytes::from(alloc::vec![draw(keys)]), Bytes::from(alloc::vec![serial]));
+                let (key, range_end) = (Bytes::from(alloc::vec![random_below(keys)]), Bytes::from(alloc::vec![serial]));
                 insert(&mut role, Permission { kind: PermissionKind::Read, key, range_end });
                 for permission in &role {
-                    said = said.wrapping_mul(31).wrapping_add(permission.range_end[0].into());
+                    checksum = checksum.wrapping_mul(31).wrapping_add(permission.range_end[0].into());
                 }
             }
         }
-        assert_eq!(said, ORDERED_BY_GO);
+        assert_eq!(checksum, GO_CHECKSUM);
     }
 }

@@ -20,7 +20,7 @@ pub(super) enum End<'a> {
     /// Excludes this key.
     Before(&'a [u8]),
     /// Includes this key.
-    Behind(&'a [u8]),
+    After(&'a [u8]),
     /// Unbounded.
     Open,
 }
@@ -36,7 +36,7 @@ impl<'a> Range<'a> {
     /// Parses a range as encoded in requests and permissions.
     pub(super) const fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         let end = match KeyRangeEnd::parse(range_end) {
-            KeyRangeEnd::One => End::Behind(key),
+            KeyRangeEnd::One => End::After(key),
             KeyRangeEnd::Before(end) => End::Before(end),
             KeyRangeEnd::Open => End::Open,
         };
@@ -49,7 +49,7 @@ impl Ord for End<'_> {
         // The successor of a key is the key with a zero byte appended.
         let parts = |end: &Self| match *end {
             Self::Before(key) => Some(key.iter().copied().chain(None)),
-            Self::Behind(key) => Some(key.iter().copied().chain(Some(0))),
+            Self::After(key) => Some(key.iter().copied().chain(Some(0))),
             Self::Open => None,
         };
         match (parts(self), parts(other)) {
@@ -92,7 +92,7 @@ impl AuthStore {
             return Err(Rejected::UserEmpty);
         }
         let user = self.user(&info.username).ok_or(Rejected::UserNotFound)?;
-        if user.has(ROOT) { Ok(()) } else { Err(Rejected::PermissionDenied) }
+        if user.has_role(ROOT) { Ok(()) } else { Err(Rejected::PermissionDenied) }
     }
 
     /// Checks that the user has `access` to every key in the range.
@@ -110,29 +110,29 @@ impl AuthStore {
             return Err(Rejected::AuthOldRevision);
         }
         let user = self.user(&info.username).ok_or(Rejected::PermissionDenied)?;
-        let is_allowed = user.has(ROOT) || self.allows(user, access, Range::new(key, range_end));
+        let is_allowed = user.has_role(ROOT) || self.allows(user, access, Range::new(key, range_end));
         if is_allowed { Ok(()) } else { Err(Rejected::PermissionDenied) }
     }
 
     /// Whether the union of a user's roles grants `access` to the whole range.
-    fn allows(&self, user: &User, access: Access, wanted: Range<'_>) -> bool {
+    fn allows(&self, user: &User, access: Access, requested: Range<'_>) -> bool {
         let permissions = user.roles.iter().filter_map(|name| self.role(name)).flat_map(|role| &role.permissions);
-        let ranges = permissions.filter(|permission| is_about(permission, access));
+        let ranges = permissions.filter(|permission| grants_access(permission, access));
         let ranges = ranges.map(|permission| Range::new(&permission.key, &permission.range_end));
-        if let End::Before(end) = wanted.end
-            && end <= wanted.begin
+        if let End::Before(end) = requested.end
+            && end <= requested.begin
         {
-            return inverted::is_allowed(ranges, wanted.begin, end);
+            return inverted::is_allowed(ranges, requested.begin, end);
         }
         let mut ranges: Vec<Range<'_>> = ranges.collect();
         ranges.sort_by_key(|range| range.begin);
-        let mut end = End::Before(wanted.begin);
+        let mut end = End::Before(requested.begin);
         for range in ranges {
             if end < End::Before(range.begin) && !mutated!(GapsCovered) {
                 return false;
             }
             end = end.max(range.end);
-            if wanted.end <= end {
+            if requested.end <= end {
                 return true;
             }
         }
@@ -140,7 +140,7 @@ impl AuthStore {
     }
 }
 
-const fn is_about(permission: &Permission, access: Access) -> bool {
+const fn grants_access(permission: &Permission, access: Access) -> bool {
     match permission.kind {
         PermissionKind::ReadWrite => true,
         PermissionKind::Read => matches!(access, Access::Read),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     /// Reference implementation of range membership.
-    fn holds((begin, end): (&[u8], &[u8]), key: &[u8]) -> bool {
+    fn contains((begin, end): (&[u8], &[u8]), key: &[u8]) -> bool {
         match end {
             [] => key == begin,
             [0] => begin <= key,
@@ -190,7 +190,7 @@ mod tests {
 
     /// Coverage can only change at a bound or at its successor, so checking those keys is exhaustive.
     #[test]
-    fn ranges_count_together_key_by_key() {
+    fn merged_ranges_match_per_key_check() {
         let ends = BOUNDS.into_iter().chain([&b""[..], b"\0"]);
         let ranges: Vec<(&[u8], &[u8])> = BOUNDS
             .into_iter()
@@ -199,14 +199,14 @@ mod tests {
             .collect();
         let keys: Vec<Vec<u8>> = BOUNDS.iter().flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat()]).collect();
         let mut allowed = 0;
-        for one in &ranges {
-            for other in &ranges {
-                let store = store([one, other].map(|range| permission(PermissionKind::Read, *range)).to_vec());
-                for wanted in &ranges {
-                    let mut asked = keys.iter().filter(|key| holds(*wanted, key));
-                    let expected = asked.all(|key| holds(*one, key) || holds(*other, key));
-                    let got = store.check(&info("u", 5), Access::Read, wanted.0, wanted.1);
-                    assert_eq!(got.is_ok(), expected, "{wanted:?} of {one:?} and {other:?}");
+        for first in &ranges {
+            for second in &ranges {
+                let store = store([first, second].map(|range| permission(PermissionKind::Read, *range)).to_vec());
+                for requested in &ranges {
+                    let mut requested_keys = keys.iter().filter(|key| contains(*requested, key));
+                    let expected = requested_keys.all(|key| contains(*first, key) || contains(*second, key));
+                    let result = store.check(&info("u", 5), Access::Read, requested.0, requested.1);
+                    assert_eq!(result.is_ok(), expected, "{requested:?} of {first:?} and {second:?}");
                     allowed += usize::from(expected);
                 }
             }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_counts_and_when_and_for_what() {
+    fn check_depends_on_user_auth_revision_and_access() {
         let mut store = store(vec![permission(PermissionKind::Write, (b"a", b"c"))]);
         let root = User { name: ROOT.to_string(), roles: vec![ROOT.to_string()], ..User::default() };
         store.on_write(&Write::Auth(AuthWrite::User(root)));

@@ -17,12 +17,12 @@ pub use crate::types::rows::LeaseRow;
 /// All leases and their keys.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseTable {
-    leases: BTreeMap<LeaseId, Held>,
+    leases: BTreeMap<LeaseId, LeaseEntry>,
     attached: BTreeMap<Bytes, LeaseId>,
 }
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
-struct Held {
+struct LeaseEntry {
     ttl: i64,
     remaining: i64,
     keys: BTreeSet<Bytes>,
@@ -36,11 +36,11 @@ impl LeaseTable {
             Write::Tombstone { key, .. } => self.detach(key),
             Write::Tombstones(run) => run.iter().for_each(|(_, key)| self.detach(key)),
             Write::Lease(row) => {
-                let held = self.leases.entry(row.id).or_default();
-                (held.ttl, held.remaining) = (row.ttl, row.remaining);
+                let entry = self.leases.entry(row.id).or_default();
+                (entry.ttl, entry.remaining) = (row.ttl, row.remaining);
             }
             Write::LeaseRemoved(id) => {
-                for key in self.leases.remove(id).map(|held| held.keys).unwrap_or_default() {
+                for key in self.leases.remove(id).map(|entry| entry.keys).unwrap_or_default() {
                     self.attached.remove(&key);
                 }
             }
@@ -57,10 +57,10 @@ impl LeaseTable {
             return;
         }
         self.detach(key);
-        if let Some(held) = self.leases.get_mut(&lease) {
+        if let Some(entry) = self.leases.get_mut(&lease) {
             // Copy the key, because a slice would keep the whole request alive.
             let key = Bytes::copy_from_slice(key);
-            held.keys.insert(key.clone());
+            entry.keys.insert(key.clone());
             self.attached.insert(key, lease);
         }
     }
@@ -71,31 +71,31 @@ impl LeaseTable {
             return;
         }
         if let Some(lease) = self.attached.remove(key) {
-            let held = self.leases.get_mut(&lease).expect("a key hangs on a lease that exists");
-            assert!(held.keys.remove(key), "both sides of an attachment agree");
+            let entry = self.leases.get_mut(&lease).expect("an attached key's lease exists");
+            assert!(entry.keys.remove(key), "both sides of an attachment agree");
         }
     }
 
     #[must_use]
     pub fn get(&self, id: LeaseId) -> Option<LeaseRow> {
-        self.leases.get(&id).map(|held| held.row(id))
+        self.leases.get(&id).map(|entry| entry.row(id))
     }
 
     /// Up to `max` keys of a lease after `after`, in key order.
     #[must_use]
     pub fn keys(&self, id: LeaseId, after: Option<&[u8]>, max: usize) -> Vec<Bytes> {
-        let Some(held) = self.leases.get(&id) else { return Vec::new() };
+        let Some(entry) = self.leases.get(&id) else { return Vec::new() };
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        held.keys.range::<[u8], _>((start, Bound::Unbounded)).take(max).cloned().collect()
+        entry.keys.range::<[u8], _>((start, Bound::Unbounded)).take(max).cloned().collect()
     }
 
     /// All leases, ordered by ID.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = LeaseRow> + '_ {
-        self.leases.iter().map(|(id, held)| held.row(*id))
+        self.leases.iter().map(|(id, entry)| entry.row(*id))
     }
 }
 
-impl Held {
+impl LeaseEntry {
     const fn row(&self, id: LeaseId) -> LeaseRow {
         LeaseRow { id, ttl: self.ttl, remaining: self.remaining }
     }

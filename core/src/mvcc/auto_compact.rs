@@ -31,10 +31,10 @@ pub struct AutoCompaction {
     retention: Retention,
     /// One revision per poll, oldest first. Periodic mode only.
     samples: VecDeque<i64>,
-    last: i64,
+    last_compacted: i64,
     /// The time of the last successful compaction, or the start of the schedule.
-    succeeded: u64,
-    /// The minimum delay from `succeeded` to the next compaction.
+    last_success: u64,
+    /// The minimum delay from `last_success` to the next compaction.
     wait: u64,
 }
 
@@ -44,22 +44,22 @@ impl AutoCompaction {
     pub fn new(retention: Retention, now: u64, current: i64) -> Self {
         let wait = match retention {
             Retention::Period(period) => {
-                assert!(0 < period, "without a period nothing would be kept");
+                assert!(0 < period, "the retention period must be positive");
                 period
             }
             Retention::Revisions(count) => {
-                assert!(0 <= count, "no fewer than none are kept");
+                assert!(0 <= count, "the retention count must not be negative");
                 0
             }
         };
-        let mut schedule = Self { retention, samples: VecDeque::new(), last: 0, succeeded: now, wait };
+        let mut schedule = Self { retention, samples: VecDeque::new(), last_compacted: 0, last_success: now, wait };
         schedule.sample(current);
         schedule
     }
 
     /// How long to wait before each call to [`AutoCompaction::due`], in milliseconds.
     #[must_use]
-    pub fn pause(&self) -> u64 {
+    pub fn poll_interval(&self) -> u64 {
         match self.retention {
             Retention::Period(period) => (period.min(INTERVAL_MAX) / SAMPLES_PER_INTERVAL).max(1),
             Retention::Revisions(_) => REVISION_INTERVAL,
@@ -67,11 +67,11 @@ impl AutoCompaction {
     }
 
     /// The revision to propose now, if any. Only a leader proposes.
-    pub fn due(&mut self, now: u64, current: i64, leads: bool) -> Option<i64> {
+    pub fn due(&mut self, now: u64, current: i64, is_leader: bool) -> Option<i64> {
         let revision = match self.retention {
             Retention::Period(period) => {
-                let oldest = *self.samples.front().expect("the schedule began with a sample");
-                if leads && self.succeeded.saturating_add(self.wait) <= now && oldest != self.last {
+                let oldest = *self.samples.front().expect("the schedule starts with a sample");
+                if is_leader && self.last_success.saturating_add(self.wait) <= now && oldest != self.last_compacted {
                     // Only the first compaction waits for the full period.
                     self.wait = period.min(INTERVAL_MAX);
                     Some(oldest)
@@ -81,7 +81,7 @@ impl AutoCompaction {
             }
             Retention::Revisions(count) => {
                 let revision = current - count;
-                if leads && 0 < revision && revision != self.last { Some(revision) } else { None }
+                if is_leader && 0 < revision && revision != self.last_compacted { Some(revision) } else { None }
             }
         };
         self.sample(current);
@@ -89,16 +89,16 @@ impl AutoCompaction {
     }
 
     /// Records that `revision` is compacted, by this proposal or an earlier one.
-    pub fn done(&mut self, now: u64, revision: i64) {
-        self.last = revision;
-        self.succeeded = now;
+    pub fn on_compacted(&mut self, now: u64, revision: i64) {
+        self.last_compacted = revision;
+        self.last_success = now;
     }
 
     fn sample(&mut self, current: i64) {
         let Retention::Period(period) = self.retention else { return };
         self.samples.push_back(current);
         // At the next poll, the oldest sample is one period plus one poll interval old.
-        if period / self.pause() + 1 < self.samples.len() as u64 {
+        if period / self.poll_interval() + 1 < self.samples.len() as u64 {
             self.samples.pop_front();
         }
     }
@@ -111,15 +111,15 @@ mod tests {
     const MINUTE: u64 = 60 * 1000;
     const HOUR: u64 = 60 * MINUTE;
 
-    /// Polls `pauses` times, adding one revision per poll. Returns the time and revision of each proposal.
-    fn run(retention: Retention, pauses: u64, leads: impl Fn(u64) -> bool) -> alloc::vec::Vec<(u64, i64)> {
+    /// Polls `polls` times, adding one revision per poll. Returns the time and revision of each proposal.
+    fn run(retention: Retention, polls: u64, is_leader: impl Fn(u64) -> bool) -> alloc::vec::Vec<(u64, i64)> {
         let mut schedule = AutoCompaction::new(retention, 0, 1);
         let mut proposed = alloc::vec::Vec::new();
-        for pause in 1..=pauses {
-            let now = pause * schedule.pause();
-            if let Some(revision) = schedule.due(now, 1 + pause as i64, leads(pause)) {
+        for poll in 1..=polls {
+            let now = poll * schedule.poll_interval();
+            if let Some(revision) = schedule.due(now, 1 + poll as i64, is_leader(poll)) {
                 proposed.push((now, revision));
-                schedule.done(now, revision);
+                schedule.on_compacted(now, revision);
             }
             assert!(schedule.samples.len() <= 241);
         }
@@ -127,41 +127,41 @@ mod tests {
     }
 
     #[test]
-    fn a_short_period_compacts_once_a_period_what_is_a_period_and_a_pause_old() {
+    fn short_period_compacts_once_per_period() {
         let proposed = run(Retention::Period(10 * MINUTE), 35, |_| true);
         assert_eq!(proposed, [(10 * MINUTE, 1), (20 * MINUTE, 10), (30 * MINUTE, 20)]);
     }
 
     #[test]
-    fn a_long_period_compacts_every_hour() {
+    fn long_period_compacts_every_hour() {
         let proposed = run(Retention::Period(24 * HOUR), 261, |_| true);
         assert_eq!(proposed, [(24 * HOUR, 1), (25 * HOUR, 10), (26 * HOUR, 20)]);
     }
 
     #[test]
-    fn only_a_leader_proposes_and_it_catches_up() {
-        let proposed = run(Retention::Period(10 * MINUTE), 25, |pause| 14 < pause);
+    fn only_leader_proposes_and_new_leader_catches_up() {
+        let proposed = run(Retention::Period(10 * MINUTE), 25, |poll| 14 < poll);
         assert_eq!(proposed, [(15 * MINUTE, 5), (25 * MINUTE, 15)]);
     }
 
     #[test]
-    fn nothing_new_is_not_compacted_again() {
+    fn unchanged_revision_is_not_compacted_again() {
         let mut schedule = AutoCompaction::new(Retention::Period(10), 0, 7);
         assert_eq!(schedule.due(10, 7, true), Some(7));
-        schedule.done(10, 7);
+        schedule.on_compacted(10, 7);
         assert!((20..100).all(|now| schedule.due(now, 7, true).is_none()));
     }
 
     #[test]
-    fn by_revision_the_newest_stay() {
+    fn revision_mode_retains_latest_revisions() {
         let mut schedule = AutoCompaction::new(Retention::Revisions(10), 0, 1);
-        assert_eq!(schedule.pause(), 5 * MINUTE);
+        assert_eq!(schedule.poll_interval(), 5 * MINUTE);
         assert_eq!(schedule.due(1, 10, true), None);
         assert_eq!(schedule.due(2, 15, false), None);
         assert_eq!(schedule.due(3, 15, true), Some(5));
         // A failed compaction is retried.
         assert_eq!(schedule.due(4, 15, true), Some(5));
-        schedule.done(4, 5);
+        schedule.on_compacted(4, 5);
         assert_eq!(schedule.due(5, 15, true), None);
         assert_eq!(schedule.due(6, 16, true), Some(6));
     }

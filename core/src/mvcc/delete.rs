@@ -18,64 +18,64 @@ use crate::reply::DeleteRangeReply;
 /// A range deletion in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct DeleteRun {
-    span: KeyRange,
+    range: KeyRange,
     after: Option<Bytes>,
-    wants_prev: bool,
+    prev_kv: bool,
     deleted: i64,
     prev: Vec<Revision>,
 }
 
 impl DeleteRun {
     pub(crate) fn new(request: &DeleteRangeRequest) -> Self {
-        let span = KeyRange::parse(&request.key, &request.range_end);
-        Self { span, after: None, wants_prev: request.prev_kv, deleted: 0, prev: Vec::new() }
+        let range = KeyRange::parse(&request.key, &request.range_end);
+        Self { range, after: None, prev_kv: request.prev_kv, deleted: 0, prev: Vec::new() }
     }
 
     /// Deletes keys until the budget is exhausted. Returns the reply once no key is left.
     pub(crate) fn advance(
         &mut self,
         view: &impl View,
-        draft: &mut PendingWrites,
+        pending: &mut PendingWrites,
         budget: &mut usize,
     ) -> Option<DeleteRangeReply> {
-        if self.span.end == KeyRangeEnd::One {
+        if self.range.end == KeyRangeEnd::One {
             *budget = budget.saturating_sub(1);
-            let found = draft.find(view, &self.span.key);
-            if let Some(facts) = found.now {
-                self.count(facts.modified);
-                draft.delete(self.span.key.clone(), found.before);
+            let state = pending.find(view, &self.range.key);
+            if let Some(metadata) = state.current {
+                self.record_deleted(metadata.modified);
+                pending.delete(self.range.key.clone(), state.before);
             }
-            return Some(self.reply(draft));
+            return Some(self.reply(pending));
         }
         while *budget > 0 {
             let scan = Scan {
-                span: &self.span,
-                at: draft.base().at,
+                range: &self.range,
+                at: pending.base().at,
                 after: self.after.as_deref(),
                 keys_max: *budget,
                 visits_max: *budget,
             };
-            let LiveChunk { keys, visited, resume } = draft.keys(view, &scan);
+            let LiveChunk { keys, visited, resume } = pending.keys(view, &scan);
             *budget = budget.saturating_sub(visited.max(1));
-            keys.iter().for_each(|found| self.count(found.key.facts.modified));
-            draft.delete_all(keys.into_iter().map(|found| (found.key.key, found.before)).collect());
+            keys.iter().for_each(|live| self.record_deleted(live.key.metadata.modified));
+            pending.delete_all(keys.into_iter().map(|live| (live.key.key, live.before)).collect());
             match resume {
                 Some(resume) => self.after = Some(resume),
-                None => return Some(self.reply(draft)),
+                None => return Some(self.reply(pending)),
             }
         }
         None
     }
 
-    fn count(&mut self, row: Revision) {
+    fn record_deleted(&mut self, row: Revision) {
         self.deleted += 1;
-        if self.wants_prev {
+        if self.prev_kv {
             self.prev.push(row);
         }
     }
 
-    fn reply(&mut self, draft: &PendingWrites) -> DeleteRangeReply {
+    fn reply(&mut self, pending: &PendingWrites) -> DeleteRangeReply {
         let prev = core::mem::take(&mut self.prev);
-        DeleteRangeReply { revision: draft.revision(), deleted: self.deleted, prev }
+        DeleteRangeReply { revision: pending.revision(), deleted: self.deleted, prev }
     }
 }

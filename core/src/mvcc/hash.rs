@@ -24,11 +24,11 @@ pub struct HashRule {
     compacted: i64,
     /// Whether any key is live at the hashed revision. If none is, every row that survived compaction is included (etcd
     /// treats an empty keep set as "no compaction").
-    alive: Alive,
+    live_keys: LiveKeys,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-enum Alive {
+enum LiveKeys {
     None,
     Some,
 }
@@ -47,55 +47,55 @@ pub struct HashStart {
     compacted: i64,
     after: Option<bytes::Bytes>,
     /// Set if the result is known without a search.
-    alive: Option<Alive>,
+    live_keys: Option<LiveKeys>,
 }
 
 impl HashStart {
-    /// Prepares a hash at revision `asked`, where zero means the current one. A negative revision is valid and hashes
-    /// nothing.
-    pub const fn new(asked: i64, current: i64, compacted: i64) -> Result<Self, Rejected> {
-        if asked > 0 && asked < compacted {
+    /// Prepares a hash at revision `requested`, where zero means the current one. A negative revision is valid and
+    /// hashes nothing.
+    pub const fn new(requested: i64, current: i64, compacted: i64) -> Result<Self, Rejected> {
+        if requested > 0 && requested < compacted {
             return Err(Rejected::Compacted);
         }
-        if asked > current {
+        if requested > current {
             return Err(Rejected::FutureRevision);
         }
-        let revision = if asked == 0 { current } else { asked };
-        Ok(Self { revision, compacted, after: None, alive: None })
+        let revision = if requested == 0 { current } else { requested };
+        Ok(Self { revision, compacted, after: None, live_keys: None })
     }
 
     /// Prepares the hash that a compaction at `revision` computes before it removes rows. `previous` is the previous
     /// compact revision. The compaction keeps a tombstone at exactly `revision`, so such a tombstone counts as a live
     /// key.
     #[must_use]
-    pub const fn of_compaction(revision: i64, previous: i64, deletes_there: bool) -> Self {
-        let alive = if deletes_there { Some(Alive::Some) } else { None };
-        Self { revision, compacted: previous, after: None, alive }
+    pub const fn for_compaction(revision: i64, previous: i64, has_tombstone: bool) -> Self {
+        let live_keys = if has_tombstone { Some(LiveKeys::Some) } else { None };
+        Self { revision, compacted: previous, after: None, live_keys }
     }
 
     /// Visits up to `budget` index entries. Returns `None` if it must be advanced again.
     pub fn advance(&mut self, view: &impl View, budget: usize) -> Option<HashRule> {
-        if let Some(alive) = self.alive {
-            return Some(HashRule { revision: self.revision, compacted: self.compacted, alive });
+        if let Some(live_keys) = self.live_keys {
+            return Some(HashRule { revision: self.revision, compacted: self.compacted, live_keys });
         }
-        let (span, at) = (KeyRange::all(), Revision::end_of(self.revision));
+        let (range, at) = (KeyRange::all(), Revision::end_of(self.revision));
         let after = self.after.as_deref();
-        let chunk = view.keys(&Scan { span: &span, at, after, keys_max: 1, visits_max: budget });
-        let is_found = chunk.keys.iter().any(|found| !self.is_put_again(view, found));
+        let chunk = view.keys(&Scan { range: &range, at, after, keys_max: 1, visits_max: budget });
+        let is_found = chunk.keys.iter().any(|entry| !self.is_recreated(view, entry));
         if !is_found && chunk.resume.is_some() {
             self.after = chunk.resume;
             return None;
         }
-        let alive = if is_found { Alive::Some } else { Alive::None };
-        Some(HashRule { revision: self.revision, compacted: self.compacted, alive })
+        let live_keys = if is_found { LiveKeys::Some } else { LiveKeys::None };
+        Some(HashRule { revision: self.revision, compacted: self.compacted, live_keys })
     }
 
     /// Whether the hashed revision deleted the key and then put it again. etcd's search stops at the tombstone and
     /// treats the key as deleted.
-    fn is_put_again(&self, view: &impl View, found: &KeyAt) -> bool {
+    fn is_recreated(&self, view: &impl View, entry: &KeyAt) -> bool {
         self.compacted < self.revision
-            && found.facts.created == self.revision
-            && view.key_at(&found.key, Revision::end_of(self.revision - 1)).is_some()
+            && entry.metadata.created == self.revision
+            && view.key_at(&entry.key, Revision::end_of(self.revision - 1)).is_some()
     }
 }
 
@@ -116,7 +116,7 @@ impl HashRule {
     ///
     /// `None` means that it is included if and only if it is the latest row of its key ([`HashRule::is_newest`]).
     #[must_use]
-    pub fn counts(&self, row: Revision, kind: RowKind) -> Option<bool> {
+    pub fn includes(&self, row: Revision, kind: RowKind) -> Option<bool> {
         if self.revision < row.main {
             return Some(false);
         }
@@ -132,7 +132,7 @@ impl HashRule {
     /// Whether `row` is the latest row of `key` at the hashed revision. If no key is live there, the compact revision
     /// is used instead, which selects the rows that survive compaction.
     pub fn is_newest(&self, view: &impl View, key: &[u8], row: Revision) -> bool {
-        let at = if self.alive == Alive::Some { self.revision } else { self.compacted };
-        view.key_at(key, Revision::end_of(at)).is_some_and(|facts| facts.modified == row)
+        let at = if self.live_keys == LiveKeys::Some { self.revision } else { self.compacted };
+        view.key_at(key, Revision::end_of(at)).is_some_and(|metadata| metadata.modified == row)
     }
 }

@@ -41,8 +41,8 @@ pub struct KeyIndex {
 /// One key's history: either just the put that created it, or a full list of changes.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Slot {
-    Once { sub: u32, main: i64 },
-    Often(Box<History>),
+    Single { sub: u32, main: i64 },
+    Multiple(Box<History>),
 }
 
 // The per-key memory cost in the module documentation depends on these sizes.
@@ -57,7 +57,7 @@ struct History {
     version: i64,
     changes: Vec<Change>,
     /// The indices of the changes that start later generations. Each follows a tombstone and has version 1.
-    births: Vec<u32>,
+    generation_starts: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -106,28 +106,28 @@ impl KeyIndex {
 
     /// The number of indexed keys, live or deleted.
     #[must_use]
-    pub const fn known(&self) -> usize {
+    pub const fn indexed(&self) -> usize {
         self.keys.len()
     }
 
     /// Records a put of `key`.
     pub fn put(&mut self, key: &[u8], at: Revision) {
-        let change = Change::new(at, Kind::Put).expect("apply numbers its changes from zero");
+        let change = Change::new(at, Kind::Put).expect("sub-revisions start at zero and fit in u32");
         let Some(slot) = self.keys.get_mut(key) else {
-            self.keys.insert(key, Slot::Once { sub: change.sub, main: change.main });
+            self.keys.insert(key, Slot::Single { sub: change.sub, main: change.main });
             self.live += 1;
             return;
         };
         let was_live = slot.last().kind == Kind::Put;
-        assert!(slot.last().at() < at, "changes of a key come in order");
+        assert!(slot.last().at() < at, "a key's changes must be in revision order");
         slot.push(change);
         self.live += usize::from(!was_live);
     }
 
     /// Records the deletion of `key`, which must be live.
     pub fn delete(&mut self, key: &[u8], at: Revision) {
-        let change = Change::new(at, Kind::Tombstone).expect("apply numbers its changes from zero");
-        let slot = self.keys.get_mut(key).expect("apply deletes only what it found");
+        let change = Change::new(at, Kind::Tombstone).expect("sub-revisions start at zero and fit in u32");
+        let slot = self.keys.get_mut(key).expect("a deleted key is in the index");
         let last = slot.last();
         assert!(last.kind == Kind::Put && last.at() < at, "apply deletes only live keys, in order");
         slot.push(change);
@@ -158,17 +158,17 @@ impl KeyIndex {
     /// The metadata of `key` if it is live at revision `at`.
     #[must_use]
     pub fn get(&self, key: &[u8], at: Revision) -> Option<KeyMetadata> {
-        self.keys.get(key)?.facts(at)
+        self.keys.get(key)?.metadata(at)
     }
 
     /// The next chunk of live keys in a range.
     #[must_use]
     pub fn keys(&self, scan: &Scan<'_>) -> KeyChunk {
         let mut keys = Vec::new();
-        let room = scan.keys_max;
-        let (visited, resume) = self.walk(scan, |key, facts| {
-            keys.push(KeyAt { key: key.to_bytes(), facts });
-            keys.len() < room
+        let keys_max = scan.keys_max;
+        let (visited, resume) = self.walk(scan, |key, metadata| {
+            keys.push(KeyAt { key: key.to_bytes(), metadata });
+            keys.len() < keys_max
         });
         KeyChunk { keys, visited, resume }
     }
@@ -184,19 +184,19 @@ impl KeyIndex {
         CountChunk { count, visited, resume }
     }
 
-    /// Calls `each` on live keys until it returns false or the visit limit is reached. Returns the number of entries
+    /// Calls `visit` on live keys until it returns false or the visit limit is reached. Returns the number of entries
     /// visited and, unless the range is exhausted, the last visited key.
-    fn walk(&self, scan: &Scan<'_>, mut each: impl FnMut(Key<'_>, KeyMetadata) -> bool) -> (usize, Option<Bytes>) {
-        assert!(0 < scan.keys_max && 0 < scan.visits_max, "a step without budget would never end");
-        if let KeyRange { key, end: KeyRangeEnd::One } = scan.span {
+    fn walk(&self, scan: &Scan<'_>, mut visit: impl FnMut(Key<'_>, KeyMetadata) -> bool) -> (usize, Option<Bytes>) {
+        assert!(0 < scan.keys_max && 0 < scan.visits_max, "the step budget must be positive");
+        if let KeyRange { key, end: KeyRangeEnd::One } = scan.range {
             if scan.after.is_none()
-                && let Some(facts) = self.get(key, scan.at)
+                && let Some(metadata) = self.get(key, scan.at)
             {
-                each(Key::from(&**key), facts);
+                visit(Key::from(&**key), metadata);
             }
             return (1, None);
         }
-        let Some(bounds) = scan.span.bounds(scan.after) else {
+        let Some(bounds) = scan.range.bounds(scan.after) else {
             return (0, None);
         };
         let (mut visited, mut last, mut resume) = (0, None, None);
@@ -206,7 +206,7 @@ impl KeyIndex {
                 return ControlFlow::Break(());
             }
             visited += 1;
-            let wants_more = slot.facts(scan.at).is_none_or(|facts| each(key, facts));
+            let wants_more = slot.metadata(scan.at).is_none_or(|metadata| visit(key, metadata));
             if !wants_more || visited == scan.visits_max {
                 last = Some(key.to_bytes());
             }
@@ -224,15 +224,15 @@ impl Slot {
             RowMetadata::Tombstone { .. } => (0, 0),
         };
         if change.kind == Kind::Put && created == change.main && version == 1 {
-            return Self::Once { sub: change.sub, main: change.main };
+            return Self::Single { sub: change.sub, main: change.main };
         }
-        Self::Often(Box::new(History { created, version, changes: vec![change], births: Vec::new() }))
+        Self::Multiple(Box::new(History { created, version, changes: vec![change], generation_starts: Vec::new() }))
     }
 
     fn last(&self) -> Change {
         match self {
-            Self::Once { sub, main } => Change { main: *main, sub: *sub, kind: Kind::Put },
-            Self::Often(history) => *history.changes.last().expect("a history has a change"),
+            Self::Single { sub, main } => Change { main: *main, sub: *sub, kind: Kind::Put },
+            Self::Multiple(history) => *history.changes.last().expect("a history has a change"),
         }
     }
 
@@ -250,21 +250,22 @@ impl Slot {
 
     fn push(&mut self, change: Change) {
         match self {
-            Self::Once { main, .. } => {
+            Self::Single { main, .. } => {
                 let (created, changes) = (*main, vec![self.last(), change]);
-                *self = Self::Often(Box::new(History { created, version: 1, changes, births: Vec::new() }));
+                *self =
+                    Self::Multiple(Box::new(History { created, version: 1, changes, generation_starts: Vec::new() }));
             }
-            Self::Often(history) => history.push(change),
+            Self::Multiple(history) => history.push(change),
         }
     }
 
-    fn facts(&self, at: Revision) -> Option<KeyMetadata> {
+    fn metadata(&self, at: Revision) -> Option<KeyMetadata> {
         match self {
-            Self::Once { sub, main } => {
+            Self::Single { sub, main } => {
                 let modified = Revision::new(*main, i64::from(*sub));
                 if modified <= at { Some(KeyMetadata { created: *main, modified, version: 1 }) } else { None }
             }
-            Self::Often(history) => history.facts(at),
+            Self::Multiple(history) => history.metadata(at),
         }
     }
 }
@@ -273,33 +274,33 @@ impl History {
     fn push(&mut self, change: Change) {
         let last = self.changes.last().expect("a history has a change");
         if last.kind == Kind::Tombstone {
-            assert!(change.kind == Kind::Put, "two tombstones never follow each other");
-            let place =
+            assert!(change.kind == Kind::Put, "two tombstones must not be adjacent");
+            let position =
                 u32::try_from(self.changes.len()).expect("a key changes fewer than 2^32 times between compactions");
-            self.births.push(place);
+            self.generation_starts.push(position);
         }
         self.changes.push(change);
     }
 
-    fn facts(&self, at: Revision) -> Option<KeyMetadata> {
+    fn metadata(&self, at: Revision) -> Option<KeyMetadata> {
         // Fast path: nearly every read is of the latest change.
         let newest = self.changes.len() - 1;
-        let place = if self.changes[newest].at() <= at {
+        let position = if self.changes[newest].at() <= at {
             newest
         } else {
             self.changes[..newest].partition_point(|change| change.at() <= at).checked_sub(1)?
         };
-        let change = self.changes[place];
+        let change = self.changes[position];
         if change.kind == Kind::Tombstone {
             return None;
         }
         let modified = change.at();
-        let births = self.births.partition_point(|birth| *birth as usize <= place);
-        let Some(birth) = births.checked_sub(1).map(|nearest| self.births[nearest] as usize) else {
-            return Some(KeyMetadata { created: self.created, modified, version: self.version + place as i64 });
+        let generations = self.generation_starts.partition_point(|start| *start as usize <= position);
+        let Some(start) = generations.checked_sub(1).map(|nearest| self.generation_starts[nearest] as usize) else {
+            return Some(KeyMetadata { created: self.created, modified, version: self.version + position as i64 });
         };
-        let created = self.changes[birth].main;
-        Some(KeyMetadata { created, modified, version: 1 + (place - birth) as i64 })
+        let created = self.changes[start].main;
+        Some(KeyMetadata { created, modified, version: 1 + (position - start) as i64 })
     }
 }
 

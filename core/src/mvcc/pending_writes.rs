@@ -34,15 +34,15 @@ pub(crate) struct PendingWrites {
 
 /// Whether the command may read its own writes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Reread {
-    Never,
-    Later,
+pub(crate) enum ReadOwnWrites {
+    No,
+    Yes,
 }
 
 /// A key that the command has changed.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct Touched {
-    now: Option<KeyMetadata>,
+    current: Option<KeyMetadata>,
     /// The key's row before the command.
     before: Option<Revision>,
 }
@@ -50,7 +50,7 @@ struct Touched {
 /// A key's state including the pending writes.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct KeyState {
-    pub(crate) now: Option<KeyMetadata>,
+    pub(crate) current: Option<KeyMetadata>,
     /// The key's row before the command.
     pub(crate) before: Option<Revision>,
 }
@@ -74,10 +74,10 @@ pub(crate) struct LiveChunk {
 }
 
 impl PendingWrites {
-    pub(crate) fn new(view: &impl View, reread: Reread) -> Self {
-        let touched = match reread {
-            Reread::Never => None,
-            Reread::Later => Some(BTreeMap::new()),
+    pub(crate) fn new(view: &impl View, read_own_writes: ReadOwnWrites) -> Self {
+        let touched = match read_own_writes {
+            ReadOwnWrites::No => None,
+            ReadOwnWrites::Yes => Some(BTreeMap::new()),
         };
         // Most commands are a single put.
         let (writes, events) = (Vec::with_capacity(1), Vec::with_capacity(1));
@@ -110,13 +110,13 @@ impl PendingWrites {
     /// Looks up a key, including the pending writes.
     pub(crate) fn find(&self, view: &impl View, key: &[u8]) -> KeyState {
         if let Some(touched) = self.touched.as_ref().and_then(|touched| touched.get(key)) {
-            return KeyState { now: touched.now, before: touched.before };
+            return KeyState { current: touched.current, before: touched.before };
         }
-        let now = view.key_at(key, self.base.at);
+        let current = view.key_at(key, self.base.at);
         // Without `touched`, no operation reads what the command has deleted.
         let is_deleted =
             self.touched.is_some() && self.runs.iter().any(|run| run.overlaps(key, key) && run.contains(key));
-        KeyState { now: now.filter(|_| !is_deleted), before: now.map(|facts| facts.modified) }
+        KeyState { current: current.filter(|_| !is_deleted), before: current.map(|metadata| metadata.modified) }
     }
 
     /// Reads a row from the pending writes or from the store.
@@ -131,27 +131,28 @@ impl PendingWrites {
         };
         match &self.writes[self.writes.partition_point(is_earlier)] {
             Write::Row { revision, kv } => {
-                assert_eq!(*revision, at, "writes are in the order of their revisions");
+                assert_eq!(*revision, at, "writes must be in revision order");
                 Ok(kv.clone())
             }
-            other => unreachable!("a live key is held by a row, not by {other:?}"),
+            other => unreachable!("expected a row for a live key, found {other:?}"),
         }
     }
 
     /// Puts a key whose current state is `found`.
-    pub(crate) fn put(&mut self, found: KeyState, key: &Bytes, value: Bytes, lease: LeaseId) {
-        let revision = self.next();
-        let (created, version) = found.now.map_or((revision.main, 1), |facts| (facts.created, facts.version + 1));
+    pub(crate) fn put(&mut self, state: KeyState, key: &Bytes, value: Bytes, lease: LeaseId) {
+        let revision = self.next_revision();
+        let (created, version) =
+            state.current.map_or((revision.main, 1), |metadata| (metadata.created, metadata.version + 1));
         let kv = KeyValue { key: key.clone(), created, modified: revision.main, version, value, lease };
         self.changes += 1;
         self.writes.push(Write::Row { revision, kv });
-        self.events.push(Event { kind: EventKind::Put, revision, prev: found.before });
-        self.touch(key, Some(KeyMetadata { created, modified: revision, version }), found.before);
+        self.events.push(Event { kind: EventKind::Put, revision, prev: state.before });
+        self.touch(key, Some(KeyMetadata { created, modified: revision, version }), state.before);
     }
 
     /// Deletes a live key.
     pub(crate) fn delete(&mut self, key: Bytes, before: Option<Revision>) {
-        let revision = self.next();
+        let revision = self.next_revision();
         self.touch(&key, None, before);
         self.changes += 1;
         self.writes.push(Write::Tombstone { revision, key });
@@ -170,11 +171,11 @@ impl PendingWrites {
         if let Some(touched) = &mut self.touched {
             for key in &keys {
                 if let Some(earlier) = touched.get_mut(key) {
-                    earlier.now = None;
+                    earlier.current = None;
                 }
             }
         }
-        let run = TombstoneRun::new(self.next(), &keys);
+        let run = TombstoneRun::new(self.next_revision(), &keys);
         self.changes += run.count();
         self.runs.push(run.clone());
         self.writes.push(Write::Tombstones(run));
@@ -185,37 +186,37 @@ impl PendingWrites {
         let mut chunk = view.keys(&Scan { at: self.base.at, ..*scan });
         if let (Some(low), Some(high)) = (chunk.keys.first(), chunk.keys.last()) {
             let runs: Vec<_> = self.runs.iter().filter(|run| run.overlaps(&low.key, &high.key)).collect();
-            chunk.keys.retain(|found| !runs.iter().any(|run| run.contains(&found.key)));
+            chunk.keys.retain(|entry| !runs.iter().any(|run| run.contains(&entry.key)));
         }
-        let below = chunk.keys.into_iter().map(|key| LiveKey { before: Some(key.facts.modified), key });
+        let stored = chunk.keys.into_iter().map(|key| LiveKey { before: Some(key.metadata.modified), key });
         let Some(touched) = self.touched.as_ref().filter(|touched| !touched.is_empty()) else {
-            return LiveChunk { keys: below.collect(), visited: chunk.visited, resume: chunk.resume };
+            return LiveChunk { keys: stored.collect(), visited: chunk.visited, resume: chunk.resume };
         };
-        let Some((lower, mut upper)) = scan.span.bounds(scan.after) else {
+        let Some((lower, mut upper)) = scan.range.bounds(scan.after) else {
             return LiveChunk { keys: Vec::new(), visited: chunk.visited, resume: None };
         };
         if let Some(resume) = &chunk.resume {
             upper = Bound::Included(resume.as_ref());
         }
-        let mut merged: Vec<LiveKey> = below.filter(|found| !touched.contains_key(&found.key.key)).collect();
+        let mut merged: Vec<LiveKey> = stored.filter(|entry| !touched.contains_key(&entry.key.key)).collect();
         let mut visited = chunk.visited;
-        for (key, touch) in touched.range::<[u8], _>((lower, upper)) {
+        for (key, state) in touched.range::<[u8], _>((lower, upper)) {
             visited += 1;
-            if let Some(facts) = touch.now {
-                merged.push(LiveKey { key: KeyAt { key: key.clone(), facts }, before: touch.before });
+            if let Some(metadata) = state.current {
+                merged.push(LiveKey { key: KeyAt { key: key.clone(), metadata }, before: state.before });
             }
         }
         merged.sort_unstable_by(|left, right| left.key.key.cmp(&right.key.key));
         LiveChunk { keys: merged, visited, resume: chunk.resume }
     }
 
-    const fn next(&self) -> Revision {
+    const fn next_revision(&self) -> Revision {
         Revision::new(self.base.revision + 1, self.changes as i64)
     }
 
-    fn touch(&mut self, key: &Bytes, now: Option<KeyMetadata>, before: Option<Revision>) {
+    fn touch(&mut self, key: &Bytes, current: Option<KeyMetadata>, before: Option<Revision>) {
         if let Some(touched) = &mut self.touched {
-            touched.insert(key.clone(), Touched { now, before });
+            touched.insert(key.clone(), Touched { current, before });
         }
     }
 }

@@ -11,15 +11,15 @@ use crate::reply::{PutReply, Rejected};
 
 impl PutRequest {
     /// Whether the put reuses the value or the lease of the current row.
-    const fn keeps(&self) -> bool {
+    const fn reuses_current_row(&self) -> bool {
         self.ignore_value || self.ignore_lease
     }
 }
 
 /// Checks a put against the store as it was before the command.
-pub(crate) fn check(view: &impl View, draft: &PendingWrites, request: &PutRequest) -> Result<(), Rejected> {
+pub(crate) fn check(view: &impl View, pending: &PendingWrites, request: &PutRequest) -> Result<(), Rejected> {
     check_lease(view, request)?;
-    if request.keeps() && view.key_at(&request.key, draft.base().at).is_none() {
+    if request.reuses_current_row() && view.key_at(&request.key, pending.base().at).is_none() {
         return Err(Rejected::KeyNotFound);
     }
     Ok(())
@@ -33,15 +33,15 @@ fn check_lease(view: &impl View, request: &PutRequest) -> Result<(), Rejected> {
 }
 
 /// Checks and runs a put that is not part of a transaction.
-pub(crate) fn run_alone<V: View>(
+pub(crate) fn run_standalone<V: View>(
     view: &V,
-    draft: &mut PendingWrites,
+    pending: &mut PendingWrites,
     request: &PutRequest,
 ) -> Result<Result<PutReply, Rejected>, V::Fault> {
     if let Err(rejected) = check_lease(view, request) {
         return Ok(Err(rejected));
     }
-    run(view, draft, request)
+    run(view, pending, request)
 }
 
 /// Runs a put whose lease is known to exist.
@@ -50,16 +50,16 @@ pub(crate) fn run_alone<V: View>(
 /// The put, and with it the whole transaction, is then rejected as for a missing key.
 pub(crate) fn run<V: View>(
     view: &V,
-    draft: &mut PendingWrites,
+    pending: &mut PendingWrites,
     request: &PutRequest,
 ) -> Result<Result<PutReply, Rejected>, V::Fault> {
-    let found = draft.find(view, &request.key);
+    let state = pending.find(view, &request.key);
     let (mut value, mut lease) = (request.value.clone(), request.lease);
-    if request.keeps() {
-        let Some(facts) = found.now else {
+    if request.reuses_current_row() {
+        let Some(metadata) = state.current else {
             return Ok(Err(Rejected::KeyNotFound));
         };
-        let row = draft.row(view, facts.modified)?;
+        let row = pending.row(view, metadata.modified)?;
         if request.ignore_value {
             value = row.value;
         }
@@ -67,7 +67,7 @@ pub(crate) fn run<V: View>(
             lease = row.lease;
         }
     }
-    draft.put(found, &request.key, value, lease);
-    let prev = if request.prev_kv { found.now.map(|facts| facts.modified) } else { None };
-    Ok(Ok(PutReply { revision: draft.revision(), prev }))
+    pending.put(state, &request.key, value, lease);
+    let prev = if request.prev_kv { state.current.map(|metadata| metadata.modified) } else { None };
+    Ok(Ok(PutReply { revision: pending.revision(), prev }))
 }

@@ -51,14 +51,14 @@ pub struct RangeReply {
 /// A range read in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct RangeRead {
-    span: KeyRange,
+    range: KeyRange,
     at: Revision,
     revision: i64,
     options: Options,
     stage: Stage,
     after: Option<Bytes>,
     /// Sorted candidates that are not yet results.
-    picked: Sorted,
+    candidates: Sorted,
     /// The number of keys that passed the filters.
     matched: usize,
     count: i64,
@@ -76,7 +76,7 @@ struct Options {
     filters: Filters,
     values: Values,
     /// Whether selection can stop at the limit, because no sort order was requested.
-    first_by_key: bool,
+    stops_at_limit: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -93,7 +93,7 @@ enum Values {
     /// Never: the index has all the requested fields.
     Never,
     /// Only for the final results.
-    Remaining,
+    Results,
     /// For every candidate, because the sort target is the value.
     Candidates,
     /// As above, but the response omits the values.
@@ -102,7 +102,7 @@ enum Values {
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Stage {
-    Picking,
+    SelectingKeys,
     Counting,
     Reading,
 }
@@ -116,7 +116,7 @@ struct Budget {
 }
 
 impl Budget {
-    const fn is_left(&self) -> bool {
+    const fn has_remaining(&self) -> bool {
         0 < self.entries && 0 < self.bytes
     }
 
@@ -124,7 +124,7 @@ impl Budget {
         self.entries = self.entries.saturating_sub(entries);
     }
 
-    fn row<V: View>(&mut self, view: &V, at: Revision) -> Result<KeyValue, V::Fault> {
+    fn read_row<V: View>(&mut self, view: &V, at: Revision) -> Result<KeyValue, V::Fault> {
         let row = view.row(at)?;
         self.bytes = self.bytes.saturating_sub(row.value.len());
         Ok(row)
@@ -145,15 +145,15 @@ impl RangeRead {
     pub fn new(request: &RangeRequest, point: &ReadPoint) -> Result<Self, Rejected> {
         validate::sort(request)?;
         let at = resolve(request.revision, point)?;
-        let options = Options::of(request);
+        let options = Options::from_request(request);
         Ok(Self {
-            span: KeyRange::parse(&request.key, &request.range_end),
+            range: KeyRange::parse(&request.key, &request.range_end),
             at,
             revision: point.revision,
             options,
-            stage: if request.count_only { Stage::Counting } else { Stage::Picking },
+            stage: if request.count_only { Stage::Counting } else { Stage::SelectingKeys },
             after: None,
-            picked: Sorted::default(),
+            candidates: Sorted::default(),
             matched: 0,
             count: 0,
             kvs: Vec::new(),
@@ -182,16 +182,20 @@ impl RangeRead {
     /// Visits up to `budget` index entries. Reading a row counts as several entries, and the step ends once it has read
     /// [`STEP_BYTES`].
     pub fn advance<V: View>(&mut self, view: &V, budget: usize) -> Result<Progress<RangeReply>, V::Fault> {
-        assert!(0 < budget, "a step without budget would never end");
+        assert!(0 < budget, "the step budget must be positive");
         let outcome = self.advance_unchecked(view, Budget { entries: budget, bytes: STEP_BYTES });
         // A compaction may have removed rows during the read, which invalidates both results and errors.
-        if self.at < Revision::end_of(view.swept()) { Ok(Progress::Rejected(Rejected::Compacted)) } else { outcome }
+        if self.at < Revision::end_of(view.physically_compacted()) {
+            Ok(Progress::Rejected(Rejected::Compacted))
+        } else {
+            outcome
+        }
     }
 
     fn advance_unchecked<V: View>(&mut self, view: &V, mut budget: Budget) -> Result<Progress<RangeReply>, V::Fault> {
-        while budget.is_left() {
+        while budget.has_remaining() {
             match self.stage {
-                Stage::Picking => self.pick(view, &mut budget)?,
+                Stage::SelectingKeys => self.select(view, &mut budget)?,
                 Stage::Counting => {
                     if self.count_rest(view, &mut budget) {
                         self.stage = Stage::Reading;
@@ -199,7 +203,7 @@ impl RangeRead {
                 }
                 Stage::Reading => self.read(view, &mut budget)?,
             }
-            if self.stage == Stage::Reading && self.picked.is_empty() {
+            if self.stage == Stage::Reading && self.candidates.is_empty() {
                 return Ok(Progress::Done(self.reply()));
             }
         }
@@ -207,65 +211,71 @@ impl RangeRead {
     }
 
     /// Selects one chunk of candidates. Moves to the next stage when there are enough or none are left.
-    fn pick<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
-        if self.span.end == KeyRangeEnd::One {
+    fn select<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
+        if self.range.end == KeyRangeEnd::One {
             budget.spend(1);
-            if let Some(facts) = view.key_at(&self.span.key, self.at) {
-                let key = KeyAt { key: self.span.key.clone(), facts };
-                self.take(view, key, budget)?;
+            if let Some(metadata) = view.key_at(&self.range.key, self.at) {
+                let key = KeyAt { key: self.range.key.clone(), metadata };
+                self.visit_key(view, key, budget)?;
             }
             self.stage = Stage::Reading;
             return Ok(());
         }
-        let enough = self.options.picks_max();
-        let affordable = budget.entries.div_ceil(self.options.pick_cost());
-        let keys_max = enough.map_or(affordable, |enough| (enough - self.matched).min(affordable));
-        let scan =
-            Scan { span: &self.span, at: self.at, after: self.after.as_deref(), keys_max, visits_max: budget.entries };
+        let candidates_max = self.options.candidates_max();
+        let affordable = budget.entries.div_ceil(self.options.select_cost());
+        let keys_max =
+            candidates_max.map_or(affordable, |candidates_max| (candidates_max - self.matched).min(affordable));
+        let scan = Scan {
+            range: &self.range,
+            at: self.at,
+            after: self.after.as_deref(),
+            keys_max,
+            visits_max: budget.entries,
+        };
         let chunk = view.keys(&scan);
         budget.spend(chunk.visited.max(1));
         self.after = chunk.resume;
         let mut keys = chunk.keys.into_iter();
         while let Some(key) = keys.next() {
             // A step that reads no rows is never cut short, and this clone would be much of its cost.
-            let taken = (self.options.values != Values::Never).then(|| key.key.clone());
-            self.take(view, key, budget)?;
+            let last_key = (self.options.values != Values::Never).then(|| key.key.clone());
+            self.visit_key(view, key, budget)?;
             if budget.bytes == 0 && keys.len() != 0 {
-                self.after = taken;
+                self.after = last_key;
                 break;
             }
         }
         if self.after.is_none() {
             self.stage = Stage::Reading;
-        } else if enough.is_some_and(|enough| enough <= self.matched) {
+        } else if candidates_max.is_some_and(|candidates_max| candidates_max <= self.matched) {
             self.stage = Stage::Counting;
         }
         Ok(())
     }
 
     /// Counts one key, and keeps it if it may become a result.
-    fn take<V: View>(&mut self, view: &V, key: KeyAt, budget: &mut Budget) -> Result<(), V::Fault> {
+    fn visit_key<V: View>(&mut self, view: &V, key: KeyAt, budget: &mut Budget) -> Result<(), V::Fault> {
         self.count += 1;
-        if !self.options.filters.pass(&key) {
+        if !self.options.filters.matches(&key) {
             return Ok(());
         }
         self.matched += 1;
         let Options { limit, sort, values, .. } = &self.options;
         if sort.is_none() && limit.is_some_and(|limit| limit < self.matched) {
-            return Ok(()); // beyond the limit in the order of the keys
+            return Ok(()); // past the limit in key order
         }
-        let mut picked = Candidate { key, value: Bytes::new(), lease: LeaseId(0) };
+        let mut candidate = Candidate { key, value: Bytes::new(), lease: LeaseId(0) };
         if matches!(values, Values::Candidates | Values::CandidatesThenDropped) {
-            let row = budget.row(view, picked.key.facts.modified)?;
-            (picked.value, picked.lease) = (row.value, row.lease);
+            let row = budget.read_row(view, candidate.key.metadata.modified)?;
+            (candidate.value, candidate.lease) = (row.value, row.lease);
         }
-        let Some(sort) = *sort else { return self.add_result(view, picked, budget) };
-        budget.spend(self.options.pick_cost());
-        self.held_bytes += picked.value.len();
-        self.overhead_bytes += picked.overhead_bytes();
-        if let Some(last) = self.picked.add(sort, self.matched, picked, *limit) {
-            self.held_bytes -= last.value.len();
-            self.overhead_bytes -= last.overhead_bytes();
+        let Some(sort) = *sort else { return self.add_result(view, candidate, budget) };
+        budget.spend(self.options.select_cost());
+        self.held_bytes += candidate.value.len();
+        self.overhead_bytes += candidate.overhead_bytes();
+        if let Some(evicted) = self.candidates.add(sort, self.matched, candidate, *limit) {
+            self.held_bytes -= evicted.value.len();
+            self.overhead_bytes -= evicted.overhead_bytes();
         }
         Ok(())
     }
@@ -273,7 +283,7 @@ impl RangeRead {
     /// Counts the next chunk of the range. Returns whether the range is exhausted.
     fn count_rest(&mut self, view: &impl View, budget: &mut Budget) -> bool {
         let scan = Scan {
-            span: &self.span,
+            range: &self.range,
             at: self.at,
             after: self.after.as_deref(),
             keys_max: budget.entries,
@@ -288,26 +298,26 @@ impl RangeRead {
 
     /// Turns the sorted candidates into results.
     fn read<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
-        while budget.is_left()
-            && let Some(picked) = self.picked.pop_first()
+        while budget.has_remaining()
+            && let Some(candidate) = self.candidates.pop_first()
         {
-            self.held_bytes -= picked.value.len();
-            self.overhead_bytes -= picked.overhead_bytes();
+            self.held_bytes -= candidate.value.len();
+            self.overhead_bytes -= candidate.overhead_bytes();
             // The value was read in an earlier step, but the caller still has to process its bytes.
-            budget.bytes = budget.bytes.saturating_sub(picked.value.len());
-            self.add_result(view, picked, budget)?;
+            budget.bytes = budget.bytes.saturating_sub(candidate.value.len());
+            self.add_result(view, candidate, budget)?;
         }
         Ok(())
     }
 
     /// Turns a candidate into a result, reading its row if necessary.
-    fn add_result<V: View>(&mut self, view: &V, picked: Candidate, budget: &mut Budget) -> Result<(), V::Fault> {
+    fn add_result<V: View>(&mut self, view: &V, candidate: Candidate, budget: &mut Budget) -> Result<(), V::Fault> {
         budget.spend(self.options.result_cost());
-        let Candidate { key: KeyAt { key, facts }, value, lease } = picked;
+        let Candidate { key: KeyAt { key, metadata }, value, lease } = candidate;
         let kv = match self.options.values {
-            Values::Remaining => budget.row(view, facts.modified)?,
+            Values::Results => budget.read_row(view, metadata.modified)?,
             Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
-                let (created, modified, version) = (facts.created, facts.modified.main, facts.version);
+                let (created, modified, version) = (metadata.created, metadata.modified.main, metadata.version);
                 let value = if self.options.values == Values::Candidates { value } else { Bytes::new() };
                 KeyValue { key, created, modified, version, value, lease }
             }
@@ -336,7 +346,7 @@ const ROW_COST: usize = 8;
 const SORT_COST: usize = 4;
 
 impl Options {
-    fn of(request: &RangeRequest) -> Self {
+    fn from_request(request: &RangeRequest) -> Self {
         let RangeRequest { sort_order, sort_target, .. } = *request;
         let filters = Filters {
             min_mod: request.min_mod_revision,
@@ -349,31 +359,31 @@ impl Options {
             (true, false) => Values::Never,
             (true, true) => Values::CandidatesThenDropped,
             (false, true) => Values::Candidates,
-            (false, false) => Values::Remaining,
+            (false, false) => Values::Results,
         };
         let limit = if request.limit > 0 { Some(usize::try_from(request.limit).unwrap_or(usize::MAX)) } else { None };
-        let first_by_key = validate::in_key_order(request) && filters == Filters::OFF;
-        Self { limit, sort: Sort::of(sort_target, sort_order), filters, values, first_by_key }
+        let stops_at_limit = validate::in_key_order(request) && filters == Filters::OFF;
+        Self { limit, sort: Sort::new(sort_target, sort_order), filters, values, stops_at_limit }
     }
 
     /// The budget cost of selecting one key.
-    fn pick_cost(&self) -> usize {
+    fn select_cost(&self) -> usize {
         match (self.sort, self.values) {
             (None, _) => self.result_cost(),
             (Some(_), Values::Candidates | Values::CandidatesThenDropped) => SORT_COST + ROW_COST,
-            (Some(_), Values::Never | Values::Remaining) => SORT_COST,
+            (Some(_), Values::Never | Values::Results) => SORT_COST,
         }
     }
 
     /// The budget cost of producing one result.
     fn result_cost(&self) -> usize {
-        if self.values == Values::Remaining { ROW_COST } else { 1 }
+        if self.values == Values::Results { ROW_COST } else { 1 }
     }
 
     /// The number of candidates after which selection stops: the limit plus one, if no sort order was requested. Only
     /// these are sorted.
-    fn picks_max(&self) -> Option<usize> {
-        if self.first_by_key { self.limit.map(|limit| limit.saturating_add(1)) } else { None }
+    fn candidates_max(&self) -> Option<usize> {
+        if self.stops_at_limit { self.limit.map(|limit| limit.saturating_add(1)) } else { None }
     }
 }
 
@@ -381,8 +391,8 @@ impl Filters {
     const OFF: Self = Self { min_mod: 0, max_mod: 0, min_create: 0, max_create: 0 };
 
     /// Whether a key passes the filters. A negative maximum is not treated as unset: no key passes it.
-    const fn pass(&self, key: &KeyAt) -> bool {
-        let (modified, created) = (key.facts.modified.main, key.facts.created);
+    const fn matches(&self, key: &KeyAt) -> bool {
+        let (modified, created) = (key.metadata.modified.main, key.metadata.created);
         (self.max_mod == 0 || modified <= self.max_mod)
             && (self.min_mod == 0 || self.min_mod <= modified)
             && (self.max_create == 0 || created <= self.max_create)

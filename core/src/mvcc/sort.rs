@@ -35,7 +35,7 @@ pub(super) struct Sorted(BTreeSet<Ranked>);
 struct Ranked {
     sort: Sort,
     /// The candidate's position in key order.
-    place: usize,
+    position: usize,
     candidate: Candidate,
 }
 
@@ -47,7 +47,7 @@ impl Candidate {
 }
 
 impl Sort {
-    pub(super) fn of(target: SortTarget, order: SortOrder) -> Option<Self> {
+    pub(super) fn new(target: SortTarget, order: SortOrder) -> Option<Self> {
         match (target, order) {
             (SortTarget::Key, SortOrder::None | SortOrder::Ascend) => None,
             // Without an order, any other target is ascending.
@@ -57,16 +57,16 @@ impl Sort {
 }
 
 impl Sorted {
-    /// Adds the candidate at `place` in key order and keeps the first `limit` candidates. Returns the evicted one, if
-    /// any.
+    /// Adds the candidate at `position` in key order and keeps the first `limit` candidates. Returns the evicted one,
+    /// if any.
     pub(super) fn add(
         &mut self,
         sort: Sort,
-        place: usize,
+        position: usize,
         candidate: Candidate,
         limit: Option<usize>,
     ) -> Option<Candidate> {
-        self.0.insert(Ranked { sort, place, candidate });
+        self.0.insert(Ranked { sort, position, candidate });
         if limit? < self.0.len() { self.0.pop_last().map(|ranked| ranked.candidate) } else { None }
     }
 
@@ -83,15 +83,15 @@ impl Ord for Ranked {
     fn cmp(&self, other: &Self) -> Ordering {
         let (left, right) = (&self.candidate, &other.candidate);
         let ordering = match self.sort.target {
-            SortTarget::Key => self.place.cmp(&other.place),
-            SortTarget::Version => left.key.facts.version.cmp(&right.key.facts.version),
-            SortTarget::Create => left.key.facts.created.cmp(&right.key.facts.created),
-            SortTarget::Mod => left.key.facts.modified.main.cmp(&right.key.facts.modified.main),
+            SortTarget::Key => self.position.cmp(&other.position),
+            SortTarget::Version => left.key.metadata.version.cmp(&right.key.metadata.version),
+            SortTarget::Create => left.key.metadata.created.cmp(&right.key.metadata.created),
+            SortTarget::Mod => left.key.metadata.modified.main.cmp(&right.key.metadata.modified.main),
             SortTarget::Value => left.value.cmp(&right.value),
-            SortTarget::Unknown(_) => Ordering::Equal, // refused before
+            SortTarget::Unknown(_) => Ordering::Equal, // rejected by validation
         };
         let ordering = if self.sort.order == SortOrder::Descend { ordering.reverse() } else { ordering };
-        ordering.then(self.place.cmp(&other.place))
+        ordering.then(self.position.cmp(&other.position))
     }
 }
 

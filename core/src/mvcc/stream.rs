@@ -19,17 +19,17 @@ use crate::reply::Rejected;
 /// A streaming range read in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct StreamRead {
-    span: KeyRange,
+    range: KeyRange,
     at: Revision,
     revision: i64,
     values: Values,
     sort_target: SortTarget,
     /// The number of results that the limit still allows.
-    left: usize,
+    remaining: usize,
     stage: Stage,
     /// The last key of the previous chunk, or the position that the scan for the next chunk has reached.
     after: Option<Bytes>,
-    picked: Vec<KeyAt>,
+    selected: Vec<KeyAt>,
     kvs: Vec<KeyValue>,
     /// The total size of the values in `kvs`.
     bytes: usize,
@@ -60,7 +60,7 @@ enum Values {
     Read,
     /// Read only to sort by them.
     SortedBy,
-    LeftOut,
+    Omitted,
 }
 
 /// A chunk ends at this many value bytes, regardless of its key count. The key count is estimated from earlier values,
@@ -70,7 +70,7 @@ pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Stage {
     /// Selecting keys. Holds the chunk's target size once the chunk has started.
-    Picking(Option<usize>),
+    Selecting(Option<usize>),
     /// Reading rows.
     Reading(Tail),
     Counting,
@@ -94,19 +94,23 @@ impl StreamRead {
         validate::range_stream(request)?;
         let at = resolve(request.revision, point)?;
         Ok(Self {
-            span: KeyRange::parse(&request.key, &request.range_end),
+            range: KeyRange::parse(&request.key, &request.range_end),
             at,
             revision: point.revision,
             values: match (request.keys_only, request.sort_target) {
                 (false, _) => Values::Read,
                 (true, SortTarget::Value) => Values::SortedBy,
-                (true, _) => Values::LeftOut,
+                (true, _) => Values::Omitted,
             },
             sort_target: request.sort_target,
-            left: if request.limit > 0 { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { usize::MAX },
-            stage: if request.count_only { Stage::Counting } else { Stage::Picking(None) },
+            remaining: if request.limit > 0 {
+                usize::try_from(request.limit).unwrap_or(usize::MAX)
+            } else {
+                usize::MAX
+            },
+            stage: if request.count_only { Stage::Counting } else { Stage::Selecting(None) },
             after: None,
-            picked: Vec::new(),
+            selected: Vec::new(),
             kvs: Vec::new(),
             bytes: 0,
             count: 0,
@@ -121,7 +125,7 @@ impl StreamRead {
         keys_max: usize,
         budget: usize,
     ) -> Result<Progress<StreamChunk>, V::Fault> {
-        assert!(0 < budget && 0 < keys_max, "a step without budget would never end");
+        assert!(0 < budget && 0 < keys_max, "the step budget must be positive");
         let outcome = self.advance_unchecked(view, keys_max, budget);
         if self.at.main < view.compacted() { Ok(Progress::Rejected(Rejected::Compacted)) } else { outcome }
     }
@@ -134,10 +138,10 @@ impl StreamRead {
     ) -> Result<Progress<StreamChunk>, V::Fault> {
         while budget > 0 {
             match self.stage {
-                Stage::Picking(begun) => {
-                    let wanted = begun.unwrap_or_else(|| keys_max.min(self.left));
-                    self.stage = Stage::Picking(Some(wanted));
-                    self.pick(view, wanted, &mut budget);
+                Stage::Selecting(chunk_len) => {
+                    let target_len = chunk_len.unwrap_or_else(|| keys_max.min(self.remaining));
+                    self.stage = Stage::Selecting(Some(target_len));
+                    self.select(view, target_len, &mut budget);
                 }
                 Stage::Reading(_) => {}
                 Stage::Counting => {
@@ -150,8 +154,8 @@ impl StreamRead {
             if let Stage::Reading(tail) = self.stage
                 && self.read(view, &mut budget)?
             {
-                match if self.kvs.len() < self.picked.len() { self.cut() } else { tail } {
-                    Tail::Chunk => return Ok(Progress::Done(self.chunk())),
+                match if self.kvs.len() < self.selected.len() { self.end_chunk_early() } else { tail } {
+                    Tail::Chunk => return Ok(Progress::Done(self.take_chunk())),
                     Tail::Uncounted => self.stage = Stage::Counting,
                     Tail::Nothing => return Ok(Progress::Done(self.last_chunk(false))),
                 }
@@ -160,53 +164,54 @@ impl StreamRead {
         Ok(Progress::More)
     }
 
-    /// Selects one key more than `wanted`, to find out whether this chunk is the last.
-    fn pick(&mut self, view: &impl View, wanted: usize, budget: &mut usize) {
-        let enough = wanted.saturating_add(1);
-        let keys_max = (enough - self.picked.len()).min(*budget);
-        let scan = Scan { span: &self.span, at: self.at, after: self.after.as_deref(), keys_max, visits_max: *budget };
+    /// Selects one key more than `target_len`, to find out whether this chunk is the last.
+    fn select(&mut self, view: &impl View, target_len: usize, budget: &mut usize) {
+        let lookahead_len = target_len.saturating_add(1);
+        let keys_max = (lookahead_len - self.selected.len()).min(*budget);
+        let scan =
+            Scan { range: &self.range, at: self.at, after: self.after.as_deref(), keys_max, visits_max: *budget };
         let mut chunk = view.keys(&scan);
         *budget = budget.saturating_sub(chunk.visited.max(1));
-        self.picked.append(&mut chunk.keys);
+        self.selected.append(&mut chunk.keys);
         self.after = chunk.resume;
-        if self.picked.len() == enough {
-            self.picked.pop();
-            self.after = self.picked.last().map(|key| key.key.clone());
-            self.stage = Stage::Reading(if wanted == self.left { Tail::Uncounted } else { Tail::Chunk });
+        if self.selected.len() == lookahead_len {
+            self.selected.pop();
+            self.after = self.selected.last().map(|key| key.key.clone());
+            self.stage = Stage::Reading(if target_len == self.remaining { Tail::Uncounted } else { Tail::Chunk });
         } else if self.after.is_none() {
             self.stage = Stage::Reading(Tail::Nothing);
         }
     }
 
     fn read<V: View>(&mut self, view: &V, budget: &mut usize) -> Result<bool, V::Fault> {
-        while self.kvs.len() < self.picked.len() && self.bytes < CHUNK_BYTES_MAX && *budget > 0 {
+        while self.kvs.len() < self.selected.len() && self.bytes < CHUNK_BYTES_MAX && *budget > 0 {
             *budget -= 1;
-            let KeyAt { key, facts } = &self.picked[self.kvs.len()];
+            let KeyAt { key, metadata } = &self.selected[self.kvs.len()];
             self.kvs.push(match self.values {
-                Values::Read | Values::SortedBy => view.row(facts.modified)?,
-                Values::LeftOut => KeyValue {
+                Values::Read | Values::SortedBy => view.row(metadata.modified)?,
+                Values::Omitted => KeyValue {
                     key: key.clone(),
-                    created: facts.created,
-                    modified: facts.modified.main,
-                    version: facts.version,
+                    created: metadata.created,
+                    modified: metadata.modified.main,
+                    version: metadata.version,
                     value: Bytes::new(),
                     lease: LeaseId(0),
                 },
             });
             self.bytes += self.kvs.last().map_or(0, |kv| kv.value.len());
         }
-        Ok(self.kvs.len() == self.picked.len() || CHUNK_BYTES_MAX <= self.bytes)
+        Ok(self.kvs.len() == self.selected.len() || CHUNK_BYTES_MAX <= self.bytes)
     }
 
     /// Ends the chunk before the selected keys that have not been read. The next chunk selects them again.
-    fn cut(&mut self) -> Tail {
+    fn end_chunk_early(&mut self) -> Tail {
         self.after = self.kvs.last().map(|kv| kv.key.clone());
         Tail::Chunk
     }
 
     fn count_rest(&mut self, view: &impl View, budget: &mut usize) -> bool {
         let scan = Scan {
-            span: &self.span,
+            range: &self.range,
             at: self.at,
             after: self.after.as_deref(),
             keys_max: *budget,
@@ -219,7 +224,7 @@ impl StreamRead {
         self.after.is_none()
     }
 
-    fn chunk(&mut self) -> StreamChunk {
+    fn take_chunk(&mut self) -> StreamChunk {
         let mut kvs = core::mem::take(&mut self.kvs);
         // etcd applies a sort target without a sort order to each chunk. Ties stay in key order.
         match self.sort_target {
@@ -232,16 +237,16 @@ impl StreamRead {
         if self.values == Values::SortedBy {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
-        self.picked.clear();
+        self.selected.clear();
         self.bytes = 0;
-        self.left -= kvs.len();
+        self.remaining -= kvs.len();
         self.count += kvs.len() as i64;
-        self.stage = Stage::Picking(None);
+        self.stage = Stage::Selecting(None);
         StreamChunk { kvs, end: None }
     }
 
     fn last_chunk(&mut self, more: bool) -> StreamChunk {
-        let mut chunk = self.chunk();
+        let mut chunk = self.take_chunk();
         chunk.end = Some(StreamEnd { revision: self.revision, more, count: self.count });
         chunk
     }

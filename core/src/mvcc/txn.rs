@@ -26,7 +26,7 @@ use crate::reply::{OpReply, RangeAt, Rejected, TxnReply};
 pub(crate) struct TxnRun {
     request: TxnRequest,
     stage: Stage,
-    walk: Walk,
+    cursor: Cursor,
     /// The branch that each transaction on the path takes, in traversal order.
     branches: Vec<bool>,
     /// The partial replies of the transactions that enclose the cursor.
@@ -37,8 +37,8 @@ pub(crate) struct TxnRun {
 enum Stage {
     /// Evaluating the compares of the current transaction: the index of the compare and the progress through its range.
     Comparing {
-        place: usize,
-        looked: Looked,
+        index: usize,
+        progress: CompareProgress,
     },
     /// Searching for the next nested transaction.
     Seeking,
@@ -50,7 +50,7 @@ enum Stage {
 
 /// The progress of one compare through its range.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
-struct Looked {
+struct CompareProgress {
     after: Option<Bytes>,
     /// The number of live keys seen.
     keys: usize,
@@ -58,7 +58,7 @@ struct Looked {
 
 /// A position in the operation tree: the branch and next operation of each enclosing transaction, outermost first.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
-struct Walk {
+struct Cursor {
     frames: Vec<Frame>,
     /// The number of transactions entered so far.
     entered: usize,
@@ -73,14 +73,14 @@ struct Frame {
 /// The next item of a traversal.
 enum Visit<'a> {
     Op(&'a Op),
-    /// A nested transaction. The caller must [`Walk::enter`] it.
-    Inner,
+    /// A nested transaction. The caller must [`Cursor::enter`] it.
+    Nested,
     /// The end of a nested transaction.
-    InnerEnd,
+    NestedEnd,
     End,
 }
 
-impl Walk {
+impl Cursor {
     /// Enters the transaction that was just reached, or the outermost one.
     fn enter(&mut self, succeeded: bool) {
         self.frames.push(Frame { succeeded, next: 0 });
@@ -90,32 +90,32 @@ impl Walk {
     /// The innermost transaction that was entered.
     fn innermost<'a>(&self, root: &'a TxnRequest) -> &'a TxnRequest {
         let outer = self.frames.len().saturating_sub(1);
-        self.frames[..outer].iter().fold(root, Self::inner)
+        self.frames[..outer].iter().fold(root, Self::nested)
     }
 
     /// The transaction that was reached but not yet entered.
-    fn met<'a>(&self, root: &'a TxnRequest) -> &'a TxnRequest {
-        self.frames.iter().fold(root, Self::inner)
+    fn reached<'a>(&self, root: &'a TxnRequest) -> &'a TxnRequest {
+        self.frames.iter().fold(root, Self::nested)
     }
 
-    fn inner<'a>(txn: &'a TxnRequest, frame: &Frame) -> &'a TxnRequest {
+    fn nested<'a>(txn: &'a TxnRequest, frame: &Frame) -> &'a TxnRequest {
         match &txn.branch(frame.succeeded)[frame.next - 1] {
             Op::Txn(inner) => inner,
-            other => unreachable!("a walk goes only into transactions, not into {other:?}"),
+            other => unreachable!("expected a nested transaction, found {other:?}"),
         }
     }
 
     fn next<'a>(&mut self, root: &'a TxnRequest) -> Visit<'a> {
         let txn = self.innermost(root);
-        let frame = self.frames.last_mut().expect("a walk begins by entering the outermost transaction");
+        let frame = self.frames.last_mut().expect("the outermost transaction was entered");
         match txn.branch(frame.succeeded).get(frame.next) {
             Some(op) => {
                 frame.next += 1;
-                if matches!(op, Op::Txn(_)) { Visit::Inner } else { Visit::Op(op) }
+                if matches!(op, Op::Txn(_)) { Visit::Nested } else { Visit::Op(op) }
             }
             None => {
                 self.frames.pop();
-                if self.frames.is_empty() { Visit::End } else { Visit::InnerEnd }
+                if self.frames.is_empty() { Visit::End } else { Visit::NestedEnd }
             }
         }
     }
@@ -123,35 +123,35 @@ impl Walk {
 
 impl TxnRun {
     pub(crate) const fn new(request: TxnRequest) -> Self {
-        let walk = Walk { frames: Vec::new(), entered: 0 };
-        let stage = Stage::Comparing { place: 0, looked: Looked { after: None, keys: 0 } };
-        Self { request, stage, walk, branches: Vec::new(), replies: Vec::new() }
+        let cursor = Cursor { frames: Vec::new(), entered: 0 };
+        let stage = Stage::Comparing { index: 0, progress: CompareProgress { after: None, keys: 0 } };
+        Self { request, stage, cursor, branches: Vec::new(), replies: Vec::new() }
     }
 
     /// Works until the budget is exhausted. Returns the reply once the transaction is complete.
     pub(crate) fn advance<V: View>(
         &mut self,
         view: &V,
-        draft: &mut PendingWrites,
+        pending: &mut PendingWrites,
         budget: &mut usize,
     ) -> Result<Option<Result<TxnReply, Rejected>>, V::Fault> {
         while *budget > 0 {
             match &mut self.stage {
-                Stage::Comparing { .. } => self.compare(view, draft, budget)?,
+                Stage::Comparing { .. } => self.compare(view, pending, budget)?,
                 Stage::Seeking => self.seek(budget),
                 Stage::Checking => {
-                    if let Err(rejected) = self.check(view, draft, budget) {
+                    if let Err(rejected) = self.check(view, pending, budget) {
                         return Ok(Some(Err(rejected)));
                     }
                 }
-                Stage::Running => match self.run(view, draft, budget)? {
+                Stage::Running => match self.run(view, pending, budget)? {
                     Ok(None) => {}
                     Ok(Some(reply)) => return Ok(Some(Ok(reply))),
                     Err(rejected) => return Ok(Some(Err(rejected))),
                 },
                 Stage::Deleting(delete) => {
-                    if let Some(reply) = delete.advance(view, draft, budget) {
-                        self.answer(OpReply::DeleteRange(reply));
+                    if let Some(reply) = delete.advance(view, pending, budget) {
+                        self.push_response(OpReply::DeleteRange(reply));
                         self.stage = Stage::Running;
                     }
                 }
@@ -161,25 +161,25 @@ impl TxnRun {
     }
 
     /// Evaluates the compares of the transaction just reached, within the budget.
-    fn compare<V: View>(&mut self, view: &V, draft: &PendingWrites, budget: &mut usize) -> Result<(), V::Fault> {
-        let Self { request, stage: Stage::Comparing { place, looked }, walk, .. } = self else { return Ok(()) };
-        let txn = walk.met(request);
-        let mut holds = true;
-        while let Some(compare) = txn.compare.get(*place).filter(|_| holds) {
+    fn compare<V: View>(&mut self, view: &V, pending: &PendingWrites, budget: &mut usize) -> Result<(), V::Fault> {
+        let Self { request, stage: Stage::Comparing { index, progress }, cursor, .. } = self else { return Ok(()) };
+        let txn = cursor.reached(request);
+        let mut succeeded = true;
+        while let Some(compare) = txn.compare.get(*index).filter(|_| succeeded) {
             if *budget == 0 {
                 return Ok(());
             }
-            match compare.step(view, draft, looked, budget)? {
+            match compare.step(view, pending, progress, budget)? {
                 Some(result) => {
-                    holds = result;
-                    *place += 1;
-                    *looked = Looked::default();
+                    succeeded = result;
+                    *index += 1;
+                    *progress = CompareProgress::default();
                 }
                 None => return Ok(()),
             }
         }
-        self.branches.push(holds);
-        self.walk.enter(holds);
+        self.branches.push(succeeded);
+        self.cursor.enter(succeeded);
         self.stage = Stage::Seeking;
         Ok(())
     }
@@ -188,10 +188,10 @@ impl TxnRun {
     fn seek(&mut self, budget: &mut usize) {
         while *budget > 0 {
             *budget -= 1;
-            match self.walk.next(&self.request) {
-                Visit::Op(_) | Visit::InnerEnd => {}
-                Visit::Inner => {
-                    self.stage = Stage::Comparing { place: 0, looked: Looked::default() };
+            match self.cursor.next(&self.request) {
+                Visit::Op(_) | Visit::NestedEnd => {}
+                Visit::Nested => {
+                    self.stage = Stage::Comparing { index: 0, progress: CompareProgress::default() };
                     return;
                 }
                 Visit::End => {
@@ -204,14 +204,14 @@ impl TxnRun {
     }
 
     /// Checks the operations on the path. At the end of the path, starts the run pass.
-    fn check(&mut self, view: &impl View, draft: &PendingWrites, budget: &mut usize) -> Result<(), Rejected> {
+    fn check(&mut self, view: &impl View, pending: &PendingWrites, budget: &mut usize) -> Result<(), Rejected> {
         while *budget > 0 {
             *budget -= 1;
-            match self.walk.next(&self.request) {
-                Visit::Op(Op::Range(range)) => check_range(draft, range)?,
-                Visit::Op(Op::Put(put)) => put::check(view, draft, put)?,
-                Visit::Op(_) | Visit::InnerEnd => {}
-                Visit::Inner => self.walk.enter(self.branches[self.walk.entered]),
+            match self.cursor.next(&self.request) {
+                Visit::Op(Op::Range(range)) => check_range(pending, range)?,
+                Visit::Op(Op::Put(put)) => put::check(view, pending, put)?,
+                Visit::Op(_) | Visit::NestedEnd => {}
+                Visit::Nested => self.cursor.enter(self.branches[self.cursor.entered]),
                 Visit::End => {
                     self.stage = Stage::Running;
                     self.rewind();
@@ -227,37 +227,37 @@ impl TxnRun {
     fn run<V: View>(
         &mut self,
         view: &V,
-        draft: &mut PendingWrites,
+        pending: &mut PendingWrites,
         budget: &mut usize,
     ) -> Result<Result<Option<TxnReply>, Rejected>, V::Fault> {
         while *budget > 0 {
             *budget -= 1;
-            match self.walk.next(&self.request) {
+            match self.cursor.next(&self.request) {
                 Visit::Op(Op::Range(range)) => {
-                    let read = RangeAt { request: range.clone(), point: draft.now() };
-                    self.answer(OpReply::Range(read.into()));
+                    let read = RangeAt { request: range.clone(), point: pending.now() };
+                    self.push_response(OpReply::Range(read.into()));
                 }
-                Visit::Op(Op::Put(put)) => match put::run(view, draft, put)? {
-                    Ok(reply) => self.answer(OpReply::Put(reply)),
+                Visit::Op(Op::Put(put)) => match put::run(view, pending, put)? {
+                    Ok(reply) => self.push_response(OpReply::Put(reply)),
                     Err(rejected) => return Ok(Err(rejected)),
                 },
                 Visit::Op(Op::DeleteRange(delete)) => {
                     self.stage = Stage::Deleting(DeleteRun::new(delete));
                     return Ok(Ok(None));
                 }
-                Visit::Op(Op::Empty) => self.answer(OpReply::Empty),
-                Visit::Op(Op::Txn(_)) | Visit::Inner => {
-                    self.walk.enter(self.branches[self.walk.entered]);
+                Visit::Op(Op::Empty) => self.push_response(OpReply::Empty),
+                Visit::Op(Op::Txn(_)) | Visit::Nested => {
+                    self.cursor.enter(self.branches[self.cursor.entered]);
                     self.begin_reply();
                 }
-                Visit::InnerEnd => {
+                Visit::NestedEnd => {
                     let reply = self.replies.pop().expect("one reply for each transaction entered");
-                    self.answer(OpReply::Txn(reply));
+                    self.push_response(OpReply::Txn(reply));
                 }
                 Visit::End => {
                     let mut reply = self.replies.pop().expect("the outermost transaction's reply");
                     assert!(self.replies.is_empty(), "inner transactions have ended");
-                    reply.revision = draft.revision();
+                    reply.revision = pending.revision();
                     return Ok(Ok(Some(reply)));
                 }
             }
@@ -267,27 +267,27 @@ impl TxnRun {
 
     /// Restarts the traversal along the chosen path.
     fn rewind(&mut self) {
-        self.walk.frames.clear();
-        self.walk.entered = 0;
-        self.walk.enter(self.branches[0]);
+        self.cursor.frames.clear();
+        self.cursor.entered = 0;
+        self.cursor.enter(self.branches[0]);
     }
 
     fn begin_reply(&mut self) {
-        let frame = self.walk.frames.last().expect("just entered");
-        let ops = self.walk.innermost(&self.request).branch(frame.succeeded);
+        let frame = self.cursor.frames.last().expect("just entered");
+        let ops = self.cursor.innermost(&self.request).branch(frame.succeeded);
         let responses = Vec::with_capacity(ops.len());
         self.replies.push(TxnReply { revision: 0, succeeded: frame.succeeded, responses });
     }
 
-    fn answer(&mut self, reply: OpReply) {
-        self.replies.last_mut().expect("the outermost reply is there").responses.push(reply);
+    fn push_response(&mut self, reply: OpReply) {
+        self.replies.last_mut().expect("the outermost reply exists").responses.push(reply);
     }
 }
 
 /// Checks the revision of a range inside a transaction. Unlike in a standalone range, only zero means the current
 /// revision.
-const fn check_range(draft: &PendingWrites, request: &RangeRequest) -> Result<(), Rejected> {
-    let base = draft.base();
+const fn check_range(pending: &PendingWrites, request: &RangeRequest) -> Result<(), Rejected> {
+    let base = pending.base();
     if request.revision == 0 {
         return Ok(());
     }
@@ -302,19 +302,19 @@ impl Compare {
     fn step<V: View>(
         &self,
         view: &V,
-        draft: &PendingWrites,
-        looked: &mut Looked,
+        pending: &PendingWrites,
+        progress: &mut CompareProgress,
         budget: &mut usize,
     ) -> Result<Option<bool>, V::Fault> {
-        let (span, at) = (KeyRange::parse(&self.key, &self.range_end), draft.base().at);
-        if span.end == KeyRangeEnd::One {
+        let (range, at) = (KeyRange::parse(&self.key, &self.range_end), pending.base().at);
+        if range.end == KeyRangeEnd::One {
             *budget = budget.saturating_sub(1);
             return match view.key_at(&self.key, at) {
-                Some(facts) => self.holds_for(view, &KeyAt { key: self.key.clone(), facts }).map(Some),
-                None => Ok(Some(self.holds_for_none())),
+                Some(metadata) => self.holds_for(view, &KeyAt { key: self.key.clone(), metadata }).map(Some),
+                None => Ok(Some(self.holds_for_missing_key())),
             };
         }
-        let scan = Scan { span: &span, at, after: looked.after.as_deref(), keys_max: *budget, visits_max: *budget };
+        let scan = Scan { range: &range, at, after: progress.after.as_deref(), keys_max: *budget, visits_max: *budget };
         let chunk = view.keys(&scan);
         *budget = budget.saturating_sub(chunk.visited.max(1));
         for key in &chunk.keys {
@@ -322,28 +322,28 @@ impl Compare {
                 return Ok(Some(false));
             }
         }
-        looked.keys += chunk.keys.len();
-        looked.after = chunk.resume;
+        progress.keys += chunk.keys.len();
+        progress.after = chunk.resume;
         // An empty range compares like a missing key.
-        let is_done = looked.after.is_none();
-        Ok(if is_done { Some(0 < looked.keys || self.holds_for_none()) } else { None })
+        let is_done = progress.after.is_none();
+        Ok(if is_done { Some(0 < progress.keys || self.holds_for_missing_key()) } else { None })
     }
 
-    fn holds_for_none(&self) -> bool {
+    fn holds_for_missing_key(&self) -> bool {
         self.target != CompareTarget::Value && self.relation_holds(0.cmp(&self.operand_number()))
     }
 
     fn holds_for<V: View>(&self, view: &V, key: &KeyAt) -> Result<bool, V::Fault> {
-        let facts = &key.facts;
+        let metadata = &key.metadata;
         let number = match self.target {
-            CompareTarget::Version => facts.version,
-            CompareTarget::Create => facts.created,
-            CompareTarget::Mod => facts.modified.main,
-            CompareTarget::Lease => view.row(facts.modified)?.lease.0,
+            CompareTarget::Version => metadata.version,
+            CompareTarget::Create => metadata.created,
+            CompareTarget::Mod => metadata.modified.main,
+            CompareTarget::Lease => view.row(metadata.modified)?.lease.0,
             CompareTarget::Value => {
-                let row = view.row(facts.modified)?;
-                let given: &[u8] = if let CompareOperand::Value(value) = &self.operand { value } else { &[] };
-                return Ok(self.relation_holds(row.value.as_ref().cmp(given)));
+                let row = view.row(metadata.modified)?;
+                let operand: &[u8] = if let CompareOperand::Value(value) = &self.operand { value } else { &[] };
+                return Ok(self.relation_holds(row.value.as_ref().cmp(operand)));
             }
             // Nothing is compared, so the two sides are equal.
             CompareTarget::Unknown(_) => self.operand_number(),

@@ -96,7 +96,7 @@ fn txn_requests(request: &TxnRequest, ops_max: usize) -> Result<(), Rejected> {
 
 /// The keys that a list of operations would write, including nested ones.
 #[derive(Default)]
-struct Touched<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Intervals,
 }
@@ -107,38 +107,38 @@ struct Touched<'a> {
 /// transaction. It also conflicts with a delete at its own level or in an earlier nested transaction. Deletes never
 /// conflict with each other, or with puts of earlier nested transactions. An open-ended (from-key) delete is treated as
 /// an inverted interval, so it conflicts with nothing.
-fn txn_keys(ops: &[Op]) -> Result<Touched<'_>, Rejected> {
-    let mut touched = Touched::default();
+fn txn_keys(ops: &[Op]) -> Result<WriteSet<'_>, Rejected> {
+    let mut write_set = WriteSet::default();
     for op in ops {
         if let Op::DeleteRange(delete) = op {
-            touched.deletes.insert_request(delete);
+            write_set.deletes.insert_request(delete);
         }
     }
     for op in ops {
         let Op::Txn(inner) = op else { continue };
-        let (then, otherwise) = (txn_keys(&inner.success)?, txn_keys(&inner.failure)?);
-        for key in &then.puts {
-            if touched.deletes.contains(key) || !touched.puts.insert(key) {
+        let (success, failure) = (txn_keys(&inner.success)?, txn_keys(&inner.failure)?);
+        for key in &success.puts {
+            if write_set.deletes.contains(key) || !write_set.puts.insert(key) {
                 return Err(Rejected::DuplicateKey);
             }
         }
-        for key in &otherwise.puts {
-            let is_new = touched.puts.insert(key);
-            if touched.deletes.contains(key) || !(is_new || then.puts.contains(key)) {
+        for key in &failure.puts {
+            let is_new = write_set.puts.insert(key);
+            if write_set.deletes.contains(key) || !(is_new || success.puts.contains(key)) {
                 return Err(Rejected::DuplicateKey);
             }
         }
-        touched.deletes.union(then.deletes);
-        touched.deletes.union(otherwise.deletes);
+        write_set.deletes.union(success.deletes);
+        write_set.deletes.union(failure.deletes);
     }
     for op in ops {
         if let Op::Put(put) = op
-            && (touched.deletes.contains(&put.key) || !touched.puts.insert(&put.key))
+            && (write_set.deletes.contains(&put.key) || !write_set.puts.insert(&put.key))
         {
             return Err(Rejected::DuplicateKey);
         }
     }
-    Ok(touched)
+    Ok(write_set)
 }
 
 /// The keys covered by deletes, as disjoint half-open intervals that map start to end.
@@ -164,11 +164,13 @@ impl Intervals {
             return;
         }
         let (mut first, mut end) = (first, end);
-        let met = |map: &BTreeMap<Bytes, Bytes>, end: &Bytes| {
+        let last_starting_by = |map: &BTreeMap<Bytes, Bytes>, end: &Bytes| {
             let upto = (Bound::Unbounded, Bound::Included(end.as_ref()));
             map.range::<[u8], _>(upto).next_back().map(|(first, end)| (first.clone(), end.clone()))
         };
-        while let Some((other_first, other_end)) = met(&self.0, &end).filter(|(_, other_end)| first <= *other_end) {
+        while let Some((other_first, other_end)) =
+            last_starting_by(&self.0, &end).filter(|(_, other_end)| first <= *other_end)
+        {
             self.0.remove(&other_first);
             first = first.min(other_first);
             end = end.max(other_end);

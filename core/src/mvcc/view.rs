@@ -29,7 +29,7 @@ pub trait View {
 
     /// The revision of the latest compaction that has started to remove rows, or -1 if there is none. Never above
     /// [`View::compacted`]. A read before the end of this revision may already miss rows.
-    fn swept(&self) -> i64;
+    fn physically_compacted(&self) -> i64;
 
     /// The metadata of `key` if it is live at revision `at` (inclusive).
     fn key_at(&self, key: &[u8], at: Revision) -> Option<KeyMetadata>;
@@ -76,14 +76,14 @@ pub struct KeyMetadata {
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct KeyAt {
     pub key: Bytes,
-    pub facts: KeyMetadata,
+    pub metadata: KeyMetadata,
 }
 
 /// One bounded step of an index scan.
 #[derive(Clone, Copy, Debug)]
 pub struct Scan<'a> {
     /// The range of the whole scan.
-    pub span: &'a KeyRange,
+    pub range: &'a KeyRange,
     /// The revision at which keys must be live (inclusive).
     pub at: Revision,
     /// Where the previous step ended. Only keys after it are visited.

@@ -13,7 +13,7 @@ use super::message::Message;
 use crate::ids::{Index, MemberId};
 
 /// The last message to a member: its position among the effects, and the entry bytes that it carries so far.
-struct Newest {
+struct LastMessage {
     to: MemberId,
     at: usize,
     bytes: u64,
@@ -24,32 +24,32 @@ pub fn coalesce(effects: &mut Effects, bytes_max: u64) {
     if effects.iter().filter(|effect| matches!(effect, Effect::Send { .. })).count() < 2 {
         return;
     }
-    let mut newest: Vec<Newest> = Vec::new();
-    let mut gathered = Effects::with_capacity(effects.len());
+    let mut last_messages: Vec<LastMessage> = Vec::new();
+    let mut merged = Effects::with_capacity(effects.len());
     for effect in effects.drain(..) {
         let Effect::Send { to, message } = effect else {
-            gathered.push(effect);
+            merged.push(effect);
             continue;
         };
-        let (bytes, at) = (size(&message), gathered.len());
-        let Some(last) = newest.iter_mut().find(|newest| newest.to == to) else {
-            newest.push(Newest { to, at, bytes });
-            gathered.push(Effect::Send { to, message });
+        let (bytes, at) = (size(&message), merged.len());
+        let Some(last) = last_messages.iter_mut().find(|entry| entry.to == to) else {
+            last_messages.push(LastMessage { to, at, bytes });
+            merged.push(Effect::Send { to, message });
             continue;
         };
-        let Effect::Send { message: earlier, .. } = &mut gathered[last.at] else {
-            unreachable!("a message stood there")
+        let Effect::Send { message: earlier, .. } = &mut merged[last.at] else {
+            unreachable!("the recorded position holds a message")
         };
         let fits = last.bytes + bytes <= bytes_max;
-        match if fits { join(earlier, message) } else { Err(message) } {
+        match if fits { try_merge(earlier, message) } else { Err(message) } {
             Ok(()) => last.bytes += bytes,
             Err(message) => {
                 (last.at, last.bytes) = (at, bytes);
-                gathered.push(Effect::Send { to, message });
+                merged.push(Effect::Send { to, message });
             }
         }
     }
-    *effects = gathered;
+    *effects = merged;
 }
 
 /// The entry bytes in a message.
@@ -62,12 +62,12 @@ fn size(message: &Message) -> u64 {
 }
 
 /// Merges `later` into `earlier`, or returns it if they cannot be merged.
-fn join(earlier: &mut Message, later: Message) -> Result<(), Message> {
+fn try_merge(earlier: &mut Message, later: Message) -> Result<(), Message> {
     match (&mut *earlier, later) {
         (
             Message::Append { term, previous, entries, commit },
-            Message::Append { term: later_term, previous: follows, entries: more, commit: later_commit },
-        ) if *term == later_term && entries.last().map_or(*previous, Entry::mark) == follows => {
+            Message::Append { term: later_term, previous: later_previous, entries: more, commit: later_commit },
+        ) if *term == later_term && entries.last().map_or(*previous, Entry::mark) == later_previous => {
             entries.extend(more);
             *commit = later_commit;
             Ok(())
@@ -98,8 +98,8 @@ mod tests {
     use crate::ids::{Term, Ticket};
     use crate::raft::{Refusal, Sync, Write};
 
-    const HERE: MemberId = MemberId(2);
-    const THERE: MemberId = MemberId(3);
+    const PEER_A: MemberId = MemberId(2);
+    const PEER_B: MemberId = MemberId(3);
 
     fn append(previous: u64, entries: u64, commit: u64) -> Message {
         let entry = |i| Entry {
@@ -128,7 +128,7 @@ mod tests {
         Message::Propose { proposals: payloads.iter().map(proposal).collect() }
     }
 
-    fn gathered(messages: Vec<(MemberId, Message)>) -> Vec<(MemberId, Message)> {
+    fn coalesced(messages: Vec<(MemberId, Message)>) -> Vec<(MemberId, Message)> {
         let mut effects = messages.into_iter().map(|(to, message)| Effect::Send { to, message }).collect();
         coalesce(&mut effects, 1 << 20);
         let sent = |effect| match effect {
@@ -139,19 +139,19 @@ mod tests {
     }
 
     #[test]
-    fn appends_in_a_row_travel_as_one_with_the_newest_commit() {
-        let said = vec![
-            (HERE, append(4, 1, 3)),
-            (THERE, append(4, 1, 3)),
-            (HERE, append(5, 2, 3)),
-            (HERE, append(7, 0, 5)),
-            (THERE, append(5, 2, 3)),
+    fn contiguous_appends_merge_with_latest_commit() {
+        let messages = vec![
+            (PEER_A, append(4, 1, 3)),
+            (PEER_B, append(4, 1, 3)),
+            (PEER_A, append(5, 2, 3)),
+            (PEER_A, append(7, 0, 5)),
+            (PEER_B, append(5, 2, 3)),
         ];
-        assert_eq!(gathered(said), [(HERE, append(4, 3, 5)), (THERE, append(4, 3, 3))]);
+        assert_eq!(coalesced(messages), [(PEER_A, append(4, 3, 5)), (PEER_B, append(4, 3, 3))]);
     }
 
     #[test]
-    fn appends_with_a_gap_an_overlap_or_another_term_stay_apart() {
+    fn appends_with_gap_overlap_or_other_term_are_not_merged() {
         let other_term = |message| match message {
             Message::Append { previous, entries, commit, .. } => {
                 Message::Append { term: Term(3), previous, entries, commit }
@@ -159,50 +159,51 @@ mod tests {
             other => other,
         };
         for later in [append(6, 1, 3), append(4, 2, 3), other_term(append(5, 1, 3))] {
-            let said = vec![(HERE, append(4, 1, 3)), (HERE, later)];
-            assert_eq!(gathered(said.clone()), said);
+            let messages = vec![(PEER_A, append(4, 1, 3)), (PEER_A, later)];
+            assert_eq!(coalesced(messages.clone()), messages);
         }
     }
 
     #[test]
-    fn nothing_else_is_overtaken() {
-        let beat = Message::Heartbeat { term: Term(2), commit: Index(3), context: Bytes::new() };
-        let said = vec![(HERE, append(4, 1, 3)), (HERE, beat), (HERE, append(5, 1, 3)), (HERE, append(6, 1, 3))];
-        let [first, second, ..] = said.clone().try_into().map(|said: [_; 4]| said).expect("four");
-        assert_eq!(gathered(said), [first, second, (HERE, append(5, 2, 3))]);
+    fn merging_does_not_overtake_other_messages() {
+        let heartbeat = Message::Heartbeat { term: Term(2), commit: Index(3), context: Bytes::new() };
+        let messages =
+            vec![(PEER_A, append(4, 1, 3)), (PEER_A, heartbeat), (PEER_A, append(5, 1, 3)), (PEER_A, append(6, 1, 3))];
+        let [first, second, ..] = messages.clone().try_into().map(|messages: [_; 4]| messages).expect("four");
+        assert_eq!(coalesced(messages), [first, second, (PEER_A, append(5, 2, 3))]);
     }
 
     #[test]
-    fn acknowledgements_end_in_their_newest_unless_they_only_tell_a_term() {
-        let said = vec![(HERE, accepted(3)), (HERE, accepted(5)), (HERE, accepted(5))];
-        assert_eq!(gathered(said), [(HERE, accepted(5))]);
-        for said in [[accepted(0), accepted(5)], [accepted(5), accepted(3)]] {
-            let said: Vec<_> = said.map(|message| (HERE, message)).into();
-            assert_eq!(gathered(said.clone()), said);
+    fn acknowledgements_merge_to_latest_unless_term_only() {
+        let messages = vec![(PEER_A, accepted(3)), (PEER_A, accepted(5)), (PEER_A, accepted(5))];
+        assert_eq!(coalesced(messages), [(PEER_A, accepted(5))]);
+        for messages in [[accepted(0), accepted(5)], [accepted(5), accepted(3)]] {
+            let messages: Vec<_> = messages.map(|message| (PEER_A, message)).into();
+            assert_eq!(coalesced(messages.clone()), messages);
         }
     }
 
     #[test]
-    fn proposals_go_together_in_their_order() {
-        let said = vec![(HERE, propose(&["a"])), (HERE, propose(&["b", "c"])), (HERE, propose(&["a"]))];
-        assert_eq!(gathered(said), [(HERE, propose(&["a", "b", "c", "a"]))]);
+    fn proposals_merge_in_order() {
+        let messages = vec![(PEER_A, propose(&["a"])), (PEER_A, propose(&["b", "c"])), (PEER_A, propose(&["a"]))];
+        assert_eq!(coalesced(messages), [(PEER_A, propose(&["a", "b", "c", "a"]))]);
     }
 
     #[test]
-    fn a_message_grows_up_to_its_bound() {
-        let each = size(&append(0, 1, 0));
-        let mut effects: Effects = (0..5).map(|i| Effect::Send { to: HERE, message: append(i, 1, 0) }).collect();
-        coalesce(&mut effects, each * 2);
+    fn merged_message_respects_size_limit() {
+        let entry_size = size(&append(0, 1, 0));
+        let mut effects: Effects = (0..5).map(|i| Effect::Send { to: PEER_A, message: append(i, 1, 0) }).collect();
+        coalesce(&mut effects, entry_size * 2);
         let expected = [append(0, 2, 0), append(2, 2, 0), append(4, 1, 0)];
-        assert_eq!(effects, expected.map(|message| Effect::Send { to: HERE, message }));
+        assert_eq!(effects, expected.map(|message| Effect::Send { to: PEER_A, message }));
     }
 
     #[test]
-    fn what_is_not_a_message_keeps_its_place() {
+    fn other_effects_keep_their_order() {
         let write =
             || Effect::Append(Write { snapshot: None, entries: vec![], hard_state: None, sync: Sync::NotNeeded });
         let refused = || Effect::Refused { ticket: Ticket(1), why: Refusal::NoLeader };
-        let send = |message| Effect::Send { to: HERE, message };
+        let send = |message| Effect::Send { to: PEER_A, message };
         let mut effects = vec![write(), send(append(0, 1, 0)), refused(), send(append(1, 1, 0)), write()];
         coalesce(&mut effects, 1 << 20);
         assert_eq!(effects, [write(), send(append(0, 2, 0)), refused(), write()]);

@@ -30,31 +30,31 @@ impl Raft {
     pub(super) fn advance_commit(&mut self, effects: &mut Effects) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let own = if mutated!(self.config, OwnMatchAtAppend) { self.log.last().index } else { self.durable.last() };
-        let copy = |voter| match leader.members.get(&voter) {
+        let match_index = |voter| match leader.members.get(&voter) {
             Some(progress) => progress.matched,
             None => own,
         };
-        let copied = if mutated!(self.config, LearnerCounts) {
-            quorum::reached(&self.configuration.members().collect(), copy)
+        let quorum_index = if mutated!(self.config, LearnerCounts) {
+            quorum::reached(&self.configuration.members().collect(), match_index)
         } else {
-            quorum::reached(&self.configuration.voters, copy)
+            quorum::reached(&self.configuration.voters, match_index)
         };
-        let copied = if mutated!(self.config, CommitByAll) {
-            self.configuration.voters.iter().copied().map(copy).min().unwrap_or_default()
+        let quorum_index = if mutated!(self.config, CommitByAll) {
+            self.configuration.voters.iter().copied().map(match_index).min().unwrap_or_default()
         } else {
-            copied
+            quorum_index
         };
         let commit = self.hard_state.commit;
-        if copied <= commit {
+        if quorum_index <= commit {
             return false;
         }
-        if self.log.term_at(copied) != Some(self.hard_state.term) && !mutated!(self.config, CommitOlderTerm) {
+        if self.log.term_at(quorum_index) != Some(self.hard_state.term) && !mutated!(self.config, CommitOlderTerm) {
             return false;
         }
-        let bytes = self.log.bytes(commit, copied);
+        let bytes = self.log.bytes(commit, quorum_index);
         leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(bytes);
-        self.raise_commit(copied);
-        self.start_round(effects);
+        self.raise_commit(quorum_index);
+        self.start_read_round(effects);
         if !mutated!(self.config, CommitNotBroadcast) {
             self.broadcast_append(SendWhen::NewCommit, effects);
         }
@@ -77,7 +77,7 @@ impl Raft {
     pub(super) fn on_applied(&mut self, upto: Index, effects: &mut Effects) {
         assert!(self.applied <= upto);
         assert!(upto <= self.applying);
-        assert!(self.applying < self.log.base().index || self.log.base().index <= upto, "a snapshot has no parts");
+        assert!(self.applying < self.log.base().index || self.log.base().index <= upto, "a snapshot is applied whole");
         self.applied = upto;
         self.resume_campaign(effects);
     }
@@ -91,10 +91,10 @@ impl Raft {
     }
 
     /// Hands the next batch to the state machine if it is idle.
-    pub(super) fn hand_over(&mut self, effects: &mut Effects) {
+    pub(super) fn dispatch_apply(&mut self, effects: &mut Effects) {
         let durable = if mutated!(self.config, OwnMatchAtAppend) { self.log.last().index } else { self.durable.last() };
         let ready = self.hard_state.commit.min(durable);
-        if self.applied < self.applying || self.hand_over_snapshot(effects) || ready <= self.applying {
+        if self.applied < self.applying || self.dispatch_install(effects) || ready <= self.applying {
             return;
         }
         if self.applying < self.log.resident_base().index {

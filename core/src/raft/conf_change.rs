@@ -36,17 +36,17 @@ impl Raft {
         if !change.is_some_and(|change| self.configuration.take(change)) {
             return;
         }
-        let campaigns = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));
-        assert!(!campaigns || mutated!(self.config, CampaignBeforeChange), "a candidate has applied all changes");
+        let is_campaigning = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));
+        assert!(!is_campaigning || mutated!(self.config, CampaignBeforeChange), "a candidate has applied all changes");
         if !matches!(self.role, Role::Leader(_)) {
             return self.on_leader_removed(change, effects);
         }
-        if !self.votes() {
+        if !self.is_voter() {
             // It could keep leading until it is stopped, as etcd does, but the followers' election timeouts would only
             // start then.
-            return self.leave(effects);
+            return self.on_self_removed(effects);
         }
-        self.lead_members(effects);
+        self.sync_progress(effects);
     }
 
     /// A removed leader gets half of the minimum election timeout to transfer leadership, even if it keeps sending
@@ -56,25 +56,25 @@ impl Raft {
             && follower.leader.is_some_and(|leader| change == Some(Change::Remove(leader)))
         {
             (follower.leader_leaves, follower.lease) = (true, LeaderLease::Over);
-            let Ticks(longest) = self.config.election.min;
-            effects.push(Effect::Arm { timer: Timer::Election, within: Delay::between(longest / 2, longest) });
+            let Ticks(min_timeout) = self.config.election.min;
+            effects.push(Effect::Arm { timer: Timer::Election, within: Delay::between(min_timeout / 2, min_timeout) });
         }
     }
 
     /// Syncs the leader's progress map with the configuration. A smaller quorum may commit more entries or confirm more
     /// reads.
-    pub(super) fn lead_members(&mut self, effects: &mut Effects) {
+    pub(super) fn sync_progress(&mut self, effects: &mut Effects) {
         let last = self.log.last().index;
-        let others: Vec<MemberId> = self.others().collect();
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader has members") };
-        let alone = leader.members.is_empty();
+        let others: Vec<MemberId> = self.peers().collect();
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader tracks progress") };
+        let was_alone = leader.members.is_empty();
         leader.members.retain(|member, _| others.contains(member));
         // Abort the transfer if the transferee is no longer a voter.
         leader.transfer = leader.transfer.filter(|transfer| self.configuration.voters.contains(&transfer.to));
         for member in others {
             leader.members.entry(member).or_insert_with(|| Progress::joined(last));
         }
-        if alone && !leader.members.is_empty() {
+        if was_alone && !leader.members.is_empty() {
             self.arm_leader(effects);
         }
         if !self.advance_commit(effects) {
@@ -84,19 +84,19 @@ impl Raft {
     }
 
     /// The reason why this member must not campaign now, if any.
-    pub(super) fn ignore_campaign(&self) -> Option<Ignored> {
-        if !self.votes() {
+    pub(super) fn campaign_blocker(&self) -> Option<Ignored> {
+        if !self.is_voter() {
             return Some(Ignored::NotVoter);
         }
         if self.is_installing() {
             return Some(Ignored::Installing);
         }
-        let pends = self.log.has_change(self.applied, self.hard_state.commit);
-        (pends && !mutated!(self.config, CampaignBeforeChange)).then_some(Ignored::ChangePending)
+        let is_pending = self.log.has_change(self.applied, self.hard_state.commit);
+        (is_pending && !mutated!(self.config, CampaignBeforeChange)).then_some(Ignored::ChangePending)
     }
 
     /// Defers a campaign until the pending membership changes are applied.
-    pub(super) const fn put_off_campaign(&mut self, cause: Cause) {
+    pub(super) const fn defer_campaign(&mut self, cause: Cause) {
         if let Role::Follower(follower) = &mut self.role {
             follower.due = Some(cause);
         }
@@ -106,9 +106,9 @@ impl Raft {
     pub(super) fn resume_campaign(&mut self, effects: &mut Effects) {
         if let Role::Follower(follower) = &mut self.role
             && let Some(cause) = follower.due
-            && self.ignore_campaign().is_none()
+            && self.campaign_blocker().is_none()
         {
-            self.stand(cause, effects);
+            self.start_election(cause, effects);
         }
     }
 }

@@ -74,7 +74,7 @@ impl Configuration {
     }
 
     /// Whether the member count is within the limit, no member has two roles, and no ID is zero.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_valid(&self) -> bool {
         let count = self.voters.len() + self.learners.len();
         count <= MEMBERS_MAX && !self.contains(MemberId(0)) && self.voters.is_disjoint(&self.learners)
     }

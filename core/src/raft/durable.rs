@@ -19,19 +19,19 @@ use crate::ids::{Index, MemberId, Term};
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct DurableState {
     /// The durable term and vote.
-    ballot: TermAndVote,
+    term_and_vote: TermAndVote,
     /// The last durable entry of the current log.
     last: Index,
     /// The last entry of the current log that was submitted for writing.
-    handed: Index,
+    issued_index: Index,
     /// The last hard state that was submitted for writing.
-    issued: HardState,
+    issued_hard_state: HardState,
     /// In-flight writes, oldest first.
-    writing: VecDeque<Writing>,
+    in_flight: VecDeque<InFlightWrite>,
     /// The snapshot that replaced the log in this step.
     snapshot: Option<Snapshot>,
     /// The messages deferred in this step.
-    promised: Vec<DeferredMessage>,
+    deferred: Vec<DeferredMessage>,
 }
 
 /// A term and the vote cast in it.
@@ -42,11 +42,11 @@ pub struct TermAndVote {
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
-struct Writing {
-    ballot: TermAndVote,
+struct InFlightWrite {
+    term_and_vote: TermAndVote,
     last: Index,
     sync: Sync,
-    held: Vec<DeferredMessage>,
+    deferred: Vec<DeferredMessage>,
 }
 
 /// A message that may be sent only after preceding writes are durable.
@@ -59,15 +59,15 @@ pub struct DeferredMessage {
 impl DurableState {
     /// Starts from the hard state and last index found on disk.
     #[must_use]
-    pub const fn new(found: HardState, last: Index) -> Self {
+    pub const fn new(hard_state: HardState, last: Index) -> Self {
         Self {
-            ballot: TermAndVote { term: found.term, vote: found.vote },
+            term_and_vote: TermAndVote { term: hard_state.term, vote: hard_state.vote },
             last,
-            handed: last,
-            issued: found,
-            writing: VecDeque::new(),
+            issued_index: last,
+            issued_hard_state: hard_state,
+            in_flight: VecDeque::new(),
             snapshot: None,
-            promised: Vec::new(),
+            deferred: Vec::new(),
         }
     }
 
@@ -80,32 +80,32 @@ impl DurableState {
     /// The durable term and vote.
     #[must_use]
     pub const fn ballot(&self) -> TermAndVote {
-        self.ballot
+        self.term_and_vote
     }
 
     /// The number of in-flight writes.
     #[must_use]
     pub fn writing(&self) -> usize {
-        self.writing.len()
+        self.in_flight.len()
     }
 
     /// Whether a write that needs a sync is in flight.
     #[must_use]
     pub fn waits(&self) -> bool {
-        self.writing.iter().any(|writing| writing.sync == Sync::Required)
+        self.in_flight.iter().any(|write| write.sync == Sync::Required)
     }
 
     /// Defers a message until all preceding writes, including this step's, are durable.
     pub fn promise(&mut self, to: MemberId, message: Message) {
-        hold(&mut self.promised, DeferredMessage { to, message });
+        defer(&mut self.deferred, DeferredMessage { to, message });
     }
 
     /// The log was truncated after `keep`. No write, completed or in flight, makes more of the current log durable.
     pub fn on_truncated(&mut self, keep: Index) {
         self.last = self.last.min(keep);
-        self.handed = self.handed.min(keep);
-        for writing in &mut self.writing {
-            writing.last = writing.last.min(keep);
+        self.issued_index = self.issued_index.min(keep);
+        for write in &mut self.in_flight {
+            write.last = write.last.min(keep);
         }
     }
 
@@ -116,24 +116,24 @@ impl DurableState {
     pub fn on_replaced(&mut self, snapshot: Snapshot, committed: Index) {
         assert!(committed < snapshot.mark.index);
         self.on_truncated(committed);
-        for writing in &mut self.writing {
-            writing
-                .held
-                .retain(|held| !matches!(held.message, Message::AppendAccepted { index, .. } if committed < index));
+        for write in &mut self.in_flight {
+            write.deferred.retain(
+                |deferred| !matches!(deferred.message, Message::AppendAccepted { index, .. } if committed < index),
+            );
         }
-        self.handed = snapshot.mark.index;
+        self.issued_index = snapshot.mark.index;
         self.snapshot = Some(snapshot);
     }
 
     /// The oldest `writes` writes are durable. Releases the messages that waited for them.
     pub fn on_persisted(&mut self, writes: u32, effects: &mut Effects) {
         assert!(0 < writes);
-        assert!(writes as usize <= self.writing.len());
+        assert!(writes as usize <= self.in_flight.len());
         let mut released = Vec::new();
-        for writing in self.writing.drain(..writes as usize) {
-            self.ballot = writing.ballot;
-            self.last = writing.last;
-            writing.held.into_iter().for_each(|promise| hold(&mut released, promise));
+        for write in self.in_flight.drain(..writes as usize) {
+            self.term_and_vote = write.term_and_vote;
+            self.last = write.last;
+            write.deferred.into_iter().for_each(|message| defer(&mut released, message));
         }
         effects.extend(released.into_iter().map(DeferredMessage::into_effect));
     }
@@ -142,48 +142,53 @@ impl DurableState {
     /// last write that needs a sync.
     pub fn settle(&mut self, log: &Log, hard_state: HardState, effects: &mut Effects) {
         self.write(log, hard_state, effects);
-        if self.promised.is_empty() {
+        if self.deferred.is_empty() {
             return;
         }
-        match self.writing.iter_mut().rev().find(|writing| writing.sync == Sync::Required) {
-            Some(writing) => self.promised.drain(..).for_each(|promise| hold(&mut writing.held, promise)),
-            None => effects.extend(self.promised.drain(..).map(DeferredMessage::into_effect)),
+        match self.in_flight.iter_mut().rev().find(|write| write.sync == Sync::Required) {
+            Some(write) => self.deferred.drain(..).for_each(|message| defer(&mut write.deferred, message)),
+            None => effects.extend(self.deferred.drain(..).map(DeferredMessage::into_effect)),
         }
     }
 
     fn write(&mut self, log: &Log, hard_state: HardState, effects: &mut Effects) {
         let last = log.last().index;
-        let entries = log.slice(self.handed, last, usize::MAX, u64::MAX);
-        let ballot = TermAndVote { term: hard_state.term, vote: hard_state.vote };
-        let voted = ballot != TermAndVote { term: self.issued.term, vote: self.issued.vote };
+        let entries = log.slice(self.issued_index, last, usize::MAX, u64::MAX);
+        let term_and_vote = TermAndVote { term: hard_state.term, vote: hard_state.vote };
+        let term_or_vote_changed =
+            term_and_vote != TermAndVote { term: self.issued_hard_state.term, vote: self.issued_hard_state.vote };
         let snapshot = self.snapshot.take();
-        if entries.is_empty() && hard_state == self.issued {
+        if entries.is_empty() && hard_state == self.issued_hard_state {
             assert!(snapshot.is_none(), "a snapshot moves the commit index");
             return;
         }
-        let sync = if entries.is_empty() && !voted && snapshot.is_none() { Sync::NotNeeded } else { Sync::Required };
-        let changed = (hard_state != self.issued).then_some(hard_state);
-        self.handed = last;
-        self.issued = hard_state;
-        self.writing.push_back(Writing { ballot, last, sync, held: Vec::new() });
+        let sync = if entries.is_empty() && !term_or_vote_changed && snapshot.is_none() {
+            Sync::NotNeeded
+        } else {
+            Sync::Required
+        };
+        let changed = (hard_state != self.issued_hard_state).then_some(hard_state);
+        self.issued_index = last;
+        self.issued_hard_state = hard_state;
+        self.in_flight.push_back(InFlightWrite { term_and_vote, last, sync, deferred: Vec::new() });
         effects.push(Effect::Append(Write { snapshot, entries, hard_state: changed, sync }));
     }
 
     /// Asserts the invariants that hold between steps.
     pub(super) fn check(&self, log: &Log, hard_state: HardState) {
-        assert!(self.promised.is_empty());
+        assert!(self.deferred.is_empty());
         assert!(self.snapshot.is_none());
-        assert_eq!(self.handed, log.last().index);
-        assert_eq!(self.issued, hard_state);
-        assert!(self.last <= self.handed);
-        assert!(self.ballot.term <= hard_state.term);
+        assert_eq!(self.issued_index, log.last().index);
+        assert_eq!(self.issued_hard_state, hard_state);
+        assert!(self.last <= self.issued_index);
+        assert!(self.term_and_vote.term <= hard_state.term);
         if cfg!(verify) {
-            let mut before = self.ballot.term;
-            for writing in &self.writing {
-                assert!(before <= writing.ballot.term);
-                assert!(writing.last <= self.handed);
-                assert!(writing.held.is_empty() || writing.sync == Sync::Required);
-                before = writing.ballot.term;
+            let mut previous_term = self.term_and_vote.term;
+            for write in &self.in_flight {
+                assert!(previous_term <= write.term_and_vote.term);
+                assert!(write.last <= self.issued_index);
+                assert!(write.deferred.is_empty() || write.sync == Sync::Required);
+                previous_term = write.term_and_vote.term;
             }
         }
     }
@@ -210,22 +215,22 @@ impl DeferredMessage {
 }
 
 /// Defers a message unless another one covers it, so that repeated requests do not consume memory.
-fn hold(held: &mut Vec<DeferredMessage>, promise: DeferredMessage) {
-    if held.iter().any(|other| other.covers(&promise)) {
+fn defer(deferred: &mut Vec<DeferredMessage>, message: DeferredMessage) {
+    if deferred.iter().any(|other| other.covers(&message)) {
         return;
     }
-    match held.iter_mut().find(|other| promise.covers(other)) {
-        Some(other) => *other = promise,
-        None => held.push(promise),
+    match deferred.iter_mut().find(|other| message.covers(other)) {
+        Some(other) => *other = message,
+        None => deferred.push(message),
     }
 }
 
 /// Deprecated alias of [`DurableState`].
-#[deprecated = "is called `DurableState`"]
+#[deprecated = "renamed to `DurableState`"]
 pub type Durable = DurableState;
 /// Deprecated alias of [`TermAndVote`].
-#[deprecated = "is called `TermAndVote`"]
+#[deprecated = "renamed to `TermAndVote`"]
 pub type Ballot = TermAndVote;
 /// Deprecated alias of [`DeferredMessage`].
-#[deprecated = "is called `DeferredMessage`"]
+#[deprecated = "renamed to `DeferredMessage`"]
 pub type Promise = DeferredMessage;

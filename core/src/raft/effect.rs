@@ -21,10 +21,7 @@ pub enum Effect {
     /// Write to the WAL. Execute writes in order, and report completed ones by count with `Input::Persisted`.
     Append(Write),
     /// Send a message. Delivery is not guaranteed.
-    Send {
-        to: MemberId,
-        message: Message,
-    },
+    Send { to: MemberId, message: Message },
     /// Start or reset a timer.
     Arm {
         timer: Timer,
@@ -44,9 +41,7 @@ pub enum Effect {
     },
     /// Replace the store with the one received with this snapshot, then report `Input::Applied` for the snapshot's
     /// index. The snapshot's WAL record is durable, and no apply batch is in progress.
-    Install {
-        snapshot: Snapshot,
-    },
+    Install { snapshot: Snapshot },
     /// A read is linearizable once everything up to `index` is applied.
     ReadReady {
         /// Identifies the request.

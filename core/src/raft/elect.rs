@@ -23,27 +23,27 @@ impl Raft {
             // term would only add another write.
             return self.arm_election(effects);
         }
-        if let Some(why) = self.ignore_campaign() {
+        if let Some(reason) = self.campaign_blocker() {
             // Keep the election timer running: a pending change may make this member a voter.
             self.arm_election(effects);
-            self.put_off_campaign(Cause::Timeout);
-            return self.ignore(None, why, effects);
+            self.defer_campaign(Cause::Timeout);
+            return self.ignore(None, reason, effects);
         }
-        self.stand(Cause::Timeout, effects);
+        self.start_election(Cause::Timeout, effects);
     }
 
     /// Starts an election. A sole voter skips the pre-vote, because it cannot disrupt another member.
-    pub(super) fn stand(&mut self, cause: Cause, effects: &mut Effects) {
-        assert!(self.votes());
-        let asks_first = self.config.pre_vote && cause == Cause::Timeout && !self.is_sole_voter();
-        if asks_first { self.ask_first(effects) } else { self.campaign(cause, effects) }
+    pub(super) fn start_election(&mut self, cause: Cause, effects: &mut Effects) {
+        assert!(self.is_voter());
+        let needs_pre_vote = self.config.pre_vote && cause == Cause::Timeout && !self.is_sole_voter();
+        if needs_pre_vote { self.start_pre_vote(effects) } else { self.campaign(cause, effects) }
     }
 
-    fn ask_first(&mut self, effects: &mut Effects) {
+    fn start_pre_vote(&mut self, effects: &mut Effects) {
         self.become_pre_candidate(effects);
         let request = Message::PreVoteRequest { term: self.hard_state.term.next(), last: self.log.last() };
         effects.extend(self.other_voters().map(|to| Effect::Send { to, message: request.clone() }));
-        self.count(self.config.id, VoteReply::Granted, effects);
+        self.count_vote(self.config.id, VoteReply::Granted, effects);
     }
 
     fn campaign(&mut self, cause: Cause, effects: &mut Effects) {
@@ -56,10 +56,10 @@ impl Raft {
 
     /// Counts this member's own vote if it has become durable.
     pub(super) fn count_own_vote(&mut self, effects: &mut Effects) {
-        let ballot = self.durable.ballot();
-        let voted = ballot.term == self.hard_state.term && ballot.vote == Some(self.config.id);
+        let durable = self.durable.ballot();
+        let voted = durable.term == self.hard_state.term && durable.vote == Some(self.config.id);
         if voted && matches!(self.role, Role::Candidate(_)) {
-            self.count(self.config.id, VoteReply::Granted, effects);
+            self.count_vote(self.config.id, VoteReply::Granted, effects);
         }
     }
 
@@ -70,7 +70,7 @@ impl Raft {
             return effects.push(Effect::Send { to: from, message: Message::VoteRefused { term } });
         }
         self.hard_state.vote = Some(from);
-        self.renew_patience(effects);
+        self.reset_election_timer(effects);
         let message = Message::VoteGranted { term };
         if mutated!(self.config, VoteBeforeDurable) {
             return effects.push(Effect::Send { to: from, message });
@@ -81,8 +81,8 @@ impl Raft {
     /// Handles a pre-vote request for the current or a later term. The response is not binding.
     pub(super) fn on_pre_vote_request(&self, from: MemberId, term: Term, last: LogPosition, effects: &mut Effects) {
         assert!(self.hard_state.term <= term);
-        let free = self.hard_state.term < term || self.may_vote_for(from);
-        let message = if free && self.is_up_to_date(last) {
+        let can_vote = self.hard_state.term < term || self.may_vote_for(from);
+        let message = if can_vote && self.is_up_to_date(last) {
             Message::PreVoteGranted { term }
         } else {
             Message::PreVoteRefused { term: self.hard_state.term }
@@ -91,9 +91,9 @@ impl Raft {
     }
 
     /// Handles a vote response for the current term.
-    pub(super) fn on_vote_answer(&mut self, from: MemberId, answer: VoteReply, effects: &mut Effects) {
+    pub(super) fn on_vote_response(&mut self, from: MemberId, reply: VoteReply, effects: &mut Effects) {
         match self.role {
-            Role::Candidate(_) => self.count(from, answer, effects),
+            Role::Candidate(_) => self.count_vote(from, reply, effects),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Leader(_) => {
                 self.ignore(Some(from), Ignored::NotCandidate, effects);
             }
@@ -101,21 +101,21 @@ impl Raft {
     }
 
     /// Handles a pre-vote response. A grant carries the next term, and a refusal the current one.
-    pub(super) fn on_pre_vote_answer(&mut self, from: MemberId, term: Term, answer: VoteReply, effects: &mut Effects) {
-        let asked = answer == VoteReply::Refused || term == self.hard_state.term.next();
+    pub(super) fn on_pre_vote_response(&mut self, from: MemberId, term: Term, reply: VoteReply, effects: &mut Effects) {
+        let is_current = reply == VoteReply::Refused || term == self.hard_state.term.next();
         match self.role {
-            Role::PreCandidate(_) if asked => self.count(from, answer, effects),
+            Role::PreCandidate(_) if is_current => self.count_vote(from, reply, effects),
             Role::PreCandidate(_) | Role::Follower(_) | Role::Candidate(_) | Role::Leader(_) => {
                 self.ignore(Some(from), Ignored::NotCandidate, effects);
             }
         }
     }
 
-    fn count(&mut self, voter: MemberId, answer: VoteReply, effects: &mut Effects) {
+    fn count_vote(&mut self, voter: MemberId, reply: VoteReply, effects: &mut Effects) {
         let (Role::PreCandidate(votes) | Role::Candidate(votes)) = &mut self.role else {
             unreachable!("only a candidate counts votes")
         };
-        if !votes.note(voter, answer) {
+        if !votes.note(voter, reply) {
             // This member's own vote is rechecked after every write, so that duplicate is not reported.
             if voter != self.config.id {
                 self.ignore(Some(voter), Ignored::AnsweredBefore, effects);
@@ -158,7 +158,7 @@ impl Raft {
     pub(super) fn on_leader_alive_expired(&mut self, effects: &mut Effects) {
         match &mut self.role {
             Role::Follower(follower) if follower.lease == LeaderLease::Running => follower.lease = LeaderLease::Over,
-            Role::Leader(leader) if !leader.members.is_empty() => self.look_for_quorum(effects),
+            Role::Leader(leader) if !leader.members.is_empty() => self.check_quorum(effects),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => {
                 self.ignore(None, Ignored::IdleTimer, effects);
             }

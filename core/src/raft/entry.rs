@@ -181,11 +181,11 @@ pub(super) const INDEX_MAX: Index = Index(u64::MAX / 2);
 const ENTRY_OVERHEAD: u64 = 32;
 
 /// Deprecated alias of [`LogPosition`].
-#[deprecated = "is called `LogPosition`"]
+#[deprecated = "renamed to `LogPosition`"]
 pub type Mark = LogPosition;
 /// Deprecated alias of [`ContiguousEntries`].
-#[deprecated = "is called `ContiguousEntries`"]
+#[deprecated = "renamed to `ContiguousEntries`"]
 pub type Run = ContiguousEntries;
 /// Deprecated alias of [`NotContiguous`].
-#[deprecated = "is called `NotContiguous`"]
+#[deprecated = "renamed to `NotContiguous`"]
 pub type Broken = NotContiguous;

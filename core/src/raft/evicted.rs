@@ -95,19 +95,19 @@ impl EvictedEntries {
     }
 
     /// The newest entry whose term is at most `term`.
-    pub(super) fn newest_of(&self, term: Term) -> Option<Index> {
+    pub(super) fn last_index_up_to_term(&self, term: Term) -> Option<Index> {
         let older = self.term_ends.partition_point(|end| end.term <= term);
         Some(self.term_ends[older.checked_sub(1)?].index)
     }
 
     /// Checks entries that came from a file against the log's `base`, and returns the position of the last one.
     pub(super) fn validate(&self, base: LogPosition) -> Result<LogPosition, NotContiguous> {
-        self.term_ends.iter().try_fold(base, |before, &end| {
-            if end.index <= before.index || INDEX_MAX < end.index {
-                return Err(NotContiguous::Gap { after: before.index, found: end.index });
+        self.term_ends.iter().try_fold(base, |previous, &end| {
+            if end.index <= previous.index || INDEX_MAX < end.index {
+                return Err(NotContiguous::Gap { after: previous.index, found: end.index });
             }
-            if end.term < before.term || end.term == Term(0) {
-                return Err(NotContiguous::TermWentBack { at: before.index.next() });
+            if end.term < previous.term || end.term == Term(0) {
+                return Err(NotContiguous::TermWentBack { at: previous.index.next() });
             }
             Ok(end)
         })

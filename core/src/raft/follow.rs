@@ -24,8 +24,8 @@ impl Raft {
         commit: Index,
         effects: &mut Effects,
     ) {
-        let run = match ContiguousEntries::parse(previous, entries) {
-            Ok(run) if run.last().term <= self.hard_state.term => run,
+        let contiguous = match ContiguousEntries::parse(previous, entries) {
+            Ok(contiguous) if contiguous.last().term <= self.hard_state.term => contiguous,
             Ok(_) | Err(_) => return self.ignore(Some(from), Ignored::Malformed, effects),
         };
         if !self.follow(from, effects) {
@@ -35,13 +35,13 @@ impl Raft {
             // A stale append. Committed entries already match.
             return self.accept(from, self.hard_state.commit, effects);
         }
-        if self.log.term_at(previous.index) != Some(previous.term) && !self.takes_unmatched(previous) {
+        if self.log.term_at(previous.index) != Some(previous.term) && !self.skips_match_check(previous) {
             return self.reject(from, previous, effects);
         }
-        let agreed = run.last().index;
-        self.merge(run);
-        self.raise_commit(commit.min(agreed));
-        self.accept(from, agreed, effects);
+        let matched = contiguous.last().index;
+        self.merge(contiguous);
+        self.raise_commit(commit.min(matched));
+        self.accept(from, matched, effects);
     }
 
     /// Handles a heartbeat and its commit index.
@@ -82,16 +82,16 @@ impl Raft {
     }
 
     /// Appends the new entries of a batch that follows a matching position. Only a conflicting entry truncates the log.
-    fn merge(&mut self, run: ContiguousEntries) {
-        let known = |entry: &&Entry| self.log.term_at(entry.index) == Some(entry.term);
-        let skip = run.entries().iter().take_while(known).count();
-        let mut fresh = run.into_entries().into_iter().skip(skip).peekable();
-        if let Some(first) = fresh.peek()
+    fn merge(&mut self, contiguous: ContiguousEntries) {
+        let is_present = |entry: &&Entry| self.log.term_at(entry.index) == Some(entry.term);
+        let skip = contiguous.entries().iter().take_while(is_present).count();
+        let mut new_entries = contiguous.into_entries().into_iter().skip(skip).peekable();
+        if let Some(first) = new_entries.peek()
             && first.index <= self.log.last().index
         {
             self.overwrite_after(Index(first.index.0 - 1));
         }
-        fresh.for_each(|entry| self.log.push(entry));
+        new_entries.for_each(|entry| self.log.push(entry));
     }
 
     fn overwrite_after(&mut self, keep: Index) {
@@ -100,7 +100,7 @@ impl Raft {
         self.durable.on_truncated(keep);
     }
 
-    fn takes_unmatched(&self, previous: LogPosition) -> bool {
+    fn skips_match_check(&self, previous: LogPosition) -> bool {
         mutated!(self.config, AppendWithoutMatch) && previous.index <= self.log.last().index
     }
 }

@@ -27,19 +27,19 @@ impl Raft {
         only_in: Option<Term>,
         effects: &mut Effects,
     ) {
-        if let Some(why) = self.refuse_proposal(&proposal, only_in) {
-            return effects.push(Effect::Refused { ticket, why });
+        if let Some(reason) = self.proposal_refusal(&proposal, only_in) {
+            return effects.push(Effect::Refused { ticket, why: reason });
         }
         match self.leader() {
             Some(leader) if leader == self.config.id => {
-                self.append_own(proposal);
+                self.append_as_leader(proposal);
                 if mutated!(self.config, OwnMatchAtAppend) {
                     self.advance_commit(effects);
                 }
                 self.broadcast_append(SendWhen::NewEntries, effects);
             }
             // A proposal forwarded now could be lost, whereas a refused client can retry.
-            Some(_) if self.leader_leaves() => effects.push(Effect::Refused { ticket, why: Refusal::NoLeader }),
+            Some(_) if self.is_leader_leaving() => effects.push(Effect::Refused { ticket, why: Refusal::NoLeader }),
             Some(leader) => {
                 let proposals = vec![proposal];
                 effects.push(Effect::Send { to: leader, message: Message::Propose { proposals } });
@@ -48,21 +48,21 @@ impl Raft {
         }
     }
 
-    fn refuse_proposal(&self, proposal: &Proposal, only_in: Option<Term>) -> Option<Refusal> {
-        let leads = matches!(self.role, Role::Leader(_));
+    fn proposal_refusal(&self, proposal: &Proposal, only_in: Option<Term>) -> Option<Refusal> {
+        let is_leader = matches!(self.role, Role::Leader(_));
         if proposal.payload.is_empty() {
             return Some(Refusal::Empty);
         }
         if proposal.kind == EntryKind::ConfChangeV2 {
             return Some(Refusal::JointChange);
         }
-        if only_in.is_some_and(|term| !leads || term != self.hard_state.term) {
+        if only_in.is_some_and(|term| !is_leader || term != self.hard_state.term) {
             return Some(Refusal::NotInTerm);
         }
         if self.is_transferring() {
             return Some(Refusal::Transferring);
         }
-        if proposal.kind == EntryKind::ConfChange && self.change_pends() {
+        if proposal.kind == EntryKind::ConfChange && self.has_pending_change() {
             return Some(Refusal::ChangePending);
         }
         self.is_full().then_some(Refusal::TooMany)
@@ -73,15 +73,15 @@ impl Raft {
     }
 
     /// Whether this follower's leader was removed and is about to transfer leadership.
-    const fn leader_leaves(&self) -> bool {
+    const fn is_leader_leaving(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.leader_leaves)
     }
 
     /// Whether this leader may have a membership change in progress. Two concurrent changes could produce disjoint
     /// quorums (Raft thesis, section 4.1).
-    fn change_pends(&self) -> bool {
-        let pends = matches!(&self.role, Role::Leader(leader) if self.applied < leader.pending_change);
-        pends && !mutated!(self.config, TwoChangesInFlight)
+    fn has_pending_change(&self) -> bool {
+        let is_pending = matches!(&self.role, Role::Leader(leader) if self.applied < leader.pending_change);
+        is_pending && !mutated!(self.config, TwoChangesInFlight)
     }
 
     /// Whether the limit on uncommitted bytes is reached. Checked before appending, so a single large entry is never
@@ -96,13 +96,13 @@ impl Raft {
         match self.leader() {
             Some(leader) if leader == self.config.id => {
                 for proposal in proposals {
-                    match self.ignore_proposal(&proposal) {
-                        Some(why) => self.ignore(Some(from), why, effects),
+                    match self.reason_to_ignore_proposal(&proposal) {
+                        Some(reason) => self.ignore(Some(from), reason, effects),
                         // Like etcd, append an empty entry in its place, which the proposer may notice.
-                        None if proposal.kind == EntryKind::ConfChange && self.change_pends() => {
-                            self.append_own(Proposal::EMPTY);
+                        None if proposal.kind == EntryKind::ConfChange && self.has_pending_change() => {
+                            self.append_as_leader(Proposal::EMPTY);
                         }
-                        None => self.append_own(proposal),
+                        None => self.append_as_leader(proposal),
                     }
                 }
                 self.broadcast_append(SendWhen::NewEntries, effects);
@@ -115,13 +115,13 @@ impl Raft {
         }
     }
 
-    fn ignore_proposal(&self, proposal: &Proposal) -> Option<Ignored> {
+    fn reason_to_ignore_proposal(&self, proposal: &Proposal) -> Option<Ignored> {
         if proposal.payload.is_empty() {
             return Some(Ignored::Malformed);
         }
         // A removed leader keeps appending normal proposals: the sender does not know of the removal yet, and would not
         // learn that they were dropped.
-        if self.is_transferring() && (self.votes() || proposal.kind != EntryKind::Normal) {
+        if self.is_transferring() && (self.is_voter() || proposal.kind != EntryKind::Normal) {
             return Some(Ignored::Transferring);
         }
         match proposal.kind {
@@ -135,7 +135,7 @@ impl Raft {
     pub(super) fn forward_read(&mut self, ticket: Ticket, effects: &mut Effects) {
         let origin = self.config.id;
         let limit = self.config.limits.reads_open_max as usize;
-        let Role::Follower(follower) = &mut self.role else { unreachable!("only a follower passes reads on") };
+        let Role::Follower(follower) = &mut self.role else { unreachable!("only a follower forwards reads") };
         let Some(leader) = follower.leader else {
             return effects.push(Effect::Refused { ticket, why: Refusal::NoLeader });
         };
@@ -153,7 +153,7 @@ impl Raft {
     /// Handles a ReadIndex request from another member.
     pub(super) fn on_read_index(&mut self, from: MemberId, origin: MemberId, token: Bytes, effects: &mut Effects) {
         match self.leader() {
-            Some(leader) if leader == self.config.id => self.gather(ReadOrigin::Other { origin, token }, effects),
+            Some(leader) if leader == self.config.id => self.enqueue_read(ReadOrigin::Other { origin, token }, effects),
             Some(leader) if leader != from && leader != origin => {
                 effects.push(Effect::Send { to: leader, message: Message::ReadIndex { origin, token } });
             }
@@ -162,7 +162,7 @@ impl Raft {
     }
 
     /// Handles the leader's ReadIndex response.
-    pub(super) fn on_read_index_answered(
+    pub(super) fn on_read_index_response(
         &mut self,
         from: MemberId,
         index: Index,
@@ -170,14 +170,14 @@ impl Raft {
         effects: &mut Effects,
     ) {
         let ticket = <[u8; 8]>::try_from(token.as_ref()).map(u64::from_be_bytes).map(Ticket);
-        let asked = match (&mut self.role, ticket) {
+        let pending = match (&mut self.role, ticket) {
             (Role::Follower(follower), Ok(ticket)) => {
-                let place = follower.asked.iter().position(|&asked| asked == ticket);
-                place.and_then(|place| follower.asked.remove(place))
+                let position = follower.asked.iter().position(|&pending| pending == ticket);
+                position.and_then(|position| follower.asked.remove(position))
             }
             _ => None,
         };
-        match asked {
+        match pending {
             Some(ticket) => effects.push(Effect::ReadReady { ticket, index }),
             None => self.ignore(Some(from), Ignored::UnknownRead, effects),
         }

@@ -34,7 +34,7 @@ impl Leadership {
     pub fn of(raft: &Raft) -> Self {
         // A removed leader keeps appending forwarded proposals until it steps down, because its messages are rejected
         // afterwards.
-        if raft.is_transferring() && raft.votes() {
+        if raft.is_transferring() && raft.is_voter() {
             return Self::Transferring;
         }
         raft.leader().map_or(Self::Unknown, Self::Settled)
@@ -114,34 +114,34 @@ mod tests {
         Forwarded { from: MemberId(3), proposals: vec![proposal] }
     }
 
-    const fn second(number: u64) -> Duration {
+    const fn secs(number: u64) -> Duration {
         Duration::from_secs(number)
     }
 
     #[test]
     fn proposals_are_held_through_the_election_and_released_once() {
-        let mut held = HeldProposals::new(1_000, second(2));
-        assert!(!held.is_holding(Leadership::Unknown), "a failover is no transfer");
+        let mut held = HeldProposals::new(1_000, secs(2));
+        assert!(!held.is_holding(Leadership::Unknown), "a failover is not a transfer");
         for (leadership, byte) in [(Leadership::Transferring, 1), (Leadership::Unknown, 2)] {
             assert!(held.is_holding(leadership));
-            held.hold(forwarded(byte), second(0));
-            assert_eq!(held.release(leadership, second(1)), None);
+            held.hold(forwarded(byte), secs(0));
+            assert_eq!(held.release(leadership, secs(1)), None);
         }
         let settled = Leadership::Settled(LEADER);
-        assert_eq!(held.release(settled, second(1)), Some((LEADER, vec![forwarded(1), forwarded(2)])));
-        assert_eq!(held.release(settled, second(1)), Some((LEADER, vec![])));
+        assert_eq!(held.release(settled, secs(1)), Some((LEADER, vec![forwarded(1), forwarded(2)])));
+        assert_eq!(held.release(settled, secs(1)), Some((LEADER, vec![])));
         assert!(!held.is_holding(Leadership::Unknown));
     }
 
     #[test]
     fn the_queue_is_bounded_in_bytes_and_in_time() {
-        let mut held = HeldProposals::new(2 * (100 + OVERHEAD_BYTES), second(2));
+        let mut held = HeldProposals::new(2 * (100 + OVERHEAD_BYTES), secs(2));
         for (byte, now) in [(1, 0), (2, 1), (3, 1)] {
-            held.hold(forwarded(byte), second(now));
+            held.hold(forwarded(byte), secs(now));
         }
-        assert_eq!(held.release(Leadership::Transferring, second(2)), None);
-        held.hold(forwarded(4), second(2));
-        let released = held.release(Leadership::Settled(LEADER), second(2));
+        assert_eq!(held.release(Leadership::Transferring, secs(2)), None);
+        held.hold(forwarded(4), secs(2));
+        let released = held.release(Leadership::Settled(LEADER), secs(2));
         assert_eq!(released, Some((LEADER, vec![forwarded(2), forwarded(4)])));
     }
 }

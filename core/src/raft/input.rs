@@ -79,9 +79,7 @@ pub enum Input {
         upto: Index,
     },
     /// Messages to a member could not be sent.
-    Unreachable {
-        member: MemberId,
-    },
+    Unreachable { member: MemberId },
 }
 
 /// A member's timers. Arming a running timer resets it. The expiry of a timer that is no longer relevant is ignored.

@@ -32,8 +32,8 @@ pub struct Log {
 impl Log {
     /// A log that consists of these entries.
     #[must_use]
-    pub fn new(run: ContiguousEntries) -> Self {
-        Self::with_evicted(run.after(), EvictedEntries::default(), run)
+    pub fn new(contiguous: ContiguousEntries) -> Self {
+        Self::with_evicted(contiguous.after(), EvictedEntries::default(), contiguous)
     }
 
     pub(super) fn with_evicted(base: LogPosition, evicted: EvictedEntries, resident: ContiguousEntries) -> Self {
@@ -83,7 +83,7 @@ impl Log {
     /// The number of resident entries up to `index`.
     fn offset(&self, index: Index) -> usize {
         let count = index.0.saturating_sub(self.resident_base().index.0);
-        usize::try_from(count).expect("entries in memory can be counted")
+        usize::try_from(count).expect("the number of resident entries fits in usize")
     }
 
     fn remove_resident(&mut self, offsets: impl core::ops::RangeBounds<usize>) {
@@ -133,15 +133,15 @@ impl Log {
             return Vec::new();
         }
         let mut bytes = 0;
-        let mut fits = 0;
+        let mut count = 0;
         for entry in self.entries.range(start..end) {
             bytes += entry.size();
-            if bytes_max < bytes && 0 < fits {
+            if bytes_max < bytes && 0 < count {
                 break;
             }
-            fits += 1;
+            count += 1;
         }
-        self.entries.range(start..start + fits).cloned().collect()
+        self.entries.range(start..start + count).cloned().collect()
     }
 
     /// The bytes of the entries after `after` and up to `upto`. Evicted entries count only if they were uncommitted
@@ -171,12 +171,12 @@ impl Log {
     #[must_use]
     pub fn newest_within(&self, index: Index, term: Term) -> Option<LogPosition> {
         let newest = match self.entries.partition_point(|entry| entry.term <= term) {
-            0 => self.evicted.newest_of(term).unwrap_or(self.base.index),
+            0 => self.evicted.last_index_up_to_term(term).unwrap_or(self.base.index),
             older => self.entries[older - 1].index,
         };
-        let found = newest.min(index);
-        let found = LogPosition::new(found, self.term_at(found)?);
-        (found.term <= term).then_some(found)
+        let last_index = newest.min(index);
+        let position = LogPosition::new(last_index, self.term_at(last_index)?);
+        (position.term <= term).then_some(position)
     }
 
     /// Appends an entry.
@@ -200,7 +200,7 @@ impl Log {
 
     /// Removes all entries up to `upto`, which becomes the base.
     pub fn trim(&mut self, upto: Index) {
-        let term = self.term_at(upto).expect("only what the log has can be trimmed");
+        let term = self.term_at(upto).expect("the trim index is within the log");
         if self.resident_base().index <= upto {
             self.evicted_sizes.clear();
         }

@@ -85,7 +85,7 @@ pub use self::coalesce::coalesce as gather;
 #[doc(hidden)]
 pub use self::configuration as member;
 #[doc(hidden)]
-#[expect(deprecated, reason = "so is this one")]
+#[expect(deprecated, reason = "re-exports a deprecated alias")]
 pub use self::entry::Mark;
 
 use crate::ids::{Index, MemberId, Term};
@@ -108,18 +108,18 @@ pub struct Raft {
     /// The last index handed to the state machine, as an entry or as part of a snapshot.
     applying: Index,
     /// A snapshot that has replaced the log but is not yet installed in the store.
-    arrived: Option<Snapshot>,
+    pending_snapshot: Option<Snapshot>,
     /// Once set, the member is halted and no input changes its state.
     log_lost: Option<LogLost>,
 }
 
 // Compile-time check that the engine remains a plain value.
 const _: () = {
-    const fn value<T: Clone + Eq + core::hash::Hash + core::fmt::Debug + Send + 'static>() {}
-    value::<Raft>();
-    value::<Input>();
-    value::<Effect>();
-    value::<Restored>();
+    const fn assert_plain_value<T: Clone + Eq + core::hash::Hash + core::fmt::Debug + Send + 'static>() {}
+    assert_plain_value::<Raft>();
+    assert_plain_value::<Input>();
+    assert_plain_value::<Effect>();
+    assert_plain_value::<Restored>();
 };
 
 impl Raft {
@@ -135,10 +135,13 @@ impl Raft {
         restored: Restored,
         evicted: EvictedEntries,
     ) -> Result<Self, Malformed> {
-        assert!(config.heartbeat.max < config.election.min, "a leader must speak before patience ends");
-        let found = restored.hard_state;
+        assert!(
+            config.heartbeat.max < config.election.min,
+            "the heartbeat interval must be below the election timeout"
+        );
+        let persisted = restored.hard_state;
         let (hard_state, restored, log) = restored.parse(config.id, evicted)?;
-        let durable = DurableState::new(found, log.last().index);
+        let durable = DurableState::new(persisted, log.last().index);
         Ok(Self {
             config,
             configuration: restored.configuration,
@@ -148,7 +151,7 @@ impl Raft {
             role: Role::Follower(Follower::default()),
             applied: restored.applied,
             applying: restored.applied,
-            arrived: None,
+            pending_snapshot: None,
             log_lost: None,
         })
     }
@@ -163,7 +166,7 @@ impl Raft {
         } else {
             self.arm_election(effects);
         }
-        self.settle((self.term(), self.leader()), effects);
+        self.finish_step((self.term(), self.leader()), effects);
     }
 
     /// Processes a message like [`Raft::step`] with [`Input::Received`], and also returns what to do besides the
@@ -178,7 +181,7 @@ impl Raft {
         }
         let before = (self.term(), self.leader());
         let received = self.on_received(from, message, effects);
-        self.settle(before, effects);
+        self.finish_step(before, effects);
         received
     }
 
@@ -201,37 +204,37 @@ impl Raft {
             Input::Proposed { ticket, kind, payload, only_in } => {
                 self.on_proposed(ticket, Proposal { kind, payload }, only_in, effects);
             }
-            Input::ReadAsked { ticket } => self.on_read_asked(ticket, effects),
+            Input::ReadAsked { ticket } => self.on_read_request(ticket, effects),
             Input::Applied { upto } => self.on_applied(upto, effects),
             Input::Trimmed { upto } => self.on_trimmed(upto),
             Input::ConfigurationChanged { index, change } => self.on_configuration_changed(index, change, effects),
-            Input::TransferAsked { to } => self.on_transfer_asked(to, effects),
+            Input::TransferAsked { to } => self.on_transfer_request(to, effects),
             Input::SnapshotMade { to, snapshot } => self.on_snapshot_made(to, snapshot, effects),
             Input::SnapshotSent { to, is_received } => self.on_snapshot_sent(to, is_received, effects),
             Input::Unreachable { member } => self.on_unreachable(member),
         }
-        self.settle(before, effects);
+        self.finish_step(before, effects);
     }
 
     /// Ends a step: issues the write, releases deferred messages, reports a leader change and emits the next apply
     /// batch.
-    fn settle(&mut self, before: (Term, Option<MemberId>), effects: &mut Effects) {
+    fn finish_step(&mut self, before: (Term, Option<MemberId>), effects: &mut Effects) {
         self.durable.settle(&self.log, self.hard_state, effects);
         let (term, leader) = (self.term(), self.leader());
         if before != (term, leader) {
             effects.push(Effect::LeaderChanged { term, leader });
         }
         if self.log_lost.is_none() {
-            self.hand_over(effects);
+            self.dispatch_apply(effects);
         }
-        self.check();
+        self.check_invariants();
     }
 
-    fn ignore(&self, from: Option<MemberId>, why: Ignored, effects: &mut Effects) {
-        effects.push(Effect::Ignored { from, why });
+    fn ignore(&self, from: Option<MemberId>, reason: Ignored, effects: &mut Effects) {
+        effects.push(Effect::Ignored { from, why: reason });
     }
 
-    fn votes(&self) -> bool {
+    fn is_voter(&self) -> bool {
         self.configuration.voters.contains(&self.config.id)
     }
 
@@ -243,7 +246,7 @@ impl Raft {
         self.configuration.voters.iter().copied().filter(|&voter| voter != self.config.id)
     }
 
-    fn others(&self) -> impl Iterator<Item = MemberId> {
+    fn peers(&self) -> impl Iterator<Item = MemberId> {
         self.configuration.members().filter(|&member| member != self.config.id)
     }
 }

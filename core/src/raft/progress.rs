@@ -122,7 +122,7 @@ impl Progress {
                 window.push(InFlight { upto, bytes });
                 self.next = upto.next();
             }
-            ProgressState::Snapshot(_) => unreachable!("no appends while a snapshot is on its way"),
+            ProgressState::Snapshot(_) => unreachable!("no appends are sent while a snapshot is pending"),
         }
     }
 
@@ -130,8 +130,9 @@ impl Progress {
     /// the progress changed. An unchanged index still ends a probe. The snapshot state ends once the follower reaches
     /// `base`, by whatever means.
     pub fn on_accepted(&mut self, index: Index, base: Index) -> bool {
-        let news = self.matched < index || (self.matched == index && matches!(self.flow, ProgressState::Probe(_)));
-        if !news {
+        let is_progress =
+            self.matched < index || (self.matched == index && matches!(self.flow, ProgressState::Probe(_)));
+        if !is_progress {
             return false;
         }
         self.matched = index;
@@ -162,7 +163,7 @@ impl Progress {
                 if index <= self.matched {
                     return false;
                 }
-                self.probe();
+                self.become_probe();
             }
             ProgressState::Probe(_) => {
                 if index.0 != self.next.0 - 1 {
@@ -188,7 +189,7 @@ impl Progress {
     /// Records that a message to the follower was lost.
     pub fn on_unreachable(&mut self) {
         if matches!(self.flow, ProgressState::Stream(_)) {
-            self.probe();
+            self.become_probe();
         }
     }
 
@@ -220,7 +221,7 @@ impl Progress {
         self.flow = ProgressState::Probe(ProbeState::Waiting);
     }
 
-    fn probe(&mut self) {
+    fn become_probe(&mut self) {
         self.next = self.matched.next();
         self.told = self.told.min(self.matched);
         self.flow = ProgressState::Probe(ProbeState::Ready);
@@ -249,14 +250,14 @@ impl Inflights {
 }
 
 /// Deprecated alias of [`ProgressState`].
-#[deprecated = "is called `ProgressState`"]
+#[deprecated = "renamed to `ProgressState`"]
 pub type Flow = ProgressState;
 /// Deprecated alias of [`SnapshotState`].
-#[deprecated = "is called `SnapshotState`"]
+#[deprecated = "renamed to `SnapshotState`"]
 pub type Shipment = SnapshotState;
 /// Deprecated alias of [`ProbeState`].
-#[deprecated = "is called `ProbeState`"]
+#[deprecated = "renamed to `ProbeState`"]
 pub type Probe = ProbeState;
 /// Deprecated alias of [`Inflights`].
-#[deprecated = "is called `Inflights`"]
+#[deprecated = "renamed to `Inflights`"]
 pub type Window = Inflights;

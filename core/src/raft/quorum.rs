@@ -51,11 +51,11 @@ pub enum VoteReply {
 
 impl Votes {
     /// Records a response. Returns `false` if this voter has already responded.
-    pub fn note(&mut self, voter: MemberId, answer: VoteReply) -> bool {
+    pub fn note(&mut self, voter: MemberId, reply: VoteReply) -> bool {
         if self.granted.contains(&voter) || self.refused.contains(&voter) {
             return false;
         }
-        match answer {
+        match reply {
             VoteReply::Granted => self.granted.insert(voter),
             VoteReply::Refused => self.refused.insert(voter),
         }
@@ -78,8 +78,8 @@ impl Votes {
 }
 
 /// Deprecated alias of [`VoteReply`].
-#[deprecated = "is called `VoteReply`"]
+#[deprecated = "renamed to `VoteReply`"]
 pub type Answer = VoteReply;
 /// Deprecated alias of [`VoteResult`].
-#[deprecated = "is called `VoteResult`"]
+#[deprecated = "renamed to `VoteResult`"]
 pub type Verdict = VoteResult;

@@ -23,11 +23,11 @@ use crate::mutants::mutated;
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct PendingReads {
     /// Requests waiting for the next round.
-    gathered: Vec<ReadOrigin>,
+    queued: Vec<ReadOrigin>,
     /// Rounds waiting for a quorum, oldest first.
     rounds: VecDeque<Round>,
     /// The number of rounds started in this leadership, which is also the latest token.
-    issued: u64,
+    last_token: u64,
 }
 
 /// The origin of a ReadIndex request.
@@ -53,9 +53,9 @@ struct Round {
 
 impl Raft {
     /// Handles a ReadIndex request from a local client.
-    pub(super) fn on_read_asked(&mut self, ticket: Ticket, effects: &mut Effects) {
+    pub(super) fn on_read_request(&mut self, ticket: Ticket, effects: &mut Effects) {
         match self.role {
-            Role::Leader(_) => self.gather(ReadOrigin::Own(ticket), effects),
+            Role::Leader(_) => self.enqueue_read(ReadOrigin::Own(ticket), effects),
             Role::Follower(_) => self.forward_read(ticket, effects),
             Role::PreCandidate(_) | Role::Candidate(_) => {
                 effects.push(Effect::Refused { ticket, why: Refusal::NoLeader });
@@ -64,49 +64,49 @@ impl Raft {
     }
 
     /// Queues a ReadIndex request on the leader.
-    pub(super) fn gather(&mut self, reader: ReadOrigin, effects: &mut Effects) {
+    pub(super) fn enqueue_read(&mut self, reader: ReadOrigin, effects: &mut Effects) {
         let limit = self.config.limits.reads_open_max as usize;
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader answers reads") };
-        if limit <= leader.reads.open() {
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader serves reads") };
+        if limit <= leader.reads.count() {
             return effects.push(match reader {
                 ReadOrigin::Own(ticket) => Effect::Refused { ticket, why: Refusal::TooMany },
                 ReadOrigin::Other { origin, .. } => Effect::Ignored { from: Some(origin), why: Ignored::TooMany },
             });
         }
-        leader.reads.gathered.push(reader);
-        self.start_round(effects);
+        leader.reads.queued.push(reader);
+        self.start_read_round(effects);
     }
 
     /// Starts a round for the queued reads, unless the limit on rounds is reached.
-    pub(super) fn start_round(&mut self, effects: &mut Effects) {
+    pub(super) fn start_read_round(&mut self, effects: &mut Effects) {
         if !self.committed_in_term() && !mutated!(self.config, ReadBeforeOwnCommit) {
             return;
         }
         let index = self.hard_state.commit;
-        let alone = self.is_sole_voter() || mutated!(self.config, ReadWithoutQuorum);
+        let is_sole_voter = self.is_sole_voter() || mutated!(self.config, ReadWithoutQuorum);
         let rounds_max = self.config.limits.read_rounds_max as usize;
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader answers reads") };
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader serves reads") };
         let reads = &mut leader.reads;
-        if reads.gathered.is_empty() || rounds_max <= reads.rounds.len() {
+        if reads.queued.is_empty() || rounds_max <= reads.rounds.len() {
             return;
         }
-        let readers = core::mem::take(&mut reads.gathered);
-        if alone {
-            return self.answer(readers, index, effects);
+        let readers = core::mem::take(&mut reads.queued);
+        if is_sole_voter {
+            return self.respond_to_reads(readers, index, effects);
         }
-        reads.issued = if mutated!(self.config, ReadTokenReused) { 1 } else { reads.issued + 1 };
-        reads.rounds.push_back(Round { token: reads.issued, index, readers });
+        reads.last_token = if mutated!(self.config, ReadTokenReused) { 1 } else { reads.last_token + 1 };
+        reads.rounds.push_back(Round { token: reads.last_token, index, readers });
         self.broadcast_heartbeat(effects);
     }
 
     /// Handles a heartbeat response that carries a read token.
-    pub(super) fn on_proof(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader asks for proof") };
+    pub(super) fn on_read_ack(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader confirms reads") };
         let token = <[u8; 8]>::try_from(context.as_ref()).map(u64::from_le_bytes);
         let (Ok(token), Some(progress)) = (token, leader.members.get_mut(&from)) else {
             return self.ignore(Some(from), Ignored::Malformed, effects);
         };
-        if leader.reads.issued < token {
+        if leader.reads.last_token < token {
             return self.ignore(Some(from), Ignored::Malformed, effects);
         }
         progress.proved = progress.proved.max(token);
@@ -115,22 +115,22 @@ impl Raft {
 
     /// Responds to the reads that a quorum has confirmed, then starts a round for those queued in the meantime.
     pub(super) fn release_reads(&mut self, effects: &mut Effects) {
-        let Role::Leader(leader) = &self.role else { unreachable!("only a leader answers reads") };
-        let proved = quorum::reached(&self.configuration.voters, |voter| {
-            leader.members.get(&voter).map_or(leader.reads.issued, |progress| progress.proved)
+        let Role::Leader(leader) = &self.role else { unreachable!("only a leader serves reads") };
+        let confirmed = quorum::reached(&self.configuration.voters, |voter| {
+            leader.members.get(&voter).map_or(leader.reads.last_token, |progress| progress.proved)
         });
-        while let Some(round) = self.take_proved(proved) {
-            self.answer(round.readers, round.index, effects);
+        while let Some(round) = self.take_confirmed_round(confirmed) {
+            self.respond_to_reads(round.readers, round.index, effects);
         }
-        self.start_round(effects);
+        self.start_read_round(effects);
     }
 
-    fn take_proved(&mut self, proved: u64) -> Option<Round> {
+    fn take_confirmed_round(&mut self, confirmed: u64) -> Option<Round> {
         let Role::Leader(leader) = &mut self.role else { return None };
-        leader.reads.rounds.pop_front_if(|round| round.token <= proved)
+        leader.reads.rounds.pop_front_if(|round| round.token <= confirmed)
     }
 
-    fn answer(&self, readers: Vec<ReadOrigin>, index: Index, effects: &mut Effects) {
+    fn respond_to_reads(&self, readers: Vec<ReadOrigin>, index: Index, effects: &mut Effects) {
         let term = self.hard_state.term;
         effects.extend(readers.into_iter().map(|reader| match reader {
             ReadOrigin::Own(ticket) => Effect::ReadReady { ticket, index },
@@ -152,13 +152,13 @@ impl PendingReads {
     }
 
     /// The number of pending reads.
-    fn open(&self) -> usize {
-        self.gathered.len() + self.rounds.iter().map(|round| round.readers.len()).sum::<usize>()
+    fn count(&self) -> usize {
+        self.queued.len() + self.rounds.iter().map(|round| round.readers.len()).sum::<usize>()
     }
 
     /// The tickets of the pending reads from local clients.
     pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
-        let readers = self.rounds.into_iter().flat_map(|round| round.readers).chain(self.gathered);
+        let readers = self.rounds.into_iter().flat_map(|round| round.readers).chain(self.queued);
         readers.filter_map(|reader| match reader {
             ReadOrigin::Own(ticket) => Some(ticket),
             ReadOrigin::Other { .. } => None,
@@ -167,8 +167,8 @@ impl PendingReads {
 }
 
 /// Deprecated alias of [`PendingReads`].
-#[deprecated = "is called `PendingReads`"]
+#[deprecated = "renamed to `PendingReads`"]
 pub type Reads = PendingReads;
 /// Deprecated alias of [`ReadOrigin`].
-#[deprecated = "is called `ReadOrigin`"]
+#[deprecated = "renamed to `ReadOrigin`"]
 pub type Reader = ReadOrigin;

@@ -30,18 +30,18 @@ impl Raft {
 
     /// Moves to the message's term if it is newer. Returns whether to process the message.
     fn admit(&mut self, from: MemberId, message: &Message, effects: &mut Effects) -> bool {
-        if let Some(why) = self.ignore_sender(from, message) {
-            self.ignore(Some(from), why, effects);
+        if let Some(reason) = self.reason_to_ignore_sender(from, message) {
+            self.ignore(Some(from), reason, effects);
             return false;
         }
-        let present = self.hard_state.term;
+        let current_term = self.hard_state.term;
         match message.term() {
-            Some(term) if term < present => {
+            Some(term) if term < current_term => {
                 self.on_older_term(from, message, effects);
                 return false;
             }
-            Some(term) if present < term => {
-                if self.ignore_candidate(message) {
+            Some(term) if current_term < term => {
+                if self.is_disruptive_vote_request(message) {
                     self.ignore(Some(from), Ignored::LeaderAlive, effects);
                     return false;
                 }
@@ -64,19 +64,19 @@ impl Raft {
             Message::AppendAccepted { index, .. } => self.on_append_accepted(from, index, effects),
             Message::AppendRejected { index, hint, .. } => self.on_append_rejected(from, index, hint, effects),
             Message::VoteRequest { last, .. } => self.on_vote_request(from, last, effects),
-            Message::VoteGranted { .. } => self.on_vote_answer(from, VoteReply::Granted, effects),
-            Message::VoteRefused { .. } => self.on_vote_answer(from, VoteReply::Refused, effects),
+            Message::VoteGranted { .. } => self.on_vote_response(from, VoteReply::Granted, effects),
+            Message::VoteRefused { .. } => self.on_vote_response(from, VoteReply::Refused, effects),
             Message::PreVoteRequest { term, last } => self.on_pre_vote_request(from, term, last, effects),
-            Message::PreVoteGranted { term } => self.on_pre_vote_answer(from, term, VoteReply::Granted, effects),
-            Message::PreVoteRefused { term } => self.on_pre_vote_answer(from, term, VoteReply::Refused, effects),
+            Message::PreVoteGranted { term } => self.on_pre_vote_response(from, term, VoteReply::Granted, effects),
+            Message::PreVoteRefused { term } => self.on_pre_vote_response(from, term, VoteReply::Refused, effects),
             Message::Heartbeat { commit, context, .. } => self.on_heartbeat(from, commit, context, effects)?,
-            Message::HeartbeatAnswered { context, .. } => self.on_heartbeat_answered(from, &context, effects),
+            Message::HeartbeatAnswered { context, .. } => self.on_heartbeat_response(from, &context, effects),
             Message::Snapshot { snapshot, .. } => return Ok(self.on_snapshot(from, snapshot, effects)),
-            Message::TransferLeader => self.on_transfer_asked(from, effects),
+            Message::TransferLeader => self.on_transfer_request(from, effects),
             Message::TimeoutNow { .. } => self.on_timeout_now(from, effects),
             Message::ReadIndex { origin, token } => self.on_read_index(from, origin, token, effects),
             Message::ReadIndexAnswered { index, token, .. } => {
-                self.on_read_index_answered(from, index, &token, effects);
+                self.on_read_index_response(from, index, &token, effects);
             }
         }
         Ok(Received::Handled)
@@ -94,7 +94,7 @@ impl Raft {
         self.ignore(Some(from), Ignored::OlderTerm, effects);
     }
 
-    fn ignore_sender(&self, from: MemberId, message: &Message) -> Option<Ignored> {
+    fn reason_to_ignore_sender(&self, from: MemberId, message: &Message) -> Option<Ignored> {
         if from == self.config.id {
             return Some(Ignored::FromSelf);
         }
@@ -108,7 +108,7 @@ impl Raft {
     }
 
     /// During the leader's lease, only the leader's own transferee may disrupt it with a higher term.
-    fn ignore_candidate(&self, message: &Message) -> bool {
+    fn is_disruptive_vote_request(&self, message: &Message) -> bool {
         match message {
             Message::VoteRequest { cause, .. } => *cause == Cause::Timeout && self.in_lease(),
             Message::PreVoteRequest { .. } => self.in_lease(),
@@ -122,7 +122,7 @@ impl Raft {
             // A removed leader's messages do not reset the election timer.
             Role::Follower(follower) if follower.leader == Some(from) && follower.leader_leaves => true,
             Role::Follower(follower) if follower.leader == Some(from) => {
-                self.renew_patience(effects);
+                self.reset_election_timer(effects);
                 self.renew_lease(effects);
                 true
             }

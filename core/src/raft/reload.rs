@@ -68,7 +68,7 @@ impl Raft {
             return;
         }
         self.log.evicted().restore_changes(&mut entries);
-        if let Some((leader, view)) = self.leading() {
+        if let Some((leader, view)) = self.leader_with_view() {
             for (&member, progress) in &mut leader.members {
                 if missing_for(progress, view.log, view.limits).is_some_and(|missing| missing.first == range.first) {
                     send_reloaded(member, progress, &entries, &view, effects);
@@ -80,7 +80,7 @@ impl Raft {
             self.applying = self.applying.plus(entries.len() as u64);
             effects.push(Effect::Apply { entries });
         }
-        self.check();
+        self.check_invariants();
     }
 }
 

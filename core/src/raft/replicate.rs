@@ -40,14 +40,14 @@ pub(super) struct LeaderView<'a> {
 
 impl Raft {
     /// The leader state and its view, or `None` if this member is not the leader.
-    pub(super) const fn leading(&mut self) -> Option<(&mut Leader, LeaderView<'_>)> {
+    pub(super) const fn leader_with_view(&mut self) -> Option<(&mut Leader, LeaderView<'_>)> {
         let Role::Leader(leader) = &mut self.role else { return None };
         let (term, commit) = (self.hard_state.term, self.hard_state.commit);
         Some((leader, LeaderView { term, commit, log: &self.log, limits: &self.config.limits }))
     }
 
     /// Appends an entry of the current term to the leader's log.
-    pub(super) fn append_own(&mut self, Proposal { kind, payload }: Proposal) {
+    pub(super) fn append_as_leader(&mut self, Proposal { kind, payload }: Proposal) {
         let index = self.log.last().index.next();
         let entry = Entry { term: self.hard_state.term, index, kind, payload };
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader appends") };
@@ -59,32 +59,32 @@ impl Raft {
     }
 
     /// Sends an append to each follower that meets the condition.
-    pub(super) fn broadcast_append(&mut self, say: SendWhen, effects: &mut Effects) {
-        let Some((leader, view)) = self.leading() else { return };
+    pub(super) fn broadcast_append(&mut self, when: SendWhen, effects: &mut Effects) {
+        let Some((leader, view)) = self.leader_with_view() else { return };
         for (&member, progress) in &mut leader.members {
-            append_to(member, progress, say, &view, effects);
+            append_to(member, progress, when, &view, effects);
         }
     }
 
     /// Handles a follower's acknowledgement that everything up to `index` is durable.
     pub(super) fn on_append_accepted(&mut self, from: MemberId, index: Index, effects: &mut Effects) {
-        let (base, beyond) = (self.log.base().index, self.log.last().index < index);
+        let (base, is_beyond_log) = (self.log.base().index, self.log.last().index < index);
         let Some(progress) = self.progress(from) else { return self.ignore(Some(from), Ignored::NotLeader, effects) };
         progress.heard = true;
-        if beyond {
+        if is_beyond_log {
             return self.ignore(Some(from), Ignored::AcceptBeyondLog, effects);
         }
         if !progress.on_accepted(index, base) {
             return;
         }
         let advanced = self.advance_commit(effects);
-        let Some((leader, view)) = self.leading() else { return };
+        let Some((leader, view)) = self.leader_with_view() else { return };
         let Some(progress) = leader.members.get_mut(&from) else { return };
         if !advanced && progress.told < view.commit && progress.told.next() < progress.next {
             append_to(from, progress, SendWhen::NewCommit, &view, effects);
         }
         while append_to(from, progress, SendWhen::NewEntries, &view, effects) {}
-        self.go_on_with_transfer(from, effects);
+        self.advance_transfer(from, effects);
     }
 
     /// Handles a rejection: the follower's log does not match at `index`, but may match at `hint`.
@@ -95,13 +95,13 @@ impl Raft {
         hint: LogPosition,
         effects: &mut Effects,
     ) {
-        let agreed = self.agreed(hint);
-        let Some((leader, view)) = self.leading() else {
+        let match_hint = self.find_match_index(hint);
+        let Some((leader, view)) = self.leader_with_view() else {
             return self.ignore(Some(from), Ignored::NotLeader, effects);
         };
         let Some(progress) = leader.members.get_mut(&from) else { return };
         progress.heard = true;
-        if progress.on_rejected(index, agreed) {
+        if progress.on_rejected(index, match_hint) {
             append_to(from, progress, SendWhen::Always, &view, effects);
         } else {
             self.ignore(Some(from), Ignored::StaleRejection, effects);
@@ -110,7 +110,7 @@ impl Raft {
 
     /// Handles the heartbeat timer.
     pub(super) fn on_heartbeat_expired(&mut self, effects: &mut Effects) {
-        if !self.has_members() {
+        if !self.has_followers() {
             return self.ignore(None, Ignored::IdleTimer, effects);
         }
         effects.push(Effect::Arm { timer: Timer::Heartbeat, within: self.config.heartbeat });
@@ -120,7 +120,7 @@ impl Raft {
     /// Sends a heartbeat to all followers, with a read token if a read round is open.
     pub(super) fn broadcast_heartbeat(&mut self, effects: &mut Effects) {
         let uncapped = mutated!(self.config, HeartbeatCommitUncapped);
-        let Some((leader, view)) = self.leading() else { return };
+        let Some((leader, view)) = self.leader_with_view() else { return };
         let context = leader.reads.context();
         for (&to, progress) in &mut leader.members {
             // A follower raises its commit index without checking terms, so it must have matched that far.
@@ -132,8 +132,8 @@ impl Raft {
     }
 
     /// Handles a heartbeat response. Entries that the follower lacks may have been lost, so an append is sent again.
-    pub(super) fn on_heartbeat_answered(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
-        let Some((leader, view)) = self.leading() else {
+    pub(super) fn on_heartbeat_response(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
+        let Some((leader, view)) = self.leader_with_view() else {
             return self.ignore(Some(from), Ignored::NotLeader, effects);
         };
         let Some(progress) = leader.members.get_mut(&from) else { return };
@@ -142,12 +142,12 @@ impl Raft {
             append_to(from, progress, SendWhen::Always, &view, effects);
         }
         if !context.is_empty() {
-            self.on_proof(from, context, effects);
+            self.on_read_ack(from, context, effects);
         }
     }
 
     /// Whether this member is a leader with at least one follower.
-    pub(super) fn has_members(&self) -> bool {
+    pub(super) fn has_followers(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if !leader.members.is_empty())
     }
 
@@ -160,18 +160,18 @@ impl Raft {
 
     /// CheckQuorum: a leader that has not heard from a quorum steps down, so that its clients try another member
     /// (thesis, section 6.2).
-    pub(super) fn look_for_quorum(&mut self, effects: &mut Effects) {
-        let mut heard = usize::from(self.votes());
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader looks for its quorum") };
+    pub(super) fn check_quorum(&mut self, effects: &mut Effects) {
+        let mut active = usize::from(self.is_voter());
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader checks its quorum") };
         for (member, progress) in &mut leader.members {
-            heard += usize::from(progress.heard && self.configuration.voters.contains(member));
+            active += usize::from(progress.heard && self.configuration.voters.contains(member));
             progress.heard = false;
         }
-        if heard < quorum::majority(self.configuration.voters.len()) {
+        if active < quorum::majority(self.configuration.voters.len()) {
             return self.become_follower(self.hard_state.term, None, effects);
         }
         if self.is_disk_stuck() {
-            return self.retire(effects);
+            return self.step_down(effects);
         }
         self.arm_leader_alive(effects);
     }
@@ -181,17 +181,17 @@ impl Raft {
     /// better to transfer leadership (thesis, section 6.2, where a leader that cannot serve steps down; etcd does not).
     /// A sole voter has no transferee.
     fn is_disk_stuck(&mut self) -> bool {
-        let alone = self.is_sole_voter();
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader looks at its disk") };
+        let is_sole_voter = self.is_sole_voter();
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader checks its disk") };
         let was_waiting = core::mem::replace(&mut leader.waits_for_disk, self.durable.waits());
-        was_waiting && leader.waits_for_disk && !alone
+        was_waiting && leader.waits_for_disk && !is_sole_voter
     }
 
     /// The last index at or before a follower's hint at which this log may match the follower's.
-    fn agreed(&self, hint: LogPosition) -> Index {
+    fn find_match_index(&self, hint: LogPosition) -> Index {
         match self.log.newest_within(hint.index, hint.term) {
             // An old peer may send a hint without a term.
-            Some(found) if Term(0) < hint.term => found.index,
+            Some(position) if Term(0) < hint.term => position.index,
             Some(_) => hint.index.min(self.log.last().index),
             None => Index(self.log.base().index.0.saturating_sub(1)),
         }
@@ -209,12 +209,12 @@ impl Raft {
 pub(super) fn append_to(
     to: MemberId,
     progress: &mut Progress,
-    say: SendWhen,
+    when: SendWhen,
     view: &LeaderView<'_>,
     effects: &mut Effects,
 ) -> bool {
-    let hears_nothing = matches!(progress.flow, ProgressState::Snapshot(_));
-    if hears_nothing || (say != SendWhen::Always && progress.is_paused(view.limits)) {
+    let awaits_snapshot = matches!(progress.flow, ProgressState::Snapshot(_));
+    if awaits_snapshot || (when != SendWhen::Always && progress.is_paused(view.limits)) {
         return false;
     }
     let previous = Index(progress.next.0 - 1);
@@ -233,13 +233,13 @@ pub(super) fn append_to(
     } else {
         // The entries are evicted, and `Raft::reload` sends them. An empty probe finds the match point without a read.
         match &mut progress.flow {
-            ProgressState::Probe(probe) if say != SendWhen::NewEntries => *probe = ProbeState::Waiting,
-            _ if say == SendWhen::Always => {}
+            ProgressState::Probe(probe) if when != SendWhen::NewEntries => *probe = ProbeState::Waiting,
+            _ if when == SendWhen::Always => {}
             _ => return false,
         }
         Vec::new()
     };
-    if entries.is_empty() && say == SendWhen::NewEntries {
+    if entries.is_empty() && when == SendWhen::NewEntries {
         return false;
     }
     let upto = previous.plus(entries.len() as u64);

@@ -69,7 +69,7 @@ impl Restored {
         if restored.configuration.contains(MemberId(0)) || id == MemberId(0) {
             return Err(Malformed::ZeroMember);
         }
-        if !restored.configuration.is_sound() {
+        if !restored.configuration.is_valid() {
             return Err(Malformed::Configuration);
         }
         let base = restored.base;
@@ -94,22 +94,22 @@ impl Restored {
         if TERM_MAX < last.term {
             return Err(Malformed::OutOfRange);
         }
-        let mut now = restored.hard_state;
-        if now.term < last.term {
+        let mut hard_state = restored.hard_state;
+        if hard_state.term < last.term {
             // A torn write can keep entries but lose the hard state that follows them. No vote was sent in that term,
             // because votes wait for the disk.
-            now = HardState { term: last.term, vote: None, commit };
+            hard_state = HardState { term: last.term, vote: None, commit };
         }
         // Applied entries are committed, even if the persisted commit index lags.
-        now.commit = commit.max(applied.min(last.index)).max(settled(&log));
-        Ok((now, restored, log))
+        hard_state.commit = commit.max(applied.min(last.index)).max(implied_commit(&log));
+        Ok((hard_state, restored, log))
     }
 }
 
 /// The index of the second-to-last membership change. A leader appends a change only when all earlier ones are applied,
 /// so this one is committed, even if a torn write lost the commit index that said so. Without this, the member could
 /// campaign two changes behind, with a quorum that is disjoint from another one.
-fn settled(log: &Log) -> Index {
+fn implied_commit(log: &Log) -> Index {
     let mut changes =
         log.evicted().changes().chain(log.entries()).rev().filter(|entry| entry.kind != EntryKind::Normal);
     changes.nth(1).map_or(Index::ZERO, |entry| entry.index)
@@ -128,7 +128,7 @@ impl fmt::Display for Malformed {
             Self::CommitOutsideLog { commit, base, last } => {
                 write!(f, "commit index {commit} is outside the log, which spans entries {base} to {last}")
             }
-            Self::Entries(broken) => write!(f, "the log is broken: {broken}"),
+            Self::Entries(error) => write!(f, "the log is broken: {error}"),
             Self::OutOfRange => write!(f, "a term or an index is out of range"),
             Self::ZeroMember => write!(f, "member id zero is not allowed"),
         }

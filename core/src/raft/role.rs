@@ -93,9 +93,9 @@ impl Raft {
             self.hard_state.term = term;
             self.hard_state.vote = None;
         }
-        let begins = leader.is_some() || matches!(self.role, Role::Leader(_));
-        self.take_role(Role::Follower(Follower { leader, ..Follower::default() }), effects);
-        if begins {
+        let resets_timer = leader.is_some() || matches!(self.role, Role::Leader(_));
+        self.set_role(Role::Follower(Follower { leader, ..Follower::default() }), effects);
+        if resets_timer {
             self.arm_election(effects);
         }
         if leader.is_some() {
@@ -104,7 +104,7 @@ impl Raft {
     }
 
     pub(super) fn become_pre_candidate(&mut self, effects: &mut Effects) {
-        self.take_role(Role::PreCandidate(Votes::default()), effects);
+        self.set_role(Role::PreCandidate(Votes::default()), effects);
         self.arm_election(effects);
     }
 
@@ -112,7 +112,7 @@ impl Raft {
     pub(super) fn become_candidate(&mut self, effects: &mut Effects) {
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.config.id);
-        self.take_role(Role::Candidate(Votes::default()), effects);
+        self.set_role(Role::Candidate(Votes::default()), effects);
         self.arm_election(effects);
     }
 
@@ -122,14 +122,14 @@ impl Raft {
         assert!(matches!(self.role, Role::Candidate(_)));
         assert_eq!(self.hard_state.vote, Some(self.config.id));
         let last = self.log.last().index;
-        let members: BTreeMap<_, _> = self.others().map(|member| (member, Progress::new(last.next()))).collect();
-        let alone = members.is_empty();
+        let members: BTreeMap<_, _> = self.peers().map(|member| (member, Progress::new(last.next()))).collect();
+        let is_alone = members.is_empty();
         // Any unapplied entry may be a membership change.
-        self.take_role(Role::Leader(Leader { members, pending_change: last, ..Leader::default() }), effects);
-        if !alone {
+        self.set_role(Role::Leader(Leader { members, pending_change: last, ..Leader::default() }), effects);
+        if !is_alone {
             self.arm_leader(effects);
         }
-        self.append_own(Proposal::EMPTY);
+        self.append_as_leader(Proposal::EMPTY);
         self.broadcast_append(SendWhen::NewEntries, effects);
     }
 
@@ -140,7 +140,7 @@ impl Raft {
     }
 
     /// Resets the election timer and cancels a deferred campaign, unless a leadership transfer requested it.
-    pub(super) fn renew_patience(&mut self, effects: &mut Effects) {
+    pub(super) fn reset_election_timer(&mut self, effects: &mut Effects) {
         if let Role::Follower(follower) = &mut self.role {
             follower.due = follower.due.filter(|cause| *cause == Cause::Transfer);
         }
@@ -149,7 +149,9 @@ impl Raft {
 
     /// Renews the leader's lease for the minimum election timeout.
     pub(super) fn renew_lease(&mut self, effects: &mut Effects) {
-        let Role::Follower(follower) = &mut self.role else { unreachable!("only a follower gives a lease") };
+        let Role::Follower(follower) = &mut self.role else {
+            unreachable!("only a follower tracks the leader's lease")
+        };
         assert!(follower.leader.is_some());
         follower.lease = LeaderLease::Running;
         self.arm_leader_alive(effects);
@@ -163,7 +165,7 @@ impl Raft {
         effects.push(Effect::Arm { timer: Timer::LeaderAlive, within: Delay::exactly(self.config.election.min) });
     }
 
-    fn take_role(&mut self, role: Role, effects: &mut Effects) {
+    fn set_role(&mut self, role: Role, effects: &mut Effects) {
         let mut refuse = |ticket| effects.push(Effect::Refused { ticket, why: Refusal::LeaderChanged });
         match core::mem::replace(&mut self.role, role) {
             Role::Follower(follower) => follower.asked.into_iter().for_each(&mut refuse),
@@ -174,5 +176,5 @@ impl Raft {
 }
 
 /// Deprecated alias of [`LeaderLease`].
-#[deprecated = "is called `LeaderLease`"]
+#[deprecated = "renamed to `LeaderLease`"]
 pub type Lease = LeaderLease;

@@ -69,24 +69,24 @@ impl Raft {
 impl Raft {
     /// Handles a snapshot from the leader of the current term.
     pub(super) fn on_snapshot(&mut self, from: MemberId, snapshot: Snapshot, effects: &mut Effects) -> Received {
-        if !snapshot.is_sound(self.hard_state.term) {
+        if !snapshot.is_valid(self.hard_state.term) {
             self.ignore(Some(from), Ignored::Malformed, effects);
             return Received::Handled;
         }
         if !self.follow(from, effects) {
             return Received::Handled;
         }
-        let mark = snapshot.mark;
-        let received = match self.ignore_snapshot(&snapshot) {
+        let position = snapshot.mark;
+        let received = match self.reason_to_ignore_snapshot(&snapshot) {
             None => {
                 self.replace_log(snapshot, effects);
                 Received::SnapshotAccepted
             }
-            Some(why) => {
-                if why == Ignored::SnapshotKnown {
-                    self.raise_commit(mark.index);
+            Some(reason) => {
+                if reason == Ignored::SnapshotKnown {
+                    self.raise_commit(position.index);
                 }
-                self.ignore(Some(from), why, effects);
+                self.ignore(Some(from), reason, effects);
                 Received::Handled
             }
         };
@@ -101,7 +101,7 @@ impl Raft {
     }
 
     /// The reason to ignore a snapshot, if any. An ignored snapshot may still raise the commit index.
-    fn ignore_snapshot(&self, snapshot: &Snapshot) -> Option<Ignored> {
+    fn reason_to_ignore_snapshot(&self, snapshot: &Snapshot) -> Option<Ignored> {
         let LogPosition { term, index } = snapshot.mark;
         if index <= self.hard_state.commit {
             return Some(Ignored::SnapshotTooOld);
@@ -121,18 +121,18 @@ impl Raft {
         if !mutated!(self.config, SnapshotWithoutConfiguration) {
             self.configuration = snapshot.configuration.clone();
         }
-        if self.arrived.replace(snapshot).is_some() {
+        if self.pending_snapshot.replace(snapshot).is_some() {
             self.ignore(None, Ignored::SnapshotOvertaken, effects);
         }
     }
 
     /// Hands the pending snapshot to the state machine if its WAL record is durable. Returns whether there was a
     /// pending snapshot.
-    pub(super) fn hand_over_snapshot(&mut self, effects: &mut Effects) -> bool {
+    pub(super) fn dispatch_install(&mut self, effects: &mut Effects) -> bool {
         assert_eq!(self.applied, self.applying, "the state machine is idle");
         let durable = self.durable.last();
-        let Some(snapshot) = self.arrived.take_if(|snapshot| snapshot.mark.index <= durable) else {
-            return self.arrived.is_some();
+        let Some(snapshot) = self.pending_snapshot.take_if(|snapshot| snapshot.mark.index <= durable) else {
+            return self.pending_snapshot.is_some();
         };
         self.applying = snapshot.mark.index;
         effects.push(Effect::Install { snapshot });
@@ -147,9 +147,9 @@ impl Raft {
 
 impl Snapshot {
     /// Whether a leader of `term` could have sent it.
-    fn is_sound(&self, term: Term) -> bool {
-        let is_place = Term(0) < self.mark.term && self.mark.term <= term && self.mark.index < INDEX_MAX;
-        is_place && self.configuration.is_sound() && !self.configuration.voters.is_empty()
+    fn is_valid(&self, term: Term) -> bool {
+        let is_valid_position = Term(0) < self.mark.term && self.mark.term <= term && self.mark.index < INDEX_MAX;
+        is_valid_position && self.configuration.is_valid() && !self.configuration.voters.is_empty()
     }
 }
 

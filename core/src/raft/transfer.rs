@@ -30,15 +30,15 @@ pub struct Transfer {
 
 impl Raft {
     /// Handles a request from an operator, or from `to` itself, to transfer leadership to `to`.
-    pub(super) fn on_transfer_asked(&mut self, to: MemberId, effects: &mut Effects) {
-        if let Some(why) = self.ignore_transfer(to) {
-            return self.ignore(Some(to), why, effects);
+    pub(super) fn on_transfer_request(&mut self, to: MemberId, effects: &mut Effects) {
+        if let Some(reason) = self.reason_to_ignore_transfer(to) {
+            return self.ignore(Some(to), reason, effects);
         }
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader makes room") };
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader transfers leadership") };
         leader.transfer = Some(Transfer { to, is_told: false });
         effects.push(Effect::Arm { timer: Timer::Transfer, within: Delay::exactly(self.config.election.min) });
-        self.go_on_with_transfer(to, effects);
-        let Some((leader, view)) = self.leading() else { return };
+        self.advance_transfer(to, effects);
+        let Some((leader, view)) = self.leader_with_view() else { return };
         if let Some(progress) = leader.members.get_mut(&to)
             && progress.matched < view.log.last().index
         {
@@ -46,13 +46,13 @@ impl Raft {
         }
     }
 
-    fn ignore_transfer(&mut self, to: MemberId) -> Option<Ignored> {
-        let (own, voters) = (self.config.id, &self.configuration.voters);
+    fn reason_to_ignore_transfer(&mut self, to: MemberId) -> Option<Ignored> {
+        let (own_id, voters) = (self.config.id, &self.configuration.voters);
         let Role::Leader(leader) = &mut self.role else { return Some(Ignored::NotLeader) };
         if !voters.contains(&to) {
             return Some(Ignored::NotVoter);
         }
-        if to == own {
+        if to == own_id {
             // A request to transfer to the current leader cancels any transfer in progress.
             leader.transfer = None;
             return Some(Ignored::LeadsAlready);
@@ -61,16 +61,18 @@ impl Raft {
     }
 
     /// Tells the transferee to campaign once it has the whole log, because only then can it win.
-    pub(super) fn go_on_with_transfer(&mut self, member: MemberId, effects: &mut Effects) {
-        let hasty = mutated!(self.config, TransferWhileBehind);
+    pub(super) fn advance_transfer(&mut self, member: MemberId, effects: &mut Effects) {
+        let skips_log_check = mutated!(self.config, TransferWhileBehind);
         // A removed leader transfers to whichever voter is ready first.
-        let is_leaving = !self.votes();
+        let is_leaving = !self.is_voter();
         let may_lead = is_leaving && self.configuration.voters.contains(&member);
-        let Some((Leader { members, transfer, .. }, LeaderView { log, term, .. })) = self.leading() else { return };
-        let is_heir = |transfer: &&mut Transfer| (transfer.to == member || may_lead) && !transfer.is_told;
-        if let Some(transfer) = transfer.as_mut().filter(is_heir)
+        let Some((Leader { members, transfer, .. }, LeaderView { log, term, .. })) = self.leader_with_view() else {
+            return;
+        };
+        let is_transferee = |transfer: &&mut Transfer| (transfer.to == member || may_lead) && !transfer.is_told;
+        if let Some(transfer) = transfer.as_mut().filter(is_transferee)
             && let Some(progress) = members.get(&member)
-            && (progress.matched == log.last().index || hasty)
+            && (progress.matched == log.last().index || skips_log_check)
         {
             *transfer = Transfer { to: member, is_told: true };
             effects.push(Effect::Send { to: member, message: Message::TimeoutNow { term } });
@@ -81,25 +83,25 @@ impl Raft {
     }
 
     /// Handles this leader's own removal. It appends nothing new, and leads until a transferee is ready.
-    pub(super) fn leave(&mut self, effects: &mut Effects) {
+    pub(super) fn on_self_removed(&mut self, effects: &mut Effects) {
         let Some(to) = self.transferee() else { return self.become_follower(self.hard_state.term, None, effects) };
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader leaves") };
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader transfers leadership") };
         leader.transfer = Some(Transfer { to, is_told: false });
         effects.push(Effect::Arm { timer: Timer::Transfer, within: Delay::exactly(self.config.election.min) });
-        self.lead_members(effects);
-        self.go_on_with_transfer(to, effects);
+        self.sync_progress(effects);
+        self.advance_transfer(to, effects);
     }
 
     /// Handles the transfer timeout.
     pub(super) fn on_transfer_expired(&mut self, effects: &mut Effects) {
-        if !self.votes() && matches!(self.role, Role::Leader(_)) {
-            return self.retire(effects);
+        if !self.is_voter() && matches!(self.role, Role::Leader(_)) {
+            return self.step_down(effects);
         }
-        let given_up = match &mut self.role {
+        let aborted = match &mut self.role {
             Role::Leader(leader) => leader.transfer.take(),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => None,
         };
-        match given_up {
+        match aborted {
             Some(transfer) => self.ignore(Some(transfer.to), Ignored::TransferTooSlow, effects),
             None => self.ignore(None, Ignored::IdleTimer, effects),
         }
@@ -117,18 +119,18 @@ impl Raft {
             None if !self.configuration.contains(from) => return self.ignore(Some(from), Ignored::Stranger, effects),
             Some(_) | None => {}
         }
-        if let Some(why) = self.ignore_campaign() {
-            if why != Ignored::NotVoter {
-                self.put_off_campaign(Cause::Transfer);
+        if let Some(reason) = self.campaign_blocker() {
+            if reason != Ignored::NotVoter {
+                self.defer_campaign(Cause::Transfer);
             }
-            return self.ignore(Some(from), why, effects);
+            return self.ignore(Some(from), reason, effects);
         }
-        self.stand(Cause::Transfer, effects);
+        self.start_election(Cause::Transfer, effects);
     }
 
     /// Steps down, and tells the most up-to-date voter to campaign so that the cluster need not wait for an election
     /// timeout.
-    pub(super) fn retire(&mut self, effects: &mut Effects) {
+    pub(super) fn step_down(&mut self, effects: &mut Effects) {
         let term = self.hard_state.term;
         if let Some(to) = self.transferee() {
             effects.push(Effect::Send { to, message: Message::TimeoutNow { term } });
@@ -138,9 +140,9 @@ impl Raft {
 
     /// The other voter with the most up-to-date log.
     fn transferee(&self) -> Option<MemberId> {
-        let Role::Leader(leader) = &self.role else { unreachable!("only a leader has heirs") };
-        let known = leader.members.iter().filter(|(member, _)| self.configuration.voters.contains(member));
-        let transferee = known.max_by_key(|(member, progress)| (progress.matched, progress.heard, Reverse(**member)));
+        let Role::Leader(leader) = &self.role else { unreachable!("only a leader has a transferee") };
+        let voters = leader.members.iter().filter(|(member, _)| self.configuration.voters.contains(member));
+        let transferee = voters.max_by_key(|(member, progress)| (progress.matched, progress.heard, Reverse(**member)));
         transferee.map(|(&member, _)| member)
     }
 }

@@ -20,8 +20,8 @@ pub struct User {
 
 impl User {
     #[must_use]
-    pub fn has(&self, role: &str) -> bool {
-        self.roles.iter().any(|own| own == role)
+    pub fn has_role(&self, role: &str) -> bool {
+        self.roles.iter().any(|name| name == role)
     }
 }
 
@@ -47,11 +47,11 @@ pub enum AuthWrite {
     /// Deletes a role.
     RoleRemoved(String),
     /// Issues a token to a user. Every member learns it, but none persists it.
-    TokenGiven {
+    TokenIssued {
         user: String,
         /// The token's prefix. The entry's log index completes it.
         prefix: String,
     },
     /// Invalidates all of this user's tokens.
-    TokensVoid(String),
+    TokensInvalidated(String),
 }

@@ -92,11 +92,11 @@ impl KeyRange {
             KeyRangeEnd::Before(end) => Bound::Excluded(end.as_ref()),
             KeyRangeEnd::Open => Bound::Unbounded,
         };
-        let sound = match (lower, upper) {
+        let is_valid = match (lower, upper) {
             (Bound::Included(low), Bound::Included(high)) => low <= high,
             (Bound::Included(low) | Bound::Excluded(low), Bound::Excluded(high) | Bound::Included(high)) => low < high,
             _ => true,
         };
-        if sound { Some((lower, upper)) } else { None }
+        if is_valid { Some((lower, upper)) } else { None }
     }
 }

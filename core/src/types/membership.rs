@@ -37,14 +37,14 @@ impl Version {
     /// Parses `major.minor.patch`, each a plain decimal number.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.split('.');
+        let mut selections = text.split('.');
         let mut next = || {
-            let part = parts.next()?;
+            let part = selections.next()?;
             let plain = part.bytes().all(|byte| byte.is_ascii_digit()) && (part == "0" || !part.starts_with('0'));
             if plain { part.parse().ok() } else { None }
         };
         let version = Self { major: next()?, minor: next()?, patch: next()? };
-        if parts.next().is_none() { Some(version) } else { None }
+        if selections.next().is_none() { Some(version) } else { None }
     }
 }
 
@@ -85,7 +85,5 @@ pub enum ConfChangeKind {
     /// Removes a member permanently.
     Remove,
     /// Updates a member's peer URLs.
-    Update {
-        peer_urls: Vec<String>,
-    },
+    Update { peer_urls: Vec<String> },
 }

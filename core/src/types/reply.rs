@@ -43,7 +43,7 @@ pub enum Reply {
 impl Reply {
     /// Whether the reply refers to rows or ranges that still have to be read.
     #[must_use]
-    pub fn names_rows(&self) -> bool {
+    pub fn references_rows(&self) -> bool {
         match self {
             Self::Put(reply) => reply.prev.is_some(),
             Self::DeleteRange(reply) => !reply.prev.is_empty(),

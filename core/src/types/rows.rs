@@ -44,7 +44,7 @@ pub struct LeaseRow {
 impl LeaseRow {
     /// The TTL that a new leader gives the lease, in seconds.
     #[must_use]
-    pub const fn allowance(&self) -> i64 {
+    pub const fn remaining_ttl(&self) -> i64 {
         if 0 < self.remaining { self.remaining } else { self.ttl }
     }
 }

@@ -23,7 +23,7 @@ impl TombstoneRun {
     /// The tombstones of `keys`, of which the first is written at `first`.
     #[must_use]
     pub fn new(first: Revision, keys: &[Bytes]) -> Self {
-        assert!(!keys.is_empty() && keys.is_sorted(), "a run holds keys in their order");
+        assert!(!keys.is_empty() && keys.is_sorted(), "a run's keys must be non-empty and sorted");
         let mut joined = Vec::with_capacity(keys.iter().map(Bytes::len).sum());
         let ends = keys.iter().map(|key| {
             joined.extend_from_slice(key);
@@ -94,7 +94,7 @@ impl TombstoneRun {
     }
 
     fn key(&self, nth: usize) -> &[u8] {
-        let start = nth.checked_sub(1).map_or(0, |before| self.ends[before]);
+        let start = nth.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         &self.keys[start..self.ends[nth]]
     }
 }

@@ -14,15 +14,9 @@ use super::tombstones::TombstoneRun;
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Write {
     /// Puts a key.
-    Row {
-        revision: Revision,
-        kv: KeyValue,
-    },
+    Row { revision: Revision, kv: KeyValue },
     /// Deletes a key.
-    Tombstone {
-        revision: Revision,
-        key: Bytes,
-    },
+    Tombstone { revision: Revision, key: Bytes },
     /// Deletes many keys. These tombstones have no [`Event`]s: watchers read them from the store.
     Tombstones(TombstoneRun),
     /// Adds or updates a member.
@@ -38,7 +32,7 @@ pub enum Write {
     /// Activates an alarm.
     AlarmRaised(Alarm),
     /// Deactivates an alarm.
-    AlarmLowered(Alarm),
+    AlarmCleared(Alarm),
     /// Creates a lease or updates its checkpoint.
     Lease(LeaseRow),
     /// Removes a lease. Its keys are deleted earlier in the same outcome.

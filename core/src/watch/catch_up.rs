@@ -35,9 +35,9 @@ const FIRST: WatcherId = WatcherId { stream: super::StreamId(0), id: i64::MIN };
 impl Watchers {
     /// The revision to read from next, if an unsynced watcher's stream has capacity. Never above the position.
     #[must_use]
-    pub fn wanted(&self) -> Option<i64> {
-        let further = (Bound::Excluded((self.turn, LAST)), Bound::Unbounded);
-        let next = self.laggards.range(further).next().or_else(|| self.laggards.first());
+    pub fn next_catch_up_revision(&self) -> Option<i64> {
+        let after_last_chunk = (Bound::Excluded((self.last_chunk_end, LAST)), Bound::Unbounded);
+        let next = self.unsynced.range(after_last_chunk).next().or_else(|| self.unsynced.first());
         next.map(|(next, _)| *next)
     }
 
@@ -46,12 +46,12 @@ impl Watchers {
     pub fn on_compacted(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         #[cfg(mutants)]
         if mutated!(EndToldAgain) {
-            return self.tell_ends_again(compacted, deliver);
+            return self.notify_compacted_again(compacted, deliver);
         }
-        while let Some((next, id)) = self.laggards.first().copied().filter(|(next, _)| *next < compacted) {
-            self.laggards.remove(&(next, id));
+        while let Some((next, id)) = self.unsynced.first().copied().filter(|(next, _)| *next < compacted) {
+            self.unsynced.remove(&(next, id));
             let compacted = if mutated!(CompactionOneTooFar) { compacted + 1 } else { compacted };
-            if deliver(Delivery { to: id, what: Payload::Compacted { compacted } }) == SendResult::Full {
+            if deliver(Delivery { to: id, payload: Payload::Compacted { compacted } }) == SendResult::Full {
                 self.stream(id.stream).stalled.insert(id.id);
                 continue;
             }
@@ -62,11 +62,11 @@ impl Watchers {
 
     /// Injected bug: notifies the compacted watchers without cancelling them.
     #[cfg(mutants)]
-    fn tell_ends_again(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
-        let overtaken: Vec<_> = self.laggards.iter().copied().take_while(|(next, _)| *next < compacted).collect();
+    fn notify_compacted_again(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
+        let overtaken: Vec<_> = self.unsynced.iter().copied().take_while(|(next, _)| *next < compacted).collect();
         for (next, id) in overtaken {
-            if deliver(Delivery { to: id, what: Payload::Compacted { compacted } }) == SendResult::Full {
-                self.laggards.remove(&(next, id));
+            if deliver(Delivery { to: id, payload: Payload::Compacted { compacted } }) == SendResult::Full {
+                self.unsynced.remove(&(next, id));
                 self.stream(id.stream).stalled.insert(id.id);
             }
         }
@@ -74,91 +74,92 @@ impl Watchers {
 
     /// Delivers a chunk to every unsynced watcher whose cursor is inside it.
     pub fn on_chunk(&mut self, chunk: &HistoryChunk, deliver: &mut impl FnMut(Delivery) -> SendResult) {
-        assert!(chunk.from <= chunk.upto && chunk.upto <= self.position, "only what followers were offered is read");
-        let readers = self.laggards_within(chunk.from, chunk.upto);
-        let mut parts = Parts::new(chunk, self.select_for(&readers, &chunk.changes));
-        for id in readers {
-            let group = self.registry.home(id);
-            let (position, forgets_filter) = (self.position, mutated!(LaggardUnfiltered));
+        assert!(chunk.from <= chunk.upto && chunk.upto <= self.position, "a chunk must not exceed the position");
+        let watcher_ids = self.unsynced_within(chunk.from, chunk.upto);
+        let mut selections = ChunkSelections::new(chunk, self.select_for(&watcher_ids, &chunk.changes));
+        for id in watcher_ids {
+            let group = self.registry.group_id(id);
+            let (position, ignores_filter) = (self.position, mutated!(LaggardUnfiltered));
             let watcher = self.watcher(id);
             let cursor = watcher.next;
-            let filter = if forgets_filter { Filter::default() } else { watcher.interest.filter };
-            let events = parts.of(group, cursor, filter);
-            let mut taken = SendResult::Yes;
+            let filter = if ignores_filter { Filter::default() } else { watcher.options.filter };
+            let events = selections.events_for(group, cursor, filter);
+            let mut admitted = SendResult::Accepted;
             if !events.is_empty() {
                 watcher.on_events();
-                let what = Payload::Events { revision: position, events, interest: watcher.interest };
-                taken = deliver(Delivery { to: id, what });
+                let payload = Payload::Events { revision: position, events, options: watcher.options };
+                admitted = deliver(Delivery { to: id, payload });
             }
-            self.move_on(id, cursor, chunk.upto + 1, taken);
+            self.advance_cursor(id, cursor, chunk.upto + 1, admitted);
         }
-        self.turn = chunk.upto + 1;
+        self.last_chunk_end = chunk.upto + 1;
     }
 
     /// The unsynced watchers whose cursors are from `from` to `upto`.
-    pub(super) fn laggards_within(&self, from: i64, upto: i64) -> Vec<WatcherId> {
-        self.laggards.range((from, FIRST)..=(upto, LAST)).map(|(_, id)| *id).collect()
+    pub(super) fn unsynced_within(&self, from: i64, upto: i64) -> Vec<WatcherId> {
+        self.unsynced.range((from, FIRST)..=(upto, LAST)).map(|(_, id)| *id).collect()
     }
 
     /// Records that an unsynced watcher was offered everything below `next`.
-    pub(super) fn move_on(&mut self, id: WatcherId, cursor: i64, next: i64, taken: SendResult) {
-        self.laggards.remove(&(cursor, id));
-        if taken == SendResult::Full && !mutated!(OverflowDropsTail) {
+    pub(super) fn advance_cursor(&mut self, id: WatcherId, cursor: i64, next: i64, admitted: SendResult) {
+        self.unsynced.remove(&(cursor, id));
+        if admitted == SendResult::Full && !mutated!(OverflowDropsTail) {
             self.stream(id.stream).stalled.insert(id.id);
             return;
         }
         let (position, skips) = (self.position, mutated!(GapAtCatchUp));
         let watcher = self.watcher(id);
-        watcher.raise(next);
+        watcher.raise_cursor(next);
         let next = watcher.next;
         if position < next || skips {
-            watcher.state = State::Following;
+            watcher.state = State::Synced;
             self.slow -= 1;
         } else {
-            self.laggards.insert((next, id));
+            self.unsynced.insert((next, id));
         }
     }
 
     /// The indices of the changes that match each of these watchers' groups.
-    fn select_for(&self, readers: &[WatcherId], changes: &[Change]) -> BTreeMap<GroupId, Vec<usize>> {
-        if readers.is_empty() {
+    fn select_for(&self, watcher_ids: &[WatcherId], changes: &[Change]) -> BTreeMap<GroupId, Vec<usize>> {
+        if watcher_ids.is_empty() {
             return BTreeMap::new();
         }
         let mut selected = select(&self.registry, changes);
-        let groups: alloc::collections::BTreeSet<GroupId> = readers.iter().map(|id| self.registry.home(*id)).collect();
+        let groups: alloc::collections::BTreeSet<GroupId> =
+            watcher_ids.iter().map(|id| self.registry.group_id(*id)).collect();
         selected.retain(|group, _| groups.contains(group));
         selected
     }
 
     pub(super) fn watcher(&mut self, id: WatcherId) -> &mut super::Watcher {
-        self.registry.get_mut(id).expect("laggards are known")
+        self.registry.get_mut(id).expect("an unsynced watcher is registered")
     }
 }
 
 /// The events of one chunk for each watcher, computed once for watchers that get the same ones.
-struct Parts<'a> {
+struct ChunkSelections<'a> {
     chunk: &'a HistoryChunk,
     selected: BTreeMap<GroupId, Vec<usize>>,
-    made: BTreeMap<(GroupId, Filter, usize), Events>,
+    cache: BTreeMap<(GroupId, Filter, usize), Events>,
 }
 
-impl<'a> Parts<'a> {
+impl<'a> ChunkSelections<'a> {
     const fn new(chunk: &'a HistoryChunk, selected: BTreeMap<GroupId, Vec<usize>>) -> Self {
-        Self { chunk, selected, made: BTreeMap::new() }
+        Self { chunk, selected, cache: BTreeMap::new() }
     }
 
     /// The events for a group and filter, from `cursor` on.
-    fn of(&mut self, group: GroupId, cursor: i64, filter: Filter) -> Events {
+    fn events_for(&mut self, group: GroupId, cursor: i64, filter: Filter) -> Events {
         let changes = &self.chunk.changes;
-        let picked = self.selected.get(&group).map_or(&[][..], Vec::as_slice);
-        let first = picked.partition_point(|place| changes[*place].kv.modified < cursor);
-        if SELECTIONS_MAX < self.made.len() {
-            self.made.pop_first();
+        let indices = self.selected.get(&group).map_or(&[][..], Vec::as_slice);
+        let first = indices.partition_point(|index| changes[*index].kv.modified < cursor);
+        if SELECTIONS_MAX < self.cache.len() {
+            self.cache.pop_first();
         }
         let make = || {
-            let wanted = picked[first..].iter().map(|place| &changes[*place]);
-            Arc::new(wanted.filter(|change| filter.passes(change.kind)).cloned().collect())
+            let matching = indices[first..].iter().map(|index| &changes[*index]);
+            Arc::new(matching.filter(|change| filter.passes(change.kind)).cloned().collect())
         };
-        Arc::clone(self.made.entry((group, filter, first)).or_insert_with(make))
+        Arc::clone(self.cache.entry((group, filter, first)).or_insert_with(make))
     }
 }

@@ -6,23 +6,23 @@ use alloc::vec::Vec;
 
 /// Returns the number of events in each fragment.
 ///
-/// `events` holds the encoded size of each event. `whole` and `piece` are the sizes of a response without events, the
-/// latter with the fragment flag set.
+/// `events` holds the encoded size of each event. `base_bytes` and `fragment_base_bytes` are the sizes of a response
+/// without events, the latter with the fragment flag set.
 #[must_use]
-pub fn pieces(events: &[usize], whole: usize, piece: usize, limit: usize) -> Vec<usize> {
-    if events.len() < 2 || whole + events.iter().sum::<usize>() < limit {
+pub fn fragment_counts(events: &[usize], base_bytes: usize, fragment_base_bytes: usize, limit: usize) -> Vec<usize> {
+    if events.len() < 2 || base_bytes + events.iter().sum::<usize>() < limit {
         return vec![events.len()];
     }
-    let mut pieces = Vec::new();
-    let (mut count, mut bytes) = (0, piece);
+    let mut counts = Vec::new();
+    let (mut count, mut bytes) = (0, fragment_base_bytes);
     for event in events {
         if 0 < count && limit <= bytes + event {
-            pieces.push(count);
-            (count, bytes) = (0, piece);
+            counts.push(count);
+            (count, bytes) = (0, fragment_base_bytes);
         }
         count += 1;
         bytes += event;
     }
-    pieces.push(count);
-    pieces
+    counts.push(count);
+    counts
 }

@@ -13,16 +13,16 @@ use bytes::Bytes;
 use crate::mvcc::key_range::{KeyRange, KeyRangeEnd};
 
 /// An index into the node arena. Zero means no node.
-type Place = usize;
-const NONE: Place = 0;
+type NodeId = usize;
+const NONE: NodeId = 0;
 
 /// A map from key ranges to values.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Intervals {
     /// Index zero is an unused sentinel.
     nodes: Vec<Node>,
-    free: Vec<Place>,
-    root: Place,
+    free: Vec<NodeId>,
+    root: NodeId,
 }
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
@@ -30,10 +30,10 @@ struct Node {
     start: Bytes,
     end: End,
     /// The maximum end in this subtree.
-    furthest: End,
+    max_end: End,
     value: u64,
-    left: Place,
-    right: Place,
+    left: NodeId,
+    right: NodeId,
     height: u32,
 }
 
@@ -47,14 +47,14 @@ enum End {
 
 impl Default for Intervals {
     fn default() -> Self {
-        let none = Node { end: End::Before(Bytes::new()), furthest: End::Before(Bytes::new()), ..Node::default() };
-        Self { nodes: [none].into(), free: Vec::new(), root: NONE }
+        let sentinel = Node { end: End::Before(Bytes::new()), max_end: End::Before(Bytes::new()), ..Node::default() };
+        Self { nodes: [sentinel].into(), free: Vec::new(), root: NONE }
     }
 }
 
-fn ends_of(span: &KeyRange) -> End {
-    match &span.end {
-        KeyRangeEnd::One => unreachable!("a single key is no range"),
+fn end_of(range: &KeyRange) -> End {
+    match &range.end {
+        KeyRangeEnd::One => unreachable!("single keys are not stored in the interval tree"),
         KeyRangeEnd::Before(end) => End::Before(end.clone()),
         KeyRangeEnd::Open => End::Open,
     }
@@ -63,12 +63,12 @@ fn ends_of(span: &KeyRange) -> End {
 impl Intervals {
     /// The value of exactly this range.
     #[must_use]
-    pub fn get(&self, span: &KeyRange) -> Option<u64> {
-        let end = ends_of(span);
+    pub fn get(&self, range: &KeyRange) -> Option<u64> {
+        let end = end_of(range);
         let mut at = self.root;
         while at != NONE {
             let node = &self.nodes[at];
-            at = match (&span.key, &end).cmp(&(&node.start, &node.end)) {
+            at = match (&range.key, &end).cmp(&(&node.start, &node.end)) {
                 Ordering::Equal => return Some(node.value),
                 Ordering::Less => node.left,
                 Ordering::Greater => node.right,
@@ -78,61 +78,61 @@ impl Intervals {
     }
 
     /// Inserts a range that must not be present.
-    pub fn insert(&mut self, span: &KeyRange, value: u64) {
-        let end = ends_of(span);
-        let node = Node { start: span.key.clone(), furthest: end.clone(), end, value, height: 1, ..Node::default() };
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.nodes[place] = node;
-                place
+    pub fn insert(&mut self, range: &KeyRange, value: u64) {
+        let end = end_of(range);
+        let node = Node { start: range.key.clone(), max_end: end.clone(), end, value, height: 1, ..Node::default() };
+        let id = match self.free.pop() {
+            Some(id) => {
+                self.nodes[id] = node;
+                id
             }
             None => {
                 self.nodes.push(node);
                 self.nodes.len() - 1
             }
         };
-        self.root = self.insert_at(self.root, place);
+        self.root = self.insert_at(self.root, id);
     }
 
     /// Removes a range that must be present.
-    pub fn remove(&mut self, span: &KeyRange) {
-        let end = ends_of(span);
-        self.root = self.remove_at(self.root, &span.key, &end);
+    pub fn remove(&mut self, range: &KeyRange) {
+        let end = end_of(range);
+        self.root = self.remove_at(self.root, &range.key, &end);
     }
 
-    /// Calls `each` with the value of every range that contains `key`, in range order.
-    pub fn stab(&self, key: &[u8], each: &mut impl FnMut(u64)) {
-        self.stab_at(self.root, key, each);
+    /// Calls `visit` with the value of every range that contains `key`, in range order.
+    pub fn stab(&self, key: &[u8], visit: &mut impl FnMut(u64)) {
+        self.stab_at(self.root, key, visit);
     }
 
-    fn stab_at(&self, at: Place, key: &[u8], each: &mut impl FnMut(u64)) {
+    fn stab_at(&self, at: NodeId, key: &[u8], visit: &mut impl FnMut(u64)) {
         let node = &self.nodes[at];
-        if at == NONE || !node.furthest.is_beyond(key) {
+        if at == NONE || !node.max_end.is_beyond(key) {
             return;
         }
-        self.stab_at(node.left, key, each);
+        self.stab_at(node.left, key, visit);
         if node.start <= key {
             if node.end.is_beyond(key) {
-                each(node.value);
+                visit(node.value);
             }
-            self.stab_at(node.right, key, each);
+            self.stab_at(node.right, key, visit);
         }
     }
 
-    fn insert_at(&mut self, at: Place, new: Place) -> Place {
+    fn insert_at(&mut self, at: NodeId, new: NodeId) -> NodeId {
         if at == NONE {
             return new;
         }
         match self.compare(new, at) {
             Ordering::Less => self.nodes[at].left = self.insert_at(self.nodes[at].left, new),
             Ordering::Greater => self.nodes[at].right = self.insert_at(self.nodes[at].right, new),
-            Ordering::Equal => unreachable!("a range is added once"),
+            Ordering::Equal => unreachable!("a range is inserted only once"),
         }
         self.balance(at)
     }
 
-    fn remove_at(&mut self, at: Place, start: &Bytes, end: &End) -> Place {
-        assert!(at != NONE, "only a range that is there is removed");
+    fn remove_at(&mut self, at: NodeId, start: &Bytes, end: &End) -> NodeId {
+        assert!(at != NONE, "the removed range must be present");
         let Node { left, right, .. } = self.nodes[at];
         match (start, end).cmp(&(&self.nodes[at].start, &self.nodes[at].end)) {
             Ordering::Less => self.nodes[at].left = self.remove_at(left, start, end),
@@ -152,7 +152,7 @@ impl Intervals {
     }
 
     /// Detaches the minimum node of a subtree. Returns the remaining subtree and that node.
-    fn take_first(&mut self, at: Place) -> (Place, Place) {
+    fn take_first(&mut self, at: NodeId) -> (NodeId, NodeId) {
         if self.nodes[at].left == NONE {
             return (self.nodes[at].right, at);
         }
@@ -161,32 +161,32 @@ impl Intervals {
         (self.balance(at), first)
     }
 
-    fn compare(&self, one: Place, other: Place) -> Ordering {
-        let (one, other) = (&self.nodes[one], &self.nodes[other]);
-        (&one.start, &one.end).cmp(&(&other.start, &other.end))
+    fn compare(&self, a: NodeId, b: NodeId) -> Ordering {
+        let (a, b) = (&self.nodes[a], &self.nodes[b]);
+        (&a.start, &a.end).cmp(&(&b.start, &b.end))
     }
 
-    fn height(&self, at: Place) -> u32 {
+    fn height(&self, at: NodeId) -> u32 {
         if at == NONE { 0 } else { self.nodes[at].height }
     }
 
     /// Recomputes a node's height and maximum end from its children.
-    fn update(&mut self, at: Place) {
+    fn update(&mut self, at: NodeId) {
         let Node { left, right, .. } = self.nodes[at];
         let height = 1 + self.height(left).max(self.height(right));
-        let mut furthest = &self.nodes[at].end;
+        let mut max_end = &self.nodes[at].end;
         for child in [left, right] {
             if child != NONE {
-                furthest = furthest.max(&self.nodes[child].furthest);
+                max_end = max_end.max(&self.nodes[child].max_end);
             }
         }
-        let furthest = furthest.clone();
+        let max_end = max_end.clone();
         let node = &mut self.nodes[at];
-        (node.height, node.furthest) = (height, furthest);
+        (node.height, node.max_end) = (height, max_end);
     }
 
     /// Restores the balance of a node whose children are balanced. Returns the root of the subtree.
-    fn balance(&mut self, at: Place) -> Place {
+    fn balance(&mut self, at: NodeId) -> NodeId {
         self.update(at);
         let Node { left, right, .. } = self.nodes[at];
         if self.height(left) > self.height(right) + 1 {
@@ -206,7 +206,7 @@ impl Intervals {
         at
     }
 
-    fn rotate_left(&mut self, at: Place) -> Place {
+    fn rotate_left(&mut self, at: NodeId) -> NodeId {
         let top = self.nodes[at].right;
         self.nodes[at].right = self.nodes[top].left;
         self.nodes[top].left = at;
@@ -215,7 +215,7 @@ impl Intervals {
         top
     }
 
-    fn rotate_right(&mut self, at: Place) -> Place {
+    fn rotate_right(&mut self, at: NodeId) -> NodeId {
         let top = self.nodes[at].left;
         self.nodes[at].left = self.nodes[top].right;
         self.nodes[top].right = at;

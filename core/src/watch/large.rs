@@ -17,11 +17,11 @@ pub struct LargeRevision {
     revision: i64,
     /// Groups with a higher number were created during the scan, which has missed rows for them.
     last_group: GroupId,
-    found: BTreeMap<GroupId, Found>,
+    matches: BTreeMap<GroupId, GroupMatches>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-struct Found {
+struct GroupMatches {
     first: Revision,
     last: Revision,
     puts: usize,
@@ -41,42 +41,43 @@ impl Watchers {
     #[must_use]
     pub fn begin_large(&self, revision: i64) -> LargeRevision {
         assert!(revision <= self.position, "only published revisions are read");
-        LargeRevision { revision, last_group: self.registry.last_group(), found: BTreeMap::new() }
+        LargeRevision { revision, last_group: self.registry.last_group(), matches: BTreeMap::new() }
     }
 
     /// Records the next row of the revision.
     pub fn scan_large(&self, scan: &mut LargeRevision, at: Revision, change: &Change) {
-        self.registry.wanting(&change.kv.key, &mut |group| {
-            let found = scan.found.entry(group).or_insert(Found { first: at, last: at, puts: 0, deletes: 0 });
-            found.last = at;
+        self.registry.for_each_matching(&change.kv.key, &mut |group| {
+            let matches =
+                scan.matches.entry(group).or_insert(GroupMatches { first: at, last: at, puts: 0, deletes: 0 });
+            matches.last = at;
             match change.kind {
-                EventKind::Put => found.puts += 1,
-                EventKind::Delete => found.deletes += 1,
+                EventKind::Put => matches.puts += 1,
+                EventKind::Delete => matches.deletes += 1,
             }
         });
     }
 
     /// The scan is complete: moves the watchers that wait for this revision past it.
     pub fn on_large(&mut self, scan: &LargeRevision, deliver: &mut impl FnMut(Delivery) -> SendResult) {
-        for id in self.laggards_within(scan.revision, scan.revision) {
-            let (group, position) = (self.registry.home(id), self.position);
+        for id in self.unsynced_within(scan.revision, scan.revision) {
+            let (group, position) = (self.registry.group_id(id), self.position);
             if scan.last_group < group {
                 continue;
             }
             let watcher = self.watcher(id);
-            let interest = watcher.interest;
-            let events = scan.found.get(&group).map(|Found { first, last, puts, deletes }| {
-                let wanted = |kind, count: usize| if interest.filter.passes(kind) { count } else { 0 };
-                let count = wanted(EventKind::Put, *puts) + wanted(EventKind::Delete, *deletes);
+            let options = watcher.options;
+            let events = scan.matches.get(&group).map(|GroupMatches { first, last, puts, deletes }| {
+                let filtered = |kind, count: usize| if options.filter.passes(kind) { count } else { 0 };
+                let count = filtered(EventKind::Put, *puts) + filtered(EventKind::Delete, *deletes);
                 StoredEvents { first: *first, last: *last, count }
             });
-            let mut taken = SendResult::Yes;
+            let mut result = SendResult::Accepted;
             if let Some(events) = events.filter(|events| 0 < events.count) {
                 watcher.on_events();
-                taken = deliver(Delivery { to: id, what: Payload::Stored { revision: position, events, interest } });
+                result = deliver(Delivery { to: id, payload: Payload::Stored { revision: position, events, options } });
             }
-            self.move_on(id, scan.revision, scan.revision + 1, taken);
+            self.advance_cursor(id, scan.revision, scan.revision + 1, result);
         }
-        self.turn = scan.revision + 1;
+        self.last_chunk_end = scan.revision + 1;
     }
 }

@@ -12,20 +12,20 @@ use crate::mutants::mutated;
 impl Watchers {
     /// Offers the next revision to every synced watcher that matches it. A watcher whose stream is full becomes
     /// unsynced.
-    pub fn on_revision(&mut self, happened: &RevisionEvents, deliver: &mut impl FnMut(Delivery) -> SendResult) {
-        let revision = happened.revision;
-        assert!(self.position < revision, "revisions come in order");
+    pub fn on_revision(&mut self, revision_events: &RevisionEvents, deliver: &mut impl FnMut(Delivery) -> SendResult) {
+        let revision = revision_events.revision;
+        assert!(self.position < revision, "revisions must be increasing");
         let mut stalled = Vec::new();
-        for (group, picked) in select(&self.registry, &happened.changes) {
-            let mut cuts = FilteredEvents::new(&happened.changes, picked);
+        for (group, indices) in select(&self.registry, &revision_events.changes) {
+            let mut filtered = FilteredEvents::new(&revision_events.changes, indices);
             for (id, watcher) in self.registry.members_mut(group) {
                 if mutated!(FutureStartIgnored) {
                     watcher.next = watcher.next.min(revision);
                 }
-                if watcher.state != State::Following || revision < watcher.next {
+                if watcher.state != State::Synced || revision < watcher.next {
                     continue;
                 }
-                let mut events = cuts.of(watcher.interest.filter);
+                let mut events = filtered.events_for(watcher.options.filter);
                 if events.is_empty() {
                     continue;
                 }
@@ -33,12 +33,12 @@ impl Watchers {
                     events = Arc::new(events.iter().take(1).cloned().collect());
                 }
                 watcher.on_events();
-                let what = Payload::Events { revision, events, interest: watcher.interest };
-                if deliver(Delivery { to: id, what }) == SendResult::Full && !mutated!(OverflowDropsTail) {
-                    watcher.state = State::Lagging;
+                let payload = Payload::Events { revision, events, options: watcher.options };
+                if deliver(Delivery { to: id, payload }) == SendResult::Full && !mutated!(OverflowDropsTail) {
+                    watcher.state = State::Unsynced;
                     stalled.push(id);
                     if !mutated!(LiveKeepsCursor) {
-                        watcher.raise(revision);
+                        watcher.raise_cursor(revision);
                     }
                 }
             }
@@ -51,19 +51,19 @@ impl Watchers {
     }
 
     /// Revisions up to `upto` can no longer be delivered live, so the synced watchers that need them become unsynced.
-    pub fn fell_behind(&mut self, upto: i64) {
-        assert!(self.position <= upto, "the position never goes down");
+    pub fn on_fell_behind(&mut self, upto: i64) {
+        assert!(self.position <= upto, "the position must not decrease");
         let keeps_cursor = mutated!(LiveKeepsCursor);
         for (id, watcher) in self.registry.all_mut() {
-            if watcher.state != State::Following {
+            if watcher.state != State::Synced {
                 continue;
             }
             if !keeps_cursor {
-                watcher.raise(self.position + 1);
+                watcher.raise_cursor(self.position + 1);
             }
             if watcher.next <= upto {
-                watcher.state = State::Lagging;
-                self.laggards.insert((watcher.next, id));
+                watcher.state = State::Unsynced;
+                self.unsynced.insert((watcher.next, id));
                 self.slow += 1;
             }
         }
@@ -71,13 +71,13 @@ impl Watchers {
     }
 
     /// A full stream has capacity again.
-    pub fn drained(&mut self, stream: StreamId) {
-        let Some(waiting) = self.streams.get_mut(&stream) else { return };
-        for id in core::mem::take(&mut waiting.stalled) {
+    pub fn on_drained(&mut self, stream: StreamId) {
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        for id in core::mem::take(&mut state.stalled) {
             let id = super::WatcherId { stream, id };
-            let watcher = self.registry.get(id).expect("a stalled watcher is known");
-            assert!(watcher.state == State::Lagging, "only laggards stall");
-            self.laggards.insert((watcher.next, id));
+            let watcher = self.registry.get(id).expect("a stalled watcher is registered");
+            assert!(watcher.state == State::Unsynced, "only unsynced watchers stall");
+            self.unsynced.insert((watcher.next, id));
         }
     }
 }
@@ -85,8 +85,8 @@ impl Watchers {
 /// The indices of the changes that match each group.
 pub(super) fn select(registry: &Registry, changes: &[Change]) -> BTreeMap<GroupId, Vec<usize>> {
     let mut selected: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
-    for (place, change) in changes.iter().enumerate() {
-        registry.wanting(&change.kv.key, &mut |group| selected.entry(group).or_default().push(place));
+    for (index, change) in changes.iter().enumerate() {
+        registry.for_each_matching(&change.kv.key, &mut |group| selected.entry(group).or_default().push(index));
     }
     selected
 }
@@ -94,21 +94,21 @@ pub(super) fn select(registry: &Registry, changes: &[Change]) -> BTreeMap<GroupI
 /// One group's events under each filter, computed on demand.
 pub(super) struct FilteredEvents<'a> {
     changes: &'a [Change],
-    picked: Vec<usize>,
-    made: [Option<Events>; Filter::COUNT],
+    indices: Vec<usize>,
+    cache: [Option<Events>; Filter::COUNT],
 }
 
 impl<'a> FilteredEvents<'a> {
-    pub(super) fn new(changes: &'a [Change], picked: Vec<usize>) -> Self {
-        Self { changes, picked, made: [const { None }; Filter::COUNT] }
+    pub(super) fn new(changes: &'a [Change], indices: Vec<usize>) -> Self {
+        Self { changes, indices, cache: [const { None }; Filter::COUNT] }
     }
 
-    pub(super) fn of(&mut self, filter: Filter) -> Events {
-        let (changes, picked) = (self.changes, &self.picked);
+    pub(super) fn events_for(&mut self, filter: Filter) -> Events {
+        let (changes, indices) = (self.changes, &self.indices);
         let make = || {
-            let wanted = picked.iter().map(|place| &changes[*place]).filter(|change| filter.passes(change.kind));
-            Arc::new(wanted.cloned().collect())
+            let matching = indices.iter().map(|index| &changes[*index]).filter(|change| filter.passes(change.kind));
+            Arc::new(matching.cloned().collect())
         };
-        Arc::clone(self.made[filter.number()].get_or_insert_with(make))
+        Arc::clone(self.cache[filter.index()].get_or_insert_with(make))
     }
 }

@@ -62,7 +62,7 @@ pub struct Change {
     /// The key's new state. For a delete, only the key and the revision are set.
     pub kv: KeyValue,
     /// Where to find the previous value.
-    pub before: PreviousValue,
+    pub previous: PreviousValue,
 }
 
 /// Where to find a key's value before a change.
@@ -88,7 +88,7 @@ pub struct RevisionEvents {
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Delivery {
     pub to: WatcherId,
-    pub what: Payload,
+    pub payload: Payload,
 }
 
 /// The content of a delivery.
@@ -102,7 +102,7 @@ pub enum Payload {
         /// The changes, in order. Never empty. Shared by watchers that receive the same ones.
         events: Events,
         /// The watcher's options.
-        interest: WatchOptions,
+        options: WatchOptions,
     },
     /// Changes of a revision that is too large to hold in memory.
     Stored {
@@ -111,7 +111,7 @@ pub enum Payload {
         /// Where the changes are.
         events: StoredEvents,
         /// The watcher's options.
-        interest: WatchOptions,
+        options: WatchOptions,
     },
     /// The watcher is cancelled, because its next revision has been compacted.
     Compacted {
@@ -134,7 +134,7 @@ pub struct StoredEvents {
 /// Whether a stream accepted a delivery.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SendResult {
-    Yes,
+    Accepted,
     /// The stream is full. The watcher is unsynced until the stream drains.
     Full,
 }
@@ -161,9 +161,9 @@ pub struct Create {
     pub range_end: Bytes,
     /// The start revision, or zero for the next revision.
     pub start: i64,
-    pub interest: WatchOptions,
+    pub options: WatchOptions,
     /// Whether to send periodic progress notifications.
-    pub progress: bool,
+    pub progress_notify: bool,
 }
 
 /// The result of creating a watcher.
@@ -192,11 +192,11 @@ pub struct Watchers {
     /// The latest revision that was offered to synced watchers.
     position: i64,
     /// Unsynced watchers that are not stalled, ordered by cursor.
-    laggards: BTreeSet<(i64, WatcherId)>,
+    unsynced: BTreeSet<(i64, WatcherId)>,
     streams: BTreeMap<StreamId, Stream>,
     /// The revision after the last chunk. The next chunk goes to a watcher beyond it, so that one that is far behind
     /// does not starve the others.
-    turn: i64,
+    last_chunk_end: i64,
     /// The number of unsynced watchers, including stalled ones.
     slow: usize,
 }
@@ -208,7 +208,7 @@ struct Stream {
     /// Unsynced watchers whose last delivery found the stream full.
     stalled: BTreeSet<i64>,
     /// Watchers that requested progress notifications.
-    reporting: BTreeSet<i64>,
+    progress_watchers: BTreeSet<i64>,
 }
 
 impl Watchers {
@@ -248,8 +248,8 @@ impl Watchers {
 
     /// Registers a new stream.
     pub fn open(&mut self, stream: StreamId) {
-        let before = self.streams.insert(stream, Stream::default());
-        assert!(before.is_none(), "stream numbers are not used again");
+        let previous = self.streams.insert(stream, Stream::default());
+        assert!(previous.is_none(), "stream IDs must not be reused");
     }
 
     /// Removes a stream and its watchers.
@@ -271,32 +271,33 @@ impl Watchers {
         current: i64,
         compacted: i64,
     ) -> Result<Created, CreateError> {
-        assert!(self.position <= current, "followers are never ahead of the store");
+        assert!(self.position <= current, "the position must not be ahead of the store");
         if create.start < 0 {
             return Err(CreateError::NegativeStart);
         }
-        let span = create.span();
-        if matches!(&span.end, KeyRangeEnd::Before(end) if *end <= span.key) {
+        let range = create.key_range();
+        if matches!(&range.end, KeyRangeEnd::Before(end) if *end <= range.key) {
             return Err(CreateError::EmptyRange);
         }
-        let id = self.take_id(stream, create.id)?;
+        let id = self.allocate_id(stream, create.id)?;
         let is_compacted = create.start != 0 && create.start < compacted;
         let next = if create.start == 0 { current + 1 } else { create.start };
         let state = match next {
             _ if is_compacted => State::Compacted,
-            next if next <= self.position => State::Lagging,
-            _ => State::Following,
+            next if next <= self.position => State::Unsynced,
+            _ => State::Synced,
         };
-        let watcher = Watcher { next, start: create.start, state, interest: create.interest, reporting: None };
-        let watcher = Watcher { reporting: create.progress.then_some(progress::Reporting::Due), ..watcher };
-        if state == State::Lagging {
-            self.laggards.insert((next, id));
+        let watcher = Watcher { next, start: create.start, state, options: create.options, progress_notify: None };
+        let watcher =
+            Watcher { progress_notify: create.progress_notify.then_some(progress::ProgressNotify::Due), ..watcher };
+        if state == State::Unsynced {
+            self.unsynced.insert((next, id));
             self.slow += 1;
         }
-        if create.progress {
-            self.stream(stream).reporting.insert(id.id);
+        if create.progress_notify {
+            self.stream(stream).progress_watchers.insert(id.id);
         }
-        self.registry.add(id, span, watcher);
+        self.registry.add(id, range, watcher);
         Ok(Created { id: id.id, compacted: is_compacted.then_some(compacted) })
     }
 
@@ -307,13 +308,13 @@ impl Watchers {
 
     /// Whether any watcher on this stream requested progress notifications.
     #[must_use]
-    pub fn reports(&self, stream: StreamId) -> bool {
-        self.streams.get(&stream).is_some_and(|stream| !stream.reporting.is_empty())
+    pub fn has_progress_watchers(&self, stream: StreamId) -> bool {
+        self.streams.get(&stream).is_some_and(|stream| !stream.progress_watchers.is_empty())
     }
 
-    fn take_id(&mut self, stream: StreamId, wanted: i64) -> Result<WatcherId, CreateError> {
-        if wanted != 0 {
-            let id = WatcherId { stream, id: wanted };
+    fn allocate_id(&mut self, stream: StreamId, requested: i64) -> Result<WatcherId, CreateError> {
+        if requested != 0 {
+            let id = WatcherId { stream, id: requested };
             return if self.registry.contains(id) { Err(CreateError::DuplicateId) } else { Ok(id) };
         }
         let mut next = self.stream(stream).next_id;
@@ -326,13 +327,13 @@ impl Watchers {
 
     fn remove(&mut self, id: WatcherId) -> bool {
         let Some(watcher) = self.registry.remove(id) else { return false };
-        if watcher.state == State::Lagging {
-            self.laggards.remove(&(watcher.next, id));
+        if watcher.state == State::Unsynced {
+            self.unsynced.remove(&(watcher.next, id));
             self.slow -= 1;
         }
         let stream = self.stream(id.stream);
         stream.stalled.remove(&id.id);
-        stream.reporting.remove(&id.id);
+        stream.progress_watchers.remove(&id.id);
         true
     }
 
@@ -344,7 +345,7 @@ impl Watchers {
 impl Create {
     /// The watched keys. An empty key means the smallest one.
     #[must_use]
-    pub fn span(&self) -> KeyRange {
+    pub fn key_range(&self) -> KeyRange {
         let key = if self.key.is_empty() { &Bytes::from_static(b"\0") } else { &self.key };
         KeyRange::parse(key, &self.range_end)
     }

@@ -11,11 +11,11 @@ use crate::mutants::mutated;
 
 /// Whether the next tick sends a progress notification.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Reporting {
+pub enum ProgressNotify {
     /// The next tick sends one.
     Due,
     /// Events were sent since the last tick, so no notification is needed.
-    Told,
+    Skip,
 }
 
 impl Watchers {
@@ -25,33 +25,36 @@ impl Watchers {
     pub fn progress(&self, stream: StreamId) -> Option<i64> {
         let mut watchers = self.registry.of_stream(stream).peekable();
         watchers.peek()?;
-        watchers.all(|id| self.is_told_all(id)).then_some(self.position)
+        watchers.all(|id| self.is_caught_up(id)).then_some(self.position)
     }
 
     /// Handles the progress interval. Returns the watchers of `stream` to notify, at the current position.
     #[must_use]
     pub fn tick(&mut self, stream: StreamId) -> Vec<WatcherId> {
-        let ids: Vec<i64> =
-            self.streams.get(&stream).map(|stream| stream.reporting.iter().copied().collect()).unwrap_or_default();
-        let mut reports = Vec::new();
+        let ids: Vec<i64> = self
+            .streams
+            .get(&stream)
+            .map(|stream| stream.progress_watchers.iter().copied().collect())
+            .unwrap_or_default();
+        let mut due = Vec::new();
         for id in ids.into_iter().map(|id| WatcherId { stream, id }) {
-            let is_told_all = self.is_told_all(id);
-            let watcher = self.registry.get_mut(id).expect("a reporting watcher is known");
-            let was_due = watcher.reporting.replace(Reporting::Due) == Some(Reporting::Due);
-            if was_due && is_told_all {
-                reports.push(id);
+            let is_caught_up = self.is_caught_up(id);
+            let watcher = self.registry.get_mut(id).expect("a progress watcher is registered");
+            let was_due = watcher.progress_notify.replace(ProgressNotify::Due) == Some(ProgressNotify::Due);
+            if was_due && is_caught_up {
+                due.push(id);
                 if mutated!(ReportedOnce) {
-                    self.stream(stream).reporting.remove(&id.id);
+                    self.stream(stream).progress_watchers.remove(&id.id);
                 }
             }
         }
-        reports
+        due
     }
 
     /// Whether a watcher is synced and the position has reached its start revision.
-    fn is_told_all(&self, id: WatcherId) -> bool {
-        let watcher = self.registry.get(id).expect("the registry named it");
-        let follows = watcher.state == State::Following || mutated!(ProgressAhead);
-        follows && (watcher.start <= self.position || mutated!(ProgressBelowStart))
+    fn is_caught_up(&self, id: WatcherId) -> bool {
+        let watcher = self.registry.get(id).expect("the watcher is registered");
+        let is_synced = watcher.state == State::Synced || mutated!(ProgressAhead);
+        is_synced && (watcher.start <= self.position || mutated!(ProgressBelowStart))
     }
 }

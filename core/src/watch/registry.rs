@@ -21,19 +21,19 @@ pub(super) struct Registry {
     keys: BTreeMap<Bytes, GroupId>,
     ranges: Intervals,
     groups: BTreeMap<GroupId, Group>,
-    homes: BTreeMap<WatcherId, GroupId>,
+    group_ids: BTreeMap<WatcherId, GroupId>,
     last_group: GroupId,
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Group {
-    span: KeyRange,
+    range: KeyRange,
     members: BTreeMap<WatcherId, Watcher>,
 }
 
 impl Registry {
     pub(super) fn len(&self) -> usize {
-        self.homes.len()
+        self.group_ids.len()
     }
 
     /// The ID of the newest group.
@@ -42,54 +42,54 @@ impl Registry {
     }
 
     pub(super) fn contains(&self, id: WatcherId) -> bool {
-        self.homes.contains_key(&id)
+        self.group_ids.contains_key(&id)
     }
 
-    pub(super) fn add(&mut self, id: WatcherId, span: KeyRange, watcher: Watcher) {
-        let group = self.group_of(&span).unwrap_or_else(|| self.new_group(span));
+    pub(super) fn add(&mut self, id: WatcherId, range: KeyRange, watcher: Watcher) {
+        let group = self.group_of(&range).unwrap_or_else(|| self.new_group(range));
         self.group_mut(group).members.insert(id, watcher);
-        let before = self.homes.insert(id, group);
-        assert!(before.is_none(), "ids are checked before");
+        let previous = self.group_ids.insert(id, group);
+        assert!(previous.is_none(), "the caller checks for duplicate IDs");
     }
 
     pub(super) fn remove(&mut self, id: WatcherId) -> Option<Watcher> {
-        let number = self.homes.remove(&id)?;
-        let group = self.group_mut(number);
-        let watcher = group.members.remove(&id).expect("a home has its watcher");
+        let group_id = self.group_ids.remove(&id)?;
+        let group = self.group_mut(group_id);
+        let watcher = group.members.remove(&id).expect("a watcher is in its group");
         if group.members.is_empty() {
-            let group = self.groups.remove(&number).expect("it was just looked at");
-            match group.span.end {
-                KeyRangeEnd::One => drop(self.keys.remove(&group.span.key)),
-                KeyRangeEnd::Before(_) | KeyRangeEnd::Open => self.ranges.remove(&group.span),
+            let group = self.groups.remove(&group_id).expect("looked up above");
+            match group.range.end {
+                KeyRangeEnd::One => drop(self.keys.remove(&group.range.key)),
+                KeyRangeEnd::Before(_) | KeyRangeEnd::Open => self.ranges.remove(&group.range),
             }
         }
         Some(watcher)
     }
 
     pub(super) fn get(&self, id: WatcherId) -> Option<&Watcher> {
-        self.groups.get(self.homes.get(&id)?)?.members.get(&id)
+        self.groups.get(self.group_ids.get(&id)?)?.members.get(&id)
     }
 
     pub(super) fn get_mut(&mut self, id: WatcherId) -> Option<&mut Watcher> {
-        self.groups.get_mut(self.homes.get(&id)?)?.members.get_mut(&id)
+        self.groups.get_mut(self.group_ids.get(&id)?)?.members.get_mut(&id)
     }
 
     /// The group of a watcher, which must exist.
-    pub(super) fn home(&self, id: WatcherId) -> GroupId {
-        self.homes[&id]
+    pub(super) fn group_id(&self, id: WatcherId) -> GroupId {
+        self.group_ids[&id]
     }
 
     /// The watchers of a stream, ordered by ID.
     pub(super) fn of_stream(&self, stream: StreamId) -> impl Iterator<Item = WatcherId> + use<> {
         let (first, last) = (WatcherId { stream, id: i64::MIN }, WatcherId { stream, id: i64::MAX });
-        let ids: alloc::vec::Vec<WatcherId> = self.homes.range(first..=last).map(|(id, _)| *id).collect();
+        let ids: alloc::vec::Vec<WatcherId> = self.group_ids.range(first..=last).map(|(id, _)| *id).collect();
         ids.into_iter()
     }
 
     /// The groups from ID `first` on, with their ranges and sizes.
     pub(super) fn groups_from(&self, first: GroupId) -> impl Iterator<Item = WatchedRange> {
         let groups = self.groups.range(first..);
-        groups.map(|(id, group)| WatchedRange { id: *id, range: group.span.clone(), watchers: group.members.len() })
+        groups.map(|(id, group)| WatchedRange { id: *id, range: group.range.clone(), watchers: group.members.len() })
     }
 
     /// The watchers of a group.
@@ -102,33 +102,33 @@ impl Registry {
         self.groups.values_mut().flat_map(|group| group.members.iter_mut().map(|(id, watcher)| (*id, watcher)))
     }
 
-    /// Calls `each` for every group whose range contains `key`.
-    pub(super) fn wanting(&self, key: &[u8], each: &mut impl FnMut(GroupId)) {
+    /// Calls `visit` for every group whose range contains `key`.
+    pub(super) fn for_each_matching(&self, key: &[u8], visit: &mut impl FnMut(GroupId)) {
         if let Some(group) = self.keys.get(key) {
-            each(*group);
+            visit(*group);
         }
-        self.ranges.stab(key, each);
+        self.ranges.stab(key, visit);
     }
 
-    fn group_of(&self, span: &KeyRange) -> Option<GroupId> {
-        match span.end {
-            KeyRangeEnd::One => self.keys.get(&span.key).copied(),
-            KeyRangeEnd::Before(_) | KeyRangeEnd::Open => self.ranges.get(span),
+    fn group_of(&self, range: &KeyRange) -> Option<GroupId> {
+        match range.end {
+            KeyRangeEnd::One => self.keys.get(&range.key).copied(),
+            KeyRangeEnd::Before(_) | KeyRangeEnd::Open => self.ranges.get(range),
         }
     }
 
-    fn new_group(&mut self, span: KeyRange) -> GroupId {
+    fn new_group(&mut self, range: KeyRange) -> GroupId {
         self.last_group += 1;
-        let number = self.last_group;
-        match span.end {
-            KeyRangeEnd::One => drop(self.keys.insert(span.key.clone(), number)),
-            KeyRangeEnd::Before(_) | KeyRangeEnd::Open => self.ranges.insert(&span, number),
+        let group_id = self.last_group;
+        match range.end {
+            KeyRangeEnd::One => drop(self.keys.insert(range.key.clone(), group_id)),
+            KeyRangeEnd::Before(_) | KeyRangeEnd::Open => self.ranges.insert(&range, group_id),
         }
-        self.groups.insert(number, Group { span, members: BTreeMap::new() });
-        number
+        self.groups.insert(group_id, Group { range, members: BTreeMap::new() });
+        group_id
     }
 
     fn group_mut(&mut self, group: GroupId) -> &mut Group {
-        self.groups.get_mut(&group).expect("a named group exists")
+        self.groups.get_mut(&group).expect("the group exists")
     }
 }

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::Change;
-use super::progress::Reporting;
+use super::progress::ProgressNotify;
 use crate::apply::EventKind;
 
 /// Changes that several watchers may share.
@@ -62,9 +62,9 @@ pub struct WatchOptions {
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub(super) enum State {
     /// Receives each new revision as it happens, from its cursor on.
-    Following,
+    Synced,
     /// Behind the position, and catching up from its cursor.
-    Lagging,
+    Unsynced,
     /// Cancelled by a compaction and notified. Only its ID remains reserved.
     Compacted,
 }
@@ -77,9 +77,9 @@ pub(super) struct Watcher {
     /// The requested start revision, or zero for the next revision.
     pub(super) start: i64,
     pub(super) state: State,
-    pub(super) interest: WatchOptions,
+    pub(super) options: WatchOptions,
     /// `None` if progress notifications were not requested.
-    pub(super) reporting: Option<Reporting>,
+    pub(super) progress_notify: Option<ProgressNotify>,
 }
 
 impl Filter {
@@ -95,21 +95,21 @@ impl Filter {
         }
     }
 
-    pub(super) const fn number(self) -> usize {
+    pub(super) const fn index(self) -> usize {
         self.no_put as usize * 2 + self.no_delete as usize
     }
 }
 
 impl Watcher {
     /// Raises the cursor. It is never lowered (etcd issue 20221).
-    pub(super) fn raise(&mut self, next: i64) {
+    pub(super) fn raise_cursor(&mut self, next: i64) {
         self.next = self.next.max(next);
     }
 
     /// Records that events were delivered, which suppresses the next progress notification.
     pub(super) fn on_events(&mut self) {
-        if let Some(reporting) = &mut self.reporting {
-            *reporting = Reporting::Told;
+        if let Some(progress_notify) = &mut self.progress_notify {
+            *progress_notify = ProgressNotify::Skip;
         }
     }
 }

@@ -14,9 +14,9 @@
 //! - `starts`: initial states and bounds
 //! - `sound`: the engine upholds the invariants
 //! - `mutants`: an engine with an injected bug does not
-#![allow(clippy::disallowed_types, reason = "a search is told with the time that it took; the engine gets no clock")]
-#![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
-#![allow(clippy::print_stderr, reason = "the sizes of the models are worth reading")]
+#![allow(clippy::disallowed_types, reason = "searches report their duration; the engine gets no clock")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+#![allow(clippy::print_stderr, reason = "the tests report the sizes of the models")]
 
 #[cfg(mutants)]
 mod mutants;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::{Cause, Effect, Entry, EntryKind, Input, LogPosition, Message, Snapshot, Sync, Timer};
 
-use super::promise::{Promise, change_of, survey};
-use super::world::{Member, Pace, Packet, World, id_of, place_of};
+use super::promise::{Invariant, change_of, check_log_matching};
+use super::world::{Member, ApplyMode, Packet, World, id_of, index_of};
 
 /// A task for the state machine.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -16,33 +16,33 @@ pub(super) enum Task {
 }
 
 impl World {
-    pub(super) fn perform(&mut self, at: usize, effects: Vec<Effect>) {
+    pub(super) fn execute_effects(&mut self, at: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Append(write) => {
-                    let harmless = write.sync == Sync::NotNeeded;
+                    let needs_no_sync = write.sync == Sync::NotNeeded;
                     let disk = &mut Arc::make_mut(&mut self.members[at]).disk;
                     disk.write(write);
-                    if harmless && disk.unsynced() == 1 {
+                    if needs_no_sync && disk.unsynced() == 1 {
                         disk.sync(1);
                         self.step(at, Input::Persisted { writes: 1 });
                     }
                 }
                 Effect::Send { to, message } => {
-                    self.judge_message(at, to, &message);
-                    self.wire.insert(Arc::new(Packet { from: id_of(at), to, message }));
+                    self.check_message(at, to, &message);
+                    self.network.insert(Arc::new(Packet { from: id_of(at), to, message }));
                 }
-                Effect::Apply { entries } => self.give_work(at, Task::Apply(entries)),
-                Effect::Install { snapshot } => self.give_work(at, Task::Install(snapshot)),
+                Effect::Apply { entries } => self.submit_task(at, Task::Apply(entries)),
+                Effect::Install { snapshot } => self.submit_task(at, Task::Install(snapshot)),
                 Effect::MakeSnapshot { to } => {
                     let raft = &self.members[at].raft;
-                    let mark = LogPosition::new(raft.applied(), raft.log().term_at(raft.applied()).unwrap());
-                    let snapshot = Some(Snapshot { mark, configuration: raft.configuration().clone() });
+                    let position = LogPosition::new(raft.applied(), raft.log().term_at(raft.applied()).unwrap());
+                    let snapshot = Some(Snapshot { mark: position, configuration: raft.configuration().clone() });
                     self.step(at, Input::SnapshotMade { to, snapshot });
                 }
                 Effect::ReadReady { ticket, index } => {
                     if index.0 < ticket.0 {
-                        self.broken = Some(Promise::FreshReads);
+                        self.violated = Some(Invariant::FreshReads);
                     }
                 }
                 Effect::Arm { timer: Timer::LeaderAlive, .. } if !self.members[at].raft.is_leader() => {
@@ -54,21 +54,21 @@ impl World {
         }
     }
 
-    fn give_work(&mut self, at: usize, task: Task) {
-        match self.pace {
-            Pace::Prompt => self.work(at, task),
-            Pace::Slow => Arc::make_mut(&mut self.members[at]).task = Some(task),
+    fn submit_task(&mut self, at: usize, task: Task) {
+        match self.apply_mode {
+            ApplyMode::Immediate => self.run_task(at, task),
+            ApplyMode::Deferred => Arc::make_mut(&mut self.members[at]).task = Some(task),
         }
     }
 
-    pub(super) fn work(&mut self, at: usize, task: Task) {
+    pub(super) fn run_task(&mut self, at: usize, task: Task) {
         let Member { raft, disk, .. } = &*self.members[at];
         let upto = match task {
             Task::Apply(entries) => {
                 let next = raft.applied().next();
                 let in_order = entries.first().is_some_and(|entry| entry.index == next);
                 if !in_order || !entries.iter().all(|entry| disk.has(entry)) {
-                    self.broken = Some(Promise::AppliedIsDurable);
+                    self.violated = Some(Invariant::AppliedIsDurable);
                 }
                 for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
                     let change = change_of(entry);
@@ -78,10 +78,10 @@ impl World {
             }
             Task::Install(snapshot) => {
                 if disk.last() < snapshot.mark.index {
-                    self.broken = Some(Promise::AppliedIsDurable);
+                    self.violated = Some(Invariant::AppliedIsDurable);
                 }
-                if !self.history.has(snapshot.mark) {
-                    self.broken = Some(Promise::StateMachineSafety);
+                if !self.history.is_committed(snapshot.mark) {
+                    self.violated = Some(Invariant::StateMachineSafety);
                 }
                 self.seen.installed = true;
                 snapshot.mark.index
@@ -91,34 +91,34 @@ impl World {
         let raft = &self.members[at].raft;
         let settled = raft.applied() == upto && raft.log().base().index <= upto;
         if settled && *raft.configuration() != self.history.configuration(upto) {
-            self.broken.get_or_insert(Promise::SameConfiguration);
+            self.violated.get_or_insert(Invariant::SameConfiguration);
         }
     }
 
     /// Checks the conditions that must hold when certain messages are sent.
-    fn judge_message(&mut self, at: usize, to: MemberId, message: &Message) {
+    fn check_message(&mut self, at: usize, to: MemberId, message: &Message) {
         let raft = &self.members[at].raft;
         match message {
             Message::AppendAccepted { index, .. } if self.members[at].disk.last() < *index => {
-                self.broken.get_or_insert(Promise::AcknowledgedIsDurable);
+                self.violated.get_or_insert(Invariant::AcknowledgedIsDurable);
             }
             // A leader that is stepping down does not wait for its transferee to catch up.
             Message::TimeoutNow { .. }
-                if raft.is_leader() && self.members[place_of(to)].disk.last() < raft.last().index =>
+                if raft.is_leader() && self.members[index_of(to)].disk.last() < raft.last().index =>
             {
-                self.broken.get_or_insert(Promise::HeirIsComplete);
+                self.violated.get_or_insert(Invariant::TransfereeIsUpToDate);
             }
-            Message::VoteRequest { cause: Cause::Transfer, .. } => self.seen.inherited = true,
+            Message::VoteRequest { cause: Cause::Transfer, .. } => self.seen.transferred = true,
             _ => {}
         }
     }
 
-    pub(super) fn judge(&mut self, at: usize) {
+    pub(super) fn check_invariants(&mut self, at: usize) {
         let history = Arc::make_mut(&mut self.history);
         let members = self.members.iter().map(|member| &**member);
-        let verdict = history.note(&self.members[at].raft, members.clone()).and_then(|()| survey(members));
-        if let Err(promise) = verdict {
-            self.broken.get_or_insert(promise);
+        let result = history.observe(&self.members[at].raft, members.clone()).and_then(|()| check_log_matching(members));
+        if let Err(invariant) = result {
+            self.violated.get_or_insert(invariant);
         }
     }
 }

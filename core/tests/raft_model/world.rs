@@ -12,11 +12,11 @@ use detcd_core::raft::{Change, Config, EntryKind, Input, Message, Raft, Restored
 use detcd_tests::disk::Disk;
 use stateright::{Model, Property};
 
-use super::promise::{History, Promise, payload_of};
+use super::promise::{History, Invariant, payload_of};
 use super::shell::Task;
 
 /// No invariant is violated.
-pub(crate) const KEPT: &str = "every promise is kept";
+pub(crate) const INVARIANTS_HOLD: &str = "all invariants hold";
 /// Two terms had leaders.
 pub(crate) const LATER_LEADER: &str = "a later leader";
 /// A client's entry is committed.
@@ -26,7 +26,7 @@ pub(crate) const CHANGED: &str = "the membership changed as planned";
 /// A snapshot was installed.
 pub(crate) const INSTALLED: &str = "a snapshot is installed";
 /// A transferee campaigned.
-pub(crate) const INHERITED: &str = "a transferee leads";
+pub(crate) const TRANSFERRED: &str = "a transferee leads";
 
 /// How often each action may occur. Other actions are bounded by the ones that cause them.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
@@ -34,14 +34,14 @@ pub(crate) struct Bounds {
     pub(crate) elections: u8,
     pub(crate) proposals: u8,
     pub(crate) crashes: u8,
-    pub(crate) beats: u8,
-    pub(crate) repeats: u8,
+    pub(crate) heartbeats: u8,
+    pub(crate) duplicates: u8,
     pub(crate) reads: u8,
-    pub(crate) doubts: u8,
+    pub(crate) quorum_checks: u8,
     pub(crate) changes: u8,
     pub(crate) transfers: u8,
     pub(crate) trims: u8,
-    pub(crate) losses: u8,
+    pub(crate) snapshot_losses: u8,
 }
 
 /// A model's initial state and bounds.
@@ -52,10 +52,10 @@ pub(crate) struct Cluster {
     pub(crate) bounds: Bounds,
     /// Whether member 1 is already the leader of a quiescent cluster in the first state.
     pub(crate) prelude: Prelude,
-    pub(crate) scope: Scope,
-    pub(crate) pace: Pace,
+    pub(crate) filter: MessageFilter,
+    pub(crate) apply_mode: ApplyMode,
     /// Two members that are permanently partitioned from each other.
-    pub(crate) apart: Option<(usize, usize)>,
+    pub(crate) partition: Option<(usize, usize)>,
     /// The membership changes to propose, in order.
     pub(crate) plan: Vec<Change>,
 }
@@ -66,25 +66,25 @@ pub(crate) enum Prelude {
     /// All members have just started.
     Started,
     /// Member 1 has been elected and its first entry is committed everywhere.
-    Led,
+    LeaderElected,
 }
 
 /// When the state machine executes its tasks.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub(crate) enum Pace {
-    Prompt,
+pub(crate) enum ApplyMode {
+    Immediate,
     /// At any later time.
-    Slow,
+    Deferred,
 }
 
 /// Which messages can be delivered. All others are lost.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub(crate) enum Scope {
+pub(crate) enum MessageFilter {
     All,
     /// Only vote messages.
     Votes,
     /// All but empty appends, which only speed things up.
-    Substance,
+    NoEmptyAppends,
 }
 
 /// An in-flight message.
@@ -107,21 +107,21 @@ pub(crate) struct Member {
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct World {
     pub(super) members: Vec<Arc<Member>>,
-    pub(super) wire: BTreeSet<Arc<Packet>>,
-    left: Bounds,
+    pub(super) network: BTreeSet<Arc<Packet>>,
+    remaining: Bounds,
     pub(crate) history: Arc<History>,
-    pub(crate) broken: Option<Promise>,
+    pub(crate) violated: Option<Invariant>,
     pub(crate) seen: Seen,
-    pub(super) scope: Scope,
-    pub(super) pace: Pace,
-    apart: Option<(usize, usize)>,
+    pub(super) filter: MessageFilter,
+    pub(super) apply_mode: ApplyMode,
+    partition: Option<(usize, usize)>,
 }
 
 /// Events that have occurred at least once.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Seen {
     pub(super) installed: bool,
-    pub(super) inherited: bool,
+    pub(super) transferred: bool,
 }
 
 /// One transition of the model.
@@ -130,7 +130,7 @@ pub(crate) enum Action {
     /// A message arrives.
     Deliver(Arc<Packet>),
     /// A message arrives, and a duplicate stays in flight.
-    Repeat(Arc<Packet>),
+    Duplicate(Arc<Packet>),
     /// A member's oldest in-flight write becomes durable.
     Persist(usize),
     /// A power failure, which this many in-flight writes survive, followed by a restart.
@@ -138,9 +138,9 @@ pub(crate) enum Action {
     /// A member's election timeout expires.
     Elect(usize),
     /// A leader's heartbeat is due.
-    Beat(usize),
+    Heartbeat(usize),
     /// A leader checks its quorum.
-    Doubt(usize),
+    CheckQuorum(usize),
     /// A client proposes to a leader.
     Propose(usize),
     /// A client reads from a leader.
@@ -152,30 +152,30 @@ pub(crate) enum Action {
     /// A member trims its log up to the applied index.
     Trim(usize),
     /// A snapshot transfer is reported as failed.
-    Lose(usize, MemberId),
+    LoseSnapshot(usize, MemberId),
     /// The state machine executes its pending task.
-    Work(usize),
+    RunTask(usize),
 }
 
 impl Cluster {
     pub(crate) fn only_votes(self) -> Self {
-        Self { scope: Scope::Votes, ..self }
+        Self { filter: MessageFilter::Votes, ..self }
     }
 
-    pub(crate) fn without_hurry(self) -> Self {
-        Self { scope: Scope::Substance, ..self }
+    pub(crate) fn without_empty_appends(self) -> Self {
+        Self { filter: MessageFilter::NoEmptyAppends, ..self }
     }
 
     pub(crate) fn with_plan(self, plan: &[Change]) -> Self {
         Self { plan: plan.to_vec(), ..self }
     }
 
-    pub(crate) fn apart(self, one: usize, other: usize) -> Self {
-        Self { apart: Some((one, other)), ..self }
+    pub(crate) fn with_partition(self, a: usize, b: usize) -> Self {
+        Self { partition: Some((a, b)), ..self }
     }
 
-    pub(crate) fn slowly(self) -> Self {
-        Self { pace: Pace::Slow, ..self }
+    pub(crate) fn with_deferred_apply(self) -> Self {
+        Self { apply_mode: ApplyMode::Deferred, ..self }
     }
 
     pub(crate) fn with_pre_vote(mut self) -> Self {
@@ -189,17 +189,17 @@ impl Model for Cluster {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let begin = &self.disks[0];
+        let initial = &self.disks[0];
         let mut world = World {
             members: Vec::new(),
-            wire: BTreeSet::new(),
-            left: self.bounds,
-            history: Arc::new(History::new(begin.base, begin.configuration.clone())),
-            broken: None,
+            network: BTreeSet::new(),
+            remaining: self.bounds,
+            history: Arc::new(History::new(initial.base, initial.configuration.clone())),
+            violated: None,
             seen: Seen::default(),
-            scope: self.scope,
-            pace: if self.prelude == Prelude::Led { Pace::Prompt } else { self.pace },
-            apart: None,
+            filter: self.filter,
+            apply_mode: if self.prelude == Prelude::LeaderElected { ApplyMode::Immediate } else { self.apply_mode },
+            partition: None,
         };
         for (at, restored) in self.disks.iter().enumerate() {
             let config = Config { id: id_of(at), ..self.config.clone() };
@@ -210,22 +210,22 @@ impl Model for Cluster {
         for at in 0..self.disks.len() {
             world.start(at);
         }
-        if self.prelude == Prelude::Led {
-            world.lead(0);
+        if self.prelude == Prelude::LeaderElected {
+            world.elect(0);
         }
-        (world.pace, world.apart) = (self.pace, self.apart);
-        world.forget_the_past();
+        (world.apply_mode, world.partition) = (self.apply_mode, self.partition);
+        world.prune_messages();
         vec![world]
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        if world.broken.is_some() {
+        if world.violated.is_some() {
             return;
         }
-        for packet in &world.wire {
+        for packet in &world.network {
             actions.push(Action::Deliver(packet.clone()));
-            if 0 < world.left.repeats {
-                actions.push(Action::Repeat(packet.clone()));
+            if 0 < world.remaining.duplicates {
+                actions.push(Action::Duplicate(packet.clone()));
             }
         }
         for at in 0..world.members.len() {
@@ -237,11 +237,11 @@ impl Model for Cluster {
         let mut world = last.clone();
         match action {
             Action::Deliver(packet) => {
-                world.wire.remove(&packet);
+                world.network.remove(&packet);
                 world.deliver(&packet);
             }
-            Action::Repeat(packet) => {
-                world.left.repeats -= 1;
+            Action::Duplicate(packet) => {
+                world.remaining.duplicates -= 1;
                 world.deliver(&packet);
             }
             Action::Persist(at) => {
@@ -249,72 +249,72 @@ impl Model for Cluster {
                 world.step(at, Input::Persisted { writes: 1 });
             }
             Action::Crash(at, survive) => {
-                world.left.crashes -= 1;
+                world.remaining.crashes -= 1;
                 world.crash(self, at, survive);
             }
             Action::Elect(at) => {
-                world.left.elections -= 1;
+                world.remaining.elections -= 1;
                 world.step(at, Input::Expired(Timer::Election));
             }
-            Action::Beat(at) => {
-                world.left.beats -= 1;
+            Action::Heartbeat(at) => {
+                world.remaining.heartbeats -= 1;
                 world.step(at, Input::Expired(Timer::Heartbeat));
             }
-            Action::Doubt(at) => {
-                world.left.doubts -= 1;
+            Action::CheckQuorum(at) => {
+                world.remaining.quorum_checks -= 1;
                 world.step(at, Input::Expired(Timer::LeaderAlive));
             }
             Action::Propose(at) => {
-                let payload = Bytes::from(vec![world.left.proposals]);
-                world.left.proposals -= 1;
+                let payload = Bytes::from(vec![world.remaining.proposals]);
+                world.remaining.proposals -= 1;
                 world.step(at, Input::Proposed { ticket: Ticket(0), kind: EntryKind::Normal, payload, only_in: None });
             }
             Action::Read(at) => {
-                world.left.reads -= 1;
+                world.remaining.reads -= 1;
                 // The ticket carries the index that the read must include.
                 let ticket = Ticket(world.history.committed());
                 world.step(at, Input::ReadAsked { ticket });
             }
             Action::Change(at) => {
-                let payload = payload_of(self.plan[self.plan.len() - usize::from(world.left.changes)]).into();
-                world.left.changes -= 1;
+                let payload = payload_of(self.plan[self.plan.len() - usize::from(world.remaining.changes)]).into();
+                world.remaining.changes -= 1;
                 world.step(
                     at,
                     Input::Proposed { ticket: Ticket(0), kind: EntryKind::ConfChange, payload, only_in: None },
                 );
             }
             Action::Transfer(at, to) => {
-                world.left.transfers -= 1;
+                world.remaining.transfers -= 1;
                 world.step(at, Input::TransferAsked { to });
             }
             Action::Trim(at) => {
-                world.left.trims -= 1;
+                world.remaining.trims -= 1;
                 let upto = world.members[at].raft.applied();
                 world.step(at, Input::Trimmed { upto });
             }
-            Action::Lose(at, to) => {
-                world.left.losses -= 1;
+            Action::LoseSnapshot(at, to) => {
+                world.remaining.snapshot_losses -= 1;
                 world.step(at, Input::SnapshotSent { to, is_received: false });
             }
-            Action::Work(at) => {
+            Action::RunTask(at) => {
                 let task = Arc::make_mut(&mut world.members[at]).task.take();
-                world.work(at, task.expect("only who has work works"));
+                world.run_task(at, task.expect("the member has a pending task"));
             }
         }
-        world.forget_the_past();
+        world.prune_messages();
         // A candidate whose vote is still being written does nothing when its timer expires.
-        let idle = world.members == last.members && world.wire == last.wire && world.broken.is_none();
+        let idle = world.members == last.members && world.network == last.network && world.violated.is_none();
         (!idle).then_some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(KEPT, |_, world: &World| world.broken.is_none()),
+            Property::always(INVARIANTS_HOLD, |_, world: &World| world.violated.is_none()),
             Property::sometimes(LATER_LEADER, |_, world: &World| 1 < world.history.leaders()),
             Property::sometimes(CLIENT_ENTRY, |_, world: &World| world.history.has_client_entry()),
             Property::sometimes(CHANGED, |model: &Self, world: &World| world.history.changes() == model.plan.len()),
             Property::sometimes(INSTALLED, |_, world: &World| world.seen.installed),
-            Property::sometimes(INHERITED, |_, world: &World| world.seen.inherited),
+            Property::sometimes(TRANSFERRED, |_, world: &World| world.seen.transferred),
         ]
     }
 }
@@ -324,45 +324,45 @@ impl World {
         let Member { raft, disk, task } = &*self.members[at];
         let unsynced = disk.unsynced();
         if task.is_some() {
-            actions.push(Action::Work(at));
+            actions.push(Action::RunTask(at));
         }
-        if 0 < self.left.trims && raft.log().base().index < raft.applied() {
+        if 0 < self.remaining.trims && raft.log().base().index < raft.applied() {
             actions.push(Action::Trim(at));
         }
         if 0 < unsynced {
             actions.push(Action::Persist(at));
         }
-        if 0 < self.left.crashes {
+        if 0 < self.remaining.crashes {
             actions.extend((0..=unsynced).map(|survive| Action::Crash(at, survive)));
         }
         if let Role::Leader(leader) = raft.role() {
-            self.actions_on_members(at, leader, actions);
-            let wanted = [
-                (self.left.beats, Action::Beat(at)),
-                (self.left.doubts, Action::Doubt(at)),
-                (self.left.proposals, Action::Propose(at)),
-                (self.left.reads, Action::Read(at)),
-                (self.left.changes, Action::Change(at)),
+            self.follower_actions(at, leader, actions);
+            let candidates = [
+                (self.remaining.heartbeats, Action::Heartbeat(at)),
+                (self.remaining.quorum_checks, Action::CheckQuorum(at)),
+                (self.remaining.proposals, Action::Propose(at)),
+                (self.remaining.reads, Action::Read(at)),
+                (self.remaining.changes, Action::Change(at)),
             ];
-            actions.extend(wanted.into_iter().filter(|(left, _)| 0 < *left).map(|(_, action)| action));
-        } else if 0 < self.left.elections {
+            actions.extend(candidates.into_iter().filter(|(remaining, _)| 0 < *remaining).map(|(_, action)| action));
+        } else if 0 < self.remaining.elections {
             actions.push(Action::Elect(at));
         }
     }
 
-    fn actions_on_members(&self, at: usize, leader: &Leader, actions: &mut Vec<Action>) {
+    fn follower_actions(&self, at: usize, leader: &Leader, actions: &mut Vec<Action>) {
         for (&member, progress) in &leader.members {
-            if 0 < self.left.transfers {
+            if 0 < self.remaining.transfers {
                 actions.push(Action::Transfer(at, member));
             }
-            if 0 < self.left.losses && matches!(progress.flow, ProgressState::Snapshot(SnapshotState::Sent(_))) {
-                actions.push(Action::Lose(at, member));
+            if 0 < self.remaining.snapshot_losses && matches!(progress.flow, ProgressState::Snapshot(SnapshotState::Sent(_))) {
+                actions.push(Action::LoseSnapshot(at, member));
             }
         }
     }
 
     fn deliver(&mut self, packet: &Packet) {
-        let at = place_of(packet.to);
+        let at = index_of(packet.to);
         self.step(at, Input::Received { from: packet.from, message: packet.message.clone() });
     }
 
@@ -379,35 +379,35 @@ impl World {
     fn start(&mut self, at: usize) {
         let mut effects = Vec::new();
         Arc::make_mut(&mut self.members[at]).raft.start(&mut effects);
-        self.judge(at);
-        self.perform(at, effects);
+        self.check_invariants(at);
+        self.execute_effects(at, effects);
     }
 
     /// Processes one input and its immediate consequences: applying a batch, expiring a leader lease, and persisting a
     /// commit-only write.
     pub(super) fn step(&mut self, at: usize, input: Input) {
-        if self.broken.is_some() {
+        if self.violated.is_some() {
             return;
         }
         let mut effects = Vec::new();
         let raft = &mut Arc::make_mut(&mut self.members[at]).raft;
         if catch_unwind(AssertUnwindSafe(|| raft.step(input, &mut effects))).is_err() {
-            self.broken = Some(Promise::NoAssertionFails);
+            self.violated = Some(Invariant::NoAssertionFails);
             return;
         }
-        self.judge(at);
-        self.perform(at, effects);
+        self.check_invariants(at);
+        self.execute_effects(at, effects);
     }
 
     /// Elects a member without any faults.
-    fn lead(&mut self, at: usize) {
+    fn elect(&mut self, at: usize) {
         self.step(at, Input::Expired(Timer::Election));
         loop {
             let busy = (0..self.members.len()).find(|&at| 0 < self.members[at].disk.unsynced());
             if let Some(at) = busy {
                 Arc::make_mut(&mut self.members[at]).disk.sync(1);
                 self.step(at, Input::Persisted { writes: 1 });
-            } else if let Some(packet) = self.wire.pop_first() {
+            } else if let Some(packet) = self.network.pop_first() {
                 self.deliver(&packet);
             } else {
                 break;
@@ -418,34 +418,34 @@ impl World {
 
     /// Drops messages that can no longer have any effect: the durable term never decreases, and a role that ended in a
     /// term does not return in that term.
-    fn forget_the_past(&mut self) {
-        let (members, scope, apart) = (&self.members, self.scope, self.apart);
-        self.wire.retain(|packet| {
-            let ends = (place_of(packet.from), place_of(packet.to));
-            if apart.is_some_and(|(one, other)| ends == (one, other) || ends == (other, one)) {
+    fn prune_messages(&mut self) {
+        let (members, filter, partition) = (&self.members, self.filter, self.partition);
+        self.network.retain(|packet| {
+            let endpoints = (index_of(packet.from), index_of(packet.to));
+            if partition.is_some_and(|(a, b)| endpoints == (a, b) || endpoints == (b, a)) {
                 return false;
             }
-            let Member { raft, disk, .. } = &*members[place_of(packet.to)];
+            let Member { raft, disk, .. } = &*members[index_of(packet.to)];
             let message = &packet.message;
             let Some(term) = message.term() else { return true };
             let awaited = match (raft.role(), message) {
-                (_, Message::Append { entries, .. }) => scope != Scope::Substance || !entries.is_empty(),
+                (_, Message::Append { entries, .. }) => filter != MessageFilter::NoEmptyAppends || !entries.is_empty(),
                 (Role::Candidate(_), Message::VoteGranted { .. } | Message::VoteRefused { .. }) => true,
                 (Role::PreCandidate(_), Message::PreVoteGranted { .. } | Message::PreVoteRefused { .. }) => true,
                 (Role::Leader(leader), Message::AppendAccepted { index, .. }) => {
-                    let is_news = |progress: &Progress| {
+                    let is_progress = |progress: &Progress| {
                         progress.matched < *index || matches!(progress.flow, ProgressState::Probe(_))
                     };
-                    leader.members.get(&packet.from).is_some_and(is_news)
+                    leader.members.get(&packet.from).is_some_and(is_progress)
                 }
                 (Role::Leader(_), Message::VoteGranted { .. } | Message::VoteRefused { .. }) => false,
                 (Role::Leader(_), _) => true,
                 (_, _) => !message.is_answer(),
             };
-            let about_votes =
+            let is_vote =
                 matches!(message, Message::VoteRequest { .. }) || matches!(message, Message::VoteGranted { .. });
-            let past = term < disk.term() && !message.is_from_leader();
-            !past && (awaited || disk.term() < term) && (scope != Scope::Votes || about_votes)
+            let is_stale = term < disk.term() && !message.is_from_leader();
+            !is_stale && (awaited || disk.term() < term) && (filter != MessageFilter::Votes || is_vote)
         });
     }
 }
@@ -454,6 +454,6 @@ pub(crate) fn id_of(at: usize) -> MemberId {
     MemberId(at as u64 + 1)
 }
 
-pub(super) fn place_of(id: MemberId) -> usize {
-    usize::try_from(id.0 - 1).expect("members are few")
+pub(super) fn index_of(id: MemberId) -> usize {
+    usize::try_from(id.0 - 1).expect("the member index fits in usize")
 }

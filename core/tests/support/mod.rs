@@ -1,5 +1,5 @@
 //! Proptest strategies for requests against the `detcd_tests` store, including many edge cases.
-#![allow(dead_code, reason = "every test file uses its own part")]
+#![allow(dead_code, reason = "each test file uses a subset")]
 
 use bytes::Bytes;
 use detcd_core::command::{
@@ -30,12 +30,14 @@ pub(crate) fn any_lease() -> impl Strategy<Value = LeaseId> {
 }
 
 pub(crate) fn any_put() -> impl Strategy<Value = PutRequest> {
-    let keeps =
+    let ignore_flags =
         prop::sample::select(vec![(false, false), (false, false), (false, false), (true, false), (false, true)]);
-    (any_key(), any_value(), any_lease(), any::<bool>(), keeps).prop_map(|(key, value, lease, prev_kv, keeps)| {
-        let (ignore_value, ignore_lease) = keeps;
-        PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
-    })
+    (any_key(), any_value(), any_lease(), any::<bool>(), ignore_flags).prop_map(
+        |(key, value, lease, prev_kv, ignore_flags)| {
+            let (ignore_value, ignore_lease) = ignore_flags;
+            PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
+        },
+    )
 }
 
 pub(crate) fn any_delete() -> impl Strategy<Value = DeleteRangeRequest> {
@@ -89,8 +91,8 @@ pub(crate) fn any_compare() -> impl Strategy<Value = Compare> {
     ];
     let result = (0..5i32).prop_map(CompareResult::from_number);
     (result, any::<bool>(), 0..6i32, any_key(), operand, any_range_end()).prop_map(
-        |(result, fits, target, key, operand, range_end)| {
-            let fitting = match operand {
+        |(result, matches_operand, target, key, operand, range_end)| {
+            let matching_target = match operand {
                 CompareOperand::Unset => CompareTarget::Unknown(7),
                 CompareOperand::Version(_) => CompareTarget::Version,
                 CompareOperand::Create(_) => CompareTarget::Create,
@@ -98,7 +100,7 @@ pub(crate) fn any_compare() -> impl Strategy<Value = Compare> {
                 CompareOperand::Value(_) => CompareTarget::Value,
                 CompareOperand::Lease(_) => CompareTarget::Lease,
             };
-            let target = if fits { fitting } else { CompareTarget::from_number(target) };
+            let target = if matches_operand { matching_target } else { CompareTarget::from_number(target) };
             Compare { result, target, key, operand, range_end }
         },
     )
@@ -123,6 +125,6 @@ pub(crate) fn any_txn() -> impl Strategy<Value = TxnRequest> {
     })
 }
 
-pub(crate) fn any_slices() -> impl Strategy<Value = Vec<usize>> {
+pub(crate) fn any_budgets() -> impl Strategy<Value = Vec<usize>> {
     prop::collection::vec(1..6usize, 1..4)
 }

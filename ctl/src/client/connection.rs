@@ -20,18 +20,18 @@ use super::endpoint::Endpoint;
 use super::error::{CallError, root_cause};
 
 /// gRPC clients never ping more often than this, and members disconnect clients that do.
-const PING_PAUSE_LEAST: Duration = Duration::from_secs(10);
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// Pairs of a substring of a connection error and the hint to show for it.
-const ADVICE: [(&str, &str); 8] = [
-    ("refused", "is the member running, and is --endpoints right, with its port?"),
-    ("No such file", "is the member running, and is the path of its socket right?"),
-    ("lookup", "check the name in --endpoints"),
-    ("certificate is valid for", "its certificate is for other names: use one of those in --endpoints"),
-    ("invalid peer certificate", "give --cacert with the authority that signed the member's certificate"),
-    ("alert", "the member wants a certificate that it trusts: give --cert and --key of an authority that it has"),
-    ("corrupt message", "this port has no TLS: write http://"),
-    ("--dial-timeout", "the member hangs or still starts, or a firewall is in the way"),
+const CONNECT_HINTS: [(&str, &str); 8] = [
+    ("refused", "check that the member is running, and the host and port in --endpoints"),
+    ("No such file", "check that the member is running, and the socket path"),
+    ("lookup", "check the host name in --endpoints"),
+    ("certificate is valid for", "the member's certificate is for other names: use one of them in --endpoints"),
+    ("invalid peer certificate", "pass --cacert with the CA that signed the member's certificate"),
+    ("alert", "the member requires a client certificate: pass --cert and --key signed by a CA that it trusts"),
+    ("corrupt message", "this port does not use TLS: use http://"),
+    ("--dial-timeout", "the member is hung or still starting, or a firewall blocks the port"),
 ];
 
 pub(super) type Messages = BoxStream<'static, Bytes>;
@@ -49,21 +49,21 @@ impl Connection {
         let cause = match tokio::time::timeout(config.limits.dial(), Self::handshake(endpoint, config)).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => root_cause(&error),
-            Err(_) => "no answer within --dial-timeout".to_owned(),
+            Err(_) => "no response within --dial-timeout".to_owned(),
         };
-        let advice = match ADVICE.iter().find(|(part, _)| cause.contains(part)) {
-            Some((_, advice)) => advice,
-            None if config.tls.is_used_for(endpoint) => "does it serve clients by TLS, and take this --cert and --key?",
-            None => "is this a port for clients? If it has TLS, write https:// and give --cacert",
+        let hint = match CONNECT_HINTS.iter().find(|(pattern, _)| cause.contains(pattern)) {
+            Some((_, hint)) => hint,
+            None if config.tls.is_used_for(endpoint) => "check that it serves TLS and accepts this --cert and --key",
+            None => "check that this is a client port; for TLS, use https:// and pass --cacert",
         };
-        Err(format!("cannot reach {}: {cause}; {advice}", endpoint.name))
+        Err(format!("cannot reach {}: {cause}; {hint}", endpoint.name))
     }
 
     async fn handshake(endpoint: &Endpoint, config: &Config) -> io::Result<Self> {
         let (socket, limits) = (config.tls.open(endpoint, "h2").await?, &config.limits);
         let mut builder = Builder::new(TokioExecutor::new());
-        let pause = (!limits.keepalive_time.is_zero()).then(|| limits.keepalive_time.max(PING_PAUSE_LEAST));
-        builder.timer(TokioTimer::new()).keep_alive_interval(pause);
+        let ping_interval = (!limits.keepalive_time.is_zero()).then(|| limits.keepalive_time.max(PING_INTERVAL_MIN));
+        builder.timer(TokioTimer::new()).keep_alive_interval(ping_interval);
         if !limits.keepalive_timeout.is_zero() {
             builder.keep_alive_timeout(limits.keepalive_timeout);
         }
@@ -74,9 +74,9 @@ impl Connection {
         let connection = Self { sender, origin, receive_max: limits.receive_max() };
         // The kernel accepts connections even for a hung process, so probe the member first. A write sent to a hung
         // member could not be retried on another one.
-        match connection.call("/grpc.health.v1.Health/Check", Request::new(only(Bytes::new()))).await {
-            Ok(mut answer) => drop(answer.trailers().await),
-            Err(CallError::Lost(cause)) => return Err(io::Error::other(cause)),
+        match connection.call("/grpc.health.v1.Health/Check", Request::new(single_message(Bytes::new()))).await {
+            Ok(mut response) => drop(response.trailers().await),
+            Err(CallError::ConnectionLost(cause)) => return Err(io::Error::other(cause)),
             Err(_) => {}
         }
         Ok(connection)
@@ -95,18 +95,18 @@ impl Connection {
         let service = tower::service_fn(move |request| sender.send_request(request));
         let mut grpc =
             tonic::client::Grpc::with_origin(service, self.origin.clone()).max_decoding_message_size(self.receive_max);
-        Ok(grpc.streaming(request, PathAndQuery::from_static(path), Encoded).await?.into_inner())
+        Ok(grpc.streaming(request, PathAndQuery::from_static(path), BytesCodec).await?.into_inner())
     }
 }
 
-pub(super) fn only(message: Bytes) -> Messages {
+pub(super) fn single_message(message: Bytes) -> Messages {
     stream::iter([message]).boxed()
 }
 
 /// A pass-through codec for messages that are already encoded.
-struct Encoded;
+struct BytesCodec;
 
-impl Codec for Encoded {
+impl Codec for BytesCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -121,7 +121,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -131,7 +131,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 

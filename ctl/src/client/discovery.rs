@@ -8,15 +8,15 @@ use crate::failure::{Exit, Outcome};
 /// Returns TLS endpoints first. `suffix` distinguishes several clusters in one domain.
 pub(crate) async fn discover(conf: &ResolvConf, domain: &str, suffix: &str) -> Outcome<Vec<String>> {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
-    let (mut endpoints, mut causes) = (Vec::new(), Vec::new());
+    let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
     for (scheme, service) in [("https", "_etcd-client-ssl"), ("http", "_etcd-client")] {
         match lookup_srv(&format!("{service}{suffix}._tcp.{domain}"), conf).await {
             Ok(targets) => endpoints.extend(targets.iter().map(|target| format!("{scheme}://{target}"))),
-            Err(cause) => causes.push(cause),
+            Err(error) => errors.push(error),
         }
     }
     if endpoints.is_empty() {
-        return Err(Exit::ERROR.because(format!("dns lookup errors: {}", causes.join(" and "))));
+        return Err(Exit::ERROR.with_message(format!("dns lookup errors: {}", errors.join(" and "))));
     }
     Ok(endpoints)
 }
@@ -34,18 +34,18 @@ mod tests {
     async fn name_server(socket: UdpSocket) {
         let mut buffer = [0; 512];
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-            let asked = Message::from_octets(buffer[..length].to_vec()).unwrap();
-            let name = asked.sole_question().unwrap().into_qname();
-            let mut answer = MessageBuilder::new_vec().start_answer(&asked, Rcode::NOERROR).unwrap();
+            let query = Message::from_octets(buffer[..length].to_vec()).unwrap();
+            let name = query.sole_question().unwrap().into_qname();
+            let mut response = MessageBuilder::new_vec().start_answer(&query, Rcode::NOERROR).unwrap();
             if name.to_string() == "_etcd-client-ssl-blue._tcp.example.test" {
-                answer.push((name, 60, Srv::new(0, 0, 2379, Name::vec_from_str("a.example.test").unwrap()))).unwrap();
+                response.push((name, 60, Srv::new(0, 0, 2379, Name::vec_from_str("a.example.test").unwrap()))).unwrap();
             }
-            socket.send_to(&answer.finish(), from).await.unwrap();
+            socket.send_to(&response.finish(), from).await.unwrap();
         }
     }
 
     #[tokio::test]
-    async fn records_become_endpoints_and_their_absence_is_named() {
+    async fn srv_records_become_endpoints_and_missing_records_are_reported() {
         let (socket, mut servers) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), ResolvConf::new());
         servers.servers.push(ServerConf::new(socket.local_addr().unwrap(), Transport::UdpTcp));
         servers.parse(&mut &b"search other test\noptions ndots:5"[..]).unwrap();

@@ -38,14 +38,14 @@ impl Endpoint {
         let (address, is_secure) = match (scheme.to_ascii_lowercase().as_str(), rest.strip_prefix("//")) {
             ("unix", path) => (Some(Address::Unix(path.unwrap_or(rest).to_owned())), None),
             ("unixs", path) => (Some(Address::Unix(path.unwrap_or(rest).to_owned())), Some(true)),
-            ("http", Some(rest)) => (tcp(rest), Some(false)),
-            ("https", Some(rest)) => (tcp(rest), Some(true)),
+            ("http", Some(rest)) => (parse_tcp(rest), Some(false)),
+            ("https", Some(rest)) => (parse_tcp(rest), Some(true)),
             (_, Some(_)) => (None, None),
-            (_, None) => (tcp(name), None),
+            (_, None) => (parse_tcp(name), None),
         };
         let address = address.ok_or_else(|| {
-            let hint = "write HOST:PORT, http://HOST:PORT, https://HOST:PORT or unix://PATH, several with commas";
-            Exit::ERROR.because(format!("{name:?} is no endpoint")).hint(hint)
+            let hint = "use HOST:PORT, http://HOST:PORT, https://HOST:PORT or unix://PATH, separated by commas";
+            Exit::ERROR.with_message(format!("invalid endpoint {name:?}")).hint(hint)
         })?;
         Ok(Self { name: name.to_owned(), address, is_secure })
     }
@@ -79,15 +79,15 @@ impl Endpoint {
     }
 }
 
-fn tcp(text: &str) -> Option<Address> {
+fn parse_tcp(text: &str) -> Option<Address> {
     let authority = text.split('/').next()?;
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !authority.ends_with(']') => (host, port.parse().ok()?),
         _ => (authority, DEFAULT_PORT),
     };
     let host = if host.is_empty() { "localhost" } else { host.trim_matches(['[', ']']) };
-    let is_name = host.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
-    (is_name || host.parse::<IpAddr>().is_ok()).then(|| Address::Tcp(host.to_owned(), port))
+    let is_host_name = host.chars().all(|ch| ch.is_ascii_alphanumeric() || "-._".contains(ch));
+    (is_host_name || host.parse::<IpAddr>().is_ok()).then(|| Address::Tcp(host.to_owned(), port))
 }
 
 #[cfg(test)]
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_as_people_write_them() {
+    fn endpoint_formats_are_parsed_and_malformed_ones_rejected() {
         let (tcp, unix) = (|host: &str, port| Address::Tcp(host.into(), port), |path: &str| Address::Unix(path.into()));
         for (text, address, is_secure) in [
             (" a.b:1 ", tcp("a.b", 1), None),

@@ -8,7 +8,7 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::KeyValue;
 use tonic::Request;
 
-use super::connection::only;
+use super::connection::single_message;
 use super::error::CallError;
 use super::rpc::RANGE_STREAM;
 use super::{Client, Responses, encode};
@@ -33,7 +33,7 @@ impl Client {
         &self,
         request: &pb::RangeRequest,
     ) -> Result<Responses<pb::RangeStreamResponse>, CallError> {
-        Ok(Responses(self.open(RANGE_STREAM, Request::new(only(encode(request)))).await?, PhantomData))
+        Ok(Responses(self.open(RANGE_STREAM, Request::new(single_message(encode(request)))).await?, PhantomData))
     }
 
     /// Visits all keys with the prefix at the current revision, and returns that revision.
@@ -43,18 +43,20 @@ impl Client {
         mut visit: impl AsyncFnMut(KeyValue) -> Result<(), CallError>,
     ) -> Result<i64, CallError> {
         let (key, range_end) = prefix_range(prefix);
-        let now =
-            self.call_patiently(pb::RangeRequest { key: key.clone(), count_only: true, ..Default::default() }).await?;
-        let mut request = pb::RangeRequest { key, range_end, revision: revision(now.header), ..Default::default() };
+        let current = self
+            .call_no_default_timeout(pb::RangeRequest { key: key.clone(), count_only: true, ..Default::default() })
+            .await?;
+        let mut request = pb::RangeRequest { key, range_end, revision: revision(current.header), ..Default::default() };
         let mut stream = match self.range_stream(&request).await {
             Err(error) if error.is_unimplemented() => None,
-            opened => Some(opened?),
+            result => Some(result?),
         };
         loop {
             let kvs = match &mut stream {
-                Some(stream) => stream.next().await?.map(|piece| piece.range_response.unwrap_or_default().kvs),
+                Some(stream) => stream.next().await?.map(|chunk| chunk.range_response.unwrap_or_default().kvs),
                 None => {
-                    let page = self.call_patiently(pb::RangeRequest { limit: PAGE_KEYS, ..request.clone() }).await?;
+                    let page =
+                        self.call_no_default_timeout(pb::RangeRequest { limit: PAGE_KEYS, ..request.clone() }).await?;
                     Some(page.kvs).filter(|kvs| !kvs.is_empty())
                 }
             };

@@ -22,10 +22,10 @@ pub(crate) struct Metrics {
 impl Client {
     /// Fetches the metrics of the first endpoint.
     pub(crate) async fn metrics(&self) -> Outcome<Metrics> {
-        let fetched = tokio::time::timeout(self.config.limits.command(), self.fetch_metrics()).await;
-        fetched
-            .unwrap_or_else(|late| Err(late.into()))
-            .map_err(|error| Exit::ERROR.because(format!("cannot read /metrics of {}: {error}", self.name())))
+        let result = tokio::time::timeout(self.config.limits.command(), self.fetch_metrics()).await;
+        result
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(|error| Exit::ERROR.with_message(format!("cannot read /metrics of {}: {error}", self.name())))
     }
 
     async fn fetch_metrics(&self) -> Result<Metrics, Box<dyn Error + Send + Sync>> {
@@ -33,14 +33,14 @@ impl Client {
         let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
         tokio::spawn(driver);
         let request = http::Request::get("/metrics").header(HOST, self.endpoints[0].authority());
-        let asked = SystemTime::now();
+        let sent_at = SystemTime::now();
         let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
         if !response.status().is_success() {
-            return Err(format!("it answers {}", response.status()).into());
+            return Err(format!("HTTP status {}", response.status()).into());
         }
         let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         let seconds = |from, to: SystemTime| to.duration_since(from).unwrap_or_default().as_secs().cast_signed();
-        let clock_offset = date.map_or(0, |date| seconds(SystemTime::now(), date) - seconds(date, asked));
+        let clock_offset = date.map_or(0, |date| seconds(SystemTime::now(), date) - seconds(date, sent_at));
         let body = Limited::new(response.into_body(), BYTES_MAX).collect().await?.to_bytes();
         Ok(Metrics { text: String::from_utf8_lossy(&body).into_owned(), clock_offset })
     }
@@ -56,8 +56,8 @@ impl Metrics {
     pub(crate) fn by_label(&self, name: &str, label: &str) -> Vec<(&str, f64)> {
         let samples = self.text.lines().filter_map(|line| {
             let (labels, value) = line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once("} ")?;
-            let said = labels.split(',').find_map(|pair| pair.strip_prefix(label)?.strip_prefix('='))?;
-            Some((said.trim_matches('"'), value.parse().ok()?))
+            let label_value = labels.split(',').find_map(|pair| pair.strip_prefix(label)?.strip_prefix('='))?;
+            Some((label_value.trim_matches('"'), value.parse().ok()?))
         });
         samples.collect()
     }

@@ -38,18 +38,18 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
 use self::config::{Config, Credentials};
-use self::connection::{Connection, Messages, only};
+use self::connection::{Connection, Messages, single_message};
 use self::endpoint::Endpoint;
 use self::error::CallError;
 use self::rpc::Rpc;
 use crate::failure::{Exit, Outcome};
-use crate::output::note;
+use crate::output::eprint_line;
 
 /// The delay between two attempts, and between the first connection attempts to successive endpoints.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 100;
 /// After waiting this long for a connection, the client prints the reason. This exceeds the default command timeout.
-const SILENCE_MAX: Duration = Duration::from_secs(6);
+const CONNECT_NOTICE_DELAY: Duration = Duration::from_secs(6);
 
 pub(crate) struct Client {
     pub(crate) config: Rc<Config>,
@@ -57,10 +57,10 @@ pub(crate) struct Client {
     pub(crate) endpoints: Vec<Endpoint>,
     connection: Mutex<Option<Connection>>,
     /// Index of the endpoint to try first on the next connect.
-    next: Cell<usize>,
+    next_endpoint: Cell<usize>,
     token: RefCell<Option<String>>,
     /// The latest error of each endpoint, by index, while the client is connecting.
-    obstacles: RefCell<BTreeMap<usize, String>>,
+    connect_errors: RefCell<BTreeMap<usize, String>>,
 }
 
 /// The response stream of one call.
@@ -84,12 +84,15 @@ impl Client {
     /// Authenticates if a user is configured. Otherwise the client connects lazily, on the first request.
     pub(crate) async fn new(config: Rc<Config>, endpoints: Vec<Endpoint>) -> Outcome<Self> {
         if endpoints.is_empty() {
-            return Err(Exit::BAD_CONNECTION.because("at least one Endpoint is required in client config"));
+            return Err(Exit::BAD_CONNECTION.with_message("at least one Endpoint is required in client config"));
         }
-        let (connection, next, token, obstacles) = Default::default();
-        let client = Self { config, endpoints, connection, next, token, obstacles };
-        let patience = client.config.limits.dial().max(client.config.limits.command());
-        client.within(Some(patience), client.log_in()).await.map_err(|error| Exit::BAD_CONNECTION.instead(error))?;
+        let (connection, next_endpoint, token, connect_errors) = Default::default();
+        let client = Self { config, endpoints, connection, next_endpoint, token, connect_errors };
+        let login_timeout = client.config.limits.dial().max(client.config.limits.command());
+        client
+            .with_timeout(Some(login_timeout), client.log_in())
+            .await
+            .map_err(|error| Exit::BAD_CONNECTION.wrap(error))?;
         Ok(client)
     }
 
@@ -100,16 +103,16 @@ impl Client {
 
     /// Sends a unary request, limited by `--command-timeout` or its default.
     pub(crate) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        self.within(Some(self.config.limits.command()), self.call_untimed(request)).await
+        self.with_timeout(Some(self.config.limits.command()), self.call_untimed(request)).await
     }
 
     /// Applies `--command-timeout` only if it was set explicitly: scripts rely on these commands waiting for a member.
-    pub(crate) async fn call_patiently<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        self.within(self.config.limits.command_timeout, self.call_untimed(request)).await
+    pub(crate) async fn call_no_default_timeout<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        self.with_timeout(self.config.limits.command_timeout, self.call_untimed(request)).await
     }
 
     pub(crate) async fn call_untimed<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        decode(Box::pin(self.unary(R::PATH, encode(&request), R::IS_REPEATABLE)).await?)
+        decode(Box::pin(self.unary(R::PATH, encode(&request), R::IS_RETRYABLE)).await?)
     }
 
     /// Sends a write that the caller knows to be idempotent, so it is retried after transient errors.
@@ -119,22 +122,22 @@ impl Client {
 
     /// Starts a server-streaming call.
     pub(crate) async fn stream<R: Rpc>(&self, request: R) -> Result<Responses<R::Response>, CallError> {
-        Ok(Responses(self.open(R::PATH, Request::new(only(encode(&request)))).await?, PhantomData))
+        Ok(Responses(self.open(R::PATH, Request::new(single_message(encode(&request)))).await?, PhantomData))
     }
 
-    pub(crate) async fn within<T, E: From<CallError>>(
+    pub(crate) async fn with_timeout<T, E: From<CallError>>(
         &self,
-        patience: Option<Duration>,
-        work: impl Future<Output = Result<T, E>>,
+        limit: Option<Duration>,
+        future: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let done = timeout(patience.unwrap_or(Duration::MAX), work).await;
-        done.unwrap_or_else(|_| Err(CallError::Deadline(self.obstacles()).into()))
+        let result = timeout(limit.unwrap_or(Duration::MAX), future).await;
+        result.unwrap_or_else(|_| Err(CallError::Deadline(self.connect_error_summary()).into()))
     }
 
-    async fn unary(&self, path: &'static str, message: Bytes, is_repeatable: bool) -> Result<Bytes, CallError> {
-        let (length, most) = (message.len(), self.config.limits.send_max());
-        if most < length {
-            let text = format!("trying to send message larger than max ({length} vs. {most})");
+    async fn unary(&self, path: &'static str, message: Bytes, is_retryable: bool) -> Result<Bytes, CallError> {
+        let (length, limit) = (message.len(), self.config.limits.send_max());
+        if limit < length {
+            let text = format!("trying to send message larger than max ({length} vs. {limit})");
             return Err(Status::resource_exhausted(text).into());
         }
         let can_log_in = self.can_log_in() && path != pb::AuthenticateRequest::PATH;
@@ -152,8 +155,8 @@ impl Client {
             } else if (error.is(Rejected::InvalidAuthToken) || error.is(Rejected::UserEmpty)) && logins_left > 0 {
                 logins_left -= 1;
                 self.log_in().await?;
-            } else if self.is_for_another_member(&error) || is_repeatable && error.is_transient() {
-                self.move_on().await;
+            } else if self.should_try_another_member(&error) || is_retryable && error.is_transient() {
+                self.fail_over().await;
             } else {
                 return Err(error);
             }
@@ -165,27 +168,29 @@ impl Client {
         matches!(self.config.credentials, Credentials::Password { .. })
     }
 
-    fn is_for_another_member(&self, error: &CallError) -> bool {
+    fn should_try_another_member(&self, error: &CallError) -> bool {
         error.is_refused(Refused::Learner) && self.endpoints.len() > 1
     }
 
     async fn attempt(&self, path: &'static str, message: Bytes) -> Result<Bytes, CallError> {
         // etcd's grpc-proxy cancels a keep-alive stream that its client has half-closed.
         let is_stream = path == pb::LeaseKeepAliveRequest::PATH;
-        let requests = if is_stream { only(message).chain(stream::pending()).boxed() } else { only(message) };
+        let requests =
+            if is_stream { single_message(message).chain(stream::pending()).boxed() } else { single_message(message) };
         let mut responses = self.open(path, Request::new(requests)).await?;
         let response = responses.message().await?;
         if !is_stream {
             responses.trailers().await?;
         }
-        response.ok_or_else(|| CallError::Lost("the member gave no response".to_owned()))
+        response.ok_or_else(|| CallError::ConnectionLost("the member sent no response".to_owned()))
     }
 
     async fn open(&self, path: &'static str, mut request: Request<Messages>) -> Result<Streaming<Bytes>, CallError> {
         let connection = Box::pin(self.connection()).await;
         request.metadata_mut().insert("client-api-version", MetadataValue::from_static("3.7"));
         if let Some(token) = self.token.borrow().as_ref().filter(|_| path != pb::AuthenticateRequest::PATH) {
-            let token = token.parse().map_err(|_| Status::invalid_argument("the token has a control character"))?;
+            let token =
+                token.parse().map_err(|_| Status::invalid_argument("the token contains a control character"))?;
             request.metadata_mut().insert("token", token);
         }
         self.trace(|| format!("calling {path}"));
@@ -202,7 +207,7 @@ impl Client {
                     .await
                 {
                     Err(error) if error.is(Rejected::AuthNotEnabled) => None,
-                    answer => Some(answer?.token),
+                    result => Some(result?.token),
                 }
             }
         };
@@ -212,9 +217,9 @@ impl Client {
 
     /// Drops the connection and pauses, so that the next request goes to the next endpoint. In-flight calls keep their
     /// connection.
-    pub(crate) async fn move_on(&self) {
+    pub(crate) async fn fail_over(&self) {
         self.connection.lock().await.take();
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 
     /// Returns the open connection, or waits until some member responds.
@@ -223,45 +228,46 @@ impl Client {
         if let Some(connection) = current.as_ref().filter(|connection| connection.is_open()) {
             return connection.clone();
         }
-        let (first, count) = (self.next.get(), self.endpoints.len());
-        let mut search = select_all((0..count).map(|turn| Box::pin(self.reach((first + turn) % count, turn))));
-        let (connection, turn, _) = match timeout(SILENCE_MAX, &mut search).await {
-            Ok(found) => found,
+        let (first, count) = (self.next_endpoint.get(), self.endpoints.len());
+        let mut attempts =
+            select_all((0..count).map(|order| Box::pin(self.connect_with_retry((first + order) % count, order))));
+        let (connection, order, _) = match timeout(CONNECT_NOTICE_DELAY, &mut attempts).await {
+            Ok(connected) => connected,
             Err(_) => {
-                note(format!("Still waiting: {}", self.obstacles().unwrap_or_default()));
-                search.await
+                eprint_line(format!("Still waiting: {}", self.connect_error_summary().unwrap_or_default()));
+                attempts.await
             }
         };
-        self.next.set((first + turn + 1) % count);
-        self.obstacles.take();
+        self.next_endpoint.set((first + order + 1) % count);
+        self.connect_errors.take();
         current.insert(connection).clone()
     }
 
-    async fn reach(&self, place: usize, turn: usize) -> Connection {
-        for _ in 0..turn {
-            sleep(RETRY_PAUSE).await;
+    async fn connect_with_retry(&self, index: usize, order: usize) -> Connection {
+        for _ in 0..order {
+            sleep(RETRY_DELAY).await;
         }
-        let endpoint = &self.endpoints[place];
-        self.obstacles.borrow_mut().insert(place, format!("{} has not answered", endpoint.name));
-        let mut pause = RETRY_PAUSE;
+        let endpoint = &self.endpoints[index];
+        self.connect_errors.borrow_mut().insert(index, format!("{} has not responded", endpoint.name));
+        let mut backoff = RETRY_DELAY;
         loop {
             self.trace(|| format!("connecting to {}", endpoint.name));
             match Connection::open(endpoint, &self.config).await {
                 Ok(connection) => return connection,
-                Err(cause) => self.obstacles.borrow_mut().insert(place, cause),
+                Err(cause) => self.connect_errors.borrow_mut().insert(index, cause),
             };
-            sleep(pause).await;
-            pause = (2 * pause).min(Duration::from_secs(1));
+            sleep(backoff).await;
+            backoff = (2 * backoff).min(Duration::from_secs(1));
         }
     }
 
-    fn obstacles(&self) -> Option<String> {
-        self.obstacles.borrow().values().cloned().reduce(|all, next| all + "\n      " + &next)
+    fn connect_error_summary(&self) -> Option<String> {
+        self.connect_errors.borrow().values().cloned().reduce(|all, next| all + "\n      " + &next)
     }
 
     fn trace(&self, line: impl FnOnce() -> String) {
         if self.config.is_traced {
-            note(line());
+            eprint_line(line());
         }
     }
 }

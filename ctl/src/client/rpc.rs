@@ -3,14 +3,14 @@
 use detcd_proto::detcdpb;
 use detcd_proto::etcdserverpb::*;
 
-use crate::output::json::Described;
+use crate::output::json::HasSchema;
 
 /// A request type that identifies its gRPC method.
 pub(crate) trait Rpc: prost::Message + Sized {
     type Response: prost::Message + Default;
     const PATH: &'static str;
     /// Whether the request may be retried when its outcome is unknown.
-    const IS_REPEATABLE: bool;
+    const IS_RETRYABLE: bool;
 }
 
 /// This method also takes a `RangeRequest`, so it cannot have its own `Rpc` impl.
@@ -24,10 +24,10 @@ macro_rules! methods {
         impl Rpc for $request {
             type Response = $response;
             const PATH: &'static str = $path;
-            const IS_REPEATABLE: bool = $repeats;
+            const IS_RETRYABLE: bool = $repeats;
         }
 
-        impl Described for $response {
+        impl HasSchema for $response {
             const METHOD: &'static str = $path;
         }
     )*};

@@ -18,35 +18,35 @@ use super::keys::{prefix_range, revision};
 use super::watcher::Watcher;
 use crate::failure::{Exit, Outcome};
 
-/// Renews a lease and passes each response to `renewed`. Returns once the lease is gone or may have expired.
+/// Renews a lease and passes each response to `on_renewed`. Returns once the lease is gone or may have expired.
 pub(crate) async fn keep_alive(
     client: &Client,
     id: i64,
     mut ttl: Duration,
-    mut renewed: impl FnMut(&pb::LeaseKeepAliveResponse) -> Outcome,
+    mut on_renewed: impl FnMut(&pb::LeaseKeepAliveResponse) -> Outcome,
 ) -> Outcome {
-    let mut end = Instant::now() + ttl;
+    let mut expiry = Instant::now() + ttl;
     loop {
         // The member restarts the TTL after this instant, so the local expiry estimate is conservative.
-        let asked = Instant::now();
-        let Ok(answer) = timeout_at(end, renew(client, id, ttl / 3)).await else { return Ok(()) };
-        let Some(answer) = answer? else { continue };
-        if answer.ttl <= 0 {
+        let sent_at = Instant::now();
+        let Ok(response) = timeout_at(expiry, renew(client, id, ttl / 3)).await else { return Ok(()) };
+        let Some(response) = response? else { continue };
+        if response.ttl <= 0 {
             return Ok(());
         }
-        renewed(&answer)?;
-        ttl = Duration::from_secs(answer.ttl.unsigned_abs());
-        end = asked + ttl;
+        on_renewed(&response)?;
+        ttl = Duration::from_secs(response.ttl.unsigned_abs());
+        expiry = sent_at + ttl;
         sleep(ttl / 3).await;
     }
 }
 
 /// Returns `None` if the caller should retry on another member.
-async fn renew(client: &Client, id: i64, patience: Duration) -> Outcome<Option<pb::LeaseKeepAliveResponse>> {
-    match timeout(patience, client.call_untimed(pb::LeaseKeepAliveRequest { id })).await {
-        Ok(Ok(answer)) => return Ok(Some(answer)),
+async fn renew(client: &Client, id: i64, request_timeout: Duration) -> Outcome<Option<pb::LeaseKeepAliveResponse>> {
+    match timeout(request_timeout, client.call_untimed(pb::LeaseKeepAliveRequest { id })).await {
+        Ok(Ok(response)) => return Ok(Some(response)),
         Ok(Err(error)) if !error.is_transient() => return Err(error.into()),
-        Ok(Err(_)) | Err(_) => client.move_on().await,
+        Ok(Err(_)) | Err(_) => client.fail_over().await,
     }
     Ok(None)
 }
@@ -59,8 +59,8 @@ pub(crate) struct Session<'a> {
 
 impl<'a> Session<'a> {
     pub(crate) async fn new(client: &'a Client, ttl: i64) -> Outcome<Self> {
-        let granted = client.call_patiently(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
-        Ok(Self { client, lease: granted.id, ttl: Duration::from_secs(granted.ttl.unsigned_abs()) })
+        let response = client.call_no_default_timeout(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+        Ok(Self { client, lease: response.id, ttl: Duration::from_secs(response.ttl.unsigned_abs()) })
     }
 
     /// Keeps the session alive while the future is polled. Returns when the session is lost.
@@ -82,36 +82,36 @@ impl<'a> Session<'a> {
             Request::RequestPut(pb::PutRequest { key: key.clone(), value, lease: self.lease, ..Default::default() });
         let success = vec![pb::RequestOp { request: Some(put) }];
         self.client.call_idempotent(pb::TxnRequest { compare: vec![is_absent], success, failure: Vec::new() }).await?;
-        let created = self.own_key(&key).await?.kvs[0].create_revision;
-        self.wait_for_those_before(&prefix, created).await?;
+        let create_revision = self.own_key(&key).await?.kvs[0].create_revision;
+        self.wait_for_predecessors(&prefix, create_revision).await?;
         self.own_key(&key).await
     }
 
     async fn own_key(&self, key: &Bytes) -> Outcome<pb::RangeResponse> {
-        let found = self.client.call_untimed(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
-        if found.kvs.is_empty() { Err(Exit::ERROR.because("mutex: session is expired")) } else { Ok(found) }
+        let response = self.client.call_untimed(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+        if response.kvs.is_empty() { Err(Exit::ERROR.with_message("mutex: session is expired")) } else { Ok(response) }
     }
 
-    async fn wait_for_those_before(&self, prefix: &[u8], created: i64) -> Outcome {
+    async fn wait_for_predecessors(&self, prefix: &[u8], create_revision: i64) -> Outcome {
         let (key, range_end) = prefix_range(prefix);
-        let newest_before = pb::RangeRequest {
+        let predecessor_request = pb::RangeRequest {
             key,
             range_end,
-            max_create_revision: created - 1,
+            max_create_revision: create_revision - 1,
             sort_target: SortTarget::Create.into(),
             sort_order: SortOrder::Descend.into(),
             limit: 1,
             ..Default::default()
         };
         loop {
-            let mut found = self.client.call_untimed(newest_before.clone()).await?;
-            let Some(before) = found.kvs.pop() else { return Ok(()) };
-            let next = pb::WatchCreateRequest {
-                key: before.key,
-                start_revision: revision(found.header) + 1,
+            let mut response = self.client.call_untimed(predecessor_request.clone()).await?;
+            let Some(predecessor) = response.kvs.pop() else { return Ok(()) };
+            let watch_request = pb::WatchCreateRequest {
+                key: predecessor.key,
+                start_revision: revision(response.header) + 1,
                 ..Default::default()
             };
-            match Watcher::new(self.client, next).events().await {
+            match Watcher::new(self.client, watch_request).events().await {
                 Err(error) if !error.is(Rejected::Compacted) => return Err(error.into()),
                 Ok(_) | Err(_) => {}
             }

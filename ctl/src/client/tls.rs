@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use detcd_server::config::tls::KeyFiles;
 use detcd_server::tls::client;
-use detcd_server::tls::error::described;
-use detcd_server::tls::files::Unusable;
+use detcd_server::tls::error::with_description;
+use detcd_server::tls::files::TlsFileError;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
@@ -20,7 +20,7 @@ use crate::failure::{Exit, Outcome};
 pub(crate) struct TlsOptions {
     pub(crate) identity: Option<KeyFiles>,
     /// The CA bundle; `None` uses the system's trust store.
-    pub(crate) trusted: Option<PathBuf>,
+    pub(crate) ca_file: Option<PathBuf>,
     /// The name to verify in server certificates instead of the endpoint's host.
     pub(crate) server_name: Option<String>,
     pub(crate) is_required: bool,
@@ -36,26 +36,26 @@ pub(crate) struct Tls {
 impl Tls {
     pub(crate) fn new(options: TlsOptions) -> Outcome<Self> {
         let tls = Self { options, config: OnceCell::new() };
-        if tls.is_asked_for() {
-            tls.config().map_err(|error| Exit::BAD_ARGUMENTS.because(&error).hint(error.hint))?;
+        if tls.is_configured() {
+            tls.config().map_err(|error| Exit::BAD_ARGUMENTS.with_message(&error).hint(error.hint))?;
         }
         Ok(tls)
     }
 
-    fn is_asked_for(&self) -> bool {
+    fn is_configured(&self) -> bool {
         self.options != TlsOptions::default()
     }
 
     pub(super) fn is_used_for(&self, endpoint: &Endpoint) -> bool {
-        endpoint.is_secure.unwrap_or_else(|| self.is_asked_for())
+        endpoint.is_secure.unwrap_or_else(|| self.is_configured())
     }
 
-    fn config(&self) -> Result<&ClientConfig, Unusable> {
+    fn config(&self) -> Result<&ClientConfig, TlsFileError> {
         if let Some(config) = self.config.get() {
             return Ok(config);
         }
-        let TlsOptions { identity, trusted, skips_verification, .. } = &self.options;
-        let config = client::config(identity.as_ref(), trusted.as_deref(), *skips_verification)?;
+        let TlsOptions { identity, ca_file, skips_verification, .. } = &self.options;
+        let config = client::config(identity.as_ref(), ca_file.as_deref(), *skips_verification)?;
         Ok(self.config.get_or_init(|| config))
     }
 
@@ -69,6 +69,6 @@ impl Tls {
         config.alpn_protocols = vec![protocol.into()];
         let name = self.options.server_name.clone().unwrap_or_else(|| endpoint.host().to_owned());
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(described)?))
+        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(with_description)?))
     }
 }

@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 use super::error::CallError;
 use super::keys::{prefix_range, revision};
 use super::rpc::Rpc as _;
-use super::{Client, RETRY_PAUSE, Responses, encode};
+use super::{Client, RETRY_DELAY, Responses, encode};
 
 pub(crate) struct Watcher<'a> {
     client: &'a Client,
@@ -32,7 +32,7 @@ impl<'a> Watcher<'a> {
         Self { client, request, responses: None, has_failed: false, progress: None }
     }
 
-    pub(crate) fn of_prefix(client: &'a Client, prefix: &[u8], start_revision: i64) -> Self {
+    pub(crate) fn for_prefix(client: &'a Client, prefix: &[u8], start_revision: i64) -> Self {
         let (key, range_end) = prefix_range(prefix);
         // Progress notifications advance the resume revision, so an idle watcher does not resume at a compacted one.
         Self::new(
@@ -56,18 +56,18 @@ impl<'a> Watcher<'a> {
                 {
                     // Like etcdctl, this retries without limit, so it must not spin.
                     if self.has_failed {
-                        tokio::time::sleep(RETRY_PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     (self.responses, self.has_failed) = (None, true);
                 }
                 Ok(response) => return Ok(response),
                 Err(error) => {
                     (self.responses, self.has_failed) = (None, true);
-                    let goes_on = error.is_transient() || self.client.is_for_another_member(&error);
-                    if !goes_on || error.is_refused(Refused::NoLeader) {
+                    let is_retryable = error.is_transient() || self.client.should_try_another_member(&error);
+                    if !is_retryable || error.is_refused(Refused::NoLeader) {
                         return Err(error);
                     }
-                    self.client.move_on().await;
+                    self.client.fail_over().await;
                 }
             }
         }
@@ -77,10 +77,10 @@ impl<'a> Watcher<'a> {
     pub(crate) async fn events(&mut self) -> Result<Vec<detcd_proto::mvccpb::Event>, CallError> {
         loop {
             match self.next().await {
-                Ok(response) if response.canceled => return Err(why_canceled(&response)),
+                Ok(response) if response.canceled => return Err(cancel_error(&response)),
                 Ok(response) if response.events.is_empty() => {}
                 Ok(response) => return Ok(response.events),
-                Err(error) if error.is_transient() => self.client.move_on().await,
+                Err(error) if error.is_transient() => self.client.fail_over().await,
                 Err(error) => return Err(error),
             }
         }
@@ -91,15 +91,17 @@ impl<'a> Watcher<'a> {
             Some(responses) => responses,
             None => self.responses.insert(self.open().await?),
         };
-        let response =
-            responses.next().await?.ok_or_else(|| CallError::Lost("the member ended the watch".to_owned()))?;
-        let told = match response.events.last().and_then(|event| event.kv.as_ref()) {
+        let response = responses
+            .next()
+            .await?
+            .ok_or_else(|| CallError::ConnectionLost("the member ended the watch".to_owned()))?;
+        let delivered_revision = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(last) => last.mod_revision,
             // Historical events are still to come, so the header revision is not a valid resume point.
             None if response.created && self.request.start_revision != 0 => return Ok(response),
             None => revision(response.header),
         };
-        self.request.start_revision = self.request.start_revision.max(told + 1);
+        self.request.start_revision = self.request.start_revision.max(delivered_revision + 1);
         Ok(response)
     }
 
@@ -120,11 +122,11 @@ impl<'a> Watcher<'a> {
     }
 }
 
-fn is_refused(response: &pb::WatchResponse, why: Rejected) -> bool {
-    response.created && response.cancel_reason.ends_with(status::status(status::rejected(why)).message())
+fn is_refused(response: &pb::WatchResponse, reason: Rejected) -> bool {
+    response.created && response.cancel_reason.ends_with(status::status(status::rejected(reason)).message())
 }
 
-pub(crate) fn why_canceled(response: &pb::WatchResponse) -> CallError {
+pub(crate) fn cancel_error(response: &pb::WatchResponse) -> CallError {
     CallError::Status(match response.compact_revision {
         0 => Status::failed_precondition(&response.cancel_reason),
         _ => status::status(status::rejected(Rejected::Compacted)),

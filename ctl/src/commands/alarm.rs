@@ -26,14 +26,14 @@ impl Alarm {
                 response.alarms.extend(client.call(request).await?.alarms);
             }
         }
-        let answer = context.printer.answer().simple(|out| {
+        let output = context.printer.output().simple(|out| {
             for alarm in &response.alarms {
                 let member =
                     if alarm.member_id == 0 { String::new() } else { format!("memberID:{} ", alarm.member_id) };
                 out.line(format!("{member}alarm:{}", alarm.alarm().as_str_name()));
             }
         });
-        let answer = answer.fields(|out| {
+        let output = output.fields(|out| {
             out.header(response.header);
             for alarm in &response.alarms {
                 out.id("MemberID", alarm.member_id);
@@ -41,6 +41,6 @@ impl Alarm {
                 out.line("");
             }
         });
-        answer.message(&response).print()
+        output.message(&response).print()
     }
 }

@@ -29,8 +29,8 @@ impl Auth {
         match self {
             Self::Enable => {
                 match client.call(pb::AuthEnableRequest {}).await {
-                    Err(error) if error.is(Rejected::RootRoleNotExist) => enable_with_role(&client).await?,
-                    enabled => enabled.map(drop)?,
+                    Err(error) if error.is(Rejected::RootRoleNotExist) => grant_root_role_and_enable(&client).await?,
+                    result => result.map(drop)?,
                 }
                 print_line("Authentication Enabled")
             }
@@ -42,13 +42,13 @@ impl Auth {
                 let status = client.call(pb::AuthStatusRequest {}).await?;
                 let lines =
                     format!("Authentication Status: {}\nAuthRevision: {}", status.enabled, status.auth_revision);
-                context.printer.answer().line(lines).message(&status).print()
+                context.printer.output().line(lines).message(&status).print()
             }
         }
     }
 }
 
-async fn enable_with_role(client: &Client) -> Outcome {
+async fn grant_root_role_and_enable(client: &Client) -> Outcome {
     match client.call(pb::AuthRoleAddRequest { name: ROOT.into() }).await {
         Err(error) if !error.is(Rejected::RoleAlreadyExist) => return Err(error.into()),
         Ok(_) | Err(_) => {}

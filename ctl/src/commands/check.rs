@@ -61,7 +61,7 @@ struct Load<'a> {
     writers: usize,
     puts: u32,
     /// The puts are paced over this duration and stop when it ends. `None` writes as fast as possible.
-    time: Option<Duration>,
+    duration: Option<Duration>,
     key_bytes: usize,
     value: Bytes,
 }
@@ -87,53 +87,58 @@ impl Check {
             "xl" | "xlarge" => (1_000, 15_000, 3_000_000),
             _ => {
                 return Err(Exit::UNSUPPORTED
-                    .because(format!("unknown load option {}", options.load))
-                    .hint("write s, m, l or xl"));
+                    .with_message(format!("unknown load option {}", options.load))
+                    .hint("use s, m, l or xl"));
             }
         };
         let (client, (key, range_end)) = (context.client().await?, prefix_range(prefix.as_bytes()));
         if client.call(pb::RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count > 0 {
             return Err(Exit::INVALID_INPUT
-                .because(format!("prefix {prefix:?} has keys"))
-                .hint("delete them, or name another --prefix"));
+                .with_message(format!("prefix {prefix:?} has keys"))
+                .hint("delete them, or choose another --prefix"));
         }
-        let load = Load { prefix, writers, puts: keys, time: None, key_bytes: 512, value: vec![0; 512].into() };
-        let judging = async {
+        let load = Load { prefix, writers, puts: keys, duration: None, key_bytes: 512, value: vec![0; 512].into() };
+        let benchmark = async {
             match self {
                 Self::Perf { .. } => perf(context, load, rate).await,
                 Self::Datascale { .. } => datascale(context, &client, load).await,
             }
         };
         let mut interrupt = Interrupt::listen()?;
-        let verdict = interrupt.cancels(judging).await;
-        let cleaned = interrupt.cancels(options.clean_up(context, &client, prefix)).await;
+        let verdict = interrupt.run_cancellable(benchmark).await;
+        let cleanup_result = interrupt.run_cancellable(options.clean_up(context, &client, prefix)).await;
         let (lines, has_passed) = verdict?;
         print_line(lines.join("\n"))?;
-        cleaned?;
-        if has_passed { Ok(()) } else { Err(Exit::ERROR.silently()) }
+        cleanup_result?;
+        if has_passed { Ok(()) } else { Err(Exit::ERROR.silent()) }
     }
 }
 
 async fn perf(context: &Context, load: Load<'_>, rate: u32) -> Outcome<(Vec<String>, bool)> {
-    let time = Some(Duration::from_secs(PERF_SECONDS.into()));
-    let results = Load { puts: rate * PERF_SECONDS, time, key_bytes: 256, value: vec![0; 1024].into(), ..load }
+    let duration = Some(Duration::from_secs(PERF_SECONDS.into()));
+    let results = Load { puts: rate * PERF_SECONDS, duration, key_bytes: 256, value: vec![0; 1024].into(), ..load }
         .run(context)
         .await?;
-    let (reached, count, slowest) = (results.count / results.elapsed, results.count.max(1.0), results.slowest);
+    let (throughput, count, slowest) = (results.count / results.elapsed, results.count.max(1.0), results.slowest);
     let deviation = (results.squares / count - (results.sum / count).powi(2)).max(0.0).sqrt();
     let (mut lines, mut has_passed) = (results.error_lines(), results.errors.is_empty());
-    let mut judge = |is_good: bool, good: &str, bad: &str, figure: String| {
-        lines.push(format!("{} {figure}", if is_good { good } else { bad }));
-        has_passed &= is_good;
+    let mut record_check = |is_ok: bool, pass_text: &str, fail_text: &str, value: String| {
+        lines.push(format!("{} {value}", if is_ok { pass_text } else { fail_text }));
+        has_passed &= is_ok;
     };
-    judge(
-        reached > 0.9 * f64::from(rate),
+    record_check(
+        throughput > 0.9 * f64::from(rate),
         "PASS: Throughput is",
         "FAIL: Throughput too low:",
-        format!("{reached:.0} writes/s"),
+        format!("{throughput:.0} writes/s"),
     );
-    judge(slowest <= 0.5, "PASS: Slowest request took", "Slowest request took too long:", format!("{slowest:.6}s"));
-    judge(deviation <= 0.1, "PASS: Stddev is", "Stddev too high:", format!("{deviation:.6}s"));
+    record_check(
+        slowest <= 0.5,
+        "PASS: Slowest request took",
+        "Slowest request took too long:",
+        format!("{slowest:.6}s"),
+    );
+    record_check(deviation <= 0.1, "PASS: Stddev is", "Stddev too high:", format!("{deviation:.6}s"));
     lines.push(if has_passed { "PASS" } else { "FAIL" }.to_owned());
     Ok((lines, has_passed))
 }
@@ -141,7 +146,11 @@ async fn perf(context: &Context, load: Load<'_>, rate: u32) -> Outcome<(Vec<Stri
 async fn datascale(context: &Context, client: &Client, load: Load<'_>) -> Outcome<(Vec<String>, bool)> {
     const MEMORY: &str = "process_resident_memory_bytes";
     let memory = async || {
-        client.metrics().await?.value(MEMORY).ok_or_else(|| Exit::ERROR.because(format!("the member has no {MEMORY}")))
+        client
+            .metrics()
+            .await?
+            .value(MEMORY)
+            .ok_or_else(|| Exit::ERROR.with_message(format!("the member does not export {MEMORY}")))
     };
     let (before, Load { puts, writers, .. }) = (memory().await?, &load);
     print_line(format!(
@@ -157,32 +166,32 @@ async fn datascale(context: &Context, client: &Client, load: Load<'_>) -> Outcom
 
 impl Load<'_> {
     async fn run(&self, context: &Context) -> Outcome<Results> {
-        let connecting = (0..self.writers / WRITERS_PER_CONNECTION).map(|turn| {
+        let connecting = (0..self.writers / WRITERS_PER_CONNECTION).map(|index| {
             let mut endpoints = context.endpoints.clone();
-            endpoints.rotate_left(turn % context.endpoints.len());
+            endpoints.rotate_left(index % context.endpoints.len());
             Client::new(context.config.clone(), endpoints)
         });
         let clients = try_join_all(connecting).await?;
-        let (results, next, began) = (RefCell::default(), Cell::new(0), Instant::now());
+        let (results, next, started) = (RefCell::default(), Cell::new(0), Instant::now());
         let writing =
-            clients.iter().cycle().take(self.writers).map(|client| self.write(client, began, &next, &results));
+            clients.iter().cycle().take(self.writers).map(|client| self.write(client, started, &next, &results));
         Progress::new("writing").during(join_all(writing)).await;
-        Ok(Results { elapsed: began.elapsed().as_secs_f64(), ..results.take() })
+        Ok(Results { elapsed: started.elapsed().as_secs_f64(), ..results.take() })
     }
 
-    async fn write(&self, client: &Client, began: Instant, next: &Cell<u32>, results: &RefCell<Results>) {
-        while next.get() < self.puts && self.time.is_none_or(|time| began.elapsed() < time) {
+    async fn write(&self, client: &Client, started: Instant, next: &Cell<u32>, results: &RefCell<Results>) {
+        while next.get() < self.puts && self.duration.is_none_or(|time| started.elapsed() < time) {
             let number = next.replace(next.get() + 1);
-            if let Some(time) = self.time {
-                sleep_until(began + time * number / self.puts).await;
+            if let Some(time) = self.duration {
+                sleep_until(started + time * number / self.puts).await;
             }
             // Reverse the bits so that keys are not inserted in sorted order.
             let key = format!("{}{:-<width$x}", self.prefix, number.reverse_bits(), width = self.key_bytes).into();
-            let asked = Instant::now();
-            let done = client.call(pb::PutRequest { key, value: self.value.clone(), ..Default::default() }).await;
-            let (mut results, took) = (results.borrow_mut(), asked.elapsed().as_secs_f64());
-            match done {
-                Ok(_) => results.add(took),
+            let sent_at = Instant::now();
+            let result = client.call(pb::PutRequest { key, value: self.value.clone(), ..Default::default() }).await;
+            let (mut results, latency) = (results.borrow_mut(), sent_at.elapsed().as_secs_f64());
+            match result {
+                Ok(_) => results.add(latency),
                 Err(error) => *results.errors.entry(error.to_string()).or_default() += 1,
             }
         }
@@ -198,8 +207,9 @@ impl Results {
     }
 
     fn error_lines(&self) -> Vec<String> {
-        let head = (!self.errors.is_empty()).then(|| "FAIL: too many errors".to_owned());
-        head.into_iter()
+        let heading = (!self.errors.is_empty()).then(|| "FAIL: too many errors".to_owned());
+        heading
+            .into_iter()
             .chain(self.errors.iter().map(|(error, count)| format!("FAIL: ERROR({error}) -> {count}")))
             .collect()
     }
@@ -208,16 +218,17 @@ impl Results {
 impl LoadOptions {
     async fn clean_up(&self, context: &Context, client: &Client, prefix: &str) -> Outcome {
         let (key, range_end) = prefix_range(prefix.as_bytes());
-        let revision =
-            revision(client.call_patiently(pb::DeleteRangeRequest { key, range_end, prev_kv: false }).await?.header);
+        let revision = revision(
+            client.call_no_default_timeout(pb::DeleteRangeRequest { key, range_end, prev_kv: false }).await?.header,
+        );
         if self.auto_compact {
             print_line(format!("Compacting with revision {revision}"))?;
-            client.call_patiently(pb::CompactionRequest { revision, physical: true }).await?;
+            client.call_no_default_timeout(pb::CompactionRequest { revision, physical: true }).await?;
             print_line(format!("Compacted with revision {revision}"))?;
         }
         for endpoint in context.endpoints.iter().filter(|_| self.auto_defrag) {
             print_line(format!("Defragmenting {:?}", endpoint.name))?;
-            context.client_of(endpoint).await?.call_patiently(pb::DefragmentRequest {}).await?;
+            context.client_for(endpoint).await?.call_no_default_timeout(pb::DefragmentRequest {}).await?;
             print_line(format!("Defragmented {:?}", endpoint.name))?;
         }
         Ok(())

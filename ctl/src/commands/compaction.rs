@@ -20,8 +20,8 @@ pub(super) struct Compaction {
 impl Compaction {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let revision = self.revision.trim().parse().map_err(|_| {
-            let failure = Exit::ERROR.because(format!("{:?} is no revision", self.revision));
-            failure.hint("detcdctl endpoint status -w fields shows the newest")
+            let failure = Exit::ERROR.with_message(format!("invalid revision {:?}", self.revision));
+            failure.hint("detcdctl endpoint status -w fields shows the current revision")
         })?;
         context.client().await?.call(pb::CompactionRequest { revision, physical: self.physical }).await?;
         print_line(format!("compacted revision {revision}"))

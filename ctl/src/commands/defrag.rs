@@ -22,14 +22,14 @@ impl Defrag {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let mut outcome = Ok(());
         for endpoint in context.endpoints(self.cluster).await? {
-            let (client, began) = (context.client_of(&endpoint).await?, Instant::now());
-            let done = Progress::new("defragmenting").during(client.call(pb::DefragmentRequest {})).await;
-            let what = format!("etcd member[{}]. took {}", endpoint.name, text::duration(began.elapsed()));
-            match done {
-                Ok(_) => print_line(format!("Finished defragmenting {what}"))?,
+            let (client, started) = (context.client_for(&endpoint).await?, Instant::now());
+            let result = Progress::new("defragmenting").during(client.call(pb::DefragmentRequest {})).await;
+            let details = format!("etcd member[{}]. took {}", endpoint.name, text::duration(started.elapsed()));
+            match result {
+                Ok(_) => print_line(format!("Finished defragmenting {details}"))?,
                 Err(error) => {
-                    Failure::from(error).context(format!("Failed to defragment {what}.")).tell();
-                    outcome = Err(Exit::ERROR.silently());
+                    Failure::from(error).context(format!("Failed to defragment {details}.")).report();
+                    outcome = Err(Exit::ERROR.silent());
                 }
             }
         }

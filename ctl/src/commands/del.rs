@@ -10,7 +10,7 @@ use super::key_range::KeyRange;
 use crate::failure::Outcome;
 use crate::output::fields::Fields;
 use crate::output::text::quoted;
-use crate::output::{Lines, note};
+use crate::output::{Lines, eprint_line};
 
 /// Deletes a key, or a range of keys.
 #[derive(Args)]
@@ -29,16 +29,16 @@ impl Del {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let request = self.request()?;
         let response = context.client().await?.call(request).await?;
-        let answer = context.printer.answer().simple(|out| simple(out, &response));
-        answer.fields(|out| fields(out, &response)).message(&response).print()
+        let output = context.printer.output().simple(|out| simple(out, &response));
+        output.fields(|out| fields(out, &response)).message(&response).print()
     }
 
     pub(super) fn request(&self) -> Outcome<pb::DeleteRangeRequest> {
         let (key, range_end) = self.keys.resolve()?;
         if self.keys.range_end.is_some() && !self.range {
             let (first, end) = (quoted(&key), quoted(&range_end));
-            note(format!(
-                "Warning: all keys between {first} and {end} are deleted in 2 seconds. Ctrl-C stops that; --range does not wait."
+            eprint_line(format!(
+                "Warning: deleting all keys between {first} and {end} in 2 seconds. Ctrl-C aborts; --range skips this delay."
             ));
             std::thread::sleep(Duration::from_secs(2));
         }

@@ -14,11 +14,11 @@ use flate2::write::GzEncoder;
 use futures_util::future::join_all;
 
 use super::Context;
-use super::findings::{Observed, findings};
+use super::findings::{MemberState, findings};
 use crate::client::endpoint::Endpoint;
 use crate::failure::{Exit, Outcome};
 use crate::new_file::NewFile;
-use crate::output::{json, note, print_line};
+use crate::output::{eprint_line, json, print_line};
 
 /// Collects the status, metrics, settings and recent logs of members into one archive for a bug report.
 ///
@@ -35,69 +35,72 @@ pub(super) struct Diagnose {
 
 /// The data collected from one endpoint.
 #[derive(Default)]
-struct Collected {
+struct EndpointReport {
     files: Vec<(&'static str, String)>,
-    observed: Option<Observed>,
+    state: Option<MemberState>,
 }
 
 impl Diagnose {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let endpoints = context.members(self.cluster).await?;
         let collecting = endpoints.iter().map(|endpoint| async move {
-            let mut collected = Collected::default();
-            (collected.fill(context, endpoint).await, collected)
+            let mut report = EndpointReport::default();
+            (report.collect_from(context, endpoint).await, report)
         });
-        let (mut files, mut observed, mut notes) = (Vec::new(), Vec::new(), Vec::new());
-        for (endpoint, (outcome, collected)) in endpoints.iter().zip(join_all(collecting).await) {
-            let folder = endpoint.name.replace("://", "-").replace(|letter: char| !letter.is_alphanumeric(), "-");
-            files.extend(collected.files.into_iter().map(|(name, text)| (format!("{folder}/{name}"), text)));
-            observed.extend(collected.observed);
+        let (mut files, mut states, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+        for (endpoint, (outcome, report)) in endpoints.iter().zip(join_all(collecting).await) {
+            let folder = endpoint.name.replace("://", "-").replace(|ch: char| !ch.is_alphanumeric(), "-");
+            files.extend(report.files.into_iter().map(|(name, text)| (format!("{folder}/{name}"), text)));
+            states.extend(report.state);
             if let Err(failure) = outcome {
                 let hint = failure.hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
-                notes.push(format!("{} did not tell everything: {}{hint}", endpoint.name, failure.message));
+                notes.push(format!("incomplete report from {}: {}{hint}", endpoint.name, failure.message));
             }
         }
-        notes.extend(findings(&observed));
-        notes.iter().for_each(|finding| note(format!("Note: {finding}")));
-        if observed.is_empty() {
-            return Err(Exit::ERROR.because("no member has answered"));
+        notes.extend(findings(&states));
+        notes.iter().for_each(|finding| eprint_line(format!("Note: {finding}")));
+        if states.is_empty() {
+            return Err(Exit::ERROR.with_message("no member responded"));
         }
-        files.push(("findings.txt".to_owned(), lines(&notes)));
+        files.push(("findings.txt".to_owned(), join_lines(&notes)));
         let name = self.file.display();
-        archive(&self.file, &files).map_err(|error| Exit::IO.because(format!("cannot write {name}: {error}")))?;
-        print_line(format!("Report of {} of {} endpoints saved at {name}", observed.len(), endpoints.len()))
+        write_archive(&self.file, &files)
+            .map_err(|error| Exit::IO.with_message(format!("cannot write {name}: {error}")))?;
+        print_line(format!("Report of {} of {} endpoints saved at {name}", states.len(), endpoints.len()))
     }
 }
 
-impl Collected {
-    async fn fill(&mut self, context: &Context, endpoint: &Endpoint) -> Outcome {
-        let client = context.client_of(endpoint).await?;
-        let observed = self.observed.insert(Observed::new(&client, client.call(pb::StatusRequest {}).await?).await);
-        self.files.push(("status.json", json::message(&observed.status) + "\n"));
-        self.files.extend(observed.metrics.iter().map(|metrics| ("metrics.txt", metrics.text.clone())));
-        if !observed.status.is_learner {
+impl EndpointReport {
+    async fn collect_from(&mut self, context: &Context, endpoint: &Endpoint) -> Outcome {
+        let client = context.client_for(endpoint).await?;
+        let state = self.state.insert(MemberState::new(&client, client.call(pb::StatusRequest {}).await?).await);
+        self.files.push(("status.json", json::message(&state.status) + "\n"));
+        self.files.extend(state.metrics.iter().map(|metrics| ("metrics.txt", metrics.text.clone())));
+        if !state.status.is_learner {
             let members = client.call(pb::MemberListRequest { linearizable: false }).await?;
             self.files.push(("members.json", format!("{}\n", json::object(&members, true))));
         }
         let report = match client.call(detcdpb::ReportRequest {}).await {
             Err(error) if error.is_unimplemented() => {
-                return Err(Exit::ERROR.because("it is etcd, or an older detcd: add its settings and log by hand"));
+                return Err(
+                    Exit::ERROR.with_message("it runs etcd or an older detcd: add its settings and log manually")
+                );
             }
             report => report?,
         };
-        self.files.push(("settings.txt", format!("# detcd {}\n{}", report.version, lines(&report.settings))));
+        self.files.push(("settings.txt", format!("# detcd {}\n{}", report.version, join_lines(&report.settings))));
         self.files.push(("log.txt", report.log));
         Ok(())
     }
 }
 
-fn lines(lines: &[String]) -> String {
-    lines.iter().flat_map(|line| [line, "\n"]).collect()
+fn join_lines(join_lines: &[String]) -> String {
+    join_lines.iter().flat_map(|line| [line, "\n"]).collect()
 }
 
-fn archive(path: &Path, files: &[(String, String)]) -> io::Result<()> {
-    let new = NewFile::create(path)?;
-    let mut archive = tar::Builder::new(GzEncoder::new(new.file(), Compression::default()));
+fn write_archive(path: &Path, files: &[(String, String)]) -> io::Result<()> {
+    let new_file = NewFile::create(path)?;
+    let mut archive = tar::Builder::new(GzEncoder::new(new_file.file(), Compression::default()));
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
@@ -108,5 +111,5 @@ fn archive(path: &Path, files: &[(String, String)]) -> io::Result<()> {
         archive.append_data(&mut header, format!("detcd-diagnose/{name}"), text.as_bytes())?;
     }
     archive.into_inner()?.finish()?;
-    new.commit()
+    new_file.commit()
 }

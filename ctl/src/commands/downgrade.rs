@@ -22,7 +22,7 @@ impl Downgrade {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (action, version) = match self {
             Self::Validate { target } | Self::Enable { target } if target.is_empty() => {
-                return Err(Exit::BAD_ARGUMENTS.because("target version not provided"));
+                return Err(Exit::BAD_ARGUMENTS.with_message("target version not provided"));
             }
             Self::Validate { target } => (DowngradeAction::Validate, target),
             Self::Enable { target } => (DowngradeAction::Enable, target),
@@ -31,6 +31,6 @@ impl Downgrade {
         let response = context.client().await?.call(pb::DowngradeRequest { action: action.into(), version }).await?;
         let line =
             format!("Downgrade {} success, cluster version {}", action.as_str_name().to_lowercase(), response.version);
-        context.printer.answer().line(line).message(&response).print()
+        context.printer.output().line(line).message(&response).print()
     }
 }

@@ -8,17 +8,17 @@ use detcd_proto::etcdserverpb as pb;
 use futures_util::future::join_all;
 
 use super::Context;
-use super::findings::{Observed, findings};
+use super::findings::{MemberState, findings};
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
 use crate::client::rpc::Rpc;
 use crate::command_line::number;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::fields::Fields;
-use crate::output::json::{self, Described, Object};
-use crate::output::{Format, Printer, note, text};
+use crate::output::json::{self, HasSchema, Object};
+use crate::output::{Format, Printer, eprint_line, text};
 
-const STATUS_HEAD: [&str; 16] = [
+const STATUS_HEADER: [&str; 16] = [
     "endpoint",
     "id",
     "version",
@@ -44,11 +44,11 @@ pub(super) struct Endpoints {
     #[arg(long, global = true)]
     cluster: bool,
     #[command(subcommand)]
-    question: Question,
+    question: EndpointCommand,
 }
 
 #[derive(Subcommand)]
-enum Question {
+enum EndpointCommand {
     /// Checks that each endpoint can serve a linearizable read and has no alarm.
     Health,
     /// Prints version, database size and Raft state. On a terminal, also reports problems.
@@ -75,31 +75,31 @@ struct Health {
 impl Endpoints {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let printer = context.printer;
-        let is_for_people = printer.is_terminal && matches!(printer.format, Format::Simple | Format::Table);
-        let explains = matches!(self.question, Question::Status { explain } if explain || is_for_people);
+        let is_interactive = printer.is_terminal && matches!(printer.format, Format::Simple | Format::Table);
+        let explains = matches!(self.question, EndpointCommand::Status { explain } if explain || is_interactive);
         let endpoints =
             if explains { context.members(self.cluster).await? } else { context.endpoints(self.cluster).await? };
         match self.question {
-            Question::Health => {
-                print_health(printer, &join_all(endpoints.iter().map(|one| health(context, one))).await)
+            EndpointCommand::Health => {
+                print_health(printer, &join_all(endpoints.iter().map(|endpoint| health(context, endpoint))).await)
             }
-            Question::Status { explain } => {
-                let (answers, failure) = ask_all(context, &endpoints, "status", pb::StatusRequest {}).await?;
-                print_status(printer, &answers)?;
+            EndpointCommand::Status { explain } => {
+                let (responses, failure) = query_all(context, &endpoints, "status", pb::StatusRequest {}).await?;
+                print_status(printer, &responses)?;
                 if explains {
-                    let observing = answers.iter().map(|(client, status)| Observed::new(client, status.clone()));
-                    let found = findings(&join_all(observing).await);
-                    found.iter().for_each(|finding| note(format!("Note: {finding}")));
-                    if explain && found.is_empty() && failure.is_none() {
-                        note("Note: nothing wrong was found");
+                    let observing = responses.iter().map(|(client, status)| MemberState::new(client, status.clone()));
+                    let problems = findings(&join_all(observing).await);
+                    problems.iter().for_each(|finding| eprint_line(format!("Note: {finding}")));
+                    if explain && problems.is_empty() && failure.is_none() {
+                        eprint_line("Note: no problems found");
                     }
                 }
-                failure.map_or(Ok(()), |failure| Err(failure.exit.silently()))
+                failure.map_or(Ok(()), |failure| Err(failure.exit.silent()))
             }
-            Question::Hashkv { rev } => {
-                let (answers, failure) =
-                    ask_all(context, &endpoints, "hash", pb::HashKvRequest { revision: rev }).await?;
-                print_hashes(printer, &answers)?;
+            EndpointCommand::Hashkv { rev } => {
+                let (responses, failure) =
+                    query_all(context, &endpoints, "hash", pb::HashKvRequest { revision: rev }).await?;
+                print_hashes(printer, &responses)?;
                 failure.map_or(Ok(()), Err)
             }
         }
@@ -107,98 +107,101 @@ impl Endpoints {
 }
 
 /// Queries all endpoints concurrently. Returns the responses and the last failure, which has already been printed.
-async fn ask_all<R: Rpc + Copy>(
+async fn query_all<R: Rpc + Copy>(
     context: &Context,
     endpoints: &[Endpoint],
-    what: &str,
+    subject: &str,
     request: R,
 ) -> Outcome<(Vec<(Client, R::Response)>, Option<Failure>)> {
-    let asking = endpoints.iter().map(|endpoint| async move {
-        let client = context.client_of(endpoint).await?;
+    let requests = endpoints.iter().map(|endpoint| async move {
+        let client = context.client_for(endpoint).await?;
         let response = client.call(request).await?;
         Outcome::Ok((client, response))
     });
-    let (mut answers, mut last) = (Vec::new(), None);
-    for (endpoint, answer) in endpoints.iter().zip(join_all(asking).await) {
-        match answer {
-            Ok(answer) => answers.push(answer),
+    let (mut responses, mut last_failure) = (Vec::new(), None);
+    for (endpoint, result) in endpoints.iter().zip(join_all(requests).await) {
+        match result {
+            Ok(response) => responses.push(response),
             Err(failure) if failure.exit == Exit::BAD_CONNECTION && endpoints.len() == 1 => return Err(failure),
             Err(failure) => {
-                last = Some(failure.exit.because(&failure.message));
-                failure.context(format!("Failed to get the {what} of endpoint {}", endpoint.name)).tell();
+                last_failure = Some(failure.exit.with_message(&failure.message));
+                failure.context(format!("Failed to get the {subject} of endpoint {}", endpoint.name)).report();
             }
         }
     }
-    Ok((answers, last))
+    Ok((responses, last_failure))
 }
 
-fn list<M: Described>(field: &'static str, answers: &[(Client, M)]) -> String {
-    let one = |(client, response): &(Client, M)| {
+fn json_list<M: HasSchema>(field: &'static str, responses: &[(Client, M)]) -> String {
+    let to_object = |(client, response): &(Client, M)| {
         Object::default().with_text("Endpoint", client.name()).with(field, json::message(response))
     };
-    json::array_or_null(answers.iter().map(one))
+    json::array_or_null(responses.iter().map(to_object))
 }
 
 async fn health(context: &Context, endpoint: &Endpoint) -> Health {
     let mut took = String::new();
     let checking = async {
-        let (client, began) = (context.client_of(endpoint).await?, Instant::now());
+        let (client, started) = (context.client_for(endpoint).await?, Instant::now());
         let read = client.call(pb::RangeRequest { key: "health".into(), ..Default::default() }).await;
-        took = text::duration(began.elapsed());
+        took = text::duration(started.elapsed());
         // A permission error also proves that the read reached a quorum.
         if let Some(error) = read.err().filter(|error| !error.is(Rejected::PermissionDenied)) {
             return Err(error.into());
         }
-        let raised = client.call(pb::AlarmRequest::default()).await;
-        let raised =
-            raised.map_err(|error| Exit::ERROR.because("Unable to fetch the alarm list").hint(error.to_string()))?;
-        let names: String = raised.alarms.iter().flat_map(|alarm| [alarm.alarm().as_str_name(), " "]).collect();
-        if names.is_empty() { Ok(()) } else { Err(Exit::ERROR.because(format!("Active Alarm(s): {names}"))) }
+        let alarms = client.call(pb::AlarmRequest::default()).await;
+        let alarms = alarms
+            .map_err(|error| Exit::ERROR.with_message("Unable to fetch the alarm list").hint(error.to_string()))?;
+        let names: String = alarms.alarms.iter().flat_map(|alarm| [alarm.alarm().as_str_name(), " "]).collect();
+        if names.is_empty() { Ok(()) } else { Err(Exit::ERROR.with_message(format!("Active Alarm(s): {names}"))) }
     };
     Health { failure: checking.await.err(), endpoint: endpoint.name.clone(), took }
 }
 
-fn print_health(printer: Printer, all: &[Health]) -> Outcome {
-    let error = |one: &Health| one.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
-    let row =
-        |one: &Health| vec![one.endpoint.clone(), one.failure.is_none().to_string(), one.took.clone(), error(one)];
-    let object = |one: &Health| {
-        let object = Object::default().with_text("endpoint", &one.endpoint).with("health", one.failure.is_none());
-        let object = object.with_text("took", &one.took);
-        if one.failure.is_none() { object } else { object.with_text("error", &error(one)) }
+fn print_health(printer: Printer, results: &[Health]) -> Outcome {
+    let error = |health: &Health| health.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
+    let row = |health: &Health| {
+        vec![health.endpoint.clone(), health.failure.is_none().to_string(), health.took.clone(), error(health)]
+    };
+    let object = |health: &Health| {
+        let object = Object::default().with_text("endpoint", &health.endpoint).with("health", health.failure.is_none());
+        let object = object.with_text("took", &health.took);
+        if health.failure.is_none() { object } else { object.with_text("error", &error(health)) }
     };
     printer
-        .answer()
+        .output()
         .simple(|out| {
-            for Health { endpoint, took, failure } in all {
+            for Health { endpoint, took, failure } in results {
                 match failure {
                     None => out.line(format!("{endpoint} is healthy: successfully committed proposal: took = {took}")),
                     Some(failure) => {
-                        note(format!("{endpoint} is unhealthy: failed to commit proposal: {}", failure.message))
+                        eprint_line(format!("{endpoint} is unhealthy: failed to commit proposal: {}", failure.message))
                     }
                 }
             }
         })
-        .rows(&["endpoint", "health", "took", "error"], &Vec::from_iter(all.iter().map(row)))
+        .rows(&["endpoint", "health", "took", "error"], &Vec::from_iter(results.iter().map(row)))
         .fields(|out| {
-            for one in all {
-                out.quoted("Endpoint", &one.endpoint);
-                out.plain("Health", one.failure.is_none());
-                out.plain("Took", &one.took);
-                out.plain("Error", error(one));
+            for health in results {
+                out.quoted("Endpoint", &health.endpoint);
+                out.plain("Health", health.failure.is_none());
+                out.plain("Took", &health.took);
+                out.plain("Error", error(health));
                 out.line("");
             }
         })
-        .json(|| json::array_or_null(all.iter().map(object)))
+        .json(|| json::array_or_null(results.iter().map(object)))
         .print()?;
-    let first = all.iter().find_map(|one| one.failure.as_ref());
-    first.map_or(Ok(()), |first| Err(Failure { hint: first.hint.clone(), ..Exit::ERROR.because("unhealthy cluster") }))
+    let first = results.iter().find_map(|health| health.failure.as_ref());
+    first.map_or(Ok(()), |first| {
+        Err(Failure { hint: first.hint.clone(), ..Exit::ERROR.with_message("unhealthy cluster") })
+    })
 }
 
-fn print_status(printer: Printer, answers: &[(Client, pb::StatusResponse)]) -> Outcome {
-    let rows: Vec<_> = answers.iter().map(|(client, status)| status_row(client.name(), status)).collect();
-    let answer = printer.answer().rows(&STATUS_HEAD, &rows).json(|| list("Status", answers));
-    answer.fields(|out| answers.iter().for_each(|(client, status)| status_fields(out, client.name(), status))).print()
+fn print_status(printer: Printer, responses: &[(Client, pb::StatusResponse)]) -> Outcome {
+    let rows: Vec<_> = responses.iter().map(|(client, status)| status_row(client.name(), status)).collect();
+    let output = printer.output().rows(&STATUS_HEADER, &rows).json(|| json_list("Status", responses));
+    output.fields(|out| responses.iter().for_each(|(client, status)| status_fields(out, client.name(), status))).print()
 }
 
 fn status_row(endpoint: &str, status: &pb::StatusResponse) -> Vec<String> {
@@ -244,16 +247,16 @@ fn status_fields(out: &mut Fields, endpoint: &str, status: &pb::StatusResponse) 
     out.line("");
 }
 
-fn print_hashes(printer: Printer, answers: &[(Client, pb::HashKvResponse)]) -> Outcome {
-    let rows = answers
+fn print_hashes(printer: Printer, responses: &[(Client, pb::HashKvResponse)]) -> Outcome {
+    let rows = responses
         .iter()
         .map(|(client, hash)| vec![client.name().to_owned(), hash.hash.to_string(), hash.hash_revision.to_string()]);
     printer
-        .answer()
+        .output()
         .rows(&["endpoint", "hash", "hash revision"], &Vec::from_iter(rows))
-        .json(|| list("HashKV", answers))
+        .json(|| json_list("HashKV", responses))
         .fields(|out| {
-            for (client, hash) in answers {
+            for (client, hash) in responses {
                 out.header(hash.header);
                 out.quoted("Endpoint", client.name());
                 out.plain("Hash", hash.hash);

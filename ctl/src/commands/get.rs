@@ -7,7 +7,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::key_range::KeyRange;
 use super::{Context, input};
 use crate::client::Client;
-use crate::command_line::{Word, number};
+use crate::command_line::{RawArg, number};
 use crate::failure::{Exit, Outcome};
 use crate::output::fields::Fields;
 use crate::output::{Format, Printer};
@@ -18,7 +18,7 @@ pub(super) struct Get {
     #[command(flatten)]
     range: KeyRange,
     #[arg(hide = true)]
-    extra: Vec<Word>,
+    extra: Vec<RawArg>,
     /// l: linearizable, confirmed by a quorum. s: serializable, served from the member's local state.
     #[arg(long, default_value = "l")]
     consistency: String,
@@ -70,18 +70,22 @@ impl Get {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (request, printer) = (self.request()?, context.printer);
         if self.count_only && printer.format != Format::Fields {
-            return Err(Exit::BAD_ARGUMENTS.because("--count-only is only for `--write-out=fields`"));
+            return Err(Exit::BAD_ARGUMENTS.with_message("--count-only is only for `--write-out=fields`"));
         }
         if self.print_value_only && printer.format != Format::Simple {
-            return Err(Exit::BAD_ARGUMENTS.because("print-value-only is only for `--write-out=simple`"));
+            return Err(Exit::BAD_ARGUMENTS.with_message("print-value-only is only for `--write-out=simple`"));
         }
         let client = context.client().await?;
         let response = match self.stream {
-            true => client.within(Some(client.config.limits.command()), joined(&client, &request)).await?,
+            true => {
+                client
+                    .with_timeout(Some(client.config.limits.command()), collect_range_stream(&client, &request))
+                    .await?
+            }
             false => client.call(request).await?,
         };
         if self.print_value_only {
-            return printer.answer().simple(|lines| response.kvs.iter().for_each(|kv| lines.value(&kv.value))).print();
+            return printer.output().simple(|lines| response.kvs.iter().for_each(|kv| lines.value(&kv.value))).print();
         }
         print(printer, &response)
     }
@@ -90,13 +94,13 @@ impl Get {
         let (key, range_end) = self.range.resolve()?;
         if self.keys_only && self.count_only {
             let conflict = "`--keys-only` and `--count-only` cannot be set at the same time, choose one";
-            return Err(Exit::BAD_ARGUMENTS.because(conflict));
+            return Err(Exit::BAD_ARGUMENTS.with_message(conflict));
         }
-        input::warn_of_extra(&self.extra);
+        input::warn_extra_args(&self.extra);
         let (target, order) = self.sorting()?;
         let Revisions { min_create_rev, max_create_rev, min_mod_rev, max_mod_rev } = self.revisions;
-        let (min_create_revision, max_create_revision) = between("create", min_create_rev, max_create_rev)?;
-        let (min_mod_revision, max_mod_revision) = between("mod", min_mod_rev, max_mod_rev)?;
+        let (min_create_revision, max_create_revision) = revision_bounds("create", min_create_rev, max_create_rev)?;
+        let (min_mod_revision, max_mod_revision) = revision_bounds("mod", min_mod_rev, max_mod_rev)?;
         Ok(pb::RangeRequest {
             key,
             range_end,
@@ -116,8 +120,8 @@ impl Get {
 
     fn sorting(&self) -> Outcome<(SortTarget, SortOrder)> {
         let (target, order) = (self.sort_by.as_deref().unwrap_or_default(), self.order.as_deref().unwrap_or_default());
-        let bad = |what: &str, word: &str, known: &str| {
-            Exit::UNSUPPORTED.because(format!("bad sort {what} {word}")).hint(known)
+        let bad = |flag: &str, value: &str, hint: &str| {
+            Exit::UNSUPPORTED.with_message(format!("bad sort {flag} {value}")).hint(hint)
         };
         let target = match target.to_uppercase().as_str() {
             "" | "KEY" => SortTarget::Key,
@@ -125,49 +129,53 @@ impl Get {
             "MODIFY" => SortTarget::Mod,
             "VALUE" => SortTarget::Value,
             "VERSION" => SortTarget::Version,
-            _ => return Err(bad("target", target, "write KEY, CREATE, MODIFY, VALUE or VERSION")),
+            _ => return Err(bad("target", target, "use KEY, CREATE, MODIFY, VALUE or VERSION")),
         };
         let order = match (order.to_uppercase().as_str(), target) {
             // Keys are already in ascending order, and an explicit sort makes the member read the whole range.
             ("", _) | ("ASCEND", SortTarget::Key) => SortOrder::None,
             ("ASCEND", _) => SortOrder::Ascend,
             ("DESCEND", _) => SortOrder::Descend,
-            _ => return Err(bad("order", order, "write ASCEND or DESCEND")),
+            _ => return Err(bad("order", order, "use ASCEND or DESCEND")),
         };
         Ok((target, order))
     }
 }
 
-fn between(what: &str, least: Option<i64>, most: Option<i64>) -> Outcome<(i64, i64)> {
-    let (least, most) = (least.unwrap_or(0).max(0), most.unwrap_or(0).max(0));
-    if 0 < most && most < least {
-        return Err(Exit::UNSUPPORTED.because(format!("--min-{what}-rev {least} is above --max-{what}-rev {most}")));
+fn revision_bounds(kind: &str, min: Option<i64>, max: Option<i64>) -> Outcome<(i64, i64)> {
+    let (min, max) = (min.unwrap_or(0).max(0), max.unwrap_or(0).max(0));
+    if 0 < max && max < min {
+        return Err(
+            Exit::UNSUPPORTED.with_message(format!("--min-{kind}-rev {min} is greater than --max-{kind}-rev {max}"))
+        );
     }
-    Ok((least, most))
+    Ok((min, max))
 }
 
 pub(super) fn is_serializable(consistency: &str) -> Outcome<bool> {
     match consistency.to_lowercase().as_str() {
         "l" | "linearizable" => Ok(false),
         "s" | "serializable" => Ok(true),
-        _ => Err(Exit::UNSUPPORTED.because(format!("unknown consistency flag {consistency:?}")).hint("write l or s")),
+        _ => {
+            Err(Exit::UNSUPPORTED.with_message(format!("unknown consistency flag {consistency:?}")).hint("use l or s"))
+        }
     }
 }
 
-async fn joined(client: &Client, request: &pb::RangeRequest) -> Outcome<pb::RangeResponse> {
-    let (mut pieces, mut whole) = (client.range_stream(request).await?, pb::RangeResponse::default());
-    while let Some(piece) = pieces.next().await? {
-        let mut piece = piece.range_response.unwrap_or_default();
-        whole.kvs.append(&mut piece.kvs);
+async fn collect_range_stream(client: &Client, request: &pb::RangeRequest) -> Outcome<pb::RangeResponse> {
+    let (mut stream, mut response) = (client.range_stream(request).await?, pb::RangeResponse::default());
+    while let Some(chunk) = stream.next().await? {
+        let mut chunk = chunk.range_response.unwrap_or_default();
+        response.kvs.append(&mut chunk.kvs);
         // Only the last chunk carries the header and the count.
-        whole = pb::RangeResponse { kvs: whole.kvs, ..piece };
+        response = pb::RangeResponse { kvs: response.kvs, ..chunk };
     }
-    Ok(whole)
+    Ok(response)
 }
 
 pub(super) fn print(printer: Printer, response: &pb::RangeResponse) -> Outcome {
-    let answer = printer.answer().simple(|lines| response.kvs.iter().for_each(|kv| lines.key_value(kv)));
-    answer.fields(|out| fields(out, response)).message(response).print()
+    let output = printer.output().simple(|lines| response.kvs.iter().for_each(|kv| lines.key_value(kv)));
+    output.fields(|out| fields(out, response)).message(response).print()
 }
 
 pub(super) fn fields(out: &mut Fields, response: &pb::RangeResponse) {

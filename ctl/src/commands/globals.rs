@@ -18,7 +18,7 @@ use crate::client::discovery::discover;
 use crate::client::endpoint::Endpoint;
 use crate::client::tls::{Tls, TlsOptions};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Printer, note};
+use crate::output::{Printer, eprint_line};
 
 #[derive(Args)]
 pub(super) struct Globals {
@@ -99,21 +99,21 @@ impl Globals {
         let printer = Printer::new(&self.write_out, self.hex, self.raw)?;
         for (flag, file) in [("cert", &security.cert), ("key", &security.key_file), ("cacert", &security.cacert)] {
             if file.as_ref().is_some_and(|file| file.is_empty()) {
-                return Err(Exit::BAD_ARGUMENTS.because(format!("empty string is passed to --{flag} option")));
+                return Err(Exit::BAD_ARGUMENTS.with_message(format!("empty string is passed to --{flag} option")));
             }
         }
-        let listed = || self.endpoints.iter().map(|name| escape_non_utf8(name)).collect();
-        let names = discovery.endpoints().await?.unwrap_or_else(listed);
+        let explicit_endpoints = || self.endpoints.iter().map(|name| escape_non_utf8(name)).collect();
+        let names = discovery.endpoints().await?.unwrap_or_else(explicit_endpoints);
         let names = names.iter().filter(|name| !name.trim().is_empty());
         let endpoints = names.map(|name| Endpoint::parse(name)).collect::<Outcome<_>>()?;
         let tls = Tls::new(TlsOptions {
             identity: identity(security.cert, security.key_file)?,
-            trusted: security.cacert.map(PathBuf::from),
-            server_name: given(discovery.discovery_srv).filter(|_| !discovery.insecure_discovery),
+            ca_file: security.cacert.map(PathBuf::from),
+            server_name: non_empty(discovery.discovery_srv).filter(|_| !discovery.insecure_discovery),
             is_required: !security.insecure_transport,
             skips_verification: security.insecure_skip_tls_verify,
         })?;
-        let credentials = match given(self.auth_jwt_token) {
+        let credentials = match non_empty(self.auth_jwt_token) {
             Some(token) => Credentials::Token(token.trim().to_owned()),
             None => credentials(self.login, self.password, "Password: ")?,
         };
@@ -123,13 +123,13 @@ impl Globals {
 
 impl Discovery {
     async fn endpoints(&self) -> Outcome<Option<Vec<String>>> {
-        let Some(domain) = given(self.discovery_srv.clone()) else { return Ok(None) };
+        let Some(domain) = non_empty(self.discovery_srv.clone()) else { return Ok(None) };
         let suffix = self.discovery_srv_name.as_deref().unwrap_or_default();
-        let mut found = discover(&resolv_conf::system(), &domain, suffix).await?;
-        for insecure in found.extract_if(.., |url| !self.insecure_discovery && url.starts_with("http://")) {
-            note(format!("ignoring discovered insecure endpoint {insecure:?}"));
+        let mut endpoints = discover(&resolv_conf::system(), &domain, suffix).await?;
+        for insecure in endpoints.extract_if(.., |url| !self.insecure_discovery && url.starts_with("http://")) {
+            eprint_line(format!("ignoring discovered insecure endpoint {insecure:?}"));
         }
-        Ok(Some(found))
+        Ok(Some(endpoints))
     }
 }
 
@@ -138,26 +138,26 @@ impl Context {
         Client::new(Rc::clone(&self.config), self.endpoints.clone()).await
     }
 
-    pub(super) async fn client_of(&self, endpoint: &Endpoint) -> Outcome<Client> {
+    pub(super) async fn client_for(&self, endpoint: &Endpoint) -> Outcome<Client> {
         Client::new(Rc::clone(&self.config), vec![endpoint.clone()]).await
     }
 
     /// Like [`Self::endpoints`], but for diagnostics: it needs no leader and returns one endpoint per member.
-    pub(super) async fn members(&self, of_cluster: bool) -> Outcome<Vec<Endpoint>> {
-        if !of_cluster {
+    pub(super) async fn members(&self, whole_cluster: bool) -> Outcome<Vec<Endpoint>> {
+        if !whole_cluster {
             return self.endpoints(false).await;
         }
         let list = self.client().await?.call(pb::MemberListRequest { linearizable: false }).await?;
         list.members.iter().filter_map(|member| member.client_ur_ls.first()).map(|url| Endpoint::parse(url)).collect()
     }
 
-    /// Returns the configured endpoints or, with `of_cluster`, the client URLs of all members.
-    pub(super) async fn endpoints(&self, of_cluster: bool) -> Outcome<Vec<Endpoint>> {
+    /// Returns the configured endpoints or, with `whole_cluster`, the client URLs of all members.
+    pub(super) async fn endpoints(&self, whole_cluster: bool) -> Outcome<Vec<Endpoint>> {
         // With no endpoints, fall through so that creating the client reports the error.
-        if !of_cluster && !self.endpoints.is_empty() {
+        if !whole_cluster && !self.endpoints.is_empty() {
             return Ok(self.endpoints.clone());
         }
-        let client = self.client().await.map_err(|failure| Exit::ERROR.instead(failure))?;
+        let client = self.client().await.map_err(|failure| Exit::ERROR.wrap(failure))?;
         let list = client.call(pb::MemberListRequest { linearizable: true }).await.map_err(|error| {
             let message = format!("failed to fetch endpoints from etcd cluster member list: {error}");
             Failure { message, ..error.into() }
@@ -167,21 +167,24 @@ impl Context {
 }
 
 /// Treats an empty string as unset, because scripts pass one for options they do not use.
-pub(super) fn given<T: AsRef<OsStr>>(text: Option<T>) -> Option<T> {
+pub(super) fn non_empty<T: AsRef<OsStr>>(text: Option<T>) -> Option<T> {
     text.filter(|text| !text.as_ref().is_empty())
 }
 
 pub(super) fn identity(certificate: Option<OsString>, key: Option<OsString>) -> Outcome<Option<KeyFiles>> {
-    match (given(certificate), given(key)) {
+    match (non_empty(certificate), non_empty(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate: certificate.into(), key: key.into() })),
         (None, None) => Ok(None),
-        _ => Err(Exit::BAD_ARGUMENTS.because("a certificate and its key must both be given; they may be one file")),
+        _ => {
+            Err(Exit::BAD_ARGUMENTS
+                .with_message("both a certificate and its key are required; they may be the same file"))
+        }
     }
 }
 
 pub(super) fn credentials(user: Option<String>, password: Option<String>, prompt: &str) -> Outcome<Credentials> {
-    let Some(user) = given(user) else { return Ok(Credentials::None) };
-    let (name, password) = match (given(password), user.split_once(':')) {
+    let Some(user) = non_empty(user) else { return Ok(Credentials::None) };
+    let (name, password) = match (non_empty(password), user.split_once(':')) {
         (Some(password), _) => (user, password),
         (None, Some((name, password))) => (name.to_owned(), password.to_owned()),
         (None, None) => (user, input::password(prompt)?),
@@ -194,25 +197,25 @@ pub(super) fn credentials(user: Option<String>, password: Option<String>, prompt
 }
 
 /// Binds a flag to its `ETCDCTL_` environment variable, unless the variable is unset or empty.
-pub(super) fn with_variable(flag: Arg) -> Arg {
+pub(super) fn with_env_var(flag: Arg) -> Arg {
     let name = format!("ETCDCTL_{}", flag.get_long().unwrap_or_default().to_uppercase().replace('-', "_"));
     if std::env::var_os(&name).is_none_or(|value| value.is_empty()) { flag } else { flag.env(&*name.leak()) }
 }
 
 /// Rejects a flag that is also set through its environment variable, and warns about unknown variables.
-pub(super) fn check_variables(tool: &clap::Command, matches: &ArgMatches) -> Outcome {
+pub(super) fn check_env_vars(tool: &clap::Command, matches: &ArgMatches) -> Outcome {
     for (name, value) in std::env::vars_os().filter(|(_, value)| !value.is_empty()) {
-        let Some(own) = name.to_str().and_then(|name| name.strip_prefix("ETCDCTL_")) else { continue };
+        let Some(suffix) = name.to_str().and_then(|name| name.strip_prefix("ETCDCTL_")) else { continue };
         match tool.get_arguments().find(|flag| flag.get_env() == Some(&name)) {
             Some(flag) if matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine) => {
-                let message = format!("ETCDCTL_{own} and --{} are both given", flag.get_long().unwrap_or_default());
+                let message = format!("ETCDCTL_{suffix} and --{} are both set", flag.get_long().unwrap_or_default());
                 return Err(Exit::ERROR
-                    .because(message)
-                    .hint(format!("write ETCDCTL_{own}= before the command, or leave the flag out")));
+                    .with_message(message)
+                    .hint(format!("prefix the command with ETCDCTL_{suffix}=, or omit the flag")));
             }
             Some(_) => {}
-            None if ["WATCH_KEY", "WATCH_RANGE_END"].contains(&own) || own == "API" && value == "3" => {}
-            None => note(format!("Warning: unrecognized environment variable ETCDCTL_{own}")),
+            None if ["WATCH_KEY", "WATCH_RANGE_END"].contains(&suffix) || suffix == "API" && value == "3" => {}
+            None => eprint_line(format!("Warning: unrecognized environment variable ETCDCTL_{suffix}")),
         }
     }
     Ok(())

@@ -6,10 +6,10 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use clap::Parser;
 
-use crate::command_line::{Word, lenient};
+use crate::command_line::{RawArg, lenient};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::text::{ESCAPES, quoted};
-use crate::output::{note, print};
+use crate::output::{eprint_line, print};
 
 /// Size limit of a line or value, far above any request size that a member accepts.
 const BYTES_MAX: usize = 256 << 20;
@@ -17,23 +17,23 @@ const BYTES_MAX: usize = 256 << 20;
 /// Reads stdin to EOF.
 pub(super) fn value() -> Outcome<Vec<u8>> {
     if io::stdin().is_terminal() {
-        note("Type the value, and end it with Ctrl-D.");
+        eprint_line("Type the value, then press Ctrl-D.");
     }
     let mut value = Vec::new();
-    checked(io::stdin().take(BYTES_MAX as u64).read_to_end(&mut value))?;
+    check_length(io::stdin().take(BYTES_MAX as u64).read_to_end(&mut value))?;
     Ok(value)
 }
 
 /// Reads one line, without its line ending or a leading UTF-8 BOM. Returns `None` at EOF.
 pub(super) fn line() -> Outcome<Option<Vec<u8>>> {
     let mut line = Vec::new();
-    if checked(io::stdin().lock().take(BYTES_MAX as u64).read_until(b'\n', &mut line))? == 0 {
+    if check_length(io::stdin().lock().take(BYTES_MAX as u64).read_until(b'\n', &mut line))? == 0 {
         return Ok(None);
     }
     if line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff") {
         return Err(Exit::INVALID_INPUT
-            .because("the input is in UTF-16")
-            .hint("pass it through iconv -f utf-16 -t utf-8"));
+            .with_message("the input is UTF-16")
+            .hint("convert it with iconv -f utf-16 -t utf-8"));
     }
     for end in *b"\n\r" {
         line.pop_if(|last| *last == end);
@@ -41,24 +41,24 @@ pub(super) fn line() -> Outcome<Option<Vec<u8>>> {
     Ok(Some(line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).to_vec()))
 }
 
-fn checked(read: io::Result<usize>) -> Outcome<usize> {
-    match read.map_err(unreadable)? {
-        BYTES_MAX => Err(Exit::INVALID_INPUT.because(format!("the input has {BYTES_MAX} bytes or more"))),
+fn check_length(read: io::Result<usize>) -> Outcome<usize> {
+    match read.map_err(read_failure)? {
+        BYTES_MAX => Err(Exit::INVALID_INPUT.with_message(format!("the input must be shorter than {BYTES_MAX} bytes"))),
         length => Ok(length),
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Failure {
-    Exit::IO.because(format!("cannot read standard input: {error}"))
+fn read_failure(error: impl std::fmt::Display) -> Failure {
+    Exit::IO.with_message(format!("cannot read standard input: {error}"))
 }
 
 pub(super) fn text_line() -> Outcome<String> {
-    String::from_utf8(line()?.unwrap_or_default()).map_err(unreadable)
+    String::from_utf8(line()?.unwrap_or_default()).map_err(read_failure)
 }
 
 pub(super) fn password(prompt: &str) -> Outcome<String> {
     if io::stdin().is_terminal() {
-        return rpassword::prompt_password(prompt).map_err(unreadable);
+        return rpassword::prompt_password(prompt).map_err(read_failure);
     }
     print(prompt.as_bytes())?;
     let password = text_line()?;
@@ -66,27 +66,30 @@ pub(super) fn password(prompt: &str) -> Outcome<String> {
 }
 
 /// Warns about extra arguments instead of failing: etcdctl ignores them silently, and scripts may rely on that.
-pub(super) fn warn_of_extra(words: &[Word]) {
-    if let Some(Word(first)) = words.first() {
-        note(format!("Warning: arguments from {} on are not used; put what has spaces in quotes", quoted(first)));
+pub(super) fn warn_extra_args(args: &[RawArg]) {
+    if let Some(RawArg(first)) = args.first() {
+        eprint_line(format!(
+            "Warning: ignoring arguments from {} onward; quote arguments that contain spaces",
+            quoted(first)
+        ));
     }
 }
 
 /// Parses a line as a command. The error is the first paragraph of the parser's message.
 pub(super) fn parse<T: Parser>(line: &[u8]) -> Result<T, String> {
-    let words = words(line).ok_or("a quote is not closed, or has an unknown escape")?;
-    let matches = lenient(T::command()).no_binary_name(true).try_get_matches_from(words);
+    let args = split_args(line).ok_or("unterminated quote or unknown escape sequence")?;
+    let matches = lenient(T::command()).no_binary_name(true).try_get_matches_from(args);
     matches.and_then(|matches| T::from_arg_matches(&matches)).map_err(|error| {
         error.to_string().trim_start_matches("error: ").split("\n\n").next().unwrap_or_default().to_owned()
     })
 }
 
-fn words(mut rest: &[u8]) -> Option<Vec<OsString>> {
-    let mut words = Vec::new();
+fn split_args(mut rest: &[u8]) -> Option<Vec<OsString>> {
+    let mut args = Vec::new();
     loop {
         rest = rest.trim_ascii_start();
-        words.push(OsString::from_vec(match rest.first() {
-            None => return Some(words),
+        args.push(OsString::from_vec(match rest.first() {
+            None => return Some(args),
             Some(b'"' | b'\'') => unquote(&mut rest)?,
             Some(_) => rest.split_off(..rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()))?.to_vec(),
         }));
@@ -126,11 +129,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_cut_at_spaces_outside_of_quotes() {
-        let read = words(br#" put 'a \n' "\x41\101\u00e9 \"\n" it's """#).unwrap();
-        assert_eq!(read, ["put", "a \\n", "AAé \"\n", "it's", ""]);
-        for broken in [r#""a"#, r#""\q""#, r#""\x4"#, r#""\UFFFFFFFF""#] {
-            assert_eq!(words(broken.as_bytes()), None, "{broken}");
+    fn args_are_split_at_whitespace_outside_quotes() {
+        let args = split_args(br#" put 'a \n' "\x41\101\u00e9 \"\n" it's """#).unwrap();
+        assert_eq!(args, ["put", "a \\n", "AAé \"\n", "it's", ""]);
+        for malformed in [r#""a"#, r#""\q""#, r#""\x4"#, r#""\UFFFFFFFF""#] {
+            assert_eq!(split_args(malformed.as_bytes()), None, "{malformed}");
         }
     }
 }

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use clap::Args;
 
 use crate::client::keys::{ZERO, prefix_range};
-use crate::command_line::Word;
+use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
 
 #[derive(Args)]
 pub(super) struct KeyRange {
     /// The key, or the start of a range.
-    pub(super) key: Word,
+    pub(super) key: RawArg,
     /// The exclusive end of the range.
-    pub(super) range_end: Option<Word>,
+    pub(super) range_end: Option<RawArg>,
     /// Selects all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
@@ -32,6 +32,6 @@ impl KeyRange {
             (true, true, _) => "`--prefix` and `--from-key` cannot be set at the same time, choose one",
             (_, _, Some(_)) => "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         };
-        Err(Exit::BAD_ARGUMENTS.because(conflict))
+        Err(Exit::BAD_ARGUMENTS.with_message(conflict))
     }
 }

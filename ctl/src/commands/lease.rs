@@ -51,48 +51,53 @@ pub(super) enum Lease {
 
 pub(super) fn parse_id(text: &str) -> Result<i64, &'static str> {
     let id = i64::from_str_radix(text.trim().trim_start_matches("0x"), 16);
-    id.map_err(|_| "expecting ID in Hex, as lease list prints it; printf %x makes that of one from JSON")
+    id.map_err(|_| "expecting ID in Hex, as printed by lease list; convert an ID from JSON with printf %x")
 }
 
 impl Lease {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (client, printer) = (context.client().await?, context.printer);
         // etcdctl uses this exit code for every failure of these subcommands.
-        let failed = |error: CallError| Exit::BAD_CONNECTION.instead(error);
+        let to_failure = |error: CallError| Exit::BAD_CONNECTION.wrap(error);
         match self {
             Self::Grant { ttl } => {
-                let granted = client.call(pb::LeaseGrantRequest { ttl, id: 0 }).await;
-                print_granted(printer, &granted.map_err(|error| Failure::from(error).context("failed to grant lease"))?)
+                let result = client.call(pb::LeaseGrantRequest { ttl, id: 0 }).await;
+                print_granted(printer, &result.map_err(|error| Failure::from(error).context("failed to grant lease"))?)
             }
             Self::Revoke { id } => {
-                let revoked = client.call(pb::LeaseRevokeRequest { id }).await;
-                let revoked = revoked.map_err(|error| Failure::from(error).context("failed to revoke lease"))?;
-                let answer = printer.answer().line(format!("lease {} revoked", text::lease(id)));
-                answer.fields(|out| out.header(revoked.header)).message(&revoked).print()
+                let response = client.call(pb::LeaseRevokeRequest { id }).await;
+                let response = response.map_err(|error| Failure::from(error).context("failed to revoke lease"))?;
+                let output = printer.output().line(format!("lease {} revoked", text::lease(id)));
+                output.fields(|out| out.header(response.header)).message(&response).print()
             }
-            Self::Timetolive { id, keys } => print_time(
+            Self::Timetolive { id, keys } => print_time_to_live(
                 printer,
-                &client.call_patiently(pb::LeaseTimeToLiveRequest { id, keys }).await.map_err(failed)?,
+                &client.call_no_default_timeout(pb::LeaseTimeToLiveRequest { id, keys }).await.map_err(to_failure)?,
                 keys,
             ),
-            Self::List => print_list(printer, &client.call_patiently(pb::LeaseLeasesRequest {}).await.map_err(failed)?),
-            Self::KeepAlive { id, once: true } => match client.call_patiently(pb::LeaseKeepAliveRequest { id }).await {
-                Ok(gone) if gone.ttl <= 0 => {
-                    Err(failed(status::status(status::rejected(Rejected::LeaseNotFound)).into()))
+            Self::List => print_list(
+                printer,
+                &client.call_no_default_timeout(pb::LeaseLeasesRequest {}).await.map_err(to_failure)?,
+            ),
+            Self::KeepAlive { id, once: true } => {
+                match client.call_no_default_timeout(pb::LeaseKeepAliveRequest { id }).await {
+                    Ok(response) if response.ttl <= 0 => {
+                        Err(to_failure(status::status(status::rejected(Rejected::LeaseNotFound)).into()))
+                    }
+                    result => print_renewed(printer, &result.map_err(to_failure)?),
                 }
-                renewed => print_renewed(printer, &renewed.map_err(failed)?),
-            },
-            Self::KeepAlive { id, once: false } => keep(&client, printer, id).await,
+            }
+            Self::KeepAlive { id, once: false } => run_keep_alive(&client, printer, id).await,
         }
     }
 }
 
-async fn keep(client: &Client, printer: Printer, id: i64) -> Outcome {
+async fn run_keep_alive(client: &Client, printer: Printer, id: i64) -> Outcome {
     let first =
-        client.call(pb::LeaseKeepAliveRequest { id }).await.map_err(|error| Exit::BAD_CONNECTION.instead(error))?;
+        client.call(pb::LeaseKeepAliveRequest { id }).await.map_err(|error| Exit::BAD_CONNECTION.wrap(error))?;
     if first.ttl > 0 {
-        keep_alive(client, id, Duration::from_secs(first.ttl.unsigned_abs()), |renewed| {
-            print_renewed(printer, renewed)
+        keep_alive(client, id, Duration::from_secs(first.ttl.unsigned_abs()), |response| {
+            print_renewed(printer, response)
         })
         .await?;
     }
@@ -103,17 +108,18 @@ async fn keep(client: &Client, printer: Printer, id: i64) -> Outcome {
 }
 
 /// In lease JSON output, the header's fields are flattened into the top-level object.
-fn flat(header: Option<pb::ResponseHeader>) -> Object {
+fn flattened_header(header: Option<pb::ResponseHeader>) -> Object {
     let pb::ResponseHeader { cluster_id, member_id, revision, raft_term } = header.unwrap_or_default();
-    let all = [
+    let header_fields = [
         ("cluster_id", cluster_id),
         ("member_id", member_id),
         ("revision", revision.unsigned_abs()),
         ("raft_term", raft_term),
     ];
-    all.into_iter()
+    header_fields
+        .into_iter()
         .filter(|(_, number)| *number != 0)
-        .fold(Object::default(), |flat, (name, number)| flat.with(name, number))
+        .fold(Object::default(), |object, (name, number)| object.with(name, number))
 }
 
 fn fields(out: &mut Fields, header: Option<pb::ResponseHeader>, id: i64, ttl: i64) {
@@ -125,10 +131,10 @@ fn fields(out: &mut Fields, header: Option<pb::ResponseHeader>, id: i64, ttl: i6
 fn print_granted(printer: Printer, response: &pb::LeaseGrantResponse) -> Outcome {
     let pb::LeaseGrantResponse { header, id, ttl, ref error } = *response;
     printer
-        .answer()
+        .output()
         .line(format!("lease {} granted with TTL({ttl}s)", text::lease(id)))
         .fields(|out| fields(out, header, id, ttl))
-        .json(|| flat(header).with("ID", id).with("TTL", ttl).with_text("Error", error).to_string())
+        .json(|| flattened_header(header).with("ID", id).with("TTL", ttl).with_text("Error", error).to_string())
         .message(response)
         .print()
 }
@@ -136,24 +142,24 @@ fn print_granted(printer: Printer, response: &pb::LeaseGrantResponse) -> Outcome
 fn print_renewed(printer: Printer, response: &pb::LeaseKeepAliveResponse) -> Outcome {
     let pb::LeaseKeepAliveResponse { header, id, ttl } = *response;
     printer
-        .answer()
+        .output()
         .line(format!("lease {} keepalived with TTL({ttl})", text::lease(id)))
         .fields(|out| fields(out, header, id, ttl))
-        .json(|| flat(header).with("ID", id).with("TTL", ttl).to_string())
+        .json(|| flattened_header(header).with("ID", id).with("TTL", ttl).to_string())
         .message(response)
         .print()
 }
 
-fn print_time(printer: Printer, response: &pb::LeaseTimeToLiveResponse, with_keys: bool) -> Outcome {
+fn print_time_to_live(printer: Printer, response: &pb::LeaseTimeToLiveResponse, with_keys: bool) -> Outcome {
     let pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, ref keys } = *response;
-    let times = format!("lease {} granted with TTL({granted_ttl}s), remaining({ttl}s)", text::lease(id));
+    let summary = format!("lease {} granted with TTL({granted_ttl}s), remaining({ttl}s)", text::lease(id));
     let line = match (granted_ttl, ttl, with_keys) {
         (0, -1, _) => format!("lease {} already expired", text::lease(id)).into(),
-        (_, _, true) => [times.as_bytes(), b", attached keys([", &keys.join(&b' '), b"])"].concat(),
-        (_, _, false) => times.into(),
+        (_, _, true) => [summary.as_bytes(), b", attached keys([", &keys.join(&b' '), b"])"].concat(),
+        (_, _, false) => summary.into(),
     };
     printer
-        .answer()
+        .output()
         .line(line)
         .fields(|out| {
             fields(out, header, id, ttl);
@@ -162,7 +168,12 @@ fn print_time(printer: Printer, response: &pb::LeaseTimeToLiveResponse, with_key
         })
         .json(|| {
             let keys = json::array_or_null(keys.iter().map(|key| json::bytes(key)));
-            flat(header).with("id", id).with("ttl", ttl).with("granted-ttl", granted_ttl).with("keys", keys).to_string()
+            flattened_header(header)
+                .with("id", id)
+                .with("ttl", ttl)
+                .with("granted-ttl", granted_ttl)
+                .with("keys", keys)
+                .to_string()
         })
         .message(response)
         .print()
@@ -171,7 +182,7 @@ fn print_time(printer: Printer, response: &pb::LeaseTimeToLiveResponse, with_key
 fn print_list(printer: Printer, response: &pb::LeaseLeasesResponse) -> Outcome {
     let ids = || response.leases.iter().map(|lease| lease.id);
     printer
-        .answer()
+        .output()
         .simple(|out| {
             out.line(format!("found {} leases", ids().len()));
             ids().for_each(|id| out.line(text::lease(id)));
@@ -181,7 +192,7 @@ fn print_list(printer: Printer, response: &pb::LeaseLeasesResponse) -> Outcome {
             ids().for_each(|id| out.lease("ID", id));
         })
         .json(|| {
-            flat(response.header)
+            flattened_header(response.header)
                 .with("leases", json::array(ids().map(|id| Object::default().with("id", id))))
                 .to_string()
         })

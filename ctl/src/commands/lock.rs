@@ -11,9 +11,9 @@ use super::process::{self, Interrupt};
 use super::{Context, get};
 use crate::client::keys::revision;
 use crate::client::session::Session;
-use crate::command_line::{Word, number};
+use crate::command_line::{RawArg, number};
 use crate::failure::{Exit, Outcome};
-use crate::output::{Printer, note};
+use crate::output::{Printer, eprint_line};
 
 /// The default session TTL in seconds, as in etcd's client.
 pub(super) const SESSION_TTL: i64 = 60;
@@ -22,7 +22,7 @@ pub(super) const SESSION_TTL: i64 = 60;
 #[derive(Args)]
 pub(super) struct Lock {
     /// Name of the lock.
-    name: Word,
+    name: RawArg,
     /// Program to run with ETCD_LOCK_KEY and ETCD_LOCK_REV set; its exit code is passed on. Put -- before a program
     /// that takes flags.
     program: Vec<OsString>,
@@ -32,58 +32,66 @@ pub(super) struct Lock {
 }
 
 /// A request to acquire a lock or win an election, and then to hold it.
-pub(super) struct Claim {
+pub(super) struct LockRequest {
     pub(super) name: Bytes,
     pub(super) value: Bytes,
     pub(super) ttl: i64,
     /// Runs while the lock is held. If empty, the lock is held until a signal arrives.
     pub(super) program: Vec<OsString>,
     /// The error message for a session that expires early.
-    pub(super) expired: &'static str,
+    pub(super) expired_message: &'static str,
 }
 
 impl Lock {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let ttl = if self.ttl > 0 { self.ttl } else { SESSION_TTL };
-        Claim { name: self.name.0, value: Bytes::new(), ttl, program: self.program, expired: "session expired" }
-            .run(context)
-            .await
+        LockRequest {
+            name: self.name.0,
+            value: Bytes::new(),
+            ttl,
+            program: self.program,
+            expired_message: "session expired",
+        }
+        .run(context)
+        .await
     }
 }
 
-impl Claim {
+impl LockRequest {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let client = context.client().await?;
         let session = Session::new(&client, self.ttl).await?;
-        let held = self.hold(&session, context.printer).await;
-        held.and(session.close().await)
+        let result = self.hold(&session, context.printer).await;
+        result.and(session.close().await)
     }
 
     async fn hold(self, session: &Session<'_>, printer: Printer) -> Outcome {
         let mut interrupt = Interrupt::listen()?;
-        let mut lost = pin!(async { session.keep_alive().await.and_then(|()| Err(Exit::ERROR.because(self.expired))) });
-        let own = tokio::select! {
+        let mut lost = pin!(async {
+            session.keep_alive().await.and_then(|()| Err(Exit::ERROR.with_message(self.expired_message)))
+        });
+        let acquired = tokio::select! {
             biased;
             lost = &mut lost => return lost,
-            own = interrupt.cancels(session.acquire(&self.name, self.value)) => own?,
+            acquired = interrupt.run_cancellable(session.acquire(&self.name, self.value)) => acquired?,
         };
         if self.program.is_empty() {
-            get::print(printer, &own)?;
+            get::print(printer, &acquired)?;
             return tokio::select! {
                 lost = lost => lost,
                 () = interrupt.wait() => Ok(()),
             };
         }
-        let variables = [
-            ("ETCD_LOCK_KEY", OsString::from_vec(own.kvs[0].key.to_vec())),
-            ("ETCD_LOCK_REV", revision(own.header).to_string().into()),
+        let env_vars = [
+            ("ETCD_LOCK_KEY", OsString::from_vec(acquired.kvs[0].key.to_vec())),
+            ("ETCD_LOCK_REV", revision(acquired.header).to_string().into()),
         ];
         // Signals do not release the lock while the program is running.
-        let mut running = pin!(process::run(&self.program, &variables));
+        let mut running = pin!(process::run(&self.program, &env_vars));
         tokio::select! {
-            ended = &mut running => ended,
+            result = &mut running => result,
             _ = lost => {
-                note("Warning: the lock is lost, and others may hold it while the program goes on");
+                eprint_line("Warning: the lock was lost; another client may acquire it while the program is running");
                 running.await
             }
         }

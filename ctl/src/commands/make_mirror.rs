@@ -14,13 +14,13 @@ use detcd_proto::mvccpb::KeyValue;
 use pb::request_op::Request;
 
 use super::Context;
-use super::globals::{credentials, given, identity};
+use super::globals::{credentials, identity, non_empty};
 use crate::client::Client;
 use crate::client::config::Config;
 use crate::client::endpoint::Endpoint;
 use crate::client::tls::{Tls, TlsOptions};
 use crate::client::watcher::Watcher;
-use crate::command_line::{Word, number};
+use crate::command_line::{RawArg, number};
 use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
 use crate::output::progress::Progress;
@@ -31,10 +31,10 @@ use crate::output::progress::Progress;
 pub(super) struct MakeMirror {
     /// Mirrors only keys with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: Word,
+    prefix: RawArg,
     /// Replaces the prefix with this one at the destination.
     #[arg(long, default_value = "", hide_default_value = true)]
-    dest_prefix: Word,
+    dest_prefix: RawArg,
     /// Strips the prefix at the destination.
     #[arg(long)]
     no_dest_prefix: bool,
@@ -76,7 +76,7 @@ impl Destination {
     async fn client(self, source: &Config) -> Outcome<Client> {
         let tls = Tls::new(TlsOptions {
             identity: identity(self.dest_cert, self.dest_key)?,
-            trusted: given(self.dest_cacert).map(PathBuf::from),
+            ca_file: non_empty(self.dest_cacert).map(PathBuf::from),
             is_required: !self.dest_insecure_transport,
             ..TlsOptions::default()
         })?;
@@ -90,7 +90,7 @@ impl MakeMirror {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         if self.no_dest_prefix && !self.dest_prefix.0.is_empty() {
             let conflict = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
-            return Err(Exit::BAD_ARGUMENTS.because(conflict));
+            return Err(Exit::BAD_ARGUMENTS.with_message(conflict));
         }
         let (destination, source) = (self.to.clone().client(&context.config).await?, context.client().await?);
         let count = Cell::new(0);
@@ -106,35 +106,36 @@ impl MakeMirror {
         let copy =
             async |kv: KeyValue| destination.call_untimed(self.put(&kv)).await.map(|_| count.set(count.get() + 1));
         let start = if self.rev > 1 { self.rev } else { source.scan(&self.prefix.0, copy).await? + 1 };
-        let mut watcher = Watcher::of_prefix(source, &self.prefix.0, start);
-        let most = if self.max_txn_ops == 0 { usize::MAX } else { self.max_txn_ops };
+        let mut watcher = Watcher::for_prefix(source, &self.prefix.0, start);
+        let ops_max = if self.max_txn_ops == 0 { usize::MAX } else { self.max_txn_ops };
         loop {
             let changes: Vec<KeyValue> = watcher.events().await?.into_iter().filter_map(|event| event.kv).collect();
-            let revisions = changes.chunk_by(|one, next| one.mod_revision == next.mod_revision);
-            for part in revisions.flat_map(|revision| revision.chunks(most)) {
-                let success = part.iter().map(|kv| self.change(kv)).collect();
+            let revisions = changes.chunk_by(|left, right| left.mod_revision == right.mod_revision);
+            for batch in revisions.flat_map(|revision| revision.chunks(ops_max)) {
+                let success = batch.iter().map(|kv| self.to_operation(kv)).collect();
                 destination.call_untimed(pb::TxnRequest { success, ..Default::default() }).await?;
-                count.set(count.get() + part.len());
+                count.set(count.get() + batch.len());
             }
         }
     }
 
-    fn change(&self, kv: &KeyValue) -> pb::RequestOp {
+    fn to_operation(&self, kv: &KeyValue) -> pb::RequestOp {
         // A deleted key has version 0.
         let request = match kv.version {
-            0 => {
-                Request::RequestDeleteRange(pb::DeleteRangeRequest { key: self.renamed(&kv.key), ..Default::default() })
-            }
+            0 => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: self.destination_key(&kv.key),
+                ..Default::default()
+            }),
             _ => Request::RequestPut(self.put(kv)),
         };
         pb::RequestOp { request: Some(request) }
     }
 
     fn put(&self, kv: &KeyValue) -> pb::PutRequest {
-        pb::PutRequest { key: self.renamed(&kv.key), value: kv.value.clone(), ..Default::default() }
+        pb::PutRequest { key: self.destination_key(&kv.key), value: kv.value.clone(), ..Default::default() }
     }
 
-    fn renamed(&self, key: &Bytes) -> Bytes {
+    fn destination_key(&self, key: &Bytes) -> Bytes {
         match key.strip_prefix(&self.prefix.0[..]) {
             Some(rest) if self.no_dest_prefix || !self.dest_prefix.0.is_empty() => {
                 [&self.dest_prefix.0, rest].concat().into()

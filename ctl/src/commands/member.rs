@@ -6,9 +6,9 @@ use detcd_proto::etcdserverpb as pb;
 
 use super::{Context, get};
 use crate::failure::{Exit, Outcome};
-use crate::output::json::{self, Described};
+use crate::output::json::{self, HasSchema};
 use crate::output::text::quoted;
-use crate::output::{Answer, Lines, Printer};
+use crate::output::{Lines, Output, Printer};
 
 /// Manages cluster membership.
 #[derive(Subcommand)]
@@ -59,21 +59,25 @@ impl Member {
         let (client, printer) = (context.client().await?, context.printer);
         match self {
             Self::Add { name, peer_urls, learner } => {
-                let added =
-                    client.call(pb::MemberAddRequest { peer_ur_ls: urls(&peer_urls)?, is_learner: learner }).await?;
-                answer(printer, &added).simple(|out| announce(out, &name, &peer_urls, &added)).print()
+                let response = client
+                    .call(pb::MemberAddRequest { peer_ur_ls: parse_peer_urls(&peer_urls)?, is_learner: learner })
+                    .await?;
+                member_output(printer, &response)
+                    .simple(|out| write_added_member(out, &name, &peer_urls, &response))
+                    .print()
             }
             Self::Remove { id } => {
-                let removed = client.call(pb::MemberRemoveRequest { id }).await?;
-                answer(printer, &removed).line(changed(id, "removed from", removed.header)).print()
+                let response = client.call(pb::MemberRemoveRequest { id }).await?;
+                member_output(printer, &response).line(change_message(id, "removed from", response.header)).print()
             }
             Self::Update { id, peer_urls } => {
-                let updated = client.call(pb::MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? }).await?;
-                answer(printer, &updated).line(changed(id, "updated in", updated.header)).print()
+                let response =
+                    client.call(pb::MemberUpdateRequest { id, peer_ur_ls: parse_peer_urls(&peer_urls)? }).await?;
+                member_output(printer, &response).line(change_message(id, "updated in", response.header)).print()
             }
             Self::Promote { id } => {
-                let promoted = client.call(pb::MemberPromoteRequest { id }).await?;
-                answer(printer, &promoted).line(changed(id, "promoted in", promoted.header)).print()
+                let response = client.call(pb::MemberPromoteRequest { id }).await?;
+                member_output(printer, &response).line(change_message(id, "promoted in", response.header)).print()
             }
             Self::List { consistency } => {
                 let linearizable = !get::is_serializable(&consistency)?;
@@ -83,30 +87,34 @@ impl Member {
     }
 }
 
-fn urls(list: &str) -> Outcome<Vec<String>> {
+fn parse_peer_urls(list: &str) -> Outcome<Vec<String>> {
     if list.is_empty() {
-        return Err(Exit::BAD_ARGUMENTS.because("member peer urls not provided"));
+        return Err(Exit::BAD_ARGUMENTS.with_message("member peer urls not provided"));
     }
-    let checked = |url: &str| Url::parse(url).map(|_| url.to_owned()).map_err(|fault| Exit::ERROR.because(fault));
-    list.split(',').map(checked).collect()
+    let validate = |url: &str| Url::parse(url).map(|_| url.to_owned()).map_err(|error| Exit::ERROR.with_message(error));
+    list.split(',').map(validate).collect()
 }
 
-fn answer(printer: Printer, response: &impl Described) -> Answer {
-    printer.answer().json(|| json::object(response, printer.is_hex).to_string()).message(response)
+fn member_output(printer: Printer, response: &impl HasSchema) -> Output {
+    printer.output().json(|| json::object(response, printer.is_hex).to_string()).message(response)
 }
 
-fn changed(id: u64, how: &str, header: Option<pb::ResponseHeader>) -> String {
-    format!("Member {id:16x} {how} cluster {:16x}", header.unwrap_or_default().cluster_id)
+fn change_message(id: u64, action: &str, header: Option<pb::ResponseHeader>) -> String {
+    format!("Member {id:16x} {action} cluster {:16x}", header.unwrap_or_default().cluster_id)
 }
 
-fn announce(out: &mut Lines, name: &str, peer_urls: &str, added: &pb::MemberAddResponse) {
-    let new = added.member.clone().unwrap_or_default();
+fn write_added_member(out: &mut Lines, name: &str, peer_urls: &str, response: &pb::MemberAddResponse) {
+    let new_member = response.member.clone().unwrap_or_default();
     let mut cluster = Vec::new();
-    for member in &added.members {
-        let name = if member.id == new.id { name } else { &member.name };
+    for member in &response.members {
+        let name = if member.id == new_member.id { name } else { &member.name };
         cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
     }
-    out.line(changed(new.id, if new.is_learner { "added as learner to" } else { "added to" }, added.header));
+    out.line(change_message(
+        new_member.id,
+        if new_member.is_learner { "added as learner to" } else { "added to" },
+        response.header,
+    ));
     out.line("");
     out.line(format!("ETCD_NAME={}", quoted(name)));
     out.line(format!("ETCD_INITIAL_CLUSTER={}", quoted(cluster.join(","))));
@@ -125,7 +133,7 @@ fn print_list(printer: Printer, list: &pb::MemberListResponse) -> Outcome {
             member.is_learner.to_string(),
         ]
     };
-    answer(printer, list)
+    member_output(printer, list)
         .rows(
             &["id", "status", "name", "peer addrs", "client addrs", "is learner"],
             &Vec::from_iter(list.members.iter().map(row)),

@@ -41,11 +41,11 @@ use std::process::ExitCode;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use self::globals::{Context, Globals};
-use crate::command_line::{About, flags_last, lenient, refusal};
+use crate::command_line::{CommonCommand, lenient, move_flags_last, parse_failure};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::print_line;
 
-const OPTIONS: &str = "Use \"detcdctl options\" for the flags of all commands: endpoints, TLS, users, output.";
+const OPTIONS_HINT: &str = "Use \"detcdctl options\" to list the global flags: endpoints, TLS, authentication, output.";
 
 /// Command-line client for detcd and etcd. It accepts the commands, flags and environment variables of etcdctl.
 #[derive(Parser)]
@@ -64,7 +64,7 @@ enum Command {
     /// Lists the global flags.
     Options,
     #[command(flatten)]
-    About(About),
+    About(CommonCommand),
 }
 
 // The aliases are prefixes that etcdctl accepts but that detcdctl's additional commands make ambiguous.
@@ -114,31 +114,32 @@ pub fn main() -> ExitCode {
     failure::finish(run())
 }
 
-fn tool() -> clap::Command {
+fn root_command() -> clap::Command {
     lenient(Arguments::command()).mut_args(|flag| flag.global(true))
 }
 
 fn with_options_hint(command: clap::Command) -> clap::Command {
-    command.after_help(OPTIONS).mut_subcommands(with_options_hint)
+    command.after_help(OPTIONS_HINT).mut_subcommands(with_options_hint)
 }
 
 fn run() -> Outcome {
-    let mut parser = with_options_hint(tool()).mut_args(|flag| globals::with_variable(flag).hide(true));
-    let refused = |error| refusal(&error, Exit::ERROR);
-    let words = flags_last(&parser, std::env::args_os());
-    let matches = parser.try_get_matches_from_mut(words).map_err(refused)?;
-    let Arguments { globals, command } = Arguments::from_arg_matches(&matches).map_err(refused)?;
+    let mut parser = with_options_hint(root_command()).mut_args(|flag| globals::with_env_var(flag).hide(true));
+    let to_failure = |error| parse_failure(&error, Exit::ERROR);
+    let args = move_flags_last(&parser, std::env::args_os());
+    let matches = parser.try_get_matches_from_mut(args).map_err(to_failure)?;
+    let Arguments { globals, command } = Arguments::from_arg_matches(&matches).map_err(to_failure)?;
     match command {
-        Command::About(about) => about.run(tool()),
+        Command::About(about) => about.run(root_command()),
         Command::Options => {
             let flags = lenient(Globals::augment_args(clap::Command::new("detcdctl")));
-            let head = "All commands take these. Each is a variable, too: ETCDCTL_DIAL_TIMEOUT for --dial-timeout.";
-            print_line(format!("{head}\n\n{}", flags.help_template("{options}").render_help()))
+            let heading =
+                "Global flags. Each has an environment variable, such as ETCDCTL_DIAL_TIMEOUT for --dial-timeout.";
+            print_line(format!("{heading}\n\n{}", flags.help_template("{options}").render_help()))
         }
         Command::Online(command) => {
-            globals::check_variables(&parser, &matches)?;
+            globals::check_env_vars(&parser, &matches)?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| Exit::ERROR.because(error))?;
+            let runtime = runtime.map_err(|error| Exit::ERROR.with_message(error))?;
             let outcome = runtime.block_on(async { command.run(&globals.into_context().await?).await });
             // A pending DNS lookup or stdin read must not delay the exit.
             runtime.shutdown_background();

@@ -19,35 +19,35 @@ pub(super) struct MoveLeader {
 
 impl MoveLeader {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (client, leader) = leader(context).await?;
-        let moved = client.call(pb::MoveLeaderRequest { target_id: self.id }).await?;
+        let (client, leader) = find_leader(context).await?;
+        let response = client.call(pb::MoveLeaderRequest { target_id: self.id }).await?;
         context
             .printer
-            .answer()
+            .output()
             .line(format!("Leadership transferred from {leader:x} to {:x}", self.id))
-            .message(&moved)
+            .message(&response)
             .print()
     }
 }
 
 /// Queries all endpoints concurrently, so that a member that is down cannot block the transfer.
-async fn leader(context: &Context) -> Outcome<(Client, u64)> {
-    let ask = async |endpoint| -> Outcome<_> {
-        let client = context.client_of(endpoint).await?;
+async fn find_leader(context: &Context) -> Outcome<(Client, u64)> {
+    let query = async |endpoint| -> Outcome<_> {
+        let client = context.client_for(endpoint).await?;
         Ok((client.call(pb::StatusRequest {}).await?, client))
     };
-    let mut answers: FuturesUnordered<_> = context.endpoints.iter().map(ask).collect();
+    let mut results: FuturesUnordered<_> = context.endpoints.iter().map(query).collect();
     let names: Vec<&str> = context.endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
     let mut failure = Exit::BAD_ARGUMENTS
-        .because(format!("no leader endpoint given at [{}]", names.join(" ")))
+        .with_message(format!("no leader endpoint given at [{}]", names.join(" ")))
         .hint("detcdctl endpoint status --cluster -w table shows the leader");
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(result) = results.next().await {
+        match result {
             Ok((status, client)) if status.leader == status.header.unwrap_or_default().member_id => {
                 return Ok((client, status.leader));
             }
             Ok(_) => {}
-            Err(unanswered) => failure = unanswered,
+            Err(error) => failure = error,
         }
     }
     Err(failure)

@@ -13,7 +13,7 @@ pub(super) struct Interrupt(Signal, Signal);
 
 impl Interrupt {
     pub(super) fn listen() -> Outcome<Self> {
-        let listen = |kind| signal(kind).map_err(|error| Exit::ERROR.because(error));
+        let listen = |kind| signal(kind).map_err(|error| Exit::ERROR.with_message(error));
         Ok(Self(listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?))
     }
 
@@ -25,23 +25,23 @@ impl Interrupt {
     }
 
     /// Runs `work`, and fails with "context canceled" if a signal arrives first.
-    pub(super) async fn cancels<T>(&mut self, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    pub(super) async fn run_cancellable<T>(&mut self, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         tokio::select! {
-            done = work => done,
-            () = self.wait() => Err(Exit::ERROR.because("context canceled")),
+            result = work => result,
+            () = self.wait() => Err(Exit::ERROR.with_message("context canceled")),
         }
     }
 }
 
 /// Runs a program to completion with stdin set to `/dev/null`. On failure, its exit code becomes the tool's.
-pub(super) async fn run(words: &[OsString], variables: &[(&str, OsString)]) -> Outcome {
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).envs(variables.iter().cloned()).stdin(Stdio::null());
-    let ended = tokio::task::spawn_blocking(move || command.status()).await.expect("waiting does not panic");
-    let status = ended.map_err(|error| Exit::ERROR.because(format!("exec: {:?}: {error}", words[0])))?;
+pub(super) async fn run(args: &[OsString], env_vars: &[(&str, OsString)]) -> Outcome {
+    let mut command = Command::new(&args[0]);
+    command.args(&args[1..]).envs(env_vars.iter().cloned()).stdin(Stdio::null());
+    let result = tokio::task::spawn_blocking(move || command.status()).await.expect("child wait task panicked");
+    let status = result.map_err(|error| Exit::ERROR.with_message(format!("exec: {:?}: {error}", args[0])))?;
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) => Err(Exit(code.try_into().unwrap_or(u8::MAX)).because(format!("exit status {code}"))),
-        None => Err(Exit(u8::MAX).because(format!("signal: {}", status.signal().unwrap_or_default()))),
+        Some(code) => Err(Exit(code.try_into().unwrap_or(u8::MAX)).with_message(format!("exit status {code}"))),
+        None => Err(Exit(u8::MAX).with_message(format!("signal: {}", status.signal().unwrap_or_default()))),
     }
 }

@@ -10,10 +10,10 @@ use detcd_server::size;
 
 use super::Context;
 use crate::client::Client;
-use crate::command_line::Word;
+use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, Object};
-use crate::output::{note, table, text};
+use crate::output::{eprint_line, table, text};
 
 /// Manages per-prefix quotas, so that several teams can share one cluster.
 #[derive(Subcommand)]
@@ -24,21 +24,21 @@ pub(super) enum Quotas {
     List,
     /// Removes the quota of a prefix. Its keys are not deleted.
     #[command(alias = "delete")]
-    Remove { prefix: Word },
+    Remove { prefix: RawArg },
 }
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("limits").args(["bytes", "keys", "rate"]).multiple(true).required(true))]
 pub(super) struct Set {
-    prefix: Word,
+    prefix: RawArg,
     /// Maximum total size of keys and values, excluding history: 500MB, 1.5GiB, or none.
-    #[arg(long, value_parser = limit)]
+    #[arg(long, value_parser = parse_limit)]
     bytes: Option<Limit>,
     /// Maximum number of keys: 10000, 10k, or none.
-    #[arg(long, value_parser = limit)]
+    #[arg(long, value_parser = parse_limit)]
     keys: Option<Limit>,
     /// Maximum requests per second on each member, or none.
-    #[arg(long, value_parser = limit)]
+    #[arg(long, value_parser = parse_limit)]
     rate: Option<Limit>,
 }
 
@@ -52,91 +52,96 @@ impl Quotas {
             Self::List => print(context, &list(&client).await?),
             Self::Set(Set { prefix, bytes, keys, rate }) => {
                 let old = list(&client).await?.into_iter().find(|old| old.prefix == prefix.0).unwrap_or_default();
-                let or = |new: Option<Limit>, old| new.map_or(old, |new| new.0);
+                let merge = |new: Option<Limit>, old| new.map_or(old, |new| new.0);
                 let quota = Quota {
-                    bytes: or(bytes, old.max_bytes),
-                    keys: or(keys, old.max_keys),
-                    rate: or(rate, old.max_rate),
+                    bytes: merge(bytes, old.max_bytes),
+                    keys: merge(keys, old.max_keys),
+                    rate: merge(rate, old.max_rate),
                 };
-                let put = pb::PutRequest { key: key(&prefix), value: encode(quota).into(), ..Default::default() };
+                let put = pb::PutRequest { key: quota_key(&prefix), value: encode(quota).into(), ..Default::default() };
                 let response = client.call(put).await?;
                 match prefix.0.last() {
-                    None => note("Warning: the empty prefix holds for all keys, those of health checks too"),
-                    Some(b'*') => note("Warning: the * is part of the prefix; leave it out for all keys that begin so"),
+                    None => eprint_line("Warning: the empty prefix applies to all keys, including health check keys"),
+                    Some(b'*') => {
+                        eprint_line("Warning: * is not a wildcard; omit it to match all keys with this prefix")
+                    }
                     Some(_) => {}
                 }
                 context
                     .printer
-                    .answer()
+                    .output()
                     .line(format!("Quota of {} set", text::quoted(&prefix.0)))
                     .message(&response)
                     .print()
             }
             Self::Remove { prefix } => {
-                let response = client.call(pb::DeleteRangeRequest { key: key(&prefix), ..Default::default() }).await?;
+                let response =
+                    client.call(pb::DeleteRangeRequest { key: quota_key(&prefix), ..Default::default() }).await?;
                 let name = text::quoted(&prefix.0);
                 if response.deleted == 0 {
-                    return Err(Exit::ERROR.because(format!("{name} has no quota")).hint("see detcdctl quota list"));
+                    return Err(Exit::ERROR
+                        .with_message(format!("{name} has no quota"))
+                        .hint("see detcdctl quota list"));
                 }
-                context.printer.answer().line(format!("Quota of {name} removed")).message(&response).print()
+                context.printer.output().line(format!("Quota of {name} removed")).message(&response).print()
             }
         }
     }
 }
 
-fn key(prefix: &Word) -> Bytes {
+fn quota_key(prefix: &RawArg) -> Bytes {
     [QUOTAS, &prefix.0[..]].concat().into()
 }
 
 async fn list(client: &Client) -> Outcome<Vec<PrefixQuota>> {
     match client.call(QuotasRequest {}).await {
         Err(error) if error.is_unimplemented() => Err(Exit::ERROR
-            .because("this member keeps no quotas")
-            .hint("it runs etcd or an earlier detcd: name another one in --endpoints")),
-        answer => Ok(answer?.quotas),
+            .with_message("this member does not support prefix quotas")
+            .hint("it runs etcd or an older detcd: use another member in --endpoints")),
+        result => Ok(result?.quotas),
     }
 }
 
 fn print(context: &Context, quotas: &[PrefixQuota]) -> Outcome {
-    const HEAD: [&str; 6] = ["bytes", "max bytes", "keys", "max keys", "max rate", "prefix"];
+    const HEADER: [&str; 6] = ["bytes", "max bytes", "keys", "max keys", "max rate", "prefix"];
     let row = |quota: &PrefixQuota| {
-        let size = |bytes: Option<u64>, absent: &str| bytes.map_or_else(|| absent.to_owned(), text::size);
+        let size = |bytes: Option<u64>, placeholder: &str| bytes.map_or_else(|| placeholder.to_owned(), text::size);
         vec![
             size(quota.bytes, "counting"),
             size(quota.max_bytes, "none"),
-            number(quota.keys, "counting"),
-            number(quota.max_keys, "none"),
-            number(quota.max_rate, "none"),
+            format_count(quota.keys, "counting"),
+            format_count(quota.max_keys, "none"),
+            format_count(quota.max_rate, "none"),
             text::one_line(&quota.prefix),
         ]
     };
     let object = |PrefixQuota { prefix, max_bytes, max_keys, max_rate, bytes, keys }: &PrefixQuota| {
-        let figures = [
+        let values = [
             ("bytes", bytes),
             ("max_bytes", max_bytes),
             ("keys", keys),
             ("max_keys", max_keys),
             ("max_rate", max_rate),
         ];
-        let named = Object::default().with_text("prefix", &text::one_line(prefix));
-        figures.into_iter().fold(named, |object, (name, figure)| object.with(name, number(*figure, "null")))
+        let base = Object::default().with_text("prefix", &text::one_line(prefix));
+        values.into_iter().fold(base, |object, (name, value)| object.with(name, format_count(*value, "null")))
     };
     let rows: Vec<_> = quotas.iter().map(row).collect();
-    let answer = context.printer.answer().line(table::bare(&HEAD, &rows).trim_end());
-    answer.table(|| table::boxed(&HEAD, &rows)).json(|| json::array(quotas.iter().map(object))).print()
+    let output = context.printer.output().line(table::bare(&HEADER, &rows).trim_end());
+    output.table(|| table::boxed(&HEADER, &rows)).json(|| json::array(quotas.iter().map(object))).print()
 }
 
-fn number(figure: Option<u64>, absent: &str) -> String {
-    figure.map_or_else(|| absent.to_owned(), |figure| figure.to_string())
+fn format_count(value: Option<u64>, placeholder: &str) -> String {
+    value.map_or_else(|| placeholder.to_owned(), |value| value.to_string())
 }
 
-fn limit(text: &str) -> Result<Limit, &'static str> {
-    const WRONG: &str = "write a whole number, a number with k, M, G, T, Ki, Mi, Gi or Ti, or none";
+fn parse_limit(text: &str) -> Result<Limit, &'static str> {
+    const INVALID: &str = "expected an integer, a number with the suffix k, M, G, T, Ki, Mi, Gi or Ti, or none";
     let text = text.to_ascii_lowercase().replace([' ', '_'], "");
     if text == "none" {
         return Ok(Limit(None));
     }
-    size::parse(text.trim_end_matches("/s")).map(|amount| Limit(Some(amount))).ok_or(WRONG)
+    size::parse(text.trim_end_matches("/s")).map(|amount| Limit(Some(amount))).ok_or(INVALID)
 }
 
 #[cfg(test)]
@@ -144,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_as_people_write_them() {
+    fn limits_accept_units_and_reject_malformed_numbers() {
         for (text, expected) in
             [("0", 0), ("10_000", 10_000), ("1.5 GiB", 3 << 29), ("500mb", 500_000_000), ("2k/s", 2_000)]
         {
-            assert_eq!(limit(text).unwrap().0, Some(expected), "{text}");
+            assert_eq!(parse_limit(text).unwrap().0, Some(expected), "{text}");
         }
         for text in ["", "-1", "1,5G", "1.000", "k", "3x", "99999999999TB"] {
-            assert!(limit(text).is_err(), "{text}");
+            assert!(parse_limit(text).is_err(), "{text}");
         }
     }
 }

@@ -36,9 +36,11 @@ pub(super) enum Snapshot {
 impl Snapshot {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let Self::Save { file } = self else {
-            return Err(Exit::ERROR.because("this is a command of detcdutl").hint("give it the same arguments"));
+            return Err(Exit::ERROR
+                .with_message("this command is provided by detcdutl")
+                .hint("run detcdutl with the same arguments"));
         };
-        let version = save(context, &file).await.map_err(|failure| Exit::INTERRUPTED.instead(failure))?;
+        let version = save(context, &file).await.map_err(|failure| Exit::INTERRUPTED.wrap(failure))?;
         print_line(format!("Snapshot saved at {}", file.display()))?;
         if version.is_empty() { Ok(()) } else { print_line(format!("Server version {version}")) }
     }
@@ -49,30 +51,32 @@ async fn save(context: &Context, path: &Path) -> Outcome<String> {
         let names: Vec<&str> = context.endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
         let message = format!("snapshot must be requested to one selected node, not multiple [{}]", names.join(" "));
         return Err(Exit::ERROR
-            .because(message)
-            .hint("name one in --endpoints, or in ETCDCTL_ENDPOINTS if that is set"));
+            .with_message(message)
+            .hint("specify one endpoint in --endpoints, or in ETCDCTL_ENDPOINTS if that is set"));
     }
     let client = context.client().await?;
-    Interrupt::listen()?.cancels(client.within(client.config.limits.command_timeout, download(&client, path))).await
+    Interrupt::listen()?
+        .run_cancellable(client.with_timeout(client.config.limits.command_timeout, download(&client, path)))
+        .await
 }
 
 async fn download(client: &Client, path: &Path) -> Outcome<String> {
-    let failed = |error| Exit::IO.because(format!("cannot write {}: {error}", path.display()));
-    let new = NewFile::create(path).map_err(failed)?;
-    let mut pieces = client.stream(pb::SnapshotRequest {}).await.map_err(CallError::with_code)?;
+    let write_failure = |error| Exit::IO.with_message(format!("cannot write {}: {error}", path.display()));
+    let new_file = NewFile::create(path).map_err(write_failure)?;
+    let mut stream = client.stream(pb::SnapshotRequest {}).await.map_err(CallError::with_code)?;
     let mut last = pb::SnapshotResponse::default();
     let (mut progress, mut hasher, mut written) = (Progress::new("saving"), Sha256::new(), 0);
-    progress.show(|| "the member makes a copy".to_owned());
-    while let Some(piece) = pieces.next().await.map_err(CallError::with_code)? {
-        new.file().write_all(&piece.blob).map_err(failed)?;
-        written += piece.blob.len() as u64;
-        progress.bytes(written, written.saturating_add(piece.remaining_bytes));
+    progress.show(|| "waiting for the member to create the snapshot".to_owned());
+    while let Some(chunk) = stream.next().await.map_err(CallError::with_code)? {
+        new_file.file().write_all(&chunk.blob).map_err(write_failure)?;
+        written += chunk.blob.len() as u64;
+        progress.bytes(written, written.saturating_add(chunk.remaining_bytes));
         // Hash one chunk behind: the last chunk is the checksum of all the others.
-        hasher.update(std::mem::replace(&mut last, piece).blob);
+        hasher.update(std::mem::replace(&mut last, chunk).blob);
     }
     if last.blob != hasher.finalize()[..] {
-        return Err(Exit::ERROR.because("the snapshot does not match its sha256 checksum").hint("save it once more"));
+        return Err(Exit::ERROR.with_message("the snapshot does not match its sha256 checksum").hint("retry the save"));
     }
-    new.commit().map_err(failed)?;
+    new_file.commit().map_err(write_failure)?;
     Ok(last.version)
 }

@@ -24,7 +24,7 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::Object;
 use crate::output::progress::Progress;
 use crate::output::screen::Screen;
-use crate::output::{Format, note, print, text};
+use crate::output::{Format, eprint_line, print, text};
 use crate::usage::{self, Section, Usage, UsageOptions};
 
 /// The maximum number of pages of watched ranges to read from each member.
@@ -50,18 +50,18 @@ pub(super) struct Top {
 }
 
 /// Members keep counting writes per client for one interval plus this many seconds.
-const COUNTING_SECONDS: u64 = 60;
+const TRACKING_GRACE_SECONDS: u64 = 60;
 
 /// A member and its counters from the previous poll.
 struct Member {
     client: Client,
     /// Request counts by gRPC method.
     requests: Option<BTreeMap<String, u64>>,
-    writers: Option<BTreeMap<ClientFigure, u64>>,
+    writers: Option<BTreeMap<ClientColumn, u64>>,
 }
 
 /// A client name and a column index in its table row.
-type ClientFigure = (String, usize);
+type ClientColumn = (String, usize);
 
 impl Top {
     pub(super) async fn run(self, context: &Context) -> Outcome {
@@ -70,62 +70,69 @@ impl Top {
         client.call(pb::RangeRequest { key: prefix_range(prefix).0, count_only: true, ..Default::default() }).await?;
         let (usage, mut progress, mut keys) = (RefCell::new(Usage::default()), Progress::new("reading"), 0_u64);
         // A deleted key has version 0.
-        let count =
+        let record =
             |kv: KeyValue| usage.borrow_mut().on_write(&kv.key, (kv.version > 0).then_some(&kv.value), kv.lease);
         let read = async move |kv| {
-            count(kv);
+            record(kv);
             keys += 1;
             progress.show(|| format!("key {keys}"));
             Ok(())
         };
-        let mut watcher = Watcher::of_prefix(&client, prefix, client.scan(prefix, read).await? + 1);
-        usage.borrow_mut().forget_writes();
-        let following = async {
+        let mut watcher = Watcher::for_prefix(&client, prefix, client.scan(prefix, read).await? + 1);
+        usage.borrow_mut().reset_writes();
+        let watching = async {
             loop {
-                watcher.events().await?.into_iter().filter_map(|event| event.kv).for_each(count);
+                watcher.events().await?.into_iter().filter_map(|event| event.kv).for_each(record);
             }
         };
         tokio::select! {
-            failed = following => failed,
-            done = self.report(context, &client, &usage) => done,
+            failed = watching => failed,
+            result = self.report(context, &client, &usage) => result,
         }
     }
 
     async fn report(&self, context: &Context, client: &Client, usage: &RefCell<Usage>) -> Outcome {
-        let (printer, mut began) = (context.printer, Instant::now());
-        let (mut members, mut absent) = (Vec::new(), Vec::new());
+        let (printer, mut started) = (context.printer, Instant::now());
+        let (mut members, mut unreachable_members) = (Vec::new(), Vec::new());
         for endpoint in context.members(self.cluster).await? {
-            match context.client_of(&endpoint).await {
+            match context.client_for(&endpoint).await {
                 Ok(client) => members.push(Member { client, requests: None, writers: None }),
-                Err(failure) => absent.push(format!("{} is left out: {}", endpoint.name, failure.message)),
+                Err(failure) => unreachable_members.push(format!("skipping {}: {}", endpoint.name, failure.message)),
             }
         }
-        join_all(members.iter_mut().map(Member::new_requests)).await;
-        join_all(members.iter_mut().map(|member| member.new_writes(self.interval))).await;
+        join_all(members.iter_mut().map(Member::poll_requests)).await;
+        join_all(members.iter_mut().map(|member| member.poll_writes(self.interval))).await;
         let count = self.count.unwrap_or_else(|| (!printer.is_terminal).into());
         for _ in 0..if count == 0 { u64::MAX } else { count } {
             tokio::time::sleep(self.interval).await;
-            let mut gaps = absent.clone();
-            let writes =
-                sum(join_all(members.iter_mut().map(|member| member.new_writes(self.interval))).await, &mut gaps);
-            let requests = sum(join_all(members.iter_mut().map(Member::new_requests)).await, &mut gaps);
-            let watched = sum(join_all(members.iter().map(|member| member.watched(self.interval))).await, &mut gaps);
+            let mut omissions = unreachable_members.clone();
+            let writes = sum_counts(
+                join_all(members.iter_mut().map(|member| member.poll_writes(self.interval))).await,
+                &mut omissions,
+            );
+            let requests = sum_counts(join_all(members.iter_mut().map(Member::poll_requests)).await, &mut omissions);
+            let watched = sum_counts(
+                join_all(members.iter().map(|member| member.watched_ranges(self.interval))).await,
+                &mut omissions,
+            );
             let status = client.call(pb::StatusRequest {}).await?;
             let mut usage = usage.borrow_mut();
             let mut sections = usage.sections(&self.options);
             sections.extend([self.clients(writes), self.watchers(&usage, watched), self.requests(requests)]);
-            let (mut notes, mut screen) = (Vec::from_iter(gaps.iter().map(|gap| format!("Note: {gap}"))), None);
+            let (mut notes, mut screen) =
+                (Vec::from_iter(omissions.iter().map(|omission| format!("Note: {omission}"))), None);
             if count == 0 && printer.is_terminal && printer.format != Format::Json {
-                if let Some((above, fitting)) = Screen::of_output().map(|whole| whole.above(&notes)) {
-                    screen = Some(above);
-                    notes.truncate(fitting);
+                if let Some((remaining, notes_shown)) = Screen::of_stdout().map(|full| full.reserve_footer(&notes)) {
+                    screen = Some(remaining);
+                    notes.truncate(notes_shown);
                 }
                 print(b"\x1b[H\x1b[2J")?;
             }
-            let (summary, facts) = summary(&usage, &status, std::mem::replace(&mut began, Instant::now()).elapsed());
-            usage::print(printer, &summary, facts, &sections, screen)?;
-            notes.iter().for_each(note);
-            usage.forget_writes();
+            let (summary, summary_json) =
+                summary(&usage, &status, std::mem::replace(&mut started, Instant::now()).elapsed());
+            usage::print(printer, &summary, summary_json, &sections, screen)?;
+            notes.iter().for_each(eprint_line);
+            usage.reset_writes();
         }
         Ok(())
     }
@@ -146,71 +153,71 @@ impl Top {
             };
             (vec![watchers, watchers * sum.writes, watchers * sum.written], name)
         });
-        let rows = self.options.first(rows, |(figures, _)| (figures[2], figures[0])).collect();
-        Section { name: "watched", head: &["watchers", "events", "sent", "watched"], rows }
+        let rows = self.options.top_rows(rows, |(values, _)| (values[2], values[0])).collect();
+        Section { name: "watched", header: &["watchers", "events", "sent", "watched"], rows }
     }
 
-    fn clients(&self, writes: BTreeMap<ClientFigure, u64>) -> Section {
+    fn clients(&self, writes: BTreeMap<ClientColumn, u64>) -> Section {
         let mut clients = BTreeMap::<String, [u64; 2]>::new();
-        for ((name, column), figure) in writes.into_iter().filter(|(_, figure)| *figure > 0) {
-            clients.entry(name).or_default()[column] = figure;
+        for ((name, column), value) in writes.into_iter().filter(|(_, value)| *value > 0) {
+            clients.entry(name).or_default()[column] = value;
         }
-        let rows = clients.into_iter().map(|(name, figures)| (figures.to_vec(), name));
-        let rows = self.options.first(rows, |(figures, _)| figures[1]).collect();
-        Section { name: "clients", head: &["writes", "sent", "client"], rows }
+        let rows = clients.into_iter().map(|(name, values)| (values.to_vec(), name));
+        let rows = self.options.top_rows(rows, |(values, _)| values[1]).collect();
+        Section { name: "clients", header: &["writes", "sent", "client"], rows }
     }
 
     fn requests(&self, requests: BTreeMap<String, u64>) -> Section {
-        let rows = self.options.first(requests.into_iter().filter(|(_, count)| *count > 0), |(_, count)| *count);
+        let rows = self.options.top_rows(requests.into_iter().filter(|(_, count)| *count > 0), |(_, count)| *count);
         Section {
             name: "methods",
-            head: &["requests", "method"],
+            header: &["requests", "method"],
             rows: rows.map(|(name, count)| (vec![count], name)).collect(),
         }
     }
 }
 
-fn summary(usage: &Usage, status: &pb::StatusResponse, time: Duration) -> (String, Object) {
-    let (all, seconds) = (usage.totals(&KeyRange::all()), format!("{:.1}", time.as_secs_f64()));
+fn summary(usage: &Usage, status: &pb::StatusResponse, elapsed: Duration) -> (String, Object) {
+    let (totals, seconds) = (usage.totals(&KeyRange::all()), format!("{:.1}", elapsed.as_secs_f64()));
     let [size, in_use] = [status.db_size, status.db_size_in_use].map(i64::unsigned_abs);
     let lines = format!(
         "{} keys hold {}. The store has {}, of which {} is in use, history included.\nIn the last {seconds} s: {} writes of {}.",
-        all.keys,
-        text::size(all.bytes),
+        totals.keys,
+        text::size(totals.bytes),
         text::size(size),
         text::size(in_use),
-        all.writes,
-        text::size(all.written),
+        totals.writes,
+        text::size(totals.written),
     );
-    (lines, all.json().with("seconds", seconds).with("db_size", size).with("db_size_in_use", in_use))
+    (lines, totals.json().with("seconds", seconds).with("db_size", size).with("db_size_in_use", in_use))
 }
 
-/// Sums the members' counters, and appends the errors of failed members to `gaps`.
-fn sum<K: Ord>(answers: Vec<Outcome<Vec<(K, u64)>>>, gaps: &mut Vec<String>) -> BTreeMap<K, u64> {
+/// Sums the members' counters, and appends the errors of failed members to `omissions`.
+fn sum_counts<K: Ord>(results: Vec<Outcome<Vec<(K, u64)>>>, omissions: &mut Vec<String>) -> BTreeMap<K, u64> {
     let mut sum = BTreeMap::new();
-    for answer in answers {
-        match answer {
-            Ok(counts) => counts.into_iter().for_each(|(what, count)| *sum.entry(what).or_default() += count),
-            Err(failure) => gaps.push(failure.message),
+    for result in results {
+        match result {
+            Ok(counts) => counts.into_iter().for_each(|(key, count)| *sum.entry(key).or_default() += count),
+            Err(failure) => omissions.push(failure.message),
         }
     }
     sum
 }
 
 impl Member {
-    async fn new_requests(&mut self) -> Outcome<Vec<(String, u64)>> {
-        let before = self.requests.take();
-        let (metrics, mut now) = (self.client.metrics().await?, BTreeMap::<String, u64>::new());
+    async fn poll_requests(&mut self) -> Outcome<Vec<(String, u64)>> {
+        let previous = self.requests.take();
+        let (metrics, mut current) = (self.client.metrics().await?, BTreeMap::<String, u64>::new());
         for (method, count) in metrics.by_label("grpc_server_msg_received_total", "grpc_method") {
-            *now.entry(method.to_owned()).or_default() += count as u64;
+            *current.entry(method.to_owned()).or_default() += count as u64;
         }
-        Ok(growth(before, self.requests.insert(now)))
+        Ok(counter_deltas(previous, self.requests.insert(current)))
     }
 
-    async fn new_writes(&mut self, interval: Duration) -> Outcome<Vec<(ClientFigure, u64)>> {
-        let (before, seconds) = (self.writers.take(), interval.as_secs() + COUNTING_SECONDS);
-        let writers = self.ask("clients", detcdpb::WritersRequest { seconds }, interval).await?.writers;
-        let now = writers.into_iter().flat_map(|detcdpb::Writer { user, address, requests, bytes }| {
+    async fn poll_writes(&mut self, interval: Duration) -> Outcome<Vec<(ClientColumn, u64)>> {
+        let (previous, seconds) = (self.writers.take(), interval.as_secs() + TRACKING_GRACE_SECONDS);
+        let writers = self.query("clients", detcdpb::WritersRequest { seconds }, interval).await?.writers;
+        let current = writers.into_iter().flat_map(|detcdpb::Writer { user, address, requests, bytes }| {
             let name = match (user.is_empty(), address.is_empty()) {
                 (true, true) => "others".to_owned(),
                 (true, false) => address,
@@ -218,36 +225,36 @@ impl Member {
             };
             [((name.clone(), 0), requests), ((name, 1), bytes)]
         });
-        Ok(growth(before, self.writers.insert(now.collect())))
+        Ok(counter_deltas(previous, self.writers.insert(current.collect())))
     }
 
-    async fn watched(&self, patience: Duration) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
-        let (mut all, mut after) = (Vec::new(), 0);
+    async fn watched_ranges(&self, timeout: Duration) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
+        let (mut ranges, mut after) = (Vec::new(), 0);
         for _ in 0..PAGES_MAX {
-            let page = self.ask("watchers", detcdpb::WatchedRangesRequest { after }, patience).await?.ranges;
-            let Some(last) = page.last() else { return Ok(all) };
+            let page = self.query("watchers", detcdpb::WatchedRangesRequest { after }, timeout).await?.ranges;
+            let Some(last) = page.last() else { return Ok(ranges) };
             after = last.id;
-            all.extend(page.into_iter().map(|range| ((range.key, range.range_end), range.watchers)));
+            ranges.extend(page.into_iter().map(|range| ((range.key, range.range_end), range.watchers)));
         }
-        Err(self.left_out("watchers", "they are too many"))
+        Err(self.omission("watchers", "too many watched ranges"))
     }
 
-    /// Sends a diagnostics request. A member that is down delays the report by at most `patience` or one second,
+    /// Sends a diagnostics request. A member that is down delays the report by at most `timeout` or one second,
     /// whichever is longer.
-    async fn ask<R: Rpc>(&self, what: &str, request: R, patience: Duration) -> Outcome<R::Response> {
-        match self.client.within(Some(patience.max(Duration::from_secs(1))), self.client.call(request)).await {
-            Err(error) if error.is_unimplemented() => Err(self.left_out(what, "etcd does not tell them")),
-            answer => answer.map_err(|error| self.left_out(what, &error.to_string())),
+    async fn query<R: Rpc>(&self, subject: &str, request: R, timeout: Duration) -> Outcome<R::Response> {
+        match self.client.with_timeout(Some(timeout.max(Duration::from_secs(1))), self.client.call(request)).await {
+            Err(error) if error.is_unimplemented() => Err(self.omission(subject, "etcd does not report them")),
+            result => result.map_err(|error| self.omission(subject, &error.to_string())),
         }
     }
 
-    fn left_out(&self, what: &str, cause: &str) -> Failure {
-        Exit::ERROR.because(format!("the {what} of {} are left out: {cause}", self.client.name()))
+    fn omission(&self, subject: &str, cause: &str) -> Failure {
+        Exit::ERROR.with_message(format!("the {subject} of {} are omitted: {cause}", self.client.name()))
     }
 }
 
 /// Returns the increase of each counter, or zero if there is no previous sample.
-fn growth<K: Clone + Ord>(before: Option<BTreeMap<K, u64>>, now: &BTreeMap<K, u64>) -> Vec<(K, u64)> {
-    let before = |what| before.as_ref().unwrap_or(now).get(what).copied().unwrap_or_default();
-    now.iter().map(|(what, count)| (what.clone(), count.saturating_sub(before(what)))).collect()
+fn counter_deltas<K: Clone + Ord>(before: Option<BTreeMap<K, u64>>, current: &BTreeMap<K, u64>) -> Vec<(K, u64)> {
+    let before = |key| before.as_ref().unwrap_or(current).get(key).copied().unwrap_or_default();
+    current.iter().map(|(key, count)| (key.clone(), count.saturating_sub(before(key)))).collect()
 }

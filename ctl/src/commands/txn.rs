@@ -41,16 +41,16 @@ enum Operation {
 impl Txn {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let request = pb::TxnRequest {
-            compare: self.part("compares:", comparison)?,
-            success: self.part("success requests (get, put, del):", operation)?,
-            failure: self.part("failure requests (get, put, del):", operation)?,
+            compare: self.read_section("compares:", comparison)?,
+            success: self.read_section("success requests (get, put, del):", operation)?,
+            failure: self.read_section("failure requests (get, put, del):", operation)?,
         };
-        let response = context.client().await?.call_patiently(request).await?;
-        let answer = context.printer.answer().simple(|out| simple(out, &response));
-        answer.fields(|out| fields(out, &response)).message(&response).print()
+        let response = context.client().await?.call_no_default_timeout(request).await?;
+        let output = context.printer.output().simple(|out| simple(out, &response));
+        output.fields(|out| fields(out, &response)).message(&response).print()
     }
 
-    fn part<T>(&self, prompt: &str, parse: fn(&[u8]) -> Outcome<T>) -> Outcome<Vec<T>> {
+    fn read_section<T>(&self, prompt: &str, parse: fn(&[u8]) -> Outcome<T>) -> Outcome<Vec<T>> {
         if self.interactive {
             print_line(prompt)?;
         }
@@ -62,14 +62,16 @@ impl Txn {
                 line => parsed.push(parse(line)?),
             }
         }
-        Err(Exit::INVALID_INPUT.because("EOF").hint("end each of the three parts with an empty line; nothing was done"))
+        Err(Exit::INVALID_INPUT
+            .with_message("EOF")
+            .hint("end all three sections with an empty line; nothing was executed"))
     }
 }
 
 fn comparison(line: &[u8]) -> Outcome<pb::Compare> {
     parse_comparison(line).ok_or_else(|| {
-        let hint = r#"write it like mod("key") > "0", with value, version, create, mod or lease, and =, !=, < or >"#;
-        Exit::INVALID_INPUT.because(format!("malformed comparison: {}", text::harmless(line))).hint(hint)
+        let hint = r#"use the form mod("key") > "0", with value, version, create, mod or lease, and =, !=, < or >"#;
+        Exit::INVALID_INPUT.with_message(format!("malformed comparison: {}", text::sanitize(line))).hint(hint)
     })
 }
 
@@ -79,12 +81,12 @@ fn parse_comparison(line: &[u8]) -> Option<pb::Compare> {
     let mut rest = rest[1..].trim_ascii_start();
     let key = input::unquote(&mut rest)?.into();
     let rest = rest.trim_ascii_start().strip_prefix(b")")?.trim_ascii_start();
-    let mut signs = [("=", Equal), ("!=", NotEqual), ("<", Less), (">", Greater)].into_iter();
-    let (mut rest, result) =
-        signs.find_map(|(sign, result)| Some((rest.strip_prefix(sign.as_bytes())?.trim_ascii(), result)))?;
+    let mut operators = [("=", Equal), ("!=", NotEqual), ("<", Less), (">", Greater)].into_iter();
+    let (mut rest, result) = operators
+        .find_map(|(operator, result)| Some((rest.strip_prefix(operator.as_bytes())?.trim_ascii(), result)))?;
     let value = input::unquote(&mut rest).filter(|_| rest.is_empty())?;
     let number = String::from_utf8_lossy(&value);
-    let (target, against) = match &target.trim_ascii().to_ascii_lowercase()[..] {
+    let (target, operand) = match &target.trim_ascii().to_ascii_lowercase()[..] {
         b"ver" | b"version" => (CompareTarget::Version, TargetUnion::Version(number.parse().ok()?)),
         b"c" | b"create" => (CompareTarget::Create, TargetUnion::CreateRevision(number.parse().ok()?)),
         b"m" | b"mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number.parse().ok()?)),
@@ -96,14 +98,14 @@ fn parse_comparison(line: &[u8]) -> Option<pb::Compare> {
         result: result.into(),
         target: target.into(),
         key,
-        target_union: Some(against),
+        target_union: Some(operand),
         ..Default::default()
     })
 }
 
 fn operation(line: &[u8]) -> Outcome<pb::RequestOp> {
     let invalid =
-        |cause| Exit::INVALID_INPUT.because(format!("invalid txn request: {}", text::harmless(line))).hint(cause);
+        |cause| Exit::INVALID_INPUT.with_message(format!("invalid txn request: {}", text::sanitize(line))).hint(cause);
     let request = match input::parse(line).map_err(invalid)? {
         Operation::Get(get) => Request::RequestRange(get.request()?),
         Operation::Put(put) => Request::RequestPut(put.request()?),

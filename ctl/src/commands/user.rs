@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 use detcd_proto::authpb::UserAddOptions;
 use detcd_proto::etcdserverpb as pb;
 
-use super::globals::given;
-use super::role::{self, change};
+use super::globals::non_empty;
+use super::role::{self, send_auth_change};
 use super::{Context, input};
 use crate::failure::{Exit, Outcome};
-use crate::output::{note, print_line};
+use crate::output::{eprint_line, print_line};
 
 /// Manages users, their passwords and their roles.
 #[derive(Subcommand)]
@@ -62,20 +62,26 @@ pub(super) struct PasswordInput {
 impl User {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         match self {
-            Self::Add(new) => {
-                let request = new.request()?;
-                change(context, format!("User {} created", request.name), request, |done| done.header).await
+            Self::Add(new_user) => {
+                let request = new_user.request()?;
+                send_auth_change(context, format!("User {} created", request.name), request, |response| response.header)
+                    .await
             }
             Self::Delete { name } => {
-                change(context, format!("User {name} deleted"), pb::AuthUserDeleteRequest { name }, |done| done.header)
-                    .await
+                send_auth_change(
+                    context,
+                    format!("User {name} deleted"),
+                    pb::AuthUserDeleteRequest { name },
+                    |response| response.header,
+                )
+                .await
             }
             Self::Get { name, detail } => get(context, name, detail).await,
             Self::List => {
-                let list = context.client().await?.call_patiently(pb::AuthUserListRequest {}).await?;
+                let list = context.client().await?.call_no_default_timeout(pb::AuthUserListRequest {}).await?;
                 context
                     .printer
-                    .answer()
+                    .output()
                     .simple(|out| list.users.iter().for_each(|user| out.line(user)))
                     .message(&list)
                     .print()
@@ -83,15 +89,21 @@ impl User {
             Self::Passwd { name, input } => {
                 let request =
                     pb::AuthUserChangePasswordRequest { password: input.read(&name)?, name, ..Default::default() };
-                change(context, "Password updated", request, |done| done.header).await
+                send_auth_change(context, "Password updated", request, |response| response.header).await
             }
             Self::GrantRole { name, role } => {
                 let line = format!("Role {role} is granted to user {name}");
-                change(context, line, pb::AuthUserGrantRoleRequest { user: name, role }, |done| done.header).await
+                send_auth_change(context, line, pb::AuthUserGrantRoleRequest { user: name, role }, |response| {
+                    response.header
+                })
+                .await
             }
             Self::RevokeRole { name, role } => {
                 let line = format!("Role {role} is revoked from user {name}");
-                change(context, line, pb::AuthUserRevokeRoleRequest { name, role }, |done| done.header).await
+                send_auth_change(context, line, pb::AuthUserRevokeRoleRequest { name, role }, |response| {
+                    response.header
+                })
+                .await
             }
         }
     }
@@ -99,10 +111,10 @@ impl User {
 
 impl NewUser {
     fn request(self) -> Outcome<pb::AuthUserAddRequest> {
-        let (password, name) = match (given(self.new_user_password), self.name.split_once(':')) {
+        let (password, name) = match (non_empty(self.new_user_password), self.name.split_once(':')) {
             _ if self.no_password => (String::new(), self.name),
             (Some(password), _) => (password, self.name),
-            (None, Some(("", _))) => return Err(Exit::BAD_ARGUMENTS.because("empty user name is not allowed")),
+            (None, Some(("", _))) => return Err(Exit::BAD_ARGUMENTS.with_message("empty user name is not allowed")),
             (None, Some((name, password))) => (password.to_owned(), name.to_owned()),
             (None, None) => (self.input.read(&self.name)?, self.name),
         };
@@ -117,31 +129,31 @@ impl PasswordInput {
             let line = input::text_line()?;
             let word = line.split_whitespace().next().unwrap_or_default();
             if word.is_empty() {
-                note("Warning: the password is empty");
+                eprint_line("Warning: the password is empty");
             } else if word != line {
-                note("Warning: the password is only the first word of the input");
+                eprint_line("Warning: only the first word of the input is used as the password");
             }
             return Ok(word.to_owned());
         }
         let password = input::password(&format!("Password of {user}: "))?;
         if password.is_empty() {
-            return Err(Exit::BAD_ARGUMENTS.because("empty password"));
+            return Err(Exit::BAD_ARGUMENTS.with_message("empty password"));
         }
         if password != input::password(&format!("Type password of {user} again for confirmation: "))? {
-            return Err(Exit::BAD_ARGUMENTS.because("given passwords are different"));
+            return Err(Exit::BAD_ARGUMENTS.with_message("given passwords are different"));
         }
         Ok(password)
     }
 }
 
-async fn get(context: &Context, name: String, in_detail: bool) -> Outcome {
-    let (client, head) = (context.client().await?, format!("User: {name}"));
-    let user = client.call_patiently(pb::AuthUserGetRequest { name }).await?;
-    if !in_detail {
+async fn get(context: &Context, name: String, is_detailed: bool) -> Outcome {
+    let (client, heading) = (context.client().await?, format!("User: {name}"));
+    let user = client.call_no_default_timeout(pb::AuthUserGetRequest { name }).await?;
+    if !is_detailed {
         let roles = user.roles.iter().fold("Roles:".to_owned(), |line, role| line + " " + role);
-        return context.printer.answer().line(format!("{head}\n{roles}")).message(&user).print();
+        return context.printer.output().line(format!("{heading}\n{roles}")).message(&user).print();
     }
-    print_line(head)?;
+    print_line(heading)?;
     for name in &user.roles {
         print_line("")?;
         role::get(&client, context.printer, name).await?;

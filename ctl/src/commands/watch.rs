@@ -11,20 +11,20 @@ use tokio::task::spawn_blocking;
 
 use super::{Context, input, process};
 use crate::client::keys::{prefix_range, revision};
-use crate::client::watcher::{Watcher, why_canceled};
-use crate::command_line::{Word, number};
+use crate::client::watcher::{Watcher, cancel_error};
+use crate::command_line::{RawArg, number};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::{self, Object};
-use crate::output::text::{harmless, quoted};
-use crate::output::{Printer, note, print_line};
+use crate::output::text::{quoted, sanitize};
+use crate::output::{Printer, eprint_line, print_line};
 
 /// Prints changes to a key or range as they happen. On a terminal, values are pretty-printed.
 #[derive(Args)]
 pub(super) struct Watch {
     /// The key to watch. Defaults to ETCDCTL_WATCH_KEY.
-    key: Option<Word>,
+    key: Option<RawArg>,
     /// The exclusive end of the range. Defaults to ETCDCTL_WATCH_RANGE_END.
-    range_end: Option<Word>,
+    range_end: Option<RawArg>,
     /// Program to run for each event, with ETCD_WATCH_REVISION, _EVENT_TYPE, _KEY and _VALUE set.
     #[arg(last = true)]
     program: Vec<OsString>,
@@ -46,7 +46,7 @@ pub(super) struct Watch {
 }
 
 #[derive(Parser)]
-enum Line {
+enum InteractiveCommand {
     Watch(Watch),
     Progress,
 }
@@ -54,26 +54,28 @@ enum Line {
 impl Watch {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         if self.interactive {
-            input::warn_of_extra(self.key.as_slice());
-            return interact(context).await;
+            input::warn_extra_args(self.key.as_slice());
+            return run_interactive(context).await;
         }
-        if self.program.is_empty() && std::env::args_os().any(|word| word == "--") {
-            return Err(Exit::BAD_ARGUMENTS.because("bad number of arguments (found separator --, but no commands)"));
+        if self.program.is_empty() && std::env::args_os().any(|arg| arg == "--") {
+            return Err(
+                Exit::BAD_ARGUMENTS.with_message("bad number of arguments (found separator --, but no commands)")
+            );
         }
         let request = self.request()?;
-        follow(context.printer, Watcher::new(&context.client().await?, request), self.program).await?;
-        Err(Exit::INTERRUPTED.because("watch is canceled by the server"))
+        run_watcher(context.printer, Watcher::new(&context.client().await?, request), self.program).await?;
+        Err(Exit::INTERRUPTED.with_message("watch is canceled by the server"))
     }
 
     fn request(&self) -> Outcome<pb::WatchCreateRequest> {
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(Word::from);
-        let bad = |message: &str| Err(Exit::BAD_ARGUMENTS.because(message));
-        let (key, end) = match (&self.key, variable("ETCDCTL_WATCH_KEY"), variable("ETCDCTL_WATCH_RANGE_END")) {
+        let env_var = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(RawArg::from);
+        let bad = |message: &str| Err(Exit::BAD_ARGUMENTS.with_message(message));
+        let (key, end) = match (&self.key, env_var("ETCDCTL_WATCH_KEY"), env_var("ETCDCTL_WATCH_RANGE_END")) {
             (Some(key), None, None) => (key.clone(), self.range_end.clone()),
             (None, Some(key), end) => (key, end),
-            (_, None, Some(_)) => return bad("ETCDCTL_WATCH_RANGE_END needs ETCDCTL_WATCH_KEY"),
-            (Some(_), Some(_), _) => return bad("a key and ETCDCTL_WATCH_KEY are both given"),
-            (None, None, None) => return bad("a key is missing; all keys are \"\" --prefix"),
+            (_, None, Some(_)) => return bad("ETCDCTL_WATCH_RANGE_END requires ETCDCTL_WATCH_KEY"),
+            (Some(_), Some(_), _) => return bad("a key argument and ETCDCTL_WATCH_KEY cannot be used together"),
+            (None, None, None) => return bad("missing key; to watch all keys, use \"\" --prefix"),
         };
         let (key, range_end) = match (self.prefix, end) {
             (true, Some(_)) => return bad("`range_end` and `--prefix` are mutually exclusive"),
@@ -85,26 +87,26 @@ impl Watch {
     }
 }
 
-async fn interact(context: &Context) -> Outcome {
+async fn run_interactive(context: &Context) -> Outcome {
     let (client, progress) = (context.client().await?, watch::Sender::new(()));
     let (mut watchers, mut reading) = (FuturesUnordered::new(), spawn_blocking(input::line));
     loop {
         let line = tokio::select! {
-            line = &mut reading => line.expect("reading does not panic")?,
+            line = &mut reading => line.expect("stdin reader panicked")?,
             Some(ended) = watchers.next() => {
                 ended?;
                 continue;
             }
         };
-        let line = line.ok_or_else(|| Exit::INVALID_INPUT.because("error reading watch request line: EOF"))?;
+        let line = line.ok_or_else(|| Exit::INVALID_INPUT.with_message("error reading watch request line: EOF"))?;
         reading = spawn_blocking(input::line);
-        let invalid = |cause: String| note(format!("Invalid command {} ({cause})", harmless(&line)));
+        let invalid = |cause: String| eprint_line(format!("Invalid command {} ({cause})", sanitize(&line)));
         match input::parse(&line) {
-            Ok(Line::Progress) => progress.send_replace(()),
-            Ok(Line::Watch(watch)) => match watch.request() {
+            Ok(InteractiveCommand::Progress) => progress.send_replace(()),
+            Ok(InteractiveCommand::Watch(watch)) => match watch.request() {
                 Ok(request) => {
                     let watcher = Watcher::new(&client, request).with_progress(progress.subscribe());
-                    watchers.push(follow(context.printer, watcher, watch.program));
+                    watchers.push(run_watcher(context.printer, watcher, watch.program));
                 }
                 Err(failure) => invalid(failure.message),
             },
@@ -114,13 +116,14 @@ async fn interact(context: &Context) -> Outcome {
 }
 
 /// Prints the watcher's responses until the member cancels the watch.
-async fn follow(printer: Printer, mut watcher: Watcher<'_>, program: Vec<OsString>) -> Outcome {
-    let ended = pb::WatchResponse { header: Some(pb::ResponseHeader::default()), canceled: true, ..Default::default() };
+async fn run_watcher(printer: Printer, mut watcher: Watcher<'_>, program: Vec<OsString>) -> Outcome {
+    let canceled =
+        pb::WatchResponse { header: Some(pb::ResponseHeader::default()), canceled: true, ..Default::default() };
     let (cause, last) = loop {
         let response = match watcher.next().await {
-            Err(error) => break (Failure::from(error), ended),
-            Ok(refused) if refused.created => break (Exit::ERROR.because(refused.cancel_reason), ended),
-            Ok(last) if last.canceled => break (why_canceled(&last).into(), last),
+            Err(error) => break (Failure::from(error), canceled),
+            Ok(rejected) if rejected.created => break (Exit::ERROR.with_message(rejected.cancel_reason), canceled),
+            Ok(last) if last.canceled => break (cancel_error(&last).into(), last),
             Ok(response) => response,
         };
         if response.events.is_empty() {
@@ -128,31 +131,31 @@ async fn follow(printer: Printer, mut watcher: Watcher<'_>, program: Vec<OsStrin
         }
         print(printer, &response)?;
         if !program.is_empty() {
-            run_for_each(&program, &response).await?;
+            run_for_each_event(&program, &response).await?;
         }
     };
-    cause.context("watch was canceled").tell();
+    cause.context("watch was canceled").report();
     print(printer, &last)
 }
 
-async fn run_for_each(program: &[OsString], response: &pb::WatchResponse) -> Outcome {
+async fn run_for_each_event(program: &[OsString], response: &pb::WatchResponse) -> Outcome {
     for event in &response.events {
         let kv = event.kv.clone().unwrap_or_default();
-        let variables = [
+        let env_vars = [
             ("ETCD_WATCH_REVISION", revision(response.header).to_string().into()),
             ("ETCD_WATCH_EVENT_TYPE", quoted(event.r#type().as_str_name()).into()),
             ("ETCD_WATCH_KEY", quoted(kv.key).into()),
             ("ETCD_WATCH_VALUE", quoted(kv.value).into()),
         ];
-        let ended = process::run(program, &variables).await;
-        ended.map_err(|failure| Exit::ERROR.instead(failure).context(format!("command {program:?} error")))?;
+        let result = process::run(program, &env_vars).await;
+        result.map_err(|failure| Exit::ERROR.wrap(failure).context(format!("command {program:?} error")))?;
     }
     Ok(())
 }
 
 fn print(printer: Printer, response: &pb::WatchResponse) -> Outcome {
     printer
-        .answer()
+        .output()
         .simple(|out| {
             for event in &response.events {
                 out.line(event.r#type().as_str_name());

@@ -36,8 +36,8 @@ pub(super) fn replace(source: &Source, meta: &Edits) -> Result<(), Fault> {
     fs::metadata(path)
         .and_then(|old| inherit_owner(copy.file.file(), &old))
         .map_err(Fault::disk("keep the owner of", path))?;
-    for table in source.tables()? {
-        copy.table(&table, if table == Bucket::Meta.name() { meta.clone() } else { Edits::new() })?;
+    for bucket_name in source.bucket_names()? {
+        copy.copy_bucket(&bucket_name, if bucket_name == Bucket::Meta.name() { meta.clone() } else { Edits::new() })?;
     }
     copy.finish()
 }
@@ -50,28 +50,28 @@ impl<'a> BboltCopy<'a> {
     }
 
     /// Starts the next bucket, initially empty.
-    pub(super) fn begin(&mut self, table: &[u8]) {
-        self.writer.bucket(table);
+    pub(super) fn begin_bucket(&mut self, bucket_name: &[u8]) {
+        self.writer.bucket(bucket_name);
     }
 
     /// Copies the next bucket, applying `edits`.
-    pub(super) fn table(&mut self, table: &[u8], mut edits: Edits) -> Result<(), Fault> {
-        self.begin(table);
-        self.source.scan(table, &mut |key, value| {
+    pub(super) fn copy_bucket(&mut self, copy_bucket: &[u8], mut edits: Edits) -> Result<(), Fault> {
+        self.begin_bucket(copy_bucket);
+        self.source.scan(copy_bucket, &mut |key, value| {
             let later = edits.split_off(key);
-            self.rows(std::mem::replace(&mut edits, later))?;
-            if edits.contains_key(key) { Ok(()) } else { self.row(key, value) }
+            self.write_rows(std::mem::replace(&mut edits, later))?;
+            if edits.contains_key(key) { Ok(()) } else { self.write_row(key, value) }
         })?;
-        self.rows(edits)
+        self.write_rows(edits)
     }
 
-    pub(super) fn rows(&mut self, edits: Edits) -> Result<(), Fault> {
-        edits.into_iter().try_for_each(|(key, value)| value.map_or(Ok(()), |value| self.row(&key, &value)))
+    pub(super) fn write_rows(&mut self, edits: Edits) -> Result<(), Fault> {
+        edits.into_iter().try_for_each(|(key, value)| value.map_or(Ok(()), |value| self.write_row(&key, &value)))
     }
 
-    pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        if !self.writer.takes(key) {
-            return Err(self.source.damaged("rows are out of order"));
+    pub(super) fn write_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        if !self.writer.accepts(key) {
+            return Err(self.source.corrupt("rows are out of order"));
         }
         self.writer.row(key, value);
         if self.writer.pending_bytes() < WRITE_BYTES { Ok(()) } else { self.flush() }
@@ -87,8 +87,8 @@ impl<'a> BboltCopy<'a> {
     pub(super) fn finish(mut self) -> Result<(), Fault> {
         let finished = self.writer.finish();
         self.flush()?;
-        let written = self.pages.finish().and_then(|()| self.file.file().write_all_at(&finished.metas, 0));
-        written.map_err(Fault::disk("write", self.path))?;
+        let result = self.pages.finish().and_then(|()| self.file.file().write_all_at(&finished.metas, 0));
+        result.map_err(Fault::disk("write", self.path))?;
         self.file.commit().map_err(Fault::disk("sync", self.path))
     }
 }

@@ -9,7 +9,7 @@ use detcd_io::fault::Fault;
 use sha2::{Digest as _, Sha256};
 
 use crate::offline::{ToolError, refused};
-use crate::output::note;
+use crate::output::eprint_line;
 
 const DIGEST_BYTES: usize = 32;
 /// The size of every database file is a multiple of this.
@@ -17,46 +17,46 @@ const SECTOR_BYTES: u64 = 512;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The expected SHA-256 digest of the first `bytes` bytes of a file.
-pub(super) struct Expected {
+pub(super) struct Checksum {
     bytes: u64,
     digest: [u8; DIGEST_BYTES],
 }
 
 /// Reads the checksum from the end of a file.
-pub(super) fn expected(path: &Path) -> Result<Expected, ToolError> {
+pub(super) fn read_trailer(path: &Path) -> Result<Checksum, ToolError> {
     let file = File::open(path).map_err(Fault::disk("open", path))?;
     let size = file.metadata().map_err(Fault::disk("read", path))?.len();
     if size % SECTOR_BYTES != DIGEST_BYTES as u64 {
-        let cause = "snapshot missing hash but --skip-hash-check=false: it was cut off, or copied from a data directory; only for the latter give --skip-hash-check";
+        let cause = "snapshot missing hash but --skip-hash-check=false: the file is truncated or was copied from a data directory; pass --skip-hash-check only in the latter case";
         return Err(refused(path, cause.to_owned()));
     }
-    let mut expected = Expected { bytes: size - DIGEST_BYTES as u64, digest: [0; DIGEST_BYTES] };
-    file.read_exact_at(&mut expected.digest, expected.bytes).map_err(Fault::disk("read", path))?;
-    Ok(expected)
+    let mut checksum = Checksum { bytes: size - DIGEST_BYTES as u64, digest: [0; DIGEST_BYTES] };
+    file.read_exact_at(&mut checksum.digest, checksum.bytes).map_err(Fault::disk("read", path))?;
+    Ok(checksum)
 }
 
 /// Warns about a checksum mismatch, for read-only commands, which continue as etcdutl's do. A file without a checksum
 /// is accepted.
-pub(super) fn warn_of_damage(path: &Path) {
-    if let Ok(Err(damage)) = expected(path).map(|expected| expected.check(path)) {
-        note(format!("Warning: {damage}"));
+pub(super) fn warn_if_corrupt(path: &Path) {
+    if let Ok(Err(error)) = read_trailer(path).map(|checksum| checksum.verify(path)) {
+        eprint_line(format!("Warning: {error}"));
     }
 }
 
-impl Expected {
+impl Checksum {
     /// Hashes the whole file and compares the digests.
-    pub(super) fn check(&self, path: &Path) -> Result<(), ToolError> {
+    pub(super) fn verify(&self, path: &Path) -> Result<(), ToolError> {
         let (file, mut hasher) = (File::open(path).map_err(Fault::disk("open", path))?, Sha256::new());
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(self.bytes));
         io::copy(&mut reader, &mut hasher).map_err(Fault::disk("read", path))?;
-        let (found, expected) = (hasher.finalize(), sha2::digest::Output::<Sha256>::from(self.digest));
-        if found == expected {
+        let (actual, expected) = (hasher.finalize(), sha2::digest::Output::<Sha256>::from(self.digest));
+        if actual == expected {
             return Ok(());
         }
         Err(ToolError::Checksum {
             path: path.to_owned(),
             expected: format!("{expected:x}"),
-            found: format!("{found:x}"),
+            found: format!("{actual:x}"),
         })
     }
 }

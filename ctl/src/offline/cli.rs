@@ -9,8 +9,8 @@ use detcd_io::boot::inspect::MemberPaths;
 
 use super::restore::arguments::RestoreArguments;
 use super::source::Source;
-use super::{defrag, export, hashkv, history, migrate, now, status, top};
-use crate::command_line::{About, duration, flags_last, lenient, refusal};
+use super::{block_on, defrag, export, hashkv, history, migrate, status, top};
+use crate::command_line::{CommonCommand, duration, lenient, move_flags_last, parse_failure};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::{Printer, print_line};
 
@@ -58,7 +58,7 @@ enum Command {
         in_place: bool,
     },
     #[command(flatten)]
-    About(About),
+    About(CommonCommand),
 }
 
 #[derive(Subcommand)]
@@ -81,9 +81,10 @@ pub fn main() -> ExitCode {
 fn run() -> Outcome {
     let tool = || lenient(Arguments::command());
     let parsed = tool()
-        .try_get_matches_from(flags_last(&tool(), std::env::args_os()))
+        .try_get_matches_from(move_flags_last(&tool(), std::env::args_os()))
         .and_then(|matches| Arguments::from_arg_matches(&matches));
-    let Arguments { write_out, timeout, command } = parsed.map_err(|error| refusal(&error, Exit::BAD_ARGUMENTS))?;
+    let Arguments { write_out, timeout, command } =
+        parsed.map_err(|error| parse_failure(&error, Exit::BAD_ARGUMENTS))?;
     let printer = Printer::new(&write_out, false, false)?;
     match command {
         Command::Snapshot(Snapshot::Restore(restore)) | Command::Restore(restore) => restore.run(timeout),
@@ -94,7 +95,7 @@ fn run() -> Outcome {
         Command::Defrag(defrag) => defrag.run(timeout),
         Command::Migrate(migrate) => migrate.run(timeout),
         Command::Export { data_dir, wal_dir, output_dir: None, in_place: true } => {
-            let digest = now(export::export_in_place(&MemberPaths::new(data_dir.clone(), wal_dir)))?;
+            let digest = block_on(export::export_in_place(&MemberPaths::new(data_dir.clone(), wal_dir)))?;
             print_line(format!(
                 "exported {} in place: {} rows (hash {:x})",
                 data_dir.display(),
@@ -103,19 +104,19 @@ fn run() -> Outcome {
             ))
         }
         Command::Export { output_dir: None, .. } | Command::Export { in_place: true, .. } => {
-            Err(Exit::BAD_ARGUMENTS.because("give either --output-dir or --in-place"))
+            Err(Exit::BAD_ARGUMENTS.with_message("specify either --output-dir or --in-place"))
         }
         Command::Export { data_dir, wal_dir, output_dir: Some(output_dir), .. } => {
-            let done = now(export::export(&MemberPaths::new(data_dir.clone(), wal_dir), &output_dir))?;
+            let exported = block_on(export::export(&MemberPaths::new(data_dir.clone(), wal_dir), &output_dir))?;
             print_line(format!(
                 "exported {} to {}: {} rows (hash {:x}) up to entry {}, {} log files, {} .snap files",
                 data_dir.display(),
                 output_dir.display(),
-                done.digest.rows,
-                done.digest.hash,
-                done.applied,
-                done.logs,
-                done.snaps
+                exported.digest.rows,
+                exported.digest.hash,
+                exported.applied,
+                exported.wal_files,
+                exported.snap_files
             ))
         }
         Command::About(about) => about.run(tool()),

@@ -12,9 +12,9 @@ use detcd_io::store::backend::Backend as _;
 
 use super::bbolt_copy::{self, Edits};
 use super::source::{Format, LMDB_FILE, Source};
-use super::{appear, inherit_owner, lmdb_copy, now, remove};
+use super::{block_on, inherit_owner, lmdb_copy, remove_dir_if_exists, rename_durably};
 use crate::failure::{Failure, Outcome};
-use crate::output::{note, text};
+use crate::output::{eprint_line, text};
 
 /// Reclaims the disk space freed by compaction. Requires free space for a second copy of the store.
 #[derive(Args)]
@@ -25,38 +25,42 @@ pub(super) struct Defrag {
 }
 
 impl Defrag {
-    pub(super) fn run(self, patience: Duration) -> Outcome {
-        let failed = |fault| {
+    pub(super) fn run(self, timeout: Duration) -> Outcome {
+        let to_failure = |fault| {
             Failure::from(fault).context(format!("Failed to defragment etcd data[{}]", self.data_dir.display()))
         };
-        Source::directory(&self.data_dir, patience).and_then(|source| self.defragment(&source)).map_err(failed)
+        Source::open_data_dir(&self.data_dir, timeout).and_then(|source| self.defragment(&source)).map_err(to_failure)
     }
 
     fn defragment(&self, source: &Source) -> Result<(), Fault> {
-        let length = || {
+        let file_size = || {
             fs::metadata(&source.path).map(|file| text::size(file.len())).map_err(Fault::disk("look for", &source.path))
         };
-        let before = length()?;
+        let before = file_size()?;
         match source.format {
             Format::Bbolt(_) => bbolt_copy::replace(source, &Edits::new())?,
             Format::Lmdb(_) => {
                 let staged = self.data_dir.join("member/lmdb.defragmenting");
-                remove(&staged)?;
-                let (replaced, removed) = (replace_lmdb(source, &staged), remove(&staged));
-                replaced.and(removed)?;
+                remove_dir_if_exists(&staged)?;
+                let (replace_result, remove_result) = (replace_lmdb(source, &staged), remove_dir_if_exists(&staged));
+                replace_result.and(remove_result)?;
             }
         }
-        note(format!("finished defragmenting directory, {}: from {before} to {}", source.path.display(), length()?));
+        eprint_line(format!(
+            "finished defragmenting directory, {}: from {before} to {}",
+            source.path.display(),
+            file_size()?
+        ));
         Ok(())
     }
 }
 
 fn replace_lmdb(source: &Source, staged: &Path) -> Result<(), Fault> {
-    let used = now(lmdb_copy::copy(source, staged)?.size())?.allocated;
+    let used = block_on(lmdb_copy::copy(source, staged)?.size())?.allocated;
     let (new, old) = (staged.join(LMDB_FILE), &source.path);
     let file = File::options().write(true).open(&new).map_err(Fault::disk("open", &new))?;
     // The rest is space preallocated for transactions; a member allocates its own.
     file.set_len(used).map_err(Fault::disk("truncate", &new))?;
     fs::metadata(old).and_then(|old| inherit_owner(&file, &old)).map_err(Fault::disk("keep the owner of", old))?;
-    now(appear(&RealDisk::default(), &new, old))
+    block_on(rename_durably(&RealDisk::default(), &new, old))
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use detcd_io::boot::data_dir::{DataDir, MemberDir, Presence};
 use detcd_io::boot::inspect::{MemberPaths, inspect};
-use detcd_io::boot::{lock_log, rollback};
+use detcd_io::boot::{lock_wal, rollback};
 use detcd_io::disk::{Access, Disk, File as _, Lock, RealDisk, exists};
 use detcd_io::fault::Fault;
 use detcd_io::store::backend::Backend as _;
@@ -19,50 +19,50 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 
 use crate::offline::database::{self, Digest};
-use crate::offline::{ToolError, appear, inherit_owner, refused};
+use crate::offline::{ToolError, inherit_owner, refused, rename_durably};
 
-const HAS_DATABASE: &str = "holds a database of etcd (member/snap/db) already";
+const HAS_DATABASE: &str = "already contains an etcd database (member/snap/db)";
 
 /// Summary of an export.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Exported {
+pub struct ExportSummary {
     /// Row count and hash of the database.
     pub digest: Digest,
     /// The last entry applied to the database; etcd replays the rest from the WAL.
     pub applied: u64,
     /// Number of WAL segments copied.
-    pub logs: usize,
+    pub wal_files: usize,
     /// Number of `.snap` files copied.
-    pub snaps: usize,
+    pub snap_files: usize,
 }
 
-/// Exports the member at `places` into `output`, which must be absent or empty.
+/// Exports the member at `paths` into `output`, which must be absent or empty.
 ///
 /// # Errors
 /// Returns a [`ToolError`] and leaves nothing in the output directory.
-pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, ToolError> {
+pub async fn export(paths: &MemberPaths, output: &Path) -> Result<ExportSummary, ToolError> {
     let disk = RealDisk::default();
-    expect_outside(places, output)?;
-    let _claim = claim(&disk, places).await?;
-    if !rollback::is_unused(&disk, places).await {
-        expect_one_store(&disk, places).await?;
+    ensure_outside_member(paths, output)?;
+    let _lock = lock_member_dir(&disk, paths).await?;
+    if !rollback::is_unused(&disk, paths).await {
+        ensure_no_etcd_store(&disk, paths).await?;
     }
-    let backend = Lmdb::open(&places.store())?;
-    let applied = applied(&backend, places)?;
-    let marks = wal::marks(&disk, &places.wal_dir).await?;
-    if let Some(mark) = marks.last().filter(|marked| applied < marked.mark.index.0) {
-        let mark = mark.mark.index;
+    let backend = Lmdb::open(&paths.store())?;
+    let applied = applied_index(&backend, paths)?;
+    let snapshots = wal::snapshot_records(&disk, &paths.wal_dir).await?;
+    if let Some(snapshot_index) = snapshots.last().filter(|record| applied < record.position.index.0) {
+        let snapshot_index = snapshot_index.position.index;
         return Err(refused(
-            &places.store(),
-            format!("the store ends at entry {applied}, before the log's newest mark at {mark}"),
+            &paths.store(),
+            format!("the store ends at entry {applied}, before the WAL's newest snapshot at {snapshot_index}"),
         ));
     }
-    expect_nothing(&disk, output).await?;
+    ensure_empty(&disk, output).await?;
     let staged = output.join("member.tmp");
-    match write(&disk, places, &backend, &staged).await {
-        Ok((digest, logs, snaps)) => {
-            appear(&disk, &staged, &output.join("member")).await?;
-            Ok(Exported { digest, applied, logs, snaps })
+    match write(&disk, paths, &backend, &staged).await {
+        Ok((digest, wal_files, snap_files)) => {
+            rename_durably(&disk, &staged, &output.join("member")).await?;
+            Ok(ExportSummary { digest, applied, wal_files, snap_files })
         }
         Err(error) => {
             // Cleanup is best effort; report the original error.
@@ -76,78 +76,77 @@ pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, Too
 ///
 /// # Errors
 /// Returns a [`ToolError`] if the export fails.
-pub async fn export_in_place(places: &MemberPaths) -> Result<Digest, ToolError> {
+pub async fn export_in_place(paths: &MemberPaths) -> Result<Digest, ToolError> {
     let disk = RealDisk::default();
-    let _claim = claim(&disk, places).await?;
-    let failed = |error| refused(&places.data_dir, format!("not exported: {error}"));
-    let _wal = lock_log(&disk, &places.wal_dir).await.map_err(failed)?;
-    rollback::retire_unused(&disk, places).await?;
-    expect_one_store(&disk, places).await?;
-    let digest = rollback::export(&disk, places, &Lmdb::open(&places.store())?).await.map_err(failed)?;
-    let data = places.store().join("data.mdb");
+    let _lock = lock_member_dir(&disk, paths).await?;
+    let to_error = |error| refused(&paths.data_dir, format!("export failed: {error}"));
+    let _wal = lock_wal(&disk, &paths.wal_dir).await.map_err(to_error)?;
+    rollback::remove_if_unused(&disk, paths).await?;
+    ensure_no_etcd_store(&disk, paths).await?;
+    let digest = rollback::export(&disk, paths, &Lmdb::open(&paths.store())?).await.map_err(to_error)?;
+    let data = paths.store().join("data.mdb");
     let owner = data.metadata().map_err(Fault::disk("stat", &data))?;
-    for path in [places.etcd_store(), rollback::marker(places)] {
-        let inherited = std::fs::File::open(&path).and_then(|file| inherit_owner(&file, &owner));
-        inherited.map_err(Fault::disk("set the owner of", &path))?;
+    for path in [paths.etcd_store(), rollback::marker(paths)] {
+        let result = std::fs::File::open(&path).and_then(|file| inherit_owner(&file, &owner));
+        result.map_err(Fault::disk("set the owner of", &path))?;
     }
     Ok(digest)
 }
 
 /// Locks the data directory, and checks that it belongs to a stopped detcd member.
-async fn claim(disk: &RealDisk, places: &MemberPaths) -> Result<<RealDisk as Disk>::File, ToolError> {
-    let path = places.lock();
+async fn lock_member_dir(disk: &RealDisk, paths: &MemberPaths) -> Result<<RealDisk as Disk>::File, ToolError> {
+    let path = paths.lock();
     if !exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
-        let database = places.etcd_store();
-        let is_etcds = exists(disk, &database).await.map_err(Fault::disk("look for", &database))?;
-        let cause = if is_etcds {
-            "holds a database of etcd (member/snap/db): it needs no export"
+        let database = paths.etcd_store();
+        let is_etcd_dir = exists(disk, &database).await.map_err(Fault::disk("look for", &database))?;
+        let cause = if is_etcd_dir {
+            "already contains an etcd database (member/snap/db): it needs no export"
         } else {
-            "no member of detcd has run here"
+            "no detcd member has run here"
         };
-        return Err(refused(&places.data_dir, cause.to_owned()));
+        return Err(refused(&paths.data_dir, cause.to_owned()));
     }
     let lock = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
-    if lock.lock().await.map_err(Fault::disk("lock", &path))? == Lock::Elsewhere {
+    if lock.lock().await.map_err(Fault::disk("lock", &path))? == Lock::Contended {
         return Err(Fault::Locked { path }.into());
     }
-    let cause = match inspect(disk, places).await {
+    let cause = match inspect(disk, paths).await {
         DataDir::Member(MemberDir { import_marker: Presence::Present, .. }) => {
             "the import of etcd's database is not finished; start the member once"
         }
         DataDir::Member(MemberDir { etcd_store: Presence::Present, store: Presence::Absent, .. }) => HAS_DATABASE,
         DataDir::Member(MemberDir { store: Presence::Absent, .. }) => "there is no store (member/lmdb)",
-        DataDir::Member(MemberDir { log: Presence::Absent, .. }) => "there is no log; is --wal-dir missing?",
+        DataDir::Member(MemberDir { wal: Presence::Absent, .. }) => "there is no WAL; is --wal-dir missing?",
         DataDir::Member(_) => return Ok(lock),
-        _ => "is no data directory of a member",
+        _ => "is not a member's data directory",
     };
-    Err(refused(&places.data_dir, cause.to_owned()))
+    Err(refused(&paths.data_dir, cause.to_owned()))
 }
 
-async fn expect_one_store(disk: &RealDisk, places: &MemberPaths) -> Result<(), ToolError> {
-    let has_database =
-        exists(disk, &places.etcd_store()).await.map_err(Fault::disk("look for", &places.etcd_store()))?;
-    if has_database { Err(refused(&places.data_dir, HAS_DATABASE.to_owned())) } else { Ok(()) }
+async fn ensure_no_etcd_store(disk: &RealDisk, paths: &MemberPaths) -> Result<(), ToolError> {
+    let has_database = exists(disk, &paths.etcd_store()).await.map_err(Fault::disk("look for", &paths.etcd_store()))?;
+    if has_database { Err(refused(&paths.data_dir, HAS_DATABASE.to_owned())) } else { Ok(()) }
 }
 
-fn applied(backend: &Lmdb, places: &MemberPaths) -> Result<u64, ToolError> {
+fn applied_index(backend: &Lmdb, paths: &MemberPaths) -> Result<u64, ToolError> {
     let Some(bytes) = backend.get(Bucket::Meta, buckets::APPLIED_INDEX)? else { return Ok(0) };
     let number = bytes.as_ref().try_into().map(u64::from_be_bytes);
-    number.map_err(|_| refused(&places.store(), "consistent_index: not eight bytes".to_owned()))
+    number.map_err(|_| refused(&paths.store(), "consistent_index: not eight bytes".to_owned()))
 }
 
 /// Rejects an output directory inside the member's data or WAL directory.
-fn expect_outside(places: &MemberPaths, output: &Path) -> Result<(), ToolError> {
+fn ensure_outside_member(paths: &MemberPaths, output: &Path) -> Result<(), ToolError> {
     let absolute = |path: &Path| std::path::absolute(path).map_err(Fault::disk("find", path));
-    let inside = absolute(output)?;
-    for place in [&places.data_dir, &places.wal_dir] {
-        if inside.starts_with(absolute(place)?) {
-            return Err(refused(output, format!("lies in {}", place.display())));
+    let absolute_output = absolute(output)?;
+    for directory in [&paths.data_dir, &paths.wal_dir] {
+        if absolute_output.starts_with(absolute(directory)?) {
+            return Err(refused(output, format!("is inside {}", directory.display())));
         }
     }
     Ok(())
 }
 
-async fn expect_nothing(disk: &RealDisk, output: &Path) -> Result<(), ToolError> {
+async fn ensure_empty(disk: &RealDisk, output: &Path) -> Result<(), ToolError> {
     if !exists(disk, output).await.map_err(Fault::disk("look for", output))? {
         return Ok(());
     }
@@ -159,29 +158,29 @@ async fn expect_nothing(disk: &RealDisk, output: &Path) -> Result<(), ToolError>
 /// files.
 async fn write(
     disk: &RealDisk,
-    places: &MemberPaths,
+    paths: &MemberPaths,
     backend: &Lmdb,
     staged: &Path,
 ) -> Result<(Digest, usize, usize), ToolError> {
-    let (log, snap) = (staged.join("wal"), staged.join("snap"));
-    for directory in [&log, &snap] {
+    let (wal_dir, snap_dir) = (staged.join("wal"), staged.join("snap"));
+    for directory in [&wal_dir, &snap_dir] {
         disk.create_dir_all(directory).await.map_err(Fault::disk("create", directory))?;
     }
-    let digest = database::write(disk, backend, &snap.join("db")).await?;
-    let logs = wal::names(disk, &places.wal_dir).await?;
-    for name in &logs {
-        database::copy(disk, &places.wal_dir.join(name.to_string()), &log.join(name.to_string())).await?;
+    let digest = database::write(disk, backend, &snap_dir.join("db")).await?;
+    let segments = wal::list_segments(disk, &paths.wal_dir).await?;
+    for name in &segments {
+        database::copy(disk, &paths.wal_dir.join(name.to_string()), &wal_dir.join(name.to_string())).await?;
     }
-    let mut snaps = 0;
-    let from = places.snap();
-    for name in disk.list(&from).await.map_err(Fault::disk("list", &from))? {
+    let mut snap_files = 0;
+    let source_dir = paths.snap();
+    for name in disk.list(&source_dir).await.map_err(Fault::disk("list", &source_dir))? {
         if name.to_str().is_some_and(|name| name.ends_with(".snap")) {
-            database::copy(disk, &from.join(&name), &snap.join(&name)).await?;
-            snaps += 1;
+            database::copy(disk, &source_dir.join(&name), &snap_dir.join(&name)).await?;
+            snap_files += 1;
         }
     }
-    for directory in [&log, &snap, &staged.to_owned()] {
+    for directory in [&wal_dir, &snap_dir, &staged.to_owned()] {
         disk.sync_dir(directory).await.map_err(Fault::disk("sync", directory))?;
     }
-    Ok((digest, logs.len(), snaps))
+    Ok((digest, segments.len(), snap_files))
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use detcd_io::fault::Fault;
-use detcd_io::store::hash::{HashKeys, Hashed, KeysHash};
+use detcd_io::store::hash::{HashKeys, HashProgress, KeysHash};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_server::status;
 
 use super::source::{Format, Source};
-use super::{checksum, lmdb_copy, load};
+use super::{checksum, lmdb_copy, load_store};
 use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
 use crate::output::Printer;
@@ -28,9 +28,9 @@ pub(super) struct HashKv {
 }
 
 impl HashKv {
-    pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
-        let source = Source::open(&self.file, patience)?;
-        checksum::warn_of_damage(&source.path);
+    pub(super) fn run(self, timeout: Duration, printer: Printer) -> Outcome {
+        let source = Source::open(&self.file, timeout)?;
+        checksum::warn_if_corrupt(&source.path);
         let KeysHash { hash, revision, compacted } = match &source.format {
             Format::Lmdb(store) => self.hash(store.clone())?,
             Format::Bbolt(_) => {
@@ -39,7 +39,7 @@ impl HashKv {
             }
         };
         printer
-            .answer()
+            .output()
             .rows(
                 &["hash", "hash revision", "compact revision"],
                 &[vec![hash.to_string(), revision.to_string(), compacted.to_string()]],
@@ -60,16 +60,16 @@ impl HashKv {
     }
 
     fn hash(&self, backend: Lmdb) -> Outcome<KeysHash> {
-        let store = load(backend)?;
-        let mut hashing = HashKeys::new(&store, self.rev).map_err(|why| {
-            let failure = Exit::ERROR.because(status::rejected(why).1.trim_start_matches("etcdserver: "));
-            failure.hint(format!("it has the revisions {} to {}", store.compacted().max(1), store.current()))
+        let store = load_store(backend)?;
+        let mut hasher = HashKeys::new(&store, self.rev).map_err(|reason| {
+            let failure = Exit::ERROR.with_message(status::rejected(reason).1.trim_start_matches("etcdserver: "));
+            failure.hint(format!("the store has revisions {} to {}", store.compacted().max(1), store.current()))
         })?;
         loop {
-            match hashing.advance(1 << 16)? {
-                Hashed::More => {}
-                Hashed::Done(hash) => return Ok(hash),
-                Hashed::Overtaken => unreachable!("nobody compacts here"),
+            match hasher.advance(1 << 16)? {
+                HashProgress::More => {}
+                HashProgress::Done(hash) => return Ok(hash),
+                HashProgress::Compacted => unreachable!("an offline store is never compacted concurrently"),
             }
         }
     }

@@ -9,17 +9,17 @@ use detcd_io::store::buckets::{Bucket, RowKind};
 
 use super::checksum;
 use super::source::Source;
-use super::times::{self, Times};
-use crate::command_line::Word;
+use super::times::{self, RevisionTimes};
+use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, Object};
-use crate::output::{Printer, note, text};
+use crate::output::{Printer, eprint_line, text};
 
 /// Prints each uncompacted change to a key, oldest first. For a detcd data directory, also prints its time.
 #[derive(Args)]
 pub(super) struct History {
     /// The key to look up.
-    key: Word,
+    key: RawArg,
     /// A backup file or a data directory.
     #[arg(required_unless_present = "data_dir")]
     file: Option<PathBuf>,
@@ -35,38 +35,39 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
-        let path = self.file.as_ref().or(self.data_dir.as_ref()).expect("one of them is required");
-        let source = Source::open(path, patience)?;
-        checksum::warn_of_damage(&source.path);
-        let times = if path.is_dir() { Times::read(path)? } else { Times::default() };
-        let mut printed = None;
+    pub(super) fn run(self, timeout: Duration, printer: Printer) -> Outcome {
+        let path = self.file.as_ref().or(self.data_dir.as_ref()).expect("clap requires FILE or --data-dir");
+        let source = Source::open(path, timeout)?;
+        checksum::warn_if_corrupt(&source.path);
+        let times = if path.is_dir() { RevisionTimes::read(path)? } else { RevisionTimes::default() };
+        let mut print_result = None;
         source.scan(Bucket::Key.name(), &mut |key, value| {
-            let (kind, kv) = source.change(key, value)?;
-            let is_wanted = kv.key == self.key.0 || self.prefix && kv.key.starts_with(&self.key.0);
-            if is_wanted && !kv.key.is_empty() && printed.as_ref().is_none_or(Outcome::is_ok) {
-                printed = Some(self.print(printer, kind, &kv, times.time_of(kv.modified).map(times::text)));
+            let (kind, kv) = source.decode_key_row(key, value)?;
+            let is_match = kv.key == self.key.0 || self.prefix && kv.key.starts_with(&self.key.0);
+            if is_match && !kv.key.is_empty() && print_result.as_ref().is_none_or(Outcome::is_ok) {
+                print_result =
+                    Some(self.print(printer, kind, &kv, times.time_of(kv.modified).map(times::format_millis)));
             }
             Ok(())
         })?;
         if let compacted @ 1.. = source.compacted()? {
-            note(format!("Note: the history before revision {compacted} is compacted"));
+            eprint_line(format!("Note: the history before revision {compacted} is compacted"));
         }
-        printed.unwrap_or_else(|| {
-            Err(Exit::ERROR.because(format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0))).hint("try --prefix; the last writes of a killed member are only in its log, so restore its directory first"))
+        print_result.unwrap_or_else(|| {
+            Err(Exit::ERROR.with_message(format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0))).hint("try --prefix; the last writes of a killed member are only in its WAL, so restore its directory first"))
         })
     }
 
     fn print(&self, printer: Printer, kind: RowKind, kv: &KeyValue, time: Option<String>) -> Outcome {
         let name = if kind == RowKind::Put { "PUT" } else { "DELETE" };
         let value = (kind == RowKind::Put && !self.keys_only).then_some(&kv.value);
-        let answer = printer.answer().simple(|out| {
+        let output = printer.output().simple(|out| {
             let when = time.as_ref().map(|time| format!(", by {time}")).unwrap_or_default();
             let lease = if kv.lease.0 == 0 { String::new() } else { format!(", lease {}", text::lease(kv.lease.0)) };
             out.line(format!("revision {}{when}{lease}: {name} {}", kv.modified, text::one_line(&kv.key)));
             value.into_iter().for_each(|value| out.value(value));
         });
-        let answer = answer.json(|| {
+        let output = output.json(|| {
             let object = Object::default()
                 .with("revision", kv.modified)
                 .with_text("type", name)
@@ -76,6 +77,6 @@ impl History {
             let object = value.into_iter().fold(object, |object, value| object.with("value", json::bytes(value)));
             time.iter().fold(object, |object, time| object.with_text("time", time)).to_string()
         });
-        answer.print()
+        output.print()
     }
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use detcd_io::fault::Fault;
-use detcd_io::store::backend::{Backend as _, Committed, RawRow};
+use detcd_io::store::backend::{Backend as _, CommitOutcome, RawRow};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::lmdb::Lmdb;
 
-use super::now;
+use super::block_on;
 use super::source::Source;
 use crate::output::progress::Progress;
 
@@ -38,8 +38,8 @@ pub(super) fn copy(source: &Source, directory: &Path) -> Result<Lmdb, Fault> {
 
 /// Writes `rows` in one durable transaction. `path` is used in error messages.
 pub(super) fn write(store: &Lmdb, rows: &[RawRow], path: &Path) -> Result<(), Fault> {
-    match now(store.load(rows))? {
-        Committed::Done => Ok(()),
-        Committed::NoRoom => Err(Fault::disk("write", path)(ErrorKind::StorageFull.into())),
+    match block_on(store.load(rows))? {
+        CommitOutcome::Done => Ok(()),
+        CommitOutcome::NoSpace => Err(Fault::disk("write", path)(ErrorKind::StorageFull.into())),
     }
 }

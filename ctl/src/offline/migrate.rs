@@ -10,15 +10,15 @@ use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::disk::RealDisk;
 use detcd_io::store::backend::RawRow;
 use detcd_io::store::buckets::{self, Bucket};
-use detcd_io::store::{STORAGE_VERSION, STORAGE_VERSION_LEAST};
+use detcd_io::store::{STORAGE_VERSION, STORAGE_VERSION_MIN};
 use detcd_io::wal;
 use detcd_proto::etcdserverpb::InternalRaftRequest;
 use prost::Message as _;
 
 use super::source::{Format, Source};
-use super::{ToolError, bbolt_copy, lmdb_copy, now};
+use super::{ToolError, bbolt_copy, block_on, lmdb_copy};
 use crate::failure::{Exit, Outcome};
-use crate::output::note;
+use crate::output::eprint_line;
 
 const OLDEST: Version = Version::new(3, 5, 0);
 
@@ -40,31 +40,30 @@ pub(super) struct Migrate {
 }
 
 impl Migrate {
-    pub(super) fn run(self, patience: Duration) -> Outcome {
+    pub(super) fn run(self, timeout: Duration) -> Outcome {
         let target = self.target()?;
-        let source = Source::directory(&self.data_dir, patience)?;
+        let source = Source::open_data_dir(&self.data_dir, timeout)?;
         let current = match source.row(Bucket::Meta, buckets::STORAGE_VERSION)? {
-            Some(row) => {
-                Version::parse(&String::from_utf8_lossy(&row)).ok_or_else(|| source.damaged("its version is none"))?
-            }
+            Some(row) => Version::parse(&String::from_utf8_lossy(&row))
+                .ok_or_else(|| source.corrupt("invalid storage version"))?,
             None if source.row(Bucket::Meta, buckets::APPLIED_TERM)?.is_some() => OLDEST,
             None => {
                 return Err(Exit::ERROR
-                    .because("missing term information")
+                    .with_message("missing term information")
                     .hint("the store is older than 3.5: start etcd 3.5 on it once"));
             }
         };
         if current == target {
-            note("storage version up-to-date");
+            eprint_line("storage version up-to-date");
             return Ok(());
         }
-        match self.obstacle(current, target)? {
-            Some(obstacle) if self.force => note(format!("normal migrate failed, trying with force: {obstacle}")),
-            Some(obstacle) => return Err(Exit::ERROR.because(obstacle)),
+        match self.find_blocker(current, target)? {
+            Some(reason) if self.force => eprint_line(format!("normal migrate failed, trying with force: {reason}")),
+            Some(reason) => return Err(Exit::ERROR.with_message(reason)),
             None => {}
         }
         let (key, value) =
-            (buckets::STORAGE_VERSION, (STORAGE_VERSION_LEAST <= target).then(|| target.to_string().into_bytes()));
+            (buckets::STORAGE_VERSION, (STORAGE_VERSION_MIN <= target).then(|| target.to_string().into_bytes()));
         match &source.format {
             Format::Bbolt(_) => bbolt_copy::replace(&source, &[(key.into(), value)].into())?,
             Format::Lmdb(store) => {
@@ -75,7 +74,7 @@ impl Migrate {
                 )?;
             }
         }
-        note(format!("updated storage version from {current} to {target}"));
+        eprint_line(format!("updated storage version from {current} to {target}"));
         Ok(())
     }
 
@@ -87,38 +86,38 @@ impl Migrate {
         match parsed {
             Some(target) if OLDEST <= target => Ok(target),
             Some(_) => {
-                Err(Exit::BAD_ARGUMENTS.because(format!("target version {text:?} not supported. Minimal \"3.5\"")))
+                Err(Exit::BAD_ARGUMENTS.with_message(format!("target version {text:?} not supported. Minimal \"3.5\"")))
             }
-            None => {
-                Err(Exit::BAD_ARGUMENTS.because(format!("wrong target version format, expected \"X.Y\", got {text:?}")))
-            }
+            None => Err(Exit::BAD_ARGUMENTS
+                .with_message(format!("wrong target version format, expected \"X.Y\", got {text:?}"))),
         }
     }
 
-    fn obstacle(&self, current: Version, target: Version) -> Result<Option<String>, ToolError> {
+    fn find_blocker(&self, current: Version, target: Version) -> Result<Option<String>, ToolError> {
         if STORAGE_VERSION < current.max(target) {
             return Ok(Some(format!(
                 "cannot create migration plan: version \"{}\" is not supported",
                 current.max(target)
             )));
         }
-        let places = MemberPaths::new(self.data_dir.clone(), self.wal_dir.clone());
-        let (disk, dir) = (RealDisk::default(), &places.wal_dir);
-        let base = now(wal::marks(&disk, dir))?.last().map_or(LogPosition::ZERO, |record| record.mark);
-        let log = now(wal::read_within(&disk, dir, base, wal::SCAN_BYTES))?;
-        let (mut reader, mut scanned, mut needed) = (wal::EntryReader::new(disk, dir), base.index, None);
-        while scanned < log.last(base).index {
-            let entries = now(reader.batch_after(&log, scanned))?;
+        let paths = MemberPaths::new(self.data_dir.clone(), self.wal_dir.clone());
+        let (disk, dir) = (RealDisk::default(), &paths.wal_dir);
+        let base =
+            block_on(wal::snapshot_records(&disk, dir))?.last().map_or(LogPosition::ZERO, |record| record.position);
+        let recovered = block_on(wal::read_within(&disk, dir, base, wal::SCAN_BYTES))?;
+        let (mut reader, mut scanned, mut required) = (wal::EntryReader::new(disk, dir), base.index, None);
+        while scanned < recovered.last(base).index {
+            let entries = block_on(reader.batch_after(&recovered, scanned))?;
             scanned = scanned.plus(entries.len() as u64);
             // Only downgrade version test entries can require a version newer than 3.5.
             let requests = entries.into_iter().filter(|entry| entry.kind == EntryKind::Normal);
             let tests =
                 requests.filter_map(|entry| InternalRaftRequest::decode(entry.payload).ok()?.downgrade_version_test);
-            let versions = tests.map(|test| Version::parse(&test.ver).unwrap_or(OLDEST).max(STORAGE_VERSION_LEAST));
-            needed = needed.max(versions.max());
+            let versions = tests.map(|test| Version::parse(&test.ver).unwrap_or(OLDEST).max(STORAGE_VERSION_MIN));
+            required = required.max(versions.max());
         }
-        Ok(needed.filter(|needed| target < current.min(*needed)).map(|needed| {
-            format!("cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the version ({needed}) detected from WAL logs")
+        Ok(required.filter(|required| target < current.min(*required)).map(|required| {
+            format!("cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the version ({required}) detected from WAL logs")
         }))
     }
 }

@@ -78,7 +78,7 @@ pub enum ToolError {
 
 impl From<ToolError> for Failure {
     fn from(error: ToolError) -> Self {
-        let failure = Exit::ERROR.because(&error);
+        let failure = Exit::ERROR.with_message(&error);
         match error {
             ToolError::Fault(Fault::Locked { .. }) => {
                 failure.hint("stop the member first, or work on a backup: detcdctl snapshot save")
@@ -98,22 +98,22 @@ impl From<Fault> for Failure {
 ///
 /// # Panics
 /// If the future returns `Pending`, which is a bug.
-pub fn now<F: Future>(work: F) -> F::Output {
-    match pin!(work).poll(&mut Context::from_waker(Waker::noop())) {
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
-        Poll::Pending => panic!("the real disk blocks in place"),
+        Poll::Pending => panic!("real disk I/O must not return Pending"),
     }
 }
 
 /// Renames a finished file or directory into place, and syncs all its ancestor directories.
-async fn appear(disk: &RealDisk, staged: &Path, target: &Path) -> Result<(), Fault> {
+async fn rename_durably(disk: &RealDisk, staged: &Path, target: &Path) -> Result<(), Fault> {
     disk.rename(staged, target).await.map_err(Fault::disk("rename", staged))?;
     let absolute = std::path::absolute(target).map_err(Fault::disk("look for", target))?;
     for directory in absolute.ancestors().skip(1) {
         match disk.sync_dir(directory).await {
             // This process cannot have created a directory that it may not open.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-            done => done.map_err(Fault::disk("sync", directory))?,
+            result => result.map_err(Fault::disk("sync", directory))?,
         }
     }
     Ok(())
@@ -123,10 +123,10 @@ fn refused(path: &Path, cause: String) -> ToolError {
     ToolError::Refused { path: path.to_owned(), cause }
 }
 
-fn remove(directory: &Path) -> Result<(), Fault> {
+fn remove_dir_if_exists(directory: &Path) -> Result<(), Fault> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(Fault::disk("remove", directory)),
+        result => result.map_err(Fault::disk("remove", directory)),
     }
 }
 
@@ -138,6 +138,6 @@ fn inherit_owner(new: &File, old: &Metadata) -> io::Result<()> {
 }
 
 /// Loads a store as a member with the default timeouts would.
-fn load(backend: Lmdb) -> Result<Store<Lmdb>, Fault> {
-    now(Store::load(backend, LeaseSettings::new(Duration::from_millis(100), 10)))
+fn load_store(backend: Lmdb) -> Result<Store<Lmdb>, Fault> {
+    block_on(Store::load(backend, LeaseSettings::new(Duration::from_millis(100), 10)))
 }

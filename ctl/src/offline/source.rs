@@ -15,13 +15,13 @@ use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::rollback;
 use detcd_io::disk::{Access, Disk as _, File as _, Lock, RealDisk, RealFile};
 use detcd_io::fault::Fault;
-use detcd_io::store::backend::{Backend as _, Slice, Visit};
+use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
 use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use detcd_io::store::lmdb::Lmdb;
 use tempfile::TempDir;
 
-use super::now;
-use crate::output::note;
+use super::block_on;
+use crate::output::eprint_line;
 
 pub(super) const LMDB_FILE: &str = "data.mdb";
 const LMDB_MAGIC: [u8; 4] = 0xBEEF_C0DE_u32.to_ne_bytes();
@@ -53,85 +53,85 @@ struct Guard {
 pub(super) type OnRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Fault> + 'a;
 
 impl Source {
-    /// Opens a backup, store file or data directory. Waits up to `patience` for a running member to exit; zero waits
+    /// Opens a backup, store file or data directory. Waits up to `timeout` for a running member to exit; zero waits
     /// indefinitely.
-    pub(super) fn open(path: &Path, patience: Duration) -> Result<Self, Fault> {
+    pub(super) fn open(path: &Path, timeout: Duration) -> Result<Self, Fault> {
         if path.is_dir() {
-            return Self::directory(path, patience);
+            return Self::open_data_dir(path, timeout);
         }
         let absolute = fs::canonicalize(path).map_err(Fault::disk("open", path))?;
         // A running member may be writing this file, and the lock is in its data directory.
         if let Some(data_dir) = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/lmdb/data.mdb")) {
-            return Self::directory(data_dir, patience);
+            return Self::open_data_dir(data_dir, timeout);
         }
-        let (file, mut head) = (File::open(path).map_err(Fault::disk("open", path))?, Vec::new());
-        file.take(20).read_to_end(&mut head).map_err(Fault::disk("read", path))?;
-        if head.starts_with(GZIP_MAGIC) {
-            return Err(unfit(path, "is compressed: unpack it with gunzip first"));
+        let (file, mut prefix) = (File::open(path).map_err(Fault::disk("open", path))?, Vec::new());
+        file.take(20).read_to_end(&mut prefix).map_err(Fault::disk("read", path))?;
+        if prefix.starts_with(GZIP_MAGIC) {
+            return Err(invalid_store(path, "is compressed: decompress it with gunzip first"));
         }
-        if !head.ends_with(&LMDB_MAGIC) {
-            return Self::bbolt(path, patience, File::try_lock_shared, None);
+        if !prefix.ends_with(&LMDB_MAGIC) {
+            return Self::open_bbolt(path, timeout, File::try_lock_shared, None);
         }
         // LMDB opens only directories and writes to them, so work on a temporary copy.
         let copy = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;
         let store = copy.path().join("lmdb");
-        let copied = fs::create_dir(&store)
+        let copy_result = fs::create_dir(&store)
             .and_then(|()| std::io::copy(&mut File::open(path)?, &mut File::create(store.join(LMDB_FILE))?));
-        copied.map_err(Fault::disk("make a copy in", copy.path()))?;
+        copy_result.map_err(Fault::disk("make a copy in", copy.path()))?;
         let format = Format::Lmdb(Lmdb::open(&store)?);
         Ok(Self { path: path.to_owned(), format, _guard: Guard { _copy: Some(copy), ..Guard::default() } })
     }
 
     /// Opens the store of a data directory with an exclusive lock, so that it may be modified.
-    pub(super) fn directory(data_dir: &Path, patience: Duration) -> Result<Self, Fault> {
-        let places = MemberPaths::new(data_dir.to_owned(), None);
+    pub(super) fn open_data_dir(data_dir: &Path, timeout: Duration) -> Result<Self, Fault> {
+        let paths = MemberPaths::new(data_dir.to_owned(), None);
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
-        let (path, lock_path, mut member) = (places.store().join(LMDB_FILE), places.lock(), None);
+        let (path, lock_path, mut member_lock) = (paths.store().join(LMDB_FILE), paths.lock(), None);
         if exists(&lock_path)? {
-            let file =
-                now(RealDisk::default().open(&lock_path, Access::Write)).map_err(Fault::disk("open", &lock_path))?;
-            wait_for_lock(&lock_path, patience, || now(file.lock()).map(|lock| lock == Lock::Taken))?;
-            member = Some(file);
+            let file = block_on(RealDisk::default().open(&lock_path, Access::Write))
+                .map_err(Fault::disk("open", &lock_path))?;
+            wait_for_lock(&lock_path, timeout, || block_on(file.lock()).map(|lock| lock == Lock::Acquired))?;
+            member_lock = Some(file);
         }
         let has_store = exists(&path)?;
-        let is_exported = || has_store && now(rollback::is_unused(&RealDisk::default(), &places));
-        match (has_store, exists(&places.etcd_store())? && !is_exported()) {
+        let is_exported = || has_store && block_on(rollback::is_unused(&RealDisk::default(), &paths));
+        match (has_store, exists(&paths.etcd_store())? && !is_exported()) {
             (true, false) => Ok(Self {
                 path,
-                format: Format::Lmdb(Lmdb::open(&places.store())?),
-                _guard: Guard { _member: member, ..Guard::default() },
+                format: Format::Lmdb(Lmdb::open(&paths.store())?),
+                _guard: Guard { _member: member_lock, ..Guard::default() },
             }),
-            (false, true) => Self::bbolt(&places.etcd_store(), patience, File::try_lock, member),
-            (true, true) => Err(unfit(
+            (false, true) => Self::open_bbolt(&paths.etcd_store(), timeout, File::try_lock, member_lock),
+            (true, true) => Err(invalid_store(
                 data_dir,
-                "has two stores, member/lmdb and member/snap/db: start detcd on it, which says what to do",
+                "has two stores, member/lmdb and member/snap/db: start detcd on it, which reports what to do",
             )),
             (false, false) => {
-                Err(unfit(data_dir, "is no data directory: it has neither member/lmdb nor member/snap/db"))
+                Err(invalid_store(data_dir, "is not a data directory: it has neither member/lmdb nor member/snap/db"))
             }
         }
     }
 
-    fn bbolt(
+    fn open_bbolt(
         path: &Path,
-        patience: Duration,
+        timeout: Duration,
         lock: fn(&File) -> Result<(), TryLockError>,
-        member: Option<RealFile>,
+        member_lock: Option<RealFile>,
     ) -> Result<Self, Fault> {
         let locked = File::open(path).map_err(Fault::disk("open", path))?;
         // Ignore other lock errors: etcd cannot run on a file system without locks.
-        wait_for_lock(path, patience, || Ok(!matches!(lock(&locked), Err(TryLockError::WouldBlock))))?;
-        let file = now(RealDisk::default().open(path, Access::Read)).map_err(Fault::disk("open", path))?;
-        let format = Format::Bbolt(now(Reader::open(file, path.to_owned()))?);
+        wait_for_lock(path, timeout, || Ok(!matches!(lock(&locked), Err(TryLockError::WouldBlock))))?;
+        let file = block_on(RealDisk::default().open(path, Access::Read)).map_err(Fault::disk("open", path))?;
+        let format = Format::Bbolt(block_on(Reader::open(file, path.to_owned()))?);
         Ok(Self {
             path: path.to_owned(),
             format,
-            _guard: Guard { _member: member, _database: Some(locked), _copy: None },
+            _guard: Guard { _member: member_lock, _database: Some(locked), _copy: None },
         })
     }
 
     /// Wraps a store that this process built from the file at `path`.
-    pub(super) fn made_of(path: &Path, store: Lmdb) -> Self {
+    pub(super) fn from_store(path: &Path, store: Lmdb) -> Self {
         Self { path: path.to_owned(), format: Format::Lmdb(store), _guard: Guard::default() }
     }
 
@@ -139,14 +139,14 @@ impl Source {
     pub(super) fn size(&self) -> Result<u64, Fault> {
         match &self.format {
             Format::Bbolt(reader) => Ok(reader.meta().high_water * u64::from(reader.meta().page_bytes)),
-            Format::Lmdb(store) => Ok(now(store.size())?.allocated),
+            Format::Lmdb(store) => Ok(block_on(store.size())?.allocated),
         }
     }
 
     /// The bucket names, sorted.
-    pub(super) fn tables(&self) -> Result<Vec<Bytes>, Fault> {
+    pub(super) fn bucket_names(&self) -> Result<Vec<Bytes>, Fault> {
         match &self.format {
-            Format::Bbolt(reader) => Ok(now(reader.buckets())?.into_iter().map(|table| table.name).collect()),
+            Format::Bbolt(reader) => Ok(block_on(reader.buckets())?.into_iter().map(|table| table.name).collect()),
             Format::Lmdb(_) => Ok(Bucket::ALL.map(|bucket| bucket.name().into()).into()),
         }
     }
@@ -155,37 +155,42 @@ impl Source {
     pub(super) fn scan(&self, table: impl AsRef<[u8]>, on_row: &mut OnRow<'_>) -> Result<(), Fault> {
         match &self.format {
             Format::Bbolt(reader) => {
-                let Some(table) = now(reader.buckets())?.into_iter().find(|found| found.name == table.as_ref()) else {
+                let Some(table) =
+                    block_on(reader.buckets())?.into_iter().find(|candidate| candidate.name == table.as_ref())
+                else {
                     return Ok(());
                 };
                 let mut rows = reader.rows(&table);
-                while let Some((key, value)) = now(rows.next())? {
+                while let Some((key, value)) = block_on(rows.next())? {
                     on_row(&key, &value)?;
                 }
                 Ok(())
             }
             Format::Lmdb(store) => {
-                let Some(bucket) = bucket(table.as_ref()) else { return Ok(()) };
-                let mut shown = Ok(());
-                store.scan(Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, &mut |key, value| {
-                    shown = on_row(key, value);
-                    if shown.is_ok() { Visit::More } else { Visit::Enough }
-                })?;
-                shown
+                let Some(bucket) = bucket_by_name(table.as_ref()) else { return Ok(()) };
+                let mut result = Ok(());
+                store.scan(
+                    ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded },
+                    &mut |key, value| {
+                        result = on_row(key, value);
+                        if result.is_ok() { Visit::Continue } else { Visit::Stop }
+                    },
+                )?;
+                result
             }
         }
     }
 
     /// Looks up one row by scanning the bucket, so it suits only small buckets.
-    pub(super) fn row(&self, bucket: Bucket, wanted: &[u8]) -> Result<Option<Bytes>, Fault> {
-        let mut found = None;
+    pub(super) fn row(&self, bucket: Bucket, target: &[u8]) -> Result<Option<Bytes>, Fault> {
+        let mut row = None;
         self.scan(bucket.name(), &mut |key, value| {
-            if key == wanted {
-                found = Some(Bytes::copy_from_slice(value));
+            if key == target {
+                row = Some(Bytes::copy_from_slice(value));
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(row)
     }
 
     /// The compaction revision, or zero if nothing was compacted.
@@ -198,40 +203,38 @@ impl Source {
     }
 
     pub(super) fn revision(&self, key: &[u8]) -> Result<i64, Fault> {
-        RevisionKey::parse(key)
-            .map(|(revision, _)| revision.main)
-            .ok_or_else(|| self.damaged("a row is under no revision"))
+        RevisionKey::parse(key).map(|(revision, _)| revision.main).ok_or_else(|| self.corrupt("invalid revision key"))
     }
 
     /// Decodes a row of the key bucket. The modification revision is set for tombstones too.
-    pub(super) fn change(&self, key: &[u8], value: &[u8]) -> Result<(RowKind, KeyValue), Fault> {
-        let (revision, kind) = RevisionKey::parse(key).ok_or_else(|| self.damaged("a row is under no revision"))?;
+    pub(super) fn decode_key_row(&self, key: &[u8], value: &[u8]) -> Result<(RowKind, KeyValue), Fault> {
+        let (revision, kind) = RevisionKey::parse(key).ok_or_else(|| self.corrupt("invalid revision key"))?;
         let kv = buckets::decode_key_value(Bytes::copy_from_slice(value))
-            .map_err(|error| self.damaged(&error.to_string()))?;
+            .map_err(|error| self.corrupt(&error.to_string()))?;
         Ok((kind, KeyValue { modified: revision.main, ..kv }))
     }
 
-    pub(super) fn damaged(&self, cause: &str) -> Fault {
-        unfit(&self.path, format!("{cause}: the file is damaged, take another one"))
+    pub(super) fn corrupt(&self, cause: &str) -> Fault {
+        invalid_store(&self.path, format!("{cause}: the file is corrupt, use another one"))
     }
 }
 
-pub(super) fn bucket(table: &[u8]) -> Option<Bucket> {
-    Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == table)
+pub(super) fn bucket_by_name(name: &[u8]) -> Option<Bucket> {
+    Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == name)
 }
 
-pub(super) fn unfit(path: &Path, cause: impl Into<String>) -> Fault {
-    Fault::Unfit { path: path.to_owned(), cause: cause.into() }
+pub(super) fn invalid_store(path: &Path, cause: impl Into<String>) -> Fault {
+    Fault::Inconsistent { path: path.to_owned(), cause: cause.into() }
 }
 
-fn wait_for_lock(path: &Path, patience: Duration, take: impl Fn() -> std::io::Result<bool>) -> Result<(), Fault> {
-    let mut waiting = None;
-    while !take().map_err(Fault::disk("lock", path))? {
-        let since = waiting.get_or_insert_with(|| {
-            note(format!("Waiting for the process that has {} to end", path.display()));
+fn wait_for_lock(path: &Path, timeout: Duration, try_lock: impl Fn() -> std::io::Result<bool>) -> Result<(), Fault> {
+    let mut wait_started = None;
+    while !try_lock().map_err(Fault::disk("lock", path))? {
+        let since = wait_started.get_or_insert_with(|| {
+            eprint_line(format!("Waiting for the process that locks {} to exit", path.display()));
             Instant::now()
         });
-        if !patience.is_zero() && patience <= since.elapsed() {
+        if !timeout.is_zero() && timeout <= since.elapsed() {
             return Err(Fault::Locked { path: path.to_owned() });
         }
         std::thread::sleep(Duration::from_millis(50));

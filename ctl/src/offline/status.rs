@@ -12,29 +12,29 @@ use crate::output::json::Object;
 use crate::output::{Printer, text};
 
 pub(super) fn run(source: &Source, printer: Printer) -> Outcome {
-    checksum::warn_of_damage(&source.path);
-    let (mut digest, mut alive, mut revision) = (Digest::default(), BTreeSet::<Box<[u8]>>::new(), 0);
-    for table in source.tables()? {
-        digest.begin(&table);
-        source.scan(&table, &mut |key, value| {
+    checksum::warn_if_corrupt(&source.path);
+    let (mut digest, mut live_keys, mut revision) = (Digest::default(), BTreeSet::<Box<[u8]>>::new(), 0);
+    for bucket_name in source.bucket_names()? {
+        digest.add_bucket(&bucket_name);
+        source.scan(&bucket_name, &mut |key, value| {
             digest.add(key, value);
-            if table == Bucket::Key.name() {
-                let (kind, kv) = source.change(key, value)?;
+            if bucket_name == Bucket::Key.name() {
+                let (kind, kv) = source.decode_key_row(key, value)?;
                 revision = kv.modified;
                 match kind {
                     // Copy the key: a slice would keep the whole row, including the value, in memory.
-                    RowKind::Put => alive.insert(kv.key[..].into()),
-                    RowKind::Tombstone => alive.remove(&kv.key[..]),
+                    RowKind::Put => live_keys.insert(kv.key[..].into()),
+                    RowKind::Tombstone => live_keys.remove(&kv.key[..]),
                 };
             }
             Ok(())
         })?;
     }
     let version = text::one_line(&source.row(Bucket::Meta, buckets::STORAGE_VERSION)?.unwrap_or_default());
-    let (hash, keys, size) = (digest.hash, alive.len(), source.size()?);
+    let (hash, keys, size) = (digest.hash, live_keys.len(), source.size()?);
     let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), text::size(size), version.clone()];
     printer
-        .answer()
+        .output()
         .rows(&["hash", "revision", "total keys", "total size", "version"], &[row])
         .json(|| {
             let object = Object::default().with("hash", hash).with("revision", revision).with("totalKey", keys);

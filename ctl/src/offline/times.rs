@@ -9,12 +9,12 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
 
 #[derive(Default)]
-pub(super) struct Times(Vec<RevisionTime>);
+pub(super) struct RevisionTimes(Vec<RevisionTime>);
 
-impl Times {
+impl RevisionTimes {
     pub(super) fn read(data_dir: &Path) -> Result<Self, Fault> {
-        let mut times =
-            revision_times::read(&data_dir.join("member")).map_err(Fault::disk("read the times of", data_dir))?;
+        let mut times = revision_times::read(&data_dir.join("member"))
+            .map_err(Fault::disk("read the revision times of", data_dir))?;
         // A member that replays its WAL after a crash records some revisions twice.
         times.dedup_by(|later, earlier| later.revision <= earlier.revision);
         Ok(Self(times))
@@ -22,8 +22,8 @@ impl Times {
 
     /// The time by which a revision existed. Unknown for revisions before the first sample.
     pub(super) fn time_of(&self, revision: i64) -> Option<u64> {
-        let place = self.0.partition_point(|noted| noted.revision < revision);
-        self.0.get(place).filter(|noted| place > 0 || noted.revision == revision).map(|noted| noted.millis)
+        let index = self.0.partition_point(|sample| sample.revision < revision);
+        self.0.get(index).filter(|sample| index > 0 || sample.revision == revision).map(|sample| sample.millis)
     }
 
     /// Returns the last sample if it is older than `millis`.
@@ -34,14 +34,15 @@ impl Times {
     /// The newest revision that certainly existed at `millis`, even if the clock was later set back. The error is a
     /// message for the user.
     pub(super) fn revision_at(&self, millis: u64) -> Result<i64, String> {
-        let first = self.0.first().ok_or("has no times of revisions, which only detcd notes: give --to-revision")?;
-        let last = self.0.iter().take_while(|noted| noted.millis <= millis).last();
-        last.map(|noted| noted.revision)
-            .ok_or_else(|| format!("knows times only from {} on: give --to-revision", text(first.millis)))
+        let first = self.0.first().ok_or("has no revision timestamps, which only detcd records: use --to-revision")?;
+        let last = self.0.iter().take_while(|sample| sample.millis <= millis).last();
+        last.map(|sample| sample.revision).ok_or_else(|| {
+            format!("has timestamps only from {} onward: use --to-revision", format_millis(first.millis))
+        })
     }
 }
 
-pub(super) fn text(millis: u64) -> String {
+pub(super) fn format_millis(millis: u64) -> String {
     detcd_server::log::timestamp(UNIX_EPOCH + Duration::from_millis(millis)).replace("000Z", "Z")
 }
 
@@ -53,7 +54,7 @@ pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
     let basic = text.split_once('T').map(|(day, time)| format!("{}T{}", day.replace('-', ""), time.replace(':', "")));
     let time = basic.and_then(|basic| OffsetDateTime::parse(&basic, &Iso8601::PARSING).ok());
     let millis = time.and_then(|time| u64::try_from((time.unix_timestamp_nanos() + 500) / 1_000_000).ok());
-    millis.ok_or("write day, time and zone, like 2026-03-01T14:05:00Z or \"2026-03-01 15:05 +01:00\"")
+    millis.ok_or("expected date, time and zone, like 2026-03-01T14:05:00Z or \"2026-03-01 15:05 +01:00\"")
 }
 
 #[cfg(test)]
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_people_and_logs_write_them_but_not_without_a_zone() {
+    fn common_time_formats_are_parsed_and_zone_is_required() {
         for time in [
             "1970-01-02T00:01:00Z",
             "1970-01-02 00:01 utc",
@@ -70,13 +71,13 @@ mod tests {
         ] {
             assert_eq!(parse(time), Ok(86_460_000), "{time}");
         }
-        assert!((0..1000).all(|millis| parse(&text(millis)) == Ok(millis)));
+        assert!((0..1000).all(|millis| parse(&format_millis(millis)) == Ok(millis)));
         assert!(parse("1970-01-02 00:01:00").is_err());
     }
 
     #[test]
-    fn a_clock_that_was_set_back_brings_in_nothing_later() {
-        let times = Times(
+    fn backward_clock_jump_does_not_select_later_revisions() {
+        let times = RevisionTimes(
             [(10, 2), (20, 5), (30, 6), (15, 9)].map(|(millis, revision)| RevisionTime { millis, revision }).into(),
         );
         assert_eq!([9, 10, 29].map(|millis| times.revision_at(millis).ok()), [None, Some(2), Some(5)]);

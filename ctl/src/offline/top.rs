@@ -23,26 +23,26 @@ pub(super) struct Top {
 }
 
 impl Top {
-    pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
-        let (source, mut usage) = (Source::open(&self.file, patience)?, Usage::default());
-        super::checksum::warn_of_damage(&source.path);
+    pub(super) fn run(self, timeout: Duration, printer: Printer) -> Outcome {
+        let (source, mut usage) = (Source::open(&self.file, timeout)?, Usage::default());
+        super::checksum::warn_if_corrupt(&source.path);
         source.scan(Bucket::Key.name(), &mut |key, value| {
-            let (kind, kv) = source.change(key, value)?;
+            let (kind, kv) = source.decode_key_row(key, value)?;
             // A restore with `--bump-revision` leaves a row with an empty key.
             if !kv.key.is_empty() && kv.key.starts_with(&self.options.prefix.0) {
                 usage.on_write(&kv.key, (kind == RowKind::Put).then_some(&kv.value), kv.lease.0);
             }
             Ok(())
         })?;
-        let (all, file) = (usage.totals(&KeyRange::all()), source.size()?);
+        let (totals, db_size) = (usage.totals(&KeyRange::all()), source.size()?);
         let summary = format!(
             "{} keys hold {}. With their history that is {} writes of {}, in a store of {}.",
-            all.keys,
-            size(all.bytes),
-            all.writes,
-            size(all.written),
-            size(file)
+            totals.keys,
+            size(totals.bytes),
+            totals.writes,
+            size(totals.written),
+            size(db_size)
         );
-        usage::print(printer, &summary, all.json().with("db_size", file), &usage.sections(&self.options), None)
+        usage::print(printer, &summary, totals.json().with("db_size", db_size), &usage.sections(&self.options), None)
     }
 }

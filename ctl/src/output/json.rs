@@ -11,7 +11,7 @@ use detcd_io::codec::wire::{self, Value};
 use detcd_proto::schema::{Field, Kind, METHODS, Message};
 
 /// A response type whose schema can be looked up.
-pub(crate) trait Described: prost::Message + Sized {
+pub(crate) trait HasSchema: prost::Message + Sized {
     /// The gRPC method that returns this type.
     const METHOD: &'static str;
 }
@@ -30,16 +30,16 @@ impl Object {
         self.with(name, go_json(text))
     }
 
-    pub(crate) fn get(&self, wanted: &str) -> Option<&str> {
-        self.0.iter().find(|(name, _)| *name == wanted).map(|(_, json)| json.as_str())
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+        self.0.iter().find(|(name, _)| *name == key).map(|(_, json)| json.as_str())
     }
 }
 
 impl Display for Object {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("{")?;
-        for (place, (name, json)) in self.0.iter().enumerate() {
-            write!(out, "{}\"{name}\":{json}", if place == 0 { "" } else { "," })?;
+        for (index, (name, json)) in self.0.iter().enumerate() {
+            write!(out, "{}\"{name}\":{json}", if index == 0 { "" } else { "," })?;
         }
         out.write_str("}")
     }
@@ -58,28 +58,28 @@ pub(crate) fn bytes(bytes: &[u8]) -> String {
     format!("\"{}\"", STANDARD.encode(bytes))
 }
 
-pub(crate) fn message(message: &impl Described) -> String {
+pub(crate) fn message(message: &impl HasSchema) -> String {
     object(message, false).to_string()
 }
 
 /// Converts a message to a JSON object. With `hex_ids`, member and cluster IDs are hexadecimal strings.
-pub(crate) fn object<M: Described>(message: &M, hex_ids: bool) -> Object {
+pub(crate) fn object<M: HasSchema>(message: &M, hex_ids: bool) -> Object {
     let method = METHODS.iter().find(|method| method.path == M::METHOD).expect("only etcd's messages are printed");
     decode(method.output, &message.encode_to_vec(), hex_ids)
 }
 
 fn decode(schema: &Message, mut encoded: &[u8], hex_ids: bool) -> Object {
-    let found: Vec<_> = std::iter::from_fn(|| wire::field(&mut encoded)).collect();
+    let wire_fields: Vec<_> = std::iter::from_fn(|| wire::field(&mut encoded)).collect();
     let mut object = Object::default();
     for field in schema.fields {
-        let own = found.iter().filter(|(number, _)| *number == u64::from(field.number));
-        let values: Vec<String> = own.map(|(_, found)| value(field, *found, hex_ids)).collect();
+        let matching = wire_fields.iter().filter(|(number, _)| *number == u64::from(field.number));
+        let values: Vec<String> = matching.map(|(_, wire_value)| value(field, *wire_value, hex_ids)).collect();
         object = match values.first() {
             None => object,
             Some(_) if field.is_repeated => object.with(field.name, array(values)),
             // The only oneof in any response is that of a transaction's `ResponseOp`.
-            Some(one) if field.oneof.is_some() => object.with("Response", Object::default().with(field.name, one)),
-            Some(one) => object.with(field.name, one),
+            Some(first) if field.oneof.is_some() => object.with("Response", Object::default().with(field.name, first)),
+            Some(first) => object.with(field.name, first),
         };
     }
     object
@@ -88,10 +88,10 @@ fn decode(schema: &Message, mut encoded: &[u8], hex_ids: bool) -> Object {
 fn value(field: &Field, value: Value<'_>, hex_ids: bool) -> String {
     let is_id = ["ID", "cluster_id", "member_id"].contains(&field.name);
     match (field.kind, value) {
-        (Kind::Bool, Value::Number(number)) => (number != 0).to_string(),
-        (Kind::Uint64, Value::Number(id)) if hex_ids && is_id => format!("\"{id:x}\""),
-        (Kind::Uint64, Value::Number(number)) => number.to_string(),
-        (_, Value::Number(number)) => number.cast_signed().to_string(),
+        (Kind::Bool, Value::Varint(number)) => (number != 0).to_string(),
+        (Kind::Uint64, Value::Varint(id)) if hex_ids && is_id => format!("\"{id:x}\""),
+        (Kind::Uint64, Value::Varint(number)) => number.to_string(),
+        (_, Value::Varint(number)) => number.cast_signed().to_string(),
         (Kind::Text, Value::Bytes(text)) => go_json(&String::from_utf8_lossy(text)),
         (Kind::Message(schema), Value::Bytes(encoded)) => decode(schema, encoded, hex_ids).to_string(),
         (_, Value::Bytes(other) | Value::Fixed(other)) => bytes(other),

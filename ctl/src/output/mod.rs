@@ -41,7 +41,7 @@ pub(crate) struct Printer {
 
 /// The output of a command. The command offers each format that it supports, and only the requested one is rendered.
 #[must_use]
-pub(crate) struct Answer {
+pub(crate) struct Output {
     printer: Printer,
     bytes: Option<Vec<u8>>,
 }
@@ -56,21 +56,21 @@ impl Printer {
     pub(crate) fn new(format: &str, is_hex: bool, is_raw: bool) -> Outcome<Self> {
         let format = Format::from_str(format, true).map_err(|_| {
             Exit::UNSUPPORTED
-                .because("unsupported output format")
-                .hint("-w takes simple, fields, json, protobuf or table")
+                .with_message("unsupported output format")
+                .hint("-w accepts simple, fields, json, protobuf or table")
         })?;
         Ok(Self { format, is_hex, is_terminal: !is_raw && !is_called_as_etcd() && io::stdout().is_terminal() })
     }
 
-    pub(crate) const fn answer(self) -> Answer {
-        Answer { printer: self, bytes: None }
+    pub(crate) const fn output(self) -> Output {
+        Output { printer: self, bytes: None }
     }
 }
 
-impl Answer {
-    fn offer(mut self, format: Format, make: impl FnOnce(Printer) -> Vec<u8>) -> Self {
+impl Output {
+    fn offer(mut self, format: Format, render: impl FnOnce(Printer) -> Vec<u8>) -> Self {
         if self.printer.format == format && self.bytes.is_none() {
-            self.bytes = Some(make(self.printer));
+            self.bytes = Some(render(self.printer));
         }
         self
     }
@@ -96,33 +96,35 @@ impl Answer {
         })
     }
 
-    pub(crate) fn json(self, make: impl FnOnce() -> String) -> Self {
-        self.offer(Format::Json, |_| (make() + "\n").into())
+    pub(crate) fn json(self, render: impl FnOnce() -> String) -> Self {
+        self.offer(Format::Json, |_| (render() + "\n").into())
     }
 
     /// Offers the message as JSON and as protobuf, unless that format was already offered.
-    pub(crate) fn message(self, message: &impl json::Described) -> Self {
+    pub(crate) fn message(self, message: &impl json::HasSchema) -> Self {
         self.json(|| json::message(message)).offer(Format::Protobuf, |_| message.encode_to_vec())
     }
 
     /// Offers a table, and its comma-separated rows as the `simple` format, unless that format was already offered.
-    pub(crate) fn rows(self, head: &[&str], rows: &[Vec<String>]) -> Self {
-        let answer = self.simple(|lines| rows.iter().for_each(|row| lines.line(row.join(", "))));
-        answer.table(|| table::boxed(head, rows))
+    pub(crate) fn rows(self, header: &[&str], rows: &[Vec<String>]) -> Self {
+        let output = self.simple(|lines| rows.iter().for_each(|row| lines.line(row.join(", "))));
+        output.table(|| table::boxed(header, rows))
     }
 
-    pub(crate) fn table(self, make: impl FnOnce() -> String) -> Self {
-        self.offer(Format::Table, |_| make().into())
+    pub(crate) fn table(self, render: impl FnOnce() -> String) -> Self {
+        self.offer(Format::Table, |_| render().into())
     }
 
     pub(crate) fn print(self) -> Outcome {
         let Printer { format, is_terminal, .. } = self.printer;
         match self.bytes {
-            Some(bytes) if is_terminal && format != Format::Protobuf => print(text::harmless(&bytes).as_bytes()),
+            Some(bytes) if is_terminal && format != Format::Protobuf => print(text::sanitize(&bytes).as_bytes()),
             Some(bytes) => print(&bytes),
             None => {
                 let message = format!("{format:?} not supported as output format").to_lowercase();
-                Err(Exit::UNSUPPORTED.because(message).hint("the command was carried out; -w json is always there"))
+                Err(Exit::UNSUPPORTED
+                    .with_message(message)
+                    .hint("the command was executed; -w json is always supported"))
             }
         }
     }
@@ -155,18 +157,18 @@ impl Lines {
 pub(crate) fn print(bytes: &[u8]) -> Outcome {
     let mut out = io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Exit::CLOSED_PIPE.silently(),
-        _ => Exit::IO.because(format!("cannot write the output: {error}")),
+        ErrorKind::BrokenPipe => Exit::CLOSED_PIPE.silent(),
+        _ => Exit::IO.with_message(format!("cannot write the output: {error}")),
     })
 }
 
 /// Prints a line regardless of the output format.
 pub(crate) fn print_line(line: impl AsRef<[u8]>) -> Outcome {
-    Printer::new("simple", false, false)?.answer().line(line).print()
+    Printer::new("simple", false, false)?.output().line(line).print()
 }
 
 /// Prints a line to stderr, with control characters escaped.
-pub(crate) fn note(line: impl AsRef<[u8]>) {
+pub(crate) fn eprint_line(line: impl AsRef<[u8]>) {
     // There is nowhere to report a failure to write to stderr.
-    let _ = writeln!(io::stderr(), "{}", text::harmless(line.as_ref()));
+    let _ = writeln!(io::stderr(), "{}", text::sanitize(line.as_ref()));
 }

@@ -7,24 +7,24 @@ use detcd_server::flags::help::is_called_as_etcd;
 
 use super::text;
 
-const PAUSE: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The progress line is cleared on drop.
 pub(crate) struct Progress {
-    work: &'static str,
+    label: &'static str,
     /// The earliest time of the next redraw; `None` if the indicator is disabled.
-    due: Option<Instant>,
+    next_draw: Option<Instant>,
 }
 
 impl Progress {
-    pub(crate) fn new(work: &'static str) -> Self {
-        Self { work, due: (io::stderr().is_terminal() && !is_called_as_etcd()).then(Instant::now) }
+    pub(crate) fn new(label: &'static str) -> Self {
+        Self { label, next_draw: (io::stderr().is_terminal() && !is_called_as_etcd()).then(Instant::now) }
     }
 
     pub(crate) fn show(&mut self, state: impl FnOnce() -> String) {
-        if self.due.is_some_and(|due| due <= Instant::now()) {
-            draw(&format!("{}: {}", self.work, state()));
-            self.due = Some(Instant::now() + PAUSE);
+        if self.next_draw.is_some_and(|next_draw| next_draw <= Instant::now()) {
+            draw(&format!("{}: {}", self.label, state()));
+            self.next_draw = Some(Instant::now() + REDRAW_INTERVAL);
         }
     }
 
@@ -34,11 +34,11 @@ impl Progress {
 
     /// Shows the elapsed seconds while awaiting work that reports no progress of its own.
     pub(crate) async fn during<T>(mut self, work: impl Future<Output = T>) -> T {
-        let (began, mut work) = (Instant::now(), std::pin::pin!(work));
+        let (started, mut work) = (Instant::now(), std::pin::pin!(work));
         loop {
-            self.show(|| format!("{} s", began.elapsed().as_secs()));
-            if let Ok(done) = tokio::time::timeout(PAUSE, &mut work).await {
-                return done;
+            self.show(|| format!("{} s", started.elapsed().as_secs()));
+            if let Ok(output) = tokio::time::timeout(REDRAW_INTERVAL, &mut work).await {
+                return output;
             }
         }
     }
@@ -46,7 +46,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.due.is_some() {
+        if self.next_draw.is_some() {
             draw("");
         }
     }

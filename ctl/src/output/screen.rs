@@ -11,7 +11,7 @@ pub(crate) struct Screen {
 
 impl Screen {
     /// Returns the size of stdout's terminal, if it reports one.
-    pub(crate) fn of_output() -> Option<Self> {
+    pub(crate) fn of_stdout() -> Option<Self> {
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
         // Reserve the last row for the cursor.
         let screen = Self { rows: usize::from(size.ws_row).checked_sub(1)?, columns: size.ws_col.into() };
@@ -20,19 +20,19 @@ impl Screen {
 
     /// Reserves up to half of the screen for footer `lines`. Returns the remaining area and the number of lines that
     /// fit.
-    pub(crate) fn above(self, lines: &[String]) -> (Self, usize) {
+    pub(crate) fn reserve_footer(self, lines: &[String]) -> (Self, usize) {
         let half = Self { rows: self.rows / 2, ..self };
-        let (fitting, rows) = half.fitting(lines.iter().map(String::as_str));
-        (Self { rows: self.rows - rows, ..self }, fitting)
+        let (line_count, rows) = half.fit(lines.iter().map(String::as_str));
+        (Self { rows: self.rows - rows, ..self }, line_count)
     }
 
     /// Returns as many leading lines of `text` as fit.
-    pub(crate) fn cut(self, text: &str) -> String {
-        text.split_inclusive('\n').take(self.fitting(text.lines()).0).collect()
+    pub(crate) fn truncate(self, text: &str) -> String {
+        text.split_inclusive('\n').take(self.fit(text.lines()).0).collect()
     }
 
     /// Returns the number of lines that fit and the rows that they occupy. A long line wraps over several rows.
-    fn fitting<'a>(self, lines: impl Iterator<Item = &'a str>) -> (usize, usize) {
+    fn fit<'a>(self, lines: impl Iterator<Item = &'a str>) -> (usize, usize) {
         let ends = lines.scan(0, |end, line| {
             *end += line.width().div_ceil(self.columns).max(1);
             Some(*end)
@@ -46,11 +46,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_cut_off_and_long_lines_count_for_all_their_rows() {
+    fn truncation_drops_last_lines_and_accounts_for_wrapping() {
         let text = "12345\n\n\u{65e5}\u{672c}\u{8a9e}\nlast\n";
-        let kept = [1, 2, 3, 4, 5, 6].map(|rows| Screen { rows, columns: 4 }.cut(text).lines().count());
-        assert_eq!(kept, [0, 1, 2, 2, 3, 4]);
-        let (left, notes) = Screen { rows: 9, columns: 4 }.above(&["12345", "1", "12345"].map(str::to_owned));
+        let line_counts = [1, 2, 3, 4, 5, 6].map(|rows| Screen { rows, columns: 4 }.truncate(text).lines().count());
+        assert_eq!(line_counts, [0, 1, 2, 2, 3, 4]);
+        let (left, notes) = Screen { rows: 9, columns: 4 }.reserve_footer(&["12345", "1", "12345"].map(str::to_owned));
         assert_eq!((left.rows, notes), (6, 2));
     }
 }

@@ -2,43 +2,45 @@
 
 use unicode_width::UnicodeWidthStr as _;
 
-fn widths(head: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
-    let widest =
-        |(column, head): (usize, &&str)| rows.iter().map(|row| row[column].trim().width()).fold(head.len(), usize::max);
-    head.iter().enumerate().map(widest).collect()
+fn widths(header: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
+    let widest = |(column, header): (usize, &&str)| {
+        rows.iter().map(|row| row[column].trim().width()).fold(header.len(), usize::max)
+    };
+    header.iter().enumerate().map(widest).collect()
 }
 
 /// Draws a boxed table with centered headers and right-aligned cells.
-pub(crate) fn boxed(head: &[&str], rows: &[Vec<String>]) -> String {
-    let widths = widths(head, rows);
+pub(crate) fn boxed(header: &[&str], rows: &[Vec<String>]) -> String {
+    let widths = widths(header, rows);
     let rule = |left: &str, middle: &str, right: &str| {
         let parts: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", parts.join(middle))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
     let mut text = rule("┌", "┬", "┐");
-    text += &line(head.iter().zip(&widths).map(|(head, width)| format!("{:^width$}", head.to_uppercase())).collect());
+    text +=
+        &line(header.iter().zip(&widths).map(|(header, width)| format!("{:^width$}", header.to_uppercase())).collect());
     if !rows.is_empty() {
         text += &rule("├", "┼", "┤");
     }
     for row in rows {
-        text += &line(row.iter().zip(&widths).map(|(cell, width)| at_right(cell.trim(), *width)).collect());
+        text += &line(row.iter().zip(&widths).map(|(cell, width)| align_right(cell.trim(), *width)).collect());
     }
     text + &rule("└", "┴", "┘")
 }
 
 /// Draws right-aligned columns without borders. The last column is unpadded, for names of any length.
-pub(crate) fn bare(head: &[&str], rows: &[Vec<String>]) -> String {
-    let mut widths = widths(head, rows);
-    widths[head.len() - 1] = 0;
-    let head: Vec<String> = head.iter().map(|head| head.to_uppercase()).collect();
+pub(crate) fn bare(header: &[&str], rows: &[Vec<String>]) -> String {
+    let mut widths = widths(header, rows);
+    widths[header.len() - 1] = 0;
+    let header: Vec<String> = header.iter().map(|header| header.to_uppercase()).collect();
     let line = |row: &Vec<String>| {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| at_right(cell, *width)).collect();
+        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| align_right(cell, *width)).collect();
         cells.join("  ") + "\n"
     };
-    std::iter::once(&head).chain(rows).map(line).collect()
+    std::iter::once(&header).chain(rows).map(line).collect()
 }
 
-fn at_right(cell: &str, width: usize) -> String {
+fn align_right(cell: &str, width: usize) -> String {
     " ".repeat(width.saturating_sub(cell.width())) + cell
 }

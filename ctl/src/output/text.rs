@@ -14,16 +14,16 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Quotes and escapes like Go's `%q`.
 pub(crate) fn quoted(bytes: impl AsRef<[u8]>) -> String {
-    format!("\"{}\"", escaped(bytes.as_ref(), |letter| is_printable(letter) && !matches!(letter, '"' | '\\')))
+    format!("\"{}\"", escaped(bytes.as_ref(), |ch| is_printable(ch) && !matches!(ch, '"' | '\\')))
 }
 
 /// Escapes the characters that a terminal would interpret, except newline and tab.
-pub(crate) fn harmless(bytes: &[u8]) -> String {
-    escaped(bytes, |letter| match letter {
+pub(crate) fn sanitize(bytes: &[u8]) -> String {
+    escaped(bytes, |ch| match ch {
         '\n' | '\t' => true,
         // Unicode bidirectional control characters.
         '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => false,
-        _ => !letter.is_control(),
+        _ => !ch.is_control(),
     })
 }
 
@@ -32,23 +32,23 @@ pub(crate) fn one_line(bytes: &[u8]) -> String {
     escaped(bytes, is_printable)
 }
 
-fn is_printable(letter: char) -> bool {
-    if letter.is_ascii() {
-        return !letter.is_ascii_control();
+fn is_printable(ch: char) -> bool {
+    if ch.is_ascii() {
+        return !ch.is_ascii_control();
     }
     // Rust escapes the same characters as Go, plus a combining mark at the start of a string; hence the leading 'a'.
-    String::from_iter(['a', letter]).escape_debug().count() == 2
+    String::from_iter(['a', ch]).escape_debug().count() == 2
 }
 
-fn escaped(bytes: &[u8], stays: fn(char) -> bool) -> String {
+fn escaped(bytes: &[u8], is_verbatim: fn(char) -> bool) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            if stays(letter) {
-                out.push(letter);
+        for ch in chunk.valid().chars() {
+            if is_verbatim(ch) {
+                out.push(ch);
                 continue;
             }
-            out += &match (ESCAPES.iter().find(|(_, meant)| char::from(*meant) == letter), u32::from(letter)) {
+            out += &match (ESCAPES.iter().find(|(_, byte)| char::from(*byte) == ch), u32::from(ch)) {
                 (Some((name, _)), _) => format!("\\{}", char::from(*name)),
                 (None, code @ ..0x80) => format!("\\x{code:02x}"),
                 (None, code @ 0x80..0x1_0000) => format!("\\u{code:04x}"),
@@ -96,21 +96,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_are_told_as_etcd_tells_them() {
-        let told =
+    fn sizes_are_formatted_like_etcd() {
+        let actual =
             [0, 9, 10, 999, 1000, 9_949, 9_950, 24_576, 61_440, 999_999, 1_000_000, 16_801_792, u64::MAX].map(size);
         let expected = [
             "0 B", "9 B", "10 B", "999 B", "1.0 kB", "9.9 kB", "10 kB", "25 kB", "61 kB", "1000 kB", "1.0 MB", "17 MB",
             "18 EB",
         ];
-        assert_eq!(told, expected);
+        assert_eq!(actual, expected);
     }
 
     #[test]
     fn control_characters_and_stray_bytes_are_escaped() {
         let bytes = b"a\"\n\x1b[2J\xc2\x9b\xc3\xa9\xff";
         assert_eq!(quoted(bytes), r#""a\"\n\x1b[2J\u009bé\xff""#);
-        assert_eq!(harmless("\u{202e}".as_bytes()), "\\u202e");
-        assert_eq!(harmless(bytes), "a\"\n\\x1b[2J\\u009bé\\xff");
+        assert_eq!(sanitize("\u{202e}".as_bytes()), "\\u202e");
+        assert_eq!(sanitize(bytes), "a\"\n\\x1b[2J\\u009bé\\xff");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use detcd_ctl::offline::{database, now};
+use detcd_ctl::offline::{block_on, database};
 use detcd_io::disk::RealDisk;
 
 type Rows = BTreeMap<(Vec<u8>, Vec<u8>), Vec<u8>>;
@@ -15,8 +15,8 @@ pub(crate) fn golden(path: &str) -> PathBuf {
 /// All rows of a database file, by bucket and key.
 pub(crate) fn rows(path: &Path) -> Rows {
     let mut rows = Rows::new();
-    now(database::read(&RealDisk::default(), path, &mut |table, key, value| {
-        rows.insert((table.to_vec(), key.to_vec()), value.to_vec());
+    block_on(database::read(&RealDisk::default(), path, &mut |bucket, key, value| {
+        rows.insert((bucket.to_vec(), key.to_vec()), value.to_vec());
         Ok(())
     }))
     .unwrap();

@@ -3,7 +3,7 @@
 use crate::member::{Member, eventually};
 
 #[test]
-fn a_write_passes_members_that_hang_or_are_gone() {
+fn write_skips_hung_and_unreachable_members() {
     let (hanging, member) = (Member::new(), Member::new());
     hanging.signal("STOP");
     let endpoints = format!("unix://{},unix://gone,unix://c:1", hanging.path("c:1").display());
@@ -13,9 +13,9 @@ fn a_write_passes_members_that_hang_or_are_gone() {
 }
 
 #[test]
-fn a_member_that_is_not_there_is_named_and_an_earlier_backup_stays() {
+fn snapshot_save_reports_unreachable_member_and_keeps_old_backup() {
     let member = Member::stopped();
-    member.refuses(
+    member.assert_fails(
         "echo old > b; ETCDCTL_COMMAND_TIMEOUT=1s detcdctl snapshot save b",
         5,
         "Hint: cannot reach unix://c:1",
@@ -24,7 +24,7 @@ fn a_member_that_is_not_there_is_named_and_an_earlier_backup_stays() {
 }
 
 #[test]
-fn a_watch_tells_each_change_once_across_a_restart_that_ends_its_token() {
+fn watch_delivers_each_event_once_across_restart_that_invalidates_token() {
     let mut member = Member::new();
     member.run("detcdctl put a 1; detcdctl user add root:r; detcdctl auth enable");
     let watch = member.spawn("detcdctl --user root:r watch a --rev 1 2>errors", "seen");
@@ -40,21 +40,21 @@ fn a_watch_tells_each_change_once_across_a_restart_that_ends_its_token() {
 }
 
 #[test]
-fn a_lock_goes_to_the_next_only_when_its_holder_is_done_also_across_a_restart() {
+fn lock_passes_to_waiter_only_after_release_even_across_restart() {
     let mut member = Member::new();
     let holder = member.spawn("detcdctl lock job --ttl 120", "holder");
     eventually(|| member.read("holder").starts_with("job/"));
-    let next = member.spawn("detcdctl lock job --ttl 120 -- sh -c 'cat state; exit 7' 2>errors", "next");
+    let waiter = member.spawn("detcdctl lock job --ttl 120 -- sh -c 'cat state; exit 7' 2>errors", "next");
     eventually(|| member.run("detcdctl get job/ --prefix").matches("job/").count() == 2);
     member.start("--data-dir d");
     member.run("echo done > state");
     holder.signal("TERM");
-    assert_eq!((holder.wait(), next.wait(), member.read("next").as_str()), (Some(0), Some(7), "done\n"));
+    assert_eq!((holder.wait(), waiter.wait(), member.read("next").as_str()), (Some(0), Some(7), "done\n"));
     assert_eq!(member.run("detcdctl lease list"), "found 0 leases\n");
 }
 
 #[test]
-fn a_holder_that_cannot_renew_gives_up() {
+fn lock_holder_exits_when_it_cannot_renew_its_session() {
     let member = Member::new();
     let holder = member.spawn("env ETCDCTL_COMMAND_TIMEOUT=3s detcdctl lock job --ttl 4", "holder");
     eventually(|| member.read("holder").starts_with("job/"));
@@ -64,18 +64,18 @@ fn a_holder_that_cannot_renew_gives_up() {
 }
 
 #[test]
-fn a_transaction_may_come_from_an_editor_on_windows_but_not_cut_off() {
+fn txn_accepts_bom_and_crlf_but_rejects_truncated_input() {
     let member = Member::new();
     assert_eq!(
         member.run(r#"printf '\357\273\277LEASE("a")="0"\r\n\r\nput a 1\r\n\r\n\r\n' | detcdctl txn"#),
         "SUCCESS\n\nOK\n"
     );
-    member.refuses(r"printf '\nput a 2\n' | detcdctl txn", 3, "nothing was done");
+    member.assert_fails(r"printf '\nput a 2\n' | detcdctl txn", 3, "nothing was executed");
     assert_eq!(member.run("detcdctl get a"), "a\n1\n");
 }
 
 #[test]
-fn shells_complete_the_formats() {
+fn completion_script_lists_output_formats() {
     for tool in ["detcdctl", "detcdutl"] {
         let script = Member::stopped().run(&format!("{tool} completion zsh"));
         assert!(script.contains("(simple fields json protobuf table)"), "{tool}");

@@ -3,12 +3,12 @@
 use crate::member::Member;
 
 #[test]
-fn a_store_is_hashed_defragmented_migrated_and_restored_but_not_under_its_member() {
+fn offline_commands_work_on_lmdb_store_only_while_member_is_stopped() {
     let mut member = Member::new();
     member.run("for i in 1 2 3 4 5 6; do head -c 1000000 /dev/zero | detcdctl put a; done; detcdctl put a 1");
     let hash = member.run("detcdctl compaction 8 --physical >/dev/null; detcdctl endpoint hashkv | cut -d ' ' -f 2");
-    member.refuses("detcdutl defrag --data-dir d --timeout 1ms", 1, "locked by another process");
-    member.refuses("detcdutl hashkv d/member/lmdb/data.mdb --timeout 1ms", 1, "locked by another process");
+    member.assert_fails("detcdutl defrag --data-dir d --timeout 1ms", 1, "locked by another process");
+    member.assert_fails("detcdutl hashkv d/member/lmdb/data.mdb --timeout 1ms", 1, "locked by another process");
     member.stop();
     let length = || member.path("d/member/lmdb/data.mdb").metadata().unwrap().len();
     let before = length();
@@ -30,8 +30,8 @@ fn a_store_is_hashed_defragmented_migrated_and_restored_but_not_under_its_member
 
 /// The expected output is what etcdutl 3.7.3 prints for the same files.
 #[test]
-fn a_status_is_printed_as_etcdutl_prints_it() {
-    let status = |words: &str| Member::stopped().run(&format!("detcdutl snapshot status \"$GOLDEN\"/{words}"));
+fn snapshot_status_output_matches_etcdutl() {
+    let status = |args: &str| Member::stopped().run(&format!("detcdutl snapshot status \"$GOLDEN\"/{args}"));
     assert_eq!(status("bbolt/mixed.db -w simple"), "8a441bc7, 67, 52, 61 kB, 3.7.0\n");
     assert_eq!(
         status("bbolt/mixed.db -w json"),
@@ -53,8 +53,8 @@ fn a_status_is_printed_as_etcdutl_prints_it() {
 }
 
 #[test]
-fn a_status_warns_of_a_wrong_checksum() {
+fn snapshot_status_warns_about_wrong_checksum() {
     let script =
         r#"head -c 32 /dev/zero | cat "$GOLDEN/etcd/auth/member/snap/db" - > b; detcdutl snapshot status b 2>&1"#;
-    assert!(Member::stopped().run(script).contains("the backup is damaged"));
+    assert!(Member::stopped().run(script).contains("the backup is corrupt"));
 }

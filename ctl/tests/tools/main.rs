@@ -6,7 +6,7 @@
 mod client;
 mod files;
 mod member;
-mod past;
 mod paths;
+mod point_in_time;
 mod quota;
 mod reports;

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 pub(crate) struct Member {
-    process: Option<Running>,
+    process: Option<ChildGuard>,
     root: TempDir,
 }
 
 /// A child process that is killed on drop.
-pub(crate) struct Running(Child);
+pub(crate) struct ChildGuard(Child);
 
-impl Running {
+impl ChildGuard {
     pub(crate) fn signal(&self, name: &str) {
         assert!(Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.0.id())).status().unwrap().success());
     }
@@ -26,7 +26,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -34,10 +34,10 @@ impl Drop for Running {
 }
 
 #[track_caller]
-pub(crate) fn eventually(mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(60), "it never came to that");
+pub(crate) fn eventually(mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the condition");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -60,7 +60,7 @@ impl Member {
         self.run("detcd --version || { echo 'build it first: cargo build -p detcd-server' >&2; false; }");
         let urls = "--listen-client-urls unix://c:1 --advertise-client-urls unix://c:1 --listen-peer-urls unix://p:1";
         self.process = Some(self.spawn(&format!("detcd {urls} --bcrypt-cost 4 {flags}"), "log"));
-        eventually(|| ["ready to serve", "fatal", "--help"].iter().any(|end| self.read("log").contains(end)));
+        eventually(|| ["ready to serve", "fatal", "--help"].iter().any(|marker| self.read("log").contains(marker)));
         assert!(self.read("log").contains("ready to serve"), "{}", self.read("log"));
     }
 
@@ -86,9 +86,9 @@ impl Member {
     }
 
     fn shell(&self, script: &str) -> Command {
-        let built = Path::new(env!("CARGO_BIN_EXE_detcdctl")).parent().unwrap();
+        let bin_dir = Path::new(env!("CARGO_BIN_EXE_detcdctl")).parent().unwrap();
         let mut shell = Command::new("sh");
-        shell.env_clear().env("PATH", format!("{}:{}", built.display(), std::env::var("PATH").unwrap()));
+        shell.env_clear().env("PATH", format!("{}:{}", bin_dir.display(), std::env::var("PATH").unwrap()));
         shell.env("GOLDEN", concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden"));
         shell.env("ETCDCTL_ENDPOINTS", "unix://c:1").env("ETCDCTL_COMMAND_TIMEOUT", "60s");
         shell.current_dir(self.root.path()).args(["-ec", script]).stdin(Stdio::null());
@@ -96,9 +96,11 @@ impl Member {
     }
 
     /// Spawns one program, with its stdout and stderr redirected to the file `output`.
-    pub(crate) fn spawn(&self, command: &str, output: &str) -> Running {
+    pub(crate) fn spawn(&self, command: &str, output: &str) -> ChildGuard {
         let file = File::create(self.path(output)).unwrap();
-        Running(self.shell(&format!("exec {command}")).stderr(file.try_clone().unwrap()).stdout(file).spawn().unwrap())
+        ChildGuard(
+            self.shell(&format!("exec {command}")).stderr(file.try_clone().unwrap()).stdout(file).spawn().unwrap(),
+        )
     }
 
     /// Runs a script that must succeed, and returns its stdout.
@@ -110,9 +112,9 @@ impl Member {
     }
 
     #[track_caller]
-    pub(crate) fn refuses(&self, script: &str, code: i32, cause: &str) {
+    pub(crate) fn assert_fails(&self, script: &str, code: i32, cause: &str) {
         let output = self.shell(script).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(code) && said.contains(cause), "{script}: {}: {said}", output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && stderr.contains(cause), "{script}: {}: {stderr}", output.status);
     }
 }

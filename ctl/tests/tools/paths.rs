@@ -25,11 +25,11 @@ fn data_survives_backup_restore_and_export_in_non_utf8_directories() {
 }
 
 #[test]
-fn variables_keys_sockets_and_log_files_may_have_non_utf8_paths() {
+fn env_vars_keys_sockets_and_log_files_accept_non_utf8_paths() {
     let member = Member::stopped();
     member.run(&format!("echo secret > jwt{X}; echo 'name: from-file' > conf{X}; echo 'max-txn-ops: x' >> conf{X}"));
-    member.refuses(&format!("detcd --config-file conf{X}"), 1, "max-txn-ops");
-    member.refuses(&format!("ETCD_CONFIG_FILE=conf{X} detcd"), 1, "max-txn-ops");
+    member.assert_fails(&format!("detcd --config-file conf{X}"), 1, "max-txn-ops");
+    member.assert_fails(&format!("ETCD_CONFIG_FILE=conf{X} detcd"), 1, "max-txn-ops");
     let _running = member.spawn(
         &format!(
             "env ETCD_DATA_DIR=d{X} ETCD_{X}={X} detcd --listen-peer-urls unix://p:1 --auto-tls \
@@ -48,13 +48,13 @@ fn variables_keys_sockets_and_log_files_may_have_non_utf8_paths() {
 }
 
 #[test]
-fn a_member_does_not_start_empty_beside_the_directory_of_an_earlier_build() {
+fn member_refuses_to_bootstrap_next_to_lossily_named_data_dir() {
     let mut member = Member::stopped();
     member.start("--data-dir d\u{fffd}");
     member.run("detcdctl put a 1");
     member.stop();
     let urls = "--listen-client-urls unix://c:1 --advertise-client-urls unix://c:1 --listen-peer-urls unix://p:1";
-    member.refuses(&format!("timeout 60 detcd {urls} --data-dir d{X}"), 1, "rename that directory");
+    member.assert_fails(&format!("timeout 60 detcd {urls} --data-dir d{X}"), 1, "rename that directory");
     member.run(&format!("mv d\u{fffd} d{X}"));
     member.start(&format!("--data-dir d{X}"));
     assert_eq!(member.run("detcdctl get a"), "a\n1\n");

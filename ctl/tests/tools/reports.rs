@@ -9,7 +9,7 @@ fn reports(text: &str) -> Vec<Value> {
 }
 
 #[test]
-fn top_counts_keys_writes_and_watchers_of_a_member_and_history_of_its_backup() {
+fn top_reports_live_usage_and_backup_history() {
     let member = Member::new();
     member.run("detcdctl put /r/pods/a 12345678901; detcdctl put /r/pods/b 1; detcdctl put /r/gone/a 1; detcdctl del /r/gone/a");
     let _watchers = ["one", "two"].map(|name| member.spawn("detcdctl watch /r/pods/ --prefix --rev 1", name));
@@ -17,17 +17,17 @@ fn top_counts_keys_writes_and_watchers_of_a_member_and_history_of_its_backup() {
     let _top = member.spawn("detcdctl top -n 0 --interval 100ms -w json", "top");
     eventually(|| !reports(&member.read("top")).is_empty());
     member.run("detcdctl put /r/pods/b 22");
-    let written = || reports(&member.read("top")).into_iter().find(|report| report["writes"] == 1);
-    eventually(|| written().is_some() && member.read("top").contains(r#"{"name":"Put","requests":1}"#));
+    let report_with_write = || reports(&member.read("top")).into_iter().find(|report| report["writes"] == 1);
+    eventually(|| report_with_write().is_some() && member.read("top").contains(r#"{"name":"Put","requests":1}"#));
     eventually(|| member.read("top").contains(r#""clients":[{"name":"127.0.0.1","writes":1,"sent":15}]"#));
-    let live = written().unwrap();
+    let live = report_with_write().unwrap();
     assert_eq!(live["prefixes"], json!([{"name": "/r/pods/*", "keys": 2, "size": 31, "writes": 1, "written": 11}]));
     assert_eq!(live["largest_keys"][0], json!({"name": "/r/pods/a", "size": 20}));
     assert_eq!(live["watched"], json!([{"name": "/r/pods/*", "watchers": 2, "events": 2, "sent": 22}]));
 
     member.run("detcdctl snapshot save bad; truncate -s -32 bad; truncate -s +32 bad");
     for command in ["top", "hashkv"] {
-        assert!(member.run(&format!("detcdutl {command} bad 2>&1")).contains("the backup is damaged"));
+        assert!(member.run(&format!("detcdutl {command} bad 2>&1")).contains("the backup is corrupt"));
     }
 
     let stored = reports(&member.run("detcdctl snapshot save b; detcdutl top b -w json"));
@@ -39,33 +39,34 @@ fn top_counts_keys_writes_and_watchers_of_a_member_and_history_of_its_backup() {
 }
 
 #[test]
-fn a_report_has_settings_and_log_but_no_secret_and_only_for_administrators() {
+fn diagnose_includes_settings_and_log_only_for_admins_and_no_secrets() {
     let mut member = Member::stopped();
     member.start("--data-dir d --max-txn-ops 77 --cors http://anna:hush@example.test:80");
     member.run("detcdctl put a hush; detcdctl user add root:hush; detcdctl user add app:hush; detcdctl role add app");
     member.run(
         "detcdctl role grant-permission app read '' --prefix; detcdctl user grant-role app app; detcdctl auth enable",
     );
-    let whole = member.run("detcdctl --user root:hush diagnose r.tgz; tar xzOf r.tgz");
+    let full_report = member.run("detcdctl --user root:hush diagnose r.tgz; tar xzOf r.tgz");
     for part in
         ["\nmax-txn-ops=77\n", "\ncors=", "ready to serve", "etcd_server_has_leader 1", "\"dbSize\"", "\"peerURLs\""]
     {
-        assert!(whole.contains(part), "{part}");
+        assert!(full_report.contains(part), "{part}");
     }
-    assert!(!whole.contains("hush"));
-    let part = member.run("detcdctl --user app:hush diagnose r.tgz; tar xzOf r.tgz");
+    assert!(!full_report.contains("hush"));
+    let partial_report = member.run("detcdctl --user app:hush diagnose r.tgz; tar xzOf r.tgz");
     assert!(
-        part.contains("did not tell everything: etcdserver: permission denied") && !part.contains("ready to serve")
+        partial_report.contains("incomplete report from unix://c:1: etcdserver: permission denied")
+            && !partial_report.contains("ready to serve")
     );
     assert!(
         member
             .run("detcdctl --user app:hush top --interval 1ms 2>&1")
-            .contains("left out: etcdserver: permission denied")
+            .contains("omitted: etcdserver: permission denied")
     );
 }
 
 #[test]
-fn a_status_tells_of_a_quota_that_is_nearly_used_only_who_asks() {
+fn status_reports_nearly_full_quota_only_with_explain() {
     let mut member = Member::stopped();
     member.start("--data-dir d --quota-backend-bytes 1200000");
     member.run("head -c 1000000 /dev/zero | detcdctl put a");
@@ -74,9 +75,9 @@ fn a_status_tells_of_a_quota_that_is_nearly_used_only_who_asks() {
 }
 
 #[test]
-fn without_a_leader_a_status_says_so_and_top_ends() {
+fn without_leader_status_reports_it_and_top_times_out() {
     let member = Member::new();
     member.run("detcdctl member add absent --peer-urls unix://absent:1");
     eventually(|| member.run("detcdctl endpoint status --cluster --explain 2>&1").contains("has no leader"));
-    member.refuses("ETCDCTL_COMMAND_TIMEOUT= timeout 60 detcdctl top --cluster", 1, "deadline exceeded");
+    member.assert_fails("ETCDCTL_COMMAND_TIMEOUT= timeout 60 detcdctl top --cluster", 1, "deadline exceeded");
 }

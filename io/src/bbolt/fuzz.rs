@@ -35,7 +35,7 @@ pub enum Outcome {
 }
 
 /// Buckets and their rows, in file order.
-pub(crate) type Found = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
+pub(crate) type Contents = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
 
 /// Checks the input and its patched variants. Returns the outcome for the unmodified input.
 ///
@@ -45,17 +45,17 @@ pub(crate) type Found = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
 pub fn read(bytes: &[u8]) -> Outcome {
     let outcome = check(bytes.to_vec());
     for page_bytes in [4096, 1024] {
-        let _ = check(sealed(bytes, page_bytes));
+        let _ = check(with_valid_metas(bytes, page_bytes));
     }
     outcome
 }
 
 /// Returns a copy with valid meta pages patched in, as far as the input is long enough for them.
-pub(crate) fn sealed(bytes: &[u8], page_bytes: usize) -> Vec<u8> {
+pub(crate) fn with_valid_metas(bytes: &[u8], page_bytes: usize) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let pages = (bytes.len() / page_bytes) as u64;
-    for at in [HEADER_BYTES, page_bytes + HEADER_BYTES] {
-        let Some(meta) = bytes.get_mut(at..at + META_BYTES) else { continue };
+    for offset in [HEADER_BYTES, page_bytes + HEADER_BYTES] {
+        let Some(meta) = bytes.get_mut(offset..offset + META_BYTES) else { continue };
         meta[..4].copy_from_slice(&MAGIC.to_le_bytes());
         meta[4..8].copy_from_slice(&VERSION.to_le_bytes());
         meta[8..12].copy_from_slice(&(page_bytes as u32).to_le_bytes());
@@ -68,46 +68,51 @@ pub(crate) fn sealed(bytes: &[u8], page_bytes: usize) -> Vec<u8> {
 
 fn check(bytes: Vec<u8>) -> Outcome {
     let len = bytes.len();
-    let found = match found(bytes) {
-        Ok(found) => found,
+    let contents = match read_contents(bytes) {
+        Ok(contents) => contents,
         Err(Fault::Corrupt { file, offset, cause }) => {
             assert_eq!(file, Path::new("db"));
             assert!(offset <= u64::MAX / 2, "{cause}");
             return Outcome::Refused(cause);
         }
-        Err(fault) => panic!("a file in memory can only be damaged: {fault}"),
+        Err(fault) => panic!("an in-memory file can only fail as corrupt: {fault}"),
     };
-    let rows = found.iter().map(|(_, rows)| rows.len()).sum::<usize>();
-    assert!(found.is_sorted_by(|(one, _), (next, _)| one < next));
-    assert!(found.iter().all(|(_, rows)| rows.is_sorted_by(|(one, _), (next, _)| one < next)));
+    let rows = contents.iter().map(|(_, rows)| rows.len()).sum::<usize>();
+    assert!(contents.is_sorted_by(|(one, _), (next, _)| one < next));
+    assert!(contents.iter().all(|(_, rows)| rows.is_sorted_by(|(one, _), (next, _)| one < next)));
     // Two buckets may share one tree, so the bound on rows holds per bucket.
-    assert!(found.iter().all(|(_, rows)| rows.len() <= len / ELEMENT_BYTES));
-    let outcome = Outcome::Read { buckets: found.len(), rows };
-    assert_eq!(self::found(written(&found)).expect("we wrote it"), found, "written and read again");
+    assert!(contents.iter().all(|(_, rows)| rows.len() <= len / ELEMENT_BYTES));
+    let outcome = Outcome::Read { buckets: contents.len(), rows };
+    assert_eq!(
+        read_contents(write_contents(&contents)).expect("the written file must be readable"),
+        contents,
+        "round trip changed the rows"
+    );
     outcome
 }
 
-pub(crate) fn found(bytes: Vec<u8>) -> Result<Found, Fault> {
+pub(crate) fn read_contents(bytes: Vec<u8>) -> Result<Contents, Fault> {
     let (disk, path) = (MemoryDisk::new(), PathBuf::from("db"));
     disk.put(&path, bytes);
     ready(async {
-        let reader = Reader::open(disk.open(&path, Access::Read).await.expect("it is there"), path).await?;
-        let mut found = Found::new();
+        let reader =
+            Reader::open(disk.open(&path, Access::Read).await.expect("the file was just created"), path).await?;
+        let mut contents = Contents::new();
         for bucket in reader.buckets().await? {
             let (mut cursor, mut rows) = (reader.rows(&bucket), Vec::new());
             while let Some(row) = cursor.next().await? {
                 rows.push(row);
             }
-            found.push((bucket.name.clone(), rows));
+            contents.push((bucket.name.clone(), rows));
         }
-        Ok(found)
+        Ok(contents)
     })
 }
 
 /// Encodes these buckets as a bbolt file.
-pub(crate) fn written(found: &Found) -> Vec<u8> {
+pub(crate) fn write_contents(contents: &Contents) -> Vec<u8> {
     let mut writer = Writer::new();
-    for (name, rows) in found {
+    for (name, rows) in contents {
         writer.bucket(name);
         for (key, value) in rows {
             writer.row(key, value);

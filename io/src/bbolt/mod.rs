@@ -48,12 +48,12 @@ impl Meta {
         let meta = page.get(page::HEADER_BYTES..page::HEADER_BYTES + META_BYTES)?;
         let (u32_at, u64_at) = (|at| page::u32_at(meta, at), |at| page::u64_at(meta, at));
         let page_bytes = u32_at(8)?;
-        let is_sound = u32_at(0)? == MAGIC
+        let is_valid = u32_at(0)? == MAGIC
             && u32_at(4)? == VERSION
             && u64_at(56)? == checksum(&meta[..56])
             && page_bytes.is_power_of_two()
             && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes);
-        is_sound.then_some(Self { page_bytes, root: u64_at(16)?, high_water: u64_at(40)?, txid: u64_at(48)? })
+        is_valid.then_some(Self { page_bytes, root: u64_at(16)?, high_water: u64_at(40)?, txid: u64_at(48)? })
     }
 
     /// Encodes this meta record as a full page with the ID `pgid`.

@@ -83,27 +83,27 @@ pub struct LeafElement {
 }
 
 /// Returns `len` bytes at `position`, which is relative to the element at offset `at`. `None` if they exceed the page.
-fn part(page: &Bytes, at: usize, position: u32, len: u32) -> Option<Bytes> {
+fn element_bytes(page: &Bytes, at: usize, position: u32, len: u32) -> Option<Bytes> {
     let start = at.checked_add(position as usize)?;
     let end = start.checked_add(len as usize)?;
     if end <= page.len() { Some(page.slice(start..end)) } else { None }
 }
 
-/// Decodes the element at `place` of a branch page.
+/// Decodes the element at `index` of a branch page.
 #[must_use]
-pub fn branch_element(page: &Bytes, place: usize) -> Option<BranchElement> {
-    let at = HEADER_BYTES + place * ELEMENT_BYTES;
+pub fn branch_element(page: &Bytes, index: usize) -> Option<BranchElement> {
+    let at = HEADER_BYTES + index * ELEMENT_BYTES;
     let (position, key_len) = (u32_at(page, at)?, u32_at(page, at + 4)?);
-    Some(BranchElement { key: part(page, at, position, key_len)?, child: u64_at(page, at + 8)? })
+    Some(BranchElement { key: element_bytes(page, at, position, key_len)?, child: u64_at(page, at + 8)? })
 }
 
-/// Decodes the element at `place` of a leaf page.
+/// Decodes the element at `index` of a leaf page.
 #[must_use]
-pub fn leaf_element(page: &Bytes, place: usize) -> Option<LeafElement> {
-    let at = HEADER_BYTES + place * ELEMENT_BYTES;
+pub fn leaf_element(page: &Bytes, index: usize) -> Option<LeafElement> {
+    let at = HEADER_BYTES + index * ELEMENT_BYTES;
     let (flags, position) = (u32_at(page, at)?, u32_at(page, at + 4)?);
     let (key_len, value_len) = (u32_at(page, at + 8)?, u32_at(page, at + 12)?);
-    let key = part(page, at, position, key_len)?;
-    let value = part(page, at, position.checked_add(key_len)?, value_len)?;
+    let key = element_bytes(page, at, position, key_len)?;
+    let value = element_bytes(page, at, position.checked_add(key_len)?, value_len)?;
     Some(LeafElement { is_bucket: flags & BUCKET != 0, key, value })
 }

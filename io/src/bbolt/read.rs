@@ -84,7 +84,7 @@ impl<F: File> Reader<F> {
     /// The file cannot be read, has no valid meta page, or is shorter than its meta page claims.
     pub async fn open(file: F, path: PathBuf) -> Result<Self, Fault> {
         let Some(meta) = Self::read_meta(&file, &path).await? else {
-            let cause = "no valid meta page: not a bbolt database, or both metas are damaged".to_owned();
+            let cause = "no valid meta page: not a bbolt database, or both meta pages are corrupt".to_owned();
             return Err(Fault::Corrupt { file: path, offset: 0, cause });
         };
         let reader = Self { file, path, meta, run_bytes_max: RUN_BYTES_MAX };
@@ -101,14 +101,14 @@ impl<F: File> Reader<F> {
         let first = read_some(file, path, 0, 4096).await?;
         let first = Meta::parse(&first);
         // If the first meta page is invalid, the page size is unknown, so try every possible offset for the second.
-        let places = match first {
+        let offsets = match first {
             Some(meta) => vec![u64::from(meta.page_bytes)],
             None => (0..7).map(|power| 1024_u64 << power).collect(),
         };
         let mut newest = first;
-        for place in places {
-            let second = Meta::parse(&read_some(file, path, place, HEADER_BYTES + super::META_BYTES).await?);
-            let second = second.filter(|meta| u64::from(meta.page_bytes) == place);
+        for offset in offsets {
+            let second = Meta::parse(&read_some(file, path, offset, HEADER_BYTES + super::META_BYTES).await?);
+            let second = second.filter(|meta| u64::from(meta.page_bytes) == offset);
             if let Some(meta) = second
                 && newest.is_none_or(|newest| newest.txid < meta.txid)
             {
@@ -143,7 +143,7 @@ impl<F: File> Reader<F> {
         let mut buckets = Vec::new();
         while let Some((element, offset)) = cursor.advance().await? {
             if !element.is_bucket {
-                return Err(self.corrupt(offset, "a row outside every bucket"));
+                return Err(self.corrupt(offset, "a row outside any bucket"));
             }
             if buckets.len() == BUCKETS_MAX {
                 return Err(self.corrupt(offset, "too many buckets"));
@@ -191,13 +191,13 @@ impl<F: File> Reader<F> {
     async fn page(&self, window: &mut Window, pgid: u64) -> Result<Level, Fault> {
         let page_bytes = u64::from(self.meta.page_bytes);
         if pgid < 2 || self.meta.high_water <= pgid {
-            return Err(self.corrupt(0, format!("page {pgid} is named, but there is none")));
+            return Err(self.corrupt(0, format!("page {pgid} is referenced but does not exist")));
         }
         let offset = pgid * page_bytes;
         let header = self.read(window, offset, HEADER_BYTES).await?;
         let header = Header::parse(&header).ok_or_else(|| self.corrupt(offset, "the file ends inside a page"))?;
         if header.pgid != pgid {
-            return Err(self.corrupt(offset, format!("page {pgid} calls itself {}", header.pgid)));
+            return Err(self.corrupt(offset, format!("page {pgid} has the wrong page ID {}", header.pgid)));
         }
         let pages = u64::from(header.overflow) + 1;
         if self.meta.high_water - pgid < pages || RUN_BYTES_MAX < pages * page_bytes {
@@ -206,7 +206,7 @@ impl<F: File> Reader<F> {
         if self.run_bytes_max < pages * page_bytes {
             return Err(self.corrupt(offset, format!("page {pgid} is longer than {} bytes", self.run_bytes_max)));
         }
-        let len = usize::try_from(pages * page_bytes).map_err(|_| self.corrupt(offset, "too long a page"))?;
+        let len = usize::try_from(pages * page_bytes).map_err(|_| self.corrupt(offset, "page too large"))?;
         let page = self.read(window, offset, len).await?;
         if page.len() < len {
             return Err(self.corrupt(offset, "the file ends inside a page"));
@@ -223,7 +223,7 @@ impl<F: File> Cursor<'_, F> {
     pub async fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, Fault> {
         match self.advance().await? {
             Some((element, offset)) if element.is_bucket => {
-                Err(self.reader.corrupt(offset, "a bucket inside a bucket, which etcd never makes"))
+                Err(self.reader.corrupt(offset, "nested bucket, which etcd never creates"))
             }
             Some((element, _)) => Ok(Some((element.key, element.value))),
             None => Ok(None),
@@ -240,30 +240,31 @@ impl<F: File> Cursor<'_, F> {
         match self.start.take() {
             Some(Root::Page(pgid)) => self.descend(pgid).await?,
             Some(Root::Inline(page, offset)) => {
-                let header = Header::parse(&page).ok_or_else(|| self.reader.corrupt(offset, "half a bucket"))?;
+                let header =
+                    Header::parse(&page).ok_or_else(|| self.reader.corrupt(offset, "truncated inline bucket"))?;
                 if header.flags != LEAF {
-                    return Err(self.reader.corrupt(offset, "a bucket inside an element that is no leaf"));
+                    return Err(self.reader.corrupt(offset, "inline bucket is not a leaf page"));
                 }
                 self.path.push(Level { page, offset, header, next: 0 });
             }
             None => {}
         }
         while let Some(level) = self.path.last_mut() {
-            let (place, offset) = (level.next, level.offset);
-            if place == usize::from(level.header.count) {
+            let (index, offset) = (level.next, level.offset);
+            if index == usize::from(level.header.count) {
                 self.path.pop();
                 continue;
             }
             level.next += 1;
-            let broken = || self.reader.corrupt(offset, format!("element {place} lies outside its page"));
+            let out_of_bounds = || self.reader.corrupt(offset, format!("element {index} lies outside its page"));
             if level.header.flags == BRANCH {
-                let child = page::branch_element(&level.page, place).ok_or_else(broken)?.child;
+                let child = page::branch_element(&level.page, index).ok_or_else(out_of_bounds)?.child;
                 self.descend(child).await?;
                 continue;
             }
-            let element = page::leaf_element(&level.page, place).ok_or_else(broken)?;
+            let element = page::leaf_element(&level.page, index).ok_or_else(out_of_bounds)?;
             if element.key.is_empty() || self.last.as_ref().is_some_and(|last| element.key <= *last) {
-                return Err(self.reader.corrupt(offset, format!("the key of element {place} is out of order")));
+                return Err(self.reader.corrupt(offset, format!("the key of element {index} is out of order")));
             }
             self.last = Some(element.key.clone());
             return Ok(Some((element, offset)));
@@ -273,18 +274,18 @@ impl<F: File> Cursor<'_, F> {
 
     async fn descend(&mut self, pgid: u64) -> Result<(), Fault> {
         if self.path.len() == DEPTH_MAX {
-            return Err(self.reader.corrupt(self.path[0].offset, "a tree of more levels than any file needs"));
+            return Err(self.reader.corrupt(self.path[0].offset, "tree has too many levels"));
         }
         let level = self.reader.page(&mut self.window, pgid).await?;
         if level.header.flags != BRANCH && level.header.flags != LEAF {
             let flags = level.header.flags;
             return Err(self
                 .reader
-                .corrupt(level.offset, format!("page {pgid} is no part of a tree: flags {flags:#x}")));
+                .corrupt(level.offset, format!("page {pgid} is not a branch or leaf page: flags {flags:#x}")));
         }
         let pages = u64::from(level.header.overflow) + 1;
         self.pages_left = self.pages_left.checked_sub(pages).ok_or_else(|| {
-            self.reader.corrupt(level.offset, format!("page {pgid} or another one is part of the tree twice"))
+            self.reader.corrupt(level.offset, format!("page {pgid} or another page occurs in the tree twice"))
         })?;
         self.path.push(level);
         Ok(())

@@ -81,13 +81,13 @@ impl Page {
     }
 
     fn push(&mut self, key: &[u8], value: &[u8], flags: u32) {
-        let len = u32::try_from(value.len()).expect("no value is as long as 4 GiB");
+        let len = u32::try_from(value.len()).expect("values are smaller than 4 GiB");
         self.add(key, Kind::Value { len, flags });
         self.data.extend_from_slice(value);
     }
 
     fn add(&mut self, key: &[u8], kind: Kind) {
-        let key_len = u32::try_from(key.len()).expect("no key is as long as 4 GiB");
+        let key_len = u32::try_from(key.len()).expect("keys are smaller than 4 GiB");
         self.elements.push(Element { key_len, kind });
         self.data.extend_from_slice(key);
     }
@@ -99,7 +99,7 @@ impl Page {
 
     /// Appends the encoded page to `bytes`, without padding.
     fn encode(&self, pgid: u64, flags: u16, overflow: u32, bytes: &mut Vec<u8>) {
-        let count = u16::try_from(self.elements.len()).expect("pages are full long before");
+        let count = u16::try_from(self.elements.len()).expect("a page holds far fewer than 65536 elements");
         bytes.extend(Header { pgid, flags, count, overflow }.encode());
         let mut position = self.elements.len() * ELEMENT_BYTES;
         for Element { key_len, kind } in &self.elements {
@@ -126,7 +126,7 @@ impl Page {
 }
 
 impl Tree {
-    fn takes(&self, key: &[u8]) -> bool {
+    fn accepts(&self, key: &[u8]) -> bool {
         !key.is_empty() && self.last.as_deref().is_none_or(|last| last < key)
     }
 }
@@ -150,14 +150,17 @@ impl Writer {
     /// If the names are out of order.
     pub fn bucket(&mut self, name: &[u8]) {
         self.end_bucket();
-        assert!(self.buckets.last().is_none_or(|(last, _)| last.as_slice() < name), "buckets come in order");
+        assert!(
+            self.buckets.last().is_none_or(|(last, _)| last.as_slice() < name),
+            "buckets must be in ascending order"
+        );
         self.tree = Some(Tree { name: name.to_vec(), ..Tree::default() });
     }
 
     /// Whether `key` is a valid next key for the current bucket.
     #[must_use]
-    pub fn takes(&self, key: &[u8]) -> bool {
-        self.tree.as_ref().is_some_and(|tree| tree.takes(key))
+    pub fn accepts(&self, key: &[u8]) -> bool {
+        self.tree.as_ref().is_some_and(|tree| tree.accepts(key))
     }
 
     /// Adds a row to the current bucket. Keys must be in ascending order.
@@ -165,8 +168,8 @@ impl Writer {
     /// # Panics
     /// If the keys are out of order, or no bucket was started.
     pub fn row(&mut self, key: &[u8], value: &[u8]) {
-        let mut tree = self.tree.take().expect("a row belongs to a bucket");
-        assert!(tree.takes(key), "rows come in order");
+        let mut tree = self.tree.take().expect("a bucket must be started before its rows");
+        assert!(tree.accepts(key), "rows must be in ascending order");
         if tree.leaf.is_full_for(key.len() + value.len()) {
             self.end_leaf(&mut tree);
         }
@@ -179,8 +182,8 @@ impl Writer {
     /// Returns the file offset and the bytes of the pages completed since the last call.
     pub fn take(&mut self) -> (u64, Vec<u8>) {
         // The next batch will be about the same size.
-        let room = Vec::with_capacity(self.out.len() + PAGE_BYTES);
-        let (offset, out) = (self.offset, std::mem::replace(&mut self.out, room));
+        let next_buffer = Vec::with_capacity(self.out.len() + PAGE_BYTES);
+        let (offset, out) = (self.offset, std::mem::replace(&mut self.out, next_buffer));
         self.offset += out.len() as u64;
         (offset, out)
     }

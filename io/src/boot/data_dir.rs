@@ -3,10 +3,10 @@
 //! Invariant: a [`DataDir`] is only an observation. It holds no handle and may be stale a moment later. The exclusive
 //! lock prevents that, and `Locked` reports that another process holds it.
 
-use crate::fault::Obstacle;
+use crate::fault::OsErrorKind;
 
-/// The cause in a [`DataDir::Damaged`] whose path is not a directory, for example a regular file.
-pub(super) const NO_DIRECTORY: &str = "not a directory";
+/// The cause in a [`DataDir::Corrupt`] whose path is not a directory, for example a regular file.
+pub(super) const NOT_A_DIRECTORY: &str = "not a directory";
 
 /// The state of the data directory, and of the WAL directory if it is separate.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -25,26 +25,26 @@ pub enum DataDir {
     /// The directory contains `proxy` but not `member`: it belonged to an etcd v2 proxy.
     Proxy,
     /// The directory contains both `member` and `proxy`.
-    Both,
+    MemberAndProxy,
     /// The path is itself a `member` directory; the operator meant its parent.
     InsideMember {
         /// The entries that indicate this.
         names: Vec<String>,
     },
     /// A path that must be a directory is not one, or cannot be read.
-    Damaged {
+    Corrupt {
         /// The offending path.
         path: String,
         cause: String,
     },
     /// The operating system denies this process access to part of the directory.
-    Barred {
+    Inaccessible {
         /// The inaccessible path.
         path: String,
         /// The operating system's error message.
         cause: String,
         /// The kind of problem, if it was recognized.
-        obstacle: Option<Obstacle>,
+        obstacle: Option<OsErrorKind>,
     },
     /// Another process is using the directory.
     Locked {
@@ -57,13 +57,13 @@ pub enum DataDir {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct MemberDir {
     /// Whether the WAL has at least one segment, which means that the member was initialized.
-    pub log: Presence,
+    pub wal: Presence,
     /// Whether detcd's store, `member/lmdb`, exists.
     pub store: Presence,
     /// Whether etcd's store, `member/snap/db`, exists.
     pub etcd_store: Presence,
     /// Whether there is a WAL in `member/wal` although `--wal-dir` points elsewhere.
-    pub inner_log: Presence,
+    pub default_wal: Presence,
     /// Whether detcd's store contains the marker of an unfinished import.
     pub import_marker: Presence,
     /// Entries next to `member` that no member writes, sorted.
@@ -81,7 +81,7 @@ pub enum Presence {
 impl Presence {
     /// `Present` if the condition holds.
     #[must_use]
-    pub const fn when(there: bool) -> Self {
-        if there { Self::Present } else { Self::Absent }
+    pub const fn when(exists: bool) -> Self {
+        if exists { Self::Present } else { Self::Absent }
     }
 }

@@ -21,14 +21,14 @@ use prost::Message as _;
 use super::data_dir::Presence;
 use super::force_new_cluster;
 use super::import::import;
-use super::inspect::{DataDirLock, MemberPaths, claim, inspect, settle};
+use super::inspect::{DataDirLock, MemberPaths, inspect, lock_data_dir, sync_ancestors};
 use super::machine::Machine;
 use super::options::{Recovery, StartOptions};
-use super::plan::{Create, Plan, Planned, Restart, StartWarning, plan};
+use super::plan::{Create, Plan, Restart, StartPlan, StartWarning, plan};
 use super::refusal::StartRefusal;
 use crate::codec::entry::decode_conf_change;
 use crate::disk::Disk;
-use crate::fault::{DAMAGED, Fault};
+use crate::fault::{CORRUPTION_HINT, Fault};
 use crate::mutants::mutated;
 use crate::snap;
 use crate::store::Store;
@@ -40,11 +40,11 @@ use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Recovered, Wal, 
 
 /// The configuration of one startup.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct BootConfig {
     /// The member's directories.
-    pub places: MemberPaths,
+    pub paths: MemberPaths,
     /// The options that identify the member and its cluster.
-    pub asked: StartOptions,
+    pub options: StartOptions,
     /// The host's architecture and limits.
     pub machine: Machine,
     /// The size at which a WAL segment is cut.
@@ -53,7 +53,7 @@ pub struct Start {
     pub raft: Config,
     pub leases: LeaseSettings,
     /// The number of store rows merged into the key index per batch.
-    pub gathered_rows_max: usize,
+    pub index_batch_rows_max: usize,
 }
 
 /// A member that has been recovered from disk and is ready to run.
@@ -65,13 +65,13 @@ pub struct Booted<D: Disk, B> {
     /// The member and cluster IDs recorded in the WAL.
     pub metadata: Metadata,
     /// The index of the WAL's newest snapshot record.
-    pub marked: Index,
+    pub snapshot_index: Index,
     /// Warnings to log for the operator.
-    pub notices: Vec<StartWarning>,
+    pub warnings: Vec<StartWarning>,
     /// When joining a cluster, its existing members, used for the first peer connections.
-    pub others: Vec<Member>,
+    pub existing_members: Vec<Member>,
     /// The data directory lock, which must be held for as long as the member runs.
-    pub claim: DataDirLock<D::File>,
+    pub lock: DataDirLock<D::File>,
 }
 
 /// Why a member did not start.
@@ -87,7 +87,7 @@ pub enum BootError {
     #[error("failed to read WAL, cannot be repaired: {0}")]
     Wal(#[from] WalError),
     /// The Raft log and its hard state contradict each other.
-    #[error("the log does not fit its own state: {0}")]
+    #[error("the Raft log is inconsistent with its hard state: {0}")]
     Malformed(Malformed),
 }
 
@@ -97,7 +97,7 @@ impl BootError {
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Refused(refusal) => refusal.reason(),
-            Self::Fault(Fault::Unbuilt(_)) => "not_built",
+            Self::Fault(Fault::Unsupported(_)) => "not_built",
             Self::Fault(_) => "fault",
             Self::Wal(_) => "wal",
             Self::Malformed(_) => "log_malformed",
@@ -110,7 +110,7 @@ impl BootError {
         match self {
             Self::Refused(refusal) => refusal.hint(),
             Self::Fault(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
-            Self::Wal(WalError::Damaged(_)) => DAMAGED.to_owned(),
+            Self::Wal(WalError::Corrupt(_)) => CORRUPTION_HINT.to_owned(),
             Self::Wal(_) | Self::Malformed(_) => String::new(),
         }
     }
@@ -121,72 +121,79 @@ impl BootError {
 ///
 /// # Errors
 /// Returns a [`BootError`]. A refused start leaves the directory unchanged.
-pub async fn boot<D, B, F, O>(disk: &D, start: &Start, open: O) -> Result<Booted<D, B>, BootError>
+pub async fn boot<D, B, F, O>(disk: &D, boot_config: &BootConfig, open: O) -> Result<Booted<D, B>, BootError>
 where
     D: Disk,
     B: Backend,
     F: Future<Output = Result<B, Fault>>,
     O: Fn(PathBuf) -> F,
 {
-    let (claim, Planned { plan, notices }) = take(disk, start).await?;
-    let options = Options { segment_bytes: start.segment_bytes, ..Options::new(start.places.wal_dir.clone()) };
+    let (lock, StartPlan { plan, warnings }) = lock_and_plan(disk, boot_config).await?;
+    let wal_options =
+        Options { segment_bytes: boot_config.segment_bytes, ..Options::new(boot_config.paths.wal_dir.clone()) };
     let wal_parent =
-        options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+        wal_options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
-    settle(disk, &start.places.member()).await?;
-    settle(disk, wal_parent).await?;
+    sync_ancestors(disk, &boot_config.paths.member()).await?;
+    sync_ancestors(disk, wal_parent).await?;
     match &plan {
         // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
-        Plan::Create(create) => drop(found_log(disk, options.clone(), create).await?),
-        Plan::Import(how) => import(disk, start, *how, &open).await?,
+        Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
+        Plan::Import(import_kind) => import(disk, boot_config, *import_kind, &open).await?,
         Plan::Restart(_) => {}
     }
-    let others = if let Plan::Create(create) = &plan { create.others.clone() } else { Vec::new() };
+    let existing_members = if let Plan::Create(create) = &plan { create.existing_members.clone() } else { Vec::new() };
     if let Plan::Restart(Restart { store: Presence::Absent }) = &plan {
-        check_nothing_lost(disk, start, &options).await?;
+        check_wal_is_complete(disk, boot_config, &wal_options).await?;
     }
-    make_dir(disk, &start.places.snap()).await?;
-    make_dir(disk, &start.places.store()).await?;
-    let believed = snap::newest_name(disk, &start.places.snap()).await?.unwrap_or(LogPosition::ZERO);
-    let directory = start.places.store();
+    create_dir_durably(disk, &boot_config.paths.snap()).await?;
+    create_dir_durably(disk, &boot_config.paths.store()).await?;
+    let newest_snap_file = snap::newest_position(disk, &boot_config.paths.snap()).await?.unwrap_or(LogPosition::ZERO);
+    let directory = boot_config.paths.store();
     let backend = open(directory.clone()).await?;
     if !mutated!(StoreNameNotSynced) {
         // The storage engine syncs its files but not their directory entries. If those were lost, a WAL snapshot record
         // would refer to a missing store.
         disk.sync_dir(&directory).await.map_err(Fault::disk("sync", &directory))?;
     }
-    let saved = SavedIndex::read(disk, &start.places.key_index()).await;
-    let store = Store::load_in_steps_of(start.gathered_rows_max, backend, start.leases, saved).await?;
+    let saved_index = SavedIndex::read(disk, &boot_config.paths.key_index()).await;
+    let store = Store::load_batched(boot_config.index_batch_rows_max, backend, boot_config.leases, saved_index).await?;
     #[cfg(mutants)]
-    store.spoil()?;
-    let Opened { mut wal, mut recovered, mark: base } =
-        Wal::open_newest_within(disk.clone(), options, believed, floor(&store), replay_bytes_max(start)).await?;
-    check_applied(store.applied(), base, &recovered).map_err(|cause| Fault::Unfit { path: directory, cause })?;
+    store.inject_startup_bugs()?;
+    let Opened { mut wal, mut recovered, snapshot: base } = Wal::open_newest_within(
+        disk.clone(),
+        wal_options,
+        newest_snap_file,
+        applied_floor(&store),
+        replay_bytes_max(boot_config),
+    )
+    .await?;
+    check_applied(store.applied(), base, &recovered).map_err(|cause| Fault::Inconsistent { path: directory, cause })?;
     let metadata = recovered.metadata;
-    check_membership(&store, metadata.member, start.asked.learners_max)?;
-    if start.asked.recovery == Recovery::ForceNewCluster && !matches!(plan, Plan::Create(_)) {
+    check_membership(&store, metadata.member, boot_config.options.learners_max)?;
+    if boot_config.options.recovery == Recovery::ForceNewCluster && !matches!(plan, Plan::Create(_)) {
         force_new_cluster::force(&mut wal, &mut recovered, base, &store).await?;
     }
     let applied = store.applied().index;
     let configuration = configuration(&store, base, &recovered)?;
     let restored =
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
-    let config = Config { id: metadata.member, ..start.raft.clone() };
+    let config = Config { id: metadata.member, ..boot_config.raft.clone() };
     let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
     // The saved index is stale once the first entry is applied. If the removal fails, the stale file is ignored.
-    let _ = disk.remove_file(&start.places.key_index()).await;
-    super::rollback::clean_up(disk, &start.places).await;
-    Ok(Booted { raft, store, wal, metadata, marked: base.index, notices, others, claim })
+    let _ = disk.remove_file(&boot_config.paths.key_index()).await;
+    super::rollback::clean_up(disk, &boot_config.paths).await;
+    Ok(Booted { raft, store, wal, metadata, snapshot_index: base.index, warnings, existing_members, lock })
 }
 
 /// The bytes of entries that replay keeps in memory: 4 MB with etcd's segment size, which fits the smallest budget. The
 /// driver reads older entries back when apply or a follower needs them.
-const fn replay_bytes_max(start: &Start) -> u64 {
-    start.segment_bytes / 16
+const fn replay_bytes_max(boot_config: &BootConfig) -> u64 {
+    boot_config.segment_bytes / 16
 }
 
 /// The index that the WAL must reach if it belongs to the only voter.
-fn floor<B: Backend>(store: &Store<B>) -> Option<AppliedFloor> {
+fn applied_floor<B: Backend>(store: &Store<B>) -> Option<AppliedFloor> {
     let membership = store.membership();
     let mut voters = membership.iter().filter(|member| !member.is_learner);
     let floor = voters.next().map(|voter| AppliedFloor { member: voter.id, applied: store.applied().index });
@@ -194,9 +201,9 @@ fn floor<B: Backend>(store: &Store<B>) -> Option<AppliedFloor> {
 }
 
 /// Checks that this member has not been removed and that the learner limit is not exceeded.
-fn check_membership<B: Backend>(store: &Store<B>, own: MemberId, learners_max: usize) -> Result<(), StartRefusal> {
+fn check_membership<B: Backend>(store: &Store<B>, local_id: MemberId, learners_max: usize) -> Result<(), StartRefusal> {
     let membership = store.membership();
-    if membership.is_removed(own) {
+    if membership.is_removed(local_id) {
         return Err(StartRefusal::Removed);
     }
     store.limit_learners(learners_max);
@@ -205,28 +212,35 @@ fn check_membership<B: Backend>(store: &Store<B>, own: MemberId, learners_max: u
 
 /// Fails if the store is missing and the WAL has a snapshot: the earlier entries existed only in the store. No empty
 /// store is created in that case.
-async fn check_nothing_lost<D: Disk>(disk: &D, start: &Start, options: &Options) -> Result<(), BootError> {
-    let marks = wal::marks(disk, &options.dir).await?;
-    match marks.last().map_or(Index::ZERO, |marked| marked.mark.index) {
+async fn check_wal_is_complete<D: Disk>(
+    disk: &D,
+    boot_config: &BootConfig,
+    wal_options: &Options,
+) -> Result<(), BootError> {
+    let snapshots = wal::snapshot_records(disk, &wal_options.dir).await?;
+    match snapshots.last().map_or(Index::ZERO, |record| record.position.index) {
         Index::ZERO => Ok(()),
         base => {
-            let cause = format!("the store is missing, and the log begins only behind entry {base}");
-            Err(Fault::Unfit { path: start.places.store(), cause }.into())
+            let cause = format!("the store is missing, and the WAL begins only after entry {base}");
+            Err(Fault::Inconsistent { path: boot_config.paths.store(), cause }.into())
         }
     }
 }
 
 /// Locks the directory, and plans again while no other process can change it.
-async fn take<D: Disk>(disk: &D, start: &Start) -> Result<(DataDirLock<D::File>, Planned), BootError> {
-    let decide = |found| plan(&found, &start.asked, &start.machine);
-    decide(inspect(disk, &start.places).await)?;
-    match claim(disk, &start.places).await {
-        Ok(claim) => {
-            super::received::settle(disk, &start.places, mutated!(NewestFileInstalled)).await?;
-            Ok((claim, decide(inspect(disk, &start.places).await)?))
+async fn lock_and_plan<D: Disk>(
+    disk: &D,
+    boot_config: &BootConfig,
+) -> Result<(DataDirLock<D::File>, StartPlan), BootError> {
+    let decide = |data_dir| plan(&data_dir, &boot_config.options, &boot_config.machine);
+    decide(inspect(disk, &boot_config.paths).await)?;
+    match lock_data_dir(disk, &boot_config.paths).await {
+        Ok(lock) => {
+            super::received::recover(disk, &boot_config.paths, mutated!(NewestFileInstalled)).await?;
+            Ok((lock, decide(inspect(disk, &boot_config.paths).await)?))
         }
-        Err(found) => Err(decide(found)
-            .map_or_else(BootError::Refused, |_| BootError::Fault(Fault::Locked { path: start.places.lock() }))),
+        Err(data_dir) => Err(decide(data_dir)
+            .map_or_else(BootError::Refused, |_| BootError::Fault(Fault::Locked { path: boot_config.paths.lock() }))),
     }
 }
 
@@ -234,38 +248,38 @@ async fn take<D: Disk>(disk: &D, start: &Start) -> Result<(DataDirLock<D::File>,
 ///
 /// # Errors
 /// A WAL already exists, or a disk operation failed.
-pub async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> Result<Wal<D>, WalError> {
+pub async fn bootstrap_wal<D: Disk>(disk: &D, options: Options, create: &Create) -> Result<Wal<D>, WalError> {
     let entries: Vec<Entry> = create
         .entries()
         .into_iter()
-        .map(|founding| {
+        .map(|bootstrap_entry| {
             let change = raftpb::ConfChange {
                 r#type: Some(raftpb::ConfChangeType::ConfChangeAddNode.into()),
-                node_id: Some(founding.member.0),
-                context: Some(founding.context.into()),
+                node_id: Some(bootstrap_entry.member.0),
+                context: Some(bootstrap_entry.context.into()),
                 id: None,
             };
             let payload = change.encode_to_vec().into();
-            Entry { term: founding.term, index: founding.index, kind: EntryKind::ConfChange, payload }
+            Entry { term: bootstrap_entry.term, index: bootstrap_entry.index, kind: EntryKind::ConfChange, payload }
         })
         .collect();
     let commit = entries.last().map_or(Index::ZERO, |entry| entry.index);
     // A member that joins a running cluster starts with no entries and no hard state.
     let hard_state = (!entries.is_empty()).then_some(HardState { term: Term(1), vote: None, commit });
     let metadata = Metadata { member: create.member, cluster: create.cluster.0 };
-    let founding = Write { snapshot: None, entries, hard_state, sync: Sync::Required };
-    Wal::create(disk.clone(), options, metadata, &founding).await
+    let initial_write = Write { snapshot: None, entries, hard_state, sync: Sync::Required };
+    Wal::create(disk.clone(), options, metadata, &initial_write).await
 }
 
 /// Checks that the store's applied index and term match an entry of this WAL.
 pub(super) fn check_applied(applied: Applied, base: LogPosition, recovered: &Recovered) -> Result<(), String> {
     let Applied { index, term } = applied;
     if index < base.index {
-        return Err(format!("the store ends at index {index}, before the log's newest mark at {}", base.index));
+        return Err(format!("the store ends at index {index}, before the WAL's newest snapshot at {}", base.index));
     }
     match recovered.term_at(base, index) {
-        Some(of_entry) if of_entry != term => Err(format!(
-            "the store ends at index {index} of term {term}, but the log's entry there is of term {of_entry}"
+        Some(entry_term) if entry_term != term => Err(format!(
+            "the store ends at index {index} of term {term}, but the WAL entry there has term {entry_term}"
         )),
         // Raft's restore decides whether an applied index past the end of the log is acceptable.
         Some(_) | None => Ok(()),
@@ -273,7 +287,7 @@ pub(super) fn check_applied(applied: Applied, base: LogPosition, recovered: &Rec
 }
 
 /// Creates a directory and syncs its parent.
-async fn make_dir<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
+async fn create_dir_durably<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
     disk.create_dir_all(path).await.map_err(Fault::disk("create", path))?;
     let parent = path.parent().unwrap_or(path);
     disk.sync_dir(parent).await.map_err(Fault::disk("sync", parent))
@@ -292,11 +306,11 @@ fn configuration<B: Backend>(
     let mut configuration = Configuration::of(&membership);
     let applied = store.applied().index;
     let (changes, commit) = (recovered.changes(), recovered.hard_state.commit);
-    let founding = changes.iter().zip(1..).map_while(|(entry, offset)| {
+    let bootstrap_entries = changes.iter().zip(1..).map_while(|(entry, offset)| {
         let is_next = entry.mark() == LogPosition::new(base.index.plus(offset), Term(1));
         (is_next && entry.kind == EntryKind::ConfChange).then_some(entry)
     });
-    for entry in founding.filter(|entry| applied < entry.index && entry.index <= commit) {
+    for entry in bootstrap_entries.filter(|entry| applied < entry.index && entry.index <= commit) {
         let change = decode_conf_change(entry.payload.clone()).map_err(Fault::entry(entry.index, entry.term))?;
         match change.kind {
             ConfChangeKind::AddVoter(member) if change.id == Ticket(0) => {

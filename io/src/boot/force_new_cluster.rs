@@ -13,7 +13,7 @@ use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::membership::{ConfChange, ConfChangeKind, Membership};
 use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition, Sync, Write};
 
-use crate::codec::conf_change::{self, Proposed};
+use crate::codec::conf_change::{self, ProposedChange};
 use crate::codec::entry::decode_conf_change;
 use crate::disk::Disk;
 use crate::fault::Fault;
@@ -28,92 +28,101 @@ pub(super) async fn force<D: Disk, B: Backend>(
     base: LogPosition,
     store: &Store<B>,
 ) -> Result<(), Fault> {
-    let own = recovered.metadata.member;
+    let local_id = recovered.metadata.member;
     let applied = store.applied().index;
-    check_reach(recovered.last(base).index, applied)
-        .map_err(|cause| Fault::Unfit { path: wal.dir().to_owned(), cause })?;
-    let known = recovered.hard_state.commit.max(applied);
-    let logged = recovered.changes();
-    let (kept, membership) = keep(&logged, (own, known), (applied, Membership::clone(&store.membership())))?;
-    if membership.get(own).is_none() {
-        return Err(Fault::Unfit { path: wal.dir().to_owned(), cause: not_alone(own) });
+    check_log_reaches_applied(recovered.last(base).index, applied)
+        .map_err(|cause| Fault::Inconsistent { path: wal.dir().to_owned(), cause })?;
+    let known_commit = recovered.hard_state.commit.max(applied);
+    let conf_changes = recovered.changes();
+    let (kept_count, membership) = select_kept_changes(
+        &conf_changes,
+        (local_id, known_commit),
+        (applied, Membership::clone(&store.membership())),
+    )?;
+    if membership.get(local_id).is_none() {
+        return Err(Fault::Inconsistent { path: wal.dir().to_owned(), cause: not_a_member_message(local_id) });
     }
-    if let Some(removal) = logged.get(kept) {
+    if let Some(removal) = conf_changes.get(kept_count) {
         recovered.entries.retain(|entry| entry.index < removal.index);
         recovered.evicted.truncate(base.index, Index(removal.index.0 - 1));
     }
     let members = Configuration::of(&membership);
     let last = recovered.last(base);
     let term = recovered.hard_state.term.max(last.term);
-    let changes = changes(&members, own, last.index, term);
-    let commit = changes.last().map_or(last.index, |entry| entry.index);
+    let new_entries = sole_voter_entries(&members, local_id, last.index, term);
+    let commit = new_entries.last().map_or(last.index, |entry| entry.index);
     let vote = recovered.hard_state.vote.filter(|_| term == recovered.hard_state.term);
     let hard_state = HardState { term, vote, commit };
     tracing::info!(
-        member = %own, removed = members.members().count() - 1, known = known.0, commit = commit.0, "forcing restart member"
+        member = %local_id, removed = members.members().count() - 1, known = known_commit.0, commit = commit.0, "forcing restart member"
     );
-    wal.append(&Write { snapshot: None, entries: changes.clone(), hard_state: Some(hard_state), sync: Sync::Required });
+    wal.append(&Write {
+        snapshot: None,
+        entries: new_entries.clone(),
+        hard_state: Some(hard_state),
+        sync: Sync::Required,
+    });
     wal.sync().await?;
-    recovered.entries.extend(changes);
+    recovered.entries.extend(new_entries);
     recovered.hard_state = hard_state;
     Ok(())
 }
 
 /// Rejects a log that ends before the store's applied index. It has lost entries, and new entries would reuse their
 /// indexes.
-pub(super) fn check_reach(last: Index, applied: Index) -> Result<(), String> {
+pub(super) fn check_log_reaches_applied(last: Index, applied: Index) -> Result<(), String> {
     if last < applied {
         return Err(format!(
-            "the log ends at entry {last}, but the store has applied entry {applied}: nothing is forced on it"
+            "the log ends at entry {last}, but the store has applied entry {applied}: cannot force a new cluster"
         ));
     }
     Ok(())
 }
 
 /// The error message for a member that is not in its own cluster's membership.
-pub(super) fn not_alone(own: MemberId) -> String {
-    format!("member {own} is none of the cluster that its log tells of, so it cannot go on alone")
+pub(super) fn not_a_member_message(local_id: MemberId) -> String {
+    format!("member {local_id} is not in the membership that its WAL records, so it cannot force a new cluster")
 }
 
 /// Returns how many of `entries` to keep, and the membership after applying them.
 ///
 /// All are kept, unless one removes this member and is not known to be committed. In that case the log is truncated
 /// before it.
-pub(super) fn keep(
+pub(super) fn select_kept_changes(
     entries: &[Entry],
-    (own, known): (MemberId, Index),
+    (local_id, known_commit): (MemberId, Index),
     (applied, mut membership): (Index, Membership),
 ) -> Result<(usize, Membership), Fault> {
-    for (place, entry) in entries.iter().enumerate() {
+    for (position, entry) in entries.iter().enumerate() {
         if entry.kind != EntryKind::ConfChange || entry.index <= applied {
             continue;
         }
         let change = decode_conf_change(entry.payload.clone()).map_err(Fault::entry(entry.index, entry.term))?;
-        if matches!(change.kind, ConfChangeKind::Remove) && change.node == own && known < entry.index {
-            return Ok((place, membership));
+        if matches!(change.kind, ConfChangeKind::Remove) && change.node == local_id && known_commit < entry.index {
+            return Ok((position, membership));
         }
-        follow(&mut membership, change)?;
+        apply_conf_change(&mut membership, change)?;
     }
     Ok((entries.len(), membership))
 }
 
 /// Applies a change with the same validation as the apply loop. A rejected change has no effect.
-pub(super) fn follow(membership: &mut Membership, change: ConfChange) -> Result<(), Fault> {
+pub(super) fn apply_conf_change(membership: &mut Membership, change: ConfChange) -> Result<(), Fault> {
     match apply::conf_change(membership, change) {
         Step::Done(outcome) => outcome.writes.iter().for_each(|write| membership.on_write(write)),
-        Step::Unbuilt(what) => return Err(Fault::Unbuilt(what)),
+        Step::Unsupported(feature) => return Err(Fault::Unsupported(feature)),
         Step::More => unreachable!("a membership change is one step"),
     }
     Ok(())
 }
 
-/// Builds the entries that make `own` the only voter: its promotion if it is a learner, then the removal of all other
-/// members.
-fn changes(members: &Configuration, own: MemberId, after: Index, term: Term) -> Vec<Entry> {
-    let promotion = members.learners.contains(&own).then_some((own, Proposed::Promote));
-    let mut others: Vec<MemberId> = members.members().filter(|&member| member != own).collect();
+/// Builds the entries that make `local_id` the only voter: its promotion if it is a learner, then the removal of all
+/// other members.
+fn sole_voter_entries(members: &Configuration, local_id: MemberId, after: Index, term: Term) -> Vec<Entry> {
+    let promotion = members.learners.contains(&local_id).then_some((local_id, ProposedChange::Promote));
+    let mut others: Vec<MemberId> = members.members().filter(|&member| member != local_id).collect();
     others.sort_unstable();
-    let removals = others.into_iter().map(|other| (other, Proposed::Remove));
+    let removals = others.into_iter().map(|other| (other, ProposedChange::Remove));
     let mut index = after;
     let changes = promotion.into_iter().chain(removals).map(|(node, change)| {
         index = index.next();
@@ -130,63 +139,78 @@ mod tests {
 
     use super::*;
 
-    fn told(members: &Configuration, own: u64) -> Vec<String> {
-        let entries = changes(members, MemberId(own), Index(7), Term(3));
-        let tell = |entry: &Entry| {
-            let change = decode_conf_change(entry.payload.clone()).expect("our own bytes");
+    fn describe_entries(members: &Configuration, local_id: u64) -> Vec<String> {
+        let entries = sole_voter_entries(members, MemberId(local_id), Index(7), Term(3));
+        let describe = |entry: &Entry| {
+            let change = decode_conf_change(entry.payload.clone()).expect("the entry was just encoded");
             format!("{} {} {:?}", entry.mark(), change.node, change.kind)
         };
-        entries.iter().map(tell).collect()
+        entries.iter().map(describe).collect()
     }
 
     #[test]
-    fn the_one_that_is_left_votes_before_the_others_go() {
+    fn surviving_learner_is_promoted_before_others_are_removed() {
         let mut members = Configuration::of_voters([MemberId(3), MemberId(1), MemberId(2)]);
-        assert_eq!(told(&members, 2), ["8@3 1 Remove", "9@3 3 Remove"]);
+        assert_eq!(describe_entries(&members, 2), ["8@3 1 Remove", "9@3 3 Remove"]);
         members.take(Change::AddLearner(MemberId(2)));
-        assert_eq!(told(&members, 2), ["8@3 2 Promote", "9@3 1 Remove", "10@3 3 Remove"]);
-        assert_eq!(told(&Configuration::of_voters([MemberId(2)]), 2), [""; 0]);
+        assert_eq!(describe_entries(&members, 2), ["8@3 2 Promote", "9@3 1 Remove", "10@3 3 Remove"]);
+        assert_eq!(describe_entries(&Configuration::of_voters([MemberId(2)]), 2), [""; 0]);
     }
 
     fn member(id: u64, port: u16) -> Member {
         Member { id: MemberId(id), peer_urls: vec![format!("http://h:{port}")], ..Member::default() }
     }
 
-    /// Runs `keep` for a cluster of members 1 and 2, with `changes` starting at index 10, which is already applied.
-    /// Returns the number of entries kept and the remaining member IDs.
-    fn kept(changes: &[(u64, Proposed<'_>)], known: u64) -> (usize, Vec<u64>) {
-        let membership = Membership::restore([member(1, 1), member(2, 2)], [MemberId(9)], None).expect("sound");
-        let entry = |(place, (node, change)): (usize, &(u64, Proposed<'_>))| Entry {
+    /// Runs `select_kept_changes` for a cluster of members 1 and 2, with `changes` starting at index 10, which is
+    /// already applied. Returns the number of entries kept and the remaining member IDs.
+    fn select(changes: &[(u64, ProposedChange<'_>)], known_commit: u64) -> (usize, Vec<u64>) {
+        let membership =
+            Membership::restore([member(1, 1), member(2, 2)], [MemberId(9)], None).expect("valid membership");
+        let entry = |(offset, (node, change)): (usize, &(u64, ProposedChange<'_>))| Entry {
             term: Term(1),
-            index: Index(10 + place as u64),
+            index: Index(10 + offset as u64),
             kind: EntryKind::ConfChange,
             payload: conf_change::encode(Ticket(1), MemberId(*node), change),
         };
         let entries: Vec<Entry> = changes.iter().enumerate().map(entry).collect();
-        let (kept, after) =
-            keep(&entries, (MemberId(1), Index(known)), (Index(10), membership)).expect("changes that are built");
-        (kept, after.iter().map(|member| member.id.0).collect())
+        let (kept_count, after) =
+            select_kept_changes(&entries, (MemberId(1), Index(known_commit)), (Index(10), membership))
+                .expect("supported changes");
+        (kept_count, after.iter().map(|member| member.id.0).collect())
     }
 
     #[test]
-    fn changes_count_as_apply_will_judge_them() {
-        let (new, taken, removed) = (member(3, 3), member(3, 2), member(9, 3));
-        let applied = (2, Proposed::Remove);
-        assert_eq!(kept(&[applied, (3, Proposed::AddVoter(&new))], 0), (2, vec![1, 2, 3]), "what is applied is there");
-        assert_eq!(kept(&[applied, (3, Proposed::AddVoter(&taken))], 0), (2, vec![1, 2]), "its URL is another's");
-        assert_eq!(kept(&[applied, (9, Proposed::AddVoter(&removed))], 0), (2, vec![1, 2]), "it was removed for good");
-        assert_eq!(kept(&[applied, (3, Proposed::Promote), (4, Proposed::Remove)], 0), (3, vec![1, 2]), "nobody's");
-        assert_eq!(kept(&[applied, (2, Proposed::Remove)], 0), (2, vec![1]));
+    fn pending_conf_changes_are_validated_like_apply() {
+        let (new, duplicate_url, removed) = (member(3, 3), member(3, 2), member(9, 3));
+        let applied = (2, ProposedChange::Remove);
+        assert_eq!(select(&[applied, (3, ProposedChange::AddVoter(&new))], 0), (2, vec![1, 2, 3]), "already applied");
+        assert_eq!(
+            select(&[applied, (3, ProposedChange::AddVoter(&duplicate_url))], 0),
+            (2, vec![1, 2]),
+            "duplicate peer URL"
+        );
+        assert_eq!(
+            select(&[applied, (9, ProposedChange::AddVoter(&removed))], 0),
+            (2, vec![1, 2]),
+            "removed member ID"
+        );
+        assert_eq!(
+            select(&[applied, (3, ProposedChange::Promote), (4, ProposedChange::Remove)], 0),
+            (3, vec![1, 2]),
+            "unknown IDs"
+        );
+        assert_eq!(select(&[applied, (2, ProposedChange::Remove)], 0), (2, vec![1]));
         let learners = [(3, 3), (4, 4)].map(|(id, port)| member(id, port));
-        let learn = [applied, (3, Proposed::AddLearner(&learners[0])), (4, Proposed::AddLearner(&learners[1]))];
-        assert_eq!(kept(&learn, 0), (3, vec![1, 2, 3]), "one too many");
+        let add_learners =
+            [applied, (3, ProposedChange::AddLearner(&learners[0])), (4, ProposedChange::AddLearner(&learners[1]))];
+        assert_eq!(select(&add_learners, 0), (3, vec![1, 2, 3]), "learner limit exceeded");
     }
 
     #[test]
-    fn its_own_removal_counts_if_it_is_committed() {
-        let (new, leave) = (member(3, 3), (1, Proposed::Remove));
-        let changes = [(2, Proposed::Remove), leave, (3, Proposed::AddVoter(&new))];
-        assert_eq!(kept(&changes, 10), (1, vec![1, 2]), "the log ends before it");
-        assert_eq!(kept(&changes, 11), (3, vec![2, 3]));
+    fn own_removal_is_kept_only_if_committed() {
+        let (new, leave) = (member(3, 3), (1, ProposedChange::Remove));
+        let changes = [(2, ProposedChange::Remove), leave, (3, ProposedChange::AddVoter(&new))];
+        assert_eq!(select(&changes, 10), (1, vec![1, 2]), "the log is truncated before the removal");
+        assert_eq!(select(&changes, 11), (3, vec![2, 3]));
     }
 }

@@ -23,9 +23,9 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
 use detcd_core::raft::{Configuration, Effect, Effects, Entry, EntryRange, Input, LogPosition, Raft, Timer};
 
-use self::input::{DATA_DIR, WAL_APART};
-use super::execute::{BootError, Booted, Start, boot};
-use super::inspect::MARKER;
+use self::input::{DATA_DIR, SEPARATE_WAL_DIR};
+use super::execute::{BootConfig, BootError, Booted, boot};
+use super::inspect::IMPORT_MARKER;
 use super::options::{ClusterState, Recovery, StartOptions, parse_members};
 use super::refusal::StartRefusal;
 use super::url::Url;
@@ -35,7 +35,7 @@ use crate::store::backend::Backend;
 use crate::store::memory::{MemoryBackend, MemoryStores};
 use crate::wal::entry::Metadata;
 use crate::wal::fuzz::ready;
-use crate::wal::{EntryReader, Name};
+use crate::wal::{EntryReader, SegmentName};
 use crate::workers::apply::{Applier, ApplyBudget, ApplyReport};
 
 /// The result of starting on the tree.
@@ -58,17 +58,17 @@ pub enum Outcome {
 struct World {
     disk: MemoryDisk,
     stores: MemoryStores,
-    start: Start,
+    config: BootConfig,
 }
 
 /// The recovered state that a second start must reproduce.
 #[derive(Debug, PartialEq)]
-struct Facts {
+struct RecoveredState {
     metadata: Metadata,
     /// All entries are evicted, because two starts may keep different ones in memory.
     raft: Raft,
     entries: Vec<Entry>,
-    marked: Index,
+    snapshot_index: Index,
     membership: Membership,
     applied: Index,
     current: i64,
@@ -77,7 +77,7 @@ struct Facts {
 type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
 /// The step limit of one run. A single member elects itself and applies its log in far fewer steps.
-const LIFE_STEPS: usize = 256;
+const RUN_STEPS_MAX: usize = 256;
 
 /// Starts a member on the files and options that `input` describes.
 ///
@@ -87,57 +87,61 @@ const LIFE_STEPS: usize = 256;
 pub fn start(input: &[u8]) -> Outcome {
     let world = World::parse(input);
     let before = world.tree();
-    let is_forced = world.start.asked.recovery == Recovery::ForceNewCluster;
+    let is_forced = world.config.options.recovery == Recovery::ForceNewCluster;
     let mut first = match world.boot() {
-        Ok(booted) => facts(&booted),
+        Ok(booted) => recovered_state(&booted),
         Err(BootError::Refused(refusal)) => {
             world.check_untouched(&before);
             return Outcome::Refused(refusal.to_string());
         }
         Err(error) => {
-            world.check_kept(&before);
+            world.check_no_file_lost(&before);
             return Outcome::Failed(error.to_string());
         }
     };
-    world.check_kept(&before);
-    let marker = world.start.places.store().join(MARKER);
-    assert!(!world.tree().contains_key(&marker), "a store whose import is not done has started");
-    if world.start.asked.state == ClusterState::Existing && !world.has_log_in(&before) {
+    world.check_no_file_lost(&before);
+    let marker = world.config.paths.store().join(IMPORT_MARKER);
+    assert!(!world.tree().contains_key(&marker), "a store started with an unfinished import");
+    if world.config.options.state == ClusterState::Existing && !world.has_wal_in(&before) {
         world.check_joined(first.metadata);
     }
-    let whose = first.metadata;
-    if is_forced && !world.has_log_in(&before) {
+    let initial_metadata = first.metadata;
+    if is_forced && !world.has_wal_in(&before) {
         // Without a WAL, a forced start bootstraps or joins like any other, as in etcd. The next one forces the new
         // cluster, unless the member has joined and not yet received anything from its cluster.
         let before = world.tree();
         first = match world.boot() {
-            Ok(booted) => facts(&booted),
-            Err(BootError::Fault(fault @ Fault::Unfit { .. })) if first.raft.last() == LogPosition::ZERO => {
-                world.check_kept(&before);
+            Ok(booted) => recovered_state(&booted),
+            Err(BootError::Fault(fault @ Fault::Inconsistent { .. })) if first.raft.last() == LogPosition::ZERO => {
+                world.check_no_file_lost(&before);
                 return Outcome::Failed(fault.to_string());
             }
-            Err(error) => panic!("a founder is cut loose: {error}"),
+            Err(error) => panic!("a forced start of an initial member failed: {error}"),
         };
     }
-    let again = world.boot_again();
-    assert_eq!(facts(&again), first, "a second start comes to the same");
-    let store = again.store.clone();
-    if let Err(fault) = live(again) {
+    let second = world.boot_again();
+    assert_eq!(recovered_state(&second), first, "a second start must recover the same state");
+    let store = second.store.clone();
+    if let Err(fault) = run_briefly(second) {
         return Outcome::Failed(fault.to_string());
     }
     let applied = store.applied().index;
     let batch = store.seal();
-    ready(store.backend().commit(&batch)).expect("memory takes every batch");
-    let (own, lived) = (first.raft.id(), world.tree());
+    ready(store.backend().commit(&batch)).expect("an in-memory commit cannot fail");
+    let (local_id, tree_after_run) = (first.raft.id(), world.tree());
     let third = match world.boot() {
-        Ok(booted) => facts(&booted),
-        Err(BootError::Refused(refusal @ StartRefusal::Removed)) if store.membership().is_removed(own) => {
-            world.check_untouched(&lived);
-            return Outcome::Refused(refusal.to_string()); // its log told of its own removal
+        Ok(booted) => recovered_state(&booted),
+        Err(BootError::Refused(refusal @ StartRefusal::Removed)) if store.membership().is_removed(local_id) => {
+            world.check_untouched(&tree_after_run);
+            return Outcome::Refused(refusal.to_string()); // its log contained its own removal
         }
-        Err(error) => panic!("a member that lived starts again: {error}"),
+        Err(error) => panic!("restart after a run failed: {error}"),
     };
-    assert_eq!((first.metadata, third.metadata), (whose, whose), "whose log it is never changes");
+    assert_eq!(
+        (first.metadata, third.metadata),
+        (initial_metadata, initial_metadata),
+        "the WAL metadata must never change"
+    );
     assert_eq!(third.applied, applied);
     assert_eq!(third.membership, *store.membership());
     assert_eq!(third.current, store.current());
@@ -145,7 +149,7 @@ pub fn start(input: &[u8]) -> Outcome {
     assert!(first.raft.commit() <= third.raft.commit());
     let last = third.raft.last().index;
     if is_forced && applied == last {
-        assert_eq!(Configuration::of(&third.membership), Configuration::of_voters([own]), "a forced member is alone");
+        assert_eq!(Configuration::of(&third.membership), Configuration::of_voters([local_id]), "expected a sole voter");
     }
     Outcome::Started { last, applied }
 }
@@ -153,21 +157,21 @@ pub fn start(input: &[u8]) -> Outcome {
 impl World {
     fn boot(&self) -> Result<Booted<MemoryDisk, MemoryBackend>, BootError> {
         let open = |directory: PathBuf| async move { self.stores.open(&self.disk, &directory).await };
-        ready(boot(&self.disk, &self.start, open))
+        ready(boot(&self.disk, &self.config, open))
     }
 
     fn boot_again(&self) -> Booted<MemoryDisk, MemoryBackend> {
-        self.boot().unwrap_or_else(|error| panic!("a start that was accepted is accepted again: {error}"))
+        self.boot().unwrap_or_else(|error| panic!("an accepted start failed when repeated: {error}"))
     }
 
     fn tree(&self) -> Tree {
         let mut tree = Tree::new();
-        let mut open = [DATA_DIR, WAL_APART, "w.tmp"].map(PathBuf::from).to_vec();
-        while let Some(path) = open.pop() {
+        let mut pending = [DATA_DIR, SEPARATE_WAL_DIR, "w.tmp"].map(PathBuf::from).to_vec();
+        while let Some(path) = pending.pop() {
             let Ok(stat) = ready(self.disk.stat(&path)) else { continue };
             if stat.kind == Kind::Directory {
                 let names = ready(self.disk.list(&path)).expect("a directory can be listed");
-                open.extend(names.iter().map(|name| path.join(name)));
+                pending.extend(names.iter().map(|name| path.join(name)));
             }
             let content = self.disk.bytes(&path);
             tree.insert(path, content);
@@ -176,22 +180,23 @@ impl World {
     }
 
     /// Whether the tree contains a WAL segment, which means that a member has run on it.
-    fn has_log_in(&self, tree: &Tree) -> bool {
-        let is_segment = |path: &PathBuf| path.file_name().and_then(|name| Name::parse(name.to_str()?)).is_some();
-        tree.keys().any(|path| path.parent() == Some(&self.start.places.wal_dir) && is_segment(path))
+    fn has_wal_in(&self, tree: &Tree) -> bool {
+        let is_segment =
+            |path: &PathBuf| path.file_name().and_then(|name| SegmentName::parse(name.to_str()?)).is_some();
+        tree.keys().any(|path| path.parent() == Some(&self.config.paths.wal_dir) && is_segment(path))
     }
 
     /// Checks that the member joined the running cluster, under the ID registered for its URLs, and has never served
     /// clients.
     fn check_joined(&self, metadata: Metadata) {
-        let StartOptions { name, initial_cluster, others, .. } = &self.start.asked;
-        let others = others.as_ref().expect("nobody joins a cluster that is not there");
-        assert_eq!(metadata.cluster, others.cluster.0, "it joined another cluster");
-        let own = others.members.iter().find(|member| member.id == metadata.member).expect("the cluster knows it");
-        let named = parse_members(initial_cluster).expect("it was read before");
-        let named: BTreeSet<&str> = named[name].iter().map(Url::as_str).collect();
-        assert_eq!(own.peer_urls.iter().map(String::as_str).collect::<BTreeSet<_>>(), named, "it joined as another");
-        assert!(own.client_urls.is_empty(), "a member that has served joined again");
+        let StartOptions { name, initial_cluster, running_cluster, .. } = &self.config.options;
+        let others = running_cluster.as_ref().expect("joining requires a running cluster");
+        assert_eq!(metadata.cluster, others.cluster.0, "joined the wrong cluster");
+        let local = others.members.iter().find(|member| member.id == metadata.member).expect("unknown member ID");
+        let urls = parse_members(initial_cluster).expect("already parsed during startup");
+        let urls: BTreeSet<&str> = urls[name].iter().map(Url::as_str).collect();
+        assert_eq!(local.peer_urls.iter().map(String::as_str).collect::<BTreeSet<_>>(), urls, "wrong peer URLs");
+        assert!(local.client_urls.is_empty(), "an already bootstrapped member joined again");
     }
 
     /// Checks that a refused start only created the directory and lock file. It may remove the write probe file, as
@@ -201,29 +206,32 @@ impl World {
         for (path, content) in before.iter().filter(|(path, _)| !path.ends_with(".touch")) {
             assert_eq!(after.get(path), Some(content), "a refused start changed {}", path.display());
         }
-        let places = &self.start.places;
-        let claimed = BTreeSet::from([places.data_dir.clone(), places.member(), places.lock()]);
-        let new = after.keys().find(|path| !before.contains_key(*path) && !claimed.contains(*path));
-        assert_eq!(new, None, "a refused start made something");
+        let paths = &self.config.paths;
+        let lock_paths = BTreeSet::from([paths.data_dir.clone(), paths.member(), paths.lock()]);
+        let new = after.keys().find(|path| !before.contains_key(*path) && !lock_paths.contains(*path));
+        assert_eq!(new, None, "a refused start created a file");
     }
 
     /// Checks that every file, or a copy of it, still exists. Only staged files and the write probe may disappear, and
     /// the import marker once etcd's database has been renamed.
-    fn check_kept(&self, before: &Tree) {
+    fn check_no_file_lost(&self, before: &Tree) {
         let after = self.tree();
         for (path, content) in before {
             let text = path.to_string_lossy();
             if content.is_none() || text.contains(".tmp") || text.ends_with(".touch") {
                 continue;
             }
-            if *path == self.start.places.store().join(MARKER) && !after.contains_key(&self.start.places.etcd_store()) {
+            if *path == self.config.paths.store().join(IMPORT_MARKER)
+                && !after.contains_key(&self.config.paths.etcd_store())
+            {
                 continue;
             }
             let is_copy = |other: &Path| other.to_string_lossy().starts_with(&*text);
             // A forced new cluster appends to the WAL, so compare prefixes.
-            let is_same = |kept: &Option<Vec<u8>>| trimmed(kept.as_ref()).starts_with(trimmed(content.as_ref()));
-            let is_kept = after.iter().any(|(other, kept)| is_copy(other) && is_same(kept));
-            assert!(is_kept, "{} is lost", path.display());
+            let is_same =
+                |candidate: &Option<Vec<u8>>| trimmed(candidate.as_ref()).starts_with(trimmed(content.as_ref()));
+            let is_preserved = after.iter().any(|(other, candidate)| is_copy(other) && is_same(candidate));
+            assert!(is_preserved, "{} is lost", path.display());
         }
     }
 }
@@ -234,7 +242,7 @@ fn trimmed(content: Option<&Vec<u8>>) -> &[u8] {
     &bytes[..bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
 }
 
-fn facts(booted: &Booted<MemoryDisk, MemoryBackend>) -> Facts {
+fn recovered_state(booted: &Booted<MemoryDisk, MemoryBackend>) -> RecoveredState {
     let (mut raft, mut reader) = (booted.raft.clone(), EntryReader::new(booted.wal.disk().clone(), booted.wal.dir()));
     let entry = |index| {
         raft.log().entry(index).cloned().unwrap_or_else(|| {
@@ -245,11 +253,11 @@ fn facts(booted: &Booted<MemoryDisk, MemoryBackend>) -> Facts {
     };
     let entries = (raft.log().base().index.0..raft.last().index.0).map(|before| Index(before + 1)).map(entry).collect();
     raft.evict(0);
-    Facts {
+    RecoveredState {
         metadata: booted.metadata,
         raft,
         entries,
-        marked: booted.marked,
+        snapshot_index: booted.snapshot_index,
         membership: (*booted.store.membership()).clone(),
         applied: booted.store.applied().index,
         current: booted.store.current(),
@@ -260,15 +268,15 @@ fn facts(booted: &Booted<MemoryDisk, MemoryBackend>) -> Facts {
 ///
 /// # Errors
 /// A local I/O error occurred, or the log contains an unimplemented command.
-pub fn live<D: Disk, B: Backend>(booted: Booted<D, B>) -> Result<(), Fault> {
+pub fn run_briefly<D: Disk, B: Backend>(booted: Booted<D, B>) -> Result<(), Fault> {
     let Booted { mut raft, store, mut wal, .. } = booted;
     let mut applier = Applier::new(store);
     let mut effects = Effects::new();
-    let mut harvest = ApplyReport::default();
+    let mut apply_report = ApplyReport::default();
     raft.start(&mut effects);
     let budget = ApplyBudget { commands: 16, keys: 64 };
     let mut reader = EntryReader::new(wal.disk().clone(), wal.dir());
-    for _ in 0..LIFE_STEPS {
+    for _ in 0..RUN_STEPS_MAX {
         if let Some(range) = raft.missing_for_apply() {
             let entries = ready(reader.read(range, u64::MAX)).expect("an evicted entry is in the WAL");
             raft.reload(entries, &mut effects);
@@ -289,8 +297,8 @@ pub fn live<D: Disk, B: Backend>(booted: Booted<D, B>) -> Result<(), Fault> {
             ready(wal.sync())?;
             raft.step(Input::Persisted { writes }, &mut effects);
         } else if !applier.is_idle() {
-            applier.work(budget, &mut harvest)?;
-            for (index, change) in harvest.changes.drain(..) {
+            applier.work(budget, &mut apply_report)?;
+            for (index, change) in apply_report.changes.drain(..) {
                 raft.step(Input::ConfigurationChanged { index, change }, &mut effects);
             }
             if applier.is_idle() {

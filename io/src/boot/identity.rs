@@ -54,7 +54,7 @@ pub fn member_id(peer_urls: &[Url], token: &str) -> MemberId {
         hash.update(text.as_bytes());
     }
     hash.update(token.as_bytes());
-    MemberId(first_eight(hash))
+    MemberId(digest_prefix(hash))
 }
 
 /// The ID of a cluster: a hash of its sorted member IDs.
@@ -66,30 +66,30 @@ pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     for id in ids {
         hash.update(id.0.to_be_bytes());
     }
-    ClusterId(first_eight(hash))
+    ClusterId(digest_prefix(hash))
 }
 
 /// The initial members sorted by ID, which is the order of their bootstrap entries.
 #[must_use]
-pub fn founders(members: &Members, token: &str) -> Vec<InitialMember> {
-    let mut founders: Vec<InitialMember> = members
+pub fn initial_members(members: &Members, token: &str) -> Vec<InitialMember> {
+    let mut sorted_members: Vec<InitialMember> = members
         .iter()
         .map(|(name, urls)| InitialMember { id: member_id(urls, token), name: name.clone(), peer_urls: urls.clone() })
         .collect();
-    founders.sort_by_key(|founder| founder.id);
-    founders
+    sorted_members.sort_by_key(|member| member.id);
+    sorted_members
 }
 
 /// The entries that a new log starts with.
 #[must_use]
-pub fn founding_entries(founders: &[InitialMember]) -> Vec<BootstrapEntry> {
-    assert!(founders.is_sorted_by_key(|founder| founder.id), "entries go by ascending id");
+pub fn bootstrap_entries(sorted_members: &[InitialMember]) -> Vec<BootstrapEntry> {
+    assert!(sorted_members.is_sorted_by_key(|member| member.id), "initial members must be sorted by ID");
     let mut index = Index::ZERO;
-    founders
+    sorted_members
         .iter()
-        .map(|founder| {
+        .map(|member| {
             index = index.next();
-            BootstrapEntry { index, term: Term(1), member: founder.id, context: founder.context() }
+            BootstrapEntry { index, term: Term(1), member: member.id, context: member.context() }
         })
         .collect()
 }
@@ -107,7 +107,7 @@ impl InitialMember {
     }
 }
 
-fn first_eight(hash: Sha1) -> u64 {
+fn digest_prefix(hash: Sha1) -> u64 {
     let digest = hash.finalize();
     let mut first = [0; 8];
     first.copy_from_slice(&digest[..8]);
@@ -120,27 +120,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_member_has_the_ids_every_etcd_user_has_seen() {
-        let founders = founders(&parse_members("default=http://localhost:2380").unwrap(), "etcd-cluster");
-        assert_eq!(founders[0].id.to_string(), "8e9e05c52164694d");
-        assert_eq!(cluster_id(&[founders[0].id]).to_string(), "cdf818194e3a8c32");
+    fn default_member_has_etcds_well_known_ids() {
+        let members = initial_members(&parse_members("default=http://localhost:2380").unwrap(), "etcd-cluster");
+        assert_eq!(members[0].id.to_string(), "8e9e05c52164694d");
+        assert_eq!(cluster_id(&[members[0].id]).to_string(), "cdf818194e3a8c32");
     }
 
     #[test]
     fn ids_do_not_depend_on_the_order_of_urls() {
-        let forth = parse_members("a=http://h:1,a=http://h:2").unwrap();
-        let back = parse_members("a=http://h:2,a=http://h:1").unwrap();
-        assert_eq!(founders(&forth, "t"), founders(&back, "t"));
+        let forward = parse_members("a=http://h:1,a=http://h:2").unwrap();
+        let reversed = parse_members("a=http://h:2,a=http://h:1").unwrap();
+        assert_eq!(initial_members(&forward, "t"), initial_members(&reversed, "t"));
         assert_eq!(cluster_id(&[MemberId(1), MemberId(2)]), cluster_id(&[MemberId(2), MemberId(1)]));
-        assert_ne!(member_id(&forth["a"], "t"), member_id(&forth["a"], "u"));
+        assert_ne!(member_id(&forward["a"], "t"), member_id(&forward["a"], "u"));
     }
 
     #[test]
-    fn entries_go_by_ascending_id_and_carry_the_member_in_gos_json() {
+    fn bootstrap_entries_are_sorted_by_id_and_match_etcd_json() {
         // The expected values are what etcd 3.7.3 wrote to its WAL when started with these flags.
         let flag = "b<&>=http://127.0.0.1:34980?x=\u{2028}y,a=http://127.0.0.1:34981";
-        let founders = founders(&parse_members(flag).unwrap(), "t");
-        let entries = founding_entries(&founders);
+        let members = initial_members(&parse_members(flag).unwrap(), "t");
+        let entries = bootstrap_entries(&members);
         assert_eq!(entries.iter().map(|entry| entry.index.0).collect::<Vec<_>>(), [1, 2]);
         assert!(entries[0].member < entries[1].member);
         let contexts = entries.iter().map(|entry| String::from_utf8(entry.context.clone()).unwrap());
@@ -151,7 +151,7 @@ mod tests {
                 r#"{"id":14013570894839187133,"peerURLs":["http://127.0.0.1:34980?x=\u2028y"],"name":"b\u003c\u0026\u003e"}"#,
             ]
         );
-        let ids: Vec<MemberId> = founders.iter().map(|founder| founder.id).collect();
+        let ids: Vec<MemberId> = members.iter().map(|member| member.id).collect();
         assert_eq!(cluster_id(&ids).to_string(), "ff6178820a0bf0b0");
     }
 }

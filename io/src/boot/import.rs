@@ -5,9 +5,10 @@
 //! job: it renames etcd's database and removes the marker. A store with a marker has never been used.
 //!
 //! etcd's WAL and `.snap` files and the contents of its database are not modified. Any reason to reject the import is
-//! detected before the first byte is written ([`fitness`]) or, for problems in the rows themselves, before the rename.
+//! detected before the first byte is written ([`preflight`]) or, for problems in the rows themselves, before the
+//! rename.
 
-mod fitness;
+mod preflight;
 pub mod rollback;
 mod source;
 #[cfg(test)]
@@ -18,15 +19,15 @@ use std::path::{Path, PathBuf};
 use detcd_core::ids::Index;
 use detcd_core::raft::snapshot::Snapshot;
 
-use self::source::{Digest, Digesting, Source};
-use super::execute::{BootError, Start};
-use super::inspect::{MARKER, MemberPaths};
+use self::source::{Digest, DigestBuilder, Source};
+use super::execute::{BootConfig, BootError};
+use super::inspect::{IMPORT_MARKER, MemberPaths};
 use super::plan::Import;
-use crate::disk::{Access, Disk, File as _, Lock, exists, read_all, write_whole};
+use crate::disk::{Access, Disk, File as _, Lock, exists, read_all, write_atomically};
 use crate::fault::Fault;
 use crate::memory::Charge;
 use crate::store::Store;
-use crate::store::backend::{Backend, Committed, RawRow, Slice, Visit};
+use crate::store::backend::{Backend, CommitOutcome, RawRow, ScanRange, Visit};
 use crate::store::buckets::Bucket;
 use crate::store::leases::LeaseSettings;
 use crate::wal;
@@ -42,7 +43,7 @@ const RECEIVED_PAGE_BYTES_MAX: u64 = 4 * crate::store::row_stream::FRAME_BYTES_M
 const MARKER_BYTES_MAX: u64 = 4096;
 
 /// Statistics of an import, for the server log.
-struct Imported {
+struct ImportStats {
     digest: Digest,
     keys: usize,
     revision: i64,
@@ -50,28 +51,28 @@ struct Imported {
 }
 
 /// Creates the store from etcd's database, or finishes an interrupted import.
-pub(super) async fn import<D, B, F, O>(disk: &D, start: &Start, how: Import, open: &O) -> Result<(), BootError>
+pub(super) async fn import<D, B, F, O>(disk: &D, config: &BootConfig, kind: Import, open: &O) -> Result<(), BootError>
 where
     D: Disk,
     B: Backend,
     F: Future<Output = Result<B, Fault>>,
     O: Fn(PathBuf) -> F,
 {
-    let places = &start.places;
-    let _log = lock_log(disk, &places.wal_dir).await?;
-    if how == Import::Finish {
-        check_marker(disk, places).await?;
-        return finish(disk, places).await;
+    let paths = &config.paths;
+    let _wal_lock = lock_wal(disk, &paths.wal_dir).await?;
+    if kind == Import::Finish {
+        check_marker(disk, paths).await?;
+        return finish(disk, paths).await;
     }
-    if how == Import::Again && !rollback::choose_etcd_store(disk, start).await? {
+    if kind == Import::Reimport && !rollback::choose_etcd_store(disk, config).await? {
         return Ok(());
     }
-    let source = fitness::choose(disk, places).await?;
-    fitness::check(disk, start, &source).await?;
-    let staged = places.staged_store();
+    let source = preflight::open_source(disk, paths).await?;
+    preflight::check(disk, config, &source).await?;
+    let staged = paths.staged_store();
     discard(disk, &staged).await?;
-    let imported = match stage(disk, start, &source, open).await {
-        Ok(imported) => imported,
+    let stats = match stage(disk, config, &source, open).await {
+        Ok(stats) => stats,
         Err(error) => {
             // Report the original error. The next start discards anything left behind.
             let _ = discard(disk, &staged).await;
@@ -79,57 +80,62 @@ where
         }
     };
     let marker = source.identity();
-    write_whole(disk, &staged, MARKER, marker.as_bytes()).await?;
-    disk.rename(&staged, &places.store()).await.map_err(Fault::disk("rename", &staged))?;
-    sync(disk, &places.member()).await?;
-    let Imported { digest, keys, revision, applied } = imported;
+    write_atomically(disk, &staged, IMPORT_MARKER, marker.as_bytes()).await?;
+    disk.rename(&staged, &paths.store()).await.map_err(Fault::disk("rename", &staged))?;
+    sync(disk, &paths.member()).await?;
+    let ImportStats { digest, keys, revision, applied } = stats;
     tracing::info!(
-        from = %source.path().display(), into = %places.store().display(), rows = digest.rows(), hash = format!("{:x}", digest.hash()), keys, revision,
+        from = %source.path().display(), into = %paths.store().display(), rows = digest.rows(), hash = format!("{:x}", digest.hash()), keys, revision,
         applied = applied.0, "imported the database of etcd"
     );
-    finish(disk, places).await
+    finish(disk, paths).await
 }
 
 /// Locks the last WAL segment, as etcd does, to keep etcd out while its files are read.
 ///
 /// # Errors
 /// Another process has the WAL open, or a disk operation failed.
-pub async fn lock_log<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<D::File>, BootError> {
-    let Some(last) = wal::names(disk, wal_dir).await?.last().copied() else { return Ok(None) };
+pub async fn lock_wal<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<D::File>, BootError> {
+    let Some(last) = wal::list_segments(disk, wal_dir).await?.last().copied() else { return Ok(None) };
     let path = wal_dir.join(last.to_string());
     let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
     match file.lock().await.map_err(Fault::disk("lock", &path))? {
-        Lock::Taken => Ok(Some(file)),
-        Lock::Elsewhere => Err(Fault::Locked { path }.into()),
+        Lock::Acquired => Ok(Some(file)),
+        Lock::Contended => Err(Fault::Locked { path }.into()),
     }
 }
 
 /// Copies the rows into the staging store and verifies them. The store is closed when this returns.
-async fn stage<D, B, F, O>(disk: &D, start: &Start, source: &Source<D::File>, open: &O) -> Result<Imported, BootError>
+async fn stage<D, B, F, O>(
+    disk: &D,
+    config: &BootConfig,
+    source: &Source<D::File>,
+    open: &O,
+) -> Result<ImportStats, BootError>
 where
     D: Disk,
     B: Backend,
     F: Future<Output = Result<B, Fault>>,
     O: Fn(PathBuf) -> F,
 {
-    let staged = start.places.staged_store();
+    let staged = config.paths.staged_store();
     disk.create_dir_all(&staged).await.map_err(Fault::disk("create", &staged))?;
-    sync(disk, &start.places.member()).await?;
+    sync(disk, &config.paths.member()).await?;
     let backend = open(staged.clone()).await?;
-    let copied = copy(source, &backend, &staged, drop).await?;
-    let arrived = digest_of(&backend)?;
-    if arrived != copied {
-        let cause = format!("the import does not hold what was read: {arrived:?} instead of {copied:?}");
-        return Err(Fault::Unfit { path: staged, cause }.into());
+    let source_digest = copy(source, &backend, &staged, drop).await?;
+    let staged_digest = digest_of(&backend)?;
+    if staged_digest != source_digest {
+        let cause = format!("the imported rows differ from the source: {staged_digest:?} instead of {source_digest:?}");
+        return Err(Fault::Inconsistent { path: staged, cause }.into());
     }
-    let unfit = |cause: String| Fault::Unfit { path: source.path().to_owned(), cause };
+    let invalid = |cause: String| Fault::Inconsistent { path: source.path().to_owned(), cause };
     let store =
-        Store::load(backend, start.leases).await.map_err(|fault| unfit(format!("cannot be imported: {fault}")))?;
+        Store::load(backend, config.leases).await.map_err(|fault| invalid(format!("cannot be imported: {fault}")))?;
     if store.applied() != source.applied() {
-        return Err(unfit("the import lost the applied index".to_owned()).into());
+        return Err(invalid("the import lost the applied index".to_owned()).into());
     }
     let (current, applied) = (store.current(), store.applied().index);
-    Ok(Imported { digest: copied, keys: store.live_keys(), revision: current, applied })
+    Ok(ImportStats { digest: source_digest, keys: store.live_keys(), revision: current, applied })
 }
 
 /// Copies all rows in bounded transactions. `on_buffered` receives the size of the rows buffered for the current one.
@@ -139,7 +145,7 @@ async fn copy<F: crate::disk::File, B: Backend>(
     staged: &Path,
     mut on_buffered: impl FnMut(usize),
 ) -> Result<Digest, Fault> {
-    let (mut digest, mut chunk, mut bytes) = (Digesting::new(), Vec::new(), 0);
+    let (mut digest, mut chunk, mut bytes) = (DigestBuilder::new(), Vec::new(), 0);
     for bucket in Bucket::ALL {
         let mut rows = source.rows(bucket);
         while let Some((key, value)) = rows.next().await? {
@@ -160,18 +166,18 @@ async fn copy<F: crate::disk::File, B: Backend>(
 
 async fn load<B: Backend>(backend: &B, rows: &[RawRow], staged: &Path) -> Result<(), Fault> {
     match backend.load(rows).await? {
-        Committed::Done => Ok(()),
-        Committed::NoRoom => Err(Fault::disk("import into", staged)(std::io::ErrorKind::StorageFull.into())),
+        CommitOutcome::Done => Ok(()),
+        CommitOutcome::NoSpace => Err(Fault::disk("import into", staged)(std::io::ErrorKind::StorageFull.into())),
     }
 }
 
 fn digest_of<B: Backend>(backend: &B) -> Result<Digest, Fault> {
-    let mut digest = Digesting::new();
+    let mut digest = DigestBuilder::new();
     for bucket in Bucket::ALL {
-        let all = Slice { bucket, start: std::ops::Bound::Unbounded, end: std::ops::Bound::Unbounded };
+        let all = ScanRange { bucket, start: std::ops::Bound::Unbounded, end: std::ops::Bound::Unbounded };
         backend.scan(all, &mut |key, value| {
             digest.add(bucket, key, value);
-            Visit::More
+            Visit::Continue
         })?;
     }
     Ok(digest.finish())
@@ -186,21 +192,21 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     disk: &D,
     path: &Path,
     store: &B,
-    rules: LeaseSettings,
+    lease_settings: LeaseSettings,
     snapshot: &Snapshot,
     mut charge: Charge,
 ) -> Result<Store<B>, Fault> {
-    let source = Source::open_within(disk, path.to_owned(), RECEIVED_PAGE_BYTES_MAX).await?;
+    let source = Source::open_with_page_limit(disk, path.to_owned(), RECEIVED_PAGE_BYTES_MAX).await?;
     // The applied index is known at once, so reject a wrong file before copying it.
-    if let Some(cause) = source.applied().differs_from(snapshot.mark) {
-        return Err(source.unfit(cause));
+    if let Some(cause) = source.applied().snapshot_mismatch(snapshot.mark) {
+        return Err(source.invalid(cause));
     }
-    let copied = copy(&source, store, path, move |bytes| charge.set(bytes)).await?;
-    if digest_of(store)? != copied {
-        return Err(source.unfit("what was copied is not what was read".to_owned()));
+    let source_digest = copy(&source, store, path, move |bytes| charge.set(bytes)).await?;
+    if digest_of(store)? != source_digest {
+        return Err(source.invalid("the copied rows differ from the source".to_owned()));
     }
-    let loaded = Store::load_in_turns(store.clone(), rules).await?;
-    loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(source.unfit(cause)))
+    let loaded = Store::load_yielding(store.clone(), lease_settings).await?;
+    loaded.snapshot_mismatch(snapshot).map_or(Ok(loaded), |cause| Err(source.invalid(cause)))
 }
 
 /// Removes the leftovers of an interrupted import.
@@ -212,41 +218,41 @@ async fn discard<D: Disk>(disk: &D, staged: &Path) -> Result<(), Fault> {
 }
 
 /// Checks that the database is still the one that was imported: etcd may have run on it between two starts of detcd.
-async fn check_marker<D: Disk>(disk: &D, places: &MemberPaths) -> Result<(), BootError> {
-    if !exists(disk, &places.etcd_store()).await.map_err(Fault::disk("look for", &places.etcd_store()))? {
+async fn check_marker<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), BootError> {
+    if !exists(disk, &paths.etcd_store()).await.map_err(Fault::disk("look for", &paths.etcd_store()))? {
         return Ok(());
     }
-    let marker = places.store().join(MARKER);
-    let told = read_all(disk, &marker, MARKER_BYTES_MAX).await.map_err(Fault::disk("read", &marker))?;
-    let source = fitness::choose(disk, places).await?;
-    if told == source.identity().as_bytes() {
+    let marker = paths.store().join(IMPORT_MARKER);
+    let recorded = read_all(disk, &marker, MARKER_BYTES_MAX).await.map_err(Fault::disk("read", &marker))?;
+    let source = preflight::open_source(disk, paths).await?;
+    if recorded == source.identity().as_bytes() {
         return Ok(());
     }
     let cause = format!(
         "is an unfinished import of an earlier state of {}; move it away to import the database as it is now",
         source.path().display()
     );
-    Err(Fault::Unfit { path: places.store(), cause }.into())
+    Err(Fault::Inconsistent { path: paths.store(), cause }.into())
 }
 
 /// Renames etcd's database, and only then removes the marker, which makes the store usable.
-async fn finish<D: Disk>(disk: &D, places: &MemberPaths) -> Result<(), BootError> {
+async fn finish<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), BootError> {
     // An earlier start may have been killed between the rename and its sync.
-    sync(disk, &places.member()).await?;
-    let database = places.etcd_store();
+    sync(disk, &paths.member()).await?;
+    let database = paths.etcd_store();
     if exists(disk, &database).await.map_err(Fault::disk("look for", &database))? {
-        let kept = kept_name(disk, &database).await?;
-        disk.rename(&database, &kept).await.map_err(Fault::disk("rename", &database))?;
-        tracing::info!(path = %kept.display(), "kept the database of etcd under another name");
+        let backup = backup_path(disk, &database).await?;
+        disk.rename(&database, &backup).await.map_err(Fault::disk("rename", &database))?;
+        tracing::info!(path = %backup.display(), "renamed the imported etcd database");
     }
-    sync(disk, &places.snap()).await?;
-    let marker = places.store().join(MARKER);
+    sync(disk, &paths.snap()).await?;
+    let marker = paths.store().join(IMPORT_MARKER);
     disk.remove_file(&marker).await.map_err(Fault::disk("remove", &marker))?;
-    Ok(sync(disk, &places.store()).await?)
+    Ok(sync(disk, &paths.store()).await?)
 }
 
 /// Returns `db.imported`, or a numbered variant if that name is taken.
-async fn kept_name<D: Disk>(disk: &D, database: &Path) -> Result<PathBuf, Fault> {
+async fn backup_path<D: Disk>(disk: &D, database: &Path) -> Result<PathBuf, Fault> {
     let mut number = 0_u64;
     loop {
         let mut name = database.as_os_str().to_owned();

@@ -9,9 +9,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::data_dir::{DataDir, MemberDir, NO_DIRECTORY, Presence};
+use super::data_dir::{DataDir, MemberDir, NOT_A_DIRECTORY, Presence};
 use crate::disk::{Access, Disk, File as _, Kind, Lock};
-use crate::fault::{Fault, Obstacle};
+use crate::fault::{Fault, OsErrorKind};
 
 /// The locations of a member's files.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -85,37 +85,37 @@ impl MemberPaths {
     }
 }
 
-/// Classifies the directories. Never fails: unreadable paths are reported as `Barred` or `Damaged`.
-pub async fn inspect<D: Disk>(disk: &D, places: &MemberPaths) -> DataDir {
-    match look(disk, places).await {
-        Ok(found) | Err(found) => found,
+/// Classifies the directories. Never fails: unreadable paths are reported as `Inaccessible` or `Corrupt`.
+pub async fn inspect<D: Disk>(disk: &D, paths: &MemberPaths) -> DataDir {
+    match classify(disk, paths).await {
+        Ok(data_dir) | Err(data_dir) => data_dir,
     }
 }
 
 /// Creates and locks the data directory for this process.
 ///
 /// # Errors
-/// Returns `Locked` or `Barred`, which the caller passes to the planner like any other observation.
-pub async fn claim<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDirLock<D::File>, DataDir> {
-    let (member, path, touched) = (places.member(), places.lock(), places.data_dir.join(TOUCH));
-    let claimed = async {
+/// Returns `Locked` or `Inaccessible`, which the caller passes to the planner like any other observation.
+pub async fn lock_data_dir<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<DataDirLock<D::File>, DataDir> {
+    let (member, path, probe) = (paths.member(), paths.lock(), paths.data_dir.join(TOUCH));
+    let attempt = async {
         disk.create_dir_all(&member).await.map_err(|error| (&member, error))?;
         let lock = disk.open(&path, Access::WriteOrCreate).await.map_err(|error| (&path, error))?;
-        if lock.lock().await.map_err(|error| (&path, error))? == Lock::Elsewhere {
+        if lock.lock().await.map_err(|error| (&path, error))? == Lock::Contended {
             return Ok(None);
         }
-        match disk.open(&touched, Access::WriteOrCreate).await {
+        match disk.open(&probe, Access::WriteOrCreate).await {
             // The probe only checks permissions. A restart needs no new file, so a full disk is acceptable.
-            Err(error) if Obstacle::of(&error) == Some(Obstacle::NoRoom) => {}
-            Err(error) => return Err((&places.data_dir, error)),
-            Ok(_) => disk.remove_file(&touched).await.map_err(|error| (&places.data_dir, error))?,
+            Err(error) if OsErrorKind::of(&error) == Some(OsErrorKind::NoSpace) => {}
+            Err(error) => return Err((&paths.data_dir, error)),
+            Ok(_) => disk.remove_file(&probe).await.map_err(|error| (&paths.data_dir, error))?,
         }
         Ok(Some(DataDirLock { _lock: lock }))
     };
-    match claimed.await {
-        Ok(Some(claim)) => Ok(claim),
+    match attempt.await {
+        Ok(Some(guard)) => Ok(guard),
         Ok(None) => Err(DataDir::Locked { path: path.display().to_string() }),
-        Err((path, error)) => Err(barred(disk, path, &error).await),
+        Err((path, error)) => Err(inaccessible(disk, path, &error).await),
     }
 }
 
@@ -126,12 +126,12 @@ const TOUCH: &str = ".touch";
 const CERTIFICATES: &str = "fixtures";
 
 /// The import marker. It exists in the store from its rename into place until etcd's database has been renamed.
-pub(super) const MARKER: &str = "importing";
+pub(super) const IMPORT_MARKER: &str = "importing";
 
-async fn look<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDir, DataDir> {
-    let log = has_segment(disk, &places.wal_dir).await?;
-    let Some(names) = list_names(disk, &places.data_dir).await? else {
-        return Ok(with_log_apart(log, DataDir::Absent));
+async fn classify<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<DataDir, DataDir> {
+    let wal = has_segment(disk, &paths.wal_dir).await?;
+    let Some(names) = list_names(disk, &paths.data_dir).await? else {
+        return Ok(with_separate_wal(wal, DataDir::Absent));
     };
     let has = |name: &str| names.iter().any(|other| other == name);
     let foreign: Vec<String> = names
@@ -140,55 +140,55 @@ async fn look<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDir, DataDi
         .cloned()
         .collect();
     match (has("member"), has("proxy")) {
-        (true, true) => return Ok(DataDir::Both),
+        (true, true) => return Ok(DataDir::MemberAndProxy),
         (false, true) => return Ok(DataDir::Proxy),
         (true, false) => {}
         (false, false) if has("lmdb") || (has("wal") && has("snap")) => {
             return Ok(DataDir::InsideMember { names: foreign });
         }
-        (false, false) if foreign.is_empty() => return Ok(with_log_apart(log, DataDir::Empty)),
-        (false, false) => return Ok(with_log_apart(log, DataDir::Foreign { names: foreign })),
+        (false, false) if foreign.is_empty() => return Ok(with_separate_wal(wal, DataDir::Empty)),
+        (false, false) => return Ok(with_separate_wal(wal, DataDir::Foreign { names: foreign })),
     }
-    if names_of(disk, &places.member()).await?.iter().any(|name| name == "lmdb") {
-        expect_directory(disk, &places.store()).await?;
+    if list_names_or_empty(disk, &paths.member()).await?.iter().any(|name| name == "lmdb") {
+        expect_directory(disk, &paths.store()).await?;
     }
     // An empty store directory counts as no store.
-    let in_store = names_of(disk, &places.store()).await?;
-    let etcd_store = match disk.stat(&places.etcd_store()).await {
+    let in_store = list_names_or_empty(disk, &paths.store()).await?;
+    let etcd_store = match disk.stat(&paths.etcd_store()).await {
         Ok(_) => true,
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        Err(error) => return Err(unreadable(disk, &places.etcd_store(), &error).await),
+        Err(error) => return Err(unreadable(disk, &paths.etcd_store(), &error).await),
     };
     Ok(DataDir::Member(MemberDir {
-        inner_log: inner_log(disk, places).await?,
-        log,
+        default_wal: unused_default_wal(disk, paths).await?,
+        wal,
         store: Presence::when(!in_store.is_empty()),
         etcd_store: Presence::when(etcd_store),
-        import_marker: Presence::when(in_store.iter().any(|name| name == MARKER)),
+        import_marker: Presence::when(in_store.iter().any(|name| name == IMPORT_MARKER)),
         foreign,
     }))
 }
 
 /// A separate WAL makes this an existing member even if the data directory is gone: the store is rebuilt from the WAL.
-fn with_log_apart(log: Presence, otherwise: DataDir) -> DataDir {
+fn with_separate_wal(wal: Presence, otherwise: DataDir) -> DataDir {
     let foreign = match &otherwise {
         DataDir::Foreign { names } => names.clone(),
         _ => Vec::new(),
     };
-    match log {
-        Presence::Present => DataDir::Member(MemberDir { log, foreign, ..MemberDir::default() }),
+    match wal {
+        Presence::Present => DataDir::Member(MemberDir { wal, foreign, ..MemberDir::default() }),
         Presence::Absent => otherwise,
     }
 }
 
 /// Whether there is a WAL in the default location although `--wal-dir` points elsewhere.
-async fn inner_log<D: Disk>(disk: &D, places: &MemberPaths) -> Result<Presence, DataDir> {
-    let usual = places.member().join("wal");
-    let named = disk.resolve(&places.wal_dir).await.unwrap_or_else(|_| places.wal_dir.clone());
-    if named == disk.resolve(&usual).await.unwrap_or_else(|_| usual.clone()) {
+async fn unused_default_wal<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<Presence, DataDir> {
+    let default_dir = paths.member().join("wal");
+    let configured = disk.resolve(&paths.wal_dir).await.unwrap_or_else(|_| paths.wal_dir.clone());
+    if configured == disk.resolve(&default_dir).await.unwrap_or_else(|_| default_dir.clone()) {
         return Ok(Presence::Absent);
     }
-    has_segment(disk, &usual).await
+    has_segment(disk, &default_dir).await
 }
 
 /// Whether a directory contains a WAL segment. This is how etcd detects an initialized member.
@@ -197,7 +197,7 @@ async fn has_segment<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Presence, Data
     Ok(Presence::when(names.iter().any(|name| name.ends_with(".wal"))))
 }
 
-async fn names_of<D: Disk>(disk: &D, directory: &Path) -> Result<Vec<String>, DataDir> {
+async fn list_names_or_empty<D: Disk>(disk: &D, directory: &Path) -> Result<Vec<String>, DataDir> {
     Ok(list_names(disk, directory).await?.unwrap_or_default())
 }
 
@@ -205,7 +205,7 @@ async fn names_of<D: Disk>(disk: &D, directory: &Path) -> Result<Vec<String>, Da
 async fn list_names<D: Disk>(disk: &D, directory: &Path) -> Result<Option<Vec<String>>, DataDir> {
     match disk.stat(directory).await {
         Ok(stat) if stat.kind == Kind::Directory => {}
-        Ok(_) => return Err(damaged(directory, NO_DIRECTORY)),
+        Ok(_) => return Err(corrupt(directory, NOT_A_DIRECTORY)),
         Err(error) if is_absent(&error) => return Ok(None),
         Err(error) => return Err(unreadable(disk, directory, &error).await),
     }
@@ -218,20 +218,20 @@ async fn list_names<D: Disk>(disk: &D, directory: &Path) -> Result<Option<Vec<St
 async fn expect_directory<D: Disk>(disk: &D, path: &Path) -> Result<(), DataDir> {
     match disk.stat(path).await {
         Ok(stat) if stat.kind == Kind::Directory => Ok(()),
-        Ok(_) => Err(damaged(path, NO_DIRECTORY)),
+        Ok(_) => Err(corrupt(path, NOT_A_DIRECTORY)),
         Err(error) => Err(unreadable(disk, path, &error).await),
     }
 }
 
 /// Syncs all ancestors of a directory, whichever process created them. An earlier process may have been killed between
 /// creating and syncing one, and that cannot be detected.
-pub(super) async fn settle<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fault> {
+pub(super) async fn sync_ancestors<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fault> {
     for parent in directory.ancestors().skip(1) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
         match disk.sync_dir(parent).await {
             // No process of this member can have created a directory that it may not open.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-            done => done.map_err(Fault::disk("sync", parent))?,
+            result => result.map_err(Fault::disk("sync", parent))?,
         }
     }
     Ok(())
@@ -242,22 +242,22 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-fn damaged(path: &Path, cause: &str) -> DataDir {
-    DataDir::Damaged { path: path.display().to_string(), cause: cause.to_owned() }
+fn corrupt(path: &Path, cause: &str) -> DataDir {
+    DataDir::Corrupt { path: path.display().to_string(), cause: cause.to_owned() }
 }
 
 /// Classifies a read error. It counts as corruption only if it has no recognized cause.
 async fn unreadable<D: Disk>(disk: &D, path: &Path, error: &io::Error) -> DataDir {
-    match Obstacle::of(error) {
-        Some(_) => barred(disk, path, error).await,
-        None => damaged(path, &error.to_string()),
+    match OsErrorKind::of(error) {
+        Some(_) => inaccessible(disk, path, error).await,
+        None => corrupt(path, &error.to_string()),
     }
 }
 
-async fn barred<D: Disk>(disk: &D, path: &Path, error: &io::Error) -> DataDir {
-    let obstacle = Obstacle::of(error);
+async fn inaccessible<D: Disk>(disk: &D, path: &Path, error: &io::Error) -> DataDir {
+    let obstacle = OsErrorKind::of(error);
     let mut culprit = path;
-    if obstacle == Some(Obstacle::Permission) {
+    if obstacle == Some(OsErrorKind::Permission) {
         // Report the nearest ancestor that can be examined: its permissions need fixing, not those of its contents.
         for ancestor in path.ancestors() {
             culprit = ancestor;
@@ -266,7 +266,7 @@ async fn barred<D: Disk>(disk: &D, path: &Path, error: &io::Error) -> DataDir {
             }
         }
     }
-    DataDir::Barred { path: culprit.display().to_string(), cause: error.to_string(), obstacle }
+    DataDir::Inaccessible { path: culprit.display().to_string(), cause: error.to_string(), obstacle }
 }
 
 #[cfg(test)]
@@ -278,14 +278,14 @@ mod tests {
     use crate::disk::MemoryDisk;
 
     /// Polls a future once. The in-memory disk never returns `Pending`.
-    fn now<F: Future>(future: F) -> F::Output {
+    fn block_on<F: Future>(future: F) -> F::Output {
         match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(output) => output,
-            Poll::Pending => panic!("the disk in memory never waits"),
+            Poll::Pending => panic!("the in-memory disk must not return Pending"),
         }
     }
 
-    fn places(wal_dir: Option<&str>) -> MemberPaths {
+    fn member_paths(wal_dir: Option<&str>) -> MemberPaths {
         MemberPaths::new(PathBuf::from("/d"), wal_dir.map(PathBuf::from))
     }
 
@@ -294,37 +294,37 @@ mod tests {
         let disk = MemoryDisk::new();
         for file in files {
             match file.strip_suffix('/') {
-                Some(directory) => now(disk.create_dir_all(Path::new(directory))).unwrap(),
+                Some(directory) => block_on(disk.create_dir_all(Path::new(directory))).unwrap(),
                 None => disk.put(Path::new(file), b"x".to_vec()),
             }
         }
         disk
     }
 
-    fn member(log: bool, store: bool, etcd_store: bool, foreign: &[&str]) -> DataDir {
+    fn member(wal: bool, store: bool, etcd_store: bool, foreign: &[&str]) -> DataDir {
         DataDir::Member(MemberDir {
-            log: Presence::when(log),
+            wal: Presence::when(wal),
             store: Presence::when(store),
             etcd_store: Presence::when(etcd_store),
-            inner_log: Presence::Absent,
+            default_wal: Presence::Absent,
             import_marker: Presence::Absent,
             foreign: foreign.iter().map(|&name| name.to_owned()).collect(),
         })
     }
 
-    fn with_inner_log(found: DataDir) -> DataDir {
-        let DataDir::Member(found) = found else { unreachable!() };
-        DataDir::Member(MemberDir { inner_log: Presence::Present, ..found })
+    fn with_default_wal(data_dir: DataDir) -> DataDir {
+        let DataDir::Member(member_dir) = data_dir else { unreachable!() };
+        DataDir::Member(MemberDir { default_wal: Presence::Present, ..member_dir })
     }
 
     fn not_a_directory(path: &str) -> DataDir {
-        DataDir::Damaged { path: path.to_owned(), cause: "not a directory".to_owned() }
+        DataDir::Corrupt { path: path.to_owned(), cause: "not a directory".to_owned() }
     }
 
     const SEGMENT: &str = "/d/member/wal/0000000000000000-0000000000000000.wal";
 
     #[test]
-    fn directories_are_told_apart_by_their_names() {
+    fn data_dirs_are_classified_by_their_entries() {
         let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<String>>();
         let rows: Vec<(&[&str], DataDir)> = vec![
             (&[], DataDir::Absent),
@@ -344,7 +344,7 @@ mod tests {
             (&[SEGMENT, "/d/member/snap/db", "/d/member/lmdb/data.mdb"], member(true, true, true, &[])),
             (&[SEGMENT, "/d/member/snap/0000000000000001-0000000000000001.snap"], member(true, false, false, &[])),
             (&["/d/proxy/"], DataDir::Proxy),
-            (&["/d/proxy/", SEGMENT], DataDir::Both),
+            (&["/d/proxy/", SEGMENT], DataDir::MemberAndProxy),
             (&["/d/wal/0.wal", "/d/snap/db"], DataDir::InsideMember { names: names(&["snap", "wal"]) }),
             (&["/d/lmdb/data.mdb"], DataDir::InsideMember { names: names(&["lmdb"]) }),
             (&["/d/wal/"], DataDir::Foreign { names: names(&["wal"]) }),
@@ -354,15 +354,15 @@ mod tests {
             (&[SEGMENT, "/d/member/lmdb"], not_a_directory("/d/member/lmdb")),
         ];
         for (files, expected) in rows {
-            assert_eq!(now(inspect(&disk(files), &places(None))), expected, "{files:?}");
+            assert_eq!(block_on(inspect(&disk(files), &member_paths(None))), expected, "{files:?}");
         }
     }
 
     #[test]
-    fn an_import_that_was_cut_short_shows() {
+    fn interrupted_import_is_detected() {
         let unfinished = |etcd_store: bool| {
-            let DataDir::Member(found) = member(true, true, etcd_store, &[]) else { unreachable!() };
-            DataDir::Member(MemberDir { import_marker: Presence::Present, ..found })
+            let DataDir::Member(member_dir) = member(true, true, etcd_store, &[]) else { unreachable!() };
+            DataDir::Member(MemberDir { import_marker: Presence::Present, ..member_dir })
         };
         let rows: Vec<(&[&str], DataDir)> = vec![
             (&[SEGMENT, "/d/member/snap/db", "/d/member/lmdb.tmp/data.mdb"], member(true, false, true, &[])),
@@ -372,41 +372,44 @@ mod tests {
             (&[SEGMENT, "/d/member/snap/db.imported", "/d/member/lmdb/data.mdb"], member(true, true, false, &[])),
         ];
         for (files, expected) in rows {
-            assert_eq!(now(inspect(&disk(files), &places(None))), expected, "{files:?}");
+            assert_eq!(block_on(inspect(&disk(files), &member_paths(None))), expected, "{files:?}");
         }
     }
 
     #[test]
-    fn a_log_apart_counts_and_the_usual_place_does_not() {
+    fn separate_wal_dir_takes_precedence_over_default() {
         let rows: Vec<(&[&str], DataDir)> = vec![
             (&["/w/0.wal"], member(true, false, false, &[])),
             (&["/w/0.wal", "/d/"], member(true, false, false, &[])),
             (&["/w/0.wal", "/d/a"], member(true, false, false, &["a"])),
             (&["/w/0.wal", "/d/member/lmdb/data.mdb"], member(true, true, false, &[])),
-            (&["/w/", SEGMENT, "/d/member/lmdb/data.mdb"], with_inner_log(member(false, true, false, &[]))),
-            (&["/w/0.wal", SEGMENT, "/d/member/snap/db"], with_inner_log(member(true, false, true, &[]))),
+            (&["/w/", SEGMENT, "/d/member/lmdb/data.mdb"], with_default_wal(member(false, true, false, &[]))),
+            (&["/w/0.wal", SEGMENT, "/d/member/snap/db"], with_default_wal(member(true, false, true, &[]))),
             (&["/w"], not_a_directory("/w")),
         ];
         for (files, expected) in rows {
-            assert_eq!(now(inspect(&disk(files), &places(Some("/w")))), expected, "{files:?}");
+            assert_eq!(block_on(inspect(&disk(files), &member_paths(Some("/w")))), expected, "{files:?}");
         }
     }
 
     #[test]
-    fn one_process_at_a_time() {
+    fn data_dir_lock_is_exclusive() {
         let disk = disk(&[]);
-        let first = now(claim(&disk, &places(None))).expect("nobody is there");
-        assert_eq!(now(disk.list(Path::new("/d"))).unwrap(), ["member"], "the touched file is gone");
-        let second = now(claim(&disk, &places(None)));
+        let first = block_on(lock_data_dir(&disk, &member_paths(None))).expect("the directory is unlocked");
+        assert_eq!(block_on(disk.list(Path::new("/d"))).unwrap(), ["member"], "the probe file is removed");
+        let second = block_on(lock_data_dir(&disk, &member_paths(None)));
         assert_eq!(second.err(), Some(DataDir::Locked { path: "/d/member/lock".to_owned() }));
         drop(first);
-        assert!(now(claim(&disk, &places(None))).is_ok(), "the lock goes with its holder");
-        assert_eq!(now(inspect(&disk, &places(None))), member(false, false, false, &[]), "a lock is no member yet");
+        assert!(block_on(lock_data_dir(&disk, &member_paths(None))).is_ok(), "the lock is released on drop");
+        assert_eq!(block_on(inspect(&disk, &member_paths(None))), member(false, false, false, &[]), "only a lock file");
     }
 
     #[test]
-    fn a_place_that_takes_no_directory_is_barred() {
+    fn locking_fails_if_member_dir_cannot_be_created() {
         let disk = disk(&["/d/member"]);
-        assert!(matches!(now(claim(&disk, &places(None))).err(), Some(DataDir::Barred { .. })));
+        assert!(matches!(
+            block_on(lock_data_dir(&disk, &member_paths(None))).err(),
+            Some(DataDir::Inaccessible { .. })
+        ));
     }
 }

@@ -23,24 +23,24 @@ const MONITORS_MAX: u64 = 64;
 
 /// Limits on accepted connections, so that the WAL, snapshots and store copies can always be opened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Connections {
+pub struct ConnectionLimits {
     /// Maximum number of client connections.
     pub clients: u64,
     /// Maximum number of incoming peer connections. One peer uses about ten.
     pub peers: u64,
 }
 
-impl Connections {
+impl ConnectionLimits {
     /// Splits a descriptor limit. One eighth is reserved for files and peers, up to the most that they can use.
     #[must_use]
-    pub fn within(fd_limit: u64) -> Self {
+    pub fn for_fd_limit(fd_limit: u64) -> Self {
         let reserved = (fd_limit / 8).clamp(FDS_RESERVED, FDS_OWN + CONNECTIONS_MAX as u64);
         Self { clients: fd_limit.saturating_sub(reserved), peers: reserved - FDS_OWN }
     }
 
     /// Moves some client slots to monitoring connections, which then succeed even when clients hold all other slots.
     /// Returns the number moved.
-    pub fn set_apart_monitors(&mut self) -> u64 {
+    pub fn reserve_for_monitoring(&mut self) -> u64 {
         let monitors = (self.clients / 16).clamp(1, MONITORS_MAX);
         self.clients = self.clients.saturating_sub(monitors).max(1);
         monitors
@@ -52,19 +52,19 @@ impl Connections {
 pub enum ArchitectureSupport {
     Supported,
     /// Unsupported, but allowed by `ETCD_UNSUPPORTED_ARCH`.
-    AtOwnRisk,
+    Overridden,
     /// The member refuses to start.
-    Closed,
+    Unsupported,
 }
 
 impl Machine {
     /// Whether a member may run on this architecture.
     #[must_use]
-    pub fn gate(&self) -> ArchitectureSupport {
+    pub fn architecture_support(&self) -> ArchitectureSupport {
         match self.arch.as_str() {
             "amd64" | "arm64" | "ppc64le" | "s390x" => ArchitectureSupport::Supported,
-            arch if self.unsupported_arch.as_deref() == Some(arch) => ArchitectureSupport::AtOwnRisk,
-            _ => ArchitectureSupport::Closed,
+            arch if self.unsupported_arch.as_deref() == Some(arch) => ArchitectureSupport::Overridden,
+            _ => ArchitectureSupport::Unsupported,
         }
     }
 }
@@ -88,32 +88,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_and_members_keep_their_descriptors() {
-        let of = |fd_limit| {
-            let Connections { clients, peers } = Connections::within(fd_limit);
+    fn descriptors_are_reserved_for_files_and_peers() {
+        let limits = |fd_limit| {
+            let ConnectionLimits { clients, peers } = ConnectionLimits::for_fd_limit(fd_limit);
             (clients, peers)
         };
-        assert_eq!([151, 1_024, 4_096].map(of), [(1, 64), (874, 64), (3_584, 426)]);
-        assert_eq!(of(1 << 20), ((1 << 20) - 1_110, 1_024));
-        assert_eq!(of(u64::MAX).1, 1_024);
-        let monitored = |fd_limit| {
-            let mut connections = Connections::within(fd_limit);
-            let monitors = connections.set_apart_monitors();
+        assert_eq!([151, 1_024, 4_096].map(limits), [(1, 64), (874, 64), (3_584, 426)]);
+        assert_eq!(limits(1 << 20), ((1 << 20) - 1_110, 1_024));
+        assert_eq!(limits(u64::MAX).1, 1_024);
+        let with_monitoring = |fd_limit| {
+            let mut connections = ConnectionLimits::for_fd_limit(fd_limit);
+            let monitors = connections.reserve_for_monitoring();
             (connections.clients, monitors)
         };
-        assert_eq!([151, 1_024, 4_096].map(monitored), [(1, 1), (820, 54), (3_520, 64)]);
+        assert_eq!([151, 1_024, 4_096].map(with_monitoring), [(1, 1), (820, 54), (3_520, 64)]);
     }
 
     #[test]
-    fn only_the_named_architecture_opens_the_gate() {
-        let gate = |arch: &str, asked: Option<&str>| {
-            Machine { arch: arch.to_owned(), unsupported_arch: asked.map(str::to_owned), fd_limit: 1024 }.gate()
+    fn unsupported_arch_override_must_match_the_architecture() {
+        let support = |arch: &str, allowed: Option<&str>| {
+            Machine { arch: arch.to_owned(), unsupported_arch: allowed.map(str::to_owned), fd_limit: 1024 }
+                .architecture_support()
         };
-        assert_eq!(gate("amd64", None), ArchitectureSupport::Supported);
-        assert_eq!(gate("s390x", Some("riscv64")), ArchitectureSupport::Supported);
-        assert_eq!(gate("riscv64", None), ArchitectureSupport::Closed);
-        assert_eq!(gate("riscv64", Some("amd64")), ArchitectureSupport::Closed);
-        assert_eq!(gate("riscv64", Some("riscv64")), ArchitectureSupport::AtOwnRisk);
+        assert_eq!(support("amd64", None), ArchitectureSupport::Supported);
+        assert_eq!(support("s390x", Some("riscv64")), ArchitectureSupport::Supported);
+        assert_eq!(support("riscv64", None), ArchitectureSupport::Unsupported);
+        assert_eq!(support("riscv64", Some("amd64")), ArchitectureSupport::Unsupported);
+        assert_eq!(support("riscv64", Some("riscv64")), ArchitectureSupport::Overridden);
         assert_eq!(go_arch("x86_64"), "amd64");
         assert_eq!(go_arch("riscv64"), "riscv64");
     }

@@ -34,4 +34,4 @@ pub mod refusal;
 pub mod start_counters;
 pub mod url;
 
-pub use self::import::{lock_log, rollback};
+pub use self::import::{lock_wal, rollback};

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use detcd_core::membership::Member;
 
 use super::identity::ClusterId;
-use super::url::{self, Url, UrlFault};
+use super::url::{self, Url, UrlError};
 
 /// `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -48,8 +48,8 @@ pub struct StartOptions {
     pub recovery: Recovery,
     /// The membership reported by members of the initial cluster that are already running. Queried only when nothing is
     /// on disk.
-    pub others: Option<RunningCluster>,
-    /// The addresses of the hosts in [`StartOptions::to_resolve`], by `host:port`. A missing entry means that the
+    pub running_cluster: Option<RunningCluster>,
+    /// The addresses of the hosts in [`StartOptions::hosts_to_resolve`], by `host:port`. A missing entry means that the
     /// lookup failed.
     pub resolved: BTreeMap<String, SocketAddr>,
 }
@@ -68,7 +68,7 @@ pub type Members = BTreeMap<String, Vec<Url>>;
 ///
 /// # Errors
 /// Returns the error of the first invalid URL.
-pub fn parse_members(text: &str) -> Result<Members, UrlFault> {
+pub fn parse_members(text: &str) -> Result<Members, UrlError> {
     let mut members = Members::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
@@ -82,7 +82,7 @@ pub fn parse_members(text: &str) -> Result<Members, UrlFault> {
 
 /// The default initial cluster of a single member: `name=url` for each URL.
 #[must_use]
-pub fn cluster_of_one(name: &str, urls: &[Url]) -> String {
+pub fn single_member_cluster(name: &str, urls: &[Url]) -> String {
     urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
@@ -90,7 +90,7 @@ impl StartOptions {
     /// The `host:port`s that the caller must resolve before planning, to decide whether the advertised URLs match the
     /// initial cluster. Usually empty, because both are usually the same text.
     #[must_use]
-    pub fn to_resolve(&self) -> Vec<String> {
+    pub fn hosts_to_resolve(&self) -> Vec<String> {
         let Ok(members) = parse_members(&self.initial_cluster) else {
             return Vec::new();
         };
@@ -126,7 +126,7 @@ impl StartOptions {
 mod tests {
     use super::*;
 
-    fn asked(cluster: &str, advertise: &str) -> StartOptions {
+    fn options(cluster: &str, advertise: &str) -> StartOptions {
         StartOptions {
             name: "a".to_owned(),
             initial_cluster: cluster.to_owned(),
@@ -136,25 +136,25 @@ mod tests {
             learners_max: 1,
             recovery: Recovery::Ordinary,
             resolved: BTreeMap::new(),
-            others: None,
+            running_cluster: None,
         }
     }
 
     #[test]
-    fn members_are_read_by_name_and_sorted() {
+    fn initial_cluster_is_grouped_by_name_and_sorted() {
         let members = parse_members("b=http://h:2,,a=http://h:9,b=http://h:1").unwrap();
         assert_eq!(members.keys().collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(url::join(&members["b"]), "http://h:1,http://h:2");
         assert!(parse_members("a").is_err());
         assert_eq!(parse_members(""), Ok(Members::new()));
-        assert_eq!(cluster_of_one("a", &members["b"]), "a=http://h:1,a=http://h:2");
+        assert_eq!(single_member_cluster("a", &members["b"]), "a=http://h:1,a=http://h:2");
     }
 
     #[test]
-    fn names_are_looked_up_only_when_the_texts_differ() {
-        assert_eq!(asked("a=http://node:1", "http://node:1").to_resolve(), Vec::<String>::new());
-        assert_eq!(asked("a=http://node:1", "http://10.0.0.1:1").to_resolve(), ["node:1"]);
-        assert_eq!(asked("b=http://node:1", "http://10.0.0.1:1").to_resolve(), Vec::<String>::new());
-        assert_eq!(asked("a=http://localhost:1", "http://127.0.0.1:1").to_resolve(), Vec::<String>::new());
+    fn hosts_are_resolved_only_when_urls_differ() {
+        assert_eq!(options("a=http://node:1", "http://node:1").hosts_to_resolve(), Vec::<String>::new());
+        assert_eq!(options("a=http://node:1", "http://10.0.0.1:1").hosts_to_resolve(), ["node:1"]);
+        assert_eq!(options("b=http://node:1", "http://10.0.0.1:1").hosts_to_resolve(), Vec::<String>::new());
+        assert_eq!(options("a=http://localhost:1", "http://127.0.0.1:1").hosts_to_resolve(), Vec::<String>::new());
     }
 }

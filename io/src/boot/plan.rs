@@ -13,9 +13,9 @@ use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
 
 use super::data_dir::{DataDir, MemberDir, Presence};
-use super::identity::{BootstrapEntry, ClusterId, InitialMember, cluster_id, founders, founding_entries};
+use super::identity::{BootstrapEntry, ClusterId, InitialMember, bootstrap_entries, cluster_id, initial_members};
 use super::machine::{ArchitectureSupport, FDS_RESERVED, Machine};
-use super::options::{ClusterState, Members, StartOptions, cluster_of_one, parse_members};
+use super::options::{ClusterState, Members, StartOptions, parse_members, single_member_cluster};
 use super::refusal::StartRefusal;
 use super::url::{self, Url};
 
@@ -24,10 +24,10 @@ pub const RESTORING: &str = "member.restoring";
 
 /// An accepted start, with warnings for the operator.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Planned {
+pub struct StartPlan {
     pub plan: Plan,
     /// Warnings to log before executing the plan.
-    pub notices: Vec<StartWarning>,
+    pub warnings: Vec<StartWarning>,
 }
 
 /// The kind of start to perform.
@@ -45,11 +45,11 @@ pub enum Plan {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Import {
     /// No usable store exists yet, so import everything.
-    Whole,
+    Full,
     /// The store is complete and unused. Only etcd's database must still be renamed and the marker removed.
     Finish,
     /// Both stores exist. Their contents decide which one is used.
-    Again,
+    Reimport,
 }
 
 /// The identity of a new member and its cluster.
@@ -60,9 +60,9 @@ pub struct Create {
     pub cluster: ClusterId,
     /// All initial members sorted by ID, including this one. Empty when joining, because the membership then comes from
     /// the leader.
-    pub founders: Vec<InitialMember>,
+    pub initial_members: Vec<InitialMember>,
     /// When joining, the other members of the cluster, used for the first peer connections.
-    pub others: Vec<Member>,
+    pub existing_members: Vec<Member>,
 }
 
 /// The parameters of a restart. IDs and membership come from the WAL and the store.
@@ -76,13 +76,9 @@ pub struct Restart {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum StartWarning {
     /// An unsupported architecture was allowed by `ETCD_UNSUPPORTED_ARCH`.
-    UnsupportedArch {
-        arch: String,
-    },
+    UnsupportedArch { arch: String },
     /// The data directory has an entry that no member writes.
-    ForeignFile {
-        name: String,
-    },
+    ForeignFile { name: String },
     /// There is a WAL but no store; the store is rebuilt from the WAL.
     StoreMissing,
 }
@@ -91,15 +87,15 @@ impl Create {
     /// The entries that the log starts with. All are committed, in term 1.
     #[must_use]
     pub fn entries(&self) -> Vec<BootstrapEntry> {
-        founding_entries(&self.founders)
+        bootstrap_entries(&self.initial_members)
     }
 }
 
-impl Planned {
+impl StartPlan {
     /// Whether this start runs on an unsupported architecture by the operator's override.
     #[must_use]
-    pub fn is_at_own_risk(&self) -> bool {
-        self.notices.iter().any(|notice| matches!(notice, StartWarning::UnsupportedArch { .. }))
+    pub fn is_on_unsupported_arch(&self) -> bool {
+        self.warnings.iter().any(|warning| matches!(warning, StartWarning::UnsupportedArch { .. }))
     }
 }
 
@@ -112,7 +108,7 @@ impl StartWarning {
                 "running etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is set"
             }
             Self::ForeignFile { .. } => "found invalid file under data directory",
-            Self::StoreMissing => "the log is there but the store is not; making the store from the log",
+            Self::StoreMissing => "the store is missing; rebuilding it from the WAL",
         }
     }
 
@@ -131,65 +127,69 @@ impl StartWarning {
 ///
 /// # Errors
 /// Returns the reason for refusing the start. Nothing has been written.
-pub fn plan(found: &DataDir, asked: &StartOptions, machine: &Machine) -> Result<Planned, StartRefusal> {
-    let mut notices = Vec::new();
-    match machine.gate() {
+pub fn plan(data_dir: &DataDir, options: &StartOptions, machine: &Machine) -> Result<StartPlan, StartRefusal> {
+    let mut warnings = Vec::new();
+    match machine.architecture_support() {
         ArchitectureSupport::Supported => {}
-        ArchitectureSupport::AtOwnRisk => notices.push(StartWarning::UnsupportedArch { arch: machine.arch.clone() }),
-        ArchitectureSupport::Closed => return Err(StartRefusal::Architecture { arch: machine.arch.clone() }),
+        ArchitectureSupport::Overridden => warnings.push(StartWarning::UnsupportedArch { arch: machine.arch.clone() }),
+        ArchitectureSupport::Unsupported => return Err(StartRefusal::Architecture { arch: machine.arch.clone() }),
     }
     if machine.fd_limit <= FDS_RESERVED {
         return Err(StartRefusal::FdLimit { limit: machine.fd_limit });
     }
-    let plan = match found {
-        DataDir::Absent | DataDir::Empty => create(asked)?,
+    let plan = match data_dir {
+        DataDir::Absent | DataDir::Empty => create(options)?,
         DataDir::Foreign { names } if names.iter().any(|name| name == RESTORING) => {
             return Err(StartRefusal::RestoreUnfinished);
         }
         DataDir::Foreign { names } => {
-            notices.extend(foreign(names));
-            create(asked)?
+            warnings.extend(foreign_file_warnings(names));
+            create(options)?
         }
         DataDir::Member(member) => {
-            notices.extend(foreign(&member.foreign));
-            on_member(member, asked, &mut notices)?
+            warnings.extend(foreign_file_warnings(&member.foreign));
+            plan_for_member_dir(member, options, &mut warnings)?
         }
         DataDir::Proxy => return Err(StartRefusal::Proxy),
-        DataDir::Both => return Err(StartRefusal::MemberAndProxy),
+        DataDir::MemberAndProxy => return Err(StartRefusal::MemberAndProxy),
         DataDir::InsideMember { names } => return Err(StartRefusal::InsideMember { names: names.clone() }),
-        DataDir::Damaged { path, cause } => {
-            return Err(StartRefusal::Damaged { path: path.clone(), cause: cause.clone() });
+        DataDir::Corrupt { path, cause } => {
+            return Err(StartRefusal::Corrupt { path: path.clone(), cause: cause.clone() });
         }
-        DataDir::Barred { path, cause, obstacle } => {
-            return Err(StartRefusal::Barred { path: path.clone(), cause: cause.clone(), obstacle: *obstacle });
+        DataDir::Inaccessible { path, cause, obstacle } => {
+            return Err(StartRefusal::Inaccessible { path: path.clone(), cause: cause.clone(), obstacle: *obstacle });
         }
         DataDir::Locked { path } => return Err(StartRefusal::Locked { path: path.clone() }),
     };
-    Ok(Planned { plan, notices })
+    Ok(StartPlan { plan, warnings })
 }
 
-fn foreign(names: &[String]) -> Vec<StartWarning> {
+fn foreign_file_warnings(names: &[String]) -> Vec<StartWarning> {
     names.iter().map(|name| StartWarning::ForeignFile { name: name.clone() }).collect()
 }
 
 /// Plans for a directory that contains `member`. With a WAL it restarts; with neither WAL nor store, its first start
 /// was interrupted.
-fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWarning>) -> Result<Plan, StartRefusal> {
+fn plan_for_member_dir(
+    member: &MemberDir,
+    options: &StartOptions,
+    warnings: &mut Vec<StartWarning>,
+) -> Result<Plan, StartRefusal> {
     use Presence::{Absent, Present};
-    match (member.log, member.store, member.etcd_store) {
+    match (member.wal, member.store, member.etcd_store) {
         (Present, Present, _) if member.import_marker == Present => Ok(Plan::Import(Import::Finish)),
-        (Present, Present, Present) if member.inner_log == Absent => Ok(Plan::Import(Import::Again)),
+        (Present, Present, Present) if member.default_wal == Absent => Ok(Plan::Import(Import::Reimport)),
         (_, Present, Present) => Err(StartRefusal::TwoStores),
-        (Absent, ..) if member.inner_log == Present => Err(StartRefusal::LogInside),
+        (Absent, ..) if member.default_wal == Present => Err(StartRefusal::WalInDataDir),
         // With two WALs, only an existing detcd store shows that the configured one is the right one.
-        (Present, Absent, _) if member.inner_log == Present => Err(StartRefusal::TwoLogs),
-        (Present, Absent, Present) => Ok(Plan::Import(Import::Whole)),
-        (Absent, Absent, Present) => Err(StartRefusal::EtcdStoreWithoutLog),
-        (Absent, Present, Absent) => Err(StartRefusal::StoreWithoutLog),
-        (Absent, Absent, Absent) => create(asked),
+        (Present, Absent, _) if member.default_wal == Present => Err(StartRefusal::TwoWals),
+        (Present, Absent, Present) => Ok(Plan::Import(Import::Full)),
+        (Absent, Absent, Present) => Err(StartRefusal::EtcdStoreWithoutWal),
+        (Absent, Present, Absent) => Err(StartRefusal::StoreWithoutWal),
+        (Absent, Absent, Absent) => create(options),
         (Present, store, Absent) => {
             if let Absent = store {
-                notices.push(StartWarning::StoreMissing);
+                warnings.push(StartWarning::StoreMissing);
             }
             Ok(Plan::Restart(Restart { store }))
         }
@@ -200,66 +200,76 @@ fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWa
 ///
 /// # Errors
 /// Returns the first check that fails.
-pub fn create(asked: &StartOptions) -> Result<Plan, StartRefusal> {
-    let members = parse_members(&asked.initial_cluster)?;
-    if !members.contains_key(&asked.name) {
-        return Err(StartRefusal::NoLocalName { name: asked.name.clone() });
+pub fn create(options: &StartOptions) -> Result<Plan, StartRefusal> {
+    let members = parse_members(&options.initial_cluster)?;
+    if !members.contains_key(&options.name) {
+        return Err(StartRefusal::NoLocalName { name: options.name.clone() });
     }
-    if let ClusterState::New = asked.state {
-        check_advertised(asked, &members)?;
+    if let ClusterState::New = options.state {
+        check_advertised(options, &members)?;
     }
     check_unique(&members)?;
-    if let ClusterState::Existing = asked.state {
-        return join(asked, &members);
+    if let ClusterState::Existing = options.state {
+        return join(options, &members);
     }
-    let founders = founders(&members, &asked.token);
-    let ids: Vec<MemberId> = founders.iter().map(|founder| founder.id).collect();
-    let own = founders.iter().find(|founder| founder.name == asked.name).expect("the local name is among the members");
-    let running = asked.others.iter().flat_map(|others| &others.members);
-    if running.into_iter().any(|member| member.id == own.id && !member.client_urls.is_empty()) {
-        return Err(StartRefusal::AlreadyBootstrapped { member: own.id });
+    let initial = initial_members(&members, &options.token);
+    let ids: Vec<MemberId> = initial.iter().map(|member| member.id).collect();
+    let local = initial.iter().find(|member| member.name == options.name).expect("the local name is among the members");
+    let running = options.running_cluster.iter().flat_map(|cluster| &cluster.members);
+    if running.into_iter().any(|member| member.id == local.id && !member.client_urls.is_empty()) {
+        return Err(StartRefusal::AlreadyBootstrapped { member: local.id });
     }
-    Ok(Plan::Create(Create { member: own.id, cluster: cluster_id(&ids), founders, others: Vec::new() }))
+    Ok(Plan::Create(Create {
+        member: local.id,
+        cluster: cluster_id(&ids),
+        initial_members: initial,
+        existing_members: Vec::new(),
+    }))
 }
 
 /// Plans to join a running cluster, which already knows this member by its peer URLs, under the ID assigned when it was
 /// added.
-fn join(asked: &StartOptions, named: &Members) -> Result<Plan, StartRefusal> {
-    let Some(others) = &asked.others else { return Err(StartRefusal::NobodyToJoin) };
-    if asked.learners_max < others.members.iter().filter(|member| member.is_learner).count() {
+fn join(options: &StartOptions, initial_cluster: &Members) -> Result<Plan, StartRefusal> {
+    let Some(cluster) = &options.running_cluster else { return Err(StartRefusal::NoPeersToJoin) };
+    if options.learners_max < cluster.members.iter().filter(|member| member.is_learner).count() {
         return Err(StartRefusal::TooManyLearners);
     }
-    if named.len() != others.members.len() {
+    if initial_cluster.len() != cluster.members.len() {
         return Err(StartRefusal::JoinMismatch { cause: "member count is unequal".to_owned() });
     }
-    let mut own = None;
-    for (name, urls) in named {
+    let mut local = None;
+    for (name, urls) in initial_cluster {
         let urls: BTreeSet<&str> = urls.iter().map(Url::as_str).collect();
-        let is_this = |member: &&Member| member.peer_urls.iter().map(String::as_str).collect::<BTreeSet<_>>() == urls;
-        let Some(found) = others.members.iter().find(is_this) else {
+        let has_urls = |member: &&Member| member.peer_urls.iter().map(String::as_str).collect::<BTreeSet<_>>() == urls;
+        let Some(matched) = cluster.members.iter().find(has_urls) else {
             let urls: Vec<&str> = urls.into_iter().collect();
             let cause = format!("unmatched member while checking PeerURLs ({name}={})", urls.join(","));
             return Err(StartRefusal::JoinMismatch { cause });
         };
-        if *name == asked.name {
-            own = Some(found);
+        if *name == options.name {
+            local = Some(matched);
         }
     }
-    let own = own.expect("the local name is among the members");
+    let local = local.expect("the local name is among the members");
     // A member that has served clients before has a vote and acknowledged entries on a disk that this start cannot see.
-    if !own.client_urls.is_empty() {
-        return Err(StartRefusal::AlreadyBootstrapped { member: own.id });
+    if !local.client_urls.is_empty() {
+        return Err(StartRefusal::AlreadyBootstrapped { member: local.id });
     }
-    let member = own.id;
-    let known = others.members.iter().filter(|other| other.id != member).cloned().collect();
-    Ok(Plan::Create(Create { member, cluster: others.cluster, founders: Vec::new(), others: known }))
+    let member = local.id;
+    let existing_members = cluster.members.iter().filter(|other| other.id != member).cloned().collect();
+    Ok(Plan::Create(Create {
+        member,
+        cluster: cluster.cluster,
+        initial_members: Vec::new(),
+        existing_members: existing_members,
+    }))
 }
 
 fn check_unique(members: &Members) -> Result<(), StartRefusal> {
     let mut urls: Vec<&Url> = members.values().flatten().collect();
     urls.sort();
     if urls.windows(2).any(|pair| pair[0] == pair[1]) {
-        let mut parts: Vec<String> = members.iter().map(|(name, urls)| cluster_of_one(name, urls)).collect();
+        let mut parts: Vec<String> = members.iter().map(|(name, urls)| single_member_cluster(name, urls)).collect();
         parts.sort();
         return Err(StartRefusal::DuplicateUrl { cluster: parts.join(",") });
     }
@@ -267,19 +277,19 @@ fn check_unique(members: &Members) -> Result<(), StartRefusal> {
 }
 
 /// Checks that the advertised peer URLs match this member's URLs in the initial cluster.
-fn check_advertised(asked: &StartOptions, members: &Members) -> Result<(), StartRefusal> {
-    let in_cluster = &members[&asked.name];
-    let mut advertised = asked.advertise_peer_urls.clone();
+fn check_advertised(options: &StartOptions, members: &Members) -> Result<(), StartRefusal> {
+    let in_cluster = &members[&options.name];
+    let mut advertised = options.advertise_peer_urls.clone();
     advertised.sort();
-    let Err(cause) = same_places(&advertised, in_cluster, asked) else {
+    let Err(cause) = check_same_addresses(&advertised, in_cluster, options) else {
         return Ok(());
     };
     let advertised_text = url::join(&advertised);
-    let as_cluster = cluster_of_one(&asked.name, &advertised);
+    let as_cluster = single_member_cluster(&options.name, &advertised);
     let unadvertised = missing(in_cluster, &advertised);
     let unlisted = missing(&advertised, in_cluster);
     let text = if !unadvertised.is_empty() {
-        let listed: Vec<String> = unadvertised.iter().map(|url| format!("{}={url}", asked.name)).collect();
+        let listed: Vec<String> = unadvertised.iter().map(|url| format!("{}={url}", options.name)).collect();
         let listed = listed.join(",");
         format!(
             "--initial-cluster has {listed} but missing from --initial-advertise-peer-urls={advertised_text} ({cause})"
@@ -293,37 +303,37 @@ fn check_advertised(asked: &StartOptions, members: &Members) -> Result<(), Start
     Err(StartRefusal::AdvertiseMismatch { text })
 }
 
-/// The URLs in `these` that are not in `those`.
-fn missing(these: &[Url], those: &[Url]) -> Vec<String> {
-    these.iter().filter(|url| !those.contains(url)).map(ToString::to_string).collect()
+/// The URLs in `left` that are not in `right`.
+fn missing(left: &[Url], right: &[Url]) -> Vec<String> {
+    left.iter().filter(|url| !right.contains(url)).map(ToString::to_string).collect()
 }
 
 /// Checks that two sorted URL lists are equal, either as text or after resolving their host names.
-fn same_places(these: &[Url], those: &[Url], asked: &StartOptions) -> Result<(), String> {
-    if these.len() != those.len() {
+fn check_same_addresses(left: &[Url], right: &[Url], options: &StartOptions) -> Result<(), String> {
+    if left.len() != right.len() {
         let quoted = |urls: &[Url]| urls.iter().map(|url| format!("{:?}", url.as_str())).collect::<Vec<_>>().join(" ");
-        return Err(format!("len([{}]) != len([{}])", quoted(these), quoted(those)));
+        return Err(format!("len([{}]) != len([{}])", quoted(left), quoted(right)));
     }
-    if these == those {
+    if left == right {
         return Ok(());
     }
     let resolve = |urls: &[Url]| -> Result<Vec<String>, String> {
-        let mut texts = urls.iter().map(|url| resolved(url, asked)).collect::<Result<Vec<_>, _>>()?;
+        let mut texts = urls.iter().map(|url| resolve_url(url, options)).collect::<Result<Vec<_>, _>>()?;
         texts.sort();
         Ok(texts)
     };
-    let (these, those) = (resolve(these)?, resolve(those)?);
-    match these.iter().zip(&those).find(|(this, that)| this != that) {
-        Some((this, that)) => Err(format!("resolved urls: {this:?} != {that:?}")),
+    let (left, right) = (resolve(left)?, resolve(right)?);
+    match left.iter().zip(&right).find(|(left_url, right_url)| left_url != right_url) {
+        Some((left_url, right_url)) => Err(format!("resolved urls: {left_url:?} != {right_url:?}")),
         None => Ok(()),
     }
 }
 
-fn resolved(url: &Url, asked: &StartOptions) -> Result<String, String> {
+fn resolve_url(url: &Url, options: &StartOptions) -> Result<String, String> {
     if url.named_host().is_none() {
         return Ok(url.to_string());
     }
-    match asked.resolved.get(url.authority()) {
+    match options.resolved.get(url.authority()) {
         Some(address) => Ok(format!("{}://{address}", url.scheme().name())),
         None => Err(format!("failed to resolve {:?} (no such host)", url.as_str())),
     }

@@ -6,28 +6,28 @@ use super::super::options::{Recovery, RunningCluster};
 use super::*;
 
 /// Adds a running cluster with the ID 5 and these members to the options.
-fn known(asked: StartOptions, members: &[(u64, &[&str])]) -> StartOptions {
+fn with_running_cluster(options: StartOptions, members: &[(u64, &[&str])]) -> StartOptions {
     let member = |(id, urls): &(u64, &[&str])| Member {
         id: MemberId(*id),
         peer_urls: urls.iter().map(|&url| url.to_owned()).collect(),
         client_urls: vec!["http://c:1".to_owned()],
         ..Member::default()
     };
-    let others = RunningCluster { cluster: ClusterId(5), members: members.iter().map(member).collect() };
-    StartOptions { others: Some(others), ..asked }
+    let running = RunningCluster { cluster: ClusterId(5), members: members.iter().map(member).collect() };
+    StartOptions { running_cluster: Some(running), ..options }
 }
 
 /// Marks one member of the running cluster as added but not started yet.
-fn unstarted(mut asked: StartOptions, id: u64) -> StartOptions {
-    let others = asked.others.as_mut().unwrap();
-    others.members.iter_mut().find(|member| member.id == MemberId(id)).unwrap().client_urls.clear();
-    asked
+fn unstarted(mut options: StartOptions, id: u64) -> StartOptions {
+    let running = options.running_cluster.as_mut().unwrap();
+    running.members.iter_mut().find(|member| member.id == MemberId(id)).unwrap().client_urls.clear();
+    options
 }
 
-const MANY: &str = "a=http://1.1.1.1:2380,b=http://2.2.2.2:2380";
+const TWO_MEMBERS: &str = "a=http://1.1.1.1:2380,b=http://2.2.2.2:2380";
 const DEFAULT: &str = "create 8e9e05c52164694d in cdf818194e3a8c32";
 
-fn asked() -> StartOptions {
+fn default_options() -> StartOptions {
     StartOptions {
         name: "default".to_owned(),
         initial_cluster: "default=http://localhost:2380".to_owned(),
@@ -36,7 +36,7 @@ fn asked() -> StartOptions {
         advertise_peer_urls: url::parse_list("http://localhost:2380").unwrap(),
         learners_max: 1,
         recovery: Recovery::Ordinary,
-        others: None,
+        running_cluster: None,
         resolved: BTreeMap::new(),
     }
 }
@@ -45,9 +45,9 @@ fn machine(arch: &str) -> Machine {
     Machine { arch: arch.to_owned(), unsupported_arch: None, fd_limit: 1024 }
 }
 
-fn member(log: bool, store: bool, etcd_store: bool) -> DataDir {
+fn member(wal: bool, store: bool, etcd_store: bool) -> DataDir {
     DataDir::Member(MemberDir {
-        log: Presence::when(log),
+        wal: Presence::when(wal),
         store: Presence::when(store),
         etcd_store: Presence::when(etcd_store),
         ..MemberDir::default()
@@ -55,30 +55,30 @@ fn member(log: bool, store: bool, etcd_store: bool) -> DataDir {
 }
 
 /// A directory whose import was interrupted after the store was renamed into place.
-fn unfinished(log: bool, etcd_store: bool) -> DataDir {
-    let DataDir::Member(found) = member(log, true, etcd_store) else { unreachable!() };
-    DataDir::Member(MemberDir { import_marker: Presence::Present, ..found })
+fn unfinished(wal: bool, etcd_store: bool) -> DataDir {
+    let DataDir::Member(member_dir) = member(wal, true, etcd_store) else { unreachable!() };
+    DataDir::Member(MemberDir { import_marker: Presence::Present, ..member_dir })
 }
 
 /// A directory with a WAL in `member/wal` although `--wal-dir` points elsewhere.
-fn with_inner_log(log: bool, store: bool, etcd_store: bool) -> DataDir {
-    let DataDir::Member(found) = member(log, store, etcd_store) else { unreachable!() };
-    DataDir::Member(MemberDir { inner_log: Presence::Present, ..found })
+fn with_default_wal(wal: bool, store: bool, etcd_store: bool) -> DataDir {
+    let DataDir::Member(member_dir) = member(wal, store, etcd_store) else { unreachable!() };
+    DataDir::Member(MemberDir { default_wal: Presence::Present, ..member_dir })
 }
 
 /// Formats a result as the decision, then the reason or the IDs, then the warnings.
-fn told(result: &Result<Planned, StartRefusal>) -> String {
+fn describe(result: &Result<StartPlan, StartRefusal>) -> String {
     match result {
         Err(refusal) => format!("refuse {}: {refusal}", refusal.reason()),
-        Ok(planned) => {
-            let mut text = match &planned.plan {
+        Ok(start_plan) => {
+            let mut text = match &start_plan.plan {
                 Plan::Create(create) => format!("create {} in {}", create.member, create.cluster),
                 Plan::Restart(restart) => format!("restart, store {:?}", restart.store),
                 Plan::Import(import) => format!("import {import:?}"),
             };
-            for notice in &planned.notices {
-                text += &format!("; {}", notice.message());
-                if let Some((_, value)) = notice.field() {
+            for warning in &start_plan.warnings {
+                text += &format!("; {}", warning.message());
+                if let Some((_, value)) = warning.field() {
                     text += &format!(" [{value}]");
                 }
             }
@@ -92,23 +92,23 @@ fn cluster(name: &str, initial_cluster: &str, advertise: &str) -> StartOptions {
         name: name.to_owned(),
         initial_cluster: initial_cluster.to_owned(),
         advertise_peer_urls: url::parse_list(advertise).unwrap(),
-        ..asked()
+        ..default_options()
     }
 }
 
-fn existing(asked: StartOptions) -> StartOptions {
-    StartOptions { state: ClusterState::Existing, ..asked }
+fn existing(options: StartOptions) -> StartOptions {
+    StartOptions { state: ClusterState::Existing, ..options }
 }
 
 /// Options for joining a running cluster of two members, one of which is the joining member.
-fn two_known() -> StartOptions {
-    let joining = existing(cluster("b", MANY, "http://localhost:2380"));
-    known(joining, &[(7, &["http://1.1.1.1:2380"]), (9, &["http://2.2.2.2:2380"])])
+fn joining_two_member_cluster() -> StartOptions {
+    let joining = existing(cluster("b", TWO_MEMBERS, "http://localhost:2380"));
+    with_running_cluster(joining, &[(7, &["http://1.1.1.1:2380"]), (9, &["http://2.2.2.2:2380"])])
 }
 
-fn resolving(mut asked: StartOptions, host: &str, address: &str) -> StartOptions {
-    asked.resolved.insert(host.to_owned(), address.parse().unwrap());
-    asked
+fn resolving(mut options: StartOptions, host: &str, address: &str) -> StartOptions {
+    options.resolved.insert(host.to_owned(), address.parse().unwrap());
+    options
 }
 
 fn names(names: &[&str]) -> Vec<String> {
@@ -116,17 +116,17 @@ fn names(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn directories_decide() {
+fn plan_for_each_directory_state() {
     let text = |text: &str| text.to_owned();
-    let etcd_without_log = "refuse etcd_dir: data directory holds a store of etcd (member/snap/db) but no log";
+    let etcd_without_log = "refuse etcd_dir: data directory contains an etcd database (member/snap/db) but no WAL";
     let two_stores =
-        "refuse damaged_dir: data directory holds two stores: member/lmdb of detcd and member/snap/db of etcd";
-    let two_logs =
-        "refuse wal_dir: data directory holds a log of its own (member/wal), and --wal-dir names another log";
-    let log_inside = "refuse wal_dir: data directory holds its log in member/wal, but --wal-dir names another place, where there is none";
-    let store_missing = "restart, store Absent; the log is there but the store is not; making the store from the log";
+        "refuse damaged_dir: data directory contains two stores: member/lmdb (detcd) and member/snap/db (etcd)";
+    let two_logs = "refuse wal_dir: data directory contains a WAL (member/wal), and --wal-dir contains another WAL";
+    let log_inside =
+        "refuse wal_dir: data directory has its WAL in member/wal, but --wal-dir points to a directory without a WAL";
+    let store_missing = "restart, store Absent; the store is missing; rebuilding it from the WAL";
     let with_foreign = DataDir::Member(MemberDir {
-        log: Presence::Present,
+        wal: Presence::Present,
         store: Presence::Present,
         foreign: names(&["lost+found"]),
         ..MemberDir::default()
@@ -143,40 +143,46 @@ fn directories_decide() {
         (member(false, false, false), text(DEFAULT)),
         (member(true, true, false), text("restart, store Present")),
         (member(true, false, false), text(store_missing)),
-        (member(false, true, false), text("refuse damaged_dir: data directory holds a store (member/lmdb) but no log")),
-        (member(true, false, true), text("import Whole")),
+        (
+            member(false, true, false),
+            text("refuse damaged_dir: data directory contains a store (member/lmdb) but no WAL"),
+        ),
+        (member(true, false, true), text("import Full")),
         (member(false, false, true), text(etcd_without_log)),
-        (member(true, true, true), text("import Again")),
+        (member(true, true, true), text("import Reimport")),
         (member(false, true, true), text(two_stores)),
         (unfinished(true, true), text("import Finish")),
         (unfinished(true, false), text("import Finish")),
         (unfinished(false, true), text(two_stores)),
-        (unfinished(false, false), text("refuse damaged_dir: data directory holds a store (member/lmdb) but no log")),
+        (
+            unfinished(false, false),
+            text("refuse damaged_dir: data directory contains a store (member/lmdb) but no WAL"),
+        ),
         // An existing store has run with the configured WAL, so the one in the default location is a leftover.
-        (with_inner_log(true, true, false), text("restart, store Present")),
-        (with_inner_log(true, false, true), text(two_logs)),
-        (with_inner_log(true, false, false), text(two_logs)),
-        (with_inner_log(false, false, true), text(log_inside)),
-        (with_inner_log(false, true, false), text(log_inside)),
-        (with_inner_log(false, false, false), text(log_inside)),
-        (with_inner_log(true, true, true), text(two_stores)),
+        (with_default_wal(true, true, false), text("restart, store Present")),
+        (with_default_wal(true, false, true), text(two_logs)),
+        (with_default_wal(true, false, false), text(two_logs)),
+        (with_default_wal(false, false, true), text(log_inside)),
+        (with_default_wal(false, true, false), text(log_inside)),
+        (with_default_wal(false, false, false), text(log_inside)),
+        (with_default_wal(true, true, true), text(two_stores)),
         (with_foreign, text("restart, store Present; found invalid file under data directory [lost+found]")),
         (
             DataDir::Foreign { names: names(&["lost+found", "member.restoring"]) },
-            text("refuse damaged_dir: data directory holds a restore that is not finished (member.restoring)"),
+            text("refuse damaged_dir: data directory contains an unfinished restore (member.restoring)"),
         ),
         (DataDir::Proxy, text("refuse proxy_dir: v2 http proxy has already been deprecated in 3.6")),
-        (DataDir::Both, text("refuse proxy_dir: invalid datadir; both member and proxy directories exist")),
+        (DataDir::MemberAndProxy, text("refuse proxy_dir: invalid datadir; both member and proxy directories exist")),
         (
             DataDir::InsideMember { names: names(&["snap", "wal"]) },
-            text("refuse wrong_dir: data directory looks like the inside of a member: it holds snap, wal"),
+            text("refuse wrong_dir: data directory looks like a member subdirectory: it contains snap, wal"),
         ),
         (
-            DataDir::Damaged { path: text("d/member"), cause: text("not a directory") },
-            text("refuse damaged_dir: data directory is damaged: d/member: not a directory"),
+            DataDir::Corrupt { path: text("d/member"), cause: text("not a directory") },
+            text("refuse damaged_dir: data directory is corrupt: d/member: not a directory"),
         ),
         (
-            DataDir::Barred { path: text("d"), cause: text("read-only"), obstacle: None },
+            DataDir::Inaccessible { path: text("d"), cause: text("read-only"), obstacle: None },
             text("refuse not_writable: cannot access data directory: d: read-only"),
         ),
         (
@@ -184,18 +190,21 @@ fn directories_decide() {
             text("refuse locked: data directory is in use by another process: d/member/lock is locked"),
         ),
     ];
-    for (found, expected) in rows {
-        assert_eq!(told(&plan(&found, &asked(), &machine("amd64"))), expected, "{found:?}");
+    for (data_dir, expected) in rows {
+        assert_eq!(describe(&plan(&data_dir, &default_options(), &machine("amd64"))), expected, "{data_dir:?}");
     }
 }
 
 #[test]
-fn flags_decide_only_where_there_is_no_log() {
+fn cluster_flags_matter_only_without_a_wal() {
     let default_url = "http://localhost:2380";
-    let many = MANY;
+    let two_members = TWO_MEMBERS;
     let rows = [
-        (asked(), DEFAULT),
-        (StartOptions { token: "other".to_owned(), ..asked() }, "create db294881cbfac5de in 3243524c66c93892"),
+        (default_options(), DEFAULT),
+        (
+            StartOptions { token: "other".to_owned(), ..default_options() },
+            "create db294881cbfac5de in 3243524c66c93892",
+        ),
         (
             cluster("a", "default=http://localhost:2380", default_url),
             "refuse initial_cluster: couldn't find local name \"a\" in the initial cluster configuration",
@@ -261,24 +270,24 @@ fn flags_decide_only_where_there_is_no_log() {
             cluster("a", "a=http://1.1.1.1:1,b=http://1.1.1.1:1", "http://1.1.1.1:1"),
             "refuse initial_cluster: initial cluster a=http://1.1.1.1:1,b=http://1.1.1.1:1 has duplicate url",
         ),
-        (cluster("a", many, "http://1.1.1.1:2380"), "create 9cb231a502b0f225 in 777a3fb06b62ab93"),
+        (cluster("a", two_members, "http://1.1.1.1:2380"), "create 9cb231a502b0f225 in 777a3fb06b62ab93"),
         (
-            existing(asked()),
+            existing(default_options()),
             "refuse join: cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
         ),
         (
-            existing(cluster("a", many, default_url)),
+            existing(cluster("a", two_members, default_url)),
             "refuse join: cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
         ),
-        (unstarted(two_known(), 9), "create 9 in 5"),
-        (two_known(), "refuse already_bootstrapped: member 9 has already been bootstrapped"),
+        (unstarted(joining_two_member_cluster(), 9), "create 9 in 5"),
+        (joining_two_member_cluster(), "refuse already_bootstrapped: member 9 has already been bootstrapped"),
         (
-            known(existing(cluster("b", many, default_url)), &[(7, &["http://1.1.1.1:2380"])]),
+            with_running_cluster(existing(cluster("b", two_members, default_url)), &[(7, &["http://1.1.1.1:2380"])]),
             "refuse join: error validating peerURLs: member count is unequal",
         ),
         (
-            known(
-                existing(cluster("b", many, default_url)),
+            with_running_cluster(
+                existing(cluster("b", two_members, default_url)),
                 &[(7, &["http://1.1.1.1:2380"]), (9, &["http://2.2.2.3:2380"])],
             ),
             "refuse join: error validating peerURLs: unmatched member while checking PeerURLs (b=http://2.2.2.2:2380)",
@@ -286,7 +295,7 @@ fn flags_decide_only_where_there_is_no_log() {
         (
             StartOptions {
                 learners_max: 0,
-                others: Some(RunningCluster {
+                running_cluster: Some(RunningCluster {
                     cluster: ClusterId(5),
                     members: vec![Member { id: MemberId(7), is_learner: true, ..Member::default() }],
                 }),
@@ -296,34 +305,37 @@ fn flags_decide_only_where_there_is_no_log() {
         ),
         (
             // The running member has the ID derived from this URL and token, and has published client URLs.
-            known(cluster("a", many, "http://1.1.1.1:2380"), &[(0x9cb2_31a5_02b0_f225, &["http://1.1.1.1:2380"])]),
+            with_running_cluster(
+                cluster("a", two_members, "http://1.1.1.1:2380"),
+                &[(0x9cb2_31a5_02b0_f225, &["http://1.1.1.1:2380"])],
+            ),
             "refuse already_bootstrapped: member 9cb231a502b0f225 has already been bootstrapped",
         ),
         (
-            known(cluster("a", many, "http://1.1.1.1:2380"), &[(7, &["http://1.1.1.1:2380"])]),
+            with_running_cluster(cluster("a", two_members, "http://1.1.1.1:2380"), &[(7, &["http://1.1.1.1:2380"])]),
             "create 9cb231a502b0f225 in 777a3fb06b62ab93",
         ),
         (
-            existing(cluster("c", many, default_url)),
+            existing(cluster("c", two_members, default_url)),
             "refuse initial_cluster: couldn't find local name \"c\" in the initial cluster configuration",
         ),
-        (StartOptions { recovery: Recovery::ForceNewCluster, ..asked() }, DEFAULT),
+        (StartOptions { recovery: Recovery::ForceNewCluster, ..default_options() }, DEFAULT),
     ];
-    let log = member(true, true, false);
-    for (asked, expected) in rows {
+    let existing_member = member(true, true, false);
+    for (options, expected) in rows {
         for fresh in [DataDir::Absent, DataDir::Empty, member(false, false, false)] {
-            assert_eq!(told(&plan(&fresh, &asked, &machine("amd64"))), expected, "{asked:?}");
+            assert_eq!(describe(&plan(&fresh, &options, &machine("amd64"))), expected, "{options:?}");
         }
-        let again = told(&plan(&log, &asked, &machine("amd64")));
-        assert_eq!(again, "restart, store Present", "a member that exists does not look at {asked:?}");
+        let restart = describe(&plan(&existing_member, &options, &machine("amd64")));
+        assert_eq!(restart, "restart, store Present", "an existing member must ignore {options:?}");
     }
 }
 
 #[test]
-fn machines_decide_first() {
-    let own_risk = Machine { unsupported_arch: Some("riscv64".to_owned()), ..machine("riscv64") };
+fn host_checks_precede_directory_checks() {
+    let overridden = Machine { unsupported_arch: Some("riscv64".to_owned()), ..machine("riscv64") };
     let arch = "refuse unsupported_arch: Refusing to run etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is not set";
-    let few = "refuse fd_limit: file descriptor limit of etcd process is too low; please set higher";
+    let fd_limit_error = "refuse fd_limit: file descriptor limit of etcd process is too low; please set higher";
     let rows = [
         (machine("amd64"), DEFAULT.to_owned()),
         (machine("arm64"), DEFAULT.to_owned()),
@@ -332,29 +344,29 @@ fn machines_decide_first() {
         (machine("riscv64"), arch.to_owned()),
         (machine("386"), arch.to_owned()),
         (
-            own_risk.clone(),
+            overridden.clone(),
             format!("{DEFAULT}; running etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is set [riscv64]"),
         ),
         (Machine { unsupported_arch: Some("arm64".to_owned()), ..machine("riscv64") }, arch.to_owned()),
-        (Machine { fd_limit: 150, ..machine("amd64") }, few.to_owned()),
+        (Machine { fd_limit: 150, ..machine("amd64") }, fd_limit_error.to_owned()),
         (Machine { fd_limit: 151, ..machine("amd64") }, DEFAULT.to_owned()),
         (Machine { fd_limit: 150, ..machine("386") }, arch.to_owned()),
     ];
     for (machine, expected) in rows {
-        assert_eq!(told(&plan(&DataDir::Absent, &asked(), &machine)), expected, "{machine:?}");
+        assert_eq!(describe(&plan(&DataDir::Absent, &default_options(), &machine)), expected, "{machine:?}");
         if expected.starts_with("refuse") {
-            let proxy = plan(&DataDir::Proxy, &asked(), &machine);
-            assert_eq!(told(&proxy), expected, "the machine is looked at before the directory");
+            let proxy = plan(&DataDir::Proxy, &default_options(), &machine);
+            assert_eq!(describe(&proxy), expected, "the host is checked before the directory");
         }
     }
-    assert!(plan(&DataDir::Absent, &asked(), &own_risk).unwrap().is_at_own_risk());
-    assert!(!plan(&DataDir::Absent, &asked(), &machine("amd64")).unwrap().is_at_own_risk());
+    assert!(plan(&DataDir::Absent, &default_options(), &overridden).unwrap().is_on_unsupported_arch());
+    assert!(!plan(&DataDir::Absent, &default_options(), &machine("amd64")).unwrap().is_on_unsupported_arch());
 }
 
 #[test]
-fn a_new_cluster_starts_with_its_founder_as_entry_one() {
-    let Plan::Create(create) = plan(&DataDir::Absent, &asked(), &machine("amd64")).unwrap().plan else {
-        panic!("an absent directory is founded");
+fn new_cluster_adds_its_initial_member_in_entry_one() {
+    let Plan::Create(create) = plan(&DataDir::Absent, &default_options(), &machine("amd64")).unwrap().plan else {
+        panic!("an absent directory must bootstrap a cluster");
     };
     let entries = create.entries();
     assert_eq!(entries.len(), 1);
@@ -366,18 +378,18 @@ fn a_new_cluster_starts_with_its_founder_as_entry_one() {
 }
 
 #[test]
-fn refusals_tell_the_operator_where_to_look() {
+fn refusal_hints_name_the_relevant_flag_or_cause() {
     let hints = [
-        (DataDir::Proxy, asked(), "--data-dir"),
-        (DataDir::InsideMember { names: Vec::new() }, asked(), "--data-dir"),
-        (member(false, true, false), asked(), "--wal-dir"),
-        (DataDir::Locked { path: String::new() }, asked(), "another detcd"),
+        (DataDir::Proxy, default_options(), "--data-dir"),
+        (DataDir::InsideMember { names: Vec::new() }, default_options(), "--data-dir"),
+        (member(false, true, false), default_options(), "--wal-dir"),
+        (DataDir::Locked { path: String::new() }, default_options(), "another detcd"),
         (DataDir::Absent, cluster("a", "b=http://h:1", "http://h:1"), "--name"),
         (DataDir::Absent, cluster("a", "a=http://h:1", "http://h:2"), "--initial-advertise-peer-urls"),
     ];
-    for (found, asked, part) in hints {
-        let refusal = plan(&found, &asked, &machine("amd64")).unwrap_err();
-        assert!(refusal.hint().contains(part), "{refusal:?}: {}", refusal.hint());
+    for (data_dir, options, expected) in hints {
+        let refusal = plan(&data_dir, &options, &machine("amd64")).unwrap_err();
+        assert!(refusal.hint().contains(expected), "{refusal:?}: {}", refusal.hint());
         assert_eq!(refusal.exit_code(), 1);
     }
 }

@@ -15,8 +15,8 @@ use crate::wal;
 const PREFIX: &str = "lmdb.received-";
 
 /// The path at which a received store waits to be installed.
-pub(crate) fn file(places: &MemberPaths, mark: LogPosition) -> PathBuf {
-    places.member().join(format!("{PREFIX}{:016x}-{:016x}", mark.index.0, mark.term.0))
+pub(crate) fn file(paths: &MemberPaths, position: LogPosition) -> PathBuf {
+    paths.member().join(format!("{PREFIX}{:016x}-{:016x}", position.index.0, position.term.0))
 }
 
 fn parse(name: &str) -> Option<LogPosition> {
@@ -29,36 +29,41 @@ fn parse(name: &str) -> Option<LogPosition> {
 /// the directory lock.
 ///
 /// `takes_newest` enables an injected bug: the newest file is installed regardless of the WAL.
-pub(crate) async fn settle<D: Disk>(disk: &D, places: &MemberPaths, takes_newest: bool) -> Result<(), Fault> {
-    remove_unfinished(disk, &places.snap()).await?;
-    let member = places.member();
+pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths, takes_newest: bool) -> Result<(), Fault> {
+    remove_unfinished(disk, &paths.snap()).await?;
+    let member = paths.member();
     let names = disk.list(&member).await.map_err(Fault::disk("list", &member))?;
-    let found = names.iter().filter_map(|name| parse(&name.to_string_lossy()));
-    let found: Vec<LogPosition> = found.collect();
-    let Some(oldest) = found.iter().map(|mark| mark.index).min() else { return Ok(()) };
+    let received = names.iter().filter_map(|name| parse(&name.to_string_lossy()));
+    let received: Vec<LogPosition> = received.collect();
+    let Some(oldest) = received.iter().map(|position| position.index).min() else { return Ok(()) };
     // An unreadable WAL is reported later, when it is opened, and nothing is removed until then. So read no more of it
     // here than opening it will.
-    let Ok(marks) = wal::marks_from(disk, &places.wal_dir, oldest).await else { return Ok(()) };
-    let newest = if takes_newest { found.iter().max().copied() } else { marks.last().map(|marked| marked.mark) };
-    for mark in found {
-        let waiting = file(places, mark);
-        if newest == Some(mark) {
-            put_in_place(disk, places, mark).await?;
-            tracing::info!(index = mark.index.0, term = mark.term.0, "installed the store that a leader sent");
+    let Ok(snapshots) = wal::snapshot_records_from(disk, &paths.wal_dir, oldest).await else { return Ok(()) };
+    let newest =
+        if takes_newest { received.iter().max().copied() } else { snapshots.last().map(|record| record.position) };
+    for position in received {
+        let path = file(paths, position);
+        if newest == Some(position) {
+            install(disk, paths, position).await?;
+            tracing::info!(
+                index = position.index.0,
+                term = position.term.0,
+                "installed a snapshot received from the leader"
+            );
         } else {
-            disk.remove_file(&waiting).await.map_err(Fault::disk("remove", &waiting))?;
+            disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
         }
     }
     sync(disk, &member).await
 }
 
 /// Durably renames a received file to the store's data file.
-pub(crate) async fn put_in_place<D: Disk>(disk: &D, places: &MemberPaths, mark: LogPosition) -> Result<(), Fault> {
-    let (waiting, store) = (file(places, mark), places.store());
+pub(crate) async fn install<D: Disk>(disk: &D, paths: &MemberPaths, position: LogPosition) -> Result<(), Fault> {
+    let (path, store) = (file(paths, position), paths.store());
     disk.create_dir_all(&store).await.map_err(Fault::disk("create", &store))?;
-    disk.rename(&waiting, &store.join("data.mdb")).await.map_err(Fault::disk("rename", &waiting))?;
+    disk.rename(&path, &store.join("data.mdb")).await.map_err(Fault::disk("rename", &path))?;
     sync(disk, &store).await?;
-    sync(disk, &places.member()).await
+    sync(disk, &paths.member()).await
 }
 
 /// Removes partially received snapshots, to which nothing refers.
@@ -88,68 +93,68 @@ mod tests {
     use detcd_core::raft::{Configuration, HardState, Sync, Write};
 
     use super::*;
-    use crate::disk::{MemoryDisk, write_whole};
-    use crate::wal::{Metadata, NOTHING, Options, Wal};
+    use crate::disk::{MemoryDisk, write_atomically};
+    use crate::wal::{EMPTY_WRITE, Metadata, Options, Wal};
 
     #[test]
-    fn a_name_says_where_the_store_stands() {
-        let places = MemberPaths::new(PathBuf::from("/d"), None);
-        let mark = LogPosition::new(Index(0x12ab), Term(7));
-        let path = file(&places, mark);
-        assert_eq!(parse(path.file_name().unwrap().to_str().unwrap()), Some(mark));
+    fn received_file_name_encodes_log_position() {
+        let paths = MemberPaths::new(PathBuf::from("/d"), None);
+        let position = LogPosition::new(Index(0x12ab), Term(7));
+        let path = file(&paths, position);
+        assert_eq!(parse(path.file_name().unwrap().to_str().unwrap()), Some(position));
         assert_eq!(parse("lmdb.received-12"), None);
         assert_eq!(parse("lmdb"), None);
     }
 
     /// Builds a member whose WAL has a snapshot record at index 10, with a received store at `index`.
     async fn member(index: u64) -> (MemoryDisk, MemberPaths, LogPosition) {
-        let (disk, places) = (MemoryDisk::new(), MemberPaths::new(PathBuf::from("/d"), None));
-        disk.create_dir_all(&places.member()).await.unwrap();
-        let options = Options { segment_bytes: 4096, ..Options::new(places.wal_dir.clone()) };
+        let (disk, paths) = (MemoryDisk::new(), MemberPaths::new(PathBuf::from("/d"), None));
+        disk.create_dir_all(&paths.member()).await.unwrap();
+        let options = Options { segment_bytes: 4096, ..Options::new(paths.wal_dir.clone()) };
         let metadata = Metadata { member: MemberId(7), cluster: 3 };
-        let mut wal = Wal::create(disk.clone(), options, metadata, &NOTHING).await.unwrap();
-        let mark = |index| LogPosition::new(Index(index), Term(2));
-        let snapshot = Some(Snapshot { mark: mark(10), configuration: Configuration::of_voters([MemberId(7)]) });
+        let mut wal = Wal::create(disk.clone(), options, metadata, &EMPTY_WRITE).await.unwrap();
+        let position = |index| LogPosition::new(Index(index), Term(2));
+        let snapshot = Some(Snapshot { mark: position(10), configuration: Configuration::of_voters([MemberId(7)]) });
         let hard_state = Some(HardState { term: Term(2), vote: None, commit: Index(10) });
         wal.append(&Write { snapshot, entries: Vec::new(), hard_state, sync: Sync::Required });
         wal.sync().await.unwrap();
-        let received = file(&places, mark(index));
+        let received = file(&paths, position(index));
         let name = received.file_name().unwrap().to_str().unwrap().to_owned();
-        write_whole(&disk, &places.member(), &name, &Bytes::from_static(b"the leader's")).await.unwrap();
-        disk.create_dir_all(&places.store()).await.unwrap();
-        write_whole(&disk, &places.store(), "data.mdb", &Bytes::from_static(b"the old one")).await.unwrap();
-        (disk, places, mark(index))
+        write_atomically(&disk, &paths.member(), &name, &Bytes::from_static(b"the leader's")).await.unwrap();
+        disk.create_dir_all(&paths.store()).await.unwrap();
+        write_atomically(&disk, &paths.store(), "data.mdb", &Bytes::from_static(b"the old one")).await.unwrap();
+        (disk, paths, position(index))
     }
 
     #[tokio::test]
-    async fn damage_in_a_file_that_no_start_reads_is_in_nobodys_way() {
-        let (disk, places, mark) = member(10).await;
-        let first = places.wal_dir.join("0000000000000000-0000000000000000.wal");
+    async fn corruption_in_unneeded_wal_segment_does_not_block_install() {
+        let (disk, paths, position) = member(10).await;
+        let first = paths.wal_dir.join("0000000000000000-0000000000000000.wal");
         let mut bytes = disk.bytes(&first).unwrap();
         // Add a second segment that starts with the snapshot record, then corrupt the first.
-        disk.put(&places.wal_dir.join("0000000000000001-000000000000000a.wal"), bytes.clone());
+        disk.put(&paths.wal_dir.join("0000000000000001-000000000000000a.wal"), bytes.clone());
         bytes[30] ^= 1;
         disk.put(&first, bytes);
-        assert!(wal::marks(&disk, &places.wal_dir).await.is_err());
-        settle(&disk, &places, false).await.unwrap();
-        assert!(!exists(&disk, &file(&places, mark)).await.unwrap());
-        assert_eq!(disk.bytes(&places.store().join("data.mdb")).unwrap(), b"the leader's"[..]);
+        assert!(wal::snapshot_records(&disk, &paths.wal_dir).await.is_err());
+        recover(&disk, &paths, false).await.unwrap();
+        assert!(!exists(&disk, &file(&paths, position)).await.unwrap());
+        assert_eq!(disk.bytes(&paths.store().join("data.mdb")).unwrap(), b"the leader's"[..]);
     }
 
     #[tokio::test]
-    async fn what_the_log_names_takes_the_stores_place_and_what_it_does_not_goes() {
+    async fn snapshot_recorded_in_wal_is_installed_and_others_are_removed() {
         for (index, store) in [(10, &b"the leader's"[..]), (11, b"the old one"), (9, b"the old one")] {
-            let (disk, places, mark) = member(index).await;
-            disk.create_dir_all(&places.snap()).await.unwrap();
+            let (disk, paths, position) = member(index).await;
+            disk.create_dir_all(&paths.snap()).await.unwrap();
             for name in ["tmp.0a.3.snap.db", "kept.snap"] {
-                write_whole(&disk, &places.snap(), name, b"-").await.unwrap();
+                write_atomically(&disk, &paths.snap(), name, b"-").await.unwrap();
             }
             // Run twice, as after a crash.
             for _ in 0..2 {
-                settle(&disk, &places, false).await.unwrap();
-                assert_eq!(disk.list(&places.snap()).await.unwrap(), ["kept.snap"]);
-                assert!(!exists(&disk, &file(&places, mark)).await.unwrap(), "{index}");
-                assert_eq!(disk.bytes(&places.store().join("data.mdb")).unwrap(), store, "{index}");
+                recover(&disk, &paths, false).await.unwrap();
+                assert_eq!(disk.list(&paths.snap()).await.unwrap(), ["kept.snap"]);
+                assert!(!exists(&disk, &file(&paths, position)).await.unwrap(), "{index}");
+                assert_eq!(disk.bytes(&paths.store().join("data.mdb")).unwrap(), store, "{index}");
             }
         }
     }

@@ -66,7 +66,7 @@ impl StartCounters {
     /// Serializes the journal as one line of JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = serde_json::to_vec(self).expect("maps with text keys and numbers always encode");
+        let mut bytes = serde_json::to_vec(self).expect("numbers and string-keyed maps always serialize");
         bytes.push(b'\n');
         bytes
     }
@@ -89,7 +89,7 @@ impl StartCounters {
 
 /// The journal's path, next to the data directory. `None` if the path has no final component, such as `/` or `..`.
 #[must_use]
-pub fn path_beside(data_dir: &Path) -> Option<PathBuf> {
+pub fn journal_path(data_dir: &Path) -> Option<PathBuf> {
     let mut name = data_dir.file_name()?.to_owned();
     name.push(".boot.json");
     Some(data_dir.with_file_name(name))
@@ -111,13 +111,13 @@ pub fn load(path: &Path) -> StartCounters {
 /// # Errors
 /// Any I/O error. The caller logs it and continues.
 pub fn save(path: &Path, journal: &StartCounters) -> io::Result<()> {
-    let mut staged: OsString = path.as_os_str().to_owned();
-    staged.push(".tmp");
-    let mut file = fs::File::create(&staged)?;
+    let mut temp_path: OsString = path.as_os_str().to_owned();
+    temp_path.push(".tmp");
+    let mut file = fs::File::create(&temp_path)?;
     file.write_all(&journal.encode())?;
     file.sync_all()?;
     drop(file);
-    fs::rename(&staged, path)
+    fs::rename(&temp_path, path)
 }
 
 fn is_reason(reason: &str) -> bool {
@@ -130,7 +130,7 @@ fn is_reason(reason: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn some() -> StartCounters {
+    fn sample_counters() -> StartCounters {
         let mut journal = StartCounters::default();
         journal.on_bootstrap_error("locked");
         journal.on_bootstrap_error("locked");
@@ -142,22 +142,24 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_survives_its_bytes() {
-        let text = String::from_utf8(some().encode()).unwrap();
+    fn journal_round_trips_through_json() {
+        let text = String::from_utf8(sample_counters().encode()).unwrap();
         assert_eq!(
             text,
             "{\"bootstrap_errors\":{\"fd_limit\":1,\"locked\":2},\"listener_failures\":1,\"discovery_token_reuses\":0,\"unsupported_arch_runs\":1,\"ready_seconds\":0.25}\n"
         );
-        assert_eq!(StartCounters::decode(text.as_bytes()), some());
+        assert_eq!(StartCounters::decode(text.as_bytes()), sample_counters());
     }
 
     #[test]
-    fn damaged_and_foreign_bytes_are_an_empty_journal() {
-        let mut long = br#"{"listener_failures":1}"#.to_vec();
-        assert_eq!(StartCounters::decode(&long).listener_failures, 1);
-        long.resize(16 * 1024 + 1, b' ');
-        for bytes in
-            ["", "{", "[]", "nul", r#"{"listener_failures":-1}"#].map(str::as_bytes).iter().chain([&long.as_slice()])
+    fn invalid_journal_decodes_as_empty() {
+        let mut oversized = br#"{"listener_failures":1}"#.to_vec();
+        assert_eq!(StartCounters::decode(&oversized).listener_failures, 1);
+        oversized.resize(16 * 1024 + 1, b' ');
+        for bytes in ["", "{", "[]", "nul", r#"{"listener_failures":-1}"#]
+            .map(str::as_bytes)
+            .iter()
+            .chain([&oversized.as_slice()])
         {
             assert_eq!(StartCounters::decode(bytes), StartCounters::default());
         }
@@ -181,22 +183,22 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_lies_beside_the_directory() {
-        let beside = |path: &str| path_beside(Path::new(path)).map(|path| path.display().to_string());
-        assert_eq!(beside("/var/lib/etcd"), Some("/var/lib/etcd.boot.json".to_owned()));
-        assert_eq!(beside("default.etcd/"), Some("default.etcd.boot.json".to_owned()));
-        assert_eq!(beside("/"), None);
-        assert_eq!(beside(".."), None);
+    fn journal_path_is_next_to_data_dir() {
+        let path_for = |path: &str| journal_path(Path::new(path)).map(|path| path.display().to_string());
+        assert_eq!(path_for("/var/lib/etcd"), Some("/var/lib/etcd.boot.json".to_owned()));
+        assert_eq!(path_for("default.etcd/"), Some("default.etcd.boot.json".to_owned()));
+        assert_eq!(path_for("/"), None);
+        assert_eq!(path_for(".."), None);
     }
 
     #[test]
-    fn files_are_written_whole_and_missing_ones_are_empty() {
+    fn journal_is_saved_atomically_and_loads_empty_if_missing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d.boot.json");
         assert_eq!(load(&path), StartCounters::default());
-        save(&path, &some()).unwrap();
-        assert_eq!(load(&path), some());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left over");
+        save(&path, &sample_counters()).unwrap();
+        assert_eq!(load(&path), sample_counters());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
         assert_eq!(load(dir.path()), StartCounters::default());
     }
 }

@@ -33,13 +33,10 @@ pub struct Url {
 
 /// A URL parse error, with etcd's message.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum UrlFault {
+pub enum UrlError {
     /// The input is not a URL.
     #[error("parse {input:?}: {cause}")]
-    Syntax {
-        input: String,
-        cause: String,
-    },
+    Syntax { input: String, cause: String },
     /// The scheme is not supported.
     #[error("URL scheme must be http, https, unix, or unixs: {0}")]
     Scheme(String),
@@ -56,46 +53,47 @@ impl Url {
     ///
     /// # Errors
     /// The URL is invalid. The error has etcd's message.
-    pub fn parse(input: &str) -> Result<Self, UrlFault> {
+    pub fn parse(input: &str) -> Result<Self, UrlError> {
         let input = input.trim();
-        let syntax = |cause: &str| UrlFault::Syntax { input: input.to_owned(), cause: cause.to_owned() };
+        let syntax = |cause: &str| UrlError::Syntax { input: input.to_owned(), cause: cause.to_owned() };
         if input.bytes().any(|byte| byte < 0x20 || byte == 0x7f) {
             return Err(syntax("net/url: invalid control character in URL"));
         }
         let (scheme, rest) = split_scheme(input).map_err(syntax)?;
-        let unknown = || UrlFault::Scheme(input.to_owned());
+        let scheme_error = || UrlError::Scheme(input.to_owned());
         if scheme.is_empty() {
             let segment = rest.split('/').next().unwrap_or_default();
             if !rest.starts_with('/') && segment.contains(':') {
                 return Err(syntax("first path segment in URL cannot contain colon"));
             }
-            return Err(unknown());
+            return Err(scheme_error());
         }
         let scheme = match scheme.to_ascii_lowercase().as_str() {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
             "unix" => Scheme::Unix,
             "unixs" => Scheme::Unixs,
-            _ => return Err(unknown()),
+            _ => return Err(scheme_error()),
         };
         let text = format!("{}:{rest}", scheme.name());
-        let Some(after) = rest.strip_prefix("//") else {
+        let Some(after_slashes) = rest.strip_prefix("//") else {
             return match scheme {
                 Scheme::Unix | Scheme::Unixs => Ok(Self { text, scheme, authority: rest.to_owned() }),
-                Scheme::Http | Scheme::Https => Err(UrlFault::Address(input.to_owned())),
+                Scheme::Http | Scheme::Https => Err(UrlError::Address(input.to_owned())),
             };
         };
-        let (authority, tail) = after.split_at(after.find(['/', '?', '#']).unwrap_or(after.len()));
+        let (authority, tail) =
+            after_slashes.split_at(after_slashes.find(['/', '?', '#']).unwrap_or(after_slashes.len()));
         let authority = authority.rsplit_once('@').map_or(authority, |(_user, host)| host);
         check_authority(authority).map_err(|cause| syntax(&cause))?;
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
-            return Ok(Self { text, scheme, authority: after.to_owned() });
+            return Ok(Self { text, scheme, authority: after_slashes.to_owned() });
         }
         if split_host_port(authority).is_err() {
-            return Err(UrlFault::Address(input.to_owned()));
+            return Err(UrlError::Address(input.to_owned()));
         }
         if tail.starts_with('/') {
-            return Err(UrlFault::Path(input.to_owned()));
+            return Err(UrlError::Path(input.to_owned()));
         }
         Ok(Self { text, scheme, authority: authority.to_owned() })
     }
@@ -200,8 +198,8 @@ pub fn socket_path(text: &str) -> PathBuf {
 ///
 /// # Errors
 /// The error of the first invalid URL.
-pub fn parse_list(list: &str) -> Result<Vec<Url>, UrlFault> {
-    let mut urls = list.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
+pub fn parse_list(branch: &str) -> Result<Vec<Url>, UrlError> {
+    let mut urls = branch.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
     urls.sort();
     Ok(urls)
 }
@@ -217,45 +215,45 @@ pub fn join(urls: &[Url]) -> String {
 /// # Errors
 /// The message of Go's `net` package, which etcd prints.
 pub fn split_host_port(address: &str) -> Result<(&str, &str), String> {
-    let fault = |why: &str| Err(format!("address {address}: {why}"));
+    let error = |reason: &str| Err(format!("address {address}: {reason}"));
     let Some(colon) = address.rfind(':') else {
-        return fault("missing port in address");
+        return error("missing port in address");
     };
     let port = &address[colon + 1..];
     let host = if let Some(inner) = address.strip_prefix('[') {
         let Some(end) = inner.find(']') else {
-            return fault("missing ']' in address");
+            return error("missing ']' in address");
         };
         let after = end + 2;
         if after != colon {
             let too_many = address[after..].starts_with(':');
-            return fault(if too_many { "too many colons in address" } else { "missing port in address" });
+            return error(if too_many { "too many colons in address" } else { "missing port in address" });
         }
         &inner[..end]
     } else {
         let host = &address[..colon];
         if host.contains(':') {
-            return fault("too many colons in address");
+            return error("too many colons in address");
         }
         host
     };
     if host.contains('[') || port.contains('[') {
-        return fault("unexpected '[' in address");
+        return error("unexpected '[' in address");
     }
     if host.contains(']') || port.contains(']') {
-        return fault("unexpected ']' in address");
+        return error("unexpected ']' in address");
     }
     Ok((host, port))
 }
 
 /// Splits the input into the scheme and the text after its colon. The scheme is empty if there is none.
 fn split_scheme(input: &str) -> Result<(&str, &str), &'static str> {
-    for (at, character) in input.char_indices() {
+    for (offset, character) in input.char_indices() {
         match character {
             'a'..='z' | 'A'..='Z' => {}
-            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => return Err("missing protocol scheme"),
-            ':' => return Ok((&input[..at], &input[at + 1..])),
+            '0'..='9' | '+' | '-' | '.' if offset > 0 => {}
+            ':' if offset == 0 => return Err("missing protocol scheme"),
+            ':' => return Ok((&input[..offset], &input[offset + 1..])),
             _ => break,
         }
     }
@@ -296,8 +294,8 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_accepted_and_refused_in_etcds_words() {
-        let rows = [
+    fn url_parsing_matches_etcd() {
+        let cases = [
             ("http://localhost:2380", "http://localhost:2380"),
             (" HTTP://a:1 ", "http://a:1"),
             ("https://[::1]:2379", "https://[::1]:2379"),
@@ -319,18 +317,18 @@ mod tests {
             (":1", "! parse \":1\": missing protocol scheme"),
             ("http://a:1\u{1}x", "! parse \"http://a:1\\u{1}x\": net/url: invalid control character in URL"),
         ];
-        for (input, expected) in rows {
-            let seen = match Url::parse(input) {
+        for (input, expected) in cases {
+            let actual = match Url::parse(input) {
                 Ok(url) => url.to_string(),
-                Err(fault) => format!("! {fault}"),
+                Err(error) => format!("! {error}"),
             };
-            assert_eq!(seen, expected, "{input:?}");
+            assert_eq!(actual, expected, "{input:?}");
         }
     }
 
     #[test]
-    fn host_and_port_are_split_as_go_splits_them() {
-        let rows = [
+    fn split_host_port_matches_go() {
+        let cases = [
             ("a:1", Ok(("a", "1"))),
             (":1", Ok(("", "1"))),
             ("[::1]:2", Ok(("::1", "2"))),
@@ -345,13 +343,13 @@ mod tests {
             ("a]:1", Err("address a]:1: unexpected ']' in address")),
             ("a:1]", Err("address a:1]: unexpected ']' in address")),
         ];
-        for (input, expected) in rows {
+        for (input, expected) in cases {
             assert_eq!(split_host_port(input), expected.map_err(str::to_owned), "{input}");
         }
     }
 
     #[test]
-    fn only_names_have_to_be_looked_up() {
+    fn named_host_excludes_ip_addresses_and_localhost() {
         let named = |text: &str| Url::parse(text).unwrap().named_host().map(str::to_owned);
         assert_eq!(named("http://localhost:1"), None);
         assert_eq!(named("http://10.0.0.1:1"), None);

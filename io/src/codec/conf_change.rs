@@ -10,7 +10,7 @@ use super::member;
 
 /// A membership change to propose.
 #[derive(Clone, Copy, Debug)]
-pub enum Proposed<'a> {
+pub enum ProposedChange<'a> {
     /// Adds a voter.
     AddVoter(&'a Member),
     /// Adds a learner.
@@ -25,16 +25,16 @@ pub enum Proposed<'a> {
 
 /// Encodes a change of `node`. `ticket` matches the applied entry to its proposer.
 #[must_use]
-pub fn encode(ticket: Ticket, node: MemberId, change: &Proposed<'_>) -> Bytes {
+pub fn encode(ticket: Ticket, node: MemberId, change: &ProposedChange<'_>) -> Bytes {
     use raftpb::ConfChangeType::{
         ConfChangeAddLearnerNode, ConfChangeAddNode, ConfChangeRemoveNode, ConfChangeUpdateNode,
     };
     let (kind, context) = match change {
-        Proposed::AddVoter(added) => (ConfChangeAddNode, Some(member::encode(added))),
-        Proposed::AddLearner(added) => (ConfChangeAddLearnerNode, Some(member::encode(added))),
-        Proposed::Promote => (ConfChangeAddNode, Some(member::encode_promotion(node))),
-        Proposed::Remove => (ConfChangeRemoveNode, None),
-        Proposed::Update(updated) => (ConfChangeUpdateNode, Some(member::encode(updated))),
+        ProposedChange::AddVoter(added) => (ConfChangeAddNode, Some(member::encode(added))),
+        ProposedChange::AddLearner(added) => (ConfChangeAddLearnerNode, Some(member::encode(added))),
+        ProposedChange::Promote => (ConfChangeAddNode, Some(member::encode_promotion(node))),
+        ProposedChange::Remove => (ConfChangeRemoveNode, None),
+        ProposedChange::Update(updated) => (ConfChangeUpdateNode, Some(member::encode(updated))),
     };
     let change = raftpb::ConfChange {
         id: Some(ticket.0),
@@ -53,17 +53,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_proposed_is_what_is_applied() {
+    fn conf_change_round_trips() {
         let added = Member { id: MemberId(7), peer_urls: vec!["http://a:1".to_owned()], ..Member::default() };
         let learner = Member { is_learner: true, ..added.clone() };
         for (proposed, kind) in [
-            (Proposed::AddVoter(&added), ConfChangeKind::AddVoter(added.clone())),
-            (Proposed::AddLearner(&learner), ConfChangeKind::AddLearner(learner.clone())),
-            (Proposed::Promote, ConfChangeKind::Promote),
-            (Proposed::Remove, ConfChangeKind::Remove),
-            (Proposed::Update(&added), ConfChangeKind::Update { peer_urls: added.peer_urls.clone() }),
+            (ProposedChange::AddVoter(&added), ConfChangeKind::AddVoter(added.clone())),
+            (ProposedChange::AddLearner(&learner), ConfChangeKind::AddLearner(learner.clone())),
+            (ProposedChange::Promote, ConfChangeKind::Promote),
+            (ProposedChange::Remove, ConfChangeKind::Remove),
+            (ProposedChange::Update(&added), ConfChangeKind::Update { peer_urls: added.peer_urls.clone() }),
         ] {
-            let change = decode_conf_change(encode(Ticket(9), MemberId(7), &proposed)).expect("our own bytes");
+            let change = decode_conf_change(encode(Ticket(9), MemberId(7), &proposed)).expect("a valid conf change");
             assert_eq!((change.id, change.node, change.kind), (Ticket(9), MemberId(7), kind));
         }
     }

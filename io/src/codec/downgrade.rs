@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_row_is_etcds() {
+    fn downgrade_row_matches_etcd() {
         for (enabled, target, row) in [
             (true, "3.6.0", r#"{"target-version":"3.6.0","enabled":true}"#),
             (false, "", r#"{"target-version":"","enabled":false}"#),

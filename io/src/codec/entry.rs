@@ -1,7 +1,7 @@
 //! Decodes committed entries into typed commands, and encodes this member's own proposals.
 //!
-//! A payload that fails to decode is an [`Undecodable`] and stops the member, because skipping a committed entry would
-//! make it diverge from the cluster.
+//! A payload that fails to decode is an [`EntryDecodeError`] and stops the member, because skipping a committed entry
+//! would make it diverge from the cluster.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use detcd_core::auth::AuthInfo;
@@ -19,17 +19,17 @@ use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint, message};
 
 use super::request::{delete_range, put, range, txn};
-use super::{deep, member, v2};
+use super::{member, nested_txn, v2};
 
 /// An error decoding the payload of a committed entry.
 #[derive(Debug, thiserror::Error)]
-pub enum Undecodable {
+pub enum EntryDecodeError {
     /// The payload is not a valid protobuf message.
     #[error("not an internal request: {0}")]
-    Bytes(#[from] prost::DecodeError),
+    Protobuf(#[from] prost::DecodeError),
     /// A v2 store request written by etcd 3.5 or earlier. It has no effect, and is the only such error that is skipped.
-    #[error("a request of the v2 store, which is gone, for {path}")]
-    OfV2Store {
+    #[error("obsolete v2 store request for {path}")]
+    V2Request {
         /// The key in the v2 store.
         path: String,
     },
@@ -37,49 +37,49 @@ pub enum Undecodable {
     #[error("the request has no header")]
     NoHeader,
     /// No command field is set, or none that this version knows.
-    #[error("the request names no command that this version knows")]
+    #[error("the request has no command that this version supports")]
     NoCommand,
     /// The version is not of the form `major.minor.patch`.
-    #[error("not a version: {0:?}")]
+    #[error("invalid version: {0:?}")]
     Version(String),
     /// A membership change has an invalid type or context.
-    #[error("not a membership change: {0}")]
+    #[error("invalid membership change: {0}")]
     ConfChange(String),
 }
 
 /// Decodes the payload of a normal entry.
 ///
 /// # Errors
-/// [`Undecodable`]: the member must stop.
-pub fn decode(payload: Bytes) -> Result<Request, Undecodable> {
-    if let Some(request) = decode_common(&payload) {
+/// [`EntryDecodeError`]: the member must stop.
+pub fn decode(payload: Bytes) -> Result<Request, EntryDecodeError> {
+    if let Some(request) = decode_fast(&payload) {
         return Ok(request);
     }
     let request = match pb::InternalRaftRequest::decode(payload.clone()) {
         Ok(request) => request,
-        Err(error) => return decode_uncommon(&payload).unwrap_or_else(|| Err(error.into())),
+        Err(error) => return decode_fallback(&payload).unwrap_or_else(|| Err(error.into())),
     };
     let header = match &request.header {
         Some(header) => {
             Header { id: Ticket(header.id), username: header.username.clone(), auth_revision: header.auth_revision }
         }
         None if request.id != 0 => Header { id: Ticket(request.id), ..Header::default() },
-        None => return Err(Undecodable::NoHeader),
+        None => return Err(EntryDecodeError::NoHeader),
     };
     let command = command(request)?;
     Ok(Request { header, command })
 }
 
 /// Decodes payloads that etcd accepts but the generated code rejects.
-fn decode_uncommon(payload: &Bytes) -> Option<Result<Request, Undecodable>> {
+fn decode_fallback(payload: &Bytes) -> Option<Result<Request, EntryDecodeError>> {
     if let Some(path) = v2::metadata_path(payload) {
-        return Some(Err(Undecodable::OfV2Store { path: String::from_utf8_lossy(path).into_owned() }));
+        return Some(Err(EntryDecodeError::V2Request { path: String::from_utf8_lossy(path).into_owned() }));
     }
-    deep::request(payload).map(Ok)
+    nested_txn::request(payload).map(Ok)
 }
 
 /// Converts the one command field that is set, checking the most frequent ones first. Members never set several.
-fn command(request: pb::InternalRaftRequest) -> Result<Command, Undecodable> {
+fn command(request: pb::InternalRaftRequest) -> Result<Command, EntryDecodeError> {
     if let Some(request) = request.put {
         return Ok(Command::Put(put(request)));
     }
@@ -98,17 +98,17 @@ fn command(request: pb::InternalRaftRequest) -> Result<Command, Undecodable> {
     if let Some(command) = lease_command(&request) {
         return Ok(command);
     }
-    if let Some(alarm) = &request.alarm {
+    if let Some(timer) = &request.alarm {
         return Ok(Command::Alarm(AlarmRequest {
-            action: AlarmAction::from_number(alarm.action),
-            member: MemberId(alarm.member_id),
-            alarm: AlarmKind::from_number(alarm.alarm),
+            action: AlarmAction::from_number(timer.action),
+            member: MemberId(timer.member_id),
+            alarm: AlarmKind::from_number(timer.alarm),
         }));
     }
     if let Some(command) = cluster_command(&request)? {
         return Ok(command);
     }
-    user_command(&request).or_else(|| role_command(&request)).map(Command::Auth).ok_or(Undecodable::NoCommand)
+    user_command(&request).or_else(|| role_command(&request)).map(Command::Auth).ok_or(EntryDecodeError::NoCommand)
 }
 
 fn lease_command(request: &pb::InternalRaftRequest) -> Option<Command> {
@@ -119,14 +119,15 @@ fn lease_command(request: &pb::InternalRaftRequest) -> Option<Command> {
         return Some(Command::LeaseRevoke(LeaseRevokeRequest { id: LeaseId(revoke.id) }));
     }
     let checkpoints = request.lease_checkpoint.as_ref()?.checkpoints.iter();
-    let checkpoints =
-        checkpoints.map(|each| LeaseCheckpoint { id: LeaseId(each.id), remaining_ttl: each.remaining_ttl }).collect();
+    let checkpoints = checkpoints
+        .map(|checkpoint| LeaseCheckpoint { id: LeaseId(checkpoint.id), remaining_ttl: checkpoint.remaining_ttl })
+        .collect();
     Some(Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }))
 }
 
-fn cluster_command(request: &pb::InternalRaftRequest) -> Result<Option<Command>, Undecodable> {
+fn cluster_command(request: &pb::InternalRaftRequest) -> Result<Option<Command>, EntryDecodeError> {
     if let Some(set) = &request.cluster_version_set {
-        let version = Version::parse(&set.ver).ok_or_else(|| Undecodable::Version(set.ver.clone()))?;
+        let version = Version::parse(&set.ver).ok_or_else(|| EntryDecodeError::Version(set.ver.clone()))?;
         return Ok(Some(Command::ClusterVersionSet(ClusterVersionSetRequest { version })));
     }
     if let Some(set) = &request.cluster_member_attr_set {
@@ -155,9 +156,9 @@ fn user_command(request: &pb::InternalRaftRequest) -> Option<AuthCommand> {
     if request.auth_status.is_some() {
         return Some(AuthCommand::Status);
     }
-    if let Some(ask) = &request.authenticate {
-        let (name, password) = (ask.name.clone(), ask.password.clone());
-        return Some(AuthCommand::Authenticate { name, password, simple_token: ask.simple_token.clone() });
+    if let Some(login) = &request.authenticate {
+        let (name, password) = (login.name.clone(), login.password.clone());
+        return Some(AuthCommand::Authenticate { name, password, simple_token: login.simple_token.clone() });
     }
     if let Some(add) = &request.auth_user_add {
         return Some(AuthCommand::UserAdd(UserAdd {
@@ -221,13 +222,13 @@ fn role_command(request: &pb::InternalRaftRequest) -> Option<AuthCommand> {
 /// Decodes the payload of a configuration change entry.
 ///
 /// # Errors
-/// [`Undecodable`]: the member must stop.
-pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, Undecodable> {
+/// [`EntryDecodeError`]: the member must stop.
+pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, EntryDecodeError> {
     let change = raftpb::ConfChange::decode(payload)?;
-    let unclear = |what: &str| Undecodable::ConfChange(what.to_owned());
+    let invalid = |reason: &str| EntryDecodeError::ConfChange(reason.to_owned());
     let node = MemberId(change.node_id.unwrap_or(0));
     let context = change.context.as_deref().unwrap_or_default();
-    let context = || member::decode_context(context).map_err(|error| Undecodable::ConfChange(error.to_string()));
+    let context = || member::decode_context(context).map_err(|error| EntryDecodeError::ConfChange(error.to_string()));
     let kind = match raftpb::ConfChangeType::try_from(change.r#type.unwrap_or(0)) {
         Ok(raftpb::ConfChangeType::ConfChangeAddNode) => {
             let context = context()?;
@@ -238,11 +239,11 @@ pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, Undecodable> {
         Ok(raftpb::ConfChangeType::ConfChangeUpdateNode) => {
             ConfChangeKind::Update { peer_urls: context()?.member.peer_urls }
         }
-        Err(_) => return Err(unclear("unknown kind")),
+        Err(_) => return Err(invalid("unknown change type")),
     };
     match &kind {
         ConfChangeKind::AddVoter(member) | ConfChangeKind::AddLearner(member) if member.id != node => {
-            Err(unclear("the context is about another member"))
+            Err(invalid("the context has a different member ID"))
         }
         _ => Ok(ConfChange { id: Ticket(change.id.unwrap_or(0)), node, kind }),
     }
@@ -306,7 +307,7 @@ pub fn encode(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost
 }
 
 /// Fast path for a header plus one put, delete or txn, without the generated struct. `None`: use the full decoder.
-fn decode_common(payload: &Bytes) -> Option<Request> {
+fn decode_fast(payload: &Bytes) -> Option<Request> {
     let mut rest = payload.clone();
     let (mut header, mut command) = (None, None);
     while rest.has_remaining() {
@@ -335,14 +336,14 @@ fn decode_common(payload: &Bytes) -> Option<Request> {
 mod tests {
     use super::*;
 
-    fn thoroughly(payload: &Bytes) -> Request {
-        let request = pb::InternalRaftRequest::decode(payload.clone()).expect("our own payload");
-        let id = Ticket(request.header.as_ref().expect("our own payload").id);
-        Request { header: Header { id, ..Header::default() }, command: command(request).expect("our own payload") }
+    fn decode_with_prost(payload: &Bytes) -> Request {
+        let request = pb::InternalRaftRequest::decode(payload.clone()).expect("a valid payload");
+        let id = Ticket(request.header.as_ref().expect("a valid payload").id);
+        Request { header: Header { id, ..Header::default() }, command: command(request).expect("a valid payload") }
     }
 
     #[test]
-    fn common_requests_are_understood_as_any_other() {
+    fn fast_decode_matches_prost() {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), lease: 3, prev_kv: true, ..Default::default() };
         let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
         let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
@@ -352,21 +353,21 @@ mod tests {
             encode(Ticket(u64::MAX), AuthInfo::default(), Field::DeleteRange, &delete),
             encode(Ticket(9), AuthInfo::default(), Field::Txn, &txn),
         ] {
-            assert!(decode_common(&payload).is_some());
-            assert_eq!(decode(payload.clone()).expect("our own payload"), thoroughly(&payload));
+            assert!(decode_fast(&payload).is_some());
+            assert_eq!(decode(payload.clone()).expect("a valid payload"), decode_with_prost(&payload));
         }
         let set = detcd_proto::membershippb::ClusterVersionSetRequest { ver: "3.7.0".into() };
         let payload = encode(Ticket(1), AuthInfo::default(), Field::ClusterVersionSet, &set);
-        assert!(decode_common(&payload).is_none());
-        assert_eq!(decode(payload.clone()).expect("our own payload"), thoroughly(&payload));
+        assert!(decode_fast(&payload).is_none());
+        assert_eq!(decode(payload.clone()).expect("a valid payload"), decode_with_prost(&payload));
     }
 
     #[test]
-    fn a_payload_without_header_or_command_is_refused() {
-        assert!(matches!(decode(Bytes::from_static(b"\xff")), Err(Undecodable::Bytes(_))));
-        assert!(matches!(decode(Bytes::from_static(b"\x22\x00")), Err(Undecodable::NoHeader)));
+    fn payload_without_header_or_command_is_rejected() {
+        assert!(matches!(decode(Bytes::from_static(b"\xff")), Err(EntryDecodeError::Protobuf(_))));
+        assert!(matches!(decode(Bytes::from_static(b"\x22\x00")), Err(EntryDecodeError::NoHeader)));
         let header = pb::RequestHeader { id: 1, ..Default::default() };
-        let bare = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
-        assert!(matches!(decode(bare.encode_to_vec().into()), Err(Undecodable::NoCommand)));
+        let header_only = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
+        assert!(matches!(decode(header_only.encode_to_vec().into()), Err(EntryDecodeError::NoCommand)));
     }
 }

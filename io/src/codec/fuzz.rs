@@ -8,7 +8,7 @@ use detcd_core::command::Command;
 use super::entry::decode;
 
 /// Field 1 of a request, the legacy request ID. Prepending it gives every payload a header and bypasses the fast path.
-const OLD_TICKET: [u8; 2] = [0x08, 0x01];
+const LEGACY_ID_FIELD: [u8; 2] = [0x08, 0x01];
 
 /// Returns the first byte and the commands that follow it. Each payload has a two-byte big-endian length prefix.
 /// Payloads that fail to decode are skipped.
@@ -19,14 +19,14 @@ const OLD_TICKET: [u8; 2] = [0x08, 0x01];
 pub fn commands(input: &[u8]) -> (u8, Vec<Command>) {
     let (first, mut rest) = input.split_first().map_or((0, input), |(first, rest)| (*first, rest));
     let mut commands = Vec::new();
-    while let Some((length, behind)) = rest.split_first_chunk() {
-        let (payload, behind) = behind.split_at(usize::from(u16::from_be_bytes(*length)).min(behind.len()));
-        rest = behind;
-        let thorough = decode([&OLD_TICKET, payload].concat().into()).map(|request| request.command);
+    while let Some((length, tail)) = rest.split_first_chunk() {
+        let (payload, tail) = tail.split_at(usize::from(u16::from_be_bytes(*length)).min(tail.len()));
+        rest = tail;
+        let reference = decode([&LEGACY_ID_FIELD, payload].concat().into()).map(|request| request.command);
         if let Ok(request) = decode(Bytes::copy_from_slice(payload)) {
-            assert_eq!(thorough.as_ref().ok(), Some(&request.command));
+            assert_eq!(reference.as_ref().ok(), Some(&request.command));
         }
-        commands.extend(thorough);
+        commands.extend(reference);
     }
     (first, commands)
 }
@@ -37,7 +37,7 @@ pub fn input(first: u8, payloads: &[Bytes]) -> Bytes {
     let mut input = BytesMut::new();
     input.put_u8(first);
     for payload in payloads {
-        input.put_u16(u16::try_from(payload.len()).expect("a short request"));
+        input.put_u16(u16::try_from(payload.len()).expect("payload is under 64 KiB"));
         input.put_slice(payload);
     }
     input.freeze()

@@ -10,23 +10,23 @@ use serde::Serialize;
 /// If a map key is not a string.
 #[must_use]
 pub fn go_json(value: &(impl Serialize + ?Sized)) -> String {
-    let plain = serde_json::to_string(value).expect("strings, numbers and maps of them are always JSON");
+    let plain = serde_json::to_string(value).expect("strings, numbers and maps of them always serialize");
     let mut escaped = String::with_capacity(plain.len());
     let mut rest = plain.as_str();
     // 0xe2 is the first UTF-8 byte of U+2028 and U+2029.
-    while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
-        let (before, found) = rest.split_at(at);
+    while let Some(offset) = rest.bytes().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
+        let (before, tail) = rest.split_at(offset);
         escaped.push_str(before);
-        let letter = found.chars().next().expect("something was found");
-        match letter {
+        let character = tail.chars().next().expect("the tail starts with the match");
+        match character {
             '<' => escaped.push_str("\\u003c"),
             '>' => escaped.push_str("\\u003e"),
             '&' => escaped.push_str("\\u0026"),
             '\u{2028}' => escaped.push_str("\\u2028"),
             '\u{2029}' => escaped.push_str("\\u2029"),
-            _ => escaped.push(letter),
+            _ => escaped.push(character),
         }
-        rest = &found[letter.len_utf8()..];
+        rest = &tail[character.len_utf8()..];
     }
     escaped.push_str(rest);
     escaped
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn characters_are_escaped_as_go_escapes_them() {
+    fn json_escaping_matches_go() {
         assert_eq!(go_json("\"\\\n\r\t\u{8}\u{c}\u{1}\u{7f}é"), "\"\\\"\\\\\\n\\r\\t\\b\\f\\u0001\u{7f}é\"");
         assert_eq!(
             go_json(&["<a>&", "\u{2028}\u{2029}\u{2030}"]),

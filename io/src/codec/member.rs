@@ -69,8 +69,8 @@ pub fn decode(bytes: &[u8]) -> Result<Member, serde_json::Error> {
 /// # Errors
 /// The JSON is invalid.
 pub fn decode_list(bytes: &[u8]) -> Result<Vec<Member>, serde_json::Error> {
-    let list: Vec<Json> = serde_json::from_slice(bytes)?;
-    Ok(list.into_iter().map(Member::from).collect())
+    let branch: Vec<Json> = serde_json::from_slice(bytes)?;
+    Ok(branch.into_iter().map(Member::from).collect())
 }
 
 /// Encodes `member` with the fields in etcd's order. Empty fields are omitted, except for the peer URLs.
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_survives_the_way_through_json() {
+    fn member_round_trips_through_json() {
         let member = Member {
             id: MemberId(0x8e9e_05c5_2164_694d),
             peer_urls: vec!["http://a&b:1".into()],
@@ -112,13 +112,13 @@ mod tests {
             client_urls: vec!["http://c:2".into(), "http://d:3".into()],
         };
         let bytes = encode(&member);
-        assert_eq!(decode(&bytes).expect("our own JSON"), member);
+        assert_eq!(decode(&bytes).expect("valid JSON"), member);
         let text = String::from_utf8(bytes).expect("UTF-8");
         assert!(text.contains(r#""peerURLs":["http://a\u0026b:1"],"isLearner":true,"name":"é\u003c\"""#), "{text}");
     }
 
     #[test]
-    fn a_promotion_has_no_urls() {
+    fn promotion_context_decodes_with_null_peer_urls() {
         let context = decode_context(br#"{"id":5,"peerURLs":null,"isPromote":true}"#).expect("etcd's JSON");
         assert!(context.is_promote);
         assert_eq!(context.member.id, MemberId(5));

@@ -15,7 +15,7 @@ struct Row {
 /// Encodes a quota as JSON.
 #[must_use]
 pub fn encode(Quota { bytes, keys, rate }: Quota) -> Vec<u8> {
-    serde_json::to_vec(&Row { bytes, keys, rate }).expect("numbers encode")
+    serde_json::to_vec(&Row { bytes, keys, rate }).expect("numbers always serialize")
 }
 
 /// Decodes a quota, ignoring a leading byte order mark.

@@ -11,7 +11,7 @@ pub(super) fn metadata_path(payload: &[u8]) -> Option<&[u8]> {
     let (mut method, mut path, mut rest) = (&b""[..], &b""[..], payload);
     while !rest.is_empty() {
         match wire::field(&mut rest)? {
-            (1, Value::Number(_)) | (4, Value::Bytes(_)) => {}
+            (1, Value::Varint(_)) | (4, Value::Bytes(_)) => {}
             (2, Value::Bytes(bytes)) => method = bytes,
             (3, Value::Bytes(bytes)) => path = bytes,
             (1..=4, _) => return None,
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_members_and_the_version_were_told_is_passed_over() {
+    fn only_v2_attribute_and_version_requests_are_recognized() {
         for (method, path, is_known) in [
             ("PUT", "/0/members/8e9e05c52164694d/attributes", true),
             ("PUT", "/0/version", true),
@@ -54,9 +54,9 @@ mod tests {
             let payload = request(method, path);
             assert_eq!(metadata_path(&payload), is_known.then_some(path.as_bytes()), "{method} {path}");
         }
-        let whole = request("PUT", "/0/version");
-        assert!(metadata_path(&whole[..whole.len() - 1]).is_none(), "cut off");
-        assert!(metadata_path(&[&whole[..], &[0x10, 1]].concat()).is_none(), "a method that is a number");
+        let encoded = request("PUT", "/0/version");
+        assert!(metadata_path(&encoded[..encoded.len() - 1]).is_none(), "truncated");
+        assert!(metadata_path(&[&encoded[..], &[0x10, 1]].concat()).is_none(), "the method has the wrong wire type");
         assert!(metadata_path(b"").is_none());
     }
 }

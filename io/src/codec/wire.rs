@@ -7,7 +7,7 @@
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Value<'a> {
     /// A varint of one to ten bytes.
-    Number(u64),
+    Varint(u64),
     /// A length-delimited value: bytes or a nested message.
     Bytes(&'a [u8]),
     /// A 32-bit or 64-bit value. Peer messages have none.
@@ -16,22 +16,22 @@ pub enum Value<'a> {
 
 /// Consumes a varint. `None` if it is truncated or overflows.
 #[inline]
-pub(crate) fn number(bytes: &mut &[u8]) -> Option<u64> {
+pub(crate) fn varint(bytes: &mut &[u8]) -> Option<u64> {
     if let [byte @ ..0x80, rest @ ..] = *bytes {
         *bytes = rest;
         return Some(u64::from(*byte));
     }
-    number_of_several(bytes)
+    multibyte_varint(bytes)
 }
 
-fn number_of_several(bytes: &mut &[u8]) -> Option<u64> {
+fn multibyte_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
-    for (at, byte) in bytes.iter().enumerate().take(10) {
-        value |= u64::from(byte & 0x7f) << (7 * at);
+    for (index, byte) in bytes.iter().enumerate().take(10) {
+        value |= u64::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
             // The tenth byte may contribute only one bit.
-            let fits = at < 9 || *byte < 2;
-            *bytes = &bytes[at + 1..];
+            let fits = index < 9 || *byte < 2;
+            *bytes = &bytes[index + 1..];
             return fits.then_some(value);
         }
     }
@@ -41,12 +41,12 @@ fn number_of_several(bytes: &mut &[u8]) -> Option<u64> {
 /// Consumes a field and returns its number and value. `None` if it is malformed or a group, which no message uses.
 #[inline]
 pub fn field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let key = number(bytes)?;
+    let key = varint(bytes)?;
     let value = match key & 7 {
-        0 => Value::Number(number(bytes)?),
+        0 => Value::Varint(varint(bytes)?),
         1 => Value::Fixed(take(bytes, 8)?),
         2 => {
-            let length = usize::try_from(number(bytes)?).ok()?;
+            let length = usize::try_from(varint(bytes)?).ok()?;
             Value::Bytes(take(bytes, length)?)
         }
         5 => Value::Fixed(take(bytes, 4)?),
@@ -56,9 +56,9 @@ pub fn field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
 }
 
 fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(length)?;
+    let (head, rest) = bytes.split_at_checked(length)?;
     *bytes = rest;
-    Some(taken)
+    Some(head)
 }
 
 #[cfg(test)]
@@ -68,32 +68,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read_as_they_are_written() {
+    fn varints_round_trip() {
         for shift in 0..64 {
             for value in [(1_u64 << shift) - 1, 1 << shift, (1 << shift) + 1, u64::MAX - shift] {
-                let mut written = Vec::new();
-                encode_varint(value, &mut written);
-                written.push(0x80);
-                let mut rest = &written[..];
-                assert_eq!(number(&mut rest), Some(value));
+                let mut encoded = Vec::new();
+                encode_varint(value, &mut encoded);
+                encoded.push(0x80);
+                let mut rest = &encoded[..];
+                assert_eq!(varint(&mut rest), Some(value));
                 assert_eq!(rest, [0x80]);
-                assert_eq!(number(&mut &written[..encoded_len_varint(value) - 1]), None, "{value} cut off");
+                assert_eq!(varint(&mut &encoded[..encoded_len_varint(value) - 1]), None, "{value} truncated");
             }
         }
-        assert_eq!(number(&mut &[&[0xff; 9][..], &[2]].concat()[..]), None, "more than 64 bits");
-        assert_eq!(number(&mut &[&[0x80; 10][..], &[1]].concat()[..]), None, "more than ten bytes");
+        assert_eq!(varint(&mut &[&[0xff; 9][..], &[2]].concat()[..]), None, "more than 64 bits");
+        assert_eq!(varint(&mut &[&[0x80; 10][..], &[1]].concat()[..]), None, "more than ten bytes");
     }
 
     #[test]
-    fn fields_are_read_one_after_the_other() {
+    fn fields_of_each_wire_type_are_decoded() {
         let mut rest = &[0x08, 3, 0x0d, 1, 2, 3, 4, 0x09, 1, 2, 3, 4, 5, 6, 7, 8, 0x3a, 2, 7, 9, 0x0b][..];
-        assert_eq!(field(&mut rest), Some((1, Value::Number(3))));
+        assert_eq!(field(&mut rest), Some((1, Value::Varint(3))));
         assert_eq!(field(&mut rest), Some((1, Value::Fixed(&[1, 2, 3, 4]))));
         assert_eq!(field(&mut rest), Some((1, Value::Fixed(&[1, 2, 3, 4, 5, 6, 7, 8]))));
         assert_eq!(field(&mut rest), Some((7, Value::Bytes(&[7, 9]))));
         assert_eq!(field(&mut rest), None, "a group");
-        for cut_off in [&[0x08][..], &[0x3a, 5, 1], &[0xff], &[0x09, 1], &[0x0d, 1], &[]] {
-            assert_eq!(field(&mut &*cut_off), None, "{cut_off:?}");
+        for truncated in [&[0x08][..], &[0x3a, 5, 1], &[0xff], &[0x09, 1], &[0x0d, 1], &[]] {
+            assert_eq!(field(&mut &*truncated), None, "{truncated:?}");
         }
     }
 }

@@ -44,7 +44,7 @@ enum Node {
 #[derive(Debug, Default)]
 struct Content {
     bytes: Vec<u8>,
-    holder: Option<u64>,
+    lock_holder: Option<u64>,
 }
 
 impl MemoryDisk {
@@ -56,36 +56,36 @@ impl MemoryDisk {
 
     /// Makes `allocate` fail with a full disk beyond this length. `None` removes the limit.
     pub fn limit_allocation(&self, bytes_max: Option<u64>) {
-        held(&self.tree).allocation_max = bytes_max;
+        locked(&self.tree).allocation_max = bytes_max;
     }
 
     /// Makes the next `count` file syncs fail.
     pub fn fail_syncs(&self, count: u64) {
-        held(&self.tree).failing_syncs = count;
+        locked(&self.tree).failing_syncs = count;
     }
 
     /// The number of file syncs so far, including failed ones.
     #[must_use]
     pub fn syncs(&self) -> u64 {
-        held(&self.tree).syncs
+        locked(&self.tree).syncs
     }
 
     /// The bytes of a file, or `None` if there is no such file.
     #[must_use]
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
-        match held(&self.tree).nodes.get(path) {
-            Some(Node::File(content)) => Some(held(content).bytes.clone()),
+        match locked(&self.tree).nodes.get(path) {
+            Some(Node::File(content)) => Some(locked(content).bytes.clone()),
             Some(Node::Directory) | None => None,
         }
     }
 
     /// Creates or replaces a file, and creates its parent directories.
     pub fn put(&self, path: &Path, bytes: Vec<u8>) {
-        let mut tree = held(&self.tree);
+        let mut tree = locked(&self.tree);
         if let Some(parent) = path.parent() {
             tree.make_directories(parent);
         }
-        let content = Content { bytes, holder: None };
+        let content = Content { bytes, lock_holder: None };
         tree.nodes.insert(path.to_owned(), Node::File(Arc::new(Mutex::new(content))));
     }
 }
@@ -101,7 +101,7 @@ impl Tree {
         self.nodes.get(path).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn below(&self, path: &Path) -> Vec<PathBuf> {
+    fn subtree(&self, path: &Path) -> Vec<PathBuf> {
         self.nodes.keys().filter(|name| name.starts_with(path)).cloned().collect()
     }
 }
@@ -110,13 +110,13 @@ impl Disk for MemoryDisk {
     type File = MemoryFile;
 
     async fn open(&self, path: &Path, access: Access) -> io::Result<MemoryFile> {
-        let mut tree = held(&self.tree);
-        let found = match tree.nodes.get(path) {
+        let mut tree = locked(&self.tree);
+        let existing = match tree.nodes.get(path) {
             Some(Node::Directory) => return Err(io::ErrorKind::IsADirectory.into()),
             Some(Node::File(content)) => Some(Arc::clone(content)),
             None => None,
         };
-        let content = match (found, access) {
+        let content = match (existing, access) {
             (Some(_), Access::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Some(content), _) => content,
             (None, Access::Read | Access::Write) => return Err(io::ErrorKind::NotFound.into()),
@@ -136,7 +136,7 @@ impl Disk for MemoryDisk {
     }
 
     async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        let mut tree = held(&self.tree);
+        let mut tree = locked(&self.tree);
         if let Some(Node::File(_)) = tree.nodes.get(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -145,7 +145,7 @@ impl Disk for MemoryDisk {
     }
 
     async fn list(&self, path: &Path) -> io::Result<Vec<OsString>> {
-        let tree = held(&self.tree);
+        let tree = locked(&self.tree);
         if let Node::File(_) = tree.node(path)? {
             return Err(io::ErrorKind::NotADirectory.into());
         }
@@ -154,13 +154,13 @@ impl Disk for MemoryDisk {
     }
 
     async fn rename(&self, source: &Path, target: &Path) -> io::Result<()> {
-        let mut tree = held(&self.tree);
+        let mut tree = locked(&self.tree);
         if let Node::Directory = tree.node(source)?
-            && tree.below(target).len() > 1
+            && tree.subtree(target).len() > 1
         {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
-        for name in tree.below(source) {
+        for name in tree.subtree(source) {
             let rest = name.strip_prefix(source).map_err(io::Error::other)?.to_owned();
             let moved = if rest.as_os_str().is_empty() { target.to_owned() } else { target.join(rest) };
             if let Some(node) = tree.nodes.remove(&name) {
@@ -171,7 +171,7 @@ impl Disk for MemoryDisk {
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut tree = held(&self.tree);
+        let mut tree = locked(&self.tree);
         match tree.node(path)? {
             Node::Directory => Err(io::ErrorKind::IsADirectory.into()),
             Node::File(_) => {
@@ -182,18 +182,20 @@ impl Disk for MemoryDisk {
     }
 
     async fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        let mut tree = held(&self.tree);
+        let mut tree = locked(&self.tree);
         tree.node(path)?;
-        for name in tree.below(path) {
+        for name in tree.subtree(path) {
             tree.nodes.remove(&name);
         }
         Ok(())
     }
 
     async fn stat(&self, path: &Path) -> io::Result<Stat> {
-        Ok(match held(&self.tree).node(path)? {
+        Ok(match locked(&self.tree).node(path)? {
             Node::Directory => Stat { kind: Kind::Directory, size_bytes: 0, mode: 0o700 },
-            Node::File(content) => Stat { kind: Kind::File, size_bytes: held(content).bytes.len() as u64, mode: 0o600 },
+            Node::File(content) => {
+                Stat { kind: Kind::File, size_bytes: locked(content).bytes.len() as u64, mode: 0o600 }
+            }
         })
     }
 
@@ -202,29 +204,29 @@ impl Disk for MemoryDisk {
         if path == Path::new(".") {
             return Ok(());
         }
-        held(&self.tree).node(path).map(drop)
+        locked(&self.tree).node(path).map(drop)
     }
 }
 
 impl MemoryFile {
-    fn may_write(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         if self.access == Access::Read { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(()) }
     }
 }
 
 impl File for MemoryFile {
     async fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let content = held(&self.content);
-        let start = content.bytes.len().min(place(offset)?);
+        let content = locked(&self.content);
+        let start = content.bytes.len().min(to_usize(offset)?);
         let count = buffer.len().min(content.bytes.len() - start);
         buffer[..count].copy_from_slice(&content.bytes[start..start + count]);
         Ok(count)
     }
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.may_write()?;
-        let mut content = held(&self.content);
-        let start = place(offset)?;
+        self.check_writable()?;
+        let mut content = locked(&self.content);
+        let start = to_usize(offset)?;
         let end = start + bytes.len();
         if content.bytes.len() < end {
             content.bytes.resize(end, 0);
@@ -234,7 +236,7 @@ impl File for MemoryFile {
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        let mut tree = held(&self.tree);
+        let mut tree = locked(&self.tree);
         tree.syncs += 1;
         if tree.failing_syncs > 0 {
             tree.failing_syncs -= 1;
@@ -248,51 +250,51 @@ impl File for MemoryFile {
     }
 
     async fn size(&self) -> io::Result<u64> {
-        Ok(held(&self.content).bytes.len() as u64)
+        Ok(locked(&self.content).bytes.len() as u64)
     }
 
     async fn set_size(&self, size_bytes: u64) -> io::Result<()> {
-        self.may_write()?;
-        held(&self.content).bytes.resize(place(size_bytes)?, 0);
+        self.check_writable()?;
+        locked(&self.content).bytes.resize(to_usize(size_bytes)?, 0);
         Ok(())
     }
 
     async fn allocate(&self, size_bytes: u64) -> io::Result<()> {
-        self.may_write()?;
-        let grows = (held(&self.content).bytes.len() as u64) < size_bytes;
-        if grows && held(&self.tree).allocation_max.is_some_and(|bytes_max| size_bytes > bytes_max) {
+        self.check_writable()?;
+        let grows = (locked(&self.content).bytes.len() as u64) < size_bytes;
+        if grows && locked(&self.tree).allocation_max.is_some_and(|bytes_max| size_bytes > bytes_max) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut content = held(&self.content);
-        let size = content.bytes.len().max(place(size_bytes)?);
+        let mut content = locked(&self.content);
+        let size = content.bytes.len().max(to_usize(size_bytes)?);
         content.bytes.resize(size, 0);
         Ok(())
     }
 
     async fn lock(&self) -> io::Result<Lock> {
-        self.may_write()?;
-        let mut content = held(&self.content);
-        if content.holder.is_some_and(|holder| holder != self.handle) {
-            return Ok(Lock::Elsewhere);
+        self.check_writable()?;
+        let mut content = locked(&self.content);
+        if content.lock_holder.is_some_and(|holder| holder != self.handle) {
+            return Ok(Lock::Contended);
         }
-        content.holder = Some(self.handle);
-        Ok(Lock::Taken)
+        content.lock_holder = Some(self.handle);
+        Ok(Lock::Acquired)
     }
 }
 
 impl Drop for MemoryFile {
     fn drop(&mut self) {
-        let mut content = held(&self.content);
-        if content.holder == Some(self.handle) {
-            content.holder = None;
+        let mut content = locked(&self.content);
+        if content.lock_holder == Some(self.handle) {
+            content.lock_holder = None;
         }
     }
 }
 
-fn held<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().expect("nobody panics while holding it")
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("the mutex is not poisoned")
 }
 
-fn place(offset: u64) -> io::Result<usize> {
+fn to_usize(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(|_| io::ErrorKind::FileTooLarge.into())
 }

@@ -37,11 +37,11 @@ pub struct RealFile {
 
 impl RealFile {
     fn direct(&self) -> MutexGuard<'_, Direct> {
-        self.direct.lock().expect("a panic ends the process")
+        self.direct.lock().expect("a panic aborts the process")
     }
 
     /// Returns the file for a modification other than an append, and resets the direct I/O state.
-    fn changed(&self) -> &fs::File {
+    fn reset_direct(&self) -> &fs::File {
         *self.direct() = Direct::default();
         &self.file
     }
@@ -91,13 +91,13 @@ impl Disk for RealDisk {
     }
 
     async fn stat(&self, path: &Path) -> io::Result<Stat> {
-        let found = fs::metadata(path)?;
-        let kind = match found.file_type() {
+        let metadata = fs::metadata(path)?;
+        let kind = match metadata.file_type() {
             kind if kind.is_file() => Kind::File,
             kind if kind.is_dir() => Kind::Directory,
             _ => Kind::Other,
         };
-        Ok(Stat { kind, size_bytes: found.len(), mode: found.mode() & 0o7777 })
+        Ok(Stat { kind, size_bytes: metadata.len(), mode: metadata.mode() & 0o7777 })
     }
 
     async fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
@@ -117,7 +117,7 @@ impl File for RealFile {
         loop {
             match self.file.read_at(buffer, offset) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -127,7 +127,7 @@ impl File for RealFile {
     }
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.changed().write_all_at(bytes, offset)
+        self.reset_direct().write_all_at(bytes, offset)
     }
 
     async fn append_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -155,20 +155,20 @@ impl File for RealFile {
     }
 
     async fn set_size(&self, size_bytes: u64) -> io::Result<()> {
-        self.changed().set_len(size_bytes)
+        self.reset_direct().set_len(size_bytes)
     }
 
     async fn allocate(&self, size_bytes: u64) -> io::Result<()> {
-        allocate(self.changed(), size_bytes)
+        allocate(self.reset_direct(), size_bytes)
     }
 
     async fn lock(&self) -> io::Result<Lock> {
-        if let Some(answer) = system::lock(&self.file)? {
-            return Ok(answer);
+        if let Some(lock) = system::lock(&self.file)? {
+            return Ok(lock);
         }
         match self.file.try_lock() {
-            Ok(()) => Ok(Lock::Taken),
-            Err(fs::TryLockError::WouldBlock) => Ok(Lock::Elsewhere),
+            Ok(()) => Ok(Lock::Acquired),
+            Err(fs::TryLockError::WouldBlock) => Ok(Lock::Contended),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
     }
@@ -196,7 +196,7 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
         return Err(nix::errno::Errno::ENOSPC.into());
     }
     match system::allocate(file, start..size_bytes) {
-        Ok(system::Answer::Unsupported) if before.len() < size_bytes => file.set_len(size_bytes),
+        Ok(system::Allocation::Unsupported) if before.len() < size_bytes => file.set_len(size_bytes),
         Ok(_) => Ok(()),
         Err(error) => {
             // ext4 keeps the blocks that it allocated before it ran out of space.
@@ -229,7 +229,7 @@ mod system {
     const PAGE_BYTES: i64 = 64 * 1024;
 
     #[derive(Debug, Eq, PartialEq)]
-    pub(super) enum Answer {
+    pub(super) enum Allocation {
         Done,
         Unsupported,
     }
@@ -244,14 +244,14 @@ mod system {
         Some(bytes(stat.blocks_available())?..=bytes(blocks)?)
     }
 
-    pub(super) fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<Answer> {
+    pub(super) fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<Allocation> {
         let signed = |bytes| i64::try_from(bytes).map_err(|_| io::ErrorKind::FileTooLarge);
         let (start, length) = (signed(range.start)?, signed(range.end - range.start)?);
         loop {
             return match fallocate(file, FallocateFlags::empty(), start, length) {
-                Ok(()) => Ok(Answer::Done),
+                Ok(()) => Ok(Allocation::Done),
                 Err(Errno::EINTR) => continue,
-                Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(Answer::Unsupported),
+                Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(Allocation::Unsupported),
                 Err(errno) => Err(errno.into()),
             };
         }
@@ -261,12 +261,12 @@ mod system {
     /// pages are dropped and readahead is disabled. Otherwise a sequential reader would find data up to the end of the
     /// file.
     pub(super) fn data_from(file: &fs::File, offset: u64) -> io::Result<Option<Range<u64>>> {
-        let place = i64::try_from(offset).map_err(|_| io::ErrorKind::FileTooLarge)?;
+        let position = i64::try_from(offset).map_err(|_| io::ErrorKind::FileTooLarge)?;
         for advice in [PosixFadviseAdvice::POSIX_FADV_RANDOM, PosixFadviseAdvice::POSIX_FADV_DONTNEED] {
             // Only whole pages are dropped. If the advice is ignored, the scan is merely slower.
-            let _ = posix_fadvise(file, place / PAGE_BYTES * PAGE_BYTES, 0, advice);
+            let _ = posix_fadvise(file, position / PAGE_BYTES * PAGE_BYTES, 0, advice);
         }
-        let data = match lseek(file, place, Whence::SeekData) {
+        let data = match lseek(file, position, Whence::SeekData) {
             Ok(data) => data,
             Err(Errno::ENXIO) => return Ok(None),
             // Not every file system supports `SEEK_DATA`.
@@ -281,10 +281,10 @@ mod system {
     pub(super) fn lock(file: &fs::File) -> io::Result<Option<Lock>> {
         let exclusive = i16::try_from(libc::F_WRLCK).map_err(io::Error::other)?;
         let from_start = i16::try_from(libc::SEEK_SET).map_err(io::Error::other)?;
-        let whole = libc::flock { l_type: exclusive, l_whence: from_start, l_start: 0, l_len: 0, l_pid: 0 };
-        match fcntl(file, FcntlArg::F_OFD_SETLK(&whole)) {
-            Ok(_) => Ok(Some(Lock::Taken)),
-            Err(Errno::EAGAIN | Errno::EACCES) => Ok(Some(Lock::Elsewhere)),
+        let whole_file = libc::flock { l_type: exclusive, l_whence: from_start, l_start: 0, l_len: 0, l_pid: 0 };
+        match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file)) {
+            Ok(_) => Ok(Some(Lock::Acquired)),
+            Err(Errno::EAGAIN | Errno::EACCES) => Ok(Some(Lock::Contended)),
             Err(Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP | Errno::ENOLCK) => Ok(None),
             Err(errno) => Err(errno.into()),
         }
@@ -301,7 +301,7 @@ mod system {
     use crate::disk::Lock;
 
     #[derive(Debug, Eq, PartialEq)]
-    pub(super) enum Answer {
+    pub(super) enum Allocation {
         Unsupported,
     }
 
@@ -318,8 +318,8 @@ mod system {
         None
     }
 
-    pub(super) fn allocate(_: &fs::File, _: Range<u64>) -> io::Result<Answer> {
-        Ok(Answer::Unsupported)
+    pub(super) fn allocate(_: &fs::File, _: Range<u64>) -> io::Result<Allocation> {
+        Ok(Allocation::Unsupported)
     }
 
     pub(super) fn data_from(_: &fs::File, offset: u64) -> io::Result<Option<Range<u64>>> {

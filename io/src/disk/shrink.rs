@@ -10,39 +10,39 @@ use super::File;
 use crate::clock::Instant;
 
 /// Bytes freed per step, which takes the disk a few milliseconds.
-const PIECE_BYTES: u64 = 4 << 20;
+const STEP_BYTES: u64 = 4 << 20;
 /// Bytes freed per step for a WAL segment, which is smaller and is purged while clients write.
-const LOG_PIECE_BYTES: u64 = 1 << 20;
+const WAL_STEP_BYTES: u64 = 1 << 20;
 /// The minimum pause between two steps.
-const REST_LEAST: Duration = Duration::from_millis(1);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// A file that is being truncated to zero in steps.
 #[derive(Debug)]
-pub struct Shrinking<F> {
+pub struct ShrinkingFile<F> {
     file: F,
     size_bytes: u64,
-    piece_bytes: u64,
+    step_bytes: u64,
 }
 
-impl<F: File> Shrinking<F> {
+impl<F: File> ShrinkingFile<F> {
     /// Takes a file that is open for writing and no longer needed.
     ///
     /// # Errors
     /// The disk failed.
     pub async fn begin(file: F) -> io::Result<Self> {
         let size_bytes = file.size().await?;
-        Ok(Self { file, size_bytes, piece_bytes: PIECE_BYTES })
+        Ok(Self { file, size_bytes, step_bytes: STEP_BYTES })
     }
 
     /// Takes a WAL segment that was unlinked. `None` if it still has a hard link, and so must not be truncated.
     ///
     /// # Errors
     /// The disk failed.
-    pub async fn begin_of_log(file: F) -> io::Result<Option<Self>> {
+    pub async fn begin_wal_segment(file: F) -> io::Result<Option<Self>> {
         if file.is_linked().await? {
             return Ok(None);
         }
-        Ok(Some(Self { piece_bytes: LOG_PIECE_BYTES, ..Self::begin(file).await? }))
+        Ok(Some(Self { step_bytes: WAL_STEP_BYTES, ..Self::begin(file).await? }))
     }
 
     /// Truncates one step. Returns the pause before the next one, or `None` once the file is empty.
@@ -50,10 +50,10 @@ impl<F: File> Shrinking<F> {
     /// # Errors
     /// The disk failed.
     pub async fn advance(&mut self) -> io::Result<Option<Duration>> {
-        let began = Instant::now();
-        self.size_bytes = self.size_bytes.saturating_sub(self.piece_bytes);
+        let started = Instant::now();
+        self.size_bytes = self.size_bytes.saturating_sub(self.step_bytes);
         self.file.set_size(self.size_bytes).await?;
-        Ok((0 < self.size_bytes).then(|| began.elapsed().max(REST_LEAST)))
+        Ok((0 < self.size_bytes).then(|| started.elapsed().max(PAUSE_MIN)))
     }
 }
 
@@ -62,9 +62,9 @@ impl<F: File> Shrinking<F> {
 /// # Errors
 /// The disk failed.
 pub async fn shrink<F: File>(file: F) -> io::Result<()> {
-    let mut shrinking = Shrinking::begin(file).await?;
-    while let Some(rest) = shrinking.advance().await? {
-        tokio::time::sleep(rest).await;
+    let mut shrinking = ShrinkingFile::begin(file).await?;
+    while let Some(pause) = shrinking.advance().await? {
+        tokio::time::sleep(pause).await;
     }
     Ok(())
 }
@@ -77,22 +77,22 @@ mod tests {
     use crate::disk::{Access, Disk, MemoryDisk};
 
     #[tokio::test(start_paused = true)]
-    async fn a_file_leaves_in_pieces_with_rests() {
+    async fn file_is_truncated_in_steps_with_pauses() {
         for (size, sizes) in
-            [(2 * PIECE_BYTES + 1, vec![PIECE_BYTES + 1, 1, 0]), (2 * PIECE_BYTES, vec![PIECE_BYTES, 0]), (0, vec![0])]
+            [(2 * STEP_BYTES + 1, vec![STEP_BYTES + 1, 1, 0]), (2 * STEP_BYTES, vec![STEP_BYTES, 0]), (0, vec![0])]
         {
             let disk = MemoryDisk::new();
             let file = disk.open(Path::new("f"), Access::CreateNew).await.unwrap();
             file.set_size(size).await.unwrap();
-            let mut shrinking = Shrinking::begin(file).await.unwrap();
-            let mut seen = Vec::new();
+            let mut shrinking = ShrinkingFile::begin(file).await.unwrap();
+            let mut observed = Vec::new();
             loop {
-                let rest = shrinking.advance().await.unwrap();
-                seen.push(disk.stat(Path::new("f")).await.unwrap().size_bytes);
-                let Some(rest) = rest else { break };
-                assert!(REST_LEAST <= rest);
+                let pause = shrinking.advance().await.unwrap();
+                observed.push(disk.stat(Path::new("f")).await.unwrap().size_bytes);
+                let Some(pause) = pause else { break };
+                assert!(PAUSE_MIN <= pause);
             }
-            assert_eq!(seen, sizes);
+            assert_eq!(observed, sizes);
         }
     }
 }

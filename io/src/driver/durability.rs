@@ -26,24 +26,24 @@ use crate::snap::{self, Snapshot};
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::batch::Applied;
-use crate::store::overlay::OverlayMax;
+use crate::store::overlay::OverlayLimits;
 use crate::wal::{self, DiskSpace, SnapshotRecord};
 use crate::workers::apply::ApplyBudget;
 use crate::workers::commit::{Completion, Job};
 
 /// The interval between attempts to allocate space on a full disk.
-const ROOM_PAUSE: Duration = Duration::from_millis(500);
+const SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a graceful shutdown waits for the final commit.
-const FINISH_PATIENCE: Duration = Duration::from_secs(5);
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Durability<B> {
     pub(super) store: Store<B>,
-    pub(super) lines: WorkerQueues,
+    pub(super) workers: WorkerQueues,
     /// Writes that have not been sent to the WAL writer yet.
     pub(super) outgoing: wal::Batch,
     /// The request that woke the driver. It is processed before those in the queue.
-    pub(super) first_ask: Option<Request>,
+    pub(super) first_request: Option<Request>,
     /// The index up to which the in-memory Raft log was trimmed.
     pub(super) trimmed: Index,
     /// The next purge keeps the WAL from this entry on, for a follower that needs it.
@@ -52,7 +52,7 @@ pub(super) struct Durability<B> {
     batching: Batching,
     space: Space,
     flushes: Flushes,
-    marking: Marking,
+    snapshots: LogSnapshots,
 }
 
 /// Disk space, as the WAL writer and the committer last reported it.
@@ -63,7 +63,7 @@ struct Space {
     /// When the WAL writer should retry its allocation, while it is short of space.
     retry_at: Option<Instant>,
     /// Whether a defragmentation uses the store's reserve, which the next WAL segment must not take.
-    is_lent: bool,
+    is_reserve_lent: bool,
 }
 
 /// The committer's next job.
@@ -90,8 +90,8 @@ struct Flushes {
 
 /// The state of periodic Raft log snapshots.
 #[derive(Debug)]
-struct Marking {
-    state: MarkState,
+struct LogSnapshots {
+    state: LogSnapshotState,
     /// The position at which the store is durable.
     durable: Applied,
     /// The index of the last installed snapshot. A second record at this index would invalidate the entries in between.
@@ -100,49 +100,56 @@ struct Marking {
     cluster_version: Option<Version>,
     /// Forces a snapshot once the store is durable at this index, regardless of the number of entries since the last
     /// one.
-    due_from: Option<Index>,
+    force_at: Option<Index>,
     /// The last membership and its JSON. It rarely changes between snapshots.
-    written: Option<(Arc<Membership>, Bytes)>,
+    cached_json: Option<(Arc<Membership>, Bytes)>,
 }
 
 /// The progress of the current log snapshot.
 #[derive(Debug)]
-enum MarkState {
+enum LogSnapshotState {
     /// None is in progress. Holds the index of the last durable snapshot record, or of the last one that failed on a
     /// full disk.
-    At(Index),
+    Idle(Index),
     /// The `.snap` file is being written.
     Saving(SnapshotRecord),
     /// The snapshot record is being written to the WAL.
-    Marking,
+    Recording,
 }
 
-impl Marking {
+impl LogSnapshots {
     fn json(&mut self, membership: Arc<Membership>) -> Bytes {
-        if let Some((_, json)) = self.written.as_ref().filter(|(written, _)| *written == membership) {
+        if let Some((_, json)) = self.cached_json.as_ref().filter(|(cached, _)| *cached == membership) {
             return json.clone();
         }
         let json = Bytes::from(snap::membership::json(&membership));
-        self.written = Some((membership, json.clone()));
+        self.cached_json = Some((membership, json.clone()));
         json
     }
 }
 
 impl<B: Backend> Durability<B> {
-    pub(super) fn new(store: Store<B>, lines: WorkerQueues, settings: Settings) -> Self {
+    pub(super) fn new(store: Store<B>, workers: WorkerQueues, settings: Settings) -> Self {
         let cluster_version = store.membership().cluster_version();
-        let (state, durable) = (MarkState::At(settings.marked), store.applied());
+        let (state, durable) = (LogSnapshotState::Idle(settings.snapshot_index), store.applied());
         Self {
             store,
-            lines,
+            workers,
             outgoing: wal::Batch::default(),
-            first_ask: None,
-            trimmed: settings.marked,
+            first_request: None,
+            trimmed: settings.snapshot_index,
             retained: None,
             batching: Batching::Idle,
             space: Space::default(),
             flushes: Flushes::default(),
-            marking: Marking { state, durable, installed: Index::ZERO, cluster_version, due_from: None, written: None },
+            snapshots: LogSnapshots {
+                state,
+                durable,
+                installed: Index::ZERO,
+                cluster_version,
+                force_at: None,
+                cached_json: None,
+            },
             settings,
         }
     }
@@ -153,23 +160,23 @@ impl<B: Backend> Durability<B> {
     }
 
     /// Whether the WAL writer is keeping up, so that new requests may be accepted.
-    pub(super) fn takes_proposals(&self) -> bool {
-        !self.has_pressing_writes()
+    pub(super) fn accepts_proposals(&self) -> bool {
+        !self.has_urgent_writes()
     }
 
     /// Whether the queued writes justify waking the WAL writer. A commit index update alone does not: a crash may lose
     /// it anyway, so it waits for the next write that needs an fsync.
-    fn has_pressing_writes(&self) -> bool {
-        let wal::Batch { writes, mark } = &self.outgoing;
-        mark.is_some()
+    fn has_urgent_writes(&self) -> bool {
+        let wal::Batch { writes, snapshot } = &self.outgoing;
+        snapshot.is_some()
             || limits::LAZY_WRITES_MAX <= writes.len()
             || writes.iter().any(|write| write.sync == Sync::Required)
     }
 
     /// The disk space left for entries. While the store cannot commit, entries are accepted until the overlay is full.
     pub(super) fn space(&self) -> DiskSpace {
-        let is_buffered = self.space.store == DiskSpace::Exhausted && self.has_room_to_apply();
-        self.space.wal.max(if is_buffered { DiskSpace::None } else { self.space.store })
+        let is_buffered = self.space.store == DiskSpace::Exhausted && self.can_apply();
+        self.space.wal.max(if is_buffered { DiskSpace::Low } else { self.space.store })
     }
 
     /// Whether the WAL or the store waits for disk space, so that no snapshot could be installed.
@@ -178,18 +185,18 @@ impl<B: Backend> Durability<B> {
     }
 
     pub(super) const fn election_timeout(&self) -> Duration {
-        self.settings.election
+        self.settings.election_timeout
     }
 
     fn set_space(&mut self, wal: DiskSpace, store: DiskSpace) {
         let before = self.space.wal.max(self.space.store);
         (self.space.wal, self.space.store) = (wal, store);
-        self.space.retry_at = (wal != DiskSpace::Enough).then(|| Instant::now() + ROOM_PAUSE);
+        self.space.retry_at = (wal != DiskSpace::Enough).then(|| Instant::now() + SPACE_RETRY_INTERVAL);
         if before == DiskSpace::Enough
-            && let MarkState::At(marked) = self.marking.state
+            && let LogSnapshotState::Idle(last_snapshot) = self.snapshots.state
         {
             // A snapshot record releases WAL segments beyond --max-wals.
-            self.marking.due_from = self.marking.due_from.max(Some(marked.next()));
+            self.snapshots.force_at = self.snapshots.force_at.max(Some(last_snapshot.next()));
         }
         let hint = "free space on the file system of the data directory or WAL directory; no restart is needed";
         let short = match (wal, store) {
@@ -200,7 +207,7 @@ impl<B: Backend> Durability<B> {
         match wal.max(store) {
             space if space == before => {}
             DiskSpace::Enough => tracing::info!("the disk has free space again; accepting writes"),
-            DiskSpace::None => tracing::error!(short, hint, "the disk is full; refusing writes that add data"),
+            DiskSpace::Low => tracing::error!(short, hint, "the disk is full; refusing writes that add data"),
             DiskSpace::Exhausted => tracing::error!(short, hint, "the disk is full and the reserve is used up"),
         }
     }
@@ -211,71 +218,73 @@ impl<B: Backend> Durability<B> {
     }
 
     /// Whether the overlay has capacity for more changes.
-    pub(super) fn has_room_to_apply(&self) -> bool {
+    pub(super) fn can_apply(&self) -> bool {
         let (operations, bytes) = self.store.pending();
-        let OverlayMax { operations: operations_max, bytes: bytes_max } = self.settings.overlay_max;
+        let OverlayLimits { operations: operations_max, bytes: bytes_max } = self.settings.overlay_max;
         operations < operations_max && bytes < bytes_max || mutated!(OverlayUnbounded)
     }
 
     /// The limit on apply work per iteration of the driver loop.
-    pub(super) const fn apply_turn(&self) -> ApplyBudget {
-        self.settings.apply_turn
+    pub(super) const fn apply_budget(&self) -> ApplyBudget {
+        self.settings.apply_budget
     }
 
-    /// Notifies `answer` once everything applied so far is durable in the store.
-    pub(super) fn flush(&mut self, answer: oneshot::Sender<()>) {
-        match self.store.open_batch() {
-            (0, false) => drop(answer.send(())),
-            (0, true) => self.flushes.sealed.push(answer),
-            _ => self.flushes.open.push(answer),
+    /// Notifies `responder` once everything applied so far is durable in the store.
+    pub(super) fn flush(&mut self, responder: oneshot::Sender<()>) {
+        match self.store.batch_status() {
+            (0, false) => drop(responder.send(())),
+            (0, true) => self.flushes.sealed.push(responder),
+            _ => self.flushes.open.push(responder),
         }
     }
 
     /// Whether applied changes are readable before they are committed. Always true, except in a mutant build.
     pub(super) fn may_read(&self) -> bool {
-        !mutated!(ReadsWaitForBatch) || self.due().is_none()
+        !mutated!(ReadsWaitForBatch) || self.commit_deadline().is_none()
     }
 
-    const fn due(&self) -> Option<Instant> {
+    const fn commit_deadline(&self) -> Option<Instant> {
         if let Batching::Due(due) = self.batching { Some(due) } else { None }
     }
 
     /// Schedules the installation of a snapshot from the leader.
-    pub(super) const fn install(&mut self, mark: LogPosition) {
-        self.batching = Batching::Install(mark);
+    pub(super) const fn install(&mut self, position: LogPosition) {
+        self.batching = Batching::Install(position);
     }
 
     /// The snapshot is installed and durable at `applied`, which is now the WAL's newest snapshot record.
     pub(super) fn on_installed(&mut self, applied: Index) {
         (self.batching, self.trimmed) = (Batching::Idle, applied);
-        (self.marking.durable, self.marking.installed) = (self.store.applied(), applied);
-        if let MarkState::At(marked) = &mut self.marking.state {
-            *marked = applied;
+        (self.snapshots.durable, self.snapshots.installed) = (self.store.applied(), applied);
+        if let LogSnapshotState::Idle(last_snapshot) = &mut self.snapshots.state {
+            *last_snapshot = applied;
         }
-        for answer in std::mem::take(&mut self.flushes.open) {
-            self.flush(answer);
+        for responder in std::mem::take(&mut self.flushes.open) {
+            self.flush(responder);
         }
     }
 
     /// The next commit deadline or allocation retry.
     pub(super) fn deadline(&self) -> Option<Instant> {
         // While a commit is in flight, its completion wakes the driver, so no timer is needed.
-        let (_, committing) = self.store.open_batch();
-        [self.due().filter(|_| !committing), self.space.retry_at].into_iter().flatten().min()
+        let (_, committing) = self.store.batch_status();
+        [self.commit_deadline().filter(|_| !committing), self.space.retry_at].into_iter().flatten().min()
     }
 
     /// Handles a report from the WAL writer. Returns how many writes became durable.
     pub(super) fn on_report(&mut self, report: Option<wal::Report>) -> Result<Option<u32>, Fault> {
         match report {
             Some(wal::Report::Persisted { writes }) => return Ok(Some(writes)),
-            Some(wal::Report::Marked { index }) => {
+            Some(wal::Report::SnapshotSaved { index }) => {
                 tracing::info!("snapshot-index" = index.0, "saved snapshot to disk");
-                self.marking.state = MarkState::At(index);
-                self.try_job(Job::Purge { mark: self.retained.map_or(index, |retained| retained.min(index)) })?;
+                self.snapshots.state = LogSnapshotState::Idle(index);
+                self.submit_job(Job::Purge {
+                    snapshot_index: self.retained.map_or(index, |retained| retained.min(index)),
+                })?;
             }
-            Some(wal::Report::Room(wal)) => self.set_space(wal, self.space.store),
+            Some(wal::Report::Space(wal)) => self.set_space(wal, self.space.store),
             Some(wal::Report::Failed(fault)) => return Err(fault),
-            None => return Err(Fault::Gone("the log writer")),
+            None => return Err(Fault::TaskExited("the WAL writer")),
         }
         Ok(None)
     }
@@ -287,63 +296,65 @@ impl<B: Backend> Durability<B> {
                 if !mutated!(OverlayDroppedAtSeal) {
                     self.store.retire(size);
                 }
-                self.marking.durable = applied;
-                for flushed in self.flushes.sealed.drain(..) {
-                    let _ = flushed.send(());
+                self.snapshots.durable = applied;
+                for responder in self.flushes.sealed.drain(..) {
+                    let _ = responder.send(());
                 }
-                let behind = mutated!(MarkBeforeStoreDurable);
-                self.consider_mark(if behind { self.store.applied() } else { applied })?;
+                let is_mutated = mutated!(MarkBeforeStoreDurable);
+                self.maybe_snapshot(if is_mutated { self.store.applied() } else { applied })?;
             }
             Some(Completion::Space(store)) => self.set_space(self.space.wal, store),
-            Some(Completion::ReserveLent(is_lent)) => self.space.is_lent = is_lent,
-            Some(Completion::Defragmented { size }) => self.store.tell_size(size),
-            Some(Completion::NoRoomToSnapshot { index }) => {
-                self.marking.state = MarkState::At(index);
-                self.marking.due_from = self.marking.due_from.max(Some(index.next()));
+            Some(Completion::ReserveLent(is_reserve_lent)) => self.space.is_reserve_lent = is_reserve_lent,
+            Some(Completion::Defragmented { size }) => self.store.record_size(size),
+            Some(Completion::NoSpaceForSnapshot { index }) => {
+                self.snapshots.state = LogSnapshotState::Idle(index);
+                self.snapshots.force_at = self.snapshots.force_at.max(Some(index.next()));
             }
             Some(Completion::Snapshotted { index }) => {
-                if let MarkState::Saving(marked) = std::mem::replace(&mut self.marking.state, MarkState::Marking) {
-                    assert!(marked.mark.index == index, "one snapshot at a time");
-                    self.outgoing.mark = Some(marked);
+                if let LogSnapshotState::Saving(record) =
+                    std::mem::replace(&mut self.snapshots.state, LogSnapshotState::Recording)
+                {
+                    assert!(record.position.index == index, "one snapshot at a time");
+                    self.outgoing.snapshot = Some(record);
                 }
             }
-            Some(Completion::Installed) => unreachable!("the driver takes it"),
+            Some(Completion::Installed) => unreachable!("handled by the driver loop"),
             Some(Completion::Failed(fault)) => return Err(fault),
-            None => return Err(Fault::Gone("the committer")),
+            None => return Err(Fault::TaskExited("the committer")),
         }
         Ok(())
     }
 
     /// Sends queued writes to the WAL writer and, if a commit is due, the open batch to the committer.
-    pub(super) fn hand_on(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
-        if self.has_pressing_writes() {
-            match self.lines.log.try_reserve().map(|permit| permit.send(std::mem::take(&mut self.outgoing))) {
+    pub(super) fn dispatch(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
+        if self.has_urgent_writes() {
+            match self.workers.wal.try_reserve().map(|permit| permit.send(std::mem::take(&mut self.outgoing))) {
                 Ok(()) | Err(TrySendError::Full(())) => {}
-                Err(TrySendError::Closed(())) => return Err(self.last_words_of_log_writer()),
+                Err(TrySendError::Closed(())) => return Err(self.wal_writer_fault()),
             }
         }
         if self.space.retry_at.is_some_and(|due| due <= now) {
-            self.space.retry_at = Some(now + ROOM_PAUSE);
-            let has_priority = !self.space.is_lent && self.space.store != DiskSpace::Exhausted;
+            self.space.retry_at = Some(now + SPACE_RETRY_INTERVAL);
+            let has_priority = !self.space.is_reserve_lent && self.space.store != DiskSpace::Exhausted;
             if has_priority || self.space.wal == DiskSpace::Exhausted {
                 // An empty batch makes the WAL writer retry. If its queue is full, the next attempt follows soon.
-                let _ = self.lines.log.try_send(wal::Batch::default());
+                let _ = self.workers.wal.try_send(wal::Batch::default());
             }
             // No further commit may come to trigger the snapshot.
             if self.batching == Batching::Idle {
-                self.consider_mark(self.marking.durable)?;
+                self.maybe_snapshot(self.snapshots.durable)?;
             }
         }
         self.seal_if_due(raft, now)
     }
 
     fn seal_if_due(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
-        let (operations, committing) = self.store.open_batch();
+        let (operations, committing) = self.store.batch_status();
         let pending = self.store.applied();
         let due = match self.batching {
-            Batching::Install(mark) if !committing => {
+            Batching::Install(position) if !committing => {
                 self.batching = Batching::Installing;
-                return self.try_job(Job::Install(mark));
+                return self.submit_job(Job::Install(position));
             }
             Batching::Install(_) | Batching::Installing => return Ok(()),
             Batching::Idle | Batching::Due(_) if operations == 0 => {
@@ -354,95 +365,96 @@ impl<B: Backend> Durability<B> {
             Batching::Due(due) => due,
         };
         self.batching = Batching::Due(due);
-        let wanted = operations >= self.settings.batch_operations
+        let should_commit = operations >= self.settings.batch_operations
             || due <= now
             || !self.flushes.open.is_empty()
             || self.reaches_snapshot_count(pending.index)
-            || !self.has_room_to_apply();
+            || !self.can_apply();
         if committing {
             self.batching = Batching::Due(due.max(now + self.settings.batch_interval));
             return Ok(());
         }
-        if wanted {
-            assert!(pending.index <= raft.commit(), "only what is committed is applied");
+        if should_commit {
+            assert!(pending.index <= raft.commit(), "only committed entries are applied");
             self.batching = Batching::Idle;
             let batch = self.store.seal();
             self.flushes.sealed = std::mem::take(&mut self.flushes.open);
             if mutated!(OverlayDroppedAtSeal) {
                 self.store.retire(self.store.size());
             }
-            self.try_job(Job::Commit(batch))?;
+            self.submit_job(Job::Commit(batch))?;
         }
         Ok(())
     }
 
     /// Whether `index` is the first one beyond `--snapshot-count`. Committing there puts the snapshot where etcd's is.
     fn reaches_snapshot_count(&self, index: Index) -> bool {
-        let MarkState::At(last) = self.marking.state else { return false };
+        let LogSnapshotState::Idle(last) = self.snapshots.state else { return false };
         last < index && index.distance_from(last) - 1 == self.settings.snapshot_entries
     }
 
     /// Starts a log snapshot if enough entries were applied since the last one. The store must be durable at `applied`.
-    fn consider_mark(&mut self, applied: Applied) -> Result<(), Fault> {
-        self.look_at_version();
-        let MarkState::At(last) = self.marking.state else { return Ok(()) };
-        if applied.index <= last.max(self.marking.installed) {
+    fn maybe_snapshot(&mut self, applied: Applied) -> Result<(), Fault> {
+        self.check_downgrade();
+        let LogSnapshotState::Idle(last) = self.snapshots.state else { return Ok(()) };
+        if applied.index <= last.max(self.snapshots.installed) {
             return Ok(());
         }
         let membership = self.store.membership();
-        let is_due = self.marking.due_from.is_some_and(|from| from <= applied.index);
-        if !is_due && applied.index.distance_from(last) <= self.settings.snapshot_entries {
+        let is_forced = self.snapshots.force_at.is_some_and(|from| from <= applied.index);
+        if !is_forced && applied.index.distance_from(last) <= self.settings.snapshot_entries {
             return Ok(());
         }
-        self.marking.due_from = None;
-        let mark = LogPosition { index: applied.index, term: applied.term };
+        self.snapshots.force_at = None;
+        let position = LogPosition { index: applied.index, term: applied.term };
         let conf_state = wal::entry::conf_state(&Configuration::of(&membership));
-        self.marking.state = MarkState::Saving(SnapshotRecord { mark, conf_state: Some(conf_state.clone()) });
-        let data = self.marking.json(membership);
-        self.try_job(Job::Snapshot(Snapshot { mark, conf_state, data }))
+        self.snapshots.state =
+            LogSnapshotState::Saving(SnapshotRecord { position, conf_state: Some(conf_state.clone()) });
+        let data = self.snapshots.json(membership);
+        self.submit_job(Job::Snapshot(Snapshot { position, conf_state, data }))
     }
 
     /// A downgrade of the cluster version forces a log snapshot, so that the older version can read the WAL from there
     /// on.
-    fn look_at_version(&mut self) {
+    fn check_downgrade(&mut self) {
         let version = self.store.membership().cluster_version();
-        if version < self.marking.cluster_version {
+        if version < self.snapshots.cluster_version {
             tracing::info!("Cluster version downgrade detected, forcing snapshot");
-            self.marking.due_from = Some(self.store.applied().index);
+            self.snapshots.force_at = Some(self.store.applied().index);
         }
-        self.marking.cluster_version = version;
+        self.snapshots.cluster_version = version;
     }
 
     /// The committer's queue has capacity for one job of each kind, so it is never full.
-    fn try_job(&mut self, job: Job) -> Result<(), Fault> {
-        self.lines.jobs.try_send(job).map_err(|_| self.last_words_of_committer())
+    fn submit_job(&mut self, job: Job) -> Result<(), Fault> {
+        self.workers.jobs.try_send(job).map_err(|_| self.committer_fault())
     }
 
     /// Why the WAL writer exited: the fault in an unread report, if there is one.
-    fn last_words_of_log_writer(&mut self) -> Fault {
-        let mut reports = std::iter::from_fn(|| self.lines.reports.try_recv().ok());
-        let failed = reports.find_map(|report| match report {
+    fn wal_writer_fault(&mut self) -> Fault {
+        let mut reports = std::iter::from_fn(|| self.workers.reports.try_recv().ok());
+        let failure = reports.find_map(|report| match report {
             wal::Report::Failed(fault) => Some(fault),
             _ => None,
         });
-        failed.unwrap_or(Fault::Gone("the log writer"))
+        failure.unwrap_or(Fault::TaskExited("the WAL writer"))
     }
 
     /// Why the committer exited.
-    fn last_words_of_committer(&mut self) -> Fault {
-        let mut completions = std::iter::from_fn(|| self.lines.completions.try_recv().ok());
-        let failed = completions.find_map(|completion| match completion {
+    fn committer_fault(&mut self) -> Fault {
+        let mut completions = std::iter::from_fn(|| self.workers.completions.try_recv().ok());
+        let failure = completions.find_map(|completion| match completion {
             Completion::Failed(fault) => Some(fault),
             _ => None,
         });
-        failed.unwrap_or(Fault::Gone("the committer"))
+        failure.unwrap_or(Fault::TaskExited("the committer"))
     }
 
     /// Commits all applied changes on graceful shutdown, so that the next start has little to replay. Skipping this
     /// loses no data.
     pub(super) async fn finish(mut self) -> Result<(), Fault> {
         // If the queue is full, this drops no more than a crash would.
-        let _ = self.lines.log.try_send(std::mem::take(&mut self.outgoing));
+        let _ = self.workers.wal.try_send(std::mem::take(&mut self.outgoing));
         if self.space.store == DiskSpace::Exhausted {
             // The next start replays it from the WAL.
             return Ok(());
@@ -451,31 +463,31 @@ impl<B: Backend> Durability<B> {
             // The applied changes belong to the store that is being replaced.
             return Ok(());
         }
-        let patience = tokio::time::sleep(FINISH_PATIENCE);
-        tokio::pin!(patience);
+        let timeout = tokio::time::sleep(FINAL_COMMIT_TIMEOUT);
+        tokio::pin!(timeout);
         loop {
-            let (operations, committing) = self.store.open_batch();
+            let (operations, committing) = self.store.batch_status();
             if !committing && operations == 0 {
                 return Ok(());
             }
             if !committing {
                 let batch = self.store.seal();
-                self.try_job(Job::Commit(batch))?;
+                self.submit_job(Job::Commit(batch))?;
             }
             tokio::select! {
                 biased;
-                completion = self.lines.completions.recv() => match completion {
+                completion = self.workers.completions.recv() => match completion {
                     Some(Completion::Committed { size, .. }) => self.store.retire(size),
                     Some(Completion::Failed(fault)) => return Err(fault),
                     Some(Completion::Space(DiskSpace::Exhausted)) | None => return Ok(()),
                     Some(
                         Completion::Snapshotted { .. }
-                        | Completion::NoRoomToSnapshot { .. }
+                        | Completion::NoSpaceForSnapshot { .. }
                         | Completion::Space(_) | Completion::ReserveLent(_)
                         | Completion::Defragmented { .. } | Completion::Installed,
                     ) => {}
                 },
-                () = &mut patience => return Ok(()),
+                () = &mut timeout => return Ok(()),
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Admission control for proposals and peer messages while the disk is full.
 //!
-//! With [`DiskSpace::None`] the member refuses its own clients' requests that add data and runs everything else on its
+//! With [`DiskSpace::Low`] the member refuses its own clients' requests that add data and runs everything else on its
 //! reserve. With [`DiskSpace::Exhausted`] it accepts no entries at all, but still votes, answers heartbeats and serves
 //! reads. Dropping a Raft message is always safe: the sender treats it as lost.
 
@@ -22,9 +22,9 @@ const TRANSFER_INTERVAL: u32 = 5;
 impl<B: Backend> Driver<B> {
     /// Whether there is disk space for a proposal of this member.
     pub(super) fn has_space_for(&self, kind: EntryKind, payload: &Bytes) -> bool {
-        match self.durable.space() {
+        match self.durability.space() {
             DiskSpace::Enough => true,
-            DiskSpace::None => !adds_data(kind, payload),
+            DiskSpace::Low => !adds_data(kind, payload),
             DiskSpace::Exhausted => false,
         }
     }
@@ -34,7 +34,7 @@ impl<B: Backend> Driver<B> {
     /// A member forwards only proposals that it has space for. So if the leader lacks space for one, it transfers
     /// leadership to the sender. If all disks are full, leadership does not move.
     pub(super) fn admit_message(&mut self, from: MemberId, message: &Message) -> bool {
-        let space = self.durable.space();
+        let space = self.durability.space();
         match message {
             _ if space == DiskSpace::Enough => true,
             Message::Propose { proposals } => {
@@ -53,10 +53,10 @@ impl<B: Backend> Driver<B> {
 
     fn transfer_leadership(&mut self, to: MemberId) {
         let now = Instant::now();
-        let is_due = self.turnover.next_transfer.is_none_or(|due| due <= now);
+        let is_due = self.transitions.next_transfer.is_none_or(|due| due <= now);
         if is_due && self.raft.is_leader() && self.raft.configuration().voters.contains(&to) {
             tracing::warn!(%to, "the disk is full; transferring leadership");
-            self.turnover.next_transfer = Some(now + TRANSFER_INTERVAL * self.durable.election_timeout());
+            self.transitions.next_transfer = Some(now + TRANSFER_INTERVAL * self.durability.election_timeout());
             self.step(Input::TransferAsked { to });
         }
     }

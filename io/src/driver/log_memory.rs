@@ -37,13 +37,13 @@ pub(super) struct LogMemory {
     reader: EntryReadQueues,
     reading: Option<EntryRange>,
     /// The follower that was served last. Followers are served round-robin.
-    served: MemberId,
+    last_served: MemberId,
 }
 
 impl LogMemory {
     pub(super) fn new(budget: MemoryBudget, reader: EntryReadQueues) -> Self {
         let share = budget.limit(Consumer::RaftLog) as u64;
-        Self { budget, share, credit: 0, admits_requests: true, reader, reading: None, served: MemberId(0) }
+        Self { budget, share, credit: 0, admits_requests: true, reader, reading: None, last_served: MemberId(0) }
     }
 
     /// Whether the driver may accept another client request.
@@ -76,13 +76,13 @@ impl LogMemory {
         }
         let Some(range) = raft.missing_for_apply().or_else(|| self.next_follower(raft)) else { return Ok(()) };
         self.reading = Some(range);
-        self.reader.requests.try_send((range, self.read_bytes_max())).map_err(|_| Fault::Gone("the WAL reader"))
+        self.reader.requests.try_send((range, self.read_bytes_max())).map_err(|_| Fault::TaskExited("the WAL reader"))
     }
 
     fn next_follower(&mut self, raft: &Raft) -> Option<EntryRange> {
         let (member, range) =
-            raft.missing_for_followers().min_by_key(|(member, _)| (*member <= self.served, *member))?;
-        self.served = member;
+            raft.missing_for_followers().min_by_key(|(member, _)| (*member <= self.last_served, *member))?;
+        self.last_served = member;
         Some(range)
     }
 
@@ -107,14 +107,14 @@ impl LogMemory {
 impl<B: Backend> Driver<B> {
     /// Whether proposals and appends may be dequeued. On a full disk they are dequeued and rejected, so that reads do
     /// not wait behind them.
-    pub(super) fn log_has_room(&mut self) -> bool {
+    pub(super) fn log_has_capacity(&mut self) -> bool {
         let log = &mut self.queues.log;
         if log.credit == 0 {
             log.credit = (log.share / 4).clamp(1, PINNED_BYTES_MAX).saturating_sub(self.raft.pinned_bytes());
         }
-        let has_room = log.credit > 0 || self.durable.space() == DiskSpace::Exhausted;
-        log.admits_requests |= has_room;
-        has_room
+        let has_capacity = log.credit > 0 || self.durability.space() == DiskSpace::Exhausted;
+        log.admits_requests |= has_capacity;
+        has_capacity
     }
 
     /// Submits a local proposal. Requests pause if it fills the log.
@@ -122,15 +122,15 @@ impl<B: Backend> Driver<B> {
         let resident = self.raft.log().resident_bytes();
         self.step(proposal);
         self.queues.log.on_grown(&self.raft, resident);
-        self.queues.log.admits_requests = self.log_has_room();
+        self.queues.log.admits_requests = self.log_has_capacity();
     }
 
     /// Passes entries that were read from the WAL to Raft. If the read failed, followers that need them get a snapshot.
     pub(super) fn on_entries_read(&mut self, result: Option<ReadResult>) -> Result<(), Fault> {
         let range = self.queues.log.reading.take().expect("a result follows a request");
-        let error = match result.ok_or(Fault::Gone("the WAL reader"))? {
+        let error = match result.ok_or(Fault::TaskExited("the WAL reader"))? {
             Ok(entries) => {
-                self.onlooker.on_step();
+                self.observer.on_step();
                 self.raft.reload(entries, &mut self.effects);
                 return Ok(());
             }
@@ -160,7 +160,7 @@ impl<B: Backend> Driver<B> {
     /// follower that is sent a snapshot under load could need the next snapshot at once, and never catch up.
     pub(super) fn oldest_needed(&self) -> Option<Index> {
         let Role::Leader(leader) = self.raft.role() else { return None };
-        let connected = leader.members.iter().filter(|(id, _)| self.line.transport().active_since(**id).is_some());
+        let connected = leader.members.iter().filter(|(id, _)| self.network.transport().active_since(**id).is_some());
         let needed = connected.map(|(_, progress)| match progress.flow {
             ProgressState::Snapshot(SnapshotState::Sent(index)) => index,
             ProgressState::Snapshot(SnapshotState::Asked) => self.raft.applied(),
@@ -175,8 +175,8 @@ impl<B: Backend> Driver<B> {
 fn unreadable(range: EntryRange, error: WalError) -> Fault {
     match error {
         WalError::Fault(fault) => fault,
-        WalError::Damaged(damage) => {
-            Fault::Corrupt { file: damage.file, offset: damage.offset, cause: damage.kind.to_string() }
+        WalError::Corrupt(corruption) => {
+            Fault::Corrupt { file: corruption.file, offset: corruption.offset, cause: corruption.kind.to_string() }
         }
         error => Fault::Entry { index: range.first, term: range.term, cause: error.to_string() },
     }

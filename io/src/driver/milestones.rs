@@ -10,30 +10,30 @@ use crate::clock::Instant;
 use crate::handle::ProposalTimes;
 
 /// The number of samples kept per index. Once it is reached, a new sample replaces the last one.
-const STEPS_MAX: usize = 4_096;
+const SAMPLES_MAX: usize = 4_096;
 
 /// Timestamps for the entries that are not applied yet.
 #[derive(Debug, Default)]
 pub(super) struct Milestones {
-    appended: Steps,
-    synced: Steps,
-    committed: Steps,
+    appended: IndexTimeline,
+    synced: IndexTimeline,
+    committed: IndexTimeline,
     /// Whether apply is blocked on the store, and when it last was.
-    is_held_up: bool,
-    held_until: Option<Instant>,
+    is_blocked: bool,
+    blocked_until: Option<Instant>,
 }
 
 /// Each value that an index advanced to, and when.
 #[derive(Debug, Default)]
-struct Steps(VecDeque<(Index, Instant)>);
+struct IndexTimeline(VecDeque<(Index, Instant)>);
 
-impl Steps {
-    fn note(&mut self, index: Index, applied: Index, now: Instant) {
+impl IndexTimeline {
+    fn record(&mut self, index: Index, applied: Index, now: Instant) {
         while self.0.pop_front_if(|(upto, _)| *upto <= applied).is_some() {}
         // A new leader may truncate the log.
         while self.0.pop_back_if(|(upto, _)| index < *upto).is_some() {}
         if self.0.back().map_or(applied, |(upto, _)| *upto) < index {
-            self.0.truncate(STEPS_MAX - 1);
+            self.0.truncate(SAMPLES_MAX - 1);
             self.0.push_back((index, now));
         }
     }
@@ -45,20 +45,27 @@ impl Steps {
 
 impl Milestones {
     /// Samples the indexes. Called before each apply step.
-    pub(super) fn note(&mut self, raft: &Raft, applied: Index, store_has_room: bool, now: Instant) {
-        self.appended.note(raft.last().index, applied, now);
-        self.synced.note(raft.persisted(), applied, now);
-        self.committed.note(raft.commit(), applied, now);
-        if std::mem::replace(&mut self.is_held_up, !store_has_room) {
-            self.held_until = Some(now);
+    pub(super) fn record(&mut self, raft: &Raft, applied: Index, can_apply: bool, now: Instant) {
+        self.appended.record(raft.last().index, applied, now);
+        self.synced.record(raft.persisted(), applied, now);
+        self.committed.record(raft.commit(), applied, now);
+        if std::mem::replace(&mut self.is_blocked, !can_apply) {
+            self.blocked_until = Some(now);
         }
     }
 
     /// The timestamps of an entry that the current step applied.
-    pub(super) fn times(&self, index: Index, taken: Instant, applied: Instant) -> ProposalTimes {
+    pub(super) fn times(&self, index: Index, dequeued: Instant, applied: Instant) -> ProposalTimes {
         let [appended, synced, committed] =
-            [&self.appended, &self.synced, &self.committed].map(|steps| steps.reached(index).unwrap_or(taken));
-        ProposalTimes { taken, appended, synced, committed, admitted: self.held_until.unwrap_or(taken), applied }
+            [&self.appended, &self.synced, &self.committed].map(|timeline| timeline.reached(index).unwrap_or(dequeued));
+        ProposalTimes {
+            dequeued,
+            appended,
+            synced,
+            committed,
+            admitted: self.blocked_until.unwrap_or(dequeued),
+            applied,
+        }
     }
 }
 
@@ -69,17 +76,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_has_the_time_of_the_first_step_that_covers_it_and_stays() {
-        let (mut steps, start) = (Steps::default(), Instant::now());
+    fn entry_gets_time_of_first_sample_that_survives_truncation() {
+        let (mut timeline, start) = (IndexTimeline::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         for (index, second) in [(3, 1), (3, 2), (9, 3), (5, 4)] {
-            steps.note(Index(index), Index(0), at(second));
+            timeline.record(Index(index), Index(0), at(second));
         }
         assert_eq!(
-            [2, 3, 4, 6].map(|index| steps.reached(Index(index))),
+            [2, 3, 4, 6].map(|index| timeline.reached(Index(index))),
             [Some(at(1)), Some(at(1)), Some(at(4)), None]
         );
-        (6..10_000).for_each(|index| steps.note(Index(index), Index(3), at(5)));
-        assert_eq!((steps.0.len(), steps.0[0].0), (STEPS_MAX, Index(5)));
+        (6..10_000).for_each(|index| timeline.record(Index(index), Index(3), at(5)));
+        assert_eq!((timeline.0.len(), timeline.0[0].0), (SAMPLES_MAX, Index(5)));
     }
 }

@@ -9,12 +9,12 @@
 
 mod durability;
 mod full_disk;
+mod idle;
 mod log_memory;
 mod milestones;
 mod observer;
 mod peers;
 mod pending_requests;
-mod quiet;
 mod snapshots;
 mod timers;
 mod transfer;
@@ -31,15 +31,15 @@ use detcd_core::raft::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::gauges::{Gauges, count};
+use crate::gauges::{Gauges, increment};
 use crate::limits;
 use crate::mutants::mutated;
 
 use self::durability::Durability;
 use self::log_memory::LogMemory;
 pub use self::observer::EngineObserver;
-use self::observer::Observed;
-use self::peers::Line;
+use self::observer::ObserverSlot;
+use self::peers::PeerNetwork;
 pub use self::peers::Peers;
 use self::pending_requests::PendingRequests;
 use self::timers::Timers;
@@ -54,7 +54,7 @@ use crate::peer::Incoming;
 use crate::snapshots::{InstallGuard, OutgoingSnapshot, SnapshotEvent};
 use crate::store::Store;
 use crate::store::backend::Backend;
-use crate::store::overlay::OverlayMax;
+use crate::store::overlay::OverlayLimits;
 use crate::wal;
 use crate::workers::apply::{Applier, ApplyBudget, ApplyReport};
 use crate::workers::commit::{Completion, Job};
@@ -68,21 +68,21 @@ pub struct Settings {
     pub member: MemberId,
     /// The heartbeat interval, which is one Raft tick.
     pub tick: Duration,
-    pub election: Duration,
+    pub election_timeout: Duration,
     /// The longest time that an applied change waits to be committed to the store.
     pub batch_interval: Duration,
     /// The number of changes at which a batch is committed immediately.
     pub batch_operations: usize,
     /// The limit on changes that are applied but not yet durable.
-    pub overlay_max: OverlayMax,
+    pub overlay_max: OverlayLimits,
     /// The limit on apply work between two polls of timers and messages.
-    pub apply_turn: ApplyBudget,
+    pub apply_budget: ApplyBudget,
     /// Applied entries between two log snapshots.
     pub snapshot_entries: u64,
     /// The number of applied entries kept in memory for slow followers.
     pub catch_up_entries: u64,
     /// The index of the newest snapshot record at startup, which is the base of the log.
-    pub marked: Index,
+    pub snapshot_index: Index,
     /// The wall-clock time that seeds request IDs.
     pub wall_millis: u64,
     /// The member's memory budget.
@@ -93,7 +93,7 @@ pub struct Settings {
 #[derive(Debug)]
 pub struct WorkerQueues {
     /// To the WAL writer.
-    pub log: mpsc::Sender<wal::Batch>,
+    pub wal: mpsc::Sender<wal::Batch>,
     /// From the WAL writer.
     pub reports: mpsc::Receiver<wal::Report>,
     /// To the committer.
@@ -107,11 +107,11 @@ pub struct WorkerQueues {
 #[derive(Debug)]
 pub struct SnapshotQueues {
     /// To the snapshot sender: the member that needs a snapshot, and its format.
-    pub wanted: mpsc::Sender<(MemberId, Format)>,
+    pub requests: mpsc::Sender<(MemberId, Format)>,
     /// To the installer.
     pub installs: mpsc::Sender<install_snapshot::Job>,
     /// From both.
-    pub carried: mpsc::Receiver<SnapshotEvent>,
+    pub events: mpsc::Receiver<SnapshotEvent>,
 }
 
 /// Owns the Raft state machine and executes its effects.
@@ -121,35 +121,35 @@ pub struct Driver<B> {
     timers: Timers,
     queues: Queues,
     applier: Applier<B>,
-    durable: Durability<B>,
-    callers: PendingRequests,
-    harvest: ApplyReport,
-    line: Line,
-    turnover: SnapshotTransfers,
+    durability: Durability<B>,
+    pending: PendingRequests,
+    apply_report: ApplyReport,
+    network: PeerNetwork,
+    transitions: Transitions,
     handle: DriverHandle,
-    onlooker: Observed,
+    observer: ObserverSlot,
 }
 
 /// The state of snapshot transfers, elections and this member's removal.
 #[derive(Debug, Default)]
-struct SnapshotTransfers {
+struct Transitions {
     /// The store copy to send with the next snapshot message.
-    shipment: Option<OutgoingSnapshot>,
+    outgoing_snapshot: Option<OutgoingSnapshot>,
     /// Until this time, entries are retained for a follower that is being sent a snapshot.
-    shipping_until: Option<Instant>,
+    retain_until: Option<Instant>,
     /// When this member exits because it was removed from the cluster.
-    removed_due: Option<Instant>,
+    removal_deadline: Option<Instant>,
     /// Held from when Raft accepts the leader's snapshot until it is installed.
     installing: Option<InstallGuard>,
     /// The last term in which this member requested votes.
-    campaigned: Term,
+    campaign_term: Term,
     /// The earliest time of the next leadership transfer because of a full disk.
     next_transfer: Option<Instant>,
 }
 
 /// Why the driver exited without a fault.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Ended {
+pub enum ExitReason {
     /// Shutdown was requested.
     Stopped,
     /// The member was permanently removed from its cluster.
@@ -161,7 +161,7 @@ pub struct Parts<B> {
     /// Restored, but not started yet.
     pub raft: Raft,
     pub store: Store<B>,
-    pub lines: WorkerQueues,
+    pub workers: WorkerQueues,
     /// To and from the worker that reads evicted entries.
     pub entry_reads: EntryReadQueues,
     pub peers: Peers,
@@ -176,98 +176,102 @@ impl<B: Backend> Driver<B> {
     /// Creates a driver and the handle through which services send it requests.
     #[must_use]
     pub fn new(parts: Parts<B>) -> (Self, DriverHandle) {
-        let Parts { raft, store, lines, entry_reads, peers, entropy, settings, stop } = parts;
-        let (sender, asks) = mpsc::channel(limits::ASKS_MAX);
-        let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_ASKS_MAX);
+        let Parts { raft, store, workers, entry_reads, peers, entropy, settings, stop } = parts;
+        let (sender, requests) = mpsc::channel(limits::QUEUED_REQUESTS_MAX);
+        let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_REQUESTS_MAX);
         let gauges = Arc::new(Gauges::default());
-        let tickets = RequestIds::new(settings.member, settings.wall_millis);
-        let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), tickets, settings.memory.clone());
+        let request_ids = RequestIds::new(settings.member, settings.wall_millis);
+        let handle =
+            DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), request_ids, settings.memory.clone());
         let applied = store.applied();
-        gauges.tell_applied(applied.index, applied.term);
+        gauges.set_applied(applied.index, applied.term);
         let applier = Applier::new(store.clone());
         #[cfg(mutants)]
-        let applier = applier.of(settings.member);
+        let applier = applier.with_member_id(settings.member);
         let driver = Self {
             raft,
             effects: Effects::new(),
-            timers: Timers::new(settings.tick, settings.election, entropy),
-            queues: Queues::new(asks, urgent, stop, LogMemory::new(settings.memory.clone(), entry_reads)),
+            timers: Timers::new(settings.tick, settings.election_timeout, entropy),
+            queues: Queues::new(requests, urgent, stop, LogMemory::new(settings.memory.clone(), entry_reads)),
             applier,
-            line: Line::new(peers, transfer::Held::new(&settings.memory, settings.election)),
-            durable: Durability::new(store, lines, settings),
-            callers: PendingRequests::default(),
-            harvest: ApplyReport::default(),
-            turnover: SnapshotTransfers::default(),
+            network: PeerNetwork::new(
+                peers,
+                transfer::TransferBuffer::new(&settings.memory, settings.election_timeout),
+            ),
+            durability: Durability::new(store, workers, settings),
+            pending: PendingRequests::default(),
+            apply_report: ApplyReport::default(),
+            transitions: Transitions::default(),
             handle: handle.clone(),
-            onlooker: Observed::default(),
+            observer: ObserverSlot::default(),
         };
         (driver, handle)
     }
 
     /// Attaches an observer of the Raft state.
     #[must_use]
-    pub fn with_probe(self, probe: Arc<dyn EngineObserver>) -> Self {
-        Self { onlooker: Observed::new(probe), ..self }
+    pub fn with_observer(self, observer: Arc<dyn EngineObserver>) -> Self {
+        Self { observer: ObserverSlot::new(observer), ..self }
     }
 
     /// Runs until shutdown is requested, the member is removed, or a fatal local error occurs.
     ///
     /// # Errors
     /// A fatal local error. Nothing was acknowledged after it, and the member must exit.
-    pub async fn run(mut self) -> Result<Ended, Fault> {
-        self.durable.store.load_tenants()?;
-        self.line.follow(&self.durable.store.membership(), None);
-        self.onlooker.on_step();
+    pub async fn run(mut self) -> Result<ExitReason, Fault> {
+        self.durability.store.load_tenants()?;
+        self.network.update_membership(&self.durability.store.membership(), None);
+        self.observer.on_step();
         self.raft.start(&mut self.effects);
-        self.carry_out(Instant::now())?;
+        self.execute_effects(Instant::now())?;
         loop {
             let mut urgent = None;
             self.queues.log.request_missing(&self.raft)?;
             match self.wait().await {
-                Wake::Stop => return self.durable.finish().await.map(|()| Ended::Stopped),
-                Wake::Asks(ask) => self.durable.first_ask = Some(ask),
-                Wake::Time | Wake::Sent => {}
-                Wake::Arrived(incoming) => self.on_arrived(incoming)?,
-                Wake::Carried(SnapshotEvent::Shipment(shipment)) => self.on_shipment(shipment)?,
-                Wake::Carried(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,
+                Wake::Stop => return self.durability.finish().await.map(|()| ExitReason::Stopped),
+                Wake::Request(request) => self.durability.first_request = Some(request),
+                Wake::Deadline | Wake::WalBatchSent => {}
+                Wake::Peer(incoming) => self.on_incoming(incoming)?,
+                Wake::Snapshot(SnapshotEvent::Created(outgoing)) => self.on_snapshot_created(outgoing)?,
+                Wake::Snapshot(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,
                 Wake::EntriesRead(result) => self.on_entries_read(result)?,
-                Wake::Urgent(ask) => urgent = Some(ask),
+                Wake::Urgent(request) => urgent = Some(request),
                 Wake::Report(report) => self.on_report(report)?,
                 Wake::Completion(Some(Completion::Installed)) => self.on_installed()?,
-                Wake::Completion(completion) => self.durable.on_completion(completion)?,
+                Wake::Completion(completion) => self.durability.on_completion(completion)?,
             }
             let mut now = Instant::now();
-            if self.removed_due().is_some_and(|due| due <= now) {
-                return self.durable.finish().await.map(|()| Ended::Removed);
+            if self.removal_deadline().is_some_and(|due| due <= now) {
+                return self.durability.finish().await.map(|()| ExitReason::Removed);
             }
-            self.take_arrivals()?;
-            self.take_asks(urgent, now);
-            self.take_reports()?;
-            self.expire(now);
+            self.drain_inbox()?;
+            self.drain_requests(urgent, now);
+            self.drain_reports()?;
+            self.fire_timers(now);
             self.release_held()?;
-            self.carry_out(now)?;
-            if self.line.has_left(self.raft.leader()) {
-                self.line.follow(&self.durable.store.membership(), None);
+            self.execute_effects(now)?;
+            if self.network.should_drop_removed_leader(self.raft.leader()) {
+                self.network.update_membership(&self.durability.store.membership(), None);
             }
-            self.callers.milestones.note(&self.raft, self.applier.applied(), self.durable.has_room_to_apply(), now);
+            self.pending.milestones.record(&self.raft, self.applier.applied(), self.durability.can_apply(), now);
             now = self.apply()?.unwrap_or(now);
             // A ReadIndex request may just have completed, so the next one can be sent.
-            self.ask_for_reads();
-            self.carry_out(now)?;
-            self.durable.hand_on(&self.raft, now)?;
-            self.tell();
+            self.request_read_index();
+            self.execute_effects(now)?;
+            self.durability.dispatch(&self.raft, now)?;
+            self.update_gauges();
         }
     }
 
     fn step(&mut self, input: Input) {
-        self.onlooker.on_step();
+        self.observer.on_step();
         self.raft.step(input, &mut self.effects);
     }
 
     /// Passes a peer's message to Raft.
     fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
-        self.onlooker.on_step();
-        self.timers.quiet.on_message(&message);
+        self.observer.on_step();
+        self.timers.idle.on_message(&message);
         let resident = self.raft.log().resident_bytes();
         // A member that has lost its log exits, as in etcd.
         let received = self.raft.receive(from, message, &mut self.effects);
@@ -276,29 +280,29 @@ impl<B: Backend> Driver<B> {
     }
 
     /// Processes a bounded number of incoming peer messages.
-    fn take_arrivals(&mut self) -> Result<(), Fault> {
-        for _ in 0..limits::ARRIVALS_PER_TURN {
-            let has_room = self.log_has_room();
-            let arrivals = self.line.arrivals();
-            arrivals.admit_entries(has_room);
-            let Some(incoming) = arrivals.try_recv() else { break };
-            self.on_arrived(incoming)?;
+    fn drain_inbox(&mut self) -> Result<(), Fault> {
+        for _ in 0..limits::PEER_MESSAGES_PER_STEP {
+            let has_capacity = self.log_has_capacity();
+            let inbox = self.network.inbox();
+            inbox.admit_entries(has_capacity);
+            let Some(incoming) = inbox.try_recv() else { break };
+            self.on_incoming(incoming)?;
         }
         Ok(())
     }
 
-    fn on_arrived(&mut self, incoming: Incoming) -> Result<(), Fault> {
+    fn on_incoming(&mut self, incoming: Incoming) -> Result<(), Fault> {
         let input = match incoming {
             Incoming::Message { from, message } => return self.on_message(from, message),
             Incoming::Unreachable { member } => Input::Unreachable { member },
             Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
-            Incoming::Snapshot { from, message, store, answer } => {
-                return self.on_snapshot_received(from, message, store, answer);
+            Incoming::Snapshot { from, message, store, responder } => {
+                return self.on_snapshot_received(from, message, store, responder);
             }
             Incoming::Removed { by } => {
-                if self.turnover.removed_due.is_none() {
-                    tracing::warn!(%by, "another member says that this one was removed from the cluster; it stops");
-                    self.turnover.removed_due = Some(Instant::now());
+                if self.transitions.removal_deadline.is_none() {
+                    tracing::warn!(%by, "a peer reports that this member was removed from the cluster; stopping");
+                    self.transitions.removal_deadline = Some(Instant::now());
                 }
                 return Ok(());
             }
@@ -309,50 +313,52 @@ impl<B: Backend> Driver<B> {
 
     /// Processes a bounded number of queued requests. Urgent ones come first, and are accepted even while the WAL
     /// writer lags.
-    fn take_asks(&mut self, mut urgent: Option<Request>, now: Instant) {
-        for _ in 0..limits::URGENT_ASKS_MAX {
-            let Some(ask) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
-            self.take(ask, limits::UNAPPLIED_URGENT_MAX, now);
+    fn drain_requests(&mut self, mut urgent: Option<Request>, now: Instant) {
+        for _ in 0..limits::URGENT_REQUESTS_MAX {
+            let Some(request) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
+            self.on_request(request, limits::UNAPPLIED_URGENT_MAX, now);
         }
-        if self.durable.takes_proposals() {
-            for _ in 0..limits::ASKS_PER_TURN {
-                let Some(ask) = self.durable.first_ask.take().or_else(|| self.queues.next_ask()) else { break };
-                self.take(ask, limits::UNAPPLIED_MAX, now);
+        if self.durability.accepts_proposals() {
+            for _ in 0..limits::REQUESTS_PER_STEP {
+                let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {
+                    break;
+                };
+                self.on_request(request, limits::UNAPPLIED_MAX, now);
             }
         }
-        self.callers.give_up_overdue(now);
-        self.ask_for_reads();
-        if self.callers.proposals() > limits::ASKS_MAX * 2 {
-            self.callers.sweep();
+        self.pending.requeue_expired_reads(now);
+        self.request_read_index();
+        if self.pending.proposals() > limits::QUEUED_REQUESTS_MAX * 2 {
+            self.pending.remove_cancelled();
         }
     }
 
     /// Sends a ReadIndex request for the batched reads, unless one is already in flight.
-    fn ask_for_reads(&mut self) {
-        if self.callers.wants_to_ask() {
+    fn request_read_index(&mut self) {
+        if self.pending.needs_read_index() {
             let ticket = self.handle.ticket();
-            self.callers.ask(ticket, Instant::now());
+            self.pending.start_read_index(ticket, Instant::now());
             self.step(Input::ReadAsked { ticket });
         }
     }
 
-    fn take(&mut self, ask: Request, unapplied_max: u64, now: Instant) {
-        match ask {
-            Request::Propose { ticket, kind, payload, only_in, answer, queued: _ } => {
+    fn on_request(&mut self, request: Request, unapplied_max: u64, now: Instant) {
+        match request {
+            Request::Propose { ticket, kind, payload, only_in, responder, queued: _ } => {
                 let no_space = (!self.has_space_for(kind, &payload)).then_some(ProposeError::NoSpace);
-                if let Some(why) = no_space.or_else(|| self.refusal(unapplied_max)) {
-                    let _ = answer.send(Err(why));
+                if let Some(error) = no_space.or_else(|| self.check_apply_backlog(unapplied_max)) {
+                    let _ = responder.send(Err(error));
                     return;
                 }
-                self.callers.add_proposal(ticket, answer, now);
-                count(&self.handle.gauges().counted().proposals);
+                self.pending.add_proposal(ticket, responder, now);
+                increment(&self.handle.gauges().counters().proposals);
                 self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
-            Request::Read { answer } => self.callers.add_read(answer, now),
-            Request::Progress { of, answer } => drop(answer.send(self.progress(of))),
+            Request::Read { responder } => self.pending.add_read(responder, now),
+            Request::Progress { member, responder } => drop(responder.send(self.progress(member))),
             Request::Transfer { to } => self.step(Input::TransferAsked { to }),
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
-            Request::Flush { answer } => self.durable.flush(answer),
+            Request::Flush { responder } => self.durability.flush(responder),
         }
     }
 
@@ -363,79 +369,79 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    fn progress(&self, of: MemberId) -> Option<Progress> {
+    fn progress(&self, member: MemberId) -> Option<Progress> {
         let Role::Leader(leader) = self.raft.role() else { return None };
-        let own = self.raft.persisted();
-        let matched = if of == self.raft.id() {
-            self.raft.configuration().contains(of).then_some(own)
+        let persisted = self.raft.persisted();
+        let matched = if member == self.raft.id() {
+            self.raft.configuration().contains(member).then_some(persisted)
         } else {
-            leader.members.get(&of).map(|progress| progress.matched)
+            leader.members.get(&member).map(|progress| progress.matched)
         };
-        Some(Progress { own, matched })
+        Some(Progress { leader_persisted: persisted, matched })
     }
 
     /// Rejects proposals while too many committed entries are unapplied.
-    fn refusal(&self, unapplied_max: u64) -> Option<ProposeError> {
+    fn check_apply_backlog(&self, unapplied_max: u64) -> Option<ProposeError> {
         let unapplied = self.raft.commit().distance_from(self.applier.applied());
         (unapplied > unapplied_max).then_some(ProposeError::TooManyRequests)
     }
 
-    fn take_reports(&mut self) -> Result<(), Fault> {
-        while let Ok(report) = self.durable.lines.reports.try_recv() {
+    fn drain_reports(&mut self) -> Result<(), Fault> {
+        while let Ok(report) = self.durability.workers.reports.try_recv() {
             self.on_report(Some(report))?;
         }
         self.queues.log.try_read_result().map_or(Ok(()), |result| self.on_entries_read(Some(result)))
     }
 
     fn on_report(&mut self, report: Option<wal::Report>) -> Result<(), Fault> {
-        if matches!(report, Some(wal::Report::Marked { .. })) {
-            self.durable.retained = self.oldest_needed();
+        if matches!(report, Some(wal::Report::SnapshotSaved { .. })) {
+            self.durability.retained = self.oldest_needed();
         }
-        if let Some(writes) = self.durable.on_report(report)? {
+        if let Some(writes) = self.durability.on_report(report)? {
             self.step(Input::Persisted { writes });
         }
         Ok(())
     }
 
-    fn expire(&mut self, now: Instant) {
-        while let Some(timer) = self.timers.expire(now) {
+    fn fire_timers(&mut self, now: Instant) {
+        while let Some(timer) = self.timers.pop_expired(now) {
             self.step(Input::Expired(timer));
         }
     }
 
     /// Executes Raft's effects in order, until there are none left.
-    fn carry_out(&mut self, now: Instant) -> Result<(), Fault> {
+    fn execute_effects(&mut self, now: Instant) -> Result<(), Fault> {
         loop {
             self.queues.log.evict(&mut self.raft);
-            self.onlooker.look(&self.raft);
+            self.observer.notify(&self.raft);
             if self.effects.is_empty() {
                 return Ok(());
             }
-            self.carry_out_once(now)?;
+            self.execute_effects_once(now)?;
         }
     }
 
-    fn carry_out_once(&mut self, now: Instant) -> Result<(), Fault> {
+    fn execute_effects_once(&mut self, now: Instant) -> Result<(), Fault> {
         let mut effects = std::mem::take(&mut self.effects);
         #[cfg(mutants)]
         crate::mutants::reverse_messages(&mut effects);
         coalesce(&mut effects, Limits::DEFAULT.append_bytes_max);
-        let mut lost = Vec::new();
+        let mut failures = Vec::new();
         for effect in effects.drain(..) {
             match effect {
-                Effect::Append(write) => self.durable.push(write),
+                Effect::Append(write) => self.durability.push(write),
                 Effect::Arm { timer, within } => self.timers.arm(timer, within, now),
                 Effect::Apply { entries } => self.applier.push(entries),
                 Effect::ReadReady { ticket, index } => {
-                    if !self.callers.read_at(ticket, index, now) {
-                        count(&self.handle.gauges().counted().slow_reads);
+                    if !self.pending.on_read_index(ticket, index, now) {
+                        increment(&self.handle.gauges().counters().slow_reads);
                     }
                 }
-                Effect::Refused { ticket, why } => self.callers.refuse(ticket, unanswered(why)),
+                Effect::Refused { ticket, why } => self.pending.reject(ticket, to_propose_error(why)),
                 Effect::LeaderChanged { term, leader } => {
-                    self.timers.forget_heartbeats();
+                    self.timers.reset_heartbeats();
                     if leader.is_some() {
-                        count(&self.handle.gauges().counted().leader_changes);
+                        increment(&self.handle.gauges().counters().leader_changes);
                     }
                     let id = self.raft.id();
                     if leader == Some(id) {
@@ -449,98 +455,98 @@ impl<B: Backend> Driver<B> {
                 Effect::Ignored { from, why } => {
                     tracing::debug!(from = from.map(|id| id.to_string()), ?why, "ignored");
                 }
-                Effect::MakeSnapshot { to } => lost.extend(self.ask_for_copy(to)),
+                Effect::MakeSnapshot { to } => failures.extend(self.request_snapshot(to)),
                 Effect::Install { snapshot } => {
                     tracing::info!(index = snapshot.mark.index.0, "applying snapshot");
-                    self.durable.install(snapshot.mark);
+                    self.durability.install(snapshot.mark);
                 }
                 Effect::Send { to, message } if matches!(message, Message::Snapshot { .. }) => {
-                    lost.extend(self.ship(to, message));
+                    failures.extend(self.send_snapshot(to, message));
                 }
                 Effect::Send { to, message } => {
                     match &message {
-                        Message::Heartbeat { .. } => self.watch_heartbeat(to, now),
-                        Message::VoteRequest { term, cause, .. } => self.tell_campaign(*term, *cause),
+                        Message::Heartbeat { .. } => self.check_heartbeat_delay(to, now),
+                        Message::VoteRequest { term, cause, .. } => self.log_campaign(*term, *cause),
                         _ => {}
                     }
-                    self.timers.quiet.on_message(&message);
-                    self.line.send(to, message);
+                    self.timers.idle.on_message(&message);
+                    self.network.send(to, message);
                 }
             }
         }
         self.effects = effects;
-        for input in lost {
+        for input in failures {
             self.step(input);
         }
         Ok(())
     }
 
     /// Logs the cause of a campaign once per term, to distinguish a leadership transfer from a failover.
-    fn tell_campaign(&mut self, term: Term, cause: Cause) {
-        if std::mem::replace(&mut self.turnover.campaigned, term) != term {
+    fn log_campaign(&mut self, term: Term, cause: Cause) {
+        if std::mem::replace(&mut self.transitions.campaign_term, term) != term {
             let why = match cause {
-                Cause::Timeout => "no leader was heard",
-                Cause::Transfer => "the leader hands over",
+                Cause::Timeout => "election timeout",
+                Cause::Transfer => "leadership transfer",
             };
             tracing::info!(term = term.0, why, "{} is starting a new election at term {term}", self.raft.id());
         }
     }
 
     /// Warns about a late heartbeat, which may soon cost this member its leadership.
-    fn watch_heartbeat(&mut self, to: MemberId, now: Instant) {
+    fn check_heartbeat_delay(&mut self, to: MemberId, now: Instant) {
         if let Some(late) = self.timers.late_by(to, now) {
             tracing::warn!(%to, ?late, "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk");
-            count(&self.handle.gauges().counted().late_heartbeats);
+            increment(&self.handle.gauges().counters().late_heartbeats);
         }
     }
 
     /// Runs one apply step, responds to its proposers, and releases the reads that it unblocks. Returns when the step
     /// finished, or `None` if nothing was applied.
     fn apply(&mut self) -> Result<Option<Instant>, Fault> {
-        let mut done = None;
-        if !self.applier.is_idle() && self.durable.has_room_to_apply() {
-            self.applier.work(self.durable.apply_turn(), &mut self.harvest)?;
-            self.follow_changes();
+        let mut finished_at = None;
+        if !self.applier.is_idle() && self.durability.can_apply() {
+            self.applier.work(self.durability.apply_budget(), &mut self.apply_report)?;
+            self.propagate_membership_changes();
             let upto = self.applier.applied();
             if self.applier.is_idle() && self.raft.applied() < upto {
                 self.step(Input::Applied { upto });
                 self.trim(upto);
             }
-            let now = *done.insert(Instant::now());
-            self.carry_out(now)?;
-            let applied = self.durable.store.applied();
-            self.handle.gauges().tell_applied(applied.index, applied.term);
-            for (ticket, answer) in self.harvest.answers.drain(..) {
-                self.callers.answer(ticket, answer, now);
+            let now = *finished_at.insert(Instant::now());
+            self.execute_effects(now)?;
+            let applied = self.durability.store.applied();
+            self.handle.gauges().set_applied(applied.index, applied.term);
+            for (ticket, response) in self.apply_report.responses.drain(..) {
+                self.pending.respond(ticket, response, now);
             }
         }
-        if self.durable.may_read() {
-            self.callers.release(self.applier.applied());
+        if self.durability.may_read() {
+            self.pending.release(self.applier.applied());
         }
-        Ok(done)
+        Ok(finished_at)
     }
 
     /// Notifies Raft and the transport of applied membership changes.
-    fn follow_changes(&mut self) {
-        if self.harvest.changes.is_empty() {
+    fn propagate_membership_changes(&mut self) {
+        if self.apply_report.changes.is_empty() {
             return;
         }
-        for (index, change) in std::mem::take(&mut self.harvest.changes) {
+        for (index, change) in std::mem::take(&mut self.apply_report.changes) {
             change.into_iter().for_each(log_change);
             self.step(Input::ConfigurationChanged { index, change });
         }
-        let membership = self.durable.store.membership();
-        self.line.follow(&membership, self.raft.leader());
-        if membership.is_removed(self.raft.id()) && self.turnover.removed_due.is_none() {
-            tracing::warn!("this member was removed from the cluster and stops");
-            self.turnover.removed_due = Some(Instant::now() + REMOVED_PAUSE);
+        let membership = self.durability.store.membership();
+        self.network.update_membership(&membership, self.raft.leader());
+        if membership.is_removed(self.raft.id()) && self.transitions.removal_deadline.is_none() {
+            tracing::warn!("this member was removed from the cluster; stopping");
+            self.transitions.removal_deadline = Some(Instant::now() + REMOVAL_GRACE_PERIOD);
         }
     }
 
     /// When this member exits because it was removed. A leader first transfers leadership, which takes at most one
     /// election timeout.
-    fn removed_due(&self) -> Option<Instant> {
-        self.turnover.removed_due.filter(|_| !self.raft.is_leader())
+    fn removal_deadline(&self) -> Option<Instant> {
+        self.transitions.removal_deadline.filter(|_| !self.raft.is_leader())
     }
 
     /// Trims old entries from the in-memory Raft log, in batches.
@@ -548,24 +554,24 @@ impl<B: Backend> Driver<B> {
         if mutated!(LogNeverTrimmed) {
             return;
         }
-        let mut kept = self.durable.catch_up_entries();
-        if self.is_shipping() {
-            kept = kept.max(limits::SHIPPING_ENTRIES_MAX);
+        let mut retained = self.durability.catch_up_entries();
+        if self.should_retain_for_snapshot() {
+            retained = retained.max(limits::SNAPSHOT_RETAINED_ENTRIES_MAX);
         }
-        if let Some(upto) = trim::next(self.durable.trimmed, applied, kept) {
-            self.durable.trimmed = upto;
+        if let Some(upto) = trim::next_trim_index(self.durability.trimmed, applied, retained) {
+            self.durability.trimmed = upto;
             self.step(Input::Trimmed { upto });
         }
     }
 
-    fn tell(&self) {
-        self.handle.gauges().tell_raft(&self.raft);
-        self.handle.gauges().tell_room(self.durable.space(), self.durable.is_stalled());
+    fn update_gauges(&self) {
+        self.handle.gauges().update_raft(&self.raft);
+        self.handle.gauges().set_disk_space(self.durability.space(), self.durability.is_stalled());
     }
 }
 
 /// How long a removed member keeps running, so that clients waiting for the removal get their response.
-const REMOVED_PAUSE: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Uses etcd's log messages, because scripts wait for them.
 fn log_change(change: Change) {
@@ -576,10 +582,10 @@ fn log_change(change: Change) {
     }
 }
 
-const fn unanswered(why: Refusal) -> ProposeError {
-    match why {
+const fn to_propose_error(refusal: Refusal) -> ProposeError {
+    match refusal {
         Refusal::LeaderChanged => ProposeError::LeaderChanged,
         Refusal::TooMany => ProposeError::TooManyRequests,
-        why => ProposeError::Refused(why),
+        refusal => ProposeError::Refused(refusal),
     }
 }

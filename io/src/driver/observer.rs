@@ -6,19 +6,19 @@ use detcd_core::raft::Raft;
 
 /// Inspects the Raft state after a step, before any of its effects leave the member.
 pub trait EngineObserver: Send + Sync + 'static {
-    fn look(&self, raft: &Raft);
+    fn observe(&self, raft: &Raft);
 }
 
 /// A driver's optional observer.
 #[derive(Default)]
-pub(super) struct Observed {
-    probe: Option<Arc<dyn EngineObserver>>,
+pub(super) struct ObserverSlot {
+    observer: Option<Arc<dyn EngineObserver>>,
     has_stepped: bool,
 }
 
-impl Observed {
-    pub(super) fn new(probe: Arc<dyn EngineObserver>) -> Self {
-        Self { probe: Some(probe), has_stepped: false }
+impl ObserverSlot {
+    pub(super) fn new(observer: Arc<dyn EngineObserver>) -> Self {
+        Self { observer: Some(observer), has_stepped: false }
     }
 
     /// Records that Raft has stepped.
@@ -27,9 +27,9 @@ impl Observed {
     }
 
     /// Calls the observer if Raft has stepped since the last call.
-    pub(super) fn look(&mut self, raft: &Raft) {
-        if let Some(probe) = self.probe.as_ref().filter(|_| self.has_stepped) {
-            probe.look(raft);
+    pub(super) fn notify(&mut self, raft: &Raft) {
+        if let Some(observer) = self.observer.as_ref().filter(|_| self.has_stepped) {
+            observer.observe(raft);
         }
         self.has_stepped = false;
     }

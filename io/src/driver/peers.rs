@@ -10,49 +10,54 @@ use detcd_core::ids::MemberId;
 use detcd_core::membership::Membership;
 use detcd_core::raft::Message;
 
-use super::transfer::Held;
+use super::transfer::TransferBuffer;
 use crate::peer::{Directory, InboxReceiver, NoPeers, Peer, Transport, inbox};
 
 /// The outgoing and incoming sides of the peer transport.
 pub struct Peers {
     pub transport: Arc<dyn Transport>,
-    pub arrivals: InboxReceiver,
+    pub inbox: InboxReceiver,
     /// The members from which the transport accepts messages.
     pub directory: Directory,
     /// The peers to contact while the member does not know its cluster's membership yet.
-    pub first: Vec<Peer>,
+    pub initial_peers: Vec<Peer>,
 }
 
 impl Peers {
     /// A transport without any peers.
     #[must_use]
     pub fn alone(cluster: u64, member: MemberId) -> Self {
-        let (_, arrivals) = inbox();
-        Self { transport: Arc::new(NoPeers), arrivals, directory: Directory::new(cluster, member), first: Vec::new() }
+        let (_, receiver) = inbox();
+        Self {
+            transport: Arc::new(NoPeers),
+            inbox: receiver,
+            directory: Directory::new(cluster, member),
+            initial_peers: Vec::new(),
+        }
     }
 }
 
 /// The peer state of a running driver.
-pub(super) struct Line {
+pub(super) struct PeerNetwork {
     peers: Peers,
     /// The peers that the transport is currently configured with.
-    present: Vec<Peer>,
+    current: Vec<Peer>,
     /// A removed leader whose messages are still accepted.
-    leaving: Option<MemberId>,
-    pub(super) held: Held,
+    removed_leader: Option<MemberId>,
+    pub(super) held: TransferBuffer,
 }
 
-impl Line {
-    pub(super) const fn new(peers: Peers, held: Held) -> Self {
-        Self { peers, present: Vec::new(), leaving: None, held }
+impl PeerNetwork {
+    pub(super) const fn new(peers: Peers, held: TransferBuffer) -> Self {
+        Self { peers, current: Vec::new(), removed_leader: None, held }
     }
 
     pub(super) fn transport(&self) -> &dyn Transport {
         &*self.peers.transport
     }
 
-    pub(super) const fn arrivals(&mut self) -> &mut InboxReceiver {
-        &mut self.peers.arrivals
+    pub(super) const fn inbox(&mut self) -> &mut InboxReceiver {
+        &mut self.peers.inbox
     }
 
     pub(super) fn send(&self, to: MemberId, message: Message) {
@@ -60,29 +65,30 @@ impl Line {
     }
 
     /// Sets the peers to the given membership, plus the current `leader` if it was removed.
-    pub(super) fn follow(&mut self, membership: &Membership, leader: Option<MemberId>) {
-        let Peers { transport, directory, first, .. } = &self.peers;
+    pub(super) fn update_membership(&mut self, membership: &Membership, leader: Option<MemberId>) {
+        let Peers { transport, directory, initial_peers, .. } = &self.peers;
         if membership.iter().len() == 0 {
-            directory.set(first.iter().map(|peer| peer.id), []);
-            self.present.clone_from(first);
-            return transport.set_peers(first);
+            directory.set(initial_peers.iter().map(|peer| peer.id), []);
+            self.current.clone_from(initial_peers);
+            return transport.set_peers(initial_peers);
         }
-        let own = directory.member();
-        let leaves = |peer: &&Peer| Some(peer.id) == leader && peer.id != own && membership.is_removed(peer.id);
-        let leaving = self.present.iter().find(leaves).cloned();
-        let leaver = leaving.as_ref().map(|peer| peer.id);
-        let removed = membership.removed().filter(|id| Some(*id) != leaver);
-        directory.set(membership.iter().map(|member| member.id).chain(leaver), removed);
-        let others = membership.iter().filter(|member| member.id != own);
+        let local_id = directory.member();
+        let is_removed_leader =
+            |peer: &&Peer| Some(peer.id) == leader && peer.id != local_id && membership.is_removed(peer.id);
+        let removed_leader = self.current.iter().find(is_removed_leader).cloned();
+        let removed_leader_id = removed_leader.as_ref().map(|peer| peer.id);
+        let removed = membership.removed().filter(|id| Some(*id) != removed_leader_id);
+        directory.set(membership.iter().map(|member| member.id).chain(removed_leader_id), removed);
+        let others = membership.iter().filter(|member| member.id != local_id);
         let peers = others.map(|member| Peer { id: member.id, urls: member.peer_urls.clone() });
-        self.present = peers.chain(leaving).collect();
-        transport.set_peers(&self.present);
-        self.leaving = leaver;
+        self.current = peers.chain(removed_leader).collect();
+        transport.set_peers(&self.current);
+        self.removed_leader = removed_leader_id;
     }
 
     /// Whether the removed leader should be disconnected, because this member now has another leader or none.
-    pub(super) fn has_left(&self, leader: Option<MemberId>) -> bool {
-        self.leaving.is_some_and(|leaving| leader != Some(leaving))
+    pub(super) fn should_drop_removed_leader(&self, leader: Option<MemberId>) -> bool {
+        self.removed_leader.is_some_and(|removed| leader != Some(removed))
     }
 }
 
@@ -101,9 +107,9 @@ mod tests {
 
     /// Records the IDs from the last call of `set_peers`.
     #[derive(Default)]
-    struct Told(Mutex<Vec<u64>>);
+    struct RecordingTransport(Mutex<Vec<u64>>);
 
-    impl Transport for Told {
+    impl Transport for RecordingTransport {
         fn send(&self, _: MemberId, _: Message) {}
 
         fn send_snapshot(&self, _: MemberId, _: Message, _: StoreCopy) {}
@@ -123,24 +129,28 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_removed_is_heard_until_another_one_leads() {
-        let told = Arc::new(Told::default());
-        let peers = Peers { transport: Arc::<Told>::clone(&told), ..Peers::alone(9, MemberId(1)) };
+    fn removed_leader_stays_connected_until_leader_changes() {
+        let transport = Arc::new(RecordingTransport::default());
+        let peers = Peers { transport: Arc::<RecordingTransport>::clone(&transport), ..Peers::alone(9, MemberId(1)) };
         let directory = peers.directory.clone();
-        let mut line = Line::new(peers, Held::new(&MemoryBudget::default(), Duration::ZERO));
-        let talks_to = || told.0.lock().unwrap().clone();
+        let mut network = PeerNetwork::new(peers, TransferBuffer::new(&MemoryBudget::default(), Duration::ZERO));
+        let peer_ids = || transport.0.lock().unwrap().clone();
         let (leader, other) = (Some(MemberId(2)), Some(MemberId(3)));
-        line.follow(&cluster(&[1, 2, 3, 4], &[]), leader);
-        assert_eq!(talks_to(), [2, 3, 4]);
-        assert!(!line.has_left(other), "nobody was removed");
+        network.update_membership(&cluster(&[1, 2, 3, 4], &[]), leader);
+        assert_eq!(peer_ids(), [2, 3, 4]);
+        assert!(!network.should_drop_removed_leader(other), "no member was removed");
 
-        line.follow(&cluster(&[1, 3], &[2, 4]), leader);
-        assert_eq!((talks_to(), directory.status_of(MemberId(2))), (vec![3, 2], PeerStatus::Member));
-        assert_eq!(directory.status_of(MemberId(4)), PeerStatus::Removed, "no leader");
-        assert!(!line.has_left(leader) && line.has_left(other) && line.has_left(None));
+        network.update_membership(&cluster(&[1, 3], &[2, 4]), leader);
+        assert_eq!((peer_ids(), directory.status_of(MemberId(2))), (vec![3, 2], PeerStatus::Member));
+        assert_eq!(directory.status_of(MemberId(4)), PeerStatus::Removed, "not the leader");
+        assert!(
+            !network.should_drop_removed_leader(leader)
+                && network.should_drop_removed_leader(other)
+                && network.should_drop_removed_leader(None)
+        );
 
-        line.follow(&cluster(&[1, 3], &[2, 4]), other);
-        assert_eq!((talks_to(), directory.status_of(MemberId(2))), (vec![3], PeerStatus::Removed));
-        assert!(!line.has_left(other), "that was it");
+        network.update_membership(&cluster(&[1, 3], &[2, 4]), other);
+        assert_eq!((peer_ids(), directory.status_of(MemberId(2))), (vec![3], PeerStatus::Removed));
+        assert!(!network.should_drop_removed_leader(other), "already dropped");
     }
 }

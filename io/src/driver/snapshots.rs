@@ -12,52 +12,52 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::clock::Instant;
 use crate::fault::Fault;
-use crate::peer::{SentStore, SnapshotRefused};
+use crate::peer::{SnapshotBody, SnapshotRefused};
 use crate::snapshots::OutgoingSnapshot;
 use crate::snapshots::{InstallGuard, ReceivedSnapshot, StagedStore};
 use crate::store::backend::Backend;
 use crate::workers::install_snapshot::Job;
 
 /// How long entries are retained for a follower after it was sent a snapshot, as in etcd.
-const SHIPPED_PATIENCE: Duration = Duration::from_secs(30);
+const RETAIN_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
 /// The rejection of a snapshot that arrives while another is being installed.
 const BUSY: &str = "another snapshot is being installed";
 
 impl<B: Backend> Driver<B> {
     /// Requests a store copy for a follower. If the queue is full, returns the failure to report to Raft.
-    pub(super) fn ask_for_copy(&self, to: MemberId) -> Option<Input> {
-        let format = self.line.transport().snapshot_format(to);
-        let asked = self.durable.lines.snapshot_workers.wanted.try_send((to, format));
-        asked.is_err().then_some(Input::SnapshotMade { to, snapshot: None })
+    pub(super) fn request_snapshot(&self, to: MemberId) -> Option<Input> {
+        let format = self.network.transport().snapshot_format(to);
+        let result = self.durability.workers.snapshot_workers.requests.try_send((to, format));
+        result.is_err().then_some(Input::SnapshotMade { to, snapshot: None })
     }
 
     /// Whether a follower is being sent a snapshot, or was recently, and so needs the entries after it. Without them it
     /// would need another snapshot, and under load it would never catch up. etcd retains its log for the same time.
-    pub(super) fn is_shipping(&mut self) -> bool {
+    pub(super) fn should_retain_for_snapshot(&mut self) -> bool {
         let now = Instant::now();
         let Role::Leader(leader) = self.raft.role() else { return false };
         if leader.members.values().any(|progress| matches!(progress.flow, ProgressState::Snapshot(_))) {
-            self.turnover.shipping_until = Some(now + SHIPPED_PATIENCE);
+            self.transitions.retain_until = Some(now + RETAIN_AFTER_SNAPSHOT);
         }
-        self.turnover.shipping_until.is_some_and(|until| now < until)
+        self.transitions.retain_until.is_some_and(|until| now < until)
     }
 
     /// Reports a finished or failed copy to Raft, which emits the snapshot message if it still needs one.
-    pub(super) fn on_shipment(&mut self, shipment: OutgoingSnapshot) -> Result<(), Fault> {
-        let to = shipment.to;
-        let snapshot = shipment.copied.as_ref().map(|copied| copied.snapshot().clone());
-        self.turnover.shipment = Some(shipment);
+    pub(super) fn on_snapshot_created(&mut self, outgoing: OutgoingSnapshot) -> Result<(), Fault> {
+        let to = outgoing.to;
+        let snapshot = outgoing.copy.as_ref().map(|copy| copy.snapshot().clone());
+        self.transitions.outgoing_snapshot = Some(outgoing);
         self.step(Input::SnapshotMade { to, snapshot });
-        self.carry_out(Instant::now())?;
-        self.turnover.shipment = None;
+        self.execute_effects(Instant::now())?;
+        self.transitions.outgoing_snapshot = None;
         Ok(())
     }
 
     /// Sends a snapshot message with its store copy. If there is no copy, returns the failure to report to Raft.
-    pub(super) fn ship(&mut self, to: MemberId, message: Message) -> Option<Input> {
-        match self.turnover.shipment.take() {
-            Some(OutgoingSnapshot { to: of, copied: Some(copied) }) if of == to => {
-                self.line.transport().send_snapshot(to, message, copied);
+    pub(super) fn send_snapshot(&mut self, to: MemberId, message: Message) -> Option<Input> {
+        match self.transitions.outgoing_snapshot.take() {
+            Some(OutgoingSnapshot { to: recipient, copy: Some(copy) }) if recipient == to => {
+                self.network.transport().send_snapshot(to, message, copy);
                 None
             }
             _ => Some(Input::SnapshotSent { to, is_received: false }),
@@ -69,72 +69,72 @@ impl<B: Backend> Driver<B> {
         &mut self,
         from: MemberId,
         message: Message,
-        store: SentStore,
-        answer: oneshot::Sender<Result<(), SnapshotRefused>>,
+        store: SnapshotBody,
+        responder: oneshot::Sender<Result<(), SnapshotRefused>>,
     ) -> Result<(), Fault> {
-        let refused = |text: &str| Err(SnapshotRefused::Refused(text.to_owned()));
+        let rejection = |text: &str| Err(SnapshotRefused::Refused(text.to_owned()));
         let Message::Snapshot { snapshot, .. } = &message else {
-            let _ = answer.send(refused("wrong raft message type"));
-            self.throw_away(store);
+            let _ = responder.send(rejection("wrong raft message type"));
+            self.discard_snapshot(store);
             return Ok(());
         };
         if snapshot.mark.index <= self.raft.commit() {
-            self.throw_away(store);
+            self.discard_snapshot(store);
             self.receive(from, message)?;
-            let _ = answer.send(Ok(()));
+            let _ = responder.send(Ok(()));
             return Ok(());
         }
-        if self.durable.is_stalled() {
-            self.throw_away(store);
-            let _ = answer.send(refused("the disk is full"));
+        if self.durability.is_stalled() {
+            self.discard_snapshot(store);
+            let _ = responder.send(rejection("the disk is full"));
             return Ok(());
         }
         let snapshot = snapshot.clone();
-        let Some(under_way) = InstallGuard::new(self.handle.shared_gauges()) else {
-            self.throw_away(store);
-            let _ = answer.send(refused(BUSY));
+        let Some(guard) = InstallGuard::new(self.handle.shared_gauges()) else {
+            self.discard_snapshot(store);
+            let _ = responder.send(rejection(BUSY));
             return Ok(());
         };
-        let job = Job::Stage(ReceivedSnapshot { from, message, snapshot, store, answer, under_way });
-        if let Err(full) = self.durable.lines.snapshot_workers.installs.try_send(job)
-            && let Job::Stage(ReceivedSnapshot { answer, .. }) = full.into_inner()
+        let job = Job::Stage(ReceivedSnapshot { from, message, snapshot, store, responder, guard });
+        if let Err(error) = self.durability.workers.snapshot_workers.installs.try_send(job)
+            && let Job::Stage(ReceivedSnapshot { responder, .. }) = error.into_inner()
         {
-            let _ = answer.send(refused(BUSY));
+            let _ = responder.send(rejection(BUSY));
         }
         Ok(())
     }
 
-    fn throw_away(&self, store: SentStore) {
-        if let SentStore::File(path) = store {
+    fn discard_snapshot(&self, store: SnapshotBody) {
+        if let SnapshotBody::File(path) = store {
             // If this fails, the next start removes the file.
-            let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            let _ = self.durability.workers.snapshot_workers.installs.try_send(Job::RemoveFile(path));
         }
     }
 
     /// Passes a staged snapshot's message to Raft, which decides whether to install it.
     pub(super) fn on_staged(&mut self, staged: StagedStore) -> Result<(), Fault> {
-        let ReceivedSnapshot { from, message, snapshot, answer, under_way, .. } = staged.received;
+        let ReceivedSnapshot { from, message, snapshot, responder, guard, .. } = staged.received;
         if self.receive(from, message)? == Received::SnapshotAccepted {
-            self.turnover.installing = Some(under_way);
+            self.transitions.installing = Some(guard);
         } else {
             // If this fails, the next start removes the file.
-            let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Forget(snapshot.mark));
+            let _ = self.durability.workers.snapshot_workers.installs.try_send(Job::Unstage(snapshot.mark));
         }
-        let _ = answer.send(Ok(()));
+        let _ = responder.send(Ok(()));
         Ok(())
     }
 
     /// Updates everything that derives from the store after a snapshot is installed, and resumes Raft from its index.
     pub(super) fn on_installed(&mut self) -> Result<(), Fault> {
-        let store = self.durable.store.clone();
+        let store = self.durability.store.clone();
         let applied = store.applied();
-        self.durable.on_installed(applied.index);
+        self.durability.on_installed(applied.index);
         self.applier.on_installed();
         store.load_tenants()?;
-        self.line.follow(&store.membership(), self.raft.leader());
-        self.handle.gauges().tell_applied(applied.index, applied.term);
+        self.network.update_membership(&store.membership(), self.raft.leader());
+        self.handle.gauges().set_applied(applied.index, applied.term);
         self.step(Input::Applied { upto: applied.index });
-        self.turnover.installing = None;
+        self.transitions.installing = None;
         tracing::info!(index = applied.index.0, revision = store.current(), "applied snapshot");
         Ok(())
     }

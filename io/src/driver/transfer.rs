@@ -15,12 +15,12 @@ use crate::store::backend::Backend;
 
 /// The held proposals, and the epoch from which their times are measured.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct TransferBuffer {
     proposals: HeldProposals,
     epoch: Instant,
 }
 
-impl Held {
+impl TransferBuffer {
     pub(super) fn new(memory: &MemoryBudget, election_timeout: Duration) -> Self {
         // A transfer and its election each take at most one election timeout. The request timeout is longer.
         let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, 2 * election_timeout);
@@ -32,7 +32,7 @@ impl<B: Backend> Driver<B> {
     /// Passes a peer's message to Raft, unless it is held or there is no disk space for it.
     pub(super) fn on_message(&mut self, from: MemberId, message: Message) -> Result<(), Fault> {
         let is_admitted = self.admit_message(from, &message);
-        let held = &mut self.line.held;
+        let held = &mut self.network.held;
         // Checked for every message, because this one may end the transfer.
         let is_holding = held.proposals.is_holding(Leadership::of(&self.raft));
         match message {
@@ -47,7 +47,7 @@ impl<B: Backend> Driver<B> {
 
     /// Passes held proposals to the leader, once the transfer has succeeded or timed out.
     pub(super) fn release_held(&mut self) -> Result<(), Fault> {
-        let (held, leadership) = (&mut self.line.held, Leadership::of(&self.raft));
+        let (held, leadership) = (&mut self.network.held, Leadership::of(&self.raft));
         if !held.proposals.is_holding(leadership) {
             return Ok(());
         }
@@ -55,13 +55,13 @@ impl<B: Backend> Driver<B> {
         for Forwarded { from, proposals } in released {
             let message = Message::Propose { proposals };
             if mutated!(HeldProposalSentTwice) && leader != self.raft.id() {
-                self.line.send(leader, message.clone());
+                self.network.send(leader, message.clone());
             }
             if leader == self.raft.id() {
                 self.on_message(from, message)?;
             } else {
                 // Bypasses Raft, which would drop a proposal that came from the new leader itself.
-                self.line.send(leader, message);
+                self.network.send(leader, message);
             }
         }
         Ok(())

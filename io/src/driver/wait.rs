@@ -19,7 +19,7 @@ const BUSY_PROPOSALS: usize = 2;
 
 /// The request queues and the shutdown signal.
 pub(super) struct Queues {
-    asks: mpsc::Receiver<Request>,
+    requests: mpsc::Receiver<Request>,
     urgent: mpsc::Receiver<Request>,
     stop: oneshot::Receiver<()>,
     /// Decides whether proposals and appends are admitted, and reads evicted entries back.
@@ -28,31 +28,31 @@ pub(super) struct Queues {
 
 /// The event that woke the driver.
 pub(super) enum Wake {
-    Asks(Request),
-    Arrived(Incoming),
-    Carried(SnapshotEvent),
+    Request(Request),
+    Peer(Incoming),
+    Snapshot(SnapshotEvent),
     Urgent(Request),
     Report(Option<wal::Report>),
     Completion(Option<Completion>),
     EntriesRead(Option<ReadResult>),
-    Sent,
-    Time,
+    WalBatchSent,
+    Deadline,
     Stop,
 }
 
 impl Queues {
     pub(super) fn new(
-        asks: mpsc::Receiver<Request>,
+        requests: mpsc::Receiver<Request>,
         urgent: mpsc::Receiver<Request>,
         stop: oneshot::Receiver<()>,
         log: LogMemory,
     ) -> Self {
-        Self { asks, urgent, stop, log }
+        Self { requests, urgent, stop, log }
     }
 
     /// The next queued request, unless the Raft log is full.
-    pub(super) fn next_ask(&mut self) -> Option<Request> {
-        self.log.admits_requests().then(|| self.asks.try_recv().ok())?
+    pub(super) fn next_request(&mut self) -> Option<Request> {
+        self.log.admits_requests().then(|| self.requests.try_recv().ok())?
     }
 
     /// The next queued urgent request.
@@ -64,33 +64,38 @@ impl Queues {
 impl<B: Backend> Driver<B> {
     /// Waits for the next event. Only yields if there are entries to apply.
     pub(super) async fn wait(&mut self) -> Wake {
-        if !self.applier.is_idle() && self.durable.has_room_to_apply() {
+        if !self.applier.is_idle() && self.durability.can_apply() {
             // Lets other tasks, such as the WAL writer, run between two apply steps.
             tokio::task::yield_now().await;
-            return Wake::Time;
+            return Wake::Deadline;
         }
-        let moments = [self.timers.nearest(), self.durable.deadline(), self.callers.reads_due(), self.removed_due()];
-        let deadline = moments.into_iter().flatten().min();
-        let (takes_asks, has_room) = (self.durable.takes_proposals(), self.log_has_room());
-        let Queues { asks, urgent, stop, log } = &mut self.queues;
-        let (lines, arrivals) = (&mut self.durable.lines, self.line.arrivals());
-        arrivals.admit_entries(has_room);
+        let deadlines = [
+            self.timers.next_deadline(),
+            self.durability.deadline(),
+            self.pending.read_index_deadline(),
+            self.removal_deadline(),
+        ];
+        let deadline = deadlines.into_iter().flatten().min();
+        let (accepts_proposals, has_capacity) = (self.durability.accepts_proposals(), self.log_has_capacity());
+        let Queues { requests, urgent, stop, log } = &mut self.queues;
+        let (workers, inbox) = (&mut self.durability.workers, self.network.inbox());
+        inbox.admit_entries(has_capacity);
         let admits_requests = log.admits_requests();
         // In order of priority.
         let wake = tokio::select! {
             biased;
-            report = lines.reports.recv() => Wake::Report(report),
-            completion = lines.completions.recv() => Wake::Completion(completion),
+            report = workers.reports.recv() => Wake::Report(report),
+            completion = workers.completions.recv() => Wake::Completion(completion),
             _ = stop => Wake::Stop,
-            ask = urgent.recv() => ask.map_or(Wake::Stop, Wake::Urgent),
-            Some(incoming) = arrivals.recv() => Wake::Arrived(incoming),
+            request = urgent.recv() => request.map_or(Wake::Stop, Wake::Urgent),
+            Some(incoming) = inbox.recv() => Wake::Peer(incoming),
             result = log.read_result() => Wake::EntriesRead(result),
-            Some(carried) = lines.snapshot_workers.carried.recv() => Wake::Carried(carried),
-            ask = asks.recv(), if takes_asks && admits_requests => ask.map_or(Wake::Stop, Wake::Asks),
-            () = send(&lines.log, &mut self.durable.outgoing), if !takes_asks => Wake::Sent,
-            () = self.timers.alarm.until(deadline) => Wake::Time,
+            Some(event) = workers.snapshot_workers.events.recv() => Wake::Snapshot(event),
+            request = requests.recv(), if accepts_proposals && admits_requests => request.map_or(Wake::Stop, Wake::Request),
+            () = send_wal_batch(&workers.wal, &mut self.durability.outgoing), if !accepts_proposals => Wake::WalBatchSent,
+            () = self.timers.wakeup.until(deadline) => Wake::Deadline,
         };
-        if matches!(wake, Wake::Asks(_)) && BUSY_PROPOSALS <= self.callers.proposals() {
+        if matches!(wake, Wake::Request(_)) && BUSY_PROPOSALS <= self.pending.proposals() {
             tokio::task::yield_now().await;
         }
         wake
@@ -98,9 +103,9 @@ impl<B: Backend> Driver<B> {
 }
 
 /// Waits for capacity in the WAL writer's queue and sends the pending writes.
-async fn send(log: &mpsc::Sender<wal::Batch>, outgoing: &mut wal::Batch) {
+async fn send_wal_batch(sender: &mpsc::Sender<wal::Batch>, outgoing: &mut wal::Batch) {
     // A closed queue is detected by the next receive of a report.
-    if let Ok(permit) = log.reserve().await {
+    if let Ok(permit) = sender.reserve().await {
         permit.send(std::mem::take(outgoing));
     }
 }

@@ -46,7 +46,7 @@ impl BodyBudget {
 impl BodyCharge<'_> {
     /// Raises the charge to `bytes`. `false`: there is no memory for it, and the body must be refused.
     #[must_use]
-    pub fn try_reach(&mut self, bytes: usize) -> bool {
+    pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         if self.charge.try_grow(bytes.saturating_sub(self.charge.bytes()), Priority::High) {
             return true;
         }
@@ -72,11 +72,11 @@ mod tests {
         let memory = MemoryBudget::new(Shares::default().with(Consumer::Peers, 100_000));
         let budget = BodyBudget::new(memory.clone());
         let [mut first, mut large, mut refused, mut small] = [(); 4].map(|()| budget.open());
-        assert!(first.try_reach(60_000) && large.try_reach(60_000) && large.try_reach(900_000));
-        assert!(!refused.try_reach(SMALL_BODY_BYTES + 1) && small.try_reach(SMALL_BODY_BYTES));
+        assert!(first.try_grow_to(60_000) && large.try_grow_to(60_000) && large.try_grow_to(900_000));
+        assert!(!refused.try_grow_to(SMALL_BODY_BYTES + 1) && small.try_grow_to(SMALL_BODY_BYTES));
         assert_eq!(memory.used(Consumer::Peers), 960_000 + SMALL_BODY_BYTES);
         drop(large);
-        assert!(refused.try_reach(900_000));
+        assert!(refused.try_grow_to(900_000));
         drop((first, refused, small));
         assert_eq!(memory.used(Consumer::Peers), 0);
     }

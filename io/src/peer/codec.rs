@@ -30,95 +30,95 @@ pub struct Envelope {
 
 /// The result of decoding a peer's message.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Received {
+pub enum Decoded {
     /// A message for Raft.
     Message(Envelope),
     /// A connection keepalive, which Raft never sees.
     LinkHeartbeat,
     /// A well-formed message that is ignored.
-    Dropped(Dropped),
+    Dropped(DropReason),
 }
 
 /// Why a well-formed message is dropped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Dropped {
+pub enum DropReason {
     /// A process-local message type.
-    #[error("a message of a local kind, {0}")]
+    #[error("local message type {0}")]
     Local(i32),
     /// A message type that this version does not know.
-    #[error("a message of an unknown kind, {0}")]
-    UnknownKind(i32),
+    #[error("unknown message type {0}")]
+    UnknownType(i32),
     /// A snapshot message that arrived without the store that it describes.
-    #[error("a snapshot without its store")]
-    SnapshotAlone,
+    #[error("snapshot message without a database")]
+    SnapshotWithoutStore,
     /// The sender's ID is missing.
-    #[error("a message of nobody, of kind {0}")]
-    OfNobody(i32),
+    #[error("message of type {0} has no sender")]
+    NoSender(i32),
     /// It is addressed to another member.
-    #[error("a message for member {0}")]
-    ForAnother(MemberId),
+    #[error("message is addressed to member {0}")]
+    WrongRecipient(MemberId),
     /// Its sender is not the member at the other end of the connection.
-    #[error("a message of member {0} over the connection of another")]
-    OfAnother(MemberId),
+    #[error("message from member {0} on another member's connection")]
+    WrongSender(MemberId),
 }
 
 /// Why input is not a message that a correct member could have sent.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
     /// The protobuf encoding is invalid.
-    #[error("no message: {0}")]
+    #[error("invalid protobuf: {0}")]
     Protobuf(String),
     /// A size limit is exceeded.
-    #[error("{what} of {found} where {most} are the most")]
+    #[error("limit exceeded for {what}: {actual} > {limit}")]
     TooLarge {
         what: &'static str,
         /// The declared or actual size.
-        found: u64,
-        most: u64,
+        actual: u64,
+        limit: u64,
     },
     /// A field that no member sets.
-    #[error("a message with field {0}, which is never sent")]
+    #[error("unexpected message field {0}")]
     Field(u64),
     /// The term is impossibly large, missing where it is required, or set where it is not allowed.
-    #[error("term {0} in a message of kind {1}")]
+    #[error("invalid term {0} in message of type {1}")]
     Term(u64, i32),
     /// The log index is impossibly large.
-    #[error("index {0}")]
+    #[error("invalid index {0}")]
     Index(u64),
     /// The entries are not contiguous.
-    #[error("entries that no leader wrote: {0}")]
+    #[error("non-contiguous entries: {0}")]
     Entries(NotContiguous),
     /// An entry's term is greater than the message's.
-    #[error("entries of a later term than the message's")]
+    #[error("entry term is greater than message term")]
     EntryTerm,
     /// An entry has an unknown type, or an empty payload where one is required.
-    #[error("an entry of kind {0} with {1} bytes")]
+    #[error("invalid entry of type {0} with {1} bytes")]
     Entry(i32, usize),
     /// A snapshot lacks metadata, a valid log position or a valid configuration.
-    #[error("a snapshot without {0}")]
+    #[error("snapshot without {0}")]
     Snapshot(&'static str),
     /// A proposal or ReadIndex message has the wrong number of entries.
-    #[error("{0} entries in a message of kind {1}")]
+    #[error("invalid entry count {0} in message of type {1}")]
     EntryCount(usize, i32),
     /// A message other than an append arrived on the append stream.
-    #[error("a message of kind {0} on the stream of appends")]
+    #[error("unexpected message type {0} on the append stream")]
     NotAnAppend(i32),
     /// The frame type is unknown.
-    #[error("a frame of kind {0}")]
+    #[error("unknown frame type {0}")]
     Frame(u8),
     /// The append stream started with a continuation frame.
-    #[error("a frame that continues nothing")]
-    NothingToContinue,
+    #[error("continuation frame without a preceding append")]
+    UnexpectedContinuation,
 }
 
 /// No real cluster reaches a larger term or index. Rejecting them ensures that incrementing cannot overflow.
-const NUMBER_MAX: u64 = u64::MAX / 2;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX / 2;
 /// The context of a vote request in a leadership transfer.
-const TRANSFER: &[u8] = b"CampaignTransfer";
+const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
 /// Converts a message to protobuf.
 #[must_use]
-pub fn wire(from: MemberId, to: MemberId, message: &Message) -> raftpb::Message {
+pub fn to_proto(from: MemberId, to: MemberId, message: &Message) -> raftpb::Message {
     let blank = |kind: MessageType, term: Option<Term>| raftpb::Message {
         r#type: Some(kind.into()),
         to: Some(to.0),
@@ -126,58 +126,58 @@ pub fn wire(from: MemberId, to: MemberId, message: &Message) -> raftpb::Message 
         term: term.map(|term| term.0),
         ..raftpb::Message::default()
     };
-    let of = |kind| blank(kind, message.term());
-    let refused = |kind| raftpb::Message { reject: Some(true), ..of(kind) };
-    let last = |kind, last: &LogPosition| raftpb::Message {
-        log_term: Some(last.term.0),
-        index: Some(last.index.0),
-        ..of(kind)
+    let base = |kind| blank(kind, message.term());
+    let rejected = |kind| raftpb::Message { reject: Some(true), ..base(kind) };
+    let with_position = |kind, position: &LogPosition| raftpb::Message {
+        log_term: Some(position.term.0),
+        index: Some(position.index.0),
+        ..base(kind)
     };
     let context = |bytes: &Bytes| (!bytes.is_empty()).then(|| bytes.clone());
     let token = |bytes: &Bytes| vec![raftpb::Entry { data: Some(bytes.clone()), ..raftpb::Entry::default() }];
     match message {
         Message::Propose { proposals } => {
-            raftpb::Message { entries: proposals.iter().map(proposed).collect(), ..of(MessageType::MsgProp) }
+            raftpb::Message { entries: proposals.iter().map(proposal_to_proto).collect(), ..base(MessageType::MsgProp) }
         }
         Message::Append { previous, entries, commit, .. } => raftpb::Message {
-            entries: entries.iter().map(entry).collect(),
+            entries: entries.iter().map(entry_to_proto).collect(),
             commit: Some(commit.0),
-            ..last(MessageType::MsgApp, previous)
+            ..with_position(MessageType::MsgApp, previous)
         },
         Message::AppendAccepted { index, .. } => {
-            raftpb::Message { index: Some(index.0), ..of(MessageType::MsgAppResp) }
+            raftpb::Message { index: Some(index.0), ..base(MessageType::MsgAppResp) }
         }
         Message::AppendRejected { index, hint, .. } => raftpb::Message {
             index: Some(index.0),
             log_term: Some(hint.term.0),
             reject_hint: Some(hint.index.0),
-            ..refused(MessageType::MsgAppResp)
+            ..rejected(MessageType::MsgAppResp)
         },
-        Message::VoteRequest { last: mark, cause, .. } => raftpb::Message {
-            context: (*cause == Cause::Transfer).then(|| Bytes::from_static(TRANSFER)),
-            ..last(MessageType::MsgVote, mark)
+        Message::VoteRequest { last: position, cause, .. } => raftpb::Message {
+            context: (*cause == Cause::Transfer).then(|| Bytes::from_static(CAMPAIGN_TRANSFER)),
+            ..with_position(MessageType::MsgVote, position)
         },
-        Message::VoteGranted { .. } => of(MessageType::MsgVoteResp),
-        Message::VoteRefused { .. } => refused(MessageType::MsgVoteResp),
-        Message::PreVoteRequest { last: mark, .. } => last(MessageType::MsgPreVote, mark),
-        Message::PreVoteGranted { .. } => of(MessageType::MsgPreVoteResp),
-        Message::PreVoteRefused { .. } => refused(MessageType::MsgPreVoteResp),
+        Message::VoteGranted { .. } => base(MessageType::MsgVoteResp),
+        Message::VoteRefused { .. } => rejected(MessageType::MsgVoteResp),
+        Message::PreVoteRequest { last: position, .. } => with_position(MessageType::MsgPreVote, position),
+        Message::PreVoteGranted { .. } => base(MessageType::MsgPreVoteResp),
+        Message::PreVoteRefused { .. } => rejected(MessageType::MsgPreVoteResp),
         Message::Heartbeat { commit, context: bytes, .. } => {
-            raftpb::Message { commit: Some(commit.0), context: context(bytes), ..of(MessageType::MsgHeartbeat) }
+            raftpb::Message { commit: Some(commit.0), context: context(bytes), ..base(MessageType::MsgHeartbeat) }
         }
         Message::HeartbeatAnswered { context: bytes, .. } => {
-            raftpb::Message { context: context(bytes), ..of(MessageType::MsgHeartbeatResp) }
+            raftpb::Message { context: context(bytes), ..base(MessageType::MsgHeartbeatResp) }
         }
-        Message::Snapshot { snapshot: of_log, .. } => {
-            raftpb::Message { snapshot: Some(snapshot(of_log)), ..of(MessageType::MsgSnap) }
+        Message::Snapshot { snapshot: metadata, .. } => {
+            raftpb::Message { snapshot: Some(snapshot_to_proto(metadata)), ..base(MessageType::MsgSnap) }
         }
-        Message::TransferLeader => of(MessageType::MsgTransferLeader),
-        Message::TimeoutNow { .. } => of(MessageType::MsgTimeoutNow),
+        Message::TransferLeader => base(MessageType::MsgTransferLeader),
+        Message::TimeoutNow { .. } => base(MessageType::MsgTimeoutNow),
         Message::ReadIndex { origin, token: bytes } => {
-            raftpb::Message { from: Some(origin.0), entries: token(bytes), ..of(MessageType::MsgReadIndex) }
+            raftpb::Message { from: Some(origin.0), entries: token(bytes), ..base(MessageType::MsgReadIndex) }
         }
         Message::ReadIndexAnswered { index, token: bytes, .. } => {
-            raftpb::Message { index: Some(index.0), entries: token(bytes), ..of(MessageType::MsgReadIndexResp) }
+            raftpb::Message { index: Some(index.0), entries: token(bytes), ..base(MessageType::MsgReadIndexResp) }
         }
     }
 }
@@ -189,19 +189,19 @@ pub fn link_heartbeat() -> raftpb::Message {
 }
 
 /// Converts an entry to protobuf, with the same encoding as in the WAL.
-pub(super) fn entry(entry: &Entry) -> raftpb::Entry {
+pub(super) fn entry_to_proto(entry_to_proto: &Entry) -> raftpb::Entry {
     raftpb::Entry {
-        r#type: kind_number(entry.kind),
-        term: Some(entry.term.0),
-        index: Some(entry.index.0),
-        data: (!entry.payload.is_empty()).then(|| entry.payload.clone()),
+        r#type: kind_number(entry_to_proto.kind),
+        term: Some(entry_to_proto.term.0),
+        index: Some(entry_to_proto.index.0),
+        data: (!entry_to_proto.payload.is_empty()).then(|| entry_to_proto.payload.clone()),
     }
 }
 
 /// Converts a snapshot to protobuf, without the v2 store data.
-fn snapshot(snapshot: &Snapshot) -> raftpb::Snapshot {
+fn snapshot_to_proto(snapshot_to_proto: &Snapshot) -> raftpb::Snapshot {
     let list = |members: &BTreeSet<MemberId>| members.iter().map(|member| member.0).collect();
-    let Configuration { voters, learners } = &snapshot.configuration;
+    let Configuration { voters, learners } = &snapshot_to_proto.configuration;
     let conf_state = raftpb::ConfState {
         voters: list(voters),
         learners: list(learners),
@@ -210,13 +210,13 @@ fn snapshot(snapshot: &Snapshot) -> raftpb::Snapshot {
     };
     let metadata = raftpb::SnapshotMetadata {
         conf_state: Some(conf_state),
-        index: Some(snapshot.mark.index.0),
-        term: Some(snapshot.mark.term.0),
+        index: Some(snapshot_to_proto.mark.index.0),
+        term: Some(snapshot_to_proto.mark.term.0),
     };
     raftpb::Snapshot { data: None, metadata: Some(metadata) }
 }
 
-fn proposed(proposal: &Proposal) -> raftpb::Entry {
+fn proposal_to_proto(proposal: &Proposal) -> raftpb::Entry {
     let data = Some(proposal.payload.clone());
     raftpb::Entry { r#type: kind_number(proposal.kind), data, ..raftpb::Entry::default() }
 }
@@ -234,8 +234,8 @@ const fn kind_number(kind: EntryKind) -> Option<i32> {
 ///
 /// # Errors
 /// No correct member could have sent these bytes.
-pub fn read(bytes: Bytes) -> Result<Received, Malformed> {
-    meaning(parse(bytes)?)
+pub fn decode(bytes: Bytes) -> Result<Decoded, Malformed> {
+    from_proto(parse(bytes)?)
 }
 
 /// Decodes the protobuf message, checking its size limits first.
@@ -252,48 +252,48 @@ pub fn parse(bytes: Bytes) -> Result<raftpb::Message, Malformed> {
 
 /// Decodes and validates a log entry.
 pub(super) fn parse_entry(bytes: Bytes) -> Result<Entry, Malformed> {
-    raftpb::Entry::decode(bytes).map_err(|error| Malformed::Protobuf(error.to_string())).and_then(logged)
+    raftpb::Entry::decode(bytes).map_err(|error| Malformed::Protobuf(error.to_string())).and_then(entry_from_proto)
 }
 
 /// Validates a protobuf message and converts it to a Raft message.
 ///
 /// # Errors
 /// No correct member could have sent it.
-pub fn meaning(mut wire: raftpb::Message) -> Result<Received, Malformed> {
+pub fn from_proto(mut wire: raftpb::Message) -> Result<Decoded, Malformed> {
     let number = wire.r#type.unwrap_or_default();
     let Ok(kind) = MessageType::try_from(number) else {
-        return Ok(Received::Dropped(Dropped::UnknownKind(number)));
+        return Ok(Decoded::Dropped(DropReason::UnknownType(number)));
     };
     let (from, to) = (MemberId(wire.from.unwrap_or_default()), MemberId(wire.to.unwrap_or_default()));
     if kind == MessageType::MsgHeartbeat && from.0 == 0 && to.0 == 0 {
-        return Ok(Received::LinkHeartbeat);
+        return Ok(Decoded::LinkHeartbeat);
     }
     if from.0 == 0 {
-        return Ok(Received::Dropped(Dropped::OfNobody(number)));
+        return Ok(Decoded::Dropped(DropReason::NoSender(number)));
     }
     let entries = std::mem::take(&mut wire.entries);
-    let is_refused = wire.reject.unwrap_or_default();
+    let is_rejected = wire.reject.unwrap_or_default();
     let index = index(wire.index)?;
     let message = match kind {
         MessageType::MsgProp => propose(&wire, entries)?,
         MessageType::MsgReadIndex => {
-            no_term(&wire)?;
+            require_no_term(&wire)?;
             Message::ReadIndex { origin: from, token: token(entries, number)? }
         }
         MessageType::MsgApp => {
-            let previous = LogPosition::new(index, later_term(wire.log_term, number)?);
-            let entries = entries.into_iter().map(logged).collect::<Result<_, _>>()?;
+            let previous = LogPosition::new(index, term_or_zero(wire.log_term, number)?);
+            let entries = entries.into_iter().map(entry_from_proto).collect::<Result<_, _>>()?;
             append(term(&wire)?, previous, entries, self::index(wire.commit)?)?
         }
-        MessageType::MsgAppResp if is_refused => {
-            let hint = LogPosition::new(self::index(wire.reject_hint)?, later_term(wire.log_term, number)?);
+        MessageType::MsgAppResp if is_rejected => {
+            let hint = LogPosition::new(self::index(wire.reject_hint)?, term_or_zero(wire.log_term, number)?);
             Message::AppendRejected { term: term(&wire)?, index, hint }
         }
         MessageType::MsgAppResp => Message::AppendAccepted { term: term(&wire)?, index },
-        MessageType::MsgVote | MessageType::MsgPreVote => ballot(&wire, kind, index)?,
-        MessageType::MsgVoteResp if is_refused => Message::VoteRefused { term: term(&wire)? },
+        MessageType::MsgVote | MessageType::MsgPreVote => vote_request(&wire, kind, index)?,
+        MessageType::MsgVoteResp if is_rejected => Message::VoteRefused { term: term(&wire)? },
         MessageType::MsgVoteResp => Message::VoteGranted { term: term(&wire)? },
-        MessageType::MsgPreVoteResp if is_refused => Message::PreVoteRefused { term: term(&wire)? },
+        MessageType::MsgPreVoteResp if is_rejected => Message::PreVoteRefused { term: term(&wire)? },
         MessageType::MsgPreVoteResp => Message::PreVoteGranted { term: term(&wire)? },
         MessageType::MsgHeartbeat => {
             Message::Heartbeat { term: term(&wire)?, commit: self::index(wire.commit)?, context: context(&wire)? }
@@ -302,10 +302,10 @@ pub fn meaning(mut wire: raftpb::Message) -> Result<Received, Malformed> {
         MessageType::MsgReadIndexResp => {
             Message::ReadIndexAnswered { term: term(&wire)?, index, token: token(entries, number)? }
         }
-        MessageType::MsgSnap => Message::Snapshot { term: term(&wire)?, snapshot: of_log(&wire)? },
+        MessageType::MsgSnap => Message::Snapshot { term: term(&wire)?, snapshot: snapshot_from_proto(&wire)? },
         MessageType::MsgTimeoutNow => Message::TimeoutNow { term: term(&wire)? },
         MessageType::MsgTransferLeader => {
-            no_term(&wire)?;
+            require_no_term(&wire)?;
             Message::TransferLeader
         }
         MessageType::MsgHup
@@ -317,26 +317,26 @@ pub fn meaning(mut wire: raftpb::Message) -> Result<Received, Malformed> {
         | MessageType::MsgStorageAppendResp
         | MessageType::MsgStorageApply
         | MessageType::MsgStorageApplyResp
-        | MessageType::MsgForgetLeader => return Ok(Received::Dropped(Dropped::Local(number))),
+        | MessageType::MsgForgetLeader => return Ok(Decoded::Dropped(DropReason::Local(number))),
     };
-    Ok(Received::Message(Envelope { from, to, message }))
+    Ok(Decoded::Message(Envelope { from, to, message }))
 }
 
-impl Received {
+impl Decoded {
     /// Returns the Raft message if `local` may accept it from a connection to `remote`. A keepalive yields `None`.
     ///
     /// A forwarded proposal or ReadIndex request may carry its original sender, but counts as sent by `remote`.
     ///
     /// # Errors
     /// The message must be dropped.
-    pub fn over_link(self, remote: MemberId, local: MemberId) -> Result<Option<Message>, Dropped> {
+    pub fn accept_from(self, remote: MemberId, local: MemberId) -> Result<Option<Message>, DropReason> {
         match self {
             Self::LinkHeartbeat => Ok(None),
-            Self::Dropped(why) => Err(why),
-            Self::Message(Envelope { message: Message::Snapshot { .. }, .. }) => Err(Dropped::SnapshotAlone),
-            Self::Message(Envelope { to, .. }) if to != local => Err(Dropped::ForAnother(to)),
-            Self::Message(Envelope { from, message, .. }) if from != remote && !is_passed_on(&message) => {
-                Err(Dropped::OfAnother(from))
+            Self::Dropped(reason) => Err(reason),
+            Self::Message(Envelope { message: Message::Snapshot { .. }, .. }) => Err(DropReason::SnapshotWithoutStore),
+            Self::Message(Envelope { to, .. }) if to != local => Err(DropReason::WrongRecipient(to)),
+            Self::Message(Envelope { from, message, .. }) if from != remote && !is_forwardable(&message) => {
+                Err(DropReason::WrongSender(from))
             }
             Self::Message(Envelope { message, .. }) => Ok(Some(message)),
         }
@@ -344,7 +344,7 @@ impl Received {
 }
 
 /// Whether members forward this message type without rewriting its sender.
-const fn is_passed_on(message: &Message) -> bool {
+const fn is_forwardable(message: &Message) -> bool {
     matches!(message, Message::Propose { .. } | Message::ReadIndex { .. })
 }
 
@@ -355,20 +355,20 @@ pub(super) fn append(
     entries: Vec<Entry>,
     commit: Index,
 ) -> Result<Message, Malformed> {
-    let run = ContiguousEntries::parse(previous, entries).map_err(Malformed::Entries)?;
-    if term < run.last().term {
+    let contiguous = ContiguousEntries::parse(previous, entries).map_err(Malformed::Entries)?;
+    if term < contiguous.last().term {
         return Err(Malformed::EntryTerm);
     }
-    Ok(Message::Append { term, previous, entries: run.into_entries(), commit })
+    Ok(Message::Append { term, previous, entries: contiguous.into_entries(), commit })
 }
 
 fn propose(wire: &raftpb::Message, entries: Vec<raftpb::Entry>) -> Result<Message, Malformed> {
-    no_term(wire)?;
+    require_no_term(wire)?;
     if entries.is_empty() {
         return Err(Malformed::EntryCount(0, MessageType::MsgProp.into()));
     }
     let proposals = entries.into_iter().map(|entry| {
-        let (kind, payload) = content(entry.r#type, entry.data)?;
+        let (kind, payload) = kind_and_payload(entry.r#type, entry.data)?;
         if payload.is_empty() {
             return Err(Malformed::Entry(entry.r#type.unwrap_or_default(), 0));
         }
@@ -377,46 +377,50 @@ fn propose(wire: &raftpb::Message, entries: Vec<raftpb::Entry>) -> Result<Messag
     Ok(Message::Propose { proposals: proposals.collect::<Result<_, _>>()? })
 }
 
-fn ballot(wire: &raftpb::Message, kind: MessageType, index: Index) -> Result<Message, Malformed> {
-    let (term, last) = (term(wire)?, LogPosition::new(index, later_term(wire.log_term, kind.into())?));
+fn vote_request(wire: &raftpb::Message, kind: MessageType, index: Index) -> Result<Message, Malformed> {
+    let (term, last) = (term(wire)?, LogPosition::new(index, term_or_zero(wire.log_term, kind.into())?));
     if kind == MessageType::MsgPreVote {
         return Ok(Message::PreVoteRequest { term, last });
     }
-    let is_transfer = wire.context.as_deref() == Some(TRANSFER);
+    let is_transfer = wire.context.as_deref() == Some(CAMPAIGN_TRANSFER);
     Ok(Message::VoteRequest { term, last, cause: if is_transfer { Cause::Transfer } else { Cause::Timeout } })
 }
 
 /// Extracts and validates a snapshot's log position and configuration.
-fn of_log(wire: &raftpb::Message) -> Result<Snapshot, Malformed> {
-    let without = Malformed::Snapshot;
+fn snapshot_from_proto(wire: &raftpb::Message) -> Result<Snapshot, Malformed> {
+    let missing = Malformed::Snapshot;
     let metadata = wire.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
-    let metadata = metadata.ok_or_else(|| without("metadata"))?;
-    let mark = LogPosition::new(index(metadata.index)?, later_term(metadata.term, MessageType::MsgSnap.into())?);
-    if mark.index == Index::ZERO || mark.term == Term(0) || term(wire)? < mark.term {
-        return Err(without("a place in the log"));
+    let metadata = metadata.ok_or_else(|| missing("metadata"))?;
+    let position = LogPosition::new(index(metadata.index)?, term_or_zero(metadata.term, MessageType::MsgSnap.into())?);
+    if position.index == Index::ZERO || position.term == Term(0) || term(wire)? < position.term {
+        return Err(missing("a valid log position"));
     }
-    let members = metadata.conf_state.as_ref().ok_or_else(|| without("members"))?;
+    let members = metadata.conf_state.as_ref().ok_or_else(|| missing("members"))?;
     let set = |ids: &[u64]| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
     let configuration = Configuration { voters: set(&members.voters), learners: set(&members.learners) };
     let Configuration { voters, learners } = &configuration;
-    let is_sound = !voters.is_empty()
+    let is_valid = !voters.is_empty()
         && voters.len() + learners.len() == members.voters.len() + members.learners.len()
         && voters.is_disjoint(learners)
         && !configuration.contains(MemberId(0))
         // etcd never enters a joint configuration.
         && members.voters_outgoing.is_empty()
         && members.learners_next.is_empty();
-    if is_sound { Ok(Snapshot { mark, configuration }) } else { Err(without("a configuration of one step")) }
+    if is_valid {
+        Ok(Snapshot { mark: position, configuration })
+    } else {
+        Err(missing("a valid non-joint configuration"))
+    }
 }
 
-fn logged(wire: raftpb::Entry) -> Result<Entry, Malformed> {
-    let (kind, payload) = content(wire.r#type, wire.data)?;
-    let term = later_term(wire.term, MessageType::MsgApp.into())?;
+fn entry_from_proto(wire: raftpb::Entry) -> Result<Entry, Malformed> {
+    let (kind, payload) = kind_and_payload(wire.r#type, wire.data)?;
+    let term = term_or_zero(wire.term, MessageType::MsgApp.into())?;
     Ok(Entry { term, index: index(wire.index)?, kind, payload })
 }
 
 /// Validates an entry's type and payload. A configuration change must not be empty, or the WAL could not be replayed.
-fn content(kind: Option<i32>, data: Option<Bytes>) -> Result<(EntryKind, Bytes), Malformed> {
+fn kind_and_payload(kind: Option<i32>, data: Option<Bytes>) -> Result<(EntryKind, Bytes), Malformed> {
     let (number, payload) = (kind.unwrap_or_default(), data.unwrap_or_default());
     match number {
         0 => Ok((EntryKind::Normal, payload)),
@@ -430,19 +434,19 @@ fn content(kind: Option<i32>, data: Option<Bytes>) -> Result<(EntryKind, Bytes),
 fn token(entries: Vec<raftpb::Entry>, kind: i32) -> Result<Bytes, Malformed> {
     let [entry] =
         <[raftpb::Entry; 1]>::try_from(entries).map_err(|entries| Malformed::EntryCount(entries.len(), kind))?;
-    small(entry.data.unwrap_or_default())
+    copy_opaque(entry.data.unwrap_or_default())
 }
 
 fn context(wire: &raftpb::Message) -> Result<Bytes, Malformed> {
-    small(wire.context.clone().unwrap_or_default())
+    copy_opaque(wire.context.clone().unwrap_or_default())
 }
 
 /// Checks the size of an opaque value that will be retained or echoed, and copies it so that it does not pin the
 /// receive buffer.
-fn small(bytes: Bytes) -> Result<Bytes, Malformed> {
-    let most = limits::CONTEXT_BYTES_MAX;
-    if most < bytes.len() {
-        return Err(Malformed::TooLarge { what: "opaque bytes", found: bytes.len() as u64, most: most as u64 });
+fn copy_opaque(bytes: Bytes) -> Result<Bytes, Malformed> {
+    let limit = limits::CONTEXT_BYTES_MAX;
+    if limit < bytes.len() {
+        return Err(Malformed::TooLarge { what: "opaque bytes", actual: bytes.len() as u64, limit: limit as u64 });
     }
     Ok(Bytes::copy_from_slice(&bytes))
 }
@@ -450,11 +454,11 @@ fn small(bytes: Bytes) -> Result<Bytes, Malformed> {
 /// The term of a message that must have one.
 fn term(wire: &raftpb::Message) -> Result<Term, Malformed> {
     let kind = wire.r#type.unwrap_or_default();
-    let term = later_term(wire.term, kind)?;
+    let term = term_or_zero(wire.term, kind)?;
     if term.0 == 0 { Err(Malformed::Term(0, kind)) } else { Ok(term) }
 }
 
-fn no_term(wire: &raftpb::Message) -> Result<(), Malformed> {
+fn require_no_term(wire: &raftpb::Message) -> Result<(), Malformed> {
     match wire.term.unwrap_or_default() {
         0 => Ok(()),
         term => Err(Malformed::Term(term, wire.r#type.unwrap_or_default())),
@@ -462,10 +466,10 @@ fn no_term(wire: &raftpb::Message) -> Result<(), Malformed> {
 }
 
 /// Validates a term that may be zero.
-const fn later_term(term: Option<u64>, kind: i32) -> Result<Term, Malformed> {
+const fn term_or_zero(term: Option<u64>, kind: i32) -> Result<Term, Malformed> {
     match term {
         None => Ok(Term(0)),
-        Some(term) if term <= NUMBER_MAX => Ok(Term(term)),
+        Some(term) if term <= TERM_OR_INDEX_MAX => Ok(Term(term)),
         Some(term) => Err(Malformed::Term(term, kind)),
     }
 }
@@ -473,7 +477,7 @@ const fn later_term(term: Option<u64>, kind: i32) -> Result<Term, Malformed> {
 pub(super) const fn index(index: Option<u64>) -> Result<Index, Malformed> {
     match index {
         None => Ok(Index::ZERO),
-        Some(index) if index <= NUMBER_MAX => Ok(Index(index)),
+        Some(index) if index <= TERM_OR_INDEX_MAX => Ok(Index(index)),
         Some(index) => Err(Malformed::Index(index)),
     }
 }

@@ -13,11 +13,11 @@ use detcd_core::ids::MemberId;
 pub struct Directory {
     member: MemberId,
     cluster: u64,
-    known: Arc<RwLock<Known>>,
+    peers: Arc<RwLock<PeerSets>>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct PeerSets {
     members: BTreeSet<MemberId>,
     removed: BTreeSet<MemberId>,
 }
@@ -26,7 +26,7 @@ struct Known {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PeerStatus {
     /// This member itself.
-    Own,
+    Local,
     /// Another member.
     Member,
     /// A permanently removed member.
@@ -39,7 +39,7 @@ impl Directory {
     /// Creates the directory of `member` in `cluster`, with no peers.
     #[must_use]
     pub fn new(cluster: u64, member: MemberId) -> Self {
-        Self { member, cluster, known: Arc::default() }
+        Self { member, cluster, peers: Arc::default() }
     }
 
     /// This member's ID.
@@ -56,20 +56,20 @@ impl Directory {
 
     /// Replaces the sets of current and removed members.
     pub fn set(&self, members: impl IntoIterator<Item = MemberId>, removed: impl IntoIterator<Item = MemberId>) {
-        let known = Known { members: members.into_iter().collect(), removed: removed.into_iter().collect() };
+        let peers = PeerSets { members: members.into_iter().collect(), removed: removed.into_iter().collect() };
         // The sets are replaced as a whole, so a poisoned lock cannot hold a partial update.
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.peers.write().unwrap_or_else(PoisonError::into_inner) = peers;
     }
 
     /// The status of `id`. Removal takes precedence over any other status.
     #[must_use]
     pub fn status_of(&self, id: MemberId) -> PeerStatus {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        if known.removed.contains(&id) {
+        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        if peers.removed.contains(&id) {
             PeerStatus::Removed
         } else if id == self.member {
-            PeerStatus::Own
-        } else if known.members.contains(&id) {
+            PeerStatus::Local
+        } else if peers.members.contains(&id) {
             PeerStatus::Member
         } else {
             PeerStatus::Unknown
@@ -82,10 +82,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_left_is_removed_before_anything_else() {
+    fn removed_status_takes_precedence() {
         let directory = Directory::new(9, MemberId(1));
         let shared = directory.clone();
-        assert_eq!(directory.status_of(MemberId(1)), PeerStatus::Own);
+        assert_eq!(directory.status_of(MemberId(1)), PeerStatus::Local);
         assert_eq!(directory.status_of(MemberId(2)), PeerStatus::Unknown);
         shared.set([MemberId(1), MemberId(2), MemberId(3)], [MemberId(3)]);
         assert_eq!(directory.status_of(MemberId(2)), PeerStatus::Member);

@@ -13,18 +13,18 @@ pub(super) fn parse(bytes: &Bytes) -> Option<raftpb::Message> {
     let mut rest = &bytes[..];
     while !rest.is_empty() {
         match wire::field(&mut rest)? {
-            (1, Value::Number(kind)) => message.r#type = Some(i32::try_from(kind).ok()?),
-            (2, Value::Number(to)) => message.to = Some(to),
-            (3, Value::Number(from)) => message.from = Some(from),
-            (4, Value::Number(term)) => message.term = Some(term),
-            (5, Value::Number(term)) => message.log_term = Some(term),
-            (6, Value::Number(index)) => message.index = Some(index),
-            (7, Value::Bytes(of)) if message.entries.len() < limits::FRAME_ENTRIES_MAX => {
-                message.entries.push(entry(bytes, of)?);
+            (1, Value::Varint(kind)) => message.r#type = Some(i32::try_from(kind).ok()?),
+            (2, Value::Varint(to)) => message.to = Some(to),
+            (3, Value::Varint(from)) => message.from = Some(from),
+            (4, Value::Varint(term)) => message.term = Some(term),
+            (5, Value::Varint(term)) => message.log_term = Some(term),
+            (6, Value::Varint(index)) => message.index = Some(index),
+            (7, Value::Bytes(encoded)) if message.entries.len() < limits::FRAME_ENTRIES_MAX => {
+                message.entries.push(entry(bytes, encoded)?);
             }
-            (8, Value::Number(commit)) => message.commit = Some(commit),
-            (10, Value::Number(is_refused @ 0..=1)) => message.reject = Some(is_refused == 1),
-            (11, Value::Number(hint)) => message.reject_hint = Some(hint),
+            (8, Value::Varint(commit)) => message.commit = Some(commit),
+            (10, Value::Varint(is_rejected @ 0..=1)) => message.reject = Some(is_rejected == 1),
+            (11, Value::Varint(hint)) => message.reject_hint = Some(hint),
             (12, Value::Bytes(context)) => message.context = Some(bytes.slice_ref(context)),
             _ => return None,
         }
@@ -33,14 +33,14 @@ pub(super) fn parse(bytes: &Bytes) -> Option<raftpb::Message> {
 }
 
 /// Decodes an entry from a subslice of `bytes`.
-fn entry(bytes: &Bytes, of: &[u8]) -> Option<raftpb::Entry> {
+fn entry(bytes: &Bytes, encoded: &[u8]) -> Option<raftpb::Entry> {
     let mut entry = raftpb::Entry::default();
-    let mut rest = of;
+    let mut rest = encoded;
     while !rest.is_empty() {
         match wire::field(&mut rest)? {
-            (1, Value::Number(kind)) => entry.r#type = Some(i32::try_from(kind).ok()?),
-            (2, Value::Number(term)) => entry.term = Some(term),
-            (3, Value::Number(index)) => entry.index = Some(index),
+            (1, Value::Varint(kind)) => entry.r#type = Some(i32::try_from(kind).ok()?),
+            (2, Value::Varint(term)) => entry.term = Some(term),
+            (3, Value::Varint(index)) => entry.index = Some(index),
             (4, Value::Bytes(data)) => entry.data = Some(bytes.slice_ref(data)),
             _ => return None,
         }
@@ -84,29 +84,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_in_one_go_is_what_the_generated_code_reads(message in messages(), cut in 0usize..200, wrong in any::<(u16, u8)>()) {
+        fn fast_decode_matches_prost(message in messages(), cut in 0usize..200, mutation in any::<(u16, u8)>()) {
             let bytes = message.encode_to_vec();
-            let is_odd = message.entries.iter().any(|entry| entry.r#type.is_some_and(|kind| kind < 0));
-            prop_assert_eq!(parse(&bytes.clone().into()), (!is_odd).then_some(message));
+            let has_negative_type = message.entries.iter().any(|entry| entry.r#type.is_some_and(|kind| kind < 0));
+            prop_assert_eq!(parse(&bytes.clone().into()), (!has_negative_type).then_some(message));
             // Any mutated input that the fast path accepts must also decode identically.
             let mut bytes = bytes;
             bytes.truncate(cut.max(1));
-            if let Some(byte) = bytes.len().checked_sub(1).map(|last| usize::from(wrong.0).min(last)) {
-                bytes[byte] = wrong.1;
+            if let Some(byte) = bytes.len().checked_sub(1).map(|last| usize::from(mutation.0).min(last)) {
+                bytes[byte] = mutation.1;
             }
-            if let Some(read) = parse(&bytes.clone().into()) {
-                prop_assert_eq!(raftpb::Message::decode(&bytes[..]), Ok(read));
+            if let Some(decoded) = parse(&bytes.clone().into()) {
+                prop_assert_eq!(raftpb::Message::decode(&bytes[..]), Ok(decoded));
             }
         }
     }
 
     #[test]
-    fn what_takes_a_closer_look_is_left_alone() {
+    fn unusual_messages_fall_back_to_full_decoder() {
         let entries = |count: usize| Bytes::from([0x3a, 0].repeat(count));
         assert_eq!(parse(&entries(limits::FRAME_ENTRIES_MAX)).unwrap().entries.len(), limits::FRAME_ENTRIES_MAX);
         assert_eq!(parse(&entries(limits::FRAME_ENTRIES_MAX + 1)), None);
-        for odd in [&[0x4a, 0][..], &[0x72, 0], &[0x50, 2], &[0x0a, 0], &[0x78, 1], &[0x3a, 2, 0x28, 1]] {
-            assert_eq!(parse(&Bytes::copy_from_slice(odd)), None, "{odd:?}");
+        for unusual in [&[0x4a, 0][..], &[0x72, 0], &[0x50, 2], &[0x0a, 0], &[0x78, 1], &[0x3a, 2, 0x28, 1]] {
+            assert_eq!(parse(&Bytes::copy_from_slice(unusual)), None, "{unusual:?}");
         }
     }
 }

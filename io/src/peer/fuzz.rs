@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 
-use super::codec::{self, Dropped, Envelope, Malformed, Received};
+use super::codec::{self, Decoded, DropReason, Envelope, Malformed};
 use super::inbox::message_size;
 use super::stream::{Decoder, Encoder, Kind};
 
@@ -20,95 +20,95 @@ const REMOTE: MemberId = MemberId(2);
 const LOCAL: MemberId = MemberId(1);
 
 /// The messages decoded from a stream, and the error that ended it, if any.
-pub type Heard = (Vec<Received>, Result<(), Malformed>);
+pub type DecodedStream = (Vec<Decoded>, Result<(), Malformed>);
 
 /// Decodes the input as a single message, then everything after the first byte as each stream type. The first byte
 /// selects the chunk size and the stream whose result is returned.
 ///
 /// # Panics
 /// If one of the invariants above is violated.
-pub fn listen(input: &[u8]) -> Heard {
-    if let Ok(Received::Message(Envelope { from, to, message })) = codec::read(input.to_vec().into()) {
-        let again = prost::Message::encode_to_vec(&codec::wire(from, to, &message));
-        let received = Received::Message(Envelope { from, to, message });
+pub fn fuzz_decode(input: &[u8]) -> DecodedStream {
+    if let Ok(Decoded::Message(Envelope { from, to, message })) = codec::decode(input.to_vec().into()) {
+        let encoded = prost::Message::encode_to_vec(&codec::to_proto(from, to, &message));
+        let received = Decoded::Message(Envelope { from, to, message });
         check_link(&received);
-        assert_eq!(codec::read(again.into()), Ok(received));
+        assert_eq!(codec::decode(encoded.into()), Ok(received));
     }
-    let (head, bytes) = input.split_first().unwrap_or((&0, &[]));
-    let step = usize::from(head >> 1) + 1;
+    let (selector, bytes) = input.split_first().unwrap_or((&0, &[]));
+    let step = usize::from(selector >> 1) + 1;
     let [appends, messages] = Kind::ALL.map(|kind| {
-        let whole = hear(kind, bytes, bytes.len().max(1));
-        assert_eq!(hear(kind, bytes, step), whole, "however it is cut");
-        assert_eq!(hear(kind, bytes, 1), whole, "byte by byte");
-        check_again(kind, &whole.0);
-        whole.0.iter().for_each(check_link);
-        whole
+        let unsplit = decode_stream(kind, bytes, bytes.len().max(1));
+        assert_eq!(decode_stream(kind, bytes, step), unsplit, "chunking must not change the result");
+        assert_eq!(decode_stream(kind, bytes, 1), unsplit, "byte by byte");
+        check_round_trip(kind, &unsplit.0);
+        unsplit.0.iter().for_each(check_link);
+        unsplit
     });
-    if head & 1 == 0 { appends } else { messages }
+    if selector & 1 == 0 { appends } else { messages }
 }
 
 /// Decodes a stream, feeding it `step` bytes at a time.
-pub fn hear(kind: Kind, bytes: &[u8], step: usize) -> Heard {
+pub fn decode_stream(kind: Kind, bytes: &[u8], step: usize) -> DecodedStream {
     let mut decoder = Decoder::new(kind, REMOTE, LOCAL);
-    let mut heard = Vec::new();
+    let mut decoded = Vec::new();
     for chunk in bytes.chunks(step) {
         decoder.feed(chunk);
-        assert!(decoder.capacity() <= 1024 + 4 * bytes.len(), "nothing is set aside for what was only announced");
+        assert!(decoder.capacity() <= 1024 + 4 * bytes.len(), "no allocation based on a declared length");
         loop {
             match decoder.read() {
-                Ok(Some(received)) => heard.push(received),
+                Ok(Some(received)) => decoded.push(received),
                 Ok(None) => break,
-                Err(malformed) => return (heard, Err(malformed)),
+                Err(malformed) => return (decoded, Err(malformed)),
             }
         }
     }
-    let sizes = heard.iter().map(|received| match received {
-        Received::Message(envelope) => message_size(&envelope.message),
-        Received::LinkHeartbeat | Received::Dropped(_) => 0,
+    let sizes = decoded.iter().map(|received| match received {
+        Decoded::Message(envelope) => message_size(&envelope.message),
+        Decoded::LinkHeartbeat | Decoded::Dropped(_) => 0,
     });
     // The smallest entry takes 8 bytes on the append stream, or 2 in a full message, and about 60 in memory.
     assert!(sizes.sum::<usize>() <= 1024 + 256 * bytes.len());
-    (heard, Ok(()))
+    (decoded, Ok(()))
 }
 
 /// Checks that a connection drops exactly the messages with a wrong sender or recipient, and snapshots without a store.
 /// Forwarded messages may carry their original sender.
-fn check_link(received: &Received) {
-    let taken = received.clone().over_link(REMOTE, LOCAL);
+fn check_link(received: &Decoded) {
+    let actual = received.clone().accept_from(REMOTE, LOCAL);
     let expected = match received {
-        Received::LinkHeartbeat => Ok(None),
-        Received::Dropped(why) => Err(*why),
-        Received::Message(Envelope { from, to, message }) => match message {
-            Message::Snapshot { .. } => Err(Dropped::SnapshotAlone),
-            _ if *to != LOCAL => Err(Dropped::ForAnother(*to)),
+        Decoded::LinkHeartbeat => Ok(None),
+        Decoded::Dropped(reason) => Err(*reason),
+        Decoded::Message(Envelope { from, to, message }) => match message {
+            Message::Snapshot { .. } => Err(DropReason::SnapshotWithoutStore),
+            _ if *to != LOCAL => Err(DropReason::WrongRecipient(*to)),
             Message::Propose { .. } | Message::ReadIndex { .. } => Ok(Some(message.clone())),
-            _ if *from != REMOTE => Err(Dropped::OfAnother(*from)),
+            _ if *from != REMOTE => Err(DropReason::WrongSender(*from)),
             _ => Ok(Some(message.clone())),
         },
     };
-    assert_eq!(taken, expected);
+    assert_eq!(actual, expected);
 }
 
 /// Checks that the decoded messages round-trip through the stream encoder.
-fn check_again(kind: Kind, heard: &[Received]) {
+fn check_round_trip(kind: Kind, decoded: &[Decoded]) {
     let mut encoder = Encoder::new(kind, REMOTE, LOCAL);
     let mut out = BytesMut::new();
-    let mut said = Vec::new();
-    for received in heard {
+    let mut sent = Vec::new();
+    for received in decoded {
         match received {
-            Received::Message(Envelope { message, .. }) => {
-                encoder.put(message, &mut out);
-                said.push(message.clone());
+            Decoded::Message(Envelope { message, .. }) => {
+                encoder.encode(message, &mut out);
+                sent.push(message.clone());
             }
-            Received::LinkHeartbeat => encoder.heartbeat(&mut out),
-            Received::Dropped(_) => {}
+            Decoded::LinkHeartbeat => encoder.heartbeat(&mut out),
+            Decoded::Dropped(_) => {}
         }
     }
-    let (again, ended) = hear(kind, &out, out.len().max(1));
-    assert_eq!(ended, Ok(()));
-    let again = again.into_iter().filter_map(|received| match received {
-        Received::Message(envelope) => Some(envelope.message),
-        Received::LinkHeartbeat | Received::Dropped(_) => None,
+    let (round_tripped, result) = decode_stream(kind, &out, out.len().max(1));
+    assert_eq!(result, Ok(()));
+    let round_tripped = round_tripped.into_iter().filter_map(|received| match received {
+        Decoded::Message(envelope) => Some(envelope.message),
+        Decoded::LinkHeartbeat | Decoded::Dropped(_) => None,
     });
-    assert_eq!(again.collect::<Vec<_>>(), said);
+    assert_eq!(round_tripped.collect::<Vec<_>>(), sent);
 }

@@ -22,7 +22,7 @@ const CONTROL_BYTES_MAX: usize = 256;
 /// The transport's end of the inbox. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Inbox {
-    sender: mpsc::Sender<Held>,
+    sender: mpsc::Sender<Queued>,
     bytes: Arc<Semaphore>,
     bytes_max: usize,
     memory: MemoryBudget,
@@ -31,14 +31,14 @@ pub struct Inbox {
 /// The driver's end of the inbox.
 #[derive(Debug)]
 pub struct InboxReceiver {
-    receiver: mpsc::Receiver<Held>,
+    receiver: mpsc::Receiver<Queued>,
     admits_entries: bool,
-    deferred: VecDeque<Held>,
+    deferred: VecDeque<Queued>,
 }
 
 /// A queued event, and the byte permits that it holds until it is received.
 #[derive(Debug)]
-struct Held {
+struct Queued {
     incoming: Incoming,
     _bytes: Option<(OwnedSemaphorePermit, Charge)>,
 }
@@ -50,13 +50,13 @@ pub struct Closed;
 /// Creates an inbox with its own default memory budget.
 #[must_use]
 pub fn inbox() -> (Inbox, InboxReceiver) {
-    inbox_within(MemoryBudget::default())
+    inbox_with_budget(MemoryBudget::default())
 }
 
 /// Creates an inbox that is charged to the peers' share of `memory`.
 #[must_use]
-pub fn inbox_within(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
-    let (sender, receiver) = mpsc::channel(limits::ARRIVALS_MAX);
+pub fn inbox_with_budget(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
+    let (sender, receiver) = mpsc::channel(limits::INBOX_MESSAGES_MAX);
     let bytes_max = ByteLimits::of(&memory).inbox;
     let inbox = Inbox { sender, bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max, memory };
     (inbox, InboxReceiver { receiver, admits_entries: true, deferred: VecDeque::new() })
@@ -74,21 +74,21 @@ impl Inbox {
                 Some((Arc::clone(&self.bytes).acquire_many_owned(permits).await.map_err(|_| Closed)?, charge))
             }
         };
-        self.sender.send(Held { incoming, _bytes: bytes }).await.map_err(|_| Closed)
+        self.sender.send(Queued { incoming, _bytes: bytes }).await.map_err(|_| Closed)
     }
 
     /// Queues an event without waiting. Returns false, and drops the event, if the inbox is full. If the driver has
     /// exited, drops the event and returns true.
     #[must_use]
-    pub fn offer(&self, mut incoming: Incoming) -> bool {
+    pub fn try_deliver(&self, mut incoming: Incoming) -> bool {
         let bytes = match self.charge(&mut incoming) {
             None => None,
             Some((permits, charge)) => match Arc::clone(&self.bytes).try_acquire_many_owned(permits) {
                 Ok(permits) => Some((permits, charge)),
-                Err(why) => return why == TryAcquireError::Closed,
+                Err(error) => return error == TryAcquireError::Closed,
             },
         };
-        !matches!(self.sender.try_send(Held { incoming, _bytes: bytes }), Err(TrySendError::Full(_)))
+        !matches!(self.sender.try_send(Queued { incoming, _bytes: bytes }), Err(TrySendError::Full(_)))
     }
 
     /// Charges a message, and returns the permits that it needs: all of them if it is larger than the inbox.
@@ -132,8 +132,8 @@ impl InboxReceiver {
     pub async fn recv(&mut self) -> Option<Incoming> {
         let mut next = self.next_deferred();
         while next.is_none() {
-            let held = self.receiver.recv().await?;
-            next = self.pass_or_defer(held);
+            let queued = self.receiver.recv().await?;
+            next = self.pass_or_defer(queued);
         }
         next
     }
@@ -142,24 +142,24 @@ impl InboxReceiver {
     pub fn try_recv(&mut self) -> Option<Incoming> {
         let mut next = self.next_deferred();
         while next.is_none() {
-            let held = self.receiver.try_recv().ok()?;
-            next = self.pass_or_defer(held);
+            let queued = self.receiver.try_recv().ok()?;
+            next = self.pass_or_defer(queued);
         }
         next
     }
 
     fn next_deferred(&mut self) -> Option<Incoming> {
-        if self.admits_entries { self.deferred.pop_front().map(|held| held.incoming) } else { None }
+        if self.admits_entries { self.deferred.pop_front().map(|queued| queued.incoming) } else { None }
     }
 
-    fn pass_or_defer(&mut self, held: Held) -> Option<Incoming> {
+    fn pass_or_defer(&mut self, queued: Queued) -> Option<Incoming> {
         if !self.admits_entries
-            && matches!(&held.incoming, Incoming::Message { message, .. } if carries_entries(message))
+            && matches!(&queued.incoming, Incoming::Message { message, .. } if carries_entries(message))
         {
-            self.deferred.push_back(held);
+            self.deferred.push_back(queued);
             return None;
         }
-        Some(held.incoming)
+        Some(queued.incoming)
     }
 }
 
@@ -230,34 +230,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_that_wait_are_bounded_and_come_back_when_they_are_taken() {
-        let (inbox, mut arrivals) = inbox();
+    async fn deliver_waits_until_queued_bytes_are_released() {
+        let (inbox, mut receiver) = inbox();
         inbox.deliver(heartbeat(inbox.bytes_max / 2)).await.unwrap();
         // A message larger than the inbox is admitted once the inbox is empty.
-        let giant = tokio::spawn({
+        let oversized = tokio::spawn({
             let inbox = inbox.clone();
             async move { inbox.deliver(heartbeat(inbox.bytes_max + 1)).await }
         });
         tokio::task::yield_now().await;
-        assert!(!giant.is_finished());
-        assert!(arrivals.recv().await.is_some());
-        giant.await.unwrap().unwrap();
-        assert!(arrivals.try_recv().is_some());
-        assert!(arrivals.try_recv().is_none());
+        assert!(!oversized.is_finished());
+        assert!(receiver.recv().await.is_some());
+        oversized.await.unwrap().unwrap();
+        assert!(receiver.try_recv().is_some());
+        assert!(receiver.try_recv().is_none());
     }
 
     #[tokio::test]
-    async fn what_is_offered_without_room_is_lost() {
-        let (inbox, mut arrivals) = inbox();
-        assert!(inbox.offer(heartbeat(inbox.bytes_max / 2)));
-        assert!(!inbox.offer(heartbeat(inbox.bytes_max / 2)), "it exceeds the limit");
-        assert!(arrivals.try_recv().is_some());
-        assert!(inbox.offer(heartbeat(inbox.bytes_max + 1)), "alone");
+    async fn try_deliver_drops_events_when_inbox_is_full() {
+        let (inbox, mut receiver) = inbox();
+        assert!(inbox.try_deliver(heartbeat(inbox.bytes_max / 2)));
+        assert!(!inbox.try_deliver(heartbeat(inbox.bytes_max / 2)), "it exceeds the limit");
+        assert!(receiver.try_recv().is_some());
+        assert!(inbox.try_deliver(heartbeat(inbox.bytes_max + 1)), "an oversized message fits an empty inbox");
         let unreachable = || Incoming::Unreachable { member: MemberId(2) };
-        assert_eq!((0..limits::ARRIVALS_MAX).filter(|_| inbox.offer(unreachable())).count(), limits::ARRIVALS_MAX - 1);
-        assert_eq!(std::iter::from_fn(|| arrivals.try_recv()).count(), limits::ARRIVALS_MAX);
-        drop(arrivals);
-        assert!(inbox.offer(heartbeat(1)), "nobody is there to take it");
+        assert_eq!(
+            (0..limits::INBOX_MESSAGES_MAX).filter(|_| inbox.try_deliver(unreachable())).count(),
+            limits::INBOX_MESSAGES_MAX - 1
+        );
+        assert_eq!(std::iter::from_fn(|| receiver.try_recv()).count(), limits::INBOX_MESSAGES_MAX);
+        drop(receiver);
+        assert!(inbox.try_deliver(heartbeat(1)), "a closed inbox is not reported as full");
     }
 
     fn proposal(payload: Bytes) -> Incoming {
@@ -272,39 +275,39 @@ mod tests {
 
     #[test]
     fn deferred_entries_keep_their_order_and_bytes_while_heartbeats_pass() {
-        let (inbox, mut arrivals) = inbox();
+        let (inbox, mut receiver) = inbox();
         let large = |byte| Bytes::from(vec![byte; inbox.bytes_max / 2 - 200]);
-        assert!(inbox.offer(proposal(large(1))) && inbox.offer(proposal(large(2))));
-        arrivals.admit_entries(false);
-        assert!(arrivals.try_recv().is_none());
-        assert!(!inbox.offer(proposal(vec![3; 400].into())));
+        assert!(inbox.try_deliver(proposal(large(1))) && inbox.try_deliver(proposal(large(2))));
+        receiver.admit_entries(false);
+        assert!(receiver.try_recv().is_none());
+        assert!(!inbox.try_deliver(proposal(vec![3; 400].into())));
         assert!(inbox.bytes_max - 400 < inbox.memory.used(Consumer::Peers));
-        assert!((0..100).all(|_| inbox.offer(heartbeat(8))));
-        assert_eq!(std::iter::from_fn(|| arrivals.try_recv()).count(), 100);
-        arrivals.admit_entries(true);
-        assert!(payload(arrivals.try_recv()) == Some(large(1)) && payload(arrivals.try_recv()) == Some(large(2)));
+        assert!((0..100).all(|_| inbox.try_deliver(heartbeat(8))));
+        assert_eq!(std::iter::from_fn(|| receiver.try_recv()).count(), 100);
+        receiver.admit_entries(true);
+        assert!(payload(receiver.try_recv()) == Some(large(1)) && payload(receiver.try_recv()) == Some(large(2)));
         assert_eq!(inbox.memory.used(Consumer::Peers), 0);
     }
 
     #[test]
     fn a_payload_does_not_keep_its_read_buffer_allocated() {
-        let ((inbox, mut arrivals), buffer) = (inbox(), Bytes::from(vec![7; 1 << 20]));
-        assert!(inbox.offer(proposal(buffer.slice(..10))));
-        let payload = payload(arrivals.try_recv()).unwrap();
+        let ((inbox, mut receiver), buffer) = (inbox(), Bytes::from(vec![7; 1 << 20]));
+        assert!(inbox.try_deliver(proposal(buffer.slice(..10))));
+        let payload = payload(receiver.try_recv()).unwrap();
         assert!(buffer.is_unique() && payload == buffer[..10]);
     }
 
     #[tokio::test]
-    async fn nobody_waits_for_a_driver_that_is_gone() {
-        let (inbox, arrivals) = inbox();
+    async fn blocked_sender_fails_when_receiver_is_dropped() {
+        let (inbox, receiver) = inbox();
         inbox.deliver(heartbeat(inbox.bytes_max)).await.unwrap();
-        let late = tokio::spawn({
+        let blocked = tokio::spawn({
             let inbox = inbox.clone();
             async move { inbox.deliver(heartbeat(1000)).await }
         });
         tokio::task::yield_now().await;
-        drop(arrivals);
-        assert_eq!(late.await.unwrap(), Err(Closed));
+        drop(receiver);
+        assert_eq!(blocked.await.unwrap(), Err(Closed));
         assert!(inbox.is_closed());
         inbox.closed().await;
     }

@@ -10,12 +10,12 @@ pub const PIPELINE_MESSAGES_MAX: usize = 64;
 /// Concurrent POST requests to one peer. Further messages wait in the pipeline queue.
 pub const PIPELINE_WORKERS: usize = 4;
 /// Incoming messages queued for the driver. When full, the connections are not read.
-pub const ARRIVALS_MAX: usize = 4096;
+pub const INBOX_MESSAGES_MAX: usize = 4096;
 /// Snapshot chunks queued for the disk, each at most one socket read. When full, the connection is not read.
-pub const SPOOL_PARTS_MAX: usize = 8;
+pub const SNAPSHOT_CHUNKS_MAX: usize = 8;
 /// Senders that are not in the membership yet but need responses, which happens on a lagging member. At the limit, the
 /// oldest is evicted.
-pub const STRANGERS_MAX: usize = 8;
+pub const UNKNOWN_PEERS_MAX: usize = 8;
 /// Concurrent peer connections. At the limit, new ones wait to be accepted.
 pub const CONNECTIONS_MAX: usize = 1024;
 /// Bytes of one message or frame from a peer. A larger one closes the connection.

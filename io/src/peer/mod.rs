@@ -47,20 +47,15 @@ use crate::clock::Instant;
 use crate::copier::{Format, StoreCopy};
 
 pub use directory::{Directory, PeerStatus};
-pub use inbox::{Inbox, InboxReceiver, inbox, inbox_within};
+pub use inbox::{Inbox, InboxReceiver, inbox, inbox_with_budget};
 
 /// An event from the transport to the driver.
 #[derive(Debug)]
 pub enum Incoming {
     /// A Raft message from a peer.
-    Message {
-        from: MemberId,
-        message: Message,
-    },
+    Message { from: MemberId, message: Message },
     /// A message to this peer could not be sent.
-    Unreachable {
-        member: MemberId,
-    },
+    Unreachable { member: MemberId },
     /// An outgoing snapshot transfer finished.
     SnapshotSent {
         to: MemberId,
@@ -77,15 +72,15 @@ pub enum Incoming {
         from: MemberId,
         /// The Raft message, with the snapshot's log position and configuration.
         message: Message,
-        store: SentStore,
+        store: SnapshotBody,
         /// The response to the sender. If it is dropped, the sender gets a "server stopped" error.
-        answer: oneshot::Sender<Result<(), SnapshotRefused>>,
+        responder: oneshot::Sender<Result<(), SnapshotRefused>>,
     },
 }
 
 /// The store data of an incoming snapshot.
 #[derive(Debug)]
-pub enum SentStore {
+pub enum SnapshotBody {
     /// A complete bbolt file, synced along with its directory entry. The recipient is responsible for removing it.
     File(PathBuf),
     /// A row stream that is still arriving. Dropping it cancels the transfer.
@@ -120,7 +115,7 @@ pub trait Transport: Send + Sync + 'static {
     fn send(&self, to: MemberId, message: Message);
 
     /// The snapshot format that a peer is known to accept.
-    fn snapshot_format(&self, _of: MemberId) -> Format {
+    fn snapshot_format(&self, _member: MemberId) -> Format {
         Format::Bbolt
     }
 

@@ -14,7 +14,7 @@ use crate::memory::{Charge, Consumer, MemoryBudget};
 /// A multi-producer, multi-consumer message queue.
 #[derive(Debug)]
 pub struct Outbox {
-    waiting: Mutex<Waiting>,
+    queue: Mutex<Queue>,
     filled: Notify,
     messages_max: usize,
     bytes_max: usize,
@@ -22,7 +22,7 @@ pub struct Outbox {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct Queue {
     messages: VecDeque<Message>,
     charge: Charge,
 }
@@ -35,8 +35,8 @@ impl Outbox {
     /// Creates an empty queue with these limits, charged to the peers' share of `memory`.
     #[must_use]
     pub fn new(messages_max: usize, bytes_max: usize, memory: &MemoryBudget) -> Self {
-        let waiting = Mutex::new(Waiting { messages: VecDeque::new(), charge: memory.open(Consumer::Peers) });
-        Self { waiting, filled: Notify::new(), messages_max, bytes_max, memory: memory.clone() }
+        let queue = Mutex::new(Queue { messages: VecDeque::new(), charge: memory.open(Consumer::Peers) });
+        Self { queue, filled: Notify::new(), messages_max, bytes_max, memory: memory.clone() }
     }
 
     /// Adds a message.
@@ -49,37 +49,37 @@ impl Outbox {
         let messages_max =
             if is_proposal { self.messages_max.max(limits::STREAM_MESSAGES_MAX) } else { self.messages_max };
         let size = message_size(&message);
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let bytes = waiting.charge.bytes();
-        if messages_max <= waiting.messages.len() || self.bytes_max <= bytes {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = queue.charge.bytes();
+        if messages_max <= queue.messages.len() || self.bytes_max <= bytes {
             return Err(Full(message));
         }
-        waiting.messages.push_back(message);
-        waiting.charge.set(bytes + size);
-        drop(waiting);
+        queue.messages.push_back(message);
+        queue.charge.set(bytes + size);
+        drop(queue);
         self.filled.notify_one();
         Ok(())
     }
 
     /// Drains the queue, oldest first. The caller holds the charge until the messages are written.
     pub fn take(&self) -> (VecDeque<Message>, Charge) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let charge = std::mem::replace(&mut waiting.charge, self.memory.open(Consumer::Peers));
-        (std::mem::take(&mut waiting.messages), charge)
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let charge = std::mem::replace(&mut queue.charge, self.memory.open(Consumer::Peers));
+        (std::mem::take(&mut queue.messages), charge)
     }
 
     /// Removes the oldest message.
     pub fn pop(&self) -> Option<Message> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let message = waiting.messages.pop_front()?;
-        let bytes = waiting.charge.bytes() - message_size(&message);
-        waiting.charge.shrink_to(bytes);
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let message = queue.messages.pop_front()?;
+        let bytes = queue.charge.bytes() - message_size(&message);
+        queue.charge.shrink_to(bytes);
         Some(message)
     }
 
     /// Waits until the queue is not empty.
-    pub async fn filled(&self) {
-        while self.waiting.lock().unwrap_or_else(PoisonError::into_inner).messages.is_empty() {
+    pub async fn wait_non_empty(&self) {
+        while self.queue.lock().unwrap_or_else(PoisonError::into_inner).messages.is_empty() {
             self.filled.notified().await;
         }
     }
@@ -97,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn proposals_have_more_room_than_what_is_said_again() {
+    fn proposals_get_the_larger_stream_limit() {
         let outbox = Outbox::new(1, usize::MAX, &MemoryBudget::default());
         let proposals = (0..).take_while(|_| outbox.push(Message::Propose { proposals: Vec::new() }).is_ok());
         assert_eq!(proposals.count(), limits::STREAM_MESSAGES_MAX);
     }
 
     #[test]
-    fn what_finds_no_room_comes_back() {
+    fn push_to_full_outbox_returns_the_message() {
         let memory = MemoryBudget::default();
         let outbox = Outbox::new(2, 1000, &memory);
         assert_eq!(outbox.push(message(0)), Ok(()));
@@ -121,30 +121,30 @@ mod tests {
         assert_eq!(outbox.pop(), Some(message(1000)));
         assert_eq!(outbox.pop(), None);
         outbox.push(message(1)).unwrap();
-        assert_eq!(outbox.push(message(1)), Ok(()), "what was popped holds no room");
+        assert_eq!(outbox.push(message(1)), Ok(()), "popping releases capacity");
     }
 
     #[tokio::test]
-    async fn who_waits_is_woken_once_something_is_there() {
+    async fn consumer_wakes_only_when_outbox_is_non_empty() {
         let outbox = std::sync::Arc::new(Outbox::new(2, 1000, &MemoryBudget::default()));
-        let taker = tokio::spawn({
+        let consumer = tokio::spawn({
             let outbox = std::sync::Arc::clone(&outbox);
             async move {
-                outbox.filled().await;
+                outbox.wait_non_empty().await;
                 outbox.take().0.len()
             }
         });
         tokio::task::yield_now().await;
-        assert!(!taker.is_finished());
+        assert!(!consumer.is_finished());
         outbox.push(message(1)).unwrap();
         outbox.push(message(2)).unwrap();
-        assert_eq!(taker.await.unwrap(), 2);
+        assert_eq!(consumer.await.unwrap(), 2);
         // A stale notification must not end the wait.
         outbox.push(message(1)).unwrap();
         let _ = outbox.take();
         tokio::select! {
             biased;
-            () = outbox.filled() => panic!("nothing waits"),
+            () = outbox.wait_non_empty() => panic!("the outbox is empty"),
             () = tokio::task::yield_now() => {}
         }
     }

@@ -24,8 +24,8 @@ pub(super) fn check(message: &[u8]) -> Result<(), Malformed> {
             _ => {}
         }
     }
-    at_most("entries", entries, limits::FRAME_ENTRIES_MAX)?;
-    at_most("bytes of a configuration", configuration, limits::CONFIGURATION_BYTES_MAX)
+    check_limit("entries", entries, limits::FRAME_ENTRIES_MAX)?;
+    check_limit("configuration bytes", configuration, limits::CONFIGURATION_BYTES_MAX)
 }
 
 fn metadata_bytes(snapshot: &[u8]) -> Result<usize, Malformed> {
@@ -39,8 +39,8 @@ fn metadata_bytes(snapshot: &[u8]) -> Result<usize, Malformed> {
     Ok(bytes)
 }
 
-pub(super) const fn at_most(what: &'static str, found: usize, most: usize) -> Result<(), Malformed> {
-    if found <= most { Ok(()) } else { Err(Malformed::TooLarge { what, found: found as u64, most: most as u64 }) }
+pub(super) const fn check_limit(what: &'static str, actual: usize, limit: usize) -> Result<(), Malformed> {
+    if actual <= limit { Ok(()) } else { Err(Malformed::TooLarge { what, actual: actual as u64, limit: limit as u64 }) }
 }
 
 /// Iterates over a protobuf message's field numbers, with the bytes of length-delimited fields.
@@ -55,12 +55,12 @@ impl<'a> Iterator for Fields<'a> {
         }
         let field = wire::field(&mut self.0).map(|(number, value)| match value {
             Value::Bytes(bytes) => (number, bytes),
-            Value::Number(_) | Value::Fixed(_) => (number, &[][..]),
+            Value::Varint(_) | Value::Fixed(_) => (number, &[][..]),
         });
         if field.is_none() {
             self.0 = &[];
         }
-        Some(field.ok_or_else(|| Malformed::Protobuf("cut off".to_owned())))
+        Some(field.ok_or_else(|| Malformed::Protobuf("truncated field".to_owned())))
     }
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn much_from_little_is_refused_before_it_is_decoded() {
+    fn expanding_input_is_rejected_before_decoding() {
         let entries = |count: usize| [0x3a, 0].repeat(count);
         assert_eq!(check(&entries(limits::FRAME_ENTRIES_MAX)), Ok(()));
         assert!(matches!(
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_off_bytes_and_groups_are_refused() {
+    fn truncated_fields_and_groups_are_rejected() {
         for bytes in [&[0x08][..], &[0x3a, 5, 1], &[0xff], &[0x0b, 0x0c], &[0x09, 1], &[0x0d, 1], &[0x08; 1]] {
             assert!(check(bytes).is_err(), "{bytes:?}");
         }

@@ -8,7 +8,7 @@ use detcd_core::ids::MemberId;
 use detcd_core::raft::{Message, Snapshot};
 use detcd_proto::raftpb;
 
-use super::codec::{self, Envelope, Received};
+use super::codec::{self, Decoded, Envelope};
 use super::{Directory, PeerStatus, SnapshotRefused, limits};
 
 /// The size of the message's length prefix.
@@ -18,13 +18,13 @@ const LENGTH_BYTES: usize = 8;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum SnapshotRejection {
     /// The body does not start with a valid message.
-    Head(String),
+    InvalidHeader(String),
     /// The message is not a `MsgSnap`.
-    Kind,
+    WrongType,
     /// The message has no snapshot. The connection is closed.
-    Nothing,
+    MissingSnapshot,
     /// It is addressed to another member.
-    ForAnother,
+    WrongRecipient,
     /// This member refuses the snapshot.
     Member(SnapshotRefused),
 }
@@ -40,12 +40,12 @@ pub struct SnapshotHead {
 
 /// Buffers the start of a body until the header message is complete.
 #[derive(Debug, Default)]
-pub struct Head {
+pub struct HeadDecoder {
     length: Option<usize>,
     bytes: BytesMut,
 }
 
-impl Head {
+impl HeadDecoder {
     /// Appends received bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
@@ -68,7 +68,7 @@ impl Head {
             None => {
                 let length = usize::try_from(self.bytes.get_u64()).ok();
                 let length = length.filter(|length| *length <= limits::FRAME_BYTES_MAX);
-                length.ok_or_else(|| SnapshotRejection::Head("rafthttp: error limit exceeded".to_owned()))?
+                length.ok_or_else(|| SnapshotRejection::InvalidHeader("rafthttp: error limit exceeded".to_owned()))?
             }
         };
         self.length = Some(length);
@@ -76,20 +76,20 @@ impl Head {
             return Ok(None);
         }
         let parsed = codec::parse(self.bytes.split_to(length).freeze());
-        parsed.map(Some).map_err(|error| SnapshotRejection::Head(format!("proto: {error}")))
+        parsed.map(Some).map_err(|error| SnapshotRejection::InvalidHeader(format!("proto: {error}")))
     }
 
     /// The error for a body that ends before the message is complete.
     #[must_use]
-    pub fn ended(&self) -> SnapshotRejection {
+    pub fn eof_error(&self) -> SnapshotRejection {
         let is_empty = self.length.is_none() && self.bytes.is_empty();
-        SnapshotRejection::Head(if is_empty { "EOF" } else { "unexpected EOF" }.to_owned())
+        SnapshotRejection::InvalidHeader(if is_empty { "EOF" } else { "unexpected EOF" }.to_owned())
     }
 
     /// The error for a lost connection.
     #[must_use]
-    pub fn lost() -> SnapshotRejection {
-        SnapshotRejection::Head("unexpected EOF".to_owned())
+    pub fn disconnect_error() -> SnapshotRejection {
+        SnapshotRejection::InvalidHeader("unexpected EOF".to_owned())
     }
 
     /// The bytes received after the message, which are the start of the store.
@@ -106,19 +106,20 @@ impl Head {
 /// The snapshot is rejected.
 pub fn accept(directory: &Directory, wire: raftpb::Message) -> Result<SnapshotHead, SnapshotRejection> {
     if wire.r#type.unwrap_or_default() != i32::from(raftpb::MessageType::MsgSnap) {
-        return Err(SnapshotRejection::Kind);
+        return Err(SnapshotRejection::WrongType);
     }
     if wire.snapshot.is_none() {
-        return Err(SnapshotRejection::Nothing);
+        return Err(SnapshotRejection::MissingSnapshot);
     }
-    let received = codec::meaning(wire).map_err(|error| SnapshotRejection::Head(format!("proto: {error}")))?;
-    let Received::Message(Envelope { from, to, message }) = received else { return Err(SnapshotRejection::Kind) };
-    let Message::Snapshot { snapshot, .. } = &message else { return Err(SnapshotRejection::Kind) };
+    let received =
+        codec::from_proto(wire).map_err(|error| SnapshotRejection::InvalidHeader(format!("proto: {error}")))?;
+    let Decoded::Message(Envelope { from, to, message }) = received else { return Err(SnapshotRejection::WrongType) };
+    let Message::Snapshot { snapshot, .. } = &message else { return Err(SnapshotRejection::WrongType) };
     if directory.status_of(from) == PeerStatus::Removed {
         return Err(SnapshotRejection::Member(SnapshotRefused::Removed));
     }
     if to != directory.member() {
-        return Err(SnapshotRejection::ForAnother);
+        return Err(SnapshotRejection::WrongRecipient);
     }
     let snapshot = snapshot.clone();
     Ok(SnapshotHead { from, message, snapshot })
@@ -132,35 +133,42 @@ mod tests {
 
     use super::*;
 
-    fn sent(from: u64, to: u64) -> raftpb::Message {
+    fn snapshot_message(from: u64, to: u64) -> raftpb::Message {
         let configuration = Configuration { voters: [MemberId(1), MemberId(2)].into(), ..Configuration::default() };
         let snapshot = Snapshot { mark: LogPosition::new(Index(7), Term(3)), configuration };
-        codec::wire(MemberId(from), MemberId(to), &Message::Snapshot { term: Term(3), snapshot })
+        codec::to_proto(MemberId(from), MemberId(to), &Message::Snapshot { term: Term(3), snapshot })
     }
 
     #[test]
-    fn a_store_is_taken_of_a_member_that_is_one_and_for_this_one() {
+    fn snapshot_from_removed_member_or_for_another_member_is_rejected() {
         let directory = Directory::new(1, MemberId(1));
         directory.set([MemberId(1), MemberId(2)], [MemberId(4)]);
-        let refused = |wire| accept(&directory, wire).err();
-        assert_eq!(refused(sent(2, 1)), None);
-        assert_eq!(refused(raftpb::Message { snapshot: None, ..sent(2, 1) }), Some(SnapshotRejection::Nothing));
-        assert_eq!(refused(sent(2, 3)), Some(SnapshotRejection::ForAnother));
-        assert_eq!(refused(sent(4, 1)), Some(SnapshotRejection::Member(SnapshotRefused::Removed)));
-        assert_eq!(refused(sent(4, 3)), Some(SnapshotRejection::Member(SnapshotRefused::Removed)), "it is told first");
+        let rejection = |wire| accept(&directory, wire).err();
+        assert_eq!(rejection(snapshot_message(2, 1)), None);
+        assert_eq!(
+            rejection(raftpb::Message { snapshot: None, ..snapshot_message(2, 1) }),
+            Some(SnapshotRejection::MissingSnapshot)
+        );
+        assert_eq!(rejection(snapshot_message(2, 3)), Some(SnapshotRejection::WrongRecipient));
+        assert_eq!(rejection(snapshot_message(4, 1)), Some(SnapshotRejection::Member(SnapshotRefused::Removed)));
+        assert_eq!(
+            rejection(snapshot_message(4, 3)),
+            Some(SnapshotRejection::Member(SnapshotRefused::Removed)),
+            "removal is checked first"
+        );
     }
 
     #[test]
-    fn of_another_kind_nothing_else_is_asked() {
+    fn message_type_is_checked_before_other_fields() {
         let directory = Directory::new(1, MemberId(1));
         let vote = MessageType::MsgVote.into();
         assert_eq!(
-            accept(&directory, raftpb::Message { r#type: Some(vote), ..sent(2, 1) }),
-            Err(SnapshotRejection::Kind)
+            accept(&directory, raftpb::Message { r#type: Some(vote), ..snapshot_message(2, 1) }),
+            Err(SnapshotRejection::WrongType)
         );
-        let nonsense = raftpb::Message { r#type: Some(vote), term: None, snapshot: None, ..sent(2, 1) };
-        assert_eq!(accept(&directory, nonsense), Err(SnapshotRejection::Kind));
-        let nonsense = raftpb::Message { term: None, ..sent(2, 1) };
-        assert!(matches!(accept(&directory, nonsense), Err(SnapshotRejection::Head(_))));
+        let invalid = raftpb::Message { r#type: Some(vote), term: None, snapshot: None, ..snapshot_message(2, 1) };
+        assert_eq!(accept(&directory, invalid), Err(SnapshotRejection::WrongType));
+        let invalid = raftpb::Message { term: None, ..snapshot_message(2, 1) };
+        assert!(matches!(accept(&directory, invalid), Err(SnapshotRejection::InvalidHeader(_))));
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::{SentStore, limits};
+use super::{SnapshotBody, limits};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 
@@ -21,7 +21,7 @@ const SYNC_BYTES: u64 = 8 << 20;
 #[derive(Clone, Debug)]
 pub struct SnapshotReceiverHandle {
     jobs: mpsc::Sender<Job>,
-    turn: Arc<Semaphore>,
+    semaphore: Arc<Semaphore>,
 }
 
 /// The task that writes snapshot files.
@@ -35,14 +35,14 @@ pub struct SnapshotReceiver<D> {
 
 /// No other snapshot is received while this is held.
 #[derive(Debug)]
-pub struct Turn(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
+pub struct ReceivePermit(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
 
 /// A snapshot file that is being written. Dropping it removes the file.
 #[derive(Debug)]
 pub struct ReceivingFile {
-    parts: mpsc::Sender<Part>,
+    chunks: mpsc::Sender<Chunk>,
     done: oneshot::Receiver<Result<PathBuf, Fault>>,
-    turn: Turn,
+    permit: ReceivePermit,
 }
 
 /// Why a snapshot file could not be written.
@@ -58,12 +58,12 @@ pub enum ReceiveError {
 #[derive(Debug)]
 struct Job {
     index: Index,
-    parts: mpsc::Receiver<Part>,
+    chunks: mpsc::Receiver<Chunk>,
     done: oneshot::Sender<Result<PathBuf, Fault>>,
 }
 
 #[derive(Debug)]
-enum Part {
+enum Chunk {
     Bytes(Bytes),
     End,
 }
@@ -72,30 +72,30 @@ enum Part {
 pub fn receiver<D: Disk>(disk: D, directory: &Path) -> (SnapshotReceiver<D>, SnapshotReceiverHandle) {
     let (sender, jobs) = mpsc::channel(1);
     let receiver = SnapshotReceiver { disk, directory: directory.to_owned(), jobs, count: 0 };
-    (receiver, SnapshotReceiverHandle { jobs: sender, turn: Arc::new(Semaphore::new(1)) })
+    (receiver, SnapshotReceiverHandle { jobs: sender, semaphore: Arc::new(Semaphore::new(1)) })
 }
 
 impl SnapshotReceiverHandle {
     /// Starts a file for the snapshot at `index`. `None` if another transfer is in progress or the member is stopping.
     #[must_use]
     pub fn begin(&self, index: Index) -> Option<ReceivingFile> {
-        let turn = self.take_turn()?;
-        let (parts, taken) = mpsc::channel(limits::SPOOL_PARTS_MAX);
-        let (done, is_done) = oneshot::channel();
-        self.jobs.try_send(Job { index, parts: taken, done }).ok()?;
-        Some(ReceivingFile { parts, done: is_done, turn })
+        let permit = self.try_acquire()?;
+        let (chunks, chunk_receiver) = mpsc::channel(limits::SNAPSHOT_CHUNKS_MAX);
+        let (done, done_receiver) = oneshot::channel();
+        self.jobs.try_send(Job { index, chunks: chunk_receiver, done }).ok()?;
+        Some(ReceivingFile { chunks, done: done_receiver, permit })
     }
 
     /// Starts a row stream transfer, which needs no file. `None` if another transfer is in progress.
     #[must_use]
-    pub fn begin_rows(&self) -> Option<(mpsc::Sender<Bytes>, SentStore, Turn)> {
-        let turn = self.take_turn()?;
-        let (parts, taken) = mpsc::channel(limits::SPOOL_PARTS_MAX);
-        Some((parts, SentStore::Rows(taken), turn))
+    pub fn begin_rows(&self) -> Option<(mpsc::Sender<Bytes>, SnapshotBody, ReceivePermit)> {
+        let permit = self.try_acquire()?;
+        let (chunks, chunk_receiver) = mpsc::channel(limits::SNAPSHOT_CHUNKS_MAX);
+        Some((chunks, SnapshotBody::Rows(chunk_receiver), permit))
     }
 
-    fn take_turn(&self) -> Option<Turn> {
-        Arc::clone(&self.turn).try_acquire_owned().ok().map(Turn)
+    fn try_acquire(&self) -> Option<ReceivePermit> {
+        Arc::clone(&self.semaphore).try_acquire_owned().ok().map(ReceivePermit)
     }
 }
 
@@ -105,7 +105,7 @@ impl ReceivingFile {
     /// # Errors
     /// This write or an earlier one failed.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), ReceiveError> {
-        if self.parts.send(Part::Bytes(bytes)).await.is_ok() {
+        if self.chunks.send(Chunk::Bytes(bytes)).await.is_ok() {
             return Ok(());
         }
         // The writer stops early only on a fault.
@@ -116,22 +116,22 @@ impl ReceivingFile {
     ///
     /// # Errors
     /// A disk operation failed.
-    pub async fn finish(self) -> Result<(PathBuf, Turn), ReceiveError> {
+    pub async fn finish(self) -> Result<(PathBuf, ReceivePermit), ReceiveError> {
         // If the writer has stopped, its result has the reason.
-        let _ = self.parts.send(Part::End).await;
+        let _ = self.chunks.send(Chunk::End).await;
         let path = self.done.await.map_err(|_| ReceiveError::Stopping)??;
-        Ok((path, self.turn))
+        Ok((path, self.permit))
     }
 }
 
 impl<D: Disk> SnapshotReceiver<D> {
     /// Runs until all handles are dropped.
     pub async fn run(mut self) {
-        while let Some(Job { index, parts, done }) = self.jobs.recv().await {
+        while let Some(Job { index, chunks, done }) = self.jobs.recv().await {
             self.count += 1;
             let path = self.directory.join(format!("tmp.{:016x}.{}.snap.db", index.0, self.count));
-            let written = self.write(&path, parts).await;
-            let taken = match written {
+            let result = self.write(&path, chunks).await;
+            let is_delivered = match result {
                 Ok(true) => done.send(Ok(path.clone())).is_ok(),
                 Ok(false) => false,
                 Err(fault) => {
@@ -139,21 +139,21 @@ impl<D: Disk> SnapshotReceiver<D> {
                     false
                 }
             };
-            if !taken && let Err(error) = self.disk.remove_file(&path).await {
-                tracing::warn!(%error, path = %path.display(), "cannot remove what was received of a snapshot");
+            if !is_delivered && let Err(error) = self.disk.remove_file(&path).await {
+                tracing::warn!(%error, path = %path.display(), "failed to remove a partially received snapshot");
             }
         }
     }
 
     /// Writes the chunks to `path`. Returns whether the end marker arrived.
-    async fn write(&self, path: &Path, mut parts: mpsc::Receiver<Part>) -> Result<bool, Fault> {
+    async fn write(&self, path: &Path, mut chunks: mpsc::Receiver<Chunk>) -> Result<bool, Fault> {
         // A previous process may have left a file with this name.
         let file = self.disk.open(path, Access::WriteOrCreate).await.map_err(Fault::disk("create", path))?;
-        file.set_size(0).await.map_err(Fault::disk("empty", path))?;
+        file.set_size(0).await.map_err(Fault::disk("truncate", path))?;
         let (mut size, mut synced) = (0, 0);
-        while let Some(part) = parts.recv().await {
-            match part {
-                Part::Bytes(bytes) => {
+        while let Some(chunk) = chunks.recv().await {
+            match chunk {
+                Chunk::Bytes(bytes) => {
                     file.write_all_at(&bytes, size).await.map_err(Fault::disk("write", path))?;
                     size += bytes.len() as u64;
                     if SYNC_BYTES <= size - synced {
@@ -161,7 +161,7 @@ impl<D: Disk> SnapshotReceiver<D> {
                         synced = size;
                     }
                 }
-                Part::End => {
+                Chunk::End => {
                     file.sync_all().await.map_err(Fault::disk("sync", path))?;
                     self.disk.sync_dir(&self.directory).await.map_err(Fault::disk("sync", &self.directory))?;
                     return Ok(true);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_is_whole_and_synced_when_it_is_named() {
+    async fn finished_snapshot_file_is_complete_and_synced() {
         let disk = MemoryDisk::new();
         let receiver_handle = start_receiver(&disk);
         let mut incoming = receiver_handle.begin(Index(0x1f)).unwrap();
@@ -198,46 +198,46 @@ mod tests {
         for _ in 0..20 {
             incoming.write(Bytes::from(vec![7; 1 << 20])).await.unwrap();
         }
-        let (path, turn) = incoming.finish().await.unwrap();
+        let (path, permit) = incoming.finish().await.unwrap();
         assert_eq!(path, Path::new("snap/tmp.000000000000001f.1.snap.db"));
         assert_eq!(disk.bytes(&path), Some(vec![7; 20 << 20]));
-        assert_eq!(disk.syncs(), 3, "after 8 and 16 MiB, and at its end");
-        assert!(receiver_handle.begin(Index(2)).is_none(), "until it is taken over");
-        drop(turn);
+        assert_eq!(disk.syncs(), 3, "after 8 and 16 MiB, and at the end");
+        assert!(receiver_handle.begin(Index(2)).is_none(), "the permit is still held");
+        drop(permit);
         assert!(receiver_handle.begin(Index(2)).is_some());
     }
 
     #[tokio::test]
-    async fn what_is_cut_off_or_refused_is_gone() {
+    async fn aborted_or_failed_snapshot_file_is_removed() {
         let disk = MemoryDisk::new();
         let receiver_handle = start_receiver(&disk);
-        let mut cut = receiver_handle.begin(Index(1)).unwrap();
-        cut.write(Bytes::from_static(b"half")).await.unwrap();
-        drop(cut);
+        let mut aborted = receiver_handle.begin(Index(1)).unwrap();
+        aborted.write(Bytes::from_static(b"half")).await.unwrap();
+        drop(aborted);
         disk.fail_syncs(1);
-        let refused = loop {
+        let failing = loop {
             // The permit is released immediately, but the writer becomes free slightly later.
             tokio::task::yield_now().await;
             if let Some(incoming) = receiver_handle.begin(Index(1)) {
                 break incoming;
             }
         };
-        assert!(matches!(refused.finish().await, Err(ReceiveError::Failed(Fault::Disk { op: "sync", .. }))));
+        assert!(matches!(failing.finish().await, Err(ReceiveError::Failed(Fault::Disk { op: "sync", .. }))));
         tokio::task::yield_now().await;
         assert_eq!(files(&disk), 0);
     }
 
     #[tokio::test]
-    async fn who_writes_learns_of_the_fault() {
+    async fn write_returns_the_disk_fault() {
         let disk = MemoryDisk::new();
         let receiver_handle = start_receiver(&disk);
         let mut incoming = receiver_handle.begin(Index(1)).unwrap();
         disk.fail_syncs(1);
-        let failed = loop {
-            if let Err(failed) = incoming.write(Bytes::from(vec![0; 9 << 20])).await {
-                break failed;
+        let error = loop {
+            if let Err(error) = incoming.write(Bytes::from(vec![0; 9 << 20])).await {
+                break error;
             }
         };
-        assert!(matches!(failed, ReceiveError::Failed(Fault::Disk { op: "sync", .. })));
+        assert!(matches!(error, ReceiveError::Failed(Fault::Disk { op: "sync", .. })));
     }
 }

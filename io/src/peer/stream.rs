@@ -9,12 +9,12 @@ use bytes::{Buf as _, BytesMut};
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 
-use super::codec::{self, Malformed, Received};
+use super::codec::{self, Decoded, Malformed};
 use super::limits;
-use super::msgappv2::{self, put_sized};
+use super::msgappv2::{self, put_length_prefixed};
 
 /// A connection releases a buffer that has held more than this, instead of reusing it.
-pub const BUFFER_BYTES_KEPT: usize = 2 << 20;
+pub const REUSED_BUFFER_BYTES_MAX: usize = 2 << 20;
 
 /// The type of a stream.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -68,10 +68,10 @@ impl Encoder {
     ///
     /// # Panics
     /// If this is the append stream and the message is not an append.
-    pub fn put(&mut self, message: &Message, out: &mut BytesMut) {
+    pub fn encode(&mut self, message: &Message, out: &mut BytesMut) {
         match &mut self.appends {
-            Some(encoder) => encoder.put(self.from, self.to, message, out),
-            None => put_sized(&codec::wire(self.from, self.to, message), out),
+            Some(encoder) => encoder.encode_append(self.from, self.to, message, out),
+            None => put_length_prefixed(&codec::to_proto(self.from, self.to, message), out),
         }
     }
 
@@ -79,7 +79,7 @@ impl Encoder {
     pub fn heartbeat(&self, out: &mut BytesMut) {
         match &self.appends {
             Some(_) => msgappv2::Encoder::heartbeat(out),
-            None => put_sized(&codec::link_heartbeat(), out),
+            None => put_length_prefixed(&codec::link_heartbeat(), out),
         }
     }
 }
@@ -94,7 +94,7 @@ impl Decoder {
 
     /// Appends received bytes. The caller must read all complete messages before feeding more.
     pub fn feed(&mut self, bytes: &[u8]) {
-        if BUFFER_BYTES_KEPT < self.peak_bytes && self.buffer.len() < self.peak_bytes / 2 {
+        if REUSED_BUFFER_BYTES_MAX < self.peak_bytes && self.buffer.len() < self.peak_bytes / 2 {
             (self.buffer, self.peak_bytes) = (BytesMut::from(&self.buffer[..]), 0);
         }
         self.buffer.extend_from_slice(bytes);
@@ -105,11 +105,11 @@ impl Decoder {
     ///
     /// # Errors
     /// The input is malformed. The rest of the stream cannot be decoded.
-    pub fn read(&mut self) -> Result<Option<Received>, Malformed> {
+    pub fn read(&mut self) -> Result<Option<Decoded>, Malformed> {
         match &mut self.appends {
             Some(decoder) => decoder.read(&mut self.buffer),
-            None => match take_sized(&mut self.buffer, limits::FRAME_BYTES_MAX)? {
-                Some(bytes) => codec::read(bytes.freeze()).map(Some),
+            None => match take_length_prefixed(&mut self.buffer, limits::FRAME_BYTES_MAX)? {
+                Some(bytes) => codec::decode(bytes.freeze()).map(Some),
                 None => Ok(None),
             },
         }
@@ -129,11 +129,11 @@ impl Decoder {
 }
 
 /// Consumes a length-prefixed frame from `buffer`, if it is complete.
-pub(super) fn take_sized(buffer: &mut BytesMut, most: usize) -> Result<Option<BytesMut>, Malformed> {
-    let Some(head) = buffer.first_chunk::<8>() else { return Ok(None) };
-    let found = u64::from_be_bytes(*head);
-    let length = usize::try_from(found).ok().filter(|length| *length <= most);
-    let length = length.ok_or(Malformed::TooLarge { what: "a frame", found, most: most as u64 })?;
+pub(super) fn take_length_prefixed(buffer: &mut BytesMut, limit: usize) -> Result<Option<BytesMut>, Malformed> {
+    let Some(prefix) = buffer.first_chunk::<8>() else { return Ok(None) };
+    let declared = u64::from_be_bytes(*prefix);
+    let length = usize::try_from(declared).ok().filter(|length| *length <= limit);
+    let length = length.ok_or(Malformed::TooLarge { what: "a frame", actual: declared, limit: limit as u64 })?;
     if buffer.len() - 8 < length {
         return Ok(None);
     }

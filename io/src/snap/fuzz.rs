@@ -17,7 +17,7 @@ use detcd_core::raft::LogPosition;
 use detcd_proto::{raftpb, snappb};
 use prost::Message as _;
 
-use super::{Damage, Snapshot, decode, encode, file_name, newest, save};
+use super::{SnapFileError, Snapshot, decode, encode, file_name, newest, save};
 use crate::disk::{Disk, MemoryDisk};
 use crate::wal::fuzz::ready;
 
@@ -25,32 +25,33 @@ use crate::wal::fuzz::ready;
 ///
 /// # Panics
 /// If one of the invariants above is violated.
-pub fn read(bytes: &[u8]) -> Result<Snapshot, Damage> {
+pub fn read(bytes: &[u8]) -> Result<Snapshot, SnapFileError> {
     let outcome = check(bytes.to_vec());
-    let whole = snappb::Snapshot { crc: Some(crc32c(bytes)), data: Some(Bytes::copy_from_slice(bytes)) };
-    let _ = check(whole.encode_to_vec());
+    let checksummed = snappb::Snapshot { crc: Some(crc32c(bytes)), data: Some(Bytes::copy_from_slice(bytes)) };
+    let _ = check(checksummed.encode_to_vec());
     outcome
 }
 
-fn check(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
+fn check(bytes: Vec<u8>) -> Result<Snapshot, SnapFileError> {
     let outcome = decode(bytes.clone());
     if let Ok(snapshot) = &outcome {
-        assert_eq!(decode(encode(snapshot)).as_ref(), Ok(snapshot), "written and read again");
+        assert_eq!(decode(encode(snapshot)).as_ref(), Ok(snapshot), "round trip");
     }
     let (disk, dir) = (MemoryDisk::new(), Path::new("snap"));
-    let mark = |index| LogPosition { term: Term(1), index: Index(index) };
-    let older = Snapshot { mark: mark(1), conf_state: raftpb::ConfState::default(), data: Bytes::from_static(b"{}") };
-    ready(disk.create_dir_all(dir)).expect("nothing is in the way");
-    ready(save(&disk, dir, &older)).expect("memory takes every file");
-    let path = dir.join(file_name(mark(2)));
+    let position = |index| LogPosition { term: Term(1), index: Index(index) };
+    let older =
+        Snapshot { position: position(1), conf_state: raftpb::ConfState::default(), data: Bytes::from_static(b"{}") };
+    ready(disk.create_dir_all(dir)).expect("the disk is empty");
+    ready(save(&disk, dir, &older)).expect("an in-memory disk never fails");
+    let path = dir.join(file_name(position(2)));
     disk.put(&path, bytes.clone());
-    let taken = ready(newest(&disk, dir)).expect("memory fails never");
-    assert_eq!(taken.as_ref(), Some(outcome.as_ref().unwrap_or(&older)));
-    let aside = disk.bytes(&path.with_extension("snap.broken"));
+    let loaded = ready(newest(&disk, dir)).expect("an in-memory disk never fails");
+    assert_eq!(loaded.as_ref(), Some(outcome.as_ref().unwrap_or(&older)));
+    let quarantined = disk.bytes(&path.with_extension("snap.broken"));
     match &outcome {
-        Ok(_) => assert_eq!((disk.bytes(&path), aside), (Some(bytes), None)),
-        Err(_) => assert_eq!((disk.bytes(&path), aside), (None, Some(bytes)), "nothing is lost"),
+        Ok(_) => assert_eq!((disk.bytes(&path), quarantined), (Some(bytes), None)),
+        Err(_) => assert_eq!((disk.bytes(&path), quarantined), (None, Some(bytes)), "the bytes are preserved"),
     }
-    assert_eq!(ready(newest(&disk, dir)).expect("memory fails never"), taken, "the next start comes to the same");
+    assert_eq!(ready(newest(&disk, dir)).expect("an in-memory disk never fails"), loaded, "a restart is idempotent");
     outcome
 }

@@ -25,8 +25,8 @@ pub fn json(membership: &Membership) -> Vec<u8> {
         root.child(top, 0, None);
     }
     let mut history = History::new();
-    for (place, step) in steps.iter().enumerate() {
-        let index = place as u64 + 1;
+    for (position, step) in steps.iter().enumerate() {
+        let index = position as u64 + 1;
         root.insert(step, index);
         history.push(Event::new(step, index));
     }
@@ -144,9 +144,9 @@ impl Node {
 
     /// Inserts a step's value, creating its parent directories.
     fn insert(&mut self, step: &Step, index: u64) {
-        let (above, name) = step.path.rsplit_once('/').expect("paths are absolute");
+        let (parent, name) = step.path.rsplit_once('/').expect("paths are absolute");
         let mut node = self;
-        for part in above.split('/').filter(|part| !part.is_empty()) {
+        for part in parent.split('/').filter(|part| !part.is_empty()) {
             node = node.child(part, index, None);
         }
         node.child(name, index, Some(step.value.clone()));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn one_member_is_written_letter_for_letter() {
+    fn single_member_json_matches_etcd_exactly() {
         let membership = membership(Some(member()), &[9], Some(Version::new(3, 7, 0)));
         let node = |path: &str, index: u64, value: &str, children: &str| {
             format!(
@@ -296,10 +296,10 @@ mod tests {
             )
         };
         let raft = r#"{\"peerURLs\":[\"http://p:2380\"]}"#;
-        let own = r#"{\"name\":\"a\\u0026b\",\"clientURLs\":[\"http://c:2379\"]}"#;
+        let attributes = r#"{\"name\":\"a\\u0026b\",\"clientURLs\":[\"http://c:2379\"]}"#;
         let one = format!(
             r#"{{"attributes":{},"raftAttributes":{}}}"#,
-            node("/0/members/ab/attributes", 2, own, "null"),
+            node("/0/members/ab/attributes", 2, attributes, "null"),
             node("/0/members/ab/raftAttributes", 1, raft, "null"),
         );
         let members = format!(r#"{{"ab":{}}}"#, node("/0/members/ab", 1, "", &one));
@@ -318,12 +318,12 @@ mod tests {
         };
         let events = [
             event("create", "/0/members/ab/raftAttributes", raft, 1),
-            event("set", "/0/members/ab/attributes", own, 2),
+            event("set", "/0/members/ab/attributes", attributes, 2),
             event("create", "/0/removed_members/9", "", 3),
             event("set", "/0/version", "3.7.0", 4),
         ]
         .concat();
-        let wanted = format!(
+        let expected = format!(
             concat!(
                 r#"{{"Root":{},"WatcherHub":{{"EventHistory":{{"Queue":{{"Events":[{}{}],"Size":4,"Front":0,"Back":4,"#,
                 r#""Capacity":1000}},"StartIndex":1,"LastIndex":4}}}},"CurrentIndex":4,"Stats":{{"getsSuccess":0,"#,
@@ -335,21 +335,21 @@ mod tests {
             events,
             ["null"; 996].join(","),
         );
-        assert_eq!(text(&membership), wanted);
+        assert_eq!(text(&membership), expected);
     }
 
     #[test]
-    fn a_learner_that_has_not_published_has_no_attributes() {
+    fn unpublished_learner_has_no_attributes_node() {
         let learner = Member { is_learner: true, client_urls: Vec::new(), ..member() };
-        let written = text(&membership(Some(learner), &[], None));
-        assert!(written.contains(r#"{\"peerURLs\":[\"http://p:2380\"],\"isLearner\":true}"#));
-        assert!(!written.contains("/attributes"));
+        let encoded = text(&membership(Some(learner), &[], None));
+        assert!(encoded.contains(r#"{\"peerURLs\":[\"http://p:2380\"],\"isLearner\":true}"#));
+        assert!(!encoded.contains("/attributes"));
     }
 
     #[test]
-    fn the_history_is_a_ring() {
+    fn event_history_wraps_at_capacity() {
         let removed: Vec<u64> = (1..=1002).collect();
-        let written = text(&membership(None, &removed, None));
-        assert!(written.contains(r#""Size":1000,"Front":2,"Back":2,"Capacity":1000},"StartIndex":3,"LastIndex":1002"#));
+        let encoded = text(&membership(None, &removed, None));
+        assert!(encoded.contains(r#""Size":1000,"Front":2,"Back":2,"Capacity":1000},"StartIndex":3,"LastIndex":1002"#));
     }
 }

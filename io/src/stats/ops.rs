@@ -10,7 +10,7 @@ macro_rules! ops {
     ($($name:ident),* $(,)?) => {
         /// A command type, usable as an array index.
         #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-        #[expect(missing_docs, reason = "the names are the requests'")]
+        #[expect(missing_docs, reason = "the variants are named after the requests")]
         pub enum Op { $($name),* }
 
         /// Their names, in the order of [`Op`].
@@ -135,22 +135,22 @@ impl Operations {
     /// Counts the operations in a transaction, recursively. The depth is limited by the message decoder.
     #[must_use]
     pub fn of_txn(reply: &TxnReply) -> Self {
-        let mut all = Self::default();
+        let mut total = Self::default();
         for response in &reply.responses {
             match response {
-                OpReply::Range(_) => all.ranges += 1,
-                OpReply::Put(_) => all.puts += 1,
-                OpReply::DeleteRange(_) => all.deletes += 1,
+                OpReply::Range(_) => total.ranges += 1,
+                OpReply::Put(_) => total.puts += 1,
+                OpReply::DeleteRange(_) => total.deletes += 1,
                 OpReply::Txn(inner) => {
                     let inner = Self::of_txn(inner);
-                    all.ranges += inner.ranges;
-                    all.puts += inner.puts;
-                    all.deletes += inner.deletes;
+                    total.ranges += inner.ranges;
+                    total.puts += inner.puts;
+                    total.deletes += inner.deletes;
                 }
                 OpReply::Empty => {}
             }
         }
-        all
+        total
     }
 
     /// The total over all types.
@@ -167,19 +167,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stand_at_their_places() {
+    fn op_names_match_discriminants() {
         assert_eq!(NAMES[Op::LeaseRevoke as usize], "LeaseRevoke");
         assert_eq!(NAMES[Op::AuthRoleRevokePermission as usize], "AuthRoleRevokePermission");
         assert_eq!(NAMES.len(), Op::AuthRoleRevokePermission as usize + 1);
     }
 
     #[test]
-    fn operations_inside_transactions_are_found() {
+    fn operations_in_nested_txns_are_counted() {
         let put = || OpReply::Put(PutReply { revision: 2, prev: None });
         let inner = TxnReply { revision: 0, succeeded: false, responses: vec![put(), OpReply::Empty] };
         let delete = OpReply::DeleteRange(DeleteRangeReply { revision: 2, deleted: 3, prev: Vec::new() });
         let outer = TxnReply { revision: 2, succeeded: true, responses: vec![put(), OpReply::Txn(inner), delete] };
-        let found = Operations::of_reply(&Reply::Txn(outer));
-        assert_eq!((found, found.sum()), (Operations { ranges: 0, puts: 2, deletes: 1 }, 3));
+        let counts = Operations::of_reply(&Reply::Txn(outer));
+        assert_eq!((counts, counts.sum()), (Operations { ranges: 0, puts: 2, deletes: 1 }, 3));
     }
 }

@@ -16,35 +16,35 @@ const EXCERPT_BYTES: usize = 128;
 #[derive(Debug)]
 pub struct SlowApplies {
     pub count: AtomicU64,
-    expected_nanos: AtomicU64,
+    threshold_nanos: AtomicU64,
 }
 
 impl Default for SlowApplies {
     /// Uses etcd's default threshold of 100 ms.
     fn default() -> Self {
-        Self { count: AtomicU64::new(0), expected_nanos: AtomicU64::new(100_000_000) }
+        Self { count: AtomicU64::new(0), threshold_nanos: AtomicU64::new(100_000_000) }
     }
 }
 
 impl SlowApplies {
     /// Sets the duration above which a request is slow (`--warning-apply-duration`).
-    pub fn expect(&self, expected: Duration) {
-        self.expected_nanos.store(u64::try_from(expected.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    pub fn set_threshold(&self, threshold: Duration) {
+        self.threshold_nanos.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Counts and logs a read or apply if it exceeded the threshold. `request` describes it, and is called only then.
-    pub fn look_at(&self, took: Duration, request: impl FnOnce() -> String) {
-        let expected = Duration::from_nanos(self.expected_nanos.load(Ordering::Relaxed));
-        if took > expected {
+    pub fn observe(&self, took: Duration, request: impl FnOnce() -> String) {
+        let threshold = Duration::from_nanos(self.threshold_nanos.load(Ordering::Relaxed));
+        if took > threshold {
             add(&self.count, 1);
             let request = request();
-            tracing::warn!(?took, "expected-duration" = ?expected, request, "apply request took too long");
+            tracing::warn!(?took, "expected-duration" = ?threshold, request, "apply request took too long");
         }
     }
 }
 
 /// Describes a command by its type and the first key that it changed.
-pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
+pub(super) fn describe_command(op: Op, outcome: &Outcome) -> String {
     let key = |write: &Write| match write {
         Write::Row { kv, .. } => Some(kv.key.clone()),
         Write::Tombstone { key, .. } => Some(key.clone()),
@@ -52,23 +52,26 @@ pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
     };
     let name = ops::NAMES[op as usize];
     let mut keys = outcome.writes.iter().filter_map(key);
-    let in_runs = outcome.writes.iter().map(|write| if let Write::Tombstones(run) = write { run.count() } else { 0 });
-    let in_runs: usize = in_runs.sum();
+    let keys_in_runs =
+        outcome.writes.iter().map(|write| if let Write::Tombstones(run) = write { run.count() } else { 0 });
+    let keys_in_runs: usize = keys_in_runs.sum();
     match keys.next() {
-        Some(first) => format!("{name} of {} keys, the first is \"{}\"", 1 + keys.count() + in_runs, excerpt(&first)),
+        Some(first) => {
+            format!("{name} of {} keys, the first is \"{}\"", 1 + keys.count() + keys_in_runs, excerpt(&first))
+        }
         None => name.to_owned(),
     }
 }
 
 /// Describes a range read by its bounds.
 #[must_use]
-pub fn range(key: &Bytes, range_end: &Bytes) -> String {
+pub fn describe_range(key: &Bytes, range_end: &Bytes) -> String {
     format!("read-only range from \"{}\" to \"{}\"", excerpt(key), excerpt(range_end))
 }
 
 /// Truncates and escapes client data for the server log.
 #[must_use]
 pub fn excerpt(text: &[u8]) -> String {
-    let end = if text.len() > EXCERPT_BYTES { "…" } else { "" };
-    format!("{}{end}", text[..text.len().min(EXCERPT_BYTES)].escape_ascii())
+    let ellipsis = if text.len() > EXCERPT_BYTES { "…" } else { "" };
+    format!("{}{ellipsis}", text[..text.len().min(EXCERPT_BYTES)].escape_ascii())
 }

@@ -9,7 +9,7 @@ use detcd_core::command::{Permission, PermissionKind};
 use detcd_proto::authpb;
 use prost::Message as _;
 
-use super::backend::{Backend, Slice, Visit};
+use super::backend::{Backend, ScanRange, Visit};
 use super::buckets::{self, Bucket};
 use crate::fault::Fault;
 
@@ -30,7 +30,7 @@ pub fn row(write: &AuthWrite) -> Option<(Bucket, Bytes, Option<Bytes>)> {
         AuthWrite::UserRemoved(name) => (Bucket::AuthUsers, key(name), None),
         AuthWrite::Role(role) => (Bucket::AuthRoles, key(&role.name), Some(encode_role(role))),
         AuthWrite::RoleRemoved(name) => (Bucket::AuthRoles, key(name), None),
-        AuthWrite::TokenGiven { .. } | AuthWrite::TokensVoid(_) => return None,
+        AuthWrite::TokenIssued { .. } | AuthWrite::TokensInvalidated(_) => return None,
     })
 }
 
@@ -47,33 +47,33 @@ pub fn parse(bucket: Bucket, key: &[u8], value: &[u8]) -> Result<AuthWrite, Stri
         }
         (Bucket::AuthUsers, name) => {
             let user = decode_user(value)?;
-            if user.name.as_bytes() == name { Ok(AuthWrite::User(user)) } else { Err("of another user".to_owned()) }
+            if user.name.as_bytes() == name { Ok(AuthWrite::User(user)) } else { Err("user name mismatch".to_owned()) }
         }
         (Bucket::AuthRoles, name) => {
             let role = decode_role(value)?;
-            if role.name.as_bytes() == name { Ok(AuthWrite::Role(role)) } else { Err("of another role".to_owned()) }
+            if role.name.as_bytes() == name { Ok(AuthWrite::Role(role)) } else { Err("role name mismatch".to_owned()) }
         }
-        _ => Err("not known".to_owned()),
+        _ => Err("unknown key".to_owned()),
     }
 }
 
 /// Loads the auth store at startup.
 pub(super) fn load<B: Backend>(backend: &B) -> Result<AuthStore, Fault> {
-    let (mut store, mut broken) = (AuthStore::default(), None);
+    let (mut store, mut failure) = (AuthStore::default(), None);
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
-        let all = Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
+        let all = ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
         backend.scan(all, &mut |key, value| match parse(bucket, key, value) {
             Ok(write) => {
                 store.on_write(&Write::Auth(write));
-                Visit::More
+                Visit::Continue
             }
             Err(cause) => {
-                broken = Some(format!("table {}, row {}: {cause}", bucket.name(), key.escape_ascii()));
-                Visit::Enough
+                failure = Some(format!("table {}, row {}: {cause}", bucket.name(), key.escape_ascii()));
+                Visit::Stop
             }
         })?;
     }
-    broken.map_or(Ok(store), |cause| Err(Fault::Store { action: "load", cause }))
+    failure.map_or(Ok(store), |cause| Err(Fault::Store { action: "load", cause }))
 }
 
 fn encode_user(user: &User) -> Bytes {
@@ -89,7 +89,7 @@ fn encode_user(user: &User) -> Bytes {
 fn decode_user(value: &[u8]) -> Result<User, String> {
     let row = authpb::User::decode(value).map_err(|error| error.to_string())?;
     let no_password = row.options.map(|options| options.no_password);
-    Ok(User { name: text(&row.name)?, password: row.password, roles: row.roles, no_password })
+    Ok(User { name: utf8_name(&row.name)?, password: row.password, roles: row.roles, no_password })
 }
 
 fn encode_role(role: &Role) -> Bytes {
@@ -109,11 +109,11 @@ fn decode_role(value: &[u8]) -> Result<Role, String> {
         key: permission.key,
         range_end: permission.range_end,
     };
-    Ok(Role { name: text(&row.name)?, permissions: row.key_permission.into_iter().map(permission).collect() })
+    Ok(Role { name: utf8_name(&row.name)?, permissions: row.key_permission.into_iter().map(permission).collect() })
 }
 
-fn text(name: &[u8]) -> Result<String, String> {
-    std::str::from_utf8(name).map(str::to_owned).map_err(|_| "its name is no text".to_owned())
+fn utf8_name(name: &[u8]) -> Result<String, String> {
+    std::str::from_utf8(name).map(str::to_owned).map_err(|_| "name is not valid UTF-8".to_owned())
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_read_as_they_are_written() {
+    fn auth_rows_round_trip_in_etcd_format() {
         let permission = Permission { kind: PermissionKind::Write, key: "a".into(), range_end: Bytes::new() };
         let user = User { name: "u".into(), password: "$2".into(), roles: vec!["r".into()], no_password: Some(false) };
         for (write, bytes) in [
@@ -136,7 +136,7 @@ mod tests {
                 b"\x0a\x01r\x12\x05\x08\x01\x12\x01a",
             ),
         ] {
-            let (bucket, key, value) = row(&write).expect("it is stored");
+            let (bucket, key, value) = row(&write).expect("the write is persisted");
             assert_eq!(value.as_deref(), Some(bytes), "{write:?}");
             assert_eq!(parse(bucket, &key, bytes), Ok(write));
         }

@@ -17,11 +17,11 @@ use crate::fault::Fault;
 
 /// The result of a commit. Any failure other than a full disk is a [`Fault`] and stops the member.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Committed {
+pub enum CommitOutcome {
     /// The batch is durable.
     Done,
     /// The disk is full. The store is unchanged, and the same batch may be retried.
-    NoRoom,
+    NoSpace,
 }
 
 /// The size of the store, in bytes.
@@ -48,14 +48,14 @@ impl Size {
 
     /// Whether a defragmentation releases enough space for the new file's minimum reserve.
     #[must_use]
-    pub const fn pays_for_reserve(self) -> bool {
+    pub const fn defrag_frees_reserve(self) -> bool {
         self.in_use + MINIMUM_RESERVE_BYTES <= self.allocated
     }
 }
 
 /// A key range in one bucket.
 #[derive(Clone, Copy, Debug)]
-pub struct Slice<'a> {
+pub struct ScanRange<'a> {
     pub bucket: Bucket,
     pub start: Bound<&'a [u8]>,
     pub end: Bound<&'a [u8]>,
@@ -64,8 +64,8 @@ pub struct Slice<'a> {
 /// Whether a scan continues.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Visit {
-    More,
-    Enough,
+    Continue,
+    Stop,
 }
 
 /// An encoded row of a bucket.
@@ -85,13 +85,13 @@ pub enum Release {
     /// More space is left to reclaim.
     More,
     /// A replaced store still has readers.
-    Read,
+    InUse,
 }
 
 /// A consistent point-in-time view of a store.
 pub trait Frozen: Send + 'static {
     /// Visits the rows of `slice` in key order until `visit` stops the scan.
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
 }
 
 /// A transactional, ordered key-value store with a few buckets. Clones share one store.
@@ -103,10 +103,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault>;
 
     /// Visits the rows of `slice` in key order, from one consistent view, until `visit` stops the scan.
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
 
     /// Makes `batch` durable as one transaction.
-    fn commit(&self, batch: &Batch) -> impl Future<Output = Result<Committed, Fault>> + Send;
+    fn commit(&self, batch: &Batch) -> impl Future<Output = Result<CommitOutcome, Fault>> + Send;
 
     /// Preallocates the space that deletes and compactions use on a full disk. Returns false if the store is short of
     /// space and must not take more data. Cheap while the reserve is complete.
@@ -138,15 +138,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn freeze(&self) -> Result<Self::Frozen, Fault>;
 
     /// Writes raw rows in one durable transaction. Loading an empty store is fastest in key order.
-    fn load(&self, rows: &[RawRow]) -> impl Future<Output = Result<Committed, Fault>> + Send;
+    fn load(&self, rows: &[RawRow]) -> impl Future<Output = Result<CommitOutcome, Fault>> + Send;
 
     /// Creates an empty sibling store, for a copy that will replace this one. After a crash, opening the store removes
     /// its leftovers.
-    fn beside(&self) -> impl Future<Output = Result<Self, Fault>> + Send;
+    fn create_sibling(&self) -> impl Future<Output = Result<Self, Fault>> + Send;
 
-    /// Replaces this store with `copy`, which [`Backend::beside`] created, for all clones and for the next start. No
-    /// commit may run concurrently. A crash leaves either the old store or the new one. After an error it is unknown
-    /// which.
+    /// Replaces this store with `copy`, which [`Backend::create_sibling`] created, for all clones and for the next
+    /// start. No commit may run concurrently. A crash leaves either the old store or the new one. After an error it is
+    /// unknown which.
     fn replace(&self, copy: Self) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Reclaims part of the disk space of a replaced store, unless it still has readers. Call it, with pauses, until
@@ -155,8 +155,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Release::Done }
     }
 
-    /// Durably renames the file of `copy`, which [`Backend::beside`] created, to `to`. Once it is `data.mdb` in the
-    /// store's directory, the next start uses it.
+    /// Durably renames the file of `copy`, which [`Backend::create_sibling`] created, to `to`. Once it is `data.mdb` in
+    /// the store's directory, the next start uses it.
     fn detach(&self, copy: &Self, to: &Path) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Switches all clones to `copy`, whose file has already replaced the store's. Does not block. No commit may run

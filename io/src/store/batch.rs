@@ -118,7 +118,7 @@ pub struct Batch {
     /// New rows of bucket `key`, in ascending revision order.
     pub rows: Rows,
     /// Rows of bucket `key` that a compaction deletes. They are deleted after `rows` are inserted.
-    pub dead: Vec<RevisionKey>,
+    pub compacted_rows: Vec<RevisionKey>,
     /// Changes to the other buckets. `None` deletes the key.
     pub tables: BTreeMap<(Bucket, Bytes), Option<Bytes>>,
     /// The applied position once this batch is durable. It is always written atomically with the rows: if either were
@@ -132,7 +132,7 @@ impl Batch {
     /// How many changes the batch holds.
     #[must_use]
     pub fn operations(&self) -> usize {
-        self.rows.len() + self.dead.len() + self.tables.len()
+        self.rows.len() + self.compacted_rows.len() + self.tables.len()
     }
 
     /// Adds a row after all others.
@@ -157,8 +157,8 @@ impl Batch {
     /// The row at `revision`, if this batch holds it and it is not in a run of tombstones.
     #[must_use]
     pub fn row(&self, revision: Revision) -> Option<&Row> {
-        let place = self.rows.single.binary_search_by(|row| row.revision.cmp(&revision)).ok()?;
-        self.rows.single.get(place)
+        let index = self.rows.single.binary_search_by(|row| row.revision.cmp(&revision)).ok()?;
+        self.rows.single.get(index)
     }
 
     /// All table changes, including the applied index and term: everything that a backend writes besides the rows.

@@ -224,13 +224,13 @@ impl<'a> RowHead<'a> {
     #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let (mut head, mut rest) = (Self::default(), bytes);
-        while let Some((tag, behind)) = rest.split_first() {
-            rest = behind;
-            let number = wire::number(&mut rest)?;
+        while let Some((tag, tail)) = rest.split_first() {
+            rest = tail;
+            let number = wire::varint(&mut rest)?;
             let target = match *tag {
                 BYTES_1 | BYTES_5 => {
-                    let (field, behind) = rest.split_at_checked(usize::try_from(number).ok()?)?;
-                    rest = behind;
+                    let (field, tail) = rest.split_at_checked(usize::try_from(number).ok()?)?;
+                    rest = tail;
                     if *tag == BYTES_1 {
                         head.key = field;
                     }
@@ -291,7 +291,7 @@ pub fn parse_alarm_key(bytes: &[u8]) -> Result<Alarm, prost::DecodeError> {
 #[must_use]
 pub fn member_key(id: MemberId) -> Bytes {
     let mut out = BytesMut::new();
-    std::fmt::Write::write_fmt(&mut out, format_args!("{:x}", id.0)).expect("a buffer grows");
+    std::fmt::Write::write_fmt(&mut out, format_args!("{:x}", id.0)).expect("writing to a buffer cannot fail");
     out.freeze()
 }
 
@@ -328,30 +328,30 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
         #[test]
-        fn the_head_of_a_row_is_what_the_whole_row_says(
+        fn row_head_matches_full_decode(
             kv in any_kv(),
-            damage in prop::option::of((any::<prop::sample::Index>(), any::<u8>())),
+            mutation in prop::option::of((any::<prop::sample::Index>(), any::<u8>())),
             cut in prop::option::weighted(0.2, any::<prop::sample::Index>()),
         ) {
             let mut bytes = Vec::new();
             encode_key_value(&kv, &mut bytes);
-            if let (Some((place, byte)), false) = (damage, bytes.is_empty()) {
-                let place = place.index(bytes.len());
-                bytes[place] = byte;
+            if let (Some((position, byte)), false) = (mutation, bytes.is_empty()) {
+                let position = position.index(bytes.len());
+                bytes[position] = byte;
             }
             if let Some(cut) = cut {
                 bytes.truncate(cut.index(bytes.len() + 1));
             }
-            let whole = decode_key_value(Bytes::copy_from_slice(&bytes));
-            let is_usual = damage.is_none() && cut.is_none();
+            let decoded = decode_key_value(Bytes::copy_from_slice(&bytes));
+            let is_intact = mutation.is_none() && cut.is_none();
             match RowHead::read(&bytes) {
                 Some(head) => {
-                    let whole = whole.expect("the head was read");
+                    let decoded = decoded.expect("the full decoder accepts it too");
                     let expected =
-                        RowHead { key: &whole.key, created: whole.created, version: whole.version, lease: whole.lease.0 };
+                        RowHead { key: &decoded.key, created: decoded.created, version: decoded.version, lease: decoded.lease.0 };
                     prop_assert_eq!(head, expected);
                 }
-                None => prop_assert!(!is_usual),
+                None => prop_assert!(!is_intact),
             }
         }
     }

@@ -23,9 +23,9 @@ use super::buckets::{self, Bucket, RevisionKey};
 use super::hash::KeysHash;
 
 /// How long a sweep waits for readers that started before its compaction. Slower readers get a "compacted" error.
-pub(crate) const READERS_PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const READERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting sweep checks for those readers.
-pub(crate) const READERS_PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const READERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Queued sweeps. At the limit, the newest two are merged into one that computes no hash. The first one may be running
 /// and is never merged.
 const SWEEPS_MAX: usize = 64;
@@ -34,12 +34,12 @@ const HASHES_MAX: usize = 10;
 
 /// The interval between two compactions. Each reader holds a reference to the epoch in which it started.
 #[derive(Debug, Default, Eq, PartialEq)]
-struct Era;
+struct Epoch;
 
 /// Prevents later compactions from removing rows, until they time out waiting for it.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Pin {
-    era: Arc<Era>,
+    epoch: Arc<Epoch>,
 }
 
 /// A queued sweep.
@@ -48,13 +48,13 @@ struct Sweep {
     revision: i64,
     /// The previous compaction's revision, if this sweep computes a hash.
     hashed_from: Option<i64>,
-    readers: Vec<Weak<Era>>,
-    waiting: Vec<oneshot::Sender<()>>,
+    readers: Vec<Weak<Epoch>>,
+    waiters: Vec<oneshot::Sender<()>>,
 }
 
 /// The next sweep, as passed to the compactor.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Due {
+pub struct SweepTask {
     /// The compaction's revision.
     pub revision: i64,
     /// The previous compaction's revision, if this sweep computes a hash.
@@ -66,7 +66,7 @@ pub struct Due {
 pub(super) struct Compactions {
     compacted: i64,
     swept: i64,
-    now: Pin,
+    current: Pin,
     queue: VecDeque<Sweep>,
     hashes: VecDeque<KeysHash>,
 }
@@ -77,14 +77,14 @@ impl Compactions {
     pub(super) fn restored(scheduled: i64, finished: i64) -> Self {
         let (compacted, mut queue) = (scheduled.max(finished), VecDeque::new());
         if finished < scheduled {
-            queue.push_back(Sweep { revision: scheduled, hashed_from: None, readers: Vec::new(), waiting: Vec::new() });
+            queue.push_back(Sweep { revision: scheduled, hashed_from: None, readers: Vec::new(), waiters: Vec::new() });
         }
-        Self { compacted, swept: compacted, now: Pin::default(), queue, hashes: VecDeque::new() }
+        Self { compacted, swept: compacted, current: Pin::default(), queue, hashes: VecDeque::new() }
     }
 
     /// Injected bug: hashes the rows that remain after an interrupted sweep.
     #[cfg(mutants)]
-    pub(super) fn hash_what_is_left(&mut self, finished: i64) {
+    pub(super) fn hash_remaining_rows(&mut self, finished: i64) {
         if let Some(sweep) = self.queue.front_mut() {
             sweep.hashed_from = Some(finished);
         }
@@ -99,54 +99,54 @@ impl Compactions {
     }
 
     /// Whether no sweep is queued or running.
-    pub(super) fn are_done(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.queue.is_empty()
     }
 
     pub(super) fn pin(&self) -> Pin {
-        self.now.clone()
+        self.current.clone()
     }
 
     /// Whether any reader of any epoch is active.
-    pub(super) fn is_read(&self) -> bool {
+    pub(super) fn has_readers(&self) -> bool {
         let mut earlier = self.queue.iter().flat_map(|sweep| &sweep.readers);
-        1 < Arc::strong_count(&self.now.era) || earlier.any(|era| era.strong_count() > 0)
+        1 < Arc::strong_count(&self.current.epoch) || earlier.any(|epoch| epoch.strong_count() > 0)
     }
 
     /// Inherits the readers, hashes and sweep waiters of the store that this one replaces.
-    pub(super) fn take_over(&mut self, earlier: &mut Self) {
-        (self.now, self.hashes) = (std::mem::take(&mut earlier.now), std::mem::take(&mut earlier.hashes));
+    pub(super) fn inherit_from(&mut self, previous: &mut Self) {
+        (self.current, self.hashes) = (std::mem::take(&mut previous.current), std::mem::take(&mut previous.hashes));
         if let Some(sweep) = self.queue.back_mut() {
-            sweep.waiting.extend(earlier.queue.drain(..).flat_map(|sweep| sweep.waiting));
+            sweep.waiters.extend(previous.queue.drain(..).flat_map(|sweep| sweep.waiters));
         }
     }
 
     /// Records an applied compaction at `revision` and queues its sweep.
     pub(super) fn on_compacted(&mut self, revision: i64) {
-        assert!(self.compacted < revision, "apply lets compactions only go forward");
-        let era = std::mem::take(&mut self.now).era;
-        let readers = Arc::downgrade(&era);
+        assert!(self.compacted < revision, "compaction revisions must increase");
+        let epoch = std::mem::take(&mut self.current).epoch;
+        let readers = Arc::downgrade(&epoch);
         let previous = std::mem::replace(&mut self.compacted, revision);
         let is_full = self.queue.len() >= SWEEPS_MAX;
         match self.queue.back_mut() {
             Some(last) if is_full => {
                 last.revision = revision;
                 last.hashed_from = None;
-                last.readers.retain(|era| era.strong_count() > 0);
+                last.readers.retain(|epoch| epoch.strong_count() > 0);
                 last.readers.push(readers);
             }
             _ => self.queue.push_back(Sweep {
                 revision,
                 hashed_from: Some(previous),
                 readers: vec![readers],
-                waiting: Vec::new(),
+                waiters: Vec::new(),
             }),
         }
     }
 }
 
 /// Encodes the scheduled or finished compaction revision, as a revision key with sub-revision 0.
-pub(super) fn mark(revision: i64) -> Bytes {
+pub(super) fn encode_compaction_revision(revision: i64) -> Bytes {
     Bytes::copy_from_slice(RevisionKey::put(Revision::new(revision, 0)).as_slice())
 }
 
@@ -172,15 +172,15 @@ impl<B: Backend> Store<B> {
 
     /// Waits until the sweeps of all applied compactions have finished.
     pub async fn compactions_done(&self) {
-        let ended = {
+        let receiver = {
             let mut state = self.write();
             let Some(last) = state.compactions.queue.back_mut() else { return };
-            let (end, ended) = oneshot::channel();
-            last.waiting.push(end);
-            ended
+            let (sender, receiver) = oneshot::channel();
+            last.waiters.push(sender);
+            receiver
         };
         // The sender is dropped only with the store, or when an already swept snapshot replaces it.
-        let _ = ended.await;
+        let _ = receiver.await;
     }
 
     /// Waits for a compaction to be applied.
@@ -189,23 +189,30 @@ impl<B: Backend> Store<B> {
     }
 
     /// The next sweep to run.
-    pub(crate) fn sweep_due(&self) -> Option<Due> {
+    pub(crate) fn next_sweep(&self) -> Option<SweepTask> {
         let state = self.read();
-        state.compactions.queue.front().map(|sweep| Due { revision: sweep.revision, hashed_from: sweep.hashed_from })
+        state
+            .compactions
+            .queue
+            .front()
+            .map(|sweep| SweepTask { revision: sweep.revision, hashed_from: sweep.hashed_from })
     }
 
     /// Whether any reader that started before the next sweep's compaction is still active.
     pub(crate) fn has_earlier_readers(&self) -> bool {
         let state = self.read();
         let next = state.compactions.queue.front();
-        next.is_some_and(|sweep| sweep.readers.iter().any(|era| era.strong_count() > 0))
+        next.is_some_and(|sweep| sweep.readers.iter().any(|epoch| epoch.strong_count() > 0))
     }
 
     /// Advances the swept watermark. Rows below it may be removed from now on.
     pub(crate) fn begin_sweep(&self, revision: i64) {
         let compactions = &mut self.write().compactions;
         let is_next = compactions.queue.front().is_some_and(|sweep| sweep.revision == revision);
-        assert!(is_next && compactions.swept <= revision && revision <= compactions.compacted, "sweeps go forward");
+        assert!(
+            is_next && compactions.swept <= revision && revision <= compactions.compacted,
+            "sweeps must run in order"
+        );
         compactions.swept = revision;
     }
 
@@ -218,25 +225,25 @@ impl<B: Backend> Store<B> {
         work_max: usize,
     ) -> (Vec<RevisionKey>, Option<Bytes>) {
         let swept = self.write().index.compact(revision, from, work_max);
-        let dead = swept.dead.into_iter().map(|(at, kind)| match kind {
-            HashedKind::Put => RevisionKey::put(at),
-            HashedKind::Tombstone => RevisionKey::tombstone(at),
+        let row_keys = swept.dead.into_iter().map(|(row_revision, kind)| match kind {
+            HashedKind::Put => RevisionKey::put(row_revision),
+            HashedKind::Tombstone => RevisionKey::tombstone(row_revision),
         });
-        (dead.collect(), swept.resume)
+        (row_keys.collect(), swept.resume)
     }
 
     /// Adds the deletion of these rows to the open batch.
-    pub(crate) fn remove(&self, dead: &[RevisionKey]) {
-        self.write().overlay.open().dead.extend_from_slice(dead);
+    pub(crate) fn remove(&self, row_keys: &[RevisionKey]) {
+        self.write().overlay.open().compacted_rows.extend_from_slice(row_keys);
     }
 
     /// Records that the sweep of `revision` has finished. This becomes durable with the open batch.
-    pub(crate) fn end_sweep(&self, revision: i64, hash: Option<KeysHash>) -> Ended {
+    pub(crate) fn end_sweep(&self, revision: i64, hash: Option<KeysHash>) -> SweepWaiters {
         let state = &mut *self.write();
-        let place = (Bucket::Meta, Bytes::from_static(buckets::FINISHED_COMPACTION));
-        state.overlay.open().tables.insert(place, Some(mark(revision)));
+        let key = (Bucket::Meta, Bytes::from_static(buckets::FINISHED_COMPACTION));
+        state.overlay.open().tables.insert(key, Some(encode_compaction_revision(revision)));
         let compactions = &mut state.compactions;
-        let sweep = compactions.queue.pop_front().expect("a sweep is under way");
+        let sweep = compactions.queue.pop_front().expect("a sweep is running");
         assert!(sweep.revision == revision, "one sweep at a time");
         if let Some(hash) = hash {
             if compactions.hashes.len() == HASHES_MAX {
@@ -244,20 +251,20 @@ impl<B: Backend> Store<B> {
             }
             compactions.hashes.push_back(hash);
         }
-        Ended { waiting: sweep.waiting }
+        SweepWaiters { waiters: sweep.waiters }
     }
 }
 
 /// Notifies the waiters of a finished sweep when it is dropped.
 #[must_use]
-pub(crate) struct Ended {
-    waiting: Vec<oneshot::Sender<()>>,
+pub(crate) struct SweepWaiters {
+    waiters: Vec<oneshot::Sender<()>>,
 }
 
-impl Drop for Ended {
+impl Drop for SweepWaiters {
     fn drop(&mut self) {
-        for waiting in self.waiting.drain(..) {
-            let _ = waiting.send(());
+        for waiter in self.waiters.drain(..) {
+            let _ = waiter.send(());
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use super::backend::{Frozen, Slice, Visit};
+use super::backend::{Frozen, ScanRange, Visit};
 use super::buckets::Bucket;
 use crate::fault::Fault;
 use crate::mutants::mutated;
@@ -29,24 +29,24 @@ impl Cursor {
 
     /// Whether the cursor has passed this row's position.
     pub(super) fn has_passed(&self, bucket: Bucket, key: &[u8]) -> bool {
-        let table = Bucket::ALL.iter().position(|each| *each == bucket).expect("every bucket is listed");
+        let table = Bucket::ALL.iter().position(|candidate| *candidate == bucket).expect("every bucket is listed");
         table < self.tables || table == self.tables && self.key.as_deref().is_some_and(|last| key <= last)
     }
 
     /// Visits the next rows of [`Self::table`], until `visit` stops or the bucket ends.
     pub(super) fn advance(
         &mut self,
-        scan: impl FnOnce(Slice<'_>, &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>,
+        scan: impl FnOnce(ScanRange<'_>, &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Visit,
     ) -> Result<(), Fault> {
         let Some(bucket) = self.table() else { return Ok(()) };
         let (start, mut last) = (self.key.as_deref().map_or(Bound::Unbounded, Bound::Excluded), None);
-        scan(Slice { bucket, start, end: Bound::Unbounded }, &mut |key, value| {
-            let wish = visit(key, value);
-            if wish == Visit::Enough {
+        scan(ScanRange { bucket, start, end: Bound::Unbounded }, &mut |key, value| {
+            let control = visit(key, value);
+            if control == Visit::Stop {
                 last = Some(key.to_vec());
             }
-            wish
+            control
         })?;
         self.tables += usize::from(last.is_none());
         self.key = last;
@@ -54,12 +54,12 @@ impl Cursor {
     }
 
     /// Like `advance`, on the frozen view of a snapshot.
-    pub(super) fn advance_in(
+    pub(super) fn advance_frozen(
         &mut self,
         store: &impl Frozen,
         visit: impl FnMut(&[u8], &[u8]) -> Visit,
     ) -> Result<(), Fault> {
-        let is_left_out = self.table() == Some(Bucket::Lease) && mutated!(LeasesNotExported);
-        self.advance(|slice, visit| if is_left_out { Ok(()) } else { store.scan(slice, visit) }, visit)
+        let is_skipped = self.table() == Some(Bucket::Lease) && mutated!(LeasesNotExported);
+        self.advance(|slice, visit| if is_skipped { Ok(()) } else { store.scan(slice, visit) }, visit)
     }
 }

@@ -7,14 +7,14 @@ use std::path::Path;
 use crate::bbolt::read::Reader;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
-use crate::store::backend::{Backend, Frozen, Slice, Visit};
+use crate::store::backend::{Backend, Frozen, ScanRange, Visit};
 use crate::store::buckets::Bucket;
 use crate::store::export::Export;
 use crate::store::leases::{decode_lease, encode_lease};
-use crate::store::online_copy::Chunk;
+use crate::store::online_copy::ChunkLimits;
 
 /// How much of the store is read before each write.
-const CHUNK: Chunk = Chunk { rows: usize::MAX, bytes: COPY_BYTES };
+const CHUNK: ChunkLimits = ChunkLimits { rows: usize::MAX, bytes: COPY_BYTES };
 /// The buffer size for copying a file.
 const COPY_BYTES: usize = 1 << 20;
 
@@ -27,7 +27,7 @@ pub struct Digest {
 
 impl Digest {
     /// Adds a bucket name to the hash.
-    pub fn begin(&mut self, name: &[u8]) {
+    pub fn add_bucket(&mut self, name: &[u8]) {
         self.hash = crc32c::crc32c_append(self.hash, name);
     }
 
@@ -60,8 +60,8 @@ pub async fn write<D: Disk, B: Backend>(disk: &D, backend: &B, path: &Path) -> R
     let digest = digest_of(&store)?;
     let written = read(disk, path, &mut |_, _, _| Ok(())).await?.1;
     if written != digest {
-        let cause = format!("holds {written:?} after it was written, the store {digest:?}");
-        return Err(Fault::Unfit { path: path.to_owned(), cause });
+        let cause = format!("verification failed: the file has {written:?}, the store has {digest:?}");
+        return Err(Fault::Inconsistent { path: path.to_owned(), cause });
     }
     Ok(digest)
 }
@@ -71,7 +71,7 @@ pub async fn write<D: Disk, B: Backend>(disk: &D, backend: &B, path: &Path) -> R
 struct ForEtcd<F>(F);
 
 impl<F: Frozen> Frozen for ForEtcd<F> {
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         if slice.bucket != Bucket::Lease {
             return self.0.scan(slice, visit);
         }
@@ -88,10 +88,10 @@ impl<F: Frozen> Frozen for ForEtcd<F> {
 fn digest_of(store: &impl Frozen) -> Result<Digest, Fault> {
     let mut digest = Digest::default();
     for bucket in Bucket::ALL {
-        digest.begin(bucket.name().as_bytes());
-        store.scan(Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, &mut |key, value| {
+        digest.add_bucket(bucket.name().as_bytes());
+        store.scan(ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, &mut |key, value| {
             digest.add(key, value);
-            Visit::More
+            Visit::Continue
         })?;
     }
     Ok(digest)
@@ -109,7 +109,7 @@ pub async fn read<D: Disk>(disk: &D, path: &Path, on_row: &mut OnRow<'_>) -> Res
     let reader = Reader::open(file, path.to_owned()).await?;
     let mut digest = Digest::default();
     for bucket in reader.buckets().await? {
-        digest.begin(&bucket.name);
+        digest.add_bucket(&bucket.name);
         let mut rows = reader.rows(&bucket);
         while let Some((key, value)) = rows.next().await? {
             digest.add(&key, &value);

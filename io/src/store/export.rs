@@ -5,7 +5,7 @@
 
 use super::backend::{Frozen, Visit};
 use super::cursor::Cursor;
-use super::online_copy::Chunk;
+use super::online_copy::ChunkLimits;
 use crate::bbolt::write::{Finished, Writer};
 use crate::fault::Fault;
 
@@ -22,24 +22,24 @@ impl Export {
     ///
     /// # Errors
     /// The store is unreadable or corrupt.
-    pub fn advance(&mut self, store: &impl Frozen, chunk: Chunk) -> Result<Option<Finished>, Fault> {
+    pub fn advance(&mut self, store: &impl Frozen, chunk: ChunkLimits) -> Result<Option<Finished>, Fault> {
         let (mut rows, mut bytes) = (0, 0);
         while let Some(bucket) = self.cursor.table() {
             if !self.cursor.is_within_table() {
                 self.writer.bucket(bucket.name().as_bytes());
             }
-            let mut is_broken = false;
-            self.cursor.advance_in(store, |key, value| {
-                is_broken = !self.writer.takes(key);
-                if is_broken {
-                    return Visit::Enough;
+            let mut is_out_of_order = false;
+            self.cursor.advance_frozen(store, |key, value| {
+                is_out_of_order = !self.writer.accepts(key);
+                if is_out_of_order {
+                    return Visit::Stop;
                 }
                 self.writer.row(key, value);
                 rows += 1;
                 bytes += key.len() + value.len();
                 chunk.visit_after(rows, bytes)
             })?;
-            if is_broken {
+            if is_out_of_order {
                 let cause = format!("the rows of table {} are out of order", bucket.name());
                 return Err(Fault::Store { action: "read", cause });
             }
@@ -60,28 +60,28 @@ impl Export {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::backend::Slice;
+    use crate::store::backend::ScanRange;
     use crate::store::buckets::Bucket;
 
     /// Yields these rows for bucket `key`, ignoring the requested bounds.
     struct Rows(Vec<&'static [u8]>);
 
     impl Frozen for Rows {
-        fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+        fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
             if slice.bucket == Bucket::Key {
-                let _ = self.0.iter().all(|key| visit(key, b"v") == Visit::More);
+                let _ = self.0.iter().all(|key| visit(key, b"v") == Visit::Continue);
             }
             Ok(())
         }
     }
 
     #[test]
-    fn rows_out_of_order_are_damage_and_no_panic() {
-        for (rows, is_sound) in
+    fn out_of_order_rows_fail_export_without_panic() {
+        for (rows, is_valid) in
             [(vec![&b"a"[..], b"b"], true), (vec![b"b", b"a"], false), (vec![b"a", b"a"], false), (vec![b""], false)]
         {
-            let exported = Export::default().advance(&Rows(rows.clone()), Chunk::USUAL);
-            assert_eq!(exported.is_ok(), is_sound, "{rows:?}: {exported:?}");
+            let result = Export::default().advance(&Rows(rows.clone()), ChunkLimits::DEFAULT);
+            assert_eq!(result.is_ok(), is_valid, "{rows:?}: {result:?}");
         }
     }
 }

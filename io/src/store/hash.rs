@@ -11,7 +11,7 @@ use detcd_core::mvcc::View as _;
 use detcd_core::mvcc::hash::{self, HashRule, HashStart};
 use detcd_core::reply::Rejected;
 
-use super::backend::{Backend, Slice, Visit};
+use super::backend::{Backend, ScanRange, Visit};
 use super::batch::{Change, Rows};
 use super::buckets::{self, Bucket, RevisionKey, RowKind};
 use super::crc::Crc32c;
@@ -41,25 +41,25 @@ pub struct HashKeys<B> {
 
 /// The result of one step of a key hash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Hashed {
+pub enum HashProgress {
     /// Call `advance` again.
     More,
     Done(KeysHash),
     /// A compaction removed rows that the hash should have included. Start over.
-    Overtaken,
+    Compacted,
 }
 
 impl<B: Backend> HashKeys<B> {
-    /// Starts a hash at revision `asked`. Zero means the current revision.
+    /// Starts a hash at revision `revision`. Zero means the current revision.
     ///
     /// # Errors
     /// The revision is compacted or in the future.
-    pub fn new(store: &Store<B>, asked: i64) -> Result<Self, Rejected> {
+    pub fn new(store: &Store<B>, revision: i64) -> Result<Self, Rejected> {
         let view = store.view();
         // Read before the current revision, so that the compaction revision cannot exceed the hashed one.
         let compacted = view.compacted();
-        let start = HashStart::new(asked, view.current(), compacted)?;
-        Ok(Self::starting(view, start))
+        let start = HashStart::new(revision, view.current(), compacted)?;
+        Ok(Self::from_start(view, start))
     }
 
     /// Starts the hash that a compaction at `revision` computes before it removes any rows. `previous` is the previous
@@ -69,11 +69,11 @@ impl<B: Backend> HashKeys<B> {
     /// The backend failed.
     pub fn of_compaction(store: &Store<B>, revision: i64, previous: i64) -> Result<Self, Fault> {
         let view = store.view();
-        let deletes_there = has_tombstone(store, revision)?;
-        Ok(Self::starting(view, HashStart::of_compaction(revision, previous, deletes_there)))
+        let has_deletes = has_tombstone(store, revision)?;
+        Ok(Self::from_start(view, HashStart::for_compaction(revision, previous, has_deletes)))
     }
 
-    fn starting(view: ReadView<B>, start: HashStart) -> Self {
+    fn from_start(view: ReadView<B>, start: HashStart) -> Self {
         let sum = Crc32c::of(Bucket::Key.name().as_bytes());
         Self { view, start, rule: None, sum, after: None, overlay: Vec::new() }
     }
@@ -82,7 +82,7 @@ impl<B: Backend> HashKeys<B> {
     ///
     /// # Errors
     /// The backend failed or contains an invalid row.
-    pub fn advance(&mut self, budget: usize) -> Result<Hashed, Fault> {
+    pub fn advance(&mut self, budget: usize) -> Result<HashProgress, Fault> {
         let Some(rule) = self.rule else {
             self.rule = self.start.advance(&self.view, budget);
             if self.rule.is_some() {
@@ -90,41 +90,45 @@ impl<B: Backend> HashKeys<B> {
                 // skipped in this copy.
                 self.overlay = self.view.store.read().overlay.copy_rows();
             }
-            return Ok(Hashed::More);
+            return Ok(HashProgress::More);
         };
         let visited = self.advance_backend(rule, budget)?;
         if visited == budget {
-            return Ok(Hashed::More);
+            return Ok(HashProgress::More);
         }
         self.add_overlay(rule);
         if rule.compacted() < self.view.store.swept() {
-            return Ok(Hashed::Overtaken);
+            return Ok(HashProgress::Compacted);
         }
-        Ok(Hashed::Done(KeysHash { hash: self.sum.crc(), revision: rule.revision(), compacted: rule.compacted() }))
+        Ok(HashProgress::Done(KeysHash {
+            hash: self.sum.crc(),
+            revision: rule.revision(),
+            compacted: rule.compacted(),
+        }))
     }
 
     fn advance_backend(&mut self, rule: HashRule, budget: usize) -> Result<usize, Fault> {
         let end = RevisionKey::put(Revision::new(rule.revision().saturating_add(1).max(0), 0));
         let after = self.after;
         let start = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_slice()));
-        let slice = Slice { bucket: Bucket::Key, start, end: Bound::Excluded(end.as_slice()) };
-        let (mut visited, mut last, mut broken) = (0, after, None);
+        let slice = ScanRange { bucket: Bucket::Key, start, end: Bound::Excluded(end.as_slice()) };
+        let (mut visited, mut last, mut invalid_key) = (0, after, None);
         let (view, sum) = (&self.view, &mut self.sum);
         view.store.shared.backend.scan(slice, &mut |key, value| {
             match RevisionKey::parse(key) {
                 Some((revision, kind)) => {
-                    if counts(view, rule, revision, kind, value) {
+                    if is_included(view, rule, revision, kind, value) {
                         sum.add(key);
                         sum.add(value);
                     }
                     last = Some(row_key(revision, kind));
                 }
-                None => broken = Some(key.escape_ascii().to_string()),
+                None => invalid_key = Some(key.escape_ascii().to_string()),
             }
             visited += 1;
-            if visited == budget || broken.is_some() { Visit::Enough } else { Visit::More }
+            if visited == budget || invalid_key.is_some() { Visit::Stop } else { Visit::Continue }
         })?;
-        if let Some(key) = broken {
+        if let Some(key) = invalid_key {
             return Err(Fault::Store { action: "hash", cause: format!("row {key}: not a revision") });
         }
         self.after = last;
@@ -132,17 +136,17 @@ impl<B: Backend> HashKeys<B> {
     }
 
     fn add_overlay(&mut self, rule: HashRule) {
-        let seen = self.after.and_then(|key| RevisionKey::parse(key.as_slice())).map(|(revision, _)| revision);
+        let last_hashed = self.after.and_then(|key| RevisionKey::parse(key.as_slice())).map(|(revision, _)| revision);
         let mut value = Vec::new();
         for row in self.overlay.iter().flatten().take_while(|row| row.revision.main <= rule.revision()) {
-            if seen.is_some_and(|seen| row.revision <= seen) {
+            if last_hashed.is_some_and(|last_hashed| row.revision <= last_hashed) {
                 continue;
             }
             value.clear();
             row.encode_value(&mut value);
             let key = row.key();
-            let (revision, kind) = RevisionKey::parse(key.as_slice()).expect("a row makes its own key");
-            if counts(&self.view, rule, revision, kind, &value) {
+            let (revision, kind) = RevisionKey::parse(key.as_slice()).expect("a row's own key is valid");
+            if is_included(&self.view, rule, revision, kind, &value) {
                 self.sum.add(key.as_slice());
                 self.sum.add(&value);
             }
@@ -155,21 +159,30 @@ fn has_tombstone<B: Backend>(store: &Store<B>, main: i64) -> Result<bool, Fault>
     let (start, end) = (Revision::new(main, 0), Revision::end_of(main));
     let mut found = store.read().overlay.rows(start, end).any(|row| matches!(row.change, Change::Tombstone(_)));
     let (start, end) = (RevisionKey::put(start), RevisionKey::tombstone(end));
-    let slice =
-        Slice { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end: Bound::Included(end.as_slice()) };
+    let slice = ScanRange {
+        bucket: Bucket::Key,
+        start: Bound::Included(start.as_slice()),
+        end: Bound::Included(end.as_slice()),
+    };
     store.shared.backend.scan(slice, &mut |key, _| {
         found |= matches!(RevisionKey::parse(key), Some((_, RowKind::Tombstone)));
-        if found { Visit::Enough } else { Visit::More }
+        if found { Visit::Stop } else { Visit::Continue }
     })?;
     Ok(found)
 }
 
-fn counts<B: Backend>(view: &ReadView<B>, rule: HashRule, revision: Revision, kind: RowKind, value: &[u8]) -> bool {
+fn is_included<B: Backend>(
+    view: &ReadView<B>,
+    rule: HashRule,
+    revision: Revision,
+    kind: RowKind,
+    value: &[u8],
+) -> bool {
     let hash_kind = match kind {
         RowKind::Put => hash::RowKind::Put,
         RowKind::Tombstone => hash::RowKind::Tombstone,
     };
-    rule.counts(revision, hash_kind).unwrap_or_else(|| {
+    rule.includes(revision, hash_kind).unwrap_or_else(|| {
         let kv = buckets::decode_key_value(Bytes::copy_from_slice(value));
         kv.is_ok_and(|kv| rule.is_newest(view, &kv.key, revision))
     })
@@ -212,17 +225,17 @@ impl<B: Backend> HashAll<B> {
         let start = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_ref()));
         let (mut visited, mut last) = (0, None);
         let sum = &mut self.sum;
-        self.store.shared.backend.scan(Slice { bucket, start, end: Bound::Unbounded }, &mut |key, value| {
-            if !is_left_out(bucket, key) {
+        self.store.shared.backend.scan(ScanRange { bucket, start, end: Bound::Unbounded }, &mut |key, value| {
+            if !is_excluded(bucket, key) {
                 sum.add(key);
                 sum.add(value);
             }
             visited += 1;
             if visited < budget {
-                return Visit::More;
+                return Visit::Continue;
             }
             last = Some(Bytes::copy_from_slice(key));
-            Visit::Enough
+            Visit::Stop
         })?;
         self.after = last;
         if self.after.is_none() {
@@ -233,6 +246,6 @@ impl<B: Backend> HashAll<B> {
 }
 
 /// Rows that may differ between members with identical data.
-fn is_left_out(bucket: Bucket, key: &[u8]) -> bool {
+fn is_excluded(bucket: Bucket, key: &[u8]) -> bool {
     bucket == Bucket::Meta && [buckets::APPLIED_INDEX, buckets::APPLIED_TERM, buckets::STORAGE_VERSION].contains(&key)
 }

@@ -13,7 +13,7 @@ use detcd_core::ids::Revision;
 use detcd_core::mvcc::KeyValue;
 use detcd_core::watch::{Change, HistoryChunk, PreviousValue};
 
-use super::backend::{Backend, Slice, Visit};
+use super::backend::{Backend, ScanRange, Visit};
 use super::batch::{self, Row};
 use super::buckets::{self, Bucket, RevisionKey, RowKind};
 use super::{Store, put_row};
@@ -42,15 +42,15 @@ pub struct HistoryRows {
 
 impl HistoryRows {
     /// Adds a row, and says whether there is space for another.
-    fn add(&mut self, at: Revision, kind: EventKind, kv: KeyValue, size: ChunkSize) -> Visit {
-        let change = Change { kind, kv: KeyValue { modified: at.main, ..kv }, before: PreviousValue::LookUp };
+    fn add(&mut self, revision: Revision, kind: EventKind, kv: KeyValue, size: ChunkSize) -> Visit {
+        let change = Change { kind, kv: KeyValue { modified: revision.main, ..kv }, previous: PreviousValue::LookUp };
         self.bytes += change.cost_bytes();
-        self.rows.push((at, change));
+        self.rows.push((revision, change));
         if self.rows.len() < size.rows && self.bytes < size.bytes {
-            return Visit::More;
+            return Visit::Continue;
         }
-        self.next = Some(Revision::new(at.main, at.sub + 1));
-        Visit::Enough
+        self.next = Some(Revision::new(revision.main, revision.sub + 1));
+        Visit::Stop
     }
 }
 
@@ -62,11 +62,11 @@ pub struct HistoryRead<B> {
     from: i64,
     upto: i64,
     /// The revision of the next row.
-    at: Revision,
+    cursor: Revision,
     changes: Vec<Change>,
     bytes: usize,
     /// The number of changes, and their bytes, before the newest revision in `changes`.
-    earlier: (usize, usize),
+    complete_prefix: (usize, usize),
 }
 
 /// The result of one step.
@@ -86,10 +86,20 @@ impl<B: Backend> HistoryRead<B> {
     /// Starts a read of the revisions `from..=upto`. `upto` must already be visible.
     #[must_use]
     pub fn new(store: &Store<B>, from: i64, upto: i64, size: ChunkSize) -> Self {
-        assert!(from <= upto && 0 < size.rows, "a chunk holds something");
-        let (store, at) = (store.clone(), Revision::new(from.max(0), 0));
+        assert!(from <= upto && 0 < size.rows, "a chunk must not be empty");
+        let (store, revision) = (store.clone(), Revision::new(from.max(0), 0));
         let revision_max = ChunkSize { rows: usize::MAX, bytes: usize::MAX };
-        Self { store, size, revision_max, from, upto, at, changes: Vec::new(), bytes: 0, earlier: (0, 0) }
+        Self {
+            store,
+            size,
+            revision_max,
+            from,
+            upto,
+            cursor: revision,
+            changes: Vec::new(),
+            bytes: 0,
+            complete_prefix: (0, 0),
+        }
     }
 
     /// Ends the chunk before any revision that exceeds this size.
@@ -104,28 +114,32 @@ impl<B: Backend> HistoryRead<B> {
     /// The backend failed or contains an invalid row.
     pub fn advance(&mut self) -> Result<Step, Fault> {
         let step = ChunkSize { rows: self.size.rows, bytes: limits::WATCH_STEP_BYTES };
-        let read = self.store.changes(self.at, Revision::end_of(self.upto), step)?;
+        let history = self.store.changes(self.cursor, Revision::end_of(self.upto), step)?;
         // A concurrent compaction may have removed rows from this step.
         if self.from < self.store.compacted() {
             return Ok(Step::Compacted);
         }
-        for (at, change) in read.rows {
-            if self.changes.last().is_some_and(|last| last.kv.modified < at.main) {
+        for (revision, change) in history.rows {
+            if self.changes.last().is_some_and(|last| last.kv.modified < revision.main) {
                 if self.size.rows <= self.changes.len() || self.size.bytes <= self.bytes {
-                    return Ok(self.end_before(at.main));
+                    return Ok(self.end_before(revision.main));
                 }
-                self.earlier = (self.changes.len(), self.bytes);
+                self.complete_prefix = (self.changes.len(), self.bytes);
             }
-            let (rows, bytes) = (self.changes.len() - self.earlier.0, self.bytes - self.earlier.1);
+            let (rows, bytes) = (self.changes.len() - self.complete_prefix.0, self.bytes - self.complete_prefix.1);
             if self.revision_max.rows <= rows || self.revision_max.bytes < bytes {
-                self.changes.truncate(self.earlier.0);
-                return Ok(if self.from < at.main { self.end_before(at.main) } else { Step::TooLarge(at.main) });
+                self.changes.truncate(self.complete_prefix.0);
+                return Ok(if self.from < revision.main {
+                    self.end_before(revision.main)
+                } else {
+                    Step::TooLarge(revision.main)
+                });
             }
             self.bytes += change.cost_bytes();
             self.changes.push(change);
         }
-        let Some(next) = read.next else { return Ok(self.end_before(self.upto + 1)) };
-        self.at = next;
+        let Some(next) = history.next else { return Ok(self.end_before(self.upto + 1)) };
+        self.cursor = next;
         Ok(Step::More)
     }
 
@@ -152,7 +166,7 @@ impl<B: Backend> Store<B> {
     /// # Errors
     /// The backend failed or contains an invalid row.
     pub fn changes(&self, first: Revision, last: Revision, size: ChunkSize) -> Result<HistoryRows, Fault> {
-        let mut read = HistoryRows::default();
+        let mut history = HistoryRows::default();
         let state = self.read();
         let overlay = state.overlay.first().filter(|overlay| *overlay <= last);
         if overlay.is_some_and(|overlay| overlay <= first) {
@@ -162,75 +176,76 @@ impl<B: Backend> Store<B> {
                     batch::Change::Put(kv) => (EventKind::Put, kv),
                     batch::Change::Tombstone(key) => (EventKind::Delete, KeyValue { key, ..KeyValue::default() }),
                 };
-                if read.add(revision, kind, kv, size) == Visit::Enough {
+                if history.add(revision, kind, kv, size) == Visit::Stop {
                     break;
                 }
             }
-            return Ok(read);
+            return Ok(history);
         }
         drop(state);
         // The remaining rows were in the overlay just now. By the next read they may be in the backend.
-        read.next = overlay;
+        history.next = overlay;
         let (start, before, last) =
             (RevisionKey::put(first), overlay.map(RevisionKey::put), RevisionKey::tombstone(last));
         let end =
             before.as_ref().map_or_else(|| Bound::Included(last.as_slice()), |key| Bound::Excluded(key.as_slice()));
-        let (slice, mut broken) = (Slice { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end }, None);
+        let (slice, mut failure) =
+            (ScanRange { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end }, None);
         self.shared.backend.scan(slice, &mut |key, value| match read_row(key, value) {
-            Ok((revision, kind, kv)) => read.add(revision, kind, kv, size),
+            Ok((revision, kind, kv)) => history.add(revision, kind, kv, size),
             Err(cause) => {
-                broken = Some(format!("row {}: {cause}", key.escape_ascii()));
-                Visit::Enough
+                failure = Some(format!("row {}: {cause}", key.escape_ascii()));
+                Visit::Stop
             }
         })?;
-        broken.map_or(Ok(read), |cause| Err(Fault::Store { action: "read the history", cause }))
+        failure.map_or(Ok(history), |cause| Err(Fault::Store { action: "read the history", cause }))
     }
 
     /// The key's value before a change. `None` if the key did not exist or that revision is compacted.
     ///
     /// # Errors
     /// The backend failed.
-    pub fn before(&self, change: &Change) -> Result<Option<KeyValue>, Fault> {
+    pub fn previous_value(&self, change: &Change) -> Result<Option<KeyValue>, Fault> {
         let revision = change.kv.modified - 1;
-        if change.is_creation() || change.before == PreviousValue::Nothing {
+        if change.is_creation() || change.previous == PreviousValue::Nothing {
             return Ok(None);
         }
-        let place = {
+        let previous = {
             let state = self.read();
             if revision < state.compactions.compacted() {
                 return Ok(None);
             }
-            let place = match change.before {
-                PreviousValue::At(place) => Some(place),
+            let previous = match change.previous {
+                PreviousValue::At(previous) => Some(previous),
                 PreviousValue::Nothing | PreviousValue::LookUp => {
-                    let facts = state.index.get(&change.kv.key, Revision::end_of(revision));
-                    facts.map(|facts| facts.modified)
+                    let entry = state.index.get(&change.kv.key, Revision::end_of(revision));
+                    entry.map(|entry| entry.modified)
                 }
             };
             #[cfg(mutants)]
-            let place = state.one_too_old(&change.kv.key, place);
-            let Some(place) = place else { return Ok(None) };
-            if let Some(row) = state.overlay.row(place) {
+            let previous = state.one_too_old(&change.kv.key, previous);
+            let Some(previous) = previous else { return Ok(None) };
+            if let Some(row) = state.overlay.row(previous) {
                 return Ok(Some(put_row(row)));
             }
-            place
+            previous
         };
-        let damaged =
-            |cause: String| Fault::Store { action: "read a row", cause: format!("revision {place}: {cause}") };
-        match self.shared.backend.get(Bucket::Key, RevisionKey::put(place).as_slice())? {
-            Some(bytes) => buckets::decode_key_value(bytes).map(Some).map_err(|error| damaged(error.to_string())),
+        let corrupt =
+            |cause: String| Fault::Store { action: "read a row", cause: format!("revision {previous}: {cause}") };
+        match self.shared.backend.get(Bucket::Key, RevisionKey::put(previous).as_slice())? {
+            Some(bytes) => buckets::decode_key_value(bytes).map(Some).map_err(|error| corrupt(error.to_string())),
             // Compacted since the check above.
             None if revision < self.compacted() => Ok(None),
-            None => Err(damaged("the index knows it, the store does not".to_owned())),
+            None => Err(corrupt("present in the key index but missing from the store".to_owned())),
         }
     }
 }
 
 #[cfg(mutants)]
 impl super::State {
-    /// If `PrevOneTooOld` is active, returns the key's revision before `place`.
-    fn one_too_old(&self, key: &[u8], place: Option<Revision>) -> Option<Revision> {
-        let older = place.filter(|_| crate::mutants::mutated!(PrevOneTooOld));
-        older.map_or(place, |place| Some(self.index.get(key, Revision::end_of(place.main - 1))?.modified))
+    /// If `PrevOneTooOld` is active, returns the key's revision before `previous`.
+    fn one_too_old(&self, key: &[u8], previous: Option<Revision>) -> Option<Revision> {
+        let older = previous.filter(|_| crate::mutants::mutated!(PrevOneTooOld));
+        older.map_or(previous, |previous| Some(self.index.get(key, Revision::end_of(previous.main - 1))?.modified))
     }
 }

@@ -13,7 +13,7 @@ use detcd_core::mvcc::KeyIndex;
 use detcd_core::mvcc::index::IndexUnpacker;
 
 use super::Store;
-use super::backend::{Backend, Slice, Visit};
+use super::backend::{Backend, ScanRange, Visit};
 use super::buckets::{Bucket, RevisionKey};
 use super::crc::Crc32c;
 use crate::clock::Instant;
@@ -41,45 +41,46 @@ pub struct SavedIndex {
     pub(super) attached: Vec<(LeaseId, Bytes)>,
     pub(super) revision: i64,
     /// When loading started.
-    pub(super) began: Instant,
+    pub(super) started: Instant,
     fingerprint: Bytes,
 }
 
 impl SavedIndex {
     /// Loads the file. `None` if it is missing or invalid.
     pub async fn read<D: Disk>(disk: &D, path: &Path) -> Option<Self> {
-        let read = async { Self::of(Chunks::new(disk.open(path, Access::Read).await?)).await };
-        match read.await {
+        let load = async { Self::from_chunks(ChunkFile::new(disk.open(path, Access::Read).await?)).await };
+        match load.await {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %path.display(), "cannot use the saved key index; reading all rows instead");
+                tracing::warn!(%error, path = %path.display(), "failed to load the saved key index; scanning all rows");
                 None
             }
-            read => read.ok(),
+            result => result.ok(),
         }
     }
 
-    async fn of<F: File>(mut chunks: Chunks<F>) -> io::Result<Self> {
-        let (began, size) = (Instant::now(), chunks.file.size().await?);
-        let (HEAD, mut head) = chunks.read(size).await? else { return Err(damaged()) };
+    async fn from_chunks<F: File>(mut chunks: ChunkFile<F>) -> io::Result<Self> {
+        let (started, size) = (Instant::now(), chunks.file.size().await?);
+        let (HEAD, mut head) = chunks.read(size).await? else { return Err(invalid_file()) };
         let (revision, fingerprint) = (head.try_get_i64()?, head);
         let (mut keys, mut attached) = (IndexUnpacker::default(), Vec::new());
         loop {
             match chunks.read(size).await? {
-                (KEYS, chunk) => keys = keys.with(&chunk).ok_or_else(damaged)?,
+                (KEYS, chunk) => keys = keys.with_chunk(&chunk).ok_or_else(invalid_file)?,
                 (ATTACHED, mut chunk) => {
                     while !chunk.is_empty() {
                         let (lease, len) = (LeaseId(chunk.try_get_i64()?), chunk.try_get_u32()? as usize);
-                        attached.push((lease, (len <= chunk.len()).then(|| chunk.split_to(len)).ok_or_else(damaged)?));
+                        attached
+                            .push((lease, (len <= chunk.len()).then(|| chunk.split_to(len)).ok_or_else(invalid_file)?));
                     }
                 }
-                (END, _) => return Ok(Self { index: keys.finish(), attached, revision, began, fingerprint }),
-                _ => return Err(damaged()),
+                (END, _) => return Ok(Self { index: keys.finish(), attached, revision, started, fingerprint }),
+                _ => return Err(invalid_file()),
             }
         }
     }
 
     /// Whether it was saved from this store in its current state.
-    pub(super) fn is_of<B: Backend>(&self, backend: &B) -> Result<bool, Fault> {
+    pub(super) fn matches_store<B: Backend>(&self, backend: &B) -> Result<bool, Fault> {
         Ok(fingerprint(backend, self.revision)? == self.fingerprint)
     }
 }
@@ -91,16 +92,16 @@ impl<B: Backend> Store<B> {
         if !self.is_worth_saving() {
             return;
         }
-        let began = Instant::now();
-        let written = async {
+        let started = Instant::now();
+        let save = async {
             let file = disk.open(path, Access::WriteOrCreate).await?;
             file.set_size(0).await?;
-            self.write_index(Chunks::new(file)).await
+            self.write_index(ChunkFile::new(file)).await
         };
-        match written.await {
-            Ok(bytes) => tracing::info!(bytes, took = ?began.elapsed(), "saved the key index"),
+        match save.await {
+            Ok(bytes) => tracing::info!(bytes, took = ?started.elapsed(), "saved the key index"),
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "cannot save the key index; the next start reads all rows");
+                tracing::warn!(%error, path = %path.display(), "failed to save the key index; the next start scans all rows");
                 // The disk may be full. If the file remains, it lacks the end chunk and is ignored.
                 let _ = disk.remove_file(path).await;
             }
@@ -110,11 +111,11 @@ impl<B: Backend> Store<B> {
     fn is_worth_saving(&self) -> bool {
         let state = self.read();
         let revisions = state.current.abs_diff(state.compactions.compacted().max(1));
-        let is_large = (self.shared.rows_at_once as u64) < revisions.max(state.index.known() as u64);
-        is_large && state.indexed_ahead == 0 && state.overlay.pending().0 == 0 && state.compactions.are_done()
+        let is_large = (self.shared.index_batch_rows as u64) < revisions.max(state.index.indexed() as u64);
+        is_large && state.indexed_ahead == 0 && state.overlay.pending().0 == 0 && state.compactions.is_idle()
     }
 
-    async fn write_index<F: File>(&self, mut chunks: Chunks<F>) -> io::Result<u64> {
+    async fn write_index<F: File>(&self, mut chunks: ChunkFile<F>) -> io::Result<u64> {
         let revision = self.current();
         let fingerprint = fingerprint(self.backend(), revision).map_err(io::Error::other)?;
         chunks.write(HEAD, &mut [&revision.to_be_bytes()[..], &fingerprint].concat()).await?;
@@ -157,11 +158,11 @@ impl<B: Backend> Store<B> {
 /// revisions, plus a checksum of the members and the newest rows.
 fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<Vec<u8>, Fault> {
     let newest = RevisionKey::put(Revision::new(revision.max(0), 0));
-    let from = |bucket, start| Slice { bucket, start, end: Bound::Unbounded };
-    let (mut print, mut crc) = (Vec::new(), Crc32c::of(&[]));
+    let from = |bucket, start| ScanRange { bucket, start, end: Bound::Unbounded };
+    let (mut bytes, mut crc) = (Vec::new(), Crc32c::of(&[]));
     backend.scan(from(Bucket::Meta, Bound::Unbounded), &mut |key, value| {
-        print.extend([key, value].concat());
-        Visit::More
+        bytes.extend([key, value].concat());
+        Visit::Continue
     })?;
     for slice in [from(Bucket::Members, Bound::Unbounded), from(Bucket::Key, Bound::Included(newest.as_slice()))] {
         let mut rows = 0;
@@ -169,25 +170,25 @@ fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<Vec<u8>, Fault>
             crc.add(key);
             crc.add(value);
             rows += 1;
-            if rows < FINGERPRINT_ROWS { Visit::More } else { Visit::Enough }
+            if rows < FINGERPRINT_ROWS { Visit::Continue } else { Visit::Stop }
         })?;
     }
-    print.put_u32(crc.crc());
-    Ok(print)
+    bytes.put_u32(crc.crc());
+    Ok(bytes)
 }
 
-fn damaged() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, "the file is cut off, damaged, or of another version")
+fn invalid_file() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the file is truncated, corrupt, or from another version")
 }
 
 /// A file of chunks, read or written sequentially.
-struct Chunks<F> {
+struct ChunkFile<F> {
     file: F,
     offset: u64,
     crc: u32,
 }
 
-impl<F: File> Chunks<F> {
+impl<F: File> ChunkFile<F> {
     const fn new(file: F) -> Self {
         Self { file, offset: 0, crc: 0 }
     }
@@ -213,16 +214,16 @@ impl<F: File> Chunks<F> {
         let mut frame = self.read_exactly(FRAME_BYTES as u64, file_bytes).await?;
         let (kind, len, crc) = (frame.get_u8(), frame.get_u64(), frame.get_u32());
         let chunk = self.read_exactly(len, file_bytes).await?;
-        if self.add_to_crc(kind, &chunk) == crc { Ok((kind, chunk)) } else { Err(damaged()) }
+        if self.add_to_crc(kind, &chunk) == crc { Ok((kind, chunk)) } else { Err(invalid_file()) }
     }
 
     async fn read_exactly(&mut self, len: u64, file_bytes: u64) -> io::Result<Bytes> {
-        let len = usize::try_from(len).ok().filter(|_| len <= file_bytes - self.offset).ok_or_else(damaged)?;
-        let (mut bytes, mut read) = (vec![0; len], 0);
-        while read < len {
-            match self.file.read_at(&mut bytes[read..], self.offset + read as u64).await? {
-                0 => return Err(damaged()),
-                count => read += count,
+        let len = usize::try_from(len).ok().filter(|_| len <= file_bytes - self.offset).ok_or_else(invalid_file)?;
+        let (mut bytes, mut filled) = (vec![0; len], 0);
+        while filled < len {
+            match self.file.read_at(&mut bytes[filled..], self.offset + filled as u64).await? {
+                0 => return Err(invalid_file()),
+                count => filled += count,
             }
         }
         self.offset += len as u64;

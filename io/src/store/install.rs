@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::Store;
 use super::backend::Backend;
-use super::compaction::{Pin, READERS_PATIENCE, READERS_PAUSE};
+use super::compaction::{Pin, READERS_POLL_INTERVAL, READERS_TIMEOUT};
 use crate::clock::Instant;
 use crate::mutants::mutated;
 
@@ -21,34 +21,34 @@ use crate::mutants::mutated;
 pub(super) struct Installation<B> {
     /// The store that is waiting to be installed.
     staged: Mutex<Option<Store<B>>>,
-    is_under_way: AtomicBool,
+    in_progress: AtomicBool,
     /// Notified when an install starts and when it ends.
     changed: Notify,
     /// Held by any task other than apply that modifies the store.
-    turn: tokio::sync::Mutex<()>,
+    exclusive: tokio::sync::Mutex<()>,
 }
 
 impl<B> Default for Installation<B> {
     fn default() -> Self {
-        let (is_under_way, turn) = (AtomicBool::new(false), tokio::sync::Mutex::new(()));
-        Self { staged: Mutex::new(None), is_under_way, changed: Notify::new(), turn }
+        let (in_progress, exclusive) = (AtomicBool::new(false), tokio::sync::Mutex::new(()));
+        Self { staged: Mutex::new(None), in_progress, changed: Notify::new(), exclusive }
     }
 }
 
 impl<B> Installation<B> {
-    fn is_under_way(&self) -> bool {
-        self.is_under_way.load(Ordering::SeqCst)
+    fn is_in_progress(&self) -> bool {
+        self.in_progress.load(Ordering::SeqCst)
     }
 
-    fn set_under_way(&self, is_under_way: bool) {
-        self.is_under_way.store(is_under_way, Ordering::SeqCst);
+    fn set_in_progress(&self, in_progress: bool) {
+        self.in_progress.store(in_progress, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
-    async fn until_under_way(&self, is_under_way: bool) {
+    async fn wait_for_state(&self, in_progress: bool) {
         loop {
             let changed = self.changed.notified();
-            if self.is_under_way() == is_under_way {
+            if self.is_in_progress() == in_progress {
                 return;
             }
             changed.await;
@@ -59,39 +59,39 @@ impl<B> Installation<B> {
 impl<B: Backend> Store<B> {
     /// The slot for the store that is waiting to be installed.
     pub(crate) fn staged(&self) -> MutexGuard<'_, Option<Self>> {
-        self.shared.installation.staged.lock().expect("a panic ends the process")
+        self.shared.installation.staged.lock().expect("a panic aborts the process")
     }
 
     /// Takes over the contents of `next`, whose file has already replaced the store's. No apply or commit may run
     /// concurrently.
     pub(crate) async fn install(&self, next: Self) {
         let installation = &self.shared.installation;
-        installation.set_under_way(true);
-        let _turn = installation.turn.lock().await;
-        let until = Instant::now() + READERS_PATIENCE;
-        while self.swept() < next.swept() && self.read().compactions.is_read() && Instant::now() < until {
-            tokio::time::sleep(READERS_PAUSE).await;
+        installation.set_in_progress(true);
+        let _guard = installation.exclusive.lock().await;
+        let deadline = Instant::now() + READERS_TIMEOUT;
+        while self.swept() < next.swept() && self.read().compactions.has_readers() && Instant::now() < deadline {
+            tokio::time::sleep(READERS_POLL_INTERVAL).await;
         }
-        self.exchange(&next);
-        self.tell_size(next.size());
-        installation.set_under_way(false);
-        self.tell_news();
+        self.swap_state(&next);
+        self.record_size(next.size());
+        installation.set_in_progress(false);
+        self.notify_watchers();
     }
 
     /// Leaves the old contents in `next`, so that they are freed outside the lock.
-    fn exchange(&self, next: &Self) {
-        let (present, next_state) = (&mut *self.write(), &mut *next.write());
-        assert!(present.current <= next_state.current, "a snapshot lies ahead of what is applied");
-        Arc::make_mut(&mut next_state.membership).limit_learners(present.membership.learners_max());
-        next_state.compactions.take_over(&mut present.compactions);
-        next_state.recent = present.recent.emptied();
+    fn swap_state(&self, next: &Self) {
+        let (current, next_state) = (&mut *self.write(), &mut *next.write());
+        assert!(current.current <= next_state.current, "a snapshot is never behind the store");
+        Arc::make_mut(&mut next_state.membership).set_learners_max(current.membership.learners_max());
+        next_state.compactions.inherit_from(&mut current.compactions);
+        next_state.recent = current.recent.cleared();
         // It is unknown which tokens were invalidated in between: disabling and re-enabling auth leaves no trace other
         // than the revision.
-        if present.auth.revision() != next_state.auth.revision() && !mutated!(TokensKept) {
-            self.shared.tokens.lose();
+        if current.auth.revision() != next_state.auth.revision() && !mutated!(TokensKept) {
+            self.shared.tokens.reset();
         }
         self.shared.backend.switch_to(next.backend().clone());
-        std::mem::swap(present, next_state);
+        std::mem::swap(current, next_state);
     }
 
     /// Waits for any install in progress, then pins the rows of the current store. For serializable reads, which do not
@@ -100,35 +100,35 @@ impl<B: Backend> Store<B> {
         loop {
             // Pin first, so that an install that starts after the check sees the pin.
             let pin = self.read().compactions.pin();
-            if !self.shared.installation.is_under_way() {
+            if !self.shared.installation.is_in_progress() {
                 return pin;
             }
             drop(pin);
-            self.shared.installation.until_under_way(false).await;
+            self.shared.installation.wait_for_state(false).await;
         }
     }
 
     /// How many installs have invalidated all simple tokens.
     #[must_use]
-    pub fn token_losses(&self) -> u64 {
-        self.shared.tokens.losses()
+    pub fn token_invalidations(&self) -> u64 {
+        self.shared.tokens.resets()
     }
 
     /// Waits until the next snapshot is installed.
     pub async fn next_installed(&self) {
         self.shared.installation.changed.notified().await;
-        self.shared.installation.until_under_way(false).await;
+        self.shared.installation.wait_for_state(false).await;
     }
 
     /// Runs `work` on the current contents. `None` if an install cancelled it.
     pub(crate) async fn unless_replaced<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let installation = &self.shared.installation;
-        installation.until_under_way(false).await;
-        let _turn = installation.turn.lock().await;
+        installation.wait_for_state(false).await;
+        let _guard = installation.exclusive.lock().await;
         tokio::select! {
             biased;
-            () = installation.until_under_way(true) => None,
-            done = work => Some(done),
+            () = installation.wait_for_state(true) => None,
+            output = work => Some(output),
         }
     }
 }
@@ -150,49 +150,49 @@ mod tests {
 
     /// A store reloaded after committing these writes.
     async fn store(writes: Vec<Write>) -> Store<MemoryBackend> {
-        let (backend, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
-        let store = Store::load(backend.clone(), rules).await.unwrap();
-        store.absorb(writes, &[], Index(1), Term(1));
+        let (backend, settings) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
+        let store = Store::load(backend.clone(), settings).await.unwrap();
+        store.apply_writes(writes, &[], Index(1), Term(1));
         backend.commit(&store.seal()).await.unwrap();
-        Store::load(backend, rules).await.unwrap()
+        Store::load(backend, settings).await.unwrap()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn earlier_readers_have_their_time_and_later_ones_wait() {
-        for reads_for in [Duration::from_secs(1), Duration::from_secs(60)] {
-            let (present, next) = (store(vec![]).await, store(vec![Write::Compacted(7)]).await);
-            let (view, began) = (present.view(), Instant::now());
+    async fn install_waits_for_earlier_readers_and_blocks_later_ones() {
+        for read_duration in [Duration::from_secs(1), Duration::from_secs(60)] {
+            let (current, next) = (store(vec![]).await, store(vec![Write::Compacted(7)]).await);
+            let (view, started) = (current.view(), Instant::now());
             let earlier = async move {
-                sleep(reads_for).await;
+                sleep(read_duration).await;
                 drop(view);
             };
             let later = async {
                 sleep(Duration::from_millis(100)).await;
-                let _pin = present.pin_installed().await;
-                (present.compacted(), began.elapsed().as_secs())
+                let _pin = current.pin_installed().await;
+                (current.compacted(), started.elapsed().as_secs())
             };
-            let ((), (), seen) = tokio::join!(present.install(next), earlier, later);
-            assert_eq!(seen, (7, reads_for.min(READERS_PATIENCE).as_secs()));
+            let ((), (), observed) = tokio::join!(current.install(next), earlier, later);
+            assert_eq!(observed, (7, read_duration.min(READERS_TIMEOUT).as_secs()));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sweep_is_given_up_for_it() {
-        let (present, next) = (store(vec![]).await, store(vec![]).await);
-        let (swept, ()) = tokio::join!(present.unless_replaced(sleep(Duration::from_secs(9))), present.install(next));
+    async fn install_cancels_running_sweep() {
+        let (current, next) = (store(vec![]).await, store(vec![]).await);
+        let (swept, ()) = tokio::join!(current.unless_replaced(sleep(Duration::from_secs(9))), current.install(next));
         assert_eq!(swept, None);
-        assert_eq!(present.unless_replaced(async {}).await, Some(()));
+        assert_eq!(current.unless_replaced(async {}).await, Some(()));
     }
 
     #[tokio::test]
-    async fn tokens_last_only_if_no_user_has_changed() {
+    async fn tokens_survive_install_only_if_auth_revision_is_unchanged() {
         let revision = |revision| vec![Write::Auth(AuthWrite::Revision(revision))];
         for (later, user) in [(5, Some("anna")), (6, None)] {
-            let present = store(revision(5)).await;
-            let given = AuthWrite::TokenGiven { user: "anna".to_owned(), prefix: "t".to_owned() };
-            present.absorb(vec![Write::Auth(given)], &[], Index(2), Term(1));
-            present.install(store(revision(later)).await).await;
-            assert_eq!(present.user_of_token(&tokens::text("t", Index(2))).as_deref(), user);
+            let current = store(revision(5)).await;
+            let issued = AuthWrite::TokenIssued { user: "anna".to_owned(), prefix: "t".to_owned() };
+            current.apply_writes(vec![Write::Auth(issued)], &[], Index(2), Term(1));
+            current.install(store(revision(later)).await).await;
+            assert_eq!(current.user_for_token(&tokens::format_token("t", Index(2))).as_deref(), user);
         }
     }
 }

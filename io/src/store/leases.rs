@@ -30,7 +30,7 @@ pub struct LeaseSettings {
     /// How often the lessor checks its leases.
     pub tick: Duration,
     /// The lessor's intervals and rate limits.
-    pub pace: LessorConfig,
+    pub lessor_config: LessorConfig,
 }
 
 /// How often the remaining TTL of a long lease is checkpointed, in milliseconds, as in etcd.
@@ -42,10 +42,10 @@ const REVOKES_PER_SECOND: u64 = 1000;
 /// The maximum number of checkpoints per entry, as in etcd.
 const CHECKPOINTS_MAX: usize = 1000;
 /// The request timeout in milliseconds, excluding the two election timeouts that are added to it.
-const REQUEST_MILLIS: u64 = 5_000;
+const REQUEST_TIMEOUT_MILLIS: u64 = 5_000;
 /// The delay before a checkpoint, or a revocation that may already be in the log, is retried, in milliseconds, as in
 /// etcd.
-const RETRY: u64 = 3_000;
+const RETRY_MILLIS: u64 = 3_000;
 
 impl LeaseSettings {
     /// etcd's settings for this heartbeat interval and an election timeout of `election_ticks` heartbeats.
@@ -56,17 +56,17 @@ impl LeaseSettings {
         let tick = heartbeat.min(TICK_MAX);
         let extension = election_ticks.saturating_mul(heartbeat);
         let revokes_max = (REVOKES_PER_SECOND * tick / 1000).max(1);
-        let pace = LessorConfig {
+        let lessor_config = LessorConfig {
             extension,
-            gap: tick.saturating_add(heartbeat),
+            stall_threshold: tick.saturating_add(heartbeat),
             grace: heartbeat,
-            hold: REQUEST_MILLIS.saturating_add(extension.saturating_mul(2)),
+            hold: REQUEST_TIMEOUT_MILLIS.saturating_add(extension.saturating_mul(2)),
             checkpoint_interval: CHECKPOINT_INTERVAL,
-            retry: RETRY,
+            retry: RETRY_MILLIS,
             revokes_max: usize::try_from(revokes_max).unwrap_or(usize::MAX),
             checkpoints_max: CHECKPOINTS_MAX,
         };
-        Self { ttl_min: i64::try_from(ttl_min).unwrap_or(i64::MAX), tick: Duration::from_millis(tick), pace }
+        Self { ttl_min: i64::try_from(ttl_min).unwrap_or(i64::MAX), tick: Duration::from_millis(tick), lessor_config }
     }
 }
 
@@ -105,7 +105,7 @@ impl LeaseCounts {
 /// The member's lessor, with its settings, counters and clock.
 #[derive(Debug)]
 pub(super) struct LessorState {
-    pub(super) rules: LeaseSettings,
+    pub(super) settings: LeaseSettings,
     lessor: Mutex<Lessor>,
     counts: LeaseCounts,
     /// Notified on every grant.
@@ -115,9 +115,9 @@ pub(super) struct LessorState {
 }
 
 impl LessorState {
-    pub(super) fn new(rules: LeaseSettings) -> Self {
-        let lessor = Mutex::new(Lessor::new(rules.pace));
-        Self { rules, lessor, counts: LeaseCounts::default(), granted: Notify::new(), epoch: Instant::now() }
+    pub(super) fn new(settings: LeaseSettings) -> Self {
+        let lessor = Mutex::new(Lessor::new(settings.lessor_config));
+        Self { settings, lessor, counts: LeaseCounts::default(), granted: Notify::new(), epoch: Instant::now() }
     }
 
     fn now(&self) -> u64 {
@@ -125,7 +125,7 @@ impl LessorState {
     }
 
     fn lessor(&self) -> MutexGuard<'_, Lessor> {
-        self.lessor.lock().expect("a panic ends the process")
+        self.lessor.lock().expect("a panic aborts the process")
     }
 
     /// Applies a write from an entry of `term` to `table` and the lessor. The caller holds the store's lock.
@@ -153,13 +153,13 @@ impl LessorState {
 
 impl<B: Backend> Store<B> {
     #[must_use]
-    pub fn lease_rules(&self) -> &LeaseSettings {
-        &self.shared.keeping.rules
+    pub fn lease_settings(&self) -> &LeaseSettings {
+        &self.shared.lessor.settings
     }
 
     #[must_use]
     pub fn lease_counts(&self) -> &LeaseCounts {
-        &self.shared.keeping.counts
+        &self.shared.lessor.counts
     }
 
     /// Looks up a lease.
@@ -177,33 +177,33 @@ impl<B: Backend> Store<B> {
     /// All leases, sorted by expiry on the leader and by ID on other members.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseId> {
-        let by_deadline = self.shared.keeping.lessor().by_deadline();
+        let by_deadline = self.shared.lessor.lessor().by_deadline();
         by_deadline.unwrap_or_else(|| self.read().leases.rows().map(|row| row.id).collect())
     }
 
     /// A lease's remaining TTL in milliseconds. `None` if it does not exist or this member is not the primary lessor.
     #[must_use]
-    pub fn lease_left(&self, id: LeaseId) -> Option<u64> {
-        let keeping = &self.shared.keeping;
-        let lessor = keeping.lessor();
-        lessor.remaining(id, keeping.now())
+    pub fn lease_remaining_millis(&self, id: LeaseId) -> Option<u64> {
+        let lessor_state = &self.shared.lessor;
+        let lessor = lessor_state.lessor();
+        lessor.remaining(id, lessor_state.now())
     }
 
     /// Whether this member is the primary lessor, which tracks lease expiry as the leader.
     #[must_use]
-    pub fn keeps_leases(&self) -> bool {
-        self.shared.keeping.lessor().leading().is_some()
+    pub fn is_primary_lessor(&self) -> bool {
+        self.shared.lessor.lessor().leading().is_some()
     }
 
     /// Tries to renew a lease. See [`Renewal`].
     #[must_use]
     pub fn renew_lease(&self, id: LeaseId) -> Renewal {
-        let keeping = &self.shared.keeping;
-        let mut lessor = keeping.lessor();
-        let renewal = lessor.renew(id, keeping.now());
+        let lessor_state = &self.shared.lessor;
+        let mut lessor = lessor_state.lessor();
+        let renewal = lessor.renew(id, lessor_state.now());
         drop(lessor);
         if matches!(renewal, Renewal::Renewed { .. }) {
-            keeping.counts.renewed.fetch_add(1, Ordering::Relaxed);
+            lessor_state.counts.renewed.fetch_add(1, Ordering::Relaxed);
         }
         renewal
     }
@@ -211,31 +211,31 @@ impl<B: Backend> Store<B> {
     /// The lessor's clock, in milliseconds. A leadership confirmation is valid from the time at which it was requested.
     #[must_use]
     pub fn lease_time(&self) -> u64 {
-        self.shared.keeping.now()
+        self.shared.lessor.now()
     }
 
-    /// A ReadIndex request sent at `asked` confirmed leadership in `term`.
-    pub fn on_leadership_proved(&self, term: Term, asked: u64) {
+    /// A ReadIndex request sent at `requested_at` confirmed leadership in `term`.
+    pub fn on_leadership_confirmed(&self, term: Term, requested_at: u64) {
         let state = self.read();
-        let keeping = &self.shared.keeping;
-        let mut lessor = keeping.lessor();
-        if lessor.on_proof(term, asked) {
-            lessor.promote(term, asked, keeping.now(), state.leases.rows());
+        let lessor_state = &self.shared.lessor;
+        let mut lessor = lessor_state.lessor();
+        if lessor.on_leadership_confirmed(term, requested_at) {
+            lessor.promote(term, requested_at, lessor_state.now(), state.leases.rows());
         }
     }
 
     /// Waits until a lease is granted. Returns immediately if one was granted since the last call. Supports only one
     /// waiter.
     pub(crate) async fn lease_granted(&self) {
-        self.shared.keeping.granted.notified().await;
+        self.shared.lessor.granted.notified().await;
     }
 
-    /// Calls `act` with the locked lessor and its current time. The closure must not access the store, because of the
-    /// lock order.
-    pub(crate) fn with_lessor<T>(&self, act: impl FnOnce(&mut Lessor, u64) -> T) -> T {
-        let keeping = &self.shared.keeping;
-        let mut lessor = keeping.lessor();
-        act(&mut lessor, keeping.now())
+    /// Calls `action` with the locked lessor and its current time. The closure must not access the store, because of
+    /// the lock order.
+    pub(crate) fn with_lessor<T>(&self, action: impl FnOnce(&mut Lessor, u64) -> T) -> T {
+        let lessor_state = &self.shared.lessor;
+        let mut lessor = lessor_state.lessor();
+        action(&mut lessor, lessor_state.now())
     }
 }
 
@@ -258,7 +258,7 @@ pub fn encode_lease(row: &LeaseRow) -> Bytes {
 pub fn decode_lease(key: &[u8], value: &[u8]) -> Result<LeaseRow, String> {
     let lease = leasepb::Lease::decode(value).map_err(|error| error.to_string())?;
     let row = LeaseRow { id: LeaseId(lease.id), ttl: lease.ttl, remaining: lease.remaining_ttl };
-    if lease_key(row.id) == key { Ok(row) } else { Err("the row is about another lease".to_owned()) }
+    if lease_key(row.id) == key { Ok(row) } else { Err("the lease ID does not match the key".to_owned()) }
 }
 
 #[cfg(test)]
@@ -266,18 +266,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rules_are_etcds() {
-        let facts = |heartbeat, ticks| {
-            let LeaseSettings { ttl_min, tick, pace } = LeaseSettings::new(Duration::from_millis(heartbeat), ticks);
-            (ttl_min, tick.as_millis(), pace.extension, pace.revokes_max)
+    fn lease_settings_match_etcd() {
+        let settings = |heartbeat, ticks| {
+            let LeaseSettings { ttl_min, tick, lessor_config } =
+                LeaseSettings::new(Duration::from_millis(heartbeat), ticks);
+            (ttl_min, tick.as_millis(), lessor_config.extension, lessor_config.revokes_max)
         };
-        assert_eq!(facts(100, 10), (2, 100, 1_000, 100));
-        assert_eq!(facts(1_000, 5), (7, 500, 5_000, 500));
-        assert_eq!(facts(100, 6), (1, 100, 600, 100));
+        assert_eq!(settings(100, 10), (2, 100, 1_000, 100));
+        assert_eq!(settings(1_000, 5), (7, 500, 5_000, 500));
+        assert_eq!(settings(100, 6), (1, 100, 600, 100));
     }
 
     #[test]
-    fn each_grant_counts_in_its_bucket() {
+    fn grant_is_counted_in_its_ttl_bucket() {
         let counts = LeaseCounts::default();
         for ttl in [1, 2, 3, 8_388_608, 8_388_609] {
             counts.on_granted(ttl);
@@ -288,13 +289,13 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_etcds() {
+    fn lease_row_encoding_matches_etcd() {
         let row = LeaseRow { id: LeaseId(-2), ttl: 60, remaining: 7 };
         let bytes = encode_lease(&row);
         assert_eq!(bytes.as_ref(), b"\x08\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01\x10\x3c\x18\x07");
         assert_eq!(lease_key(row.id).as_ref(), b"\xff\xff\xff\xff\xff\xff\xff\xfe");
         assert_eq!(decode_lease(&lease_key(row.id), &bytes), Ok(row));
-        assert_eq!(decode_lease(&lease_key(LeaseId(1)), &bytes), Err("the row is about another lease".to_owned()));
+        assert_eq!(decode_lease(&lease_key(LeaseId(1)), &bytes), Err("the lease ID does not match the key".to_owned()));
         assert!(decode_lease(&lease_key(row.id), b"\xff").is_err());
     }
 }

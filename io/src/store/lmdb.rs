@@ -18,12 +18,12 @@ use bytes::Bytes;
 use heed::{RoTxn, WithoutTls};
 
 use self::generation::Generation;
-use self::replaced::Replaced;
-use super::backend::{Backend, Committed, Frozen, RawRow, Release, Size, Slice, Visit};
+use self::replaced::ReplacedFile;
+use super::backend::{Backend, CommitOutcome, Frozen, RawRow, Release, ScanRange, Size, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
 use crate::disk::RealDisk;
-use crate::fault::{Fault, Obstacle};
+use crate::fault::{Fault, OsErrorKind};
 
 /// A copy's directory is named after the store's, plus this suffix and a number. The number is needed because a process
 /// can open a directory only once.
@@ -37,11 +37,11 @@ pub struct Lmdb {
 
 struct Shared {
     /// The directory that the next start opens.
-    home: PathBuf,
+    directory: PathBuf,
     generation: RwLock<Arc<Generation>>,
     copies: AtomicU64,
     /// Replaced generations whose disk space is not yet reclaimed.
-    replaced: Mutex<VecDeque<Replaced>>,
+    replaced: Mutex<VecDeque<ReplacedFile>>,
 }
 
 /// A read transaction, and the environment that it reads.
@@ -66,34 +66,34 @@ impl Lmdb {
     /// # Errors
     /// As [`Self::open`].
     pub fn open_on(disk: RealDisk, directory: &Path) -> Result<Self, Fault> {
-        let opened = Self::over(directory, Generation::open(directory, disk.skips_fsync)?);
-        opened.remove_copies()?;
-        Ok(opened)
+        let store = Self::from_generation(directory, Generation::open(directory, disk.skips_fsync)?);
+        store.remove_copies()?;
+        Ok(store)
     }
 
-    fn over(home: &Path, generation: Generation) -> Self {
+    fn from_generation(directory: &Path, generation: Generation) -> Self {
         let generation = RwLock::new(Arc::new(generation));
-        let home = home.to_owned();
-        let shared = Shared { home, generation, copies: AtomicU64::new(0), replaced: Mutex::default() };
+        let directory = directory.to_owned();
+        let shared = Shared { directory, generation, copies: AtomicU64::new(0), replaced: Mutex::default() };
         Self { shared: Arc::new(shared) }
     }
 
     fn generation(&self) -> Arc<Generation> {
-        Arc::clone(&self.shared.generation.read().expect("a panic ends the process"))
+        Arc::clone(&self.shared.generation.read().expect("a panic aborts the process"))
     }
 
-    fn replaced(&self) -> MutexGuard<'_, VecDeque<Replaced>> {
-        self.shared.replaced.lock().expect("a panic ends the process")
+    fn replaced(&self) -> MutexGuard<'_, VecDeque<ReplacedFile>> {
+        self.shared.replaced.lock().expect("a panic aborts the process")
     }
 
     /// The name of a copy's directory, without its number.
     fn copy_prefix(&self) -> String {
-        let name = self.shared.home.file_name().unwrap_or_default().to_string_lossy();
+        let name = self.shared.directory.file_name().unwrap_or_default().to_string_lossy();
         format!("{name}{COPY_SUFFIX}")
     }
 
     fn remove_copies(&self) -> Result<(), Fault> {
-        let Some(parent) = self.shared.home.parent() else { return Ok(()) };
+        let Some(parent) = self.shared.directory.parent() else { return Ok(()) };
         let prefix = self.copy_prefix();
         for entry in fs::read_dir(parent).map_err(Fault::disk("list", parent))? {
             let entry = entry.map_err(Fault::disk("list", parent))?;
@@ -115,19 +115,19 @@ impl Backend for Lmdb {
         }
         let generation = self.generation();
         let transaction = generation.env.read_txn().map_err(generation.fault("read"))?;
-        let found = generation.table(bucket).get(&transaction, key).map_err(generation.fault("read"))?;
-        Ok(found.map(Bytes::copy_from_slice))
+        let value = generation.table(bucket).get(&transaction, key).map_err(generation.fault("read"))?;
+        Ok(value.map(Bytes::copy_from_slice))
     }
 
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         let generation = self.generation();
         let transaction = generation.env.read_txn().map_err(generation.fault("read"))?;
         scan(&generation, &transaction, slice, visit)
     }
 
-    async fn commit(&self, batch: &Batch) -> Result<Committed, Fault> {
+    async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
         let generation = self.generation();
-        committed(&generation, generation.reserve_for_batch(batch), || generation.write_batch(batch))
+        commit_if_reserved(&generation, generation.reserve_for_batch(batch), || generation.write_batch(batch))
     }
 
     async fn fill_reserve(&self) -> Result<bool, Fault> {
@@ -157,25 +157,25 @@ impl Backend for Lmdb {
         Ok(LmdbFrozen { transaction, generation })
     }
 
-    async fn load(&self, rows: &[RawRow]) -> Result<Committed, Fault> {
+    async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
         let generation = self.generation();
-        committed(&generation, generation.reserve_for_rows(rows), || generation.write_rows(rows))
+        commit_if_reserved(&generation, generation.reserve_for_rows(rows), || generation.write_rows(rows))
     }
 
-    async fn beside(&self) -> Result<Self, Fault> {
+    async fn create_sibling(&self) -> Result<Self, Fault> {
         let number = self.shared.copies.fetch_add(1, Ordering::Relaxed);
-        let home = &self.shared.home;
-        let directory = home.with_file_name(format!("{}{number}", self.copy_prefix()));
+        let store_dir = &self.shared.directory;
+        let directory = store_dir.with_file_name(format!("{}{number}", self.copy_prefix()));
         fs::create_dir(&directory).map_err(Fault::disk("create", &directory))?;
-        let opened = Generation::open(&directory, self.generation().skips_fsync);
-        if opened.is_err() {
+        let result = Generation::open(&directory, self.generation().skips_fsync);
+        if result.is_err() {
             let _ = fs::remove_dir_all(&directory);
         }
-        Ok(Self::over(&directory, opened?))
+        Ok(Self::from_generation(&directory, result?))
     }
 
     async fn replace(&self, copy: Self) -> Result<(), Fault> {
-        self.detach(&copy, &self.shared.home.join("data.mdb")).await?;
+        self.detach(&copy, &self.shared.directory.join("data.mdb")).await?;
         self.switch_to(copy);
         Ok(())
     }
@@ -183,21 +183,22 @@ impl Backend for Lmdb {
     fn switch_to(&self, copy: Self) {
         let next = copy.generation();
         // Readers wait only for the swap, not for the cleanup of the old generation.
-        let before = std::mem::replace(&mut *self.shared.generation.write().expect("a panic ends the process"), next);
-        self.replaced().push_back(Replaced::Read(before));
+        let previous =
+            std::mem::replace(&mut *self.shared.generation.write().expect("a panic aborts the process"), next);
+        self.replaced().push_back(ReplacedFile::Open(previous));
     }
 
     async fn release(&self) -> Release {
         let Some(oldest) = self.replaced().pop_front() else { return Release::Done };
         match oldest.release() {
-            Ok((release, left)) => {
-                let mut others = self.replaced();
-                others.extend(left);
-                if release == Release::Done && !others.is_empty() { Release::More } else { release }
+            Ok((release, remainder)) => {
+                let mut queue = self.replaced();
+                queue.extend(remainder);
+                if release == Release::Done && !queue.is_empty() { Release::More } else { release }
             }
             Err(error) => {
                 // Its contents are obsolete, and closing the file frees the remaining space.
-                tracing::warn!(%error, "cannot give back the room of the earlier store bit by bit");
+                tracing::warn!(%error, "failed to truncate the replaced store incrementally");
                 Release::More
             }
         }
@@ -224,7 +225,7 @@ impl Backend for Lmdb {
 }
 
 impl Frozen for LmdbFrozen {
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         scan(&self.generation, &self.transaction, slice, visit)
     }
 }
@@ -232,17 +233,17 @@ impl Frozen for LmdbFrozen {
 fn scan(
     generation: &Generation,
     transaction: &RoTxn<'_, WithoutTls>,
-    slice: Slice<'_>,
+    slice: ScanRange<'_>,
     visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit,
 ) -> Result<(), Fault> {
     if is_empty(&slice) {
         return Ok(());
     }
-    let range = (from_first_key(slice.start), slice.end);
+    let range = (normalize_start(slice.start), slice.end);
     let rows = generation.table(slice.bucket).range(transaction, &range).map_err(generation.fault("read"))?;
     for row in rows {
         let (key, value) = row.map_err(generation.fault("read"))?;
-        if visit(key, value) == Visit::Enough {
+        if visit(key, value) == Visit::Stop {
             break;
         }
     }
@@ -250,28 +251,28 @@ fn scan(
 }
 
 /// Runs `write` if its disk space was reserved, and classifies the result.
-fn committed(
+fn commit_if_reserved(
     generation: &Generation,
     reserved: std::io::Result<()>,
     write: impl FnOnce() -> Result<(), heed::Error>,
-) -> Result<Committed, Fault> {
+) -> Result<CommitOutcome, Fault> {
     if let Err(error) = reserved {
-        return if is_full(&error) {
-            Ok(Committed::NoRoom)
+        return if is_no_space(&error) {
+            Ok(CommitOutcome::NoSpace)
         } else {
             Err(generation.fault("grow")(heed::Error::Io(error)))
         };
     }
     // LMDB reports a failed write and a failed fsync alike, so from here on even ENOSPC is fatal.
-    write().map(|()| Committed::Done).map_err(generation.fault("write"))
+    write().map(|()| CommitOutcome::Done).map_err(generation.fault("write"))
 }
 
-fn is_full(error: &std::io::Error) -> bool {
-    Obstacle::of(error) == Some(Obstacle::NoRoom)
+fn is_no_space(error: &std::io::Error) -> bool {
+    OsErrorKind::of(error) == Some(OsErrorKind::NoSpace)
 }
 
 /// Keys are never empty, and LMDB rejects an empty key as a bound.
-fn from_first_key(start: Bound<&[u8]>) -> Bound<&[u8]> {
+fn normalize_start(start: Bound<&[u8]>) -> Bound<&[u8]> {
     match start {
         Bound::Included(b"") | Bound::Excluded(b"") => Bound::Unbounded,
         start => start,
@@ -279,7 +280,7 @@ fn from_first_key(start: Bound<&[u8]>) -> Bound<&[u8]> {
 }
 
 /// Some LMDB versions assert on inverted ranges, and an empty range needs no scan.
-fn is_empty(slice: &Slice<'_>) -> bool {
+fn is_empty(slice: &ScanRange<'_>) -> bool {
     match (slice.start, slice.end) {
         (_, Bound::Included(b"") | Bound::Excluded(b"")) => true,
         (Bound::Included(start), Bound::Included(end)) => end < start,
@@ -297,35 +298,38 @@ mod tests {
 
     /// Each of these rare failures is reported with the file's path, and only a failed allocation is retried.
     #[test]
-    fn what_ends_a_commit_is_told_with_its_file() {
+    fn commit_errors_name_the_data_file() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = Lmdb::open(directory.path()).expect("a new store");
         let generation = store.generation();
-        let system = |errno| heed::Error::Io(std::io::Error::from_raw_os_error(errno as i32));
+        let os_error = |errno| heed::Error::Io(std::io::Error::from_raw_os_error(errno as i32));
         let file = directory.path().join("data.mdb");
         for errno in [Errno::ENOSPC, Errno::EDQUOT] {
-            assert_eq!(committed(&generation, Err(errno.into()), || unreachable!()).unwrap(), Committed::NoRoom);
+            assert_eq!(
+                commit_if_reserved(&generation, Err(errno.into()), || unreachable!()).unwrap(),
+                CommitOutcome::NoSpace
+            );
         }
-        for (error, told) in [
-            (system(Errno::ENOSPC), Some(format!("cannot write {}: No space left", file.display()))),
-            (system(Errno::EIO), Some(format!("cannot write {}: Input/output error", file.display()))),
+        for (error, expected) in [
+            (os_error(Errno::ENOSPC), Some(format!("cannot write {}: No space left", file.display()))),
+            (os_error(Errno::EIO), Some(format!("cannot write {}: Input/output error", file.display()))),
             (heed::Error::Mdb(MdbError::Panic), Some(format!("cannot write the store: {}: MDB_PANIC", file.display()))),
             (
                 heed::Error::Mdb(MdbError::MapFull),
                 Some(format!("cannot write the store: {}: it has outgrown", file.display())),
             ),
         ] {
-            match (committed(&generation, Ok(()), || Err(error)), told) {
-                (Err(fault), Some(told)) => {
-                    assert!(fault.to_string().starts_with(&told) && !fault.hint().is_empty(), "{fault}");
+            match (commit_if_reserved(&generation, Ok(()), || Err(error)), expected) {
+                (Err(fault), Some(expected)) => {
+                    assert!(fault.to_string().starts_with(&expected) && !fault.hint().is_empty(), "{fault}");
                 }
-                (other, told) => panic!("{other:?} instead of {told:?}"),
+                (other, expected) => panic!("{other:?} instead of {expected:?}"),
             }
         }
     }
 
     #[test]
-    fn commits_are_synced_unless_the_disk_leaves_that_out() {
+    fn commits_are_synced_unless_fsync_is_disabled() {
         for skips_fsync in [false, true] {
             let directory = tempfile::tempdir().expect("a directory");
             let store = Lmdb::open_on(RealDisk { skips_fsync }, directory.path()).expect("a new store");

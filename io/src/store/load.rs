@@ -20,71 +20,71 @@ use detcd_core::mvcc::KeyIndex;
 use detcd_core::mvcc::index::{IndexLoader, MisplacedRow, RowMetadata};
 use tokio::sync::Notify;
 
-use super::backend::{Backend, Slice, Visit};
+use super::backend::{Backend, ScanRange, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use super::compaction::Compactions;
 use super::index_file::SavedIndex;
 use super::leases::{self, LeaseSettings, LessorState};
 use super::overlay::Overlay;
-use super::{Shared, State, Store, auth, layout_of};
+use super::{Shared, State, Store, auth, storage_version_for};
 use crate::clock::Instant;
 use crate::codec::{downgrade, member};
+use crate::coop;
 use crate::fault::Fault;
 use crate::stats::StoreStats;
-use crate::turn;
 
 impl<B: Backend> Store<B> {
     /// Loads the store from `backend`.
     ///
     /// # Errors
     /// The backend failed, or a row is invalid for this version.
-    pub async fn load(backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
-        Self::load_in_steps_of(IndexLoader::ROWS_MAX, backend, rules, None).await
+    pub async fn load(backend: B, lease_settings: LeaseSettings) -> Result<Self, Fault> {
+        Self::load_batched(IndexLoader::ROWS_MAX, backend, lease_settings, None).await
     }
 
     /// Like [`Self::load`], but periodically yields the CPU to other threads. Used while the member is serving.
-    pub(crate) async fn load_in_turns(backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
-        Self::load_with((IndexLoader::ROWS_MAX, turn::yield_processor), backend, rules, None).await
+    pub(crate) async fn load_yielding(backend: B, lease_settings: LeaseSettings) -> Result<Self, Fault> {
+        Self::load_with((IndexLoader::ROWS_MAX, coop::yield_cpu), backend, lease_settings, None).await
     }
 
-    /// Like [`Self::load`], but indexes `rows_max` rows per batch. Skips the scan if `saved` matches this store.
+    /// Like [`Self::load`], but indexes `rows_max` rows per batch. Skips the scan if `saved_index` matches this store.
     ///
     /// # Errors
     /// The backend failed, or a row is invalid for this version.
-    pub async fn load_in_steps_of(
+    pub async fn load_batched(
         rows_max: usize,
         backend: B,
-        rules: LeaseSettings,
-        saved: Option<SavedIndex>,
+        lease_settings: LeaseSettings,
+        saved_index: Option<SavedIndex>,
     ) -> Result<Self, Fault> {
-        Self::load_with((rows_max, || ()), backend, rules, saved).await
+        Self::load_with((rows_max, || ()), backend, lease_settings, saved_index).await
     }
 
     async fn load_with(
-        (rows_max, between_turns): (usize, fn()),
+        (rows_max, between_batches): (usize, fn()),
         backend: B,
-        rules: LeaseSettings,
-        saved: Option<SavedIndex>,
+        lease_settings: LeaseSettings,
+        saved_index: Option<SavedIndex>,
     ) -> Result<Self, Fault> {
-        let began = saved.as_ref().map_or_else(Instant::now, |saved| saved.began);
-        check_layout(&backend)?;
+        let started = saved_index.as_ref().map_or_else(Instant::now, |saved_index| saved_index.started);
+        check_storage_version(&backend)?;
         let mut leases = load_leases(&backend)?;
-        let (index, last, index_from) = match saved {
-            Some(saved) if saved.is_of(&backend)? => {
-                saved.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
-                (saved.index, saved.revision, "file")
+        let (index, last_revision, index_from) = match saved_index {
+            Some(saved_index) if saved_index.matches_store(&backend)? => {
+                saved_index.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
+                (saved_index.index, saved_index.revision, "file")
             }
             outdated => {
                 // Free the outdated index before building another of the same size.
                 drop(outdated);
-                let rows = IndexLoader::in_steps_of(rows_max).in_turns(between_turns);
-                let (index, last) = load_index(rows, &backend, &mut leases)?;
-                (index, last, "rows")
+                let loader = IndexLoader::with_batch_size(rows_max).with_yield(between_batches);
+                let (index, last_revision) = load_index(loader, &backend, &mut leases)?;
+                (index, last_revision, "rows")
             }
         };
-        let scheduled = revision_row(&backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
-        let finished = revision_row(&backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
+        let scheduled = read_revision(&backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
+        let finished = read_revision(&backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
         let mut overlay = Overlay::default();
         overlay.open().applied = load_applied(&backend)?;
         let state = State {
@@ -97,11 +97,11 @@ impl<B: Backend> Store<B> {
             auth: Arc::new(auth::load(&backend)?),
             leases,
             // A compaction may have removed the newest rows if they were tombstones (etcd issue 17780).
-            current: last.max(scheduled).max(finished).max(1),
+            current: last_revision.max(scheduled).max(finished).max(1),
             compactions: Compactions::restored(scheduled, finished),
-            storage_version: version_row(&backend, Bucket::Meta, buckets::STORAGE_VERSION)?,
+            storage_version: read_version(&backend, Bucket::Meta, buckets::STORAGE_VERSION)?,
         };
-        let took = began.elapsed();
+        let took = started.elapsed();
         tracing::info!(keys = state.index.live(), revision = state.current, index_from, ?took, "loaded the store");
         let size = backend.size().await?;
         let store = Self {
@@ -109,18 +109,18 @@ impl<B: Backend> Store<B> {
                 backend,
                 state: RwLock::new(state),
                 compacted: Notify::new(),
-                keeping: LessorState::new(rules),
+                lessor: LessorState::new(lease_settings),
                 tokens: super::tokens::Tokens::default(),
                 installation: super::install::Installation::default(),
                 tenants: super::tenants::TenantState::default(),
                 allocated: AtomicU64::new(0),
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
-                news: super::recent_revisions::News::default(),
-                rows_at_once: rows_max,
+                revision_notifier: super::recent_revisions::RevisionNotifier::default(),
+                index_batch_rows: rows_max,
             }),
         };
-        store.tell_size(size);
+        store.record_size(size);
         Ok(store)
     }
 }
@@ -128,105 +128,109 @@ impl<B: Backend> Store<B> {
 #[cfg(mutants)]
 impl<B: Backend> Store<B> {
     /// Injects the startup mutants into a freshly loaded store.
-    pub(crate) fn spoil(&self) -> Result<(), Fault> {
+    pub(crate) fn inject_startup_bugs(&self) -> Result<(), Fault> {
         use crate::mutants::mutated;
-        let finished = revision_row(&self.shared.backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
+        let finished = read_revision(&self.shared.backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
         let mut state = self.write();
         if mutated!(CompactionForgotten) {
             state.compactions = Compactions::restored(finished, finished);
         }
         if mutated!(HashAtRestart) {
-            state.compactions.hash_what_is_left(finished);
+            state.compactions.hash_remaining_rows(finished);
         }
         if mutated!(TombstoneNotIndexed) {
-            state.index.forget_first_tombstones();
+            state.index.drop_leading_tombstones();
         }
         Ok(())
     }
 }
 
-fn damaged(what: &str, cause: impl std::fmt::Display) -> Fault {
-    Fault::Store { action: "load", cause: format!("{what}: {cause}") }
+fn corrupt(context: &str, cause: impl std::fmt::Display) -> Fault {
+    Fault::Store { action: "load", cause: format!("{context}: {cause}") }
 }
 
 /// Formats a key for an error message, truncating it if it is long.
-fn shown(key: &[u8]) -> String {
-    const SHOWN_BYTES: usize = 32;
-    let start = key[..key.len().min(SHOWN_BYTES)].escape_ascii().to_string();
-    if key.len() > SHOWN_BYTES { format!("{start}... ({} bytes)", key.len()) } else { start }
+fn display_key(key: &[u8]) -> String {
+    const DISPLAY_BYTES_MAX: usize = 32;
+    let prefix = key[..key.len().min(DISPLAY_BYTES_MAX)].escape_ascii().to_string();
+    if key.len() > DISPLAY_BYTES_MAX { format!("{prefix}... ({} bytes)", key.len()) } else { prefix }
 }
 
-fn check_layout<B: Backend>(backend: &B) -> Result<(), Fault> {
-    match version_row(backend, Bucket::Meta, buckets::STORAGE_VERSION)? {
-        Some(version) if layout_of(version) != Some(version) => {
-            Err(damaged("storage version", format!("version {:?} is not supported", version.to_string())))
+fn check_storage_version<B: Backend>(backend: &B) -> Result<(), Fault> {
+    match read_version(backend, Bucket::Meta, buckets::STORAGE_VERSION)? {
+        Some(version) if storage_version_for(version) != Some(version) => {
+            Err(corrupt("storage version", format!("version {:?} is not supported", version.to_string())))
         }
         _ => Ok(()),
     }
 }
 
-fn all<B: Backend>(backend: &B, bucket: Bucket, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
-    backend.scan(Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, visit)
+fn scan_bucket<B: Backend>(
+    backend: &B,
+    bucket: Bucket,
+    visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit,
+) -> Result<(), Fault> {
+    backend.scan(ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, visit)
 }
 
 fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
     let mut leases = LeaseTable::default();
-    let mut broken = None;
-    all(backend, Bucket::Lease, &mut |key, value| match leases::decode_lease(key, value) {
+    let mut failure = None;
+    scan_bucket(backend, Bucket::Lease, &mut |key, value| match leases::decode_lease(key, value) {
         Ok(row) => {
             leases.on_write(&Write::Lease(row));
-            Visit::More
+            Visit::Continue
         }
         Err(cause) => {
-            broken = Some(damaged(&format!("lease {}", key.escape_ascii()), cause));
-            Visit::Enough
+            failure = Some(corrupt(&format!("lease {}", key.escape_ascii()), cause));
+            Visit::Stop
         }
     })?;
-    broken.map_or(Ok(leases), Err)
+    failure.map_or(Ok(leases), Err)
 }
 
 /// Builds the key index in one pass over the rows in revision order, attaching keys to their leases. Also returns the
 /// newest main revision.
 fn load_index<B: Backend>(
-    mut rows: IndexLoader,
+    mut loader: IndexLoader,
     backend: &B,
     leases: &mut LeaseTable,
 ) -> Result<(KeyIndex, i64), Fault> {
-    let (mut last, mut broken) = (0, None);
-    all(backend, Bucket::Key, &mut |key, value| match load_row(&mut rows, leases, key, value) {
+    let (mut last_revision, mut failure) = (0, None);
+    scan_bucket(backend, Bucket::Key, &mut |key, value| match load_row(&mut loader, leases, key, value) {
         Ok(main) => {
-            last = main;
-            Visit::More
+            last_revision = main;
+            Visit::Continue
         }
         Err(cause) => {
-            broken = Some(damaged(&format!("table key of data.mdb, row {}", shown(key)), cause));
-            Visit::Enough
+            failure = Some(corrupt(&format!("table key of data.mdb, row {}", display_key(key)), cause));
+            Visit::Stop
         }
     })?;
-    if let Some(fault) = broken {
+    if let Some(fault) = failure {
         return Err(fault);
     }
-    let index = rows.finish().map_err(|found| damaged("table key of data.mdb", misplaced(found)))?;
-    Ok((index, last))
+    let index = loader.finish().map_err(|error| corrupt("table key of data.mdb", describe_misplaced_row(error)))?;
+    Ok((index, last_revision))
 }
 
-fn load_row(rows: &mut IndexLoader, leases: &mut LeaseTable, key: &[u8], value: &[u8]) -> Result<i64, String> {
+fn load_row(loader: &mut IndexLoader, leases: &mut LeaseTable, key: &[u8], value: &[u8]) -> Result<i64, String> {
     // Every write has a positive revision. A negative one sorts after all others in a scan.
     let (revision, kind) = RevisionKey::parse(key).filter(|(revision, _)| revision.main > 0).ok_or("not a revision")?;
-    let whole;
+    let kv;
     let head = match RowHead::read(value) {
         Some(head) => head,
         None => {
-            let read = buckets::decode_key_value(Bytes::copy_from_slice(value));
-            whole = read.map_err(|error| error.to_string())?;
-            RowHead { key: &whole.key, created: whole.created, version: whole.version, lease: whole.lease.0 }
+            let decoded = buckets::decode_key_value(Bytes::copy_from_slice(value));
+            kv = decoded.map_err(|error| error.to_string())?;
+            RowHead { key: &kv.key, created: kv.created, version: kv.version, lease: kv.lease.0 }
         }
     };
-    let facts = match kind {
+    let metadata = match kind {
         RowKind::Put => RowMetadata::Put { key: head.key, created: head.created, version: head.version },
         RowKind::Tombstone => RowMetadata::Tombstone { key: head.key },
     };
-    rows.add(revision, facts).map_err(misplaced)?;
+    loader.add(revision, metadata).map_err(describe_misplaced_row)?;
     match kind {
         RowKind::Put => leases.attach(head.key, LeaseId(head.lease)),
         RowKind::Tombstone => leases.detach(head.key),
@@ -235,80 +239,80 @@ fn load_row(rows: &mut IndexLoader, leases: &mut LeaseTable, key: &[u8], value: 
 }
 
 /// Rows are indexed in batches, so the offending row may precede the one read last.
-fn misplaced(found: MisplacedRow) -> String {
-    format!("{:?} at revision {}_{}", found.why, found.at.main, found.at.sub)
+fn describe_misplaced_row(row: MisplacedRow) -> String {
+    format!("{:?} at revision {}_{}", row.reason, row.at.main, row.at.sub)
 }
 
 fn load_applied<B: Backend>(backend: &B) -> Result<Applied, Fault> {
-    let number = |key: &[u8]| -> Result<u64, Fault> {
+    let read_u64 = |key: &[u8]| -> Result<u64, Fault> {
         let Some(bytes) = backend.get(Bucket::Meta, key)? else { return Ok(0) };
         let bytes =
-            bytes.as_ref().try_into().map_err(|_| damaged(&key.escape_ascii().to_string(), "not eight bytes"))?;
+            bytes.as_ref().try_into().map_err(|_| corrupt(&key.escape_ascii().to_string(), "not eight bytes"))?;
         Ok(u64::from_be_bytes(bytes))
     };
-    Ok(Applied { index: Index(number(buckets::APPLIED_INDEX)?), term: Term(number(buckets::APPLIED_TERM)?) })
+    Ok(Applied { index: Index(read_u64(buckets::APPLIED_INDEX)?), term: Term(read_u64(buckets::APPLIED_TERM)?) })
 }
 
-fn revision_row<B: Backend>(backend: &B, key: &[u8]) -> Result<Option<i64>, Fault> {
+fn read_revision<B: Backend>(backend: &B, key: &[u8]) -> Result<Option<i64>, Fault> {
     let Some(bytes) = backend.get(Bucket::Meta, key)? else { return Ok(None) };
     let parsed =
-        RevisionKey::parse(&bytes).ok_or_else(|| damaged(&key.escape_ascii().to_string(), "not a revision"))?;
+        RevisionKey::parse(&bytes).ok_or_else(|| corrupt(&key.escape_ascii().to_string(), "not a revision"))?;
     Ok(Some(parsed.0.main))
 }
 
-fn version_row<B: Backend>(backend: &B, bucket: Bucket, key: &[u8]) -> Result<Option<Version>, Fault> {
+fn read_version<B: Backend>(backend: &B, bucket: Bucket, key: &[u8]) -> Result<Option<Version>, Fault> {
     let Some(bytes) = backend.get(bucket, key)? else { return Ok(None) };
     let text = std::str::from_utf8(&bytes).ok();
     let version = text.and_then(Version::parse);
-    version.map(Some).ok_or_else(|| damaged(&key.escape_ascii().to_string(), "not a version"))
+    version.map(Some).ok_or_else(|| corrupt(&key.escape_ascii().to_string(), "not a version"))
 }
 
 fn load_alarms<B: Backend>(backend: &B) -> Result<Alarms, Fault> {
-    let (mut alarms, mut broken) = (Vec::new(), None);
-    all(backend, Bucket::Alarm, &mut |key, _| {
+    let (mut alarms, mut failure) = (Vec::new(), None);
+    scan_bucket(backend, Bucket::Alarm, &mut |key, _| {
         match buckets::parse_alarm_key(key) {
             Ok(alarm) if alarm.kind != AlarmKind::None => alarms.push(alarm),
-            Ok(_) => broken = Some(damaged(&format!("alarm {}", key.escape_ascii()), "no kind")),
-            Err(error) => broken = Some(damaged(&format!("alarm {}", key.escape_ascii()), error)),
+            Ok(_) => failure = Some(corrupt(&format!("alarm {}", key.escape_ascii()), "missing alarm type")),
+            Err(error) => failure = Some(corrupt(&format!("alarm {}", key.escape_ascii()), error)),
         }
-        Visit::More
+        Visit::Continue
     })?;
-    broken.map_or_else(|| Ok(alarms.into_iter().collect()), Err)
+    failure.map_or_else(|| Ok(alarms.into_iter().collect()), Err)
 }
 
 fn load_membership<B: Backend>(backend: &B) -> Result<Membership, Fault> {
     let mut members: Vec<Member> = Vec::new();
-    let mut broken = None;
-    all(backend, Bucket::Members, &mut |key, value| match member::decode(value) {
+    let mut failure = None;
+    scan_bucket(backend, Bucket::Members, &mut |key, value| match member::decode(value) {
         Ok(row) if buckets::member_key(row.id) == key => {
             members.push(row);
-            Visit::More
+            Visit::Continue
         }
         Ok(_) => {
-            broken = Some(damaged(&format!("member {}", key.escape_ascii()), "the row is about another member"));
-            Visit::Enough
+            failure = Some(corrupt(&format!("member {}", key.escape_ascii()), "ID does not match the key"));
+            Visit::Stop
         }
         Err(error) => {
-            broken = Some(damaged(&format!("member {}", key.escape_ascii()), error));
-            Visit::Enough
+            failure = Some(corrupt(&format!("member {}", key.escape_ascii()), error));
+            Visit::Stop
         }
     })?;
     let mut removed: Vec<MemberId> = Vec::new();
-    all(backend, Bucket::MembersRemoved, &mut |key, _| {
+    scan_bucket(backend, Bucket::MembersRemoved, &mut |key, _| {
         match buckets::parse_member_key(key) {
             Some(id) => removed.push(id),
-            None => broken = Some(damaged(&format!("removed member {}", key.escape_ascii()), "not an id")),
+            None => failure = Some(corrupt(&format!("removed member {}", key.escape_ascii()), "not an ID")),
         }
-        Visit::More
+        Visit::Continue
     })?;
-    if let Some(fault) = broken {
+    if let Some(fault) = failure {
         return Err(fault);
     }
-    let version = version_row(backend, Bucket::Cluster, buckets::CLUSTER_VERSION)?;
+    let version = read_version(backend, Bucket::Cluster, buckets::CLUSTER_VERSION)?;
     let mut membership = Membership::restore(members, removed, version)
-        .ok_or_else(|| damaged("members", "an id is both a member and removed"))?;
+        .ok_or_else(|| corrupt("members", "an ID is both a member and removed"))?;
     if let Some(bytes) = backend.get(Bucket::Cluster, buckets::DOWNGRADE)? {
-        let downgrade = downgrade::decode(&bytes).map_err(|error| damaged("downgrade", error))?;
+        let downgrade = downgrade::decode(&bytes).map_err(|error| corrupt("downgrade", error))?;
         membership.on_write(&Write::Downgrade(downgrade));
     }
     Ok(membership)

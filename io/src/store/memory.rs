@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
-use super::backend::{Backend, Committed, Frozen, RawRow, Size, Slice, Visit};
+use super::backend::{Backend, CommitOutcome, Frozen, RawRow, ScanRange, Size, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
 use crate::disk::{Access, Disk, File as _, exists, read_all};
@@ -24,7 +24,7 @@ pub struct MemoryBackend {
 
 impl MemoryBackend {
     #[must_use]
-    pub fn holding(tables: Tables) -> Self {
+    pub fn with_tables(tables: Tables) -> Self {
         Self { tables: Arc::new(Mutex::new(tables)) }
     }
 
@@ -35,7 +35,7 @@ impl MemoryBackend {
     }
 
     fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().expect("a panic ends the process")
+        self.tables.lock().expect("lock poisoned")
     }
 }
 
@@ -48,8 +48,8 @@ pub struct MemoryStores {
 impl MemoryStores {
     /// Creates a set whose first store contains `tables`. Any file that this set did not create opens that store.
     #[must_use]
-    pub fn holding(tables: Tables) -> Self {
-        Self { stores: Arc::new(Mutex::new(vec![MemoryBackend::holding(tables)])) }
+    pub fn with_tables(tables: Tables) -> Self {
+        Self { stores: Arc::new(Mutex::new(vec![MemoryBackend::with_tables(tables)])) }
     }
 
     /// Opens the store in `directory`, creating it if it does not exist.
@@ -58,58 +58,60 @@ impl MemoryStores {
     /// A disk operation failed.
     pub async fn open<D: Disk>(&self, disk: &D, directory: &Path) -> Result<MemoryBackend, Fault> {
         let path = directory.join("data.mdb");
-        if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
+        if exists(disk, &path).await.map_err(Fault::disk("stat", &path))? {
             let bytes = read_all(disk, &path, u64::MAX).await.map_err(Fault::disk("read", &path))?;
-            let number =
-                bytes.strip_prefix(STORE_FILE).and_then(|number| std::str::from_utf8(number).ok()?.parse().ok());
-            let stores = self.stores.lock().expect("a panic ends the process");
-            return Ok(number
-                .and_then(|number: usize| stores.get(number))
+            let store_index = bytes
+                .strip_prefix(STORE_FILE_PREFIX)
+                .and_then(|store_index| std::str::from_utf8(store_index).ok()?.parse().ok());
+            let stores = self.stores.lock().expect("lock poisoned");
+            return Ok(store_index
+                .and_then(|store_index: usize| stores.get(store_index))
                 .or_else(|| stores.first())
                 .cloned()
                 .unwrap_or_default());
         }
-        let made = MemoryBackend::default();
-        let number = {
-            let mut stores = self.stores.lock().expect("a panic ends the process");
-            stores.push(made.clone());
+        let backend = MemoryBackend::default();
+        let store_index = {
+            let mut stores = self.stores.lock().expect("lock poisoned");
+            stores.push(backend.clone());
             stores.len() - 1
         };
-        let bytes = [STORE_FILE, number.to_string().as_bytes()].concat();
+        let bytes = [STORE_FILE_PREFIX, store_index.to_string().as_bytes()].concat();
         let file = disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
         file.write_all_at(&bytes, 0).await.map_err(Fault::disk("write", &path))?;
-        Ok(made)
+        Ok(backend)
     }
 }
 
 /// A placeholder file contains this prefix, followed by the index of its store.
-const STORE_FILE: &[u8] = b"store in memory ";
+const STORE_FILE_PREFIX: &[u8] = b"store in memory ";
 
 pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
     for row in &batch.rows {
         let mut value = Vec::new();
         row.encode_value(&mut value);
-        let fresh = tables.insert((Bucket::Key, Bytes::copy_from_slice(row.key().as_slice())), value.into());
-        assert!(fresh.is_none(), "a revision is written once");
+        let previous = tables.insert((Bucket::Key, Bytes::copy_from_slice(row.key().as_slice())), value.into());
+        assert!(previous.is_none(), "revision written twice");
     }
-    for key in &batch.dead {
-        let dead = tables.remove(&(Bucket::Key, Bytes::copy_from_slice(key.as_slice())));
-        assert!(dead.is_some(), "a row is removed once");
+    for key in &batch.compacted_rows {
+        let removed = tables.remove(&(Bucket::Key, Bytes::copy_from_slice(key.as_slice())));
+        assert!(removed.is_some(), "row removed twice");
     }
     for (bucket, key, value) in batch.table_changes() {
-        let place = (bucket, Bytes::copy_from_slice(key));
+        let table_key = (bucket, Bytes::copy_from_slice(key));
         match value {
-            Some(value) => drop(tables.insert(place, value)),
-            None => drop(tables.remove(&place)),
+            Some(value) => drop(tables.insert(table_key, value)),
+            None => drop(tables.remove(&table_key)),
         }
     }
 }
 
 /// Visits the rows of `slice` in key order.
-pub fn scan_tables(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) {
+pub fn scan_tables(tables: &Tables, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) {
     for ((bucket, key), value) in tables {
-        let inside = *bucket == slice.bucket && RangeBounds::<[u8]>::contains(&(slice.start, slice.end), key.as_ref());
-        if inside && visit(key, value) == Visit::Enough {
+        let in_range =
+            *bucket == slice.bucket && RangeBounds::<[u8]>::contains(&(slice.start, slice.end), key.as_ref());
+        if in_range && visit(key, value) == Visit::Stop {
             return;
         }
     }
@@ -120,7 +122,7 @@ pub fn scan_tables(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8
 pub struct MemoryFrozen(Tables);
 
 impl Frozen for MemoryFrozen {
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         scan_tables(&self.0, slice, visit);
         Ok(())
     }
@@ -133,14 +135,14 @@ impl Backend for MemoryBackend {
         Ok(self.lock().get(&(bucket, Bytes::copy_from_slice(key))).cloned())
     }
 
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         scan_tables(&self.lock(), slice, visit);
         Ok(())
     }
 
-    async fn commit(&self, batch: &Batch) -> Result<Committed, Fault> {
+    async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
         apply_batch(&mut self.lock(), batch);
-        Ok(Committed::Done)
+        Ok(CommitOutcome::Done)
     }
 
     async fn size(&self) -> Result<Size, Fault> {
@@ -152,7 +154,7 @@ impl Backend for MemoryBackend {
         Ok(MemoryFrozen(self.tables()))
     }
 
-    async fn load(&self, rows: &[RawRow]) -> Result<Committed, Fault> {
+    async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
         let mut tables = self.lock();
         for RawRow { bucket, key, value } in rows {
             match value {
@@ -160,10 +162,10 @@ impl Backend for MemoryBackend {
                 None => drop(tables.remove(&(*bucket, key.clone()))),
             }
         }
-        Ok(Committed::Done)
+        Ok(CommitOutcome::Done)
     }
 
-    async fn beside(&self) -> Result<Self, Fault> {
+    async fn create_sibling(&self) -> Result<Self, Fault> {
         Ok(Self::default())
     }
 
@@ -173,8 +175,8 @@ impl Backend for MemoryBackend {
     }
 
     fn switch_to(&self, copy: Self) {
-        let copied = copy.tables();
-        *self.lock() = copied;
+        let tables = copy.tables();
+        *self.lock() = tables;
     }
 
     async fn detach(&self, _: &Self, to: &Path) -> Result<(), Fault> {

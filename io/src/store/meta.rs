@@ -55,7 +55,7 @@ pub fn check(path: &Path) -> Result<(), Fault> {
         let mut header = [0; PAGE_HEADER_BYTES];
         file.read_exact_at(&mut header, offset).map_err(Fault::disk("read", path))?;
         if !is_root(&header, root) {
-            return Err(corrupt((offset, format!("page {root} is no root of a tree, as the meta page has it"))));
+            return Err(corrupt((offset, format!("the meta page points to page {root}, which is not a tree root"))));
         }
     }
     Ok(())
@@ -72,47 +72,47 @@ fn is_root(header: &[u8; PAGE_HEADER_BYTES], root: u64) -> bool {
 fn check_bytes(head: &[u8], len: u64) -> Result<Meta, (u64, String)> {
     let first = parse(head).map_err(|cause| (0, format!("meta page 0: {cause}")))?;
     let page_bytes = first.page_bytes as usize;
-    let at = page_bytes as u64;
-    let second = head.get(page_bytes..).ok_or_else(|| (at, "meta page 1 is missing".to_owned()))?;
-    let second = parse(second).map_err(|cause| (at, format!("meta page 1: {cause}")))?;
+    let page_size = page_bytes as u64;
+    let second = head.get(page_bytes..).ok_or_else(|| (page_size, "meta page 1 is missing".to_owned()))?;
+    let second = parse(second).map_err(|cause| (page_size, format!("meta page 1: {cause}")))?;
     if second.page_bytes != first.page_bytes {
-        return Err((at, format!("page size {} differs from {}", second.page_bytes, first.page_bytes)));
+        return Err((page_size, format!("page size {} differs from {}", second.page_bytes, first.page_bytes)));
     }
     let newest = if first.transaction < second.transaction { second } else { first };
     for root in newest.roots {
-        if root != NO_PAGE && (root >= len / at || newest.last_page < root) {
-            return Err((root.saturating_mul(at), format!("the file ends at {len}, before root page {root}")));
+        if root != NO_PAGE && (root >= len / page_size || newest.last_page < root) {
+            return Err((root.saturating_mul(page_size), format!("the file ends at {len}, before root page {root}")));
         }
     }
     Ok(newest)
 }
 
 fn parse(page: &[u8]) -> Result<Meta, &'static str> {
-    let u16_at = |at: usize| page.get(at..at + 2)?.try_into().ok().map(u16::from_ne_bytes);
-    let u32_at = |at: usize| page.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes);
-    let u64_at = |at: usize| page.get(at..at + 8)?.try_into().ok().map(u64::from_ne_bytes);
-    let short = "the file is too short";
+    let u16_at = |offset: usize| page.get(offset..offset + 2)?.try_into().ok().map(u16::from_ne_bytes);
+    let u32_at = |offset: usize| page.get(offset..offset + 4)?.try_into().ok().map(u32::from_ne_bytes);
+    let u64_at = |offset: usize| page.get(offset..offset + 8)?.try_into().ok().map(u64::from_ne_bytes);
+    let too_short = "the file is too short";
     if page.len() < PAGE_HEADER_BYTES + META_BYTES {
-        return Err(short);
+        return Err(too_short);
     }
-    if u16_at(10).ok_or(short)? & META_FLAG == 0 {
+    if u16_at(10).ok_or(too_short)? & META_FLAG == 0 {
         return Err("not marked as a meta page");
     }
     let meta = PAGE_HEADER_BYTES;
-    if u32_at(meta).ok_or(short)? != MAGIC {
+    if u32_at(meta).ok_or(too_short)? != MAGIC {
         return Err("wrong magic number");
     }
-    if u32_at(meta + 4).ok_or(short)? != DATA_VERSION {
+    if u32_at(meta + 4).ok_or(too_short)? != DATA_VERSION {
         return Err("unknown format version");
     }
-    let page_bytes = u32_at(meta + 24).ok_or(short)?;
+    let page_bytes = u32_at(meta + 24).ok_or(too_short)?;
     if !page_bytes.is_power_of_two() || !(512..=65536).contains(&page_bytes) {
-        return Err("impossible page size");
+        return Err("invalid page size");
     }
     Ok(Meta {
         page_bytes,
-        roots: [u64_at(meta + 64).ok_or(short)?, u64_at(meta + 112).ok_or(short)?],
-        last_page: u64_at(meta + 120).ok_or(short)?,
-        transaction: u64_at(meta + 128).ok_or(short)?,
+        roots: [u64_at(meta + 64).ok_or(too_short)?, u64_at(meta + 112).ok_or(too_short)?],
+        last_page: u64_at(meta + 120).ok_or(too_short)?,
+        transaction: u64_at(meta + 128).ok_or(too_short)?,
     })
 }

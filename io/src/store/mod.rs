@@ -68,13 +68,13 @@ use crate::stats::StoreStats;
 /// The newest storage version. Written to `meta/storageVersion` once the cluster has agreed on its version.
 pub const STORAGE_VERSION: Version = Version::new(3, 7, 0);
 /// The oldest storage version. Layouts from this one on differ only in their version number.
-pub const STORAGE_VERSION_LEAST: Version = Version::new(3, 6, 0);
+pub const STORAGE_VERSION_MIN: Version = Version::new(3, 6, 0);
 
 /// The storage version for a cluster version, following etcd. `None` for clusters that predate storage versions.
 #[must_use]
-pub fn layout_of(cluster: Version) -> Option<Version> {
-    let layout = Version::new(cluster.major, cluster.minor, 0).min(STORAGE_VERSION);
-    (STORAGE_VERSION_LEAST <= layout).then_some(layout)
+pub fn storage_version_for(cluster: Version) -> Option<Version> {
+    let storage_version = Version::new(cluster.major, cluster.minor, 0).min(STORAGE_VERSION);
+    (STORAGE_VERSION_MIN <= storage_version).then_some(storage_version)
 }
 
 /// A handle to the store. Clones share the same state.
@@ -93,7 +93,7 @@ struct Shared<B> {
     state: RwLock<State>,
     /// Notified when a compaction is applied.
     compacted: Notify,
-    keeping: LessorState,
+    lessor: LessorState,
     tokens: Tokens,
     installation: install::Installation<B>,
     tenants: tenants::TenantState,
@@ -101,9 +101,9 @@ struct Shared<B> {
     in_use: AtomicU64,
     stats: StoreStats,
     /// Notifies watchers of new revisions.
-    news: recent_revisions::News,
+    revision_notifier: recent_revisions::RevisionNotifier,
     /// Number of rows indexed per batch at startup.
-    rows_at_once: usize,
+    index_batch_rows: usize,
 }
 
 struct State {
@@ -147,7 +147,7 @@ impl<B: Backend> Store<B> {
 
     /// Sets the maximum number of learners.
     pub fn limit_learners(&self, learners_max: usize) {
-        Arc::make_mut(&mut self.write().membership).limit_learners(learners_max);
+        Arc::make_mut(&mut self.write().membership).set_learners_max(learners_max);
     }
 
     /// The active alarms.
@@ -169,7 +169,7 @@ impl<B: Backend> Store<B> {
 
     /// Returns the user of a valid simple token and refreshes the token's TTL.
     #[must_use]
-    pub fn user_of_token(&self, token: &str) -> Option<String> {
+    pub fn user_for_token(&self, token: &str) -> Option<String> {
         self.shared.tokens.user(token)
     }
 
@@ -222,12 +222,12 @@ impl<B: Backend> Store<B> {
 
     /// Indexes about `keys` more changes of a large entry, and returns whether all of `writes` are now indexed.
     ///
-    /// Readers never read past the store's revision, so nothing is visible before [`Store::absorb`]. Indexing a delete
-    /// of millions of keys there in one go would hold the lock for seconds, blocking heartbeats and reads.
+    /// Readers never read past the store's revision, so nothing is visible before [`Store::apply_writes`]. Indexing a
+    /// delete of millions of keys there in one go would hold the lock for seconds, blocking heartbeats and reads.
     pub(crate) fn index_ahead(&self, writes: &[Write], mut keys: usize) -> bool {
         let mut state = self.write();
         while let Some(write) = writes.get(state.indexed_ahead).filter(|_| 0 < keys) {
-            keys = keys.saturating_sub(state.index_one(write));
+            keys = keys.saturating_sub(state.index_write(write));
             state.indexed_ahead += 1;
         }
         state.indexed_ahead == writes.len()
@@ -235,24 +235,24 @@ impl<B: Backend> Store<B> {
 
     /// Applies the writes of one entry. The entry's index and term are committed in the same transaction. Watchers see
     /// the events at the same moment as reads see the revision, never earlier.
-    pub(crate) fn absorb(&self, writes: Vec<Write>, events: &[Event], index: Index, term: Term) {
+    pub(crate) fn apply_writes(&self, writes: Vec<Write>, events: &[Event], index: Index, term: Term) {
         let mut state = self.write();
-        let before = state.overlay.open().applied;
-        assert!(before.index < index && before.term <= term, "entries are applied once and in order");
+        let previous = state.overlay.open().applied;
+        assert!(previous.index < index && previous.term <= term, "entry applied twice or out of order");
         state.overlay.open().applied = Applied { index, term };
-        state.recent.absorb(&writes, events);
+        state.recent.append(&writes, events);
         for write in &writes[std::mem::take(&mut state.indexed_ahead)..] {
-            state.index_one(write);
+            state.index_write(write);
         }
         for write in writes {
             if matches!(write, Write::Compacted(_)) {
                 self.shared.compacted.notify_one();
             }
-            self.shared.keeping.on_write(&mut state.leases, &write, term);
+            self.shared.lessor.on_write(&mut state.leases, &write, term);
             if let Write::Auth(write) = &write {
                 self.shared.tokens.on_write(write, index);
             }
-            state.absorb_one(write);
+            state.apply_write(write);
         }
     }
 
@@ -263,7 +263,7 @@ impl<B: Backend> Store<B> {
     }
 
     /// The number of operations in the open batch, and whether another batch is being committed.
-    pub(crate) fn open_batch(&self) -> (usize, bool) {
+    pub(crate) fn batch_status(&self) -> (usize, bool) {
         let state = self.read();
         (state.overlay.open_operations(), state.overlay.is_committing())
     }
@@ -276,10 +276,10 @@ impl<B: Backend> Store<B> {
     /// Drops the sealed batch once it is durable, and records the backend's new size.
     pub(crate) fn retire(&self, size: Size) {
         self.write().overlay.retire();
-        self.tell_size(size);
+        self.record_size(size);
     }
 
-    pub(crate) fn tell_size(&self, size: Size) {
+    pub(crate) fn record_size(&self, size: Size) {
         self.shared.allocated.store(size.allocated, Ordering::Relaxed);
         self.shared.in_use.store(size.in_use, Ordering::Relaxed);
     }
@@ -289,22 +289,22 @@ impl<B: Backend> Store<B> {
     /// # Errors
     /// The backend failed.
     pub fn table_row(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        let above = self.read().overlay.table_row(bucket, &Bytes::copy_from_slice(key));
-        above.map_or_else(|| self.shared.backend.get(bucket, key), Ok)
+        let pending = self.read().overlay.table_row(bucket, &Bytes::copy_from_slice(key));
+        pending.map_or_else(|| self.shared.backend.get(bucket, key), Ok)
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.shared.state.read().expect("a panic ends the process")
+        self.shared.state.read().expect("lock poisoned")
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.shared.state.write().expect("a panic ends the process")
+        self.shared.state.write().expect("lock poisoned")
     }
 }
 
 impl State {
     /// Adds a write to the key index, and returns how many keys it changed.
-    fn index_one(&mut self, write: &Write) -> usize {
+    fn index_write(&mut self, write: &Write) -> usize {
         match write {
             Write::Row { revision, kv } => self.index.put(&kv.key, *revision),
             Write::Tombstone { revision, key } => self.index.delete(key, *revision),
@@ -317,7 +317,7 @@ impl State {
         1
     }
 
-    fn absorb_one(&mut self, write: Write) {
+    fn apply_write(&mut self, write: Write) {
         if matches!(write, Write::Member(_) | Write::MemberRemoved(_) | Write::ClusterVersion(_) | Write::Downgrade(_))
         {
             Arc::make_mut(&mut self.membership).on_write(&write);
@@ -346,29 +346,29 @@ impl State {
                 batch.tables.insert((Bucket::MembersRemoved, key), Some(Bytes::from_static(b"removed")));
             }
             Write::ClusterVersion(version) => {
-                let place = (Bucket::Cluster, Bytes::from_static(buckets::CLUSTER_VERSION));
-                batch.tables.insert(place, Some(version.to_string().into()));
-                if let Some(layout) = layout_of(version) {
-                    let place = (Bucket::Meta, Bytes::from_static(buckets::STORAGE_VERSION));
-                    batch.tables.insert(place, Some(layout.to_string().into()));
-                    self.storage_version = Some(layout);
+                let table_key = (Bucket::Cluster, Bytes::from_static(buckets::CLUSTER_VERSION));
+                batch.tables.insert(table_key, Some(version.to_string().into()));
+                if let Some(storage_version) = storage_version_for(version) {
+                    let table_key = (Bucket::Meta, Bytes::from_static(buckets::STORAGE_VERSION));
+                    batch.tables.insert(table_key, Some(storage_version.to_string().into()));
+                    self.storage_version = Some(storage_version);
                 }
             }
             Write::Downgrade(downgrade) => {
-                let place = (Bucket::Cluster, Bytes::from_static(buckets::DOWNGRADE));
-                batch.tables.insert(place, Some(downgrade::encode(&downgrade).into()));
+                let table_key = (Bucket::Cluster, Bytes::from_static(buckets::DOWNGRADE));
+                batch.tables.insert(table_key, Some(downgrade::encode(&downgrade).into()));
             }
             Write::AlarmRaised(alarm) => {
                 Arc::make_mut(&mut self.alarms).on_write(&write);
                 batch.tables.insert((Bucket::Alarm, buckets::alarm_key(alarm)), Some(Bytes::new()));
             }
-            Write::AlarmLowered(alarm) => {
+            Write::AlarmCleared(alarm) => {
                 Arc::make_mut(&mut self.alarms).on_write(&write);
                 batch.tables.insert((Bucket::Alarm, buckets::alarm_key(alarm)), None);
             }
             Write::Compacted(revision) => {
-                let place = (Bucket::Meta, Bytes::from_static(buckets::SCHEDULED_COMPACTION));
-                batch.tables.insert(place, Some(compaction::mark(revision)));
+                let table_key = (Bucket::Meta, Bytes::from_static(buckets::SCHEDULED_COMPACTION));
+                batch.tables.insert(table_key, Some(compaction::encode_compaction_revision(revision)));
                 self.compactions.on_compacted(revision);
             }
             Write::Lease(row) => {
@@ -415,12 +415,12 @@ impl<B: Backend> View for ReadView<B> {
         self.store.compacted()
     }
 
-    fn swept(&self) -> i64 {
+    fn physically_compacted(&self) -> i64 {
         self.store.swept()
     }
 
-    fn key_at(&self, key: &[u8], at: Revision) -> Option<KeyMetadata> {
-        self.store.read().index.get(key, at)
+    fn key_at(&self, key: &[u8], revision: Revision) -> Option<KeyMetadata> {
+        self.store.read().index.get(key, revision)
     }
 
     fn keys(&self, scan: &Scan<'_>) -> KeyChunk {
@@ -431,15 +431,16 @@ impl<B: Backend> View for ReadView<B> {
         self.store.read().index.count(scan)
     }
 
-    fn row(&self, at: Revision) -> Result<KeyValue, Fault> {
-        if let Some(row) = self.store.read().overlay.row(at) {
+    fn row(&self, revision: Revision) -> Result<KeyValue, Fault> {
+        if let Some(row) = self.store.read().overlay.row(revision) {
             return Ok(put_row(row));
         }
-        let key = RevisionKey::put(at);
+        let key = RevisionKey::put(revision);
         let bytes = self.store.shared.backend.get(Bucket::Key, key.as_slice())?;
-        let damaged = |cause: String| Fault::Store { action: "read a row", cause: format!("revision {at}: {cause}") };
-        let bytes = bytes.ok_or_else(|| damaged("the index knows it, the store does not".to_owned()))?;
-        buckets::decode_key_value(bytes).map_err(|error| damaged(error.to_string()))
+        let corrupt =
+            |cause: String| Fault::Store { action: "read a row", cause: format!("revision {revision}: {cause}") };
+        let bytes = bytes.ok_or_else(|| corrupt("in the index but missing from the store".to_owned()))?;
+        buckets::decode_key_value(bytes).map_err(|error| corrupt(error.to_string()))
     }
 
     fn lease(&self, id: LeaseId) -> Option<LeaseRow> {
@@ -451,7 +452,7 @@ impl<B: Backend> View for ReadView<B> {
     }
 
     fn lease_ttl_min(&self) -> i64 {
-        self.store.shared.keeping.rules.ttl_min
+        self.store.shared.lessor.settings.ttl_min
     }
 
     fn alarms(&self) -> &Alarms {
@@ -470,7 +471,7 @@ impl<B: Backend> View for ReadView<B> {
 fn put_row(row: &Row) -> KeyValue {
     match &row.change {
         Change::Put(kv) => kv.clone(),
-        Change::Tombstone(_) => unreachable!("a live key is held by a put, not by the tombstone at {}", row.revision),
+        Change::Tombstone(_) => unreachable!("live key points to the tombstone at {}", row.revision),
     }
 }
 

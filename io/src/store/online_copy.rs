@@ -8,33 +8,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::backend::{Backend, Committed, RawRow, Visit};
+use super::backend::{Backend, CommitOutcome, RawRow, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
 use super::cursor::Cursor;
 use crate::fault::Fault;
 
 /// How long after a write the store still counts as busy.
-const AT_WORK: Duration = Duration::from_millis(500);
+const BUSY_WINDOW: Duration = Duration::from_millis(500);
 /// Minimum pause between chunks.
-const REST_LEAST: Duration = Duration::from_millis(1);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// Size limits for one chunk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Chunk {
+pub struct ChunkLimits {
     /// Maximum number of rows.
     pub rows: usize,
     /// Maximum bytes of keys and values. The last row may exceed it.
     pub bytes: usize,
 }
 
-impl Chunk {
+impl ChunkLimits {
     /// Takes about a millisecond including its fsync, which bounds how long a WAL fsync waits behind it.
-    pub const USUAL: Self = Self { rows: 1_024, bytes: 256 << 10 };
+    pub const DEFAULT: Self = Self { rows: 1_024, bytes: 256 << 10 };
 
     /// Whether a scan continues after collecting `rows` rows and `bytes` bytes.
     pub(super) const fn visit_after(self, rows: usize, bytes: usize) -> Visit {
-        if rows < self.rows && bytes < self.bytes { Visit::More } else { Visit::Enough }
+        if rows < self.rows && bytes < self.bytes { Visit::Continue } else { Visit::Stop }
     }
 }
 
@@ -50,18 +50,18 @@ pub enum CopyPause {
 impl CopyPause {
     /// Chooses the pause from the time since the last write.
     #[must_use]
-    pub fn since(written: Duration) -> Self {
-        if written < AT_WORK { Self::Long } else { Self::Short }
+    pub fn since(since_last_write: Duration) -> Self {
+        if since_last_write < BUSY_WINDOW { Self::Long } else { Self::Short }
     }
 
     /// The length of the pause, given how long the chunk took.
     #[must_use]
-    pub fn after(self, took: Duration) -> Duration {
-        let rest = match self {
-            Self::Long => took * 3,
-            Self::Short => took / 4,
+    pub fn after(self, elapsed: Duration) -> Duration {
+        let pause = match self {
+            Self::Long => elapsed * 3,
+            Self::Short => elapsed / 4,
         };
-        rest.max(REST_LEAST)
+        pause.max(PAUSE_MIN)
     }
 }
 
@@ -71,11 +71,11 @@ pub enum CopyProgress {
     /// There is more to copy.
     More,
     /// The copy matches the store until the next batch is committed.
-    Equal,
+    CaughtUp,
 }
 
 #[derive(Debug)]
-pub enum Failed {
+pub enum OnlineCopyError {
     /// The copy could not be written. The store itself is unchanged.
     Copy(String),
     /// The store could not be read.
@@ -94,8 +94,8 @@ impl<B: Backend> OnlineCopy<B> {
     ///
     /// # Errors
     /// The destination cannot be created.
-    pub async fn begin(store: &B) -> Result<Self, Failed> {
-        let copy = store.beside().await.map_err(|fault| Failed::Copy(fault.to_string()))?;
+    pub async fn begin(store: &B) -> Result<Self, OnlineCopyError> {
+        let copy = store.create_sibling().await.map_err(|fault| OnlineCopyError::Copy(fault.to_string()))?;
         Ok(Self { copy, cursor: Cursor::default() })
     }
 
@@ -103,16 +103,16 @@ impl<B: Backend> OnlineCopy<B> {
     ///
     /// # Errors
     /// The copy cannot be written or the store cannot be read.
-    pub async fn advance(&mut self, store: &B, chunk: Chunk) -> Result<CopyProgress, Failed> {
+    pub async fn advance(&mut self, store: &B, limits: ChunkLimits) -> Result<CopyProgress, OnlineCopyError> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some(bucket) = self.cursor.table() {
             let visit = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len();
                 let (key, value) = (Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
                 rows.push(RawRow { bucket, key, value });
-                chunk.visit_after(rows.len(), bytes)
+                limits.visit_after(rows.len(), bytes)
             };
-            self.cursor.advance(|slice, visit| store.scan(slice, visit), visit).map_err(Failed::Store)?;
+            self.cursor.advance(|slice, visit| store.scan(slice, visit), visit).map_err(OnlineCopyError::Store)?;
             if self.cursor.is_within_table() {
                 break;
             }
@@ -120,14 +120,14 @@ impl<B: Backend> OnlineCopy<B> {
         if !rows.is_empty() {
             self.load(&rows).await?;
         }
-        Ok(if self.cursor.table().is_none() { CopyProgress::Equal } else { CopyProgress::More })
+        Ok(if self.cursor.table().is_none() { CopyProgress::CaughtUp } else { CopyProgress::More })
     }
 
     /// Applies a batch that the store has just committed to the part that is already copied.
     ///
     /// # Errors
     /// The copy cannot be written.
-    pub async fn on_committed(&mut self, batch: &Batch) -> Result<(), Failed> {
+    pub async fn on_committed(&mut self, batch: &Batch) -> Result<(), OnlineCopyError> {
         let mut rows = Vec::new();
         for row in &batch.rows {
             let key = row.key();
@@ -138,8 +138,8 @@ impl<B: Backend> OnlineCopy<B> {
                 rows.push(RawRow { bucket: Bucket::Key, key, value: Some(value.into()) });
             }
         }
-        let dead = batch.dead.iter().map(|key| (Bucket::Key, key.as_slice(), None));
-        for (bucket, key, value) in dead.chain(batch.table_changes()) {
+        let removals = batch.compacted_rows.iter().map(|key| (Bucket::Key, key.as_slice(), None));
+        for (bucket, key, value) in removals.chain(batch.table_changes()) {
             if self.cursor.has_passed(bucket, key) {
                 rows.push(RawRow { bucket, key: Bytes::copy_from_slice(key), value });
             }
@@ -153,11 +153,11 @@ impl<B: Backend> OnlineCopy<B> {
         self.copy
     }
 
-    async fn load(&self, rows: &[RawRow]) -> Result<(), Failed> {
+    async fn load(&self, rows: &[RawRow]) -> Result<(), OnlineCopyError> {
         match self.copy.load(rows).await {
-            Ok(Committed::Done) => Ok(()),
-            Ok(Committed::NoRoom) => Err(Failed::Copy("no space left on device".to_owned())),
-            Err(fault) => Err(Failed::Copy(fault.to_string())),
+            Ok(CommitOutcome::Done) => Ok(()),
+            Ok(CommitOutcome::NoSpace) => Err(OnlineCopyError::Copy("no space left on device".to_owned())),
+            Err(fault) => Err(OnlineCopyError::Copy(fault.to_string())),
         }
     }
 }

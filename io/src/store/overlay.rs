@@ -16,13 +16,13 @@ use crate::limits;
 /// Limits on data that is applied but not yet durable. Beyond them, apply waits for the committer. The defaults come
 /// from [`limits`]; simulations use smaller values.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct OverlayMax {
+pub struct OverlayLimits {
     pub operations: usize,
     /// Bytes of keys and values.
     pub bytes: usize,
 }
 
-impl Default for OverlayMax {
+impl Default for OverlayLimits {
     fn default() -> Self {
         Self { operations: limits::OVERLAY_OPERATIONS_MAX, bytes: limits::OVERLAY_BYTES_MAX }
     }
@@ -62,7 +62,7 @@ impl Overlay {
 
     /// Closes the open batch and starts a new one. The sealed batch stays readable until [`Self::retire`].
     pub fn seal(&mut self) -> Arc<Batch> {
-        assert!(self.sealed.is_none(), "one batch at a time");
+        assert!(self.sealed.is_none(), "a batch is already sealed");
         let applied = self.open.applied;
         let batch = Arc::new(std::mem::take(&mut self.open));
         self.open.applied = applied;
@@ -72,7 +72,7 @@ impl Overlay {
 
     /// Drops the sealed batch once it is durable.
     pub fn retire(&mut self) {
-        assert!(self.sealed.is_some(), "only a sealed batch can have been committed");
+        assert!(self.sealed.is_some(), "no sealed batch to retire");
         self.sealed = None;
     }
 
@@ -85,9 +85,9 @@ impl Overlay {
     /// The pending change to a table row, if any. `Some(None)` is a removal.
     #[must_use]
     pub fn table_row(&self, bucket: Bucket, key: &Bytes) -> Option<Option<Bytes>> {
-        let place = (bucket, key.clone());
-        let change = |batch: &Batch| batch.tables.get(&place).cloned();
-        change(&self.open).or_else(|| self.sealed.as_deref().and_then(change))
+        let table_key = (bucket, key.clone());
+        let lookup = |batch: &Batch| batch.tables.get(&table_key).cloned();
+        lookup(&self.open).or_else(|| self.sealed.as_deref().and_then(lookup))
     }
 
     /// The rows from `start` to `end` inclusive, oldest first.
@@ -111,12 +111,13 @@ impl Overlay {
     /// Pending changes to one bucket, older batch first, so that the last change to a key wins.
     #[must_use]
     pub fn table_changes(&self, bucket: Bucket) -> Vec<(Bytes, Option<Bytes>)> {
-        let of = |batch: &Batch| {
-            let rows = batch.tables.range((bucket, Bytes::new())..).take_while(|((each, _), _)| *each == bucket);
+        let changes_in = |batch: &Batch| {
+            let rows =
+                batch.tables.range((bucket, Bytes::new())..).take_while(|((row_bucket, _), _)| *row_bucket == bucket);
             rows.map(|((_, key), value)| (key.clone(), value.clone())).collect::<Vec<_>>()
         };
-        let mut changes = self.sealed.as_deref().map(of).unwrap_or_default();
-        changes.extend(of(&self.open));
+        let mut changes = self.sealed.as_deref().map(changes_in).unwrap_or_default();
+        changes.extend(changes_in(&self.open));
         changes
     }
 }

@@ -21,7 +21,7 @@ use crate::mutants::mutated;
 
 #[derive(Debug, Default)]
 pub(super) struct RecentRevisions {
-    kept: VecDeque<Arc<RevisionEvents>>,
+    revisions: VecDeque<Arc<RevisionEvents>>,
     bytes: usize,
     /// Capacity in bytes; `None` while there are no watchers.
     bytes_max: Option<usize>,
@@ -33,7 +33,7 @@ pub enum RevisionsSince {
     /// The next revisions, without gaps. Empty if there are none.
     Next(Vec<Arc<RevisionEvents>>),
     /// The log does not reach back far enough. The caller must read the history up to `current`.
-    Lost {
+    Evicted {
         /// The store's revision.
         current: i64,
     },
@@ -41,66 +41,66 @@ pub enum RevisionsSince {
 
 impl RecentRevisions {
     /// Appends the key changes of one entry, if it has any.
-    pub(super) fn absorb(&mut self, writes: &[Write], events: &[Event]) {
+    pub(super) fn append(&mut self, writes: &[Write], events: &[Event]) {
         let (Some(bytes_max), Some(first)) = (self.bytes_max, events.first()) else { return };
         // A large delete has no events and is read from the store. Clear the log, which must not have gaps.
         if writes.iter().any(|write| matches!(write, Write::Tombstones(_))) {
-            *self = self.emptied();
+            *self = self.cleared();
             return;
         }
         let rows = writes.iter().filter(|write| matches!(write, Write::Row { .. } | Write::Tombstone { .. }));
-        let changes: Vec<Change> = rows.zip(events).map(|(write, event)| change(write, event)).collect();
-        assert_eq!(changes.len(), events.len(), "each event has its row");
-        let happened = RevisionEvents { revision: first.revision.main, changes };
-        self.bytes += happened.cost_bytes();
-        self.kept.push_back(Arc::new(happened));
+        let changes: Vec<Change> = rows.zip(events).map(|(write, event)| to_change(write, event)).collect();
+        assert_eq!(changes.len(), events.len(), "every event must have a row");
+        let revision_events = RevisionEvents { revision: first.revision.main, changes };
+        self.bytes += revision_events.cost_bytes();
+        self.revisions.push_back(Arc::new(revision_events));
         // A revision larger than the whole capacity is evicted at once. Watchers read it from the store.
         while bytes_max < self.bytes {
-            let oldest = self.kept.pop_front().expect("bytes are of what is kept");
+            let oldest = self.revisions.pop_front().expect("byte count is nonzero, so the log is not empty");
             self.bytes -= oldest.cost_bytes();
         }
     }
 
     /// Returns an empty log with the same capacity, for use after a gap in revisions.
-    pub(super) fn emptied(&self) -> Self {
+    pub(super) fn cleared(&self) -> Self {
         Self { bytes_max: self.bytes_max, ..Self::default() }
     }
 
-    fn after(&self, position: i64, most: usize, current: i64) -> RevisionsSince {
+    fn after(&self, position: i64, limit: usize, current: i64) -> RevisionsSince {
         if position == current {
             return RevisionsSince::Next(Vec::new());
         }
-        match self.kept.front() {
+        match self.revisions.front() {
             Some(oldest) if oldest.revision <= position + 1 => {
                 let first = usize::try_from(position + 1 - oldest.revision).unwrap_or(usize::MAX);
-                RevisionsSince::Next(self.kept.iter().skip(first).take(most).cloned().collect())
+                RevisionsSince::Next(self.revisions.iter().skip(first).take(limit).cloned().collect())
             }
-            _ => RevisionsSince::Lost { current },
+            _ => RevisionsSince::Evicted { current },
         }
     }
 }
 
-fn change(write: &Write, event: &Event) -> Change {
-    let before = event.prev.map_or(PreviousValue::Nothing, PreviousValue::At);
+fn to_change(write: &Write, event: &Event) -> Change {
+    let previous = event.prev.map_or(PreviousValue::Nothing, PreviousValue::At);
     match write {
         Write::Row { revision, kv } => {
-            assert!(*revision == event.revision && event.kind == EventKind::Put, "events come in the order of rows");
-            Change { kind: EventKind::Put, kv: kv.clone(), before }
+            assert!(*revision == event.revision && event.kind == EventKind::Put, "events must be in row order");
+            Change { kind: EventKind::Put, kv: kv.clone(), previous }
         }
         Write::Tombstone { revision, key } => {
-            assert!(*revision == event.revision && event.kind == EventKind::Delete, "events come in the order of rows");
+            assert!(*revision == event.revision && event.kind == EventKind::Delete, "events must be in row order");
             let kv = KeyValue { key: key.clone(), modified: revision.main, ..KeyValue::default() };
-            Change { kind: EventKind::Delete, kv, before }
+            Change { kind: EventKind::Delete, kv, previous }
         }
-        other => unreachable!("{other:?} is no row"),
+        other => unreachable!("{other:?} is not a row"),
     }
 }
 
 /// Wakes tasks that wait for new revisions.
 #[derive(Debug, Default)]
-pub(super) struct News {
-    for_fanout: Notify,
-    for_others: Notify,
+pub(super) struct RevisionNotifier {
+    fanout: Notify,
+    waiters: Notify,
 }
 
 impl<B: Backend> Store<B> {
@@ -112,7 +112,7 @@ impl<B: Backend> Store<B> {
 
     /// Starts keeping up to `bytes_max` bytes of recent revisions. Returns the revision after which the log starts.
     #[must_use]
-    pub fn keep_news(&self, bytes_max: usize) -> i64 {
+    pub fn enable_recent_revisions(&self, bytes_max: usize) -> i64 {
         let bytes_max = if mutated!(RecentTooLarge) { 2 * bytes_max } else { bytes_max };
         let mut state = self.write();
         state.recent = RecentRevisions { bytes_max: Some(bytes_max), ..RecentRevisions::default() };
@@ -120,37 +120,37 @@ impl<B: Backend> Store<B> {
     }
 
     /// Stops keeping recent revisions and frees them. Called when the last watcher is gone.
-    pub fn forget_news(&self) {
+    pub fn disable_recent_revisions(&self) {
         self.write().recent = RecentRevisions::default();
     }
 
     /// Returns up to `limit` revisions after the revision `position`.
     #[must_use]
-    pub fn news(&self, position: i64, most: usize) -> RevisionsSince {
+    pub fn revisions_since(&self, position: i64, limit: usize) -> RevisionsSince {
         let state = self.read();
-        state.recent.after(position, most, state.current)
+        state.recent.after(position, limit, state.current)
     }
 
     /// Waits until there may be new revisions. Notifications between two waits are coalesced.
-    pub async fn wait_for_news(&self) {
-        self.shared.news.for_fanout.notified().await;
+    pub async fn wait_for_revisions(&self) {
+        self.shared.revision_notifier.fanout.notified().await;
     }
 
     /// Waits until the store's revision differs from `revision`.
-    pub async fn wait_for_other_than(&self, revision: i64) {
+    pub async fn wait_for_revision_change(&self, revision: i64) {
         loop {
-            let news = self.shared.news.for_others.notified();
+            let notified = self.shared.revision_notifier.waiters.notified();
             if self.current() != revision {
                 return;
             }
-            news.await;
+            notified.await;
         }
     }
 
     /// Wakes all waiters, because there are new revisions or they have other state to check.
-    pub fn tell_news(&self) {
-        self.shared.news.for_fanout.notify_one();
-        self.shared.news.for_others.notify_waiters();
+    pub fn notify_watchers(&self) {
+        self.shared.revision_notifier.fanout.notify_one();
+        self.shared.revision_notifier.waiters.notify_waiters();
     }
 }
 
@@ -164,40 +164,40 @@ mod tests {
         let revision = Revision::new(main, 0);
         let kv = KeyValue { modified: main, value: Bytes::from(vec![b'v'; bytes]), ..KeyValue::default() };
         let event = Event { kind: EventKind::Put, revision, prev: None };
-        recent.absorb(&[Write::Row { revision, kv }], &[event]);
+        recent.append(&[Write::Row { revision, kv }], &[event]);
     }
 
-    fn revisions(news: RevisionsSince) -> Option<Vec<i64>> {
-        match news {
-            RevisionsSince::Next(next) => Some(next.iter().map(|happened| happened.revision).collect()),
-            RevisionsSince::Lost { .. } => None,
+    fn revisions(result: RevisionsSince) -> Option<Vec<i64>> {
+        match result {
+            RevisionsSince::Next(next) => Some(next.iter().map(|revision_events| revision_events.revision).collect()),
+            RevisionsSince::Evicted { .. } => None,
         }
     }
 
     #[test]
-    fn the_oldest_go_when_room_is_short() {
+    fn oldest_revisions_are_evicted_at_capacity() {
         let mut recent = RecentRevisions { bytes_max: Some(1_000), ..RecentRevisions::default() };
         assert_eq!(revisions(recent.after(5, 9, 5)), Some(Vec::new()));
         for main in 6..=8 {
             put(&mut recent, main, 300);
         }
-        assert_eq!(revisions(recent.after(5, 9, 8)), None, "three of them and their frames are too many");
+        assert_eq!(revisions(recent.after(5, 9, 8)), None, "three revisions plus overhead do not fit");
         assert_eq!(revisions(recent.after(6, 9, 8)), Some(vec![7, 8]));
         assert_eq!(revisions(recent.after(6, 1, 8)), Some(vec![7]));
         assert_eq!(revisions(recent.after(8, 9, 8)), Some(Vec::new()));
         put(&mut recent, 9, 5_000);
-        assert_eq!(revisions(recent.after(8, 9, 9)), None, "one that is too large is not kept");
+        assert_eq!(revisions(recent.after(8, 9, 9)), None, "an oversized revision is not kept");
         assert_eq!(recent.bytes, 0);
         put(&mut recent, 10, 1);
-        assert_eq!(revisions(recent.after(8, 9, 10)), None, "a gap is not passed over");
+        assert_eq!(revisions(recent.after(8, 9, 10)), None, "a gap is not skipped");
         assert_eq!(revisions(recent.after(9, 9, 10)), Some(vec![10]));
     }
 
     #[test]
-    fn nothing_is_kept_while_nobody_watches() {
+    fn no_revisions_are_kept_without_watchers() {
         let mut recent = RecentRevisions::default();
         put(&mut recent, 2, 1);
         assert_eq!(revisions(recent.after(1, 9, 2)), None);
-        assert!(recent.kept.is_empty());
+        assert!(recent.revisions.is_empty());
     }
 }

@@ -10,11 +10,11 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::backend::{Frozen, RawRow};
 use super::buckets::{Bucket, KEY_BYTES_MAX};
 use super::cursor::Cursor;
-use super::online_copy::Chunk;
+use super::online_copy::ChunkLimits;
 use crate::fault::Fault;
 
 /// Size of a length or checksum field.
-const NUMBER_BYTES: usize = 4;
+const U32_BYTES: usize = 4;
 /// Maximum frame size: one chunk plus the largest row that a 64 MiB Raft message can carry.
 pub(crate) const FRAME_BYTES_MAX: usize = 65 << 20;
 /// Maximum rows per frame, far above the chunk limit. A small row takes many times its encoded size once decoded.
@@ -28,13 +28,13 @@ pub struct RowEncoder<R> {
     cursor: Cursor,
     crc: u32,
     /// Encoded bytes that the caller has not read yet.
-    ready: Bytes,
+    buffer: Bytes,
 }
 
 impl<R: Frozen> RowEncoder<R> {
     #[must_use]
     pub fn new(frozen: R) -> Self {
-        Self { frozen: Some(frozen), cursor: Cursor::default(), crc: 0, ready: Bytes::new() }
+        Self { frozen: Some(frozen), cursor: Cursor::default(), crc: 0, buffer: Bytes::new() }
     }
 
     /// Whether the encoder still holds the frozen store.
@@ -48,64 +48,64 @@ impl<R: Frozen> RowEncoder<R> {
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn read(&mut self, bytes: usize, chunk: Chunk) -> Result<Bytes, Fault> {
-        if self.ready.is_empty() && self.is_reading() {
-            self.ready = self.next_frame(chunk)?.into();
+    pub fn read(&mut self, bytes: usize, limits: ChunkLimits) -> Result<Bytes, Fault> {
+        if self.buffer.is_empty() && self.is_reading() {
+            self.buffer = self.next_frame(limits)?.into();
         }
-        Ok(self.ready.split_to(bytes.min(self.ready.len())))
+        Ok(self.buffer.split_to(bytes.min(self.buffer.len())))
     }
 
-    fn next_frame(&mut self, chunk: Chunk) -> Result<Vec<u8>, Fault> {
-        let mut frame = Vec::with_capacity(chunk.bytes + chunk.bytes / 4);
+    fn next_frame(&mut self, limits: ChunkLimits) -> Result<Vec<u8>, Fault> {
+        let mut frame = Vec::with_capacity(limits.bytes + limits.bytes / 4);
         frame.put_u32(0);
-        while frame.len() == NUMBER_BYTES && self.is_reading() {
-            self.add_rows(&mut frame, chunk)?;
+        while frame.len() == U32_BYTES && self.is_reading() {
+            self.add_rows(&mut frame, limits)?;
         }
-        let length = frame.len() - NUMBER_BYTES;
-        (&mut frame[..]).put_u32(u32::try_from(length).expect("no value is as long as 4 GiB"));
+        let length = frame.len() - U32_BYTES;
+        (&mut frame[..]).put_u32(u32::try_from(length).expect("frames are smaller than 4 GiB"));
         self.crc = crc32c::crc32c_append(self.crc, &frame);
         frame.put_u32(self.crc);
         Ok(frame)
     }
 
     /// Appends the next rows of the current table, if any.
-    fn add_rows(&mut self, frame: &mut Vec<u8>, chunk: Chunk) -> Result<(), Fault> {
+    fn add_rows(&mut self, frame: &mut Vec<u8>, limits: ChunkLimits) -> Result<(), Fault> {
         let (Some(frozen), Some(bucket)) = (&self.frozen, self.cursor.table()) else {
             self.frozen = None;
             return Ok(());
         };
         let mut rows = 0;
-        self.cursor.advance_in(frozen, |key, value| {
+        self.cursor.advance_frozen(frozen, |key, value| {
             if rows == 0 {
                 put_field(frame, bucket.name().as_bytes());
             }
             put_field(frame, key);
             put_field(frame, value);
             rows += 1;
-            chunk.visit_after(rows, frame.len())
+            limits.visit_after(rows, frame.len())
         })
     }
 }
 
 fn put_field(frame: &mut Vec<u8>, field: &[u8]) {
-    frame.put_u32(u32::try_from(field.len()).expect("no value is as long as 4 GiB"));
+    frame.put_u32(u32::try_from(field.len()).expect("values are smaller than 4 GiB"));
     frame.extend_from_slice(field);
 }
 
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum BadRows {
+pub enum RowStreamError {
     /// The stream ended before its end marker.
-    #[error("it was cut off")]
-    CutOff,
+    #[error("the stream is truncated")]
+    Truncated,
     /// A frame is malformed or fails its checksum.
-    #[error("a frame is damaged")]
-    Damaged,
+    #[error("a frame is corrupt")]
+    Corrupt,
     /// The stream contains a table that this version does not know.
-    #[error("it has an unknown table")]
+    #[error("the stream contains an unknown table")]
     UnknownTable,
     /// A key is empty, too long, or not greater than the previous key.
-    #[error("a key of table {0} cannot stand where it does")]
-    Misplaced(&'static str),
+    #[error("table {0} has an invalid or out-of-order key")]
+    InvalidKey(&'static str),
 }
 
 /// A decoded frame.
@@ -140,50 +140,50 @@ impl RowDecoder {
     ///
     /// # Errors
     /// The stream is corrupt or malformed.
-    pub fn read(&mut self) -> Result<Option<Frame>, BadRows> {
+    pub fn read(&mut self) -> Result<Option<Frame>, RowStreamError> {
         let Ok(length) = (&self.bytes[..]).try_get_u32().map(|length| length as usize) else { return Ok(None) };
         if FRAME_BYTES_MAX < length {
-            return Err(BadRows::Damaged);
+            return Err(RowStreamError::Corrupt);
         }
-        if self.bytes.len() < length + 2 * NUMBER_BYTES {
+        if self.bytes.len() < length + 2 * U32_BYTES {
             return Ok(None);
         }
-        let frame = self.bytes.split_to(NUMBER_BYTES + length).freeze();
+        let frame = self.bytes.split_to(U32_BYTES + length).freeze();
         self.crc = crc32c::crc32c_append(self.crc, &frame);
         if self.bytes.get_u32() != self.crc {
-            return Err(BadRows::Damaged);
+            return Err(RowStreamError::Corrupt);
         }
-        Ok(Some(if length == 0 { Frame::End } else { Frame::Rows(self.rows(frame.slice(NUMBER_BYTES..))?) }))
+        Ok(Some(if length == 0 { Frame::End } else { Frame::Rows(self.decode_rows(frame.slice(U32_BYTES..))?) }))
     }
 
-    fn rows(&mut self, mut fields: Bytes) -> Result<Vec<RawRow>, BadRows> {
+    fn decode_rows(&mut self, mut fields: Bytes) -> Result<Vec<RawRow>, RowStreamError> {
         let name = take_field(&mut fields)?;
         let bucket = Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == name);
-        let bucket = bucket.ok_or(BadRows::UnknownTable)?;
+        let bucket = bucket.ok_or(RowStreamError::UnknownTable)?;
         let mut rows: Vec<RawRow> = Vec::new();
         while !fields.is_empty() {
             if rows.len() == FRAME_ROWS_MAX {
-                return Err(BadRows::Damaged);
+                return Err(RowStreamError::Corrupt);
             }
             let (key, value) = (take_field(&mut fields)?, take_field(&mut fields)?);
-            let rises = match rows.last() {
-                Some(before) => before.key < key,
+            let is_ascending = match rows.last() {
+                Some(previous) => previous.key < key,
                 None => (self.last.0, &self.last.1) < (bucket.name(), &key),
             };
-            if !rises || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-                return Err(BadRows::Misplaced(bucket.name()));
+            if !is_ascending || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+                return Err(RowStreamError::InvalidKey(bucket.name()));
             }
             rows.push(RawRow { bucket, key, value: Some(value) });
         }
-        let last = rows.last().ok_or(BadRows::Damaged)?;
+        let last = rows.last().ok_or(RowStreamError::Corrupt)?;
         self.last = (bucket.name(), Bytes::copy_from_slice(&last.key));
         Ok(rows)
     }
 }
 
-fn take_field(fields: &mut Bytes) -> Result<Bytes, BadRows> {
+fn take_field(fields: &mut Bytes) -> Result<Bytes, RowStreamError> {
     let length = fields.try_get_u32().ok().map(|length| length as usize).filter(|length| *length <= fields.len());
-    Ok(fields.split_to(length.ok_or(BadRows::Damaged)?))
+    Ok(fields.split_to(length.ok_or(RowStreamError::Corrupt)?))
 }
 
 #[cfg(test)]
@@ -201,22 +201,22 @@ mod tests {
     }
 
     fn encode(tables: &Tables, rows: usize) -> Vec<u8> {
-        let mut encoder = RowEncoder::new(MemoryBackend::holding(tables.clone()).freeze().unwrap());
-        let pieces = std::iter::repeat_with(|| encoder.read(50, Chunk { rows, bytes: 100 }).unwrap());
-        let stream = pieces.take_while(|piece| !piece.is_empty()).flatten().collect();
+        let mut encoder = RowEncoder::new(MemoryBackend::with_tables(tables.clone()).freeze().unwrap());
+        let chunks = std::iter::repeat_with(|| encoder.read(50, ChunkLimits { rows, bytes: 100 }).unwrap());
+        let stream = chunks.take_while(|chunk| !chunk.is_empty()).flatten().collect();
         assert!(!encoder.is_reading());
         stream
     }
 
-    fn decode(stream: &[u8], step: usize) -> Result<Tables, BadRows> {
-        let (mut decoder, mut tables, mut pieces) = (RowDecoder::default(), Tables::new(), stream.chunks(step));
+    fn decode(stream: &[u8], chunk_size: usize) -> Result<Tables, RowStreamError> {
+        let (mut decoder, mut tables, mut chunks) = (RowDecoder::default(), Tables::new(), stream.chunks(chunk_size));
         loop {
             match decoder.read()? {
                 Some(Frame::Rows(rows)) => {
                     tables.extend(rows.into_iter().map(|row| ((row.bucket, row.key), row.value.unwrap())));
                 }
                 Some(Frame::End) => return Ok(tables),
-                None => decoder.feed(pieces.next().ok_or(BadRows::CutOff)?),
+                None => decoder.feed(chunks.next().ok_or(RowStreamError::Truncated)?),
             }
         }
     }
@@ -237,57 +237,57 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_arrive_however_they_are_cut(tables in tables(), rows in 1..5_usize, step in 1..200_usize) {
+        fn rows_round_trip_with_any_chunking(tables in tables(), rows in 1..5_usize, step in 1..200_usize) {
             prop_assert_eq!(decode(&encode(&tables, rows), step), Ok(tables));
         }
 
         #[test]
-        fn no_change_and_no_loss_goes_unseen(tables in tables(), at: proptest::sample::Index, bits in 1..=255_u8) {
+        fn truncation_and_bit_flips_are_detected(tables in tables(), offset: proptest::sample::Index, bits in 1..=255_u8) {
             let mut stream = encode(&tables, 2);
-            let at = at.index(stream.len());
-            prop_assert_eq!(decode(&stream[..at], 64), Err(BadRows::CutOff));
-            stream[at] ^= bits;
+            let offset = offset.index(stream.len());
+            prop_assert_eq!(decode(&stream[..offset], 64), Err(RowStreamError::Truncated));
+            stream[offset] ^= bits;
             prop_assert!(decode(&stream, 64).is_err());
         }
     }
 
     #[test]
-    fn a_frame_is_bounded_in_bytes_and_in_rows() {
-        let announced = |length: usize| decode(&u32::try_from(length).unwrap().to_be_bytes(), 4);
-        assert_eq!(announced(FRAME_BYTES_MAX), Err(BadRows::CutOff));
-        assert_eq!(announced(FRAME_BYTES_MAX + 1), Err(BadRows::Damaged));
+    fn frame_byte_and_row_limits_are_enforced() {
+        let decode_header = |length: usize| decode(&u32::try_from(length).unwrap().to_be_bytes(), 4);
+        assert_eq!(decode_header(FRAME_BYTES_MAX), Err(RowStreamError::Truncated));
+        assert_eq!(decode_header(FRAME_BYTES_MAX + 1), Err(RowStreamError::Corrupt));
         let keys: Vec<_> = (0..=FRAME_ROWS_MAX).map(usize::to_be_bytes).collect();
         let rows = keys.iter().flat_map(|key| [&key[..], &[]]);
         let fields: Vec<&[u8]> = [&b"key"[..]].into_iter().chain(rows).collect();
-        let taken = |fields: &[&[u8]]| decode(&stream(&[fields]), 1 << 20).map(|rows| rows.len());
-        assert_eq!(taken(&fields[..fields.len() - 2]), Ok(FRAME_ROWS_MAX));
-        assert_eq!(taken(&fields), Err(BadRows::Damaged));
+        let decoded_rows = |fields: &[&[u8]]| decode(&stream(&[fields]), 1 << 20).map(|rows| rows.len());
+        assert_eq!(decoded_rows(&fields[..fields.len() - 2]), Ok(FRAME_ROWS_MAX));
+        assert_eq!(decoded_rows(&fields), Err(RowStreamError::Corrupt));
     }
 
     /// Members of different releases must be able to read each other's streams.
     #[test]
-    fn the_bytes_stay_as_they_are() {
+    fn wire_format_is_stable() {
         let tables = Tables::from([((Bucket::Lease, Bytes::from_static(b"k")), Bytes::from_static(b"vv"))]);
         let frame = b"\0\0\0\x14\0\0\0\x05lease\0\0\0\x01k\0\0\0\x02vv";
-        let sums = [&frame[..], &[&frame[..], &[0; 4]].concat()].map(|bytes| crc32c::crc32c(bytes).to_be_bytes());
-        assert_eq!(encode(&tables, 1), [&frame[..], &sums[0], &[0; 4], &sums[1]].concat());
+        let checksums = [&frame[..], &[&frame[..], &[0; 4]].concat()].map(|bytes| crc32c::crc32c(bytes).to_be_bytes());
+        assert_eq!(encode(&tables, 1), [&frame[..], &checksums[0], &[0; 4], &checksums[1]].concat());
     }
 
     #[test]
-    fn a_right_checksum_does_not_make_rows_right() {
-        let misplaced = BadRows::Misplaced("key");
-        let cases: [(&[&[&[u8]]], BadRows); 8] = [
-            (&[&[b"keys", b"a", b""]], BadRows::UnknownTable),
-            (&[&[b"key"]], BadRows::Damaged),
-            (&[&[b"key", b"a"]], BadRows::Damaged),
-            (&[&[b"key", b"", b""]], misplaced.clone()),
-            (&[&[b"key", &[1; KEY_BYTES_MAX + 1], b""]], misplaced.clone()),
-            (&[&[b"key", b"a", b"", b"a", b""]], misplaced.clone()),
-            (&[&[b"key", b"a", b""], &[b"key", b"a", b""]], misplaced.clone()),
-            (&[&[b"meta", b"a", b""], &[b"key", b"b", b""]], misplaced),
+    fn invalid_rows_are_rejected_despite_valid_checksum() {
+        let invalid_key = RowStreamError::InvalidKey("key");
+        let cases: [(&[&[&[u8]]], RowStreamError); 8] = [
+            (&[&[b"keys", b"a", b""]], RowStreamError::UnknownTable),
+            (&[&[b"key"]], RowStreamError::Corrupt),
+            (&[&[b"key", b"a"]], RowStreamError::Corrupt),
+            (&[&[b"key", b"", b""]], invalid_key.clone()),
+            (&[&[b"key", &[1; KEY_BYTES_MAX + 1], b""]], invalid_key.clone()),
+            (&[&[b"key", b"a", b"", b"a", b""]], invalid_key.clone()),
+            (&[&[b"key", b"a", b""], &[b"key", b"a", b""]], invalid_key.clone()),
+            (&[&[b"meta", b"a", b""], &[b"key", b"b", b""]], invalid_key),
         ];
-        for (frames, why) in cases {
-            assert_eq!(decode(&stream(frames), 7), Err(why), "{frames:?}");
+        for (frames, error) in cases {
+            assert_eq!(decode(&stream(frames), 7), Err(error), "{frames:?}");
         }
         assert_eq!(decode(&stream(&[&[b"key", b"b", b""], &[b"meta", b"a", b""]]), 7).map(|rows| rows.len()), Ok(2));
     }

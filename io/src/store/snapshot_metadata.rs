@@ -7,7 +7,7 @@ use detcd_core::raft::snapshot::Snapshot;
 use detcd_core::raft::{Configuration, LogPosition};
 
 use super::Store;
-use super::backend::{Backend, Frozen, Slice, Visit};
+use super::backend::{Backend, Frozen, ScanRange, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket};
 use crate::codec::member;
@@ -18,49 +18,49 @@ use crate::fault::Fault;
 /// # Errors
 /// The store cannot be read or is corrupt.
 pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
-    let damaged = |cause: String| Fault::Store { action: "read", cause };
-    let (mut mark, mut configuration, mut broken) = (LogPosition::ZERO, Configuration::default(), None);
-    let whole = |bucket| Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
-    store.scan(whole(Bucket::Meta), &mut |key, value| {
-        let place = match key {
-            buckets::APPLIED_INDEX => &mut mark.index.0,
-            buckets::APPLIED_TERM => &mut mark.term.0,
-            _ => return Visit::More,
+    let corrupt = |cause: String| Fault::Store { action: "read", cause };
+    let (mut position, mut configuration, mut failure) = (LogPosition::ZERO, Configuration::default(), None);
+    let whole_bucket = |bucket| ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
+    store.scan(whole_bucket(Bucket::Meta), &mut |key, value| {
+        let field = match key {
+            buckets::APPLIED_INDEX => &mut position.index.0,
+            buckets::APPLIED_TERM => &mut position.term.0,
+            _ => return Visit::Continue,
         };
         match value.try_into() {
-            Ok(bytes) => *place = u64::from_be_bytes(bytes),
-            Err(_) => broken = Some(format!("{}: not eight bytes", key.escape_ascii())),
+            Ok(bytes) => *field = u64::from_be_bytes(bytes),
+            Err(_) => failure = Some(format!("{}: not eight bytes", key.escape_ascii())),
         }
-        Visit::More
+        Visit::Continue
     })?;
-    store.scan(whole(Bucket::Members), &mut |key, value| {
+    store.scan(whole_bucket(Bucket::Members), &mut |key, value| {
         match member::decode(value) {
             Ok(member) if member.is_learner => drop(configuration.learners.insert(member.id)),
             Ok(member) => drop(configuration.voters.insert(member.id)),
-            Err(error) => broken = Some(format!("member {}: {error}", key.escape_ascii())),
+            Err(error) => failure = Some(format!("member {}: {error}", key.escape_ascii())),
         }
-        Visit::More
+        Visit::Continue
     })?;
-    match broken {
-        Some(cause) => Err(damaged(cause)),
-        None => Ok(Snapshot { mark: LogPosition::new(Index(mark.index.0), Term(mark.term.0)), configuration }),
+    match failure {
+        Some(cause) => Err(corrupt(cause)),
+        None => Ok(Snapshot { mark: LogPosition::new(Index(position.index.0), Term(position.term.0)), configuration }),
     }
 }
 
 impl Applied {
     /// Describes the mismatch if this is not the expected snapshot position.
-    pub(crate) fn differs_from(self, mark: LogPosition) -> Option<String> {
+    pub(crate) fn snapshot_mismatch(self, position: LogPosition) -> Option<String> {
         let Self { index, term } = self;
-        (LogPosition::new(index, term) != mark)
-            .then(|| format!("the store ends at index {index} of term {term}, not at {mark}"))
+        (LogPosition::new(index, term) != position)
+            .then(|| format!("the store ends at index {index} of term {term}, not at {position}"))
     }
 }
 
 impl<B: Backend> Store<B> {
     /// Describes the mismatch if a store received from the leader is not the snapshot that its message announced.
-    pub(crate) fn differs_from(&self, Snapshot { mark, configuration }: &Snapshot) -> Option<String> {
+    pub(crate) fn snapshot_mismatch(&self, Snapshot { mark, configuration }: &Snapshot) -> Option<String> {
         let members = Configuration::of(&self.membership());
-        let others = || format!("its members are {members}, the snapshot's {configuration}");
-        self.applied().differs_from(*mark).or_else(|| (members != *configuration).then(others))
+        let describe_members = || format!("its members are {members}, but the snapshot has {configuration}");
+        self.applied().snapshot_mismatch(*mark).or_else(|| (members != *configuration).then(describe_members))
     }
 }

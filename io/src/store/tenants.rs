@@ -12,25 +12,25 @@ use detcd_core::apply::{Outcome, Write};
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::mvcc::{KeyValue, Scan, View as _};
-use detcd_core::tenant::{Count, QUOTAS, Tenants, Usage};
+use detcd_core::tenant::{QUOTAS, Tenants, Usage, UsageCount};
 use tokio::sync::Notify;
 
 use super::backend::Backend;
 use super::{ReadView, Store};
 use crate::codec::quota;
+use crate::coop;
 use crate::fault::Fault;
 use crate::stats::slow::excerpt;
-use crate::turn;
 
 /// Maximum number of rows read per applied entry or per step of a background count.
 const ROWS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct TenantState {
-    is_any: AtomicBool,
+    has_quotas: AtomicBool,
     tenants: Mutex<Tenants>,
     /// Notified when a tenant may need to be recounted.
-    inexact: Notify,
+    recount: Notify,
 }
 
 /// The effect of one entry on tenant quotas and usage.
@@ -44,7 +44,7 @@ pub(crate) struct TenantChanges {
 }
 
 /// The key of a write and its value, or no value for a delete.
-fn written(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
+fn written_key_value(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
     match write {
         Write::Row { kv, .. } => Some((&kv.key, Some(&kv.value))),
         Write::Tombstone { key, .. } => Some((key, None)),
@@ -61,10 +61,10 @@ fn deleted_in_run(write: &Write) -> impl Iterator<Item = &[u8]> {
 impl<B: Backend> ReadView<B> {
     /// Computes the effect of `outcome` on tenants. Must be called before its writes are applied to the store.
     pub(crate) fn tenant_changes(&self, outcome: &Outcome) -> Result<Option<TenantChanges>, Fault> {
-        let writes = || outcome.writes.iter().filter_map(written);
+        let writes = || outcome.writes.iter().filter_map(written_key_value);
         let mut quotas = Vec::new();
         for write in &outcome.writes {
-            if let Some((key, value)) = written(write).filter(|(key, _)| key.starts_with(QUOTAS)) {
+            if let Some((key, value)) = written_key_value(write).filter(|(key, _)| key.starts_with(QUOTAS)) {
                 quotas.push((key.slice(QUOTAS.len()..), value.cloned()));
             }
             let prefixes = deleted_in_run(write).filter_map(|key| key.strip_prefix(QUOTAS));
@@ -76,7 +76,7 @@ impl<B: Backend> ReadView<B> {
         let (mut changes, mut keys) = (TenantChanges { quotas, ..TenantChanges::default() }, BTreeMap::new());
         let (tenants, mut replaced) = (self.store.tenants(), 0);
         for ((key, value), event) in writes().zip(&outcome.events) {
-            for (nth, prefix) in tenants.of(key).enumerate() {
+            for (nth, prefix) in tenants.prefixes_of(key).enumerate() {
                 changes.usage.entry(prefix.clone()).or_default();
                 replaced += usize::from(nth == 0 && event.prev.is_some());
                 changes.is_estimated = ROWS_MAX < replaced;
@@ -87,21 +87,22 @@ impl<B: Backend> ReadView<B> {
                 }
             }
         }
-        for prefix in outcome.writes.iter().flat_map(deleted_in_run).flat_map(|key| tenants.of(key)) {
+        for prefix in outcome.writes.iter().flat_map(deleted_in_run).flat_map(|key| tenants.prefixes_of(key)) {
             changes.usage.entry(prefix.clone()).or_default();
             changes.is_estimated = true;
         }
         drop(tenants);
         for ((prefix, key), (prev, value)) in keys {
-            let before = prev.map(|prev| self.row(prev)).transpose()?.map(|row| Usage::of(key, &row.value));
+            let previous_usage = prev.map(|prev| self.row(prev)).transpose()?.map(|row| Usage::of(key, &row.value));
             let sum = changes.usage.entry(prefix).or_default();
-            *sum = *sum + value.map(|value| Usage::of(key, value)).unwrap_or_default() - before.unwrap_or_default();
+            *sum = *sum + value.map(|value| Usage::of(key, value)).unwrap_or_default()
+                - previous_usage.unwrap_or_default();
         }
         Ok(Some(changes))
     }
 
     /// Visits the next chunk of rows under `prefix`, and returns the key to resume after.
-    fn step(
+    fn scan_prefix_chunk(
         &self,
         prefix: &[u8],
         revision: i64,
@@ -109,8 +110,8 @@ impl<B: Backend> ReadView<B> {
         mut visit: impl FnMut(KeyValue),
     ) -> Result<Option<Bytes>, Fault> {
         let (span, at) = (KeyRange::of_prefix(prefix), Revision::end_of(revision));
-        let chunk = self.keys(&Scan { span: &span, at, after, keys_max: ROWS_MAX, visits_max: ROWS_MAX });
-        chunk.keys.iter().try_for_each(|key| self.row(key.facts.modified).map(&mut visit))?;
+        let chunk = self.keys(&Scan { range: &span, at, after, keys_max: ROWS_MAX, visits_max: ROWS_MAX });
+        chunk.keys.iter().try_for_each(|key| self.row(key.metadata.modified).map(&mut visit))?;
         Ok(chunk.resume)
     }
 }
@@ -119,40 +120,40 @@ impl<B: Backend> Store<B> {
     /// Whether any quota is set.
     #[must_use]
     pub fn has_tenants(&self) -> bool {
-        self.shared.tenants.is_any.load(Ordering::Acquire)
+        self.shared.tenants.has_quotas.load(Ordering::Acquire)
     }
 
     /// Locks the tenants. Apply blocks while the guard is held.
     pub fn tenants(&self) -> MutexGuard<'_, Tenants> {
-        self.shared.tenants.tenants.lock().expect("a panic ends the process")
+        self.shared.tenants.tenants.lock().expect("lock poisoned")
     }
 
     /// Loads the quotas. Must not run concurrently with apply. If the store was replaced, existing tenants are
     /// recounted.
     pub(crate) fn load_tenants(&self) -> Result<(), Fault> {
-        let mut gone: BTreeSet<Bytes> = self.tenants().all().keys().cloned().collect();
-        let usage = gone.iter().map(|prefix| (prefix.clone(), Usage::default())).collect();
-        self.follow_tenants(TenantChanges { quotas: Vec::new(), usage, is_estimated: !gone.is_empty() });
+        let mut removed: BTreeSet<Bytes> = self.tenants().all().keys().cloned().collect();
+        let usage = removed.iter().map(|prefix| (prefix.clone(), Usage::default())).collect();
+        self.apply_tenant_changes(TenantChanges { quotas: Vec::new(), usage, is_estimated: !removed.is_empty() });
         let mut after = None;
         loop {
             let mut changes = TenantChanges::default();
-            let take = |kv: KeyValue| changes.quotas.push((kv.key.slice(QUOTAS.len()..), Some(kv.value)));
-            after = self.view().step(QUOTAS, self.current(), after.as_deref(), take)?;
+            let add_quota = |kv: KeyValue| changes.quotas.push((kv.key.slice(QUOTAS.len()..), Some(kv.value)));
+            after = self.view().scan_prefix_chunk(QUOTAS, self.current(), after.as_deref(), add_quota)?;
             for (prefix, _) in &changes.quotas {
-                gone.remove(prefix);
+                removed.remove(prefix);
             }
-            self.follow_tenants(changes);
+            self.apply_tenant_changes(changes);
             if after.is_none() {
                 break;
             }
         }
-        let quotas = gone.into_iter().map(|prefix| (prefix, None)).collect();
-        self.follow_tenants(TenantChanges { quotas, ..TenantChanges::default() });
+        let quotas = removed.into_iter().map(|prefix| (prefix, None)).collect();
+        self.apply_tenant_changes(TenantChanges { quotas, ..TenantChanges::default() });
         Ok(())
     }
 
     /// Applies `changes`. Must be called after the entry's writes are applied to the store.
-    pub(crate) fn follow_tenants(&self, changes: TenantChanges) {
+    pub(crate) fn apply_tenant_changes(&self, changes: TenantChanges) {
         let (revision, mut tenants) = (self.current(), self.tenants());
         tenants.on_revision(revision);
         changes.usage.iter().for_each(|(prefix, change)| tenants.on_change(prefix, *change, !changes.is_estimated));
@@ -163,17 +164,17 @@ impl<B: Backend> Store<B> {
                     tracing::warn!(
                         prefix = excerpt(prefix),
                         error,
-                        hint = "set it again, or remove it, by detcdctl quota",
-                        "a quota does not count"
+                        hint = "set it again or remove it with detcdctl quota",
+                        "ignoring invalid quota"
                     )
                 };
                 quota::decode(value).inspect_err(warn).ok()
             });
             tenants.on_quota(prefix, quota);
         }
-        self.shared.tenants.is_any.store(!tenants.all().is_empty(), Ordering::Release);
+        self.shared.tenants.has_quotas.store(!tenants.all().is_empty(), Ordering::Release);
         if changes.is_estimated || !changes.quotas.is_empty() {
-            self.shared.tenants.inexact.notify_one();
+            self.shared.tenants.recount.notify_one();
         }
     }
 
@@ -182,7 +183,7 @@ impl<B: Backend> Store<B> {
         loop {
             let next = self.tenants().next_count();
             match next {
-                None => self.shared.tenants.inexact.notified().await,
+                None => self.shared.tenants.recount.notified().await,
                 Some(count) => {
                     if let Err(fault) = self.count_tenant(&count).await {
                         return fault;
@@ -193,21 +194,21 @@ impl<B: Backend> Store<B> {
     }
 
     /// Counts one tenant's usage. A count whose revision is compacted is abandoned, and the caller restarts it.
-    async fn count_tenant(&self, count: &Count) -> Result<(), Fault> {
-        let (mut found, mut after) = (Usage::default(), None);
+    async fn count_tenant(&self, count: &UsageCount) -> Result<(), Fault> {
+        let (mut usage, mut after) = (Usage::default(), None);
         loop {
-            turn::end().await;
-            let step = self.view().step(&count.prefix, count.revision, after.as_deref(), |kv| {
+            coop::yield_now().await;
+            let result = self.view().scan_prefix_chunk(&count.prefix, count.revision, after.as_deref(), |kv| {
                 if !kv.key.starts_with(QUOTAS) {
-                    found = found + Usage::of(&kv.key, &kv.value);
+                    usage = usage + Usage::of(&kv.key, &kv.value);
                 }
             });
             if count.revision < self.compacted() {
                 return Ok(());
             }
-            after = step?;
+            after = result?;
             if after.is_none() {
-                self.tenants().on_counted(count, found);
+                self.tenants().on_counted(count, usage);
                 return Ok(());
             }
         }

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use crc32c::crc32c_append;
 
 use super::error::{DecodeError, DecodeErrorKind, WalError};
-use super::record::{FRAME_HEAD_BYTES, FrameHead, Kind, Record, SECTOR_BYTES, is_torn, told_bytes};
+use super::record::{FRAME_HEADER_BYTES, FrameHeader, Kind, Record, SECTOR_BYTES, declared_len, is_torn};
 use crate::disk::File;
 use crate::fault::Fault;
 use crate::mutants::mutated;
@@ -28,7 +28,7 @@ pub(crate) struct Source<F> {
     path: PathBuf,
     size_bytes: u64,
     /// File offset of the first byte that has not been read into the buffer.
-    next: u64,
+    read_offset: u64,
     buffer: BytesMut,
 }
 
@@ -36,23 +36,23 @@ impl<F: File> Source<F> {
     /// Starts reading at the beginning of `file`.
     pub(crate) async fn new(file: Arc<F>, path: PathBuf) -> Result<Self, Fault> {
         let size_bytes = file.size().await.map_err(Fault::disk("read the length of", &path))?;
-        Ok(Self { file, path, size_bytes, next: 0, buffer: BytesMut::new() })
+        Ok(Self { file, path, size_bytes, read_offset: 0, buffer: BytesMut::new() })
     }
 
     /// Reads until `count` bytes are buffered or the file ends, and returns how many of them are available. Memory use
     /// grows with the actual file content, not with what a length field claims.
     async fn fill(&mut self, count: usize) -> Result<usize, Fault> {
         while self.buffer.len() < count {
-            let held = self.buffer.len();
-            let rest = self.size_bytes.saturating_sub(self.next).min(CHUNK_BYTES as u64) as usize;
-            self.buffer.resize(held + rest.max(FRAME_HEAD_BYTES as usize), 0);
-            let read = self.file.read_at(&mut self.buffer[held..], self.next).await;
-            let read = read.map_err(Fault::disk("read", &self.path))?;
-            self.buffer.truncate(held + read);
-            if read == 0 {
+            let buffered = self.buffer.len();
+            let chunk_bytes = self.size_bytes.saturating_sub(self.read_offset).min(CHUNK_BYTES as u64) as usize;
+            self.buffer.resize(buffered + chunk_bytes.max(FRAME_HEADER_BYTES as usize), 0);
+            let result = self.file.read_at(&mut self.buffer[buffered..], self.read_offset).await;
+            let bytes_read = result.map_err(Fault::disk("read", &self.path))?;
+            self.buffer.truncate(buffered + bytes_read);
+            if bytes_read == 0 {
                 break;
             }
-            self.next += read as u64;
+            self.read_offset += bytes_read as u64;
         }
         Ok(self.buffer.len().min(count))
     }
@@ -76,7 +76,7 @@ impl<F: File> Decoder<F> {
 
     /// Resumes one segment at a record boundary, where the running checksum was `crc`.
     pub(crate) fn resume(source: Source<F>, offset: u64, crc: u32) -> Self {
-        Self { sources: VecDeque::from([Source { next: offset, ..source }]), crc, offset, record_offset: offset }
+        Self { sources: VecDeque::from([Source { read_offset: offset, ..source }]), crc, offset, record_offset: offset }
     }
 
     /// End of the last valid frame in the current segment, or in the last segment once all are read.
@@ -97,7 +97,7 @@ impl<F: File> Decoder<F> {
     /// Returns the next record, or `None` at the end of the last segment. CRC records are verified and skipped.
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, WalError> {
         loop {
-            let Some(head) = self.frame_head().await? else {
+            let Some(header) = self.read_frame_header().await? else {
                 if self.sources.len() == 1 {
                     return Ok(None);
                 }
@@ -105,16 +105,18 @@ impl<F: File> Decoder<F> {
                 self.offset = 0;
                 continue;
             };
-            let record = self.record(head).await?;
+            let record = self.read_record(header).await?;
             if record.kind == Kind::Crc {
                 // A decoder that starts in the middle of the WAL has no checksum yet, so it accepts this one.
                 if self.crc != 0 && self.crc != record.crc {
-                    return Err(self.damaged(DecodeErrorKind::Crc { expected: record.crc, computed: self.crc }).into());
+                    return Err(self
+                        .error_at_next_frame(DecodeErrorKind::Crc { expected: record.crc, computed: self.crc })
+                        .into());
                 }
                 self.crc = record.crc;
             }
             self.record_offset = self.offset;
-            self.offset += FRAME_HEAD_BYTES + head.body_bytes();
+            self.offset += FRAME_HEADER_BYTES + header.body_bytes();
             if record.kind != Kind::Crc {
                 return Ok(Some(record));
             }
@@ -122,56 +124,68 @@ impl<F: File> Decoder<F> {
     }
 
     /// Builds an error located at the most recently returned record.
-    pub(crate) fn wrong(&self, kind: DecodeErrorKind) -> WalError {
+    pub(crate) fn error_at_last_record(&self, kind: DecodeErrorKind) -> WalError {
         DecodeError { kind, file: self.path().to_owned(), offset: self.record_offset }.into()
     }
 
     /// Reads the next frame header. Returns `None` at the end of the current segment's records.
-    async fn frame_head(&mut self) -> Result<Option<FrameHead>, WalError> {
+    async fn read_frame_header(&mut self) -> Result<Option<FrameHeader>, WalError> {
         let source = self.source_mut();
-        let held = source.fill(FRAME_HEAD_BYTES as usize).await?;
+        let buffered = source.fill(FRAME_HEADER_BYTES as usize).await?;
         let size_bytes = source.size_bytes;
-        let Ok(bytes) = <[u8; FRAME_HEAD_BYTES as usize]>::try_from(&source.buffer[..held]) else {
-            return if held == 0 { Ok(None) } else { Err(self.damaged(DecodeErrorKind::UnexpectedEof).into()) };
+        let Ok(bytes) = <[u8; FRAME_HEADER_BYTES as usize]>::try_from(&source.buffer[..buffered]) else {
+            return if buffered == 0 {
+                Ok(None)
+            } else {
+                Err(self.error_at_next_frame(DecodeErrorKind::UnexpectedEof).into())
+            };
         };
-        let Some(head) = FrameHead::parse(bytes) else {
+        let Some(header) = FrameHeader::parse(bytes) else {
             return Ok(None);
         };
-        if !head.is_written_as(bytes) && !mutated!(HeadsUnchecked) {
-            let cause = format!("a record of {} bytes has padding of {}", head.record_bytes, head.pad_bytes);
-            return Err(self.damaged(DecodeErrorKind::Malformed(cause)).into());
+        if !header.is_canonical(bytes) && !mutated!(HeadsUnchecked) {
+            let cause = format!("a record of {} bytes has padding of {}", header.record_bytes, header.pad_bytes);
+            return Err(self.error_at_next_frame(DecodeErrorKind::Malformed(cause)).into());
         }
-        let record_bytes = head.record_bytes;
+        let record_bytes = header.record_bytes;
         if record_bytes > RECORD_BYTES_MAX {
-            return Err(self.damaged(DecodeErrorKind::Oversize { record_bytes }).into());
+            return Err(self.error_at_next_frame(DecodeErrorKind::Oversize { record_bytes }).into());
         }
         // As in etcd, the header size is not subtracted. The short read of the record catches the remaining cases.
-        let limit_bytes = size_bytes.saturating_sub(self.offset).saturating_sub(head.pad_bytes);
+        let limit_bytes = size_bytes.saturating_sub(self.offset).saturating_sub(header.pad_bytes);
         if record_bytes > limit_bytes {
             self.source_mut().fill(SECTOR_BYTES as usize).await?;
-            let record = &self.source().buffer[FRAME_HEAD_BYTES as usize..];
-            return Err(self.cut_off(head, record, DecodeErrorKind::TooLong { record_bytes, limit_bytes }).into());
+            let record = &self.source().buffer[FRAME_HEADER_BYTES as usize..];
+            return Err(self
+                .torn_write_error(header, record, DecodeErrorKind::TooLong { record_bytes, limit_bytes })
+                .into());
         }
-        Ok(Some(head))
+        Ok(Some(header))
     }
 
     /// Reads and verifies the record that follows a frame header.
-    async fn record(&mut self, head: FrameHead) -> Result<Record, WalError> {
-        let frame_bytes = (FRAME_HEAD_BYTES + head.body_bytes()) as usize;
+    async fn read_record(&mut self, header: FrameHeader) -> Result<Record, WalError> {
+        let frame_bytes = (FRAME_HEADER_BYTES + header.body_bytes()) as usize;
         let source = self.source_mut();
         if source.fill(frame_bytes).await? < frame_bytes {
-            let record = &self.source().buffer[FRAME_HEAD_BYTES as usize..];
-            return Err(self.cut_off(head, record, DecodeErrorKind::UnexpectedEof).into());
+            let record = &self.source().buffer[FRAME_HEADER_BYTES as usize..];
+            return Err(self.torn_write_error(header, record, DecodeErrorKind::UnexpectedEof).into());
         }
-        let body = source.buffer.split_to(frame_bytes).freeze().slice(FRAME_HEAD_BYTES as usize..);
-        let record = match Record::parse(body.slice(..head.record_bytes as usize)) {
+        let body = source.buffer.split_to(frame_bytes).freeze().slice(FRAME_HEADER_BYTES as usize..);
+        let record = match Record::parse(body.slice(..header.record_bytes as usize)) {
             Ok(record) => record,
-            Err(error) => return Err(self.bad_record(head, &body, DecodeErrorKind::Malformed(error.to_string()))),
+            Err(error) => {
+                return Err(self.invalid_record_error(header, &body, DecodeErrorKind::Malformed(error.to_string())));
+            }
         };
         if record.kind != Kind::Crc {
             let computed = crc32c_append(self.crc, &record.data);
             if record.crc != computed && !mutated!(TornTailAccepted) {
-                return Err(self.bad_record(head, &body, DecodeErrorKind::Crc { expected: record.crc, computed }));
+                return Err(self.invalid_record_error(
+                    header,
+                    &body,
+                    DecodeErrorKind::Crc { expected: record.crc, computed },
+                ));
             }
             self.crc = computed;
         }
@@ -180,27 +194,27 @@ impl<F: File> Decoder<F> {
 
     /// Classifies an invalid record: a torn write if it is in the last segment and looks like one, otherwise
     /// corruption.
-    fn bad_record(&self, head: FrameHead, body: &Bytes, kind: DecodeErrorKind) -> WalError {
-        if self.sources.len() == 1 && is_torn(body, self.offset + FRAME_HEAD_BYTES) {
-            return self.cut_off(head, body, DecodeErrorKind::TornWrite).into();
+    fn invalid_record_error(&self, header: FrameHeader, body: &Bytes, kind: DecodeErrorKind) -> WalError {
+        if self.sources.len() == 1 && is_torn(body, self.offset + FRAME_HEADER_BYTES) {
+            return self.torn_write_error(header, body, DecodeErrorKind::TornWrite).into();
         }
-        self.damaged(kind).into()
+        self.error_at_next_frame(kind).into()
     }
 
     /// Builds the error for an apparent torn write. If the record's own length disagrees with the frame header that was
     /// written with it, one of the two is corrupt, and the error is not repairable.
-    fn cut_off(&self, head: FrameHead, record: &[u8], kind: DecodeErrorKind) -> DecodeError {
-        match told_bytes(record, self.offset + FRAME_HEAD_BYTES) {
-            Some(told) if told != head.record_bytes && !mutated!(HeadsUnchecked) => {
-                let cause = format!("a frame of {} bytes holds a record of {told}", head.record_bytes);
-                self.damaged(DecodeErrorKind::Malformed(cause))
+    fn torn_write_error(&self, header: FrameHeader, record: &[u8], kind: DecodeErrorKind) -> DecodeError {
+        match declared_len(record, self.offset + FRAME_HEADER_BYTES) {
+            Some(declared) if declared != header.record_bytes && !mutated!(HeadsUnchecked) => {
+                let cause = format!("a frame of {} bytes holds a record of {declared} bytes", header.record_bytes);
+                self.error_at_next_frame(DecodeErrorKind::Malformed(cause))
             }
-            _ => self.damaged(kind),
+            _ => self.error_at_next_frame(kind),
         }
     }
 
     /// Builds an error located at the frame after the last valid one.
-    fn damaged(&self, kind: DecodeErrorKind) -> DecodeError {
+    fn error_at_next_frame(&self, kind: DecodeErrorKind) -> DecodeError {
         DecodeError { kind, file: self.path().to_owned(), offset: self.offset }
     }
 
@@ -222,28 +236,28 @@ mod tests {
     use crate::disk::Lock;
 
     /// A 1 TiB file whose first frame claims half of it.
-    struct Claim;
+    struct HugeFrameFile;
 
     const CLAIMED_BYTES: u64 = 1 << 39;
 
-    impl File for Claim {
+    impl File for HugeFrameFile {
         async fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-            assert_eq!(offset, 0, "nothing is read on such a claim but the head");
+            assert_eq!(offset, 0, "only the frame header should be read");
             buffer.fill(0);
             buffer[..8].copy_from_slice(&CLAIMED_BYTES.to_le_bytes());
             Ok(buffer.len())
         }
 
         async fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-            unreachable!("a reader writes nothing")
+            unreachable!("the decoder never writes")
         }
 
         async fn sync_data(&self) -> io::Result<()> {
-            unreachable!("a reader writes nothing")
+            unreachable!("the decoder never writes")
         }
 
         async fn sync_all(&self) -> io::Result<()> {
-            unreachable!("a reader writes nothing")
+            unreachable!("the decoder never writes")
         }
 
         async fn size(&self) -> io::Result<u64> {
@@ -251,24 +265,24 @@ mod tests {
         }
 
         async fn set_size(&self, _: u64) -> io::Result<()> {
-            unreachable!("a reader writes nothing")
+            unreachable!("the decoder never writes")
         }
 
         async fn allocate(&self, _: u64) -> io::Result<()> {
-            unreachable!("a reader writes nothing")
+            unreachable!("the decoder never writes")
         }
 
         async fn lock(&self) -> io::Result<Lock> {
-            unreachable!("a reader locks nothing")
+            unreachable!("the decoder never locks")
         }
     }
 
     #[test]
-    fn no_memory_is_taken_for_a_length_that_no_record_has() {
-        let source = ready(Source::new(Arc::new(Claim), PathBuf::from("f"))).unwrap();
+    fn oversized_frame_is_rejected_without_allocating() {
+        let source = ready(Source::new(Arc::new(HugeFrameFile), PathBuf::from("f"))).unwrap();
         let error = ready(Decoder::new(VecDeque::from([source])).next()).unwrap_err();
         assert!(!error.is_repairable());
-        let WalError::Damaged(DecodeError { kind, offset: 0, .. }) = error else { panic!("{error}") };
+        let WalError::Corrupt(DecodeError { kind, offset: 0, .. }) = error else { panic!("{error}") };
         assert_eq!(kind, DecodeErrorKind::Oversize { record_bytes: CLAIMED_BYTES });
     }
 }

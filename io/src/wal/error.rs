@@ -25,7 +25,7 @@ pub enum DecodeErrorKind {
     #[error("unexpected EOF: a sector of the record was never written")]
     TornWrite,
     /// The record exceeds the maximum record size.
-    #[error("a record of {record_bytes} bytes is longer than any lawful one")]
+    #[error("a record of {record_bytes} bytes exceeds the maximum record size")]
     Oversize {
         /// The length in the frame header.
         record_bytes: u64,
@@ -59,7 +59,7 @@ pub enum DecodeErrorKind {
     SnapshotMismatch,
     /// The readable WAL ends before the store's applied index, so this is data loss and not a torn write.
     #[error("the log ends at entry {last}, but the store has applied entry {applied}")]
-    Short {
+    BehindStore {
         /// The index of the last readable entry.
         last: u64,
         /// The store's applied index.
@@ -93,18 +93,13 @@ pub enum WalError {
     Fault(#[from] Fault),
     /// A segment is corrupt.
     #[error(transparent)]
-    Damaged(#[from] DecodeError),
+    Corrupt(#[from] DecodeError),
     /// A WAL already exists where one was to be created.
     #[error("wal: {} exists already", .dir.display())]
-    Exists {
-        dir: PathBuf,
-    },
+    Exists { dir: PathBuf },
     /// No segment can contain the start index.
     #[error("wal: file not found: no file in {} holds index {index}", .dir.display())]
-    FileNotFound {
-        dir: PathBuf,
-        index: u64,
-    },
+    FileNotFound { dir: PathBuf, index: u64 },
     /// A segment in the middle of the sequence is missing.
     #[error("wal: file sequence numbers (starting from {seq}) do not increase continuously in {}", .dir.display())]
     Sequence {
@@ -114,22 +109,17 @@ pub enum WalError {
     },
     /// The WAL has no record of the starting snapshot.
     #[error("wal: snapshot not found: no record of index {index} in {}", .dir.display())]
-    SnapshotNotFound {
-        dir: PathBuf,
-        index: u64,
-    },
+    SnapshotNotFound { dir: PathBuf, index: u64 },
     /// The WAL has no metadata record, so its owner is unknown.
     #[error("wal: no metadata in {}", .dir.display())]
-    NoMetadata {
-        dir: PathBuf,
-    },
+    NoMetadata { dir: PathBuf },
 }
 
 impl WalError {
     /// Whether truncating the last segment may fix the error.
     #[must_use]
     pub const fn is_repairable(&self) -> bool {
-        matches!(self, Self::Damaged(error) if error.kind.is_repairable())
+        matches!(self, Self::Corrupt(error) if error.kind.is_repairable())
     }
 }
 
@@ -138,14 +128,14 @@ impl From<WalError> for Fault {
         let cause = error.to_string();
         match error {
             WalError::Fault(fault) => fault,
-            WalError::Damaged(DecodeError { kind, file, offset }) => {
+            WalError::Corrupt(DecodeError { kind, file, offset }) => {
                 Self::Corrupt { file, offset, cause: kind.to_string() }
             }
             WalError::Exists { dir }
             | WalError::FileNotFound { dir, .. }
             | WalError::Sequence { dir, .. }
             | WalError::SnapshotNotFound { dir, .. }
-            | WalError::NoMetadata { dir } => Self::Unfit { path: dir, cause },
+            | WalError::NoMetadata { dir } => Self::Inconsistent { path: dir, cause },
         }
     }
 }
@@ -159,28 +149,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_told_in_the_words_of_etcd() {
+    fn corruption_messages_match_etcd() {
         let kind = DecodeErrorKind::Crc { expected: 0xabc, computed: 0x12 };
         let error = DecodeError { kind, file: "member/wal/0-0.wal".into(), offset: 40 };
         assert_eq!(
             error.to_string(),
             "walpb: crc mismatch: expected: abc computed: 12: in file '0-0.wal' at position: 40"
         );
-        let fault = Fault::from(WalError::Damaged(error));
+        let fault = Fault::from(WalError::Corrupt(error));
         assert_eq!(
             fault.to_string(),
-            "member/wal/0-0.wal is damaged at byte 40: walpb: crc mismatch: expected: abc computed: 12"
+            "member/wal/0-0.wal is corrupt at byte 40: walpb: crc mismatch: expected: abc computed: 12"
         );
     }
 
     #[test]
-    fn only_what_a_cut_off_write_explains_is_repairable() {
+    fn only_torn_writes_are_repairable() {
         assert!(DecodeErrorKind::UnexpectedEof.is_repairable());
         assert!(DecodeErrorKind::TornWrite.is_repairable());
         assert!(DecodeErrorKind::TooLong { record_bytes: 9, limit_bytes: 8 }.is_repairable());
         assert!(!DecodeErrorKind::Crc { expected: 1, computed: 2 }.is_repairable());
         assert!(!DecodeErrorKind::UnknownType(0).is_repairable());
-        assert!(!DecodeErrorKind::Short { last: 1, applied: 2 }.is_repairable());
+        assert!(!DecodeErrorKind::BehindStore { last: 1, applied: 2 }.is_repairable());
         assert!(!DecodeErrorKind::Oversize { record_bytes: 1 << 40 }.is_repairable());
     }
 }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 
-use super::fuzz_log::MadeLog;
-use super::{Name, Options, Wal, WalError, marks};
+use super::fuzz_log::WalBuilder;
+use super::{Options, SegmentName, Wal, WalError, snapshot_records};
 use crate::disk::{Disk, MemoryDisk};
 use crate::fault::Fault;
 
@@ -45,7 +45,7 @@ pub fn decode_and_repair(input: &[u8]) -> Outcome {
     let outcome = open_and_extend(&[input]);
     let (first, second) = input.split_at(input.len() / 16 * 8);
     let _ = open_and_extend(&[first, second]);
-    let _ = open_and_extend(&[&MadeLog::of(input).into_bytes()]);
+    let _ = open_and_extend(&[&WalBuilder::from_input(input).into_bytes()]);
     outcome
 }
 
@@ -57,31 +57,32 @@ pub fn decode_and_repair(input: &[u8]) -> Outcome {
 pub fn ready<F: Future>(future: F) -> F::Output {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
-        Poll::Pending => panic!("a disk in memory has nothing to wait for"),
+        Poll::Pending => panic!("in-memory disk operations never block"),
     }
 }
 
 fn open_and_extend(files: &[&[u8]]) -> Outcome {
     let disk = MemoryDisk::new();
     for (seq, bytes) in files.iter().enumerate() {
-        let name = Name { seq: seq as u64, index: Index(seq as u64) };
+        let name = SegmentName { seq: seq as u64, index: Index(seq as u64) };
         disk.put(&Path::new(DIR).join(name.to_string()), bytes.to_vec());
     }
-    match ready(extended(&disk)) {
+    match ready(append_and_reopen(&disk)) {
         Ok(outcome) => outcome,
         Err(error) => Outcome::Refused(error.to_string()),
     }
 }
 
-async fn extended(disk: &MemoryDisk) -> Result<Outcome, WalError> {
+async fn append_and_reopen(disk: &MemoryDisk) -> Result<Outcome, WalError> {
     let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::new(DIR) };
-    let start = marks(disk, &options.dir).await?.pop().map_or(LogPosition::ZERO, |marked| marked.mark);
-    let files = disk_files(disk).await?;
+    let start =
+        snapshot_records(disk, &options.dir).await?.pop().map_or(LogPosition::ZERO, |snapshot| snapshot.position);
+    let files_before = file_count(disk).await?;
     let was_repaired =
         matches!(Wal::open(disk.clone(), options.clone(), start).await, Err(error) if error.is_repairable());
     let (mut wal, recovered) = Wal::open_repairing(disk.clone(), options.clone(), start, None).await?;
     if was_repaired {
-        assert!(files < disk_files(disk).await?, "repair leaves a copy");
+        assert!(files_before < file_count(disk).await?, "repair must keep a backup copy");
     }
 
     let last = recovered.entries.last().map_or(start.index, |entry| entry.index);
@@ -97,14 +98,14 @@ async fn extended(disk: &MemoryDisk) -> Result<Outcome, WalError> {
     wal.sync().await?;
     drop(wal);
 
-    let (_, again) = Wal::open(disk.clone(), options, start).await.expect("a log that was opened opens again");
-    assert_eq!(again.hard_state, hard_state);
-    assert_eq!(again.entries.last(), Some(&entry));
-    assert_eq!(again.entries[..again.entries.len() - 1], recovered.entries[..]);
+    let (_, reopened) = Wal::open(disk.clone(), options, start).await.expect("failed to reopen the WAL");
+    assert_eq!(reopened.hard_state, hard_state);
+    assert_eq!(reopened.entries.last(), Some(&entry));
+    assert_eq!(reopened.entries[..reopened.entries.len() - 1], recovered.entries[..]);
     Ok(Outcome::Opened { entries: recovered.entries.len(), was_repaired })
 }
 
-async fn disk_files(disk: &MemoryDisk) -> Result<usize, WalError> {
+async fn file_count(disk: &MemoryDisk) -> Result<usize, WalError> {
     let dir = Path::new(DIR);
     Ok(disk.list(dir).await.map_err(Fault::disk("list", dir))?.len())
 }

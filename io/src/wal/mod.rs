@@ -44,16 +44,18 @@ use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};
-pub use recover::{AppliedFloor, Opened, Recovered, marks, marks_from, read, read_newest, read_within};
-pub use repair::{Repaired, repair};
-pub use segment::{DiskSpace, Name, SEGMENT_BYTES, names, purge, purge_one};
+pub use recover::{
+    AppliedFloor, Opened, Recovered, read, read_newest, read_within, snapshot_records, snapshot_records_from,
+};
+pub use repair::{RepairOutcome, repair};
+pub use segment::{DiskSpace, SEGMENT_BYTES, SegmentName, list_segments, purge, purge_one};
 pub use writer::{Batch, Report, Writer};
 
 use crate::clock::Instant;
 use crate::disk::{Disk, File};
 use crate::fault::Fault;
 use crate::mutants::mutated;
-use crate::stats::{LogStats, add};
+use crate::stats::{WalStats, add};
 use segment::Segment;
 use space::Allocation;
 
@@ -61,10 +63,10 @@ use space::Allocation;
 const LAZY_BYTES_MAX: usize = 128 * 1024;
 
 /// The write buffer is shrunk to this capacity after each flush.
-const BUFFER_BYTES_KEPT: usize = 4 * 1024 * 1024;
+const BUFFER_CAPACITY_MAX: usize = 4 * 1024 * 1024;
 
 /// An empty write, for creating a WAL without initial entries.
-pub const NOTHING: Write = Write { snapshot: None, entries: Vec::new(), hard_state: None, sync: Sync::NotNeeded };
+pub const EMPTY_WRITE: Write = Write { snapshot: None, entries: Vec::new(), hard_state: None, sync: Sync::NotNeeded };
 
 /// The location and segment size of a WAL.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -89,20 +91,20 @@ pub struct Wal<D: Disk> {
     /// The locked segments that are still needed, oldest first. The last one is active.
     segments: VecDeque<Segment<D::File>>,
     allocation: Allocation<D::File>,
-    end: End,
+    end: AppendPosition,
     /// The newest hard state, repeated at the start of the next segment.
     state: HardState,
     /// Index of the newest entry or snapshot record. The next segment is named after it.
-    last: Index,
+    last_index: Index,
     /// Index of the newest snapshot record.
-    newest_mark: Index,
+    snapshot_index: Index,
     /// Whether an I/O call failed or was cancelled midway.
     failed: bool,
-    stats: Arc<LogStats>,
+    stats: Arc<WalStats>,
 }
 
 /// The append position in the active segment.
-struct End {
+struct AppendPosition {
     /// File offset at which `pending` will be written.
     offset: u64,
     /// The running checksum after `pending`.
@@ -117,53 +119,63 @@ impl<D: Disk> Wal<D> {
     /// Creates a WAL by building it in a sibling directory, syncing it and renaming it into place.
     ///
     /// Leftovers of an interrupted attempt are removed, but an existing WAL is never touched. The new member's initial
-    /// state, `founding`, is written before the rename, so no crash can leave a WAL without it.
-    pub async fn create(disk: D, options: Options, metadata: Metadata, founding: &Write) -> Result<Self, WalError> {
+    /// state, `bootstrap`, is written before the rename, so no crash can leave a WAL without it.
+    pub async fn create(disk: D, options: Options, metadata: Metadata, bootstrap: &Write) -> Result<Self, WalError> {
         let dir = options.dir.clone();
-        if crate::disk::exists(&disk, &dir).await.map_err(Fault::disk("look for", &dir))? {
+        if crate::disk::exists(&disk, &dir).await.map_err(Fault::disk("stat", &dir))? {
             // An empty directory may have been created in advance. The rename replaces it.
             if !disk.list(&dir).await.map_err(Fault::disk("list", &dir))?.is_empty() {
                 return Err(WalError::Exists { dir });
             }
         }
-        let staged = beside(&dir, ".tmp");
-        if crate::disk::exists(&disk, &staged).await.map_err(Fault::disk("look for", &staged))? {
-            disk.remove_dir_all(&staged).await.map_err(Fault::disk("remove", &staged))?;
+        let staging_dir = with_suffix(&dir, ".tmp");
+        if crate::disk::exists(&disk, &staging_dir).await.map_err(Fault::disk("stat", &staging_dir))? {
+            disk.remove_dir_all(&staging_dir).await.map_err(Fault::disk("remove", &staging_dir))?;
         }
-        disk.create_dir_all(&staged).await.map_err(Fault::disk("create", &staged))?;
+        disk.create_dir_all(&staging_dir).await.map_err(Fault::disk("create", &staging_dir))?;
 
-        let name = Name { seq: 0, index: Index::ZERO };
+        let name = SegmentName { seq: 0, index: Index::ZERO };
         let (mut pending, mut crc) = (Vec::new(), 0);
         record::encode_crc(&mut pending, crc);
         entry::put_metadata(&mut pending, &mut crc, metadata);
-        entry::put_mark(&mut pending, &mut crc, &SnapshotRecord { mark: LogPosition::default(), conf_state: None });
-        for founded in &founding.entries {
-            entry::put_entry(&mut pending, &mut crc, founded);
+        entry::put_snapshot(
+            &mut pending,
+            &mut crc,
+            &SnapshotRecord { position: LogPosition::default(), conf_state: None },
+        );
+        for bootstrap_entry in &bootstrap.entries {
+            entry::put_entry(&mut pending, &mut crc, bootstrap_entry);
         }
-        let state = founding.hard_state.unwrap_or_default();
+        let state = bootstrap.hard_state.unwrap_or_default();
         if !entry::is_empty(&state) {
             entry::put_state(&mut pending, &mut crc, &state);
         }
-        let path = staged.join(name.to_string());
-        let file = segment::allocated(&disk, &path, options.segment_bytes).await?;
+        let path = staging_dir.join(name.to_string());
+        let file = segment::create_preallocated(&disk, &path, options.segment_bytes).await?;
         file.write_all_at(&pending, 0).await.map_err(Fault::disk("write", &path))?;
         file.sync_all().await.map_err(Fault::disk("sync", &path))?;
-        disk.sync_dir(&staged).await.map_err(Fault::disk("sync", &staged))?;
-        disk.rename(&staged, &dir).await.map_err(Fault::disk("rename", &staged))?;
+        disk.sync_dir(&staging_dir).await.map_err(Fault::disk("sync", &staging_dir))?;
+        disk.rename(&staging_dir, &dir).await.map_err(Fault::disk("rename", &staging_dir))?;
         let parent = parent(&dir);
         disk.sync_dir(parent).await.map_err(Fault::disk("sync", parent))?;
 
         let segment = Segment { name, path: dir.join(name.to_string()), file: Arc::new(file) };
-        let end = End { offset: pending.len() as u64, crc, pending: Vec::new(), needs_sync: false };
+        let end = AppendPosition { offset: pending.len() as u64, crc, pending: Vec::new(), needs_sync: false };
         let mut wal = Self::new(disk, options, metadata, VecDeque::from([segment]), end);
         wal.state = state;
-        wal.last = founding.entries.last().map_or(Index::ZERO, |entry| entry.index);
+        wal.last_index = bootstrap.entries.last().map_or(Index::ZERO, |entry| entry.index);
         Ok(wal)
     }
 
-    fn new(disk: D, options: Options, metadata: Metadata, segments: VecDeque<Segment<D::File>>, end: End) -> Self {
+    fn new(
+        disk: D,
+        options: Options,
+        metadata: Metadata,
+        segments: VecDeque<Segment<D::File>>,
+        end: AppendPosition,
+    ) -> Self {
         assert!(!segments.is_empty());
-        let (state, last) = (HardState::default(), Index::ZERO);
+        let (state, last_index) = (HardState::default(), Index::ZERO);
         let (allocation, stats) = (Allocation::new(), Arc::default());
         Self {
             disk,
@@ -173,8 +185,8 @@ impl<D: Disk> Wal<D> {
             allocation,
             end,
             state,
-            last,
-            newest_mark: last,
+            last_index,
+            snapshot_index: last_index,
             failed: false,
             stats,
         }
@@ -184,7 +196,7 @@ impl<D: Disk> Wal<D> {
         &self.disk
     }
 
-    pub const fn stats(&self) -> &Arc<LogStats> {
+    pub const fn stats(&self) -> &Arc<WalStats> {
         &self.stats
     }
 
@@ -211,13 +223,13 @@ impl<D: Disk> Wal<D> {
     pub fn append(&mut self, write: &Write) {
         if let Some(snapshot) = &write.snapshot {
             let conf_state = Some(entry::conf_state(&snapshot.configuration));
-            let marked = SnapshotRecord { mark: snapshot.mark, conf_state };
-            entry::put_mark(&mut self.end.pending, &mut self.end.crc, &marked);
-            (self.last, self.newest_mark) = (snapshot.mark.index, snapshot.mark.index);
+            let snapshot_record = SnapshotRecord { position: snapshot.mark, conf_state };
+            entry::put_snapshot(&mut self.end.pending, &mut self.end.crc, &snapshot_record);
+            (self.last_index, self.snapshot_index) = (snapshot.mark.index, snapshot.mark.index);
         }
         for entry in &write.entries {
             entry::put_entry(&mut self.end.pending, &mut self.end.crc, entry);
-            self.last = entry.index;
+            self.last_index = entry.index;
         }
         let mut needs_sync = write.sync == Sync::Required || !write.entries.is_empty();
         if let Some(state) = &write.hard_state
@@ -239,7 +251,7 @@ impl<D: Disk> Wal<D> {
         if self.end.pending.len() >= LAZY_BYTES_MAX {
             return self.flush().await;
         }
-        self.unless_failed()
+        self.check_not_failed()
     }
 
     /// Appends a snapshot record, syncs the WAL, and only then releases the segments that are no longer needed. The
@@ -248,14 +260,14 @@ impl<D: Disk> Wal<D> {
     /// A record older than the newest one is not written. This happens while a leader's snapshot waits to be installed
     /// and the current store keeps taking snapshots. Such a record would be useless, and would mislead a reader that
     /// takes the last record for the newest.
-    pub async fn save_mark(&mut self, marked: &SnapshotRecord) -> Result<(), Fault> {
-        if self.newest_mark <= marked.mark.index {
-            entry::put_mark(&mut self.end.pending, &mut self.end.crc, marked);
-            self.newest_mark = marked.mark.index;
+    pub async fn save_snapshot(&mut self, snapshot: &SnapshotRecord) -> Result<(), Fault> {
+        if self.snapshot_index <= snapshot.position.index {
+            entry::put_snapshot(&mut self.end.pending, &mut self.end.crc, snapshot);
+            self.snapshot_index = snapshot.position.index;
         }
-        self.last = self.last.max(marked.mark.index);
+        self.last_index = self.last_index.max(snapshot.position.index);
         self.sync_now().await?;
-        self.release_to(marked.mark.index);
+        self.release_to(snapshot.position.index);
         Ok(())
     }
 
@@ -273,13 +285,13 @@ impl<D: Disk> Wal<D> {
 
     /// Preallocates the next segment, if there is disk space.
     pub async fn prepare(&mut self) -> Result<DiskSpace, Fault> {
-        self.unless_failed()?;
+        self.check_not_failed()?;
         self.allocation.spare.prepare(&self.disk, &self.options.dir, self.options.segment_bytes).await
     }
 
     /// Whether the next segment is preallocated.
-    pub const fn room(&self) -> DiskSpace {
-        self.allocation.spare.room()
+    pub const fn disk_space(&self) -> DiskSpace {
+        self.allocation.spare.disk_space()
     }
 
     /// Flushes buffered records at a graceful shutdown; nothing acknowledged depends on it. The preallocated next
@@ -292,34 +304,34 @@ impl<D: Disk> Wal<D> {
     /// active.
     async fn cut(&mut self) -> Result<(), Fault> {
         self.sync_now().await?;
-        let (staged, file) = self.allocation.spare.take().expect("cut follows a prepare that found room");
+        let (spare_path, file) = self.allocation.spare.take().expect("cut requires a preallocated segment");
         self.failed = true;
         let dir = self.options.dir.clone();
         let old = self.tail();
         old.file.set_size(self.end.offset).await.map_err(Fault::disk("truncate", &old.path))?;
         old.file.sync_all().await.map_err(Fault::disk("sync", &old.path))?;
 
-        let name = Name { seq: old.name.seq + 1, index: Index(self.last.0.saturating_add(1)) };
-        let (mut head, crc) = (Vec::new(), self.end.crc);
+        let name = SegmentName { seq: old.name.seq + 1, index: Index(self.last_index.0.saturating_add(1)) };
+        let (mut header, crc) = (Vec::new(), self.end.crc);
         self.allocation.active_bytes = 0;
-        record::encode_crc(&mut head, self.end.crc);
-        entry::put_metadata(&mut head, &mut self.end.crc, self.metadata);
+        record::encode_crc(&mut header, self.end.crc);
+        entry::put_metadata(&mut header, &mut self.end.crc, self.metadata);
         if !entry::is_empty(&self.state) {
-            entry::put_state(&mut head, &mut self.end.crc, &self.state);
+            entry::put_state(&mut header, &mut self.end.crc, &self.state);
         }
-        file.write_all_at(&head, 0).await.map_err(Fault::disk("write", &staged))?;
-        file.sync_all().await.map_err(Fault::disk("sync", &staged))?;
-        add(&self.stats.bytes, head.len() as u64);
+        file.write_all_at(&header, 0).await.map_err(Fault::disk("write", &spare_path))?;
+        file.sync_all().await.map_err(Fault::disk("sync", &spare_path))?;
+        add(&self.stats.bytes, header.len() as u64);
         let path = dir.join(name.to_string());
-        match self.disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged)) {
-            Err(fault) if fault.is_no_room() => {
+        match self.disk.rename(&spare_path, &path).await.map_err(Fault::disk("rename", &spare_path)) {
+            Err(fault) if fault.is_no_space() => {
                 // Erase the header, because the next attempt may write a shorter one.
-                file.write_all_at(&vec![0; head.len()], 0).await.map_err(Fault::disk("write", &staged))?;
-                self.allocation.spare.put_back(staged, file);
+                file.write_all_at(&vec![0; header.len()], 0).await.map_err(Fault::disk("write", &spare_path))?;
+                self.allocation.spare.put_back(spare_path, file);
                 (self.end.crc, self.failed) = (crc, false);
                 return Ok(());
             }
-            renamed => renamed?,
+            result => result?,
         }
         if !mutated!(CutWithoutDirSync) {
             self.disk.sync_dir(&dir).await.map_err(Fault::disk("sync", &dir))?;
@@ -327,7 +339,7 @@ impl<D: Disk> Wal<D> {
 
         tracing::info!(path = %path.display(), "created a new WAL segment");
         self.segments.push_back(Segment { name, path, file });
-        self.end.offset = head.len() as u64;
+        self.end.offset = header.len() as u64;
         self.failed = false;
         Ok(())
     }
@@ -335,17 +347,17 @@ impl<D: Disk> Wal<D> {
     async fn sync_now(&mut self) -> Result<(), Fault> {
         self.flush().await?;
         self.failed = true;
-        let began = Instant::now();
+        let started = Instant::now();
         let tail = self.tail();
-        let mut synced = tail.file.sync_data().await;
+        let mut result = tail.file.sync_data().await;
         if mutated!(SyncErrorIgnored) {
-            synced = Ok(());
+            result = Ok(());
         }
-        if synced.is_err() && mutated!(SyncErrorRetried) {
-            synced = tail.file.sync_data().await;
+        if result.is_err() && mutated!(SyncErrorRetried) {
+            result = tail.file.sync_data().await;
         }
-        synced.map_err(Fault::disk("sync", &tail.path))?;
-        self.stats.sync.observe(began.elapsed());
+        result.map_err(Fault::disk("sync", &tail.path))?;
+        self.stats.sync.observe(started.elapsed());
         self.failed = false;
         self.end.needs_sync = false;
         Ok(())
@@ -353,44 +365,44 @@ impl<D: Disk> Wal<D> {
 
     /// Writes the buffered frames to the file in one call.
     async fn flush(&mut self) -> Result<(), Fault> {
-        self.unless_failed()?;
+        self.check_not_failed()?;
         if self.end.pending.is_empty() {
             return Ok(());
         }
         // Stays set if the call fails or this future is dropped during it.
         self.failed = true;
-        let began = Instant::now();
+        let started = Instant::now();
         let tail = self.tail();
-        let written = tail.file.append_at(&self.end.pending, self.end.offset).await;
-        written.map_err(Fault::disk("write", &tail.path))?;
-        self.stats.write.observe(began.elapsed());
+        let result = tail.file.append_at(&self.end.pending, self.end.offset).await;
+        result.map_err(Fault::disk("write", &tail.path))?;
+        self.stats.write.observe(started.elapsed());
         add(&self.stats.bytes, self.end.pending.len() as u64);
         self.failed = false;
         self.end.offset += self.end.pending.len() as u64;
         self.end.pending.clear();
-        self.end.pending.shrink_to(BUFFER_BYTES_KEPT);
+        self.end.pending.shrink_to(BUFFER_CAPACITY_MAX);
         Ok(())
     }
 
     /// Unlocks the segments that cannot contain an entry at or after `index`.
     fn release_to(&mut self, index: Index) {
-        let first_behind = self.segments.iter().position(|segment| segment.name.index >= index);
-        let dispensable = first_behind.unwrap_or(self.segments.len()).saturating_sub(1);
-        self.segments.drain(..dispensable);
+        let first_at_or_after = self.segments.iter().position(|segment| segment.name.index >= index);
+        let obsolete = first_at_or_after.unwrap_or(self.segments.len()).saturating_sub(1);
+        self.segments.drain(..obsolete);
         assert!(!self.segments.is_empty());
     }
 
-    fn unless_failed(&self) -> Result<(), Fault> {
-        if self.failed { Err(Fault::AfterFault { path: self.options.dir.clone() }) } else { Ok(()) }
+    fn check_not_failed(&self) -> Result<(), Fault> {
+        if self.failed { Err(Fault::Poisoned { path: self.options.dir.clone() }) } else { Ok(()) }
     }
 
     fn tail(&self) -> &Segment<D::File> {
-        self.segments.back().expect("a log has at least one file")
+        self.segments.back().expect("a WAL has at least one segment")
     }
 }
 
 /// Returns `dir` with `suffix` appended to its name.
-fn beside(dir: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(dir);
     name.push(suffix);
     PathBuf::from(name)

@@ -16,7 +16,7 @@ use super::decoder::{Decoder, Source};
 use super::error::{DecodeErrorKind, WalError};
 use super::record::Kind;
 use super::recover::Recovered;
-use super::segment::{Name, select};
+use super::segment::{SegmentName, select_segments};
 use crate::disk::{Access, Disk};
 use crate::fault::Fault;
 
@@ -40,7 +40,7 @@ pub struct EntryReader<D> {
 #[derive(Clone, Copy, Debug)]
 struct Cursor {
     after: Index,
-    segment: Name,
+    segment: SegmentName,
     offset: u64,
     crc: u32,
 }
@@ -63,8 +63,8 @@ impl<D: Disk> EntryReader<D> {
     /// The first entry was purged ([`WalError::FileNotFound`]) or cannot be read.
     pub async fn read(&mut self, range: EntryRange, bytes_max: u64) -> Result<Vec<Entry>, WalError> {
         let files = self.disk.list(&self.dir).await.map_err(Fault::disk("list", &self.dir))?;
-        let names: Vec<Name> = files.iter().filter_map(|file| Name::parse(file.to_str()?)).collect();
-        let names = select(&self.dir, &names, range.first)?;
+        let names: Vec<SegmentName> = files.iter().filter_map(|file| SegmentName::parse(file.to_str()?)).collect();
+        let names = select_segments(&self.dir, &names, range.first)?;
         let cursor = self.take_cursor(range.first, names[0]);
         let mut batch = Batch { range, entries: Vec::new(), bytes_left: bytes_max };
         for &segment in names.iter().filter(|name| cursor.segment <= **name) {
@@ -100,7 +100,7 @@ impl<D: Disk> EntryReader<D> {
     }
 
     /// The closest known position before entry `first`, which is in segment `oldest` or a later one.
-    fn take_cursor(&mut self, first: Index, oldest: Name) -> Cursor {
+    fn take_cursor(&mut self, first: Index, oldest: SegmentName) -> Cursor {
         let usable = self.cursors.iter().filter(|cursor| cursor.after < first && oldest <= cursor.segment);
         let closest = usable.max_by_key(|cursor| (cursor.segment, cursor.offset)).copied();
         self.cursors.retain(|cursor| cursor.after.next() != first);
@@ -119,8 +119,8 @@ impl<D: Disk> EntryReader<D> {
             if record.kind != Kind::Entry {
                 continue;
             }
-            let entry = super::entry::entry(record.data);
-            let entry = entry.map_err(|cause| decoder.wrong(DecodeErrorKind::Malformed(cause)))?;
+            let entry = super::entry::decode_entry(record.data);
+            let entry = entry.map_err(|cause| decoder.error_at_last_record(DecodeErrorKind::Malformed(cause)))?;
             let (after, next) = (entry.index, batch.range.first.plus(batch.entries.len() as u64));
             if entry.index != next || entry.term != batch.range.term {
                 continue;
@@ -137,7 +137,7 @@ impl<D: Disk> EntryReader<D> {
 }
 
 impl Cursor {
-    const fn at_start(segment: Name) -> Self {
+    const fn at_start(segment: SegmentName) -> Self {
         Self { after: Index::ZERO, segment, offset: 0, crc: 0 }
     }
 }
@@ -151,16 +151,16 @@ mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
     use crate::wal::fuzz::ready;
-    use crate::wal::{Metadata, NOTHING, Options, Wal, names, read_within};
+    use crate::wal::{EMPTY_WRITE, Metadata, Options, Wal, list_segments, read_within};
 
     const DIR: &str = "d/wal";
 
     /// Each `(back, count)` is a new term that overwrites the last `back` entries with `count` others.
-    fn written(terms: &[(usize, usize)]) -> (MemoryDisk, Vec<Entry>) {
+    fn write_wal(terms: &[(usize, usize)]) -> (MemoryDisk, Vec<Entry>) {
         let (disk, mut log) = (MemoryDisk::new(), Vec::<Entry>::new());
         let options = Options { segment_bytes: 512, ..Options::new(DIR) };
         let metadata = Metadata { member: MemberId(1), cluster: 2 };
-        let mut wal = ready(Wal::create(disk.clone(), options, metadata, &NOTHING)).unwrap();
+        let mut wal = ready(Wal::create(disk.clone(), options, metadata, &EMPTY_WRITE)).unwrap();
         for (&(back, count), term) in terms.iter().zip(1..) {
             log.truncate(log.len().saturating_sub(back));
             for _ in 0..count {
@@ -185,7 +185,7 @@ mod tests {
             resident_max in 0..2000_u64,
             reads in proptest::collection::vec((any::<proptest::sample::Index>(), 0..700_u64), 1..40),
         ) {
-            let (disk, log) = written(&terms);
+            let (disk, log) = write_wal(&terms);
             let recovered = ready(read_within(&disk, Path::new(DIR), LogPosition::ZERO, resident_max)).unwrap();
             prop_assert!(recovered.entries.iter().map(Log::memory_of).sum::<u64>() <= resident_max);
             let changes = log.iter().filter(|entry| entry.kind != EntryKind::Normal);
@@ -210,9 +210,9 @@ mod tests {
 
     #[test]
     fn purged_and_corrupt_entries_are_errors() {
-        let (disk, log) = written(&[(0, 30)]);
+        let (disk, log) = write_wal(&[(0, 30)]);
         let dir = Path::new(DIR);
-        let names = ready(names(&disk, dir)).unwrap();
+        let names = ready(list_segments(&disk, dir)).unwrap();
         let mut reader = EntryReader::new(disk.clone(), dir);
         let mut read = |first| ready(reader.read(EntryRange { first, last: Index(30), term: Term(1) }, u64::MAX));
         ready(disk.remove_file(&dir.join(names[0].to_string()))).unwrap();
@@ -224,6 +224,6 @@ mod tests {
         disk.put(&path, bytes);
         let (intact, corrupt) = (names[1].index, names[2].index);
         assert_eq!(read(intact).unwrap(), log[intact.0 as usize - 1..corrupt.0 as usize - 1]);
-        assert!(matches!(read(corrupt), Err(WalError::Damaged(_))));
+        assert!(matches!(read(corrupt), Err(WalError::Corrupt(_))));
     }
 }

@@ -22,14 +22,14 @@ use detcd_proto::walpb;
 use crate::codec::wire;
 
 /// Size of the length field before each record.
-pub const FRAME_HEAD_BYTES: u64 = 8;
+pub const FRAME_HEADER_BYTES: u64 = 8;
 
 /// A disk writes a sector atomically. After a power loss, a sector that was not written reads as zeros.
 pub const SECTOR_BYTES: u64 = 512;
 
 const FRAME_ALIGN_BYTES: usize = 8;
 const LENGTH_MASK: u64 = 0x00ff_ffff_ffff_ffff;
-const PADDED: u64 = 0x80;
+const PADDING_FLAG: u64 = 0x80;
 
 const TAG_TYPE: u8 = 0x08;
 const TAG_CRC: u8 = 0x10;
@@ -64,7 +64,7 @@ impl Kind {
         }
     }
 
-    const fn of(number: i64) -> Self {
+    const fn from_number(number: i64) -> Self {
         match number {
             1 => Self::Metadata,
             2 => Self::Entry,
@@ -89,40 +89,40 @@ pub struct Record {
 impl Record {
     /// Parses the bytes between the frame header and the padding.
     pub fn parse(bytes: Bytes) -> Result<Self, prost::DecodeError> {
-        Self::as_written(&bytes).map_or_else(|| Self::decoded(bytes), Ok)
+        Self::parse_canonical(&bytes).map_or_else(|| Self::parse_generic(bytes), Ok)
     }
 
-    fn decoded(bytes: Bytes) -> Result<Self, prost::DecodeError> {
+    fn parse_generic(bytes: Bytes) -> Result<Self, prost::DecodeError> {
         let record = walpb::Record::decode(bytes)?;
         Ok(Self {
-            kind: Kind::of(record.r#type.unwrap_or_default()),
+            kind: Kind::from_number(record.r#type.unwrap_or_default()),
             crc: record.crc.unwrap_or_default(),
             data: record.data.unwrap_or_default(),
         })
     }
 
     /// Fast path: parses the record if it is in the canonical encoding that all writers use.
-    fn as_written(bytes: &Bytes) -> Option<Self> {
+    fn parse_canonical(bytes: &Bytes) -> Option<Self> {
         let [TAG_TYPE, kind @ ..0x80, TAG_CRC, rest @ ..] = &bytes[..] else { return None };
         let mut rest = rest;
-        let crc = u32::try_from(wire::number(&mut rest)?).ok()?;
+        let crc = u32::try_from(wire::varint(&mut rest)?).ok()?;
         let [TAG_DATA, data @ ..] = rest else { return None };
         let mut data = data;
-        let is_whole = wire::number(&mut data)? == data.len() as u64;
-        is_whole.then(|| Self { kind: Kind::of(i64::from(*kind)), crc, data: bytes.slice_ref(data) })
+        let is_complete = wire::varint(&mut data)? == data.len() as u64;
+        is_complete.then(|| Self { kind: Kind::from_number(i64::from(*kind)), crc, data: bytes.slice_ref(data) })
     }
 }
 
 /// The first eight bytes of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct FrameHead {
+pub struct FrameHeader {
     /// Length of the record.
     pub record_bytes: u64,
     /// Length of the padding after the record.
     pub pad_bytes: u64,
 }
 
-impl FrameHead {
+impl FrameHeader {
     /// Parses a frame header. Returns `None` for preallocated zeros, which mark the end of the segment's records.
     #[must_use]
     pub const fn parse(bytes: [u8; 8]) -> Option<Self> {
@@ -131,14 +131,14 @@ impl FrameHead {
             return None;
         }
         let top = field >> 56;
-        let pad_bytes = if top & PADDED == 0 { 0 } else { top & 0x7 };
+        let pad_bytes = if top & PADDING_FLAG == 0 { 0 } else { top & 0x7 };
         Some(Self { record_bytes: field & LENGTH_MASK, pad_bytes })
     }
 
     /// Whether `bytes` is the canonical header for a record of this length. No checksum covers the header.
     #[must_use]
-    pub const fn is_written_as(self, bytes: [u8; 8]) -> bool {
-        field_of(self.record_bytes).0 == u64::from_le_bytes(bytes)
+    pub const fn is_canonical(self, bytes: [u8; 8]) -> bool {
+        header_field(self.record_bytes).0 == u64::from_le_bytes(bytes)
     }
 
     /// Length of the record plus its padding.
@@ -151,14 +151,14 @@ impl FrameHead {
 /// Appends one framed record to `out` and updates the running checksum. The data is passed as `parts` so that a large
 /// payload is copied only once, into `out`.
 pub fn encode(out: &mut Vec<u8>, crc: &mut u32, kind: Kind, parts: &[&[u8]]) {
-    assert!(kind != Kind::Crc, "a checksum record has no data, and is written by encode_crc");
+    assert!(kind != Kind::Crc, "CRC records have no data; use encode_crc");
     let data_bytes = parts.iter().map(|part| part.len()).sum::<usize>();
     for part in parts {
         *crc = crc32c_append(*crc, part);
     }
-    let record_bytes = head_bytes(kind, *crc) + 1 + encoded_len_varint(data_bytes as u64) + data_bytes;
-    let pad_bytes = put_frame_head(out, record_bytes);
-    put_record_head(out, kind, *crc);
+    let record_bytes = record_header_bytes(kind, *crc) + 1 + encoded_len_varint(data_bytes as u64) + data_bytes;
+    let pad_bytes = put_frame_header(out, record_bytes);
+    put_record_header(out, kind, *crc);
     out.push(TAG_DATA);
     encode_varint(data_bytes as u64, out);
     for part in parts {
@@ -170,8 +170,8 @@ pub fn encode(out: &mut Vec<u8>, crc: &mut u32, kind: Kind, parts: &[&[u8]]) {
 /// Appends the first frame of a segment: the running checksum at the end of the previous segment, or zero for the
 /// first.
 pub fn encode_crc(out: &mut Vec<u8>, previous: u32) {
-    let pad_bytes = put_frame_head(out, head_bytes(Kind::Crc, previous));
-    put_record_head(out, Kind::Crc, previous);
+    let pad_bytes = put_frame_header(out, record_header_bytes(Kind::Crc, previous));
+    put_record_header(out, Kind::Crc, previous);
     out.extend_from_slice(&[0; FRAME_ALIGN_BYTES][..pad_bytes]);
 }
 
@@ -180,15 +180,15 @@ pub fn encode_crc(out: &mut Vec<u8>, previous: u32) {
 #[must_use]
 pub fn is_torn(body: &[u8], offset: u64) -> bool {
     let mut rest = body;
-    let mut place = offset;
+    let mut position = offset;
     while !rest.is_empty() {
-        let in_sector = (SECTOR_BYTES - place % SECTOR_BYTES) as usize;
-        let (sector, behind) = rest.split_at(in_sector.min(rest.len()));
+        let in_sector = (SECTOR_BYTES - position % SECTOR_BYTES) as usize;
+        let (sector, tail) = rest.split_at(in_sector.min(rest.len()));
         if sector.iter().all(|byte| *byte == 0) {
             return true;
         }
-        place += sector.len() as u64;
-        rest = behind;
+        position += sector.len() as u64;
+        rest = tail;
     }
     false
 }
@@ -199,43 +199,43 @@ pub fn is_torn(body: &[u8], offset: u64) -> bool {
 /// Returns `None` if the length field is incomplete. A field torn by a crash is followed by zeros, and no writer ends a
 /// varint with a zero byte.
 #[must_use]
-pub fn told_bytes(record: &[u8], offset: u64) -> Option<u64> {
-    let with_head = (SECTOR_BYTES - offset % SECTOR_BYTES) % SECTOR_BYTES;
-    let record = &record[..record.len().min(with_head as usize)];
+pub fn declared_len(record: &[u8], offset: u64) -> Option<u64> {
+    let in_header_sector = (SECTOR_BYTES - offset % SECTOR_BYTES) % SECTOR_BYTES;
+    let record = &record[..record.len().min(in_header_sector as usize)];
     let [TAG_TYPE, ..0x80, TAG_CRC, rest @ ..] = record else { return None };
     let mut rest = rest;
-    wire::number(&mut rest)?;
-    let [TAG_DATA, told @ ..] = rest else { return None };
-    let mut data = told;
-    let data_bytes = wire::number(&mut data)?;
-    let is_whole = 0 < data_bytes && encoded_len_varint(data_bytes) == told.len() - data.len();
-    is_whole.then(|| data_bytes.saturating_add((record.len() - data.len()) as u64))
+    wire::varint(&mut rest)?;
+    let [TAG_DATA, length_field @ ..] = rest else { return None };
+    let mut data = length_field;
+    let data_bytes = wire::varint(&mut data)?;
+    let is_complete = 0 < data_bytes && encoded_len_varint(data_bytes) == length_field.len() - data.len();
+    is_complete.then(|| data_bytes.saturating_add((record.len() - data.len()) as u64))
 }
 
 /// The frame header for a record of this length, and the length of its padding.
-const fn field_of(record_bytes: u64) -> (u64, u64) {
+const fn header_field(record_bytes: u64) -> (u64, u64) {
     let pad_bytes = record_bytes.next_multiple_of(FRAME_ALIGN_BYTES as u64) - record_bytes;
-    let top = if pad_bytes == 0 { 0 } else { PADDED | pad_bytes };
+    let top = if pad_bytes == 0 { 0 } else { PADDING_FLAG | pad_bytes };
     (record_bytes | top << 56, pad_bytes)
 }
 
-fn put_frame_head(out: &mut Vec<u8>, record_bytes: usize) -> usize {
+fn put_frame_header(out: &mut Vec<u8>, record_bytes: usize) -> usize {
     assert!(record_bytes as u64 <= LENGTH_MASK);
-    let (field, pad_bytes) = field_of(record_bytes as u64);
+    let (field, pad_bytes) = header_field(record_bytes as u64);
     let pad_bytes = pad_bytes as usize;
     out.reserve(FRAME_ALIGN_BYTES + record_bytes + pad_bytes);
     out.extend_from_slice(&field.to_le_bytes());
     pad_bytes
 }
 
-fn put_record_head(out: &mut Vec<u8>, kind: Kind, crc: u32) {
+fn put_record_header(out: &mut Vec<u8>, kind: Kind, crc: u32) {
     out.push(TAG_TYPE);
     encode_varint(kind.number() as u64, out);
     out.push(TAG_CRC);
     encode_varint(u64::from(crc), out);
 }
 
-fn head_bytes(kind: Kind, crc: u32) -> usize {
+fn record_header_bytes(kind: Kind, crc: u32) -> usize {
     2 + encoded_len_varint(kind.number() as u64) + encoded_len_varint(u64::from(crc))
 }
 
@@ -244,29 +244,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_log_starts_with_the_bytes_that_etcd_writes() {
+    fn first_crc_record_matches_etcd() {
         let mut out = Vec::new();
         encode_crc(&mut out, 0);
         assert_eq!(out, [0x04, 0, 0, 0, 0, 0, 0, 0x84, 0x08, 0x04, 0x10, 0, 0, 0, 0, 0]);
     }
 
     #[test]
-    fn a_record_is_what_prost_writes_inside_its_frame() {
+    fn record_encoding_matches_prost() {
         let mut crc = 7;
         for length in [0, 1, 5, 126, 127, 128, 300, 20_000] {
             let data = vec![0xa5; length];
             let mut out = Vec::new();
             encode(&mut out, &mut crc, Kind::Entry, &[&data[..length / 3], &data[length / 3..]]);
             assert_eq!(out.len() % 8, 0);
-            let head = FrameHead::parse(out[..8].try_into().unwrap()).unwrap();
-            assert_eq!(out.len() as u64, FRAME_HEAD_BYTES + head.body_bytes());
+            let header = FrameHeader::parse(out[..8].try_into().unwrap()).unwrap();
+            assert_eq!(out.len() as u64, FRAME_HEADER_BYTES + header.body_bytes());
             let record = walpb::Record { r#type: Some(2), crc: Some(crc), data: Some(data.into()) };
-            assert_eq!(record.encode_to_vec(), out[8..8 + head.record_bytes as usize]);
+            assert_eq!(record.encode_to_vec(), out[8..8 + header.record_bytes as usize]);
         }
     }
 
     #[test]
-    fn the_checksum_runs_on_from_record_to_record() {
+    fn checksum_is_chained_across_records() {
         let (mut crc, mut out) = (0, Vec::new());
         encode(&mut out, &mut crc, Kind::State, &[b"abc"]);
         encode(&mut out, &mut crc, Kind::State, &[b"de", b"f"]);
@@ -274,81 +274,84 @@ mod tests {
     }
 
     #[test]
-    fn every_type_has_its_number_and_no_other_is_known() {
+    fn record_type_numbers_round_trip() {
         for number in -3..20 {
-            let kind = Kind::of(number);
+            let kind = Kind::from_number(number);
             assert_eq!(kind.number(), number);
             assert_eq!(kind == Kind::Unknown(number), !(1..=5).contains(&number), "{number}");
         }
     }
 
     #[test]
-    fn padding_counts_only_under_its_flag() {
-        assert_eq!(FrameHead::parse([0; 8]), None);
-        let plain = FrameHead::parse([8, 0, 0, 0, 0, 0, 0, 0x07]).unwrap();
-        assert_eq!(plain, FrameHead { record_bytes: 8, pad_bytes: 0 });
-        let padded = FrameHead::parse([9, 1, 0, 0, 0, 0, 0, 0x87]).unwrap();
-        assert_eq!(padded, FrameHead { record_bytes: 265, pad_bytes: 7 });
+    fn padding_is_ignored_without_its_flag() {
+        assert_eq!(FrameHeader::parse([0; 8]), None);
+        let plain = FrameHeader::parse([8, 0, 0, 0, 0, 0, 0, 0x07]).unwrap();
+        assert_eq!(plain, FrameHeader { record_bytes: 8, pad_bytes: 0 });
+        let padded = FrameHeader::parse([9, 1, 0, 0, 0, 0, 0, 0x87]).unwrap();
+        assert_eq!(padded, FrameHeader { record_bytes: 265, pad_bytes: 7 });
     }
 
     #[test]
-    fn a_record_as_written_is_what_the_generated_code_reads() {
+    fn record_fast_path_matches_prost() {
         for (length, crc) in [(0, 0), (1, 127), (5, 128), (200, u32::MAX)] {
             let data = Some(vec![0xa5; length].into());
             let written = walpb::Record { r#type: Some(2), crc: Some(crc), data }.encode_to_vec();
-            let whole = Record::as_written(&written.clone().into()).expect("every writer writes it so");
-            assert_eq!(Record::decoded(written.clone().into()), Ok(whole));
+            let parsed = Record::parse_canonical(&written.clone().into()).expect("canonical encoding");
+            assert_eq!(Record::parse_generic(written.clone().into()), Ok(parsed));
             // Any mutated input that the fast path accepts must decode the same way with prost.
-            for (at, wrong) in
-                (0..written.len().min(16)).flat_map(|at| [0, 1, 7, 0x1a, 0x7f, 0x80, 0xff].map(|wrong| (at, wrong)))
+            for (offset, byte) in (0..written.len().min(16))
+                .flat_map(|offset| [0, 1, 7, 0x1a, 0x7f, 0x80, 0xff].map(|byte| (offset, byte)))
             {
                 let mut bytes = written.clone();
-                bytes[at] = wrong;
-                for bytes in [Bytes::from(bytes.clone()), Bytes::from(bytes).slice(..at)] {
-                    if let Some(record) = Record::as_written(&bytes) {
-                        assert_eq!(Record::decoded(bytes.clone()), Ok(record), "{bytes:?}");
+                bytes[offset] = byte;
+                for bytes in [Bytes::from(bytes.clone()), Bytes::from(bytes).slice(..offset)] {
+                    if let Some(record) = Record::parse_canonical(&bytes) {
+                        assert_eq!(Record::parse_generic(bytes.clone()), Ok(record), "{bytes:?}");
                     }
                 }
             }
         }
         for other in [&[0x08, 4, 0x10, 0][..], &[0x10, 9, 0x08, 2, 0x1a, 0], &[0x08, 2, 0x10, 9, 0x1a, 0, 0x20, 1]] {
-            assert_eq!(Record::as_written(&Bytes::copy_from_slice(other)), None);
-            assert!(Record::parse(Bytes::copy_from_slice(other)).is_ok(), "read the long way");
+            assert_eq!(Record::parse_canonical(&Bytes::copy_from_slice(other)), None);
+            assert!(Record::parse(Bytes::copy_from_slice(other)).is_ok(), "falls back to prost");
         }
     }
 
     #[test]
-    fn a_record_tells_its_length_or_nothing_wherever_it_is_cut_off() {
+    fn declared_length_of_torn_record_is_correct_or_absent() {
         let mut crc = 7;
         for length in [1, 5, 127, 128, 300, 20_000] {
             let mut out = Vec::new();
             encode(&mut out, &mut crc, Kind::Entry, &[&vec![0xa5; length]]);
-            let head = FrameHead::parse(out[..8].try_into().unwrap()).unwrap();
+            let header = FrameHeader::parse(out[..8].try_into().unwrap()).unwrap();
             let record = &out[8..];
-            assert_eq!(told_bytes(record, 8), Some(head.record_bytes));
-            assert_eq!(told_bytes(record, 512), None, "its head was written by itself");
+            assert_eq!(declared_len(record, 8), Some(header.record_bytes));
+            assert_eq!(declared_len(record, 512), None, "the header is in the previous sector");
             for cut in 0..record.len().min(40) {
                 let mut zeroed = record.to_vec();
                 zeroed[cut..].fill(0);
-                for begun in [&zeroed[..], &record[..cut]] {
-                    assert!(told_bytes(begun, 8).is_none_or(|told| told == head.record_bytes), "{length} cut at {cut}");
+                for torn in [&zeroed[..], &record[..cut]] {
+                    assert!(
+                        declared_len(torn, 8).is_none_or(|declared| declared == header.record_bytes),
+                        "{length} cut at {cut}"
+                    );
                 }
-                assert!(told_bytes(record, 512 - cut as u64).is_none_or(|told| told == head.record_bytes));
+                assert!(declared_len(record, 512 - cut as u64).is_none_or(|declared| declared == header.record_bytes));
             }
         }
     }
 
     #[test]
-    fn only_a_whole_zero_piece_of_a_sector_is_a_torn_write() {
+    fn torn_write_requires_an_all_zero_sector() {
         let mut body = vec![1_u8; 1200];
         assert!(!is_torn(&body, 8));
         body[100..400].fill(0);
-        assert!(!is_torn(&body, 8), "300 zero bytes inside one sector are damage");
+        assert!(!is_torn(&body, 8), "300 zero bytes inside one sector are corruption");
         body[504..1016].fill(0);
         assert!(is_torn(&body, 8), "one whole sector");
         let mut body = vec![1_u8; 1200];
         body[..8].fill(0);
-        assert!(is_torn(&body, 504), "the first piece ends at the first sector boundary");
+        assert!(is_torn(&body, 504), "the first part ends at the first sector boundary");
         assert!(!is_torn(&body, 8));
         assert!(!is_torn(&[], 8));
     }

@@ -15,11 +15,11 @@ use detcd_core::raft::{Entry, EntryKind, EvictedEntries, HardState, LogPosition}
 use super::decoder::{Decoder, Source};
 use super::entry::{self, Metadata, SnapshotRecord};
 use super::error::{DecodeError, DecodeErrorKind, WalError};
-use super::record::{FRAME_HEAD_BYTES, Kind, Record};
-use super::repair::{keep_copy, repair};
+use super::record::{FRAME_HEADER_BYTES, Kind, Record};
+use super::repair::{back_up_segment, repair};
 use super::replayed::ReplayedEntries;
-use super::segment::{Name, Segment, is_zero_from, names, select};
-use super::{End, Options, Wal, parent};
+use super::segment::{Segment, SegmentName, is_zero_from, list_segments, select_segments};
+use super::{AppendPosition, Options, Wal, parent};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::mutants::mutated;
@@ -68,7 +68,7 @@ pub struct Opened<D: Disk> {
     /// The state after the snapshot record.
     pub recovered: Recovered,
     /// The position of the snapshot record.
-    pub mark: LogPosition,
+    pub snapshot: LogPosition,
 }
 
 /// A lower bound on the last index in the WAL of a sole voter: every entry that its store has applied was written to
@@ -90,7 +90,7 @@ impl AppliedFloor {
         if recovered.metadata.member != self.member || self.applied <= last {
             return Ok(());
         }
-        let kind = DecodeErrorKind::Short { last: last.0, applied: self.applied.0 };
+        let kind = DecodeErrorKind::BehindStore { last: last.0, applied: self.applied.0 };
         Err(DecodeError { kind, file: file.to_owned(), offset }.into())
     }
 }
@@ -99,25 +99,33 @@ impl AppliedFloor {
 /// Replay should start from the last one.
 ///
 /// A torn final write ends the scan without an error, because it does not affect earlier records.
-pub async fn marks<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotRecord>, WalError> {
-    let names = names(disk, dir).await?;
-    marks_in(disk, dir, &names).await
+pub async fn snapshot_records<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotRecord>, WalError> {
+    let names = list_segments(disk, dir).await?;
+    snapshot_records_in(disk, dir, &names).await
 }
 
 /// Like [`snapshot_records`], but skips segments that cannot contain a record at or after `index`, so corruption in
 /// them is ignored.
-pub async fn marks_from<D: Disk>(disk: &D, dir: &Path, index: Index) -> Result<Vec<SnapshotRecord>, WalError> {
-    let names = names(disk, dir).await?;
+pub async fn snapshot_records_from<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    index: Index,
+) -> Result<Vec<SnapshotRecord>, WalError> {
+    let names = list_segments(disk, dir).await?;
     let first = names.iter().rposition(|name| name.index <= index).unwrap_or(0);
-    marks_in(disk, dir, names.get(first..).unwrap_or_default()).await
+    snapshot_records_in(disk, dir, names.get(first..).unwrap_or_default()).await
 }
 
-async fn marks_in<D: Disk>(disk: &D, dir: &Path, names: &[Name]) -> Result<Vec<SnapshotRecord>, WalError> {
+async fn snapshot_records_in<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    names: &[SegmentName],
+) -> Result<Vec<SnapshotRecord>, WalError> {
     if names.is_empty() {
         return Err(WalError::FileNotFound { dir: dir.to_owned(), index: 0 });
     }
-    let mut decoder = Decoder::new(sources(&segments(disk, dir, names, Mode::Read).await?).await?);
-    let mut found = Vec::new();
+    let mut decoder = Decoder::new(sources(&open_segments(disk, dir, names, Mode::Read).await?).await?);
+    let mut snapshots = Vec::new();
     let mut commit = Index::ZERO;
     loop {
         let record = match decoder.next().await {
@@ -127,14 +135,14 @@ async fn marks_in<D: Disk>(disk: &D, dir: &Path, names: &[Name]) -> Result<Vec<S
             Err(error) => return Err(error),
         };
         match record.kind {
-            Kind::Snapshot => found.push(parsed(&decoder, entry::mark(record.data))?),
-            Kind::State => commit = parsed(&decoder, entry::state(record.data))?.commit,
+            Kind::Snapshot => snapshots.push(or_malformed(&decoder, entry::decode_snapshot(record.data))?),
+            Kind::State => commit = or_malformed(&decoder, entry::decode_state(record.data))?.commit,
             Kind::Metadata | Kind::Entry | Kind::Crc | Kind::Unknown(_) => {}
         }
     }
-    found.retain(|marked| marked.mark.index <= commit);
-    found.sort_by_key(|marked| marked.mark.index);
-    Ok(found)
+    snapshots.retain(|snapshot| snapshot.position.index <= commit);
+    snapshots.sort_by_key(|snapshot| snapshot.position.index);
+    Ok(snapshots)
 }
 
 /// Reads a WAL from `start` without locking or modifying it. A torn final write is ignored.
@@ -152,15 +160,15 @@ pub async fn read_within<D: Disk>(
     read_from(disk, dir, start, resident_bytes_max).await.map(|(recovered, _)| recovered)
 }
 
-/// Like [`read`], starting at the newest snapshot record. If the hint `believed` is that record, the WAL is read only
+/// Like [`read`], starting at the newest snapshot record. If the hint `expected` is that record, the WAL is read only
 /// once.
-pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, believed: LogPosition) -> Result<Recovered, WalError> {
-    if let Ok((recovered, newest)) = read_from(disk, dir, believed, u64::MAX).await
-        && newest == Some(believed)
+pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, expected: LogPosition) -> Result<Recovered, WalError> {
+    if let Ok((recovered, newest)) = read_from(disk, dir, expected, u64::MAX).await
+        && newest == Some(expected)
     {
         return Ok(recovered);
     }
-    let newest = marks(disk, dir).await?.last().map_or(LogPosition::ZERO, |marked| marked.mark);
+    let newest = snapshot_records(disk, dir).await?.last().map_or(LogPosition::ZERO, |snapshot| snapshot.position);
     read(disk, dir, newest).await
 }
 
@@ -171,15 +179,15 @@ async fn read_from<D: Disk>(
     start: LogPosition,
     resident_bytes_max: u64,
 ) -> Result<(Recovered, Option<LogPosition>), WalError> {
-    let names = names(disk, dir).await?;
-    let selected = select(dir, &names, start.index)?;
-    let mut decoder = Decoder::new(sources(&segments(disk, dir, selected, Mode::Read).await?).await?);
+    let names = list_segments(disk, dir).await?;
+    let selected = select_segments(dir, &names, start.index)?;
+    let mut decoder = Decoder::new(sources(&open_segments(disk, dir, selected, Mode::Read).await?).await?);
     let mut replay = Replay::new(start, resident_bytes_max);
     match replay.run(&mut decoder).await {
         Err(error) if !error.is_repairable() => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let newest = replay.newest();
+    let newest = replay.newest_snapshot();
     Ok((replay.finish(dir)?.0, newest))
 }
 
@@ -188,26 +196,26 @@ impl<D: Disk> Wal<D> {
     /// error. Use [`Wal::open_repairing`] to recover a WAL that ends in a torn write.
     pub async fn open(disk: D, options: Options, start: LogPosition) -> Result<(Self, Recovered), WalError> {
         if !mutated!(NamesNotSettled) {
-            settle(&disk, &options.dir).await?;
+            sync_directories(&disk, &options.dir).await?;
         }
-        Self::open_above(disk, options, start, None, u64::MAX).await
+        Self::open_with_floor(disk, options, start, None, u64::MAX).await
     }
 
     /// Like [`Wal::open`], but fails if the WAL does not reach `floor`.
-    async fn open_above(
+    async fn open_with_floor(
         disk: D,
         options: Options,
         start: LogPosition,
         floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
-        let (wal, recovered, _) = Self::replayed(disk, options, start, resident_bytes_max).await?;
-        wal.expect_floor(&recovered, start, floor)?;
+        let (wal, recovered, _) = Self::lock_and_replay(disk, options, start, resident_bytes_max).await?;
+        wal.check_floor(&recovered, start, floor)?;
         wal.clear_tail().await?;
         Ok((wal, recovered))
     }
 
-    fn expect_floor(
+    fn check_floor(
         &self,
         recovered: &Recovered,
         start: LogPosition,
@@ -220,66 +228,67 @@ impl<D: Disk> Wal<D> {
 
     /// Opens a WAL at its newest snapshot record.
     ///
-    /// If the hint `believed` is that record, the WAL is read once, starting at the segment that may contain it.
+    /// If the hint `expected` is that record, the WAL is read once, starting at the segment that may contain it.
     /// Otherwise the whole WAL is scanned for the newest record, then replayed from there and repaired if it ends in a
     /// torn write. A WAL that does not reach `floor` is an error and is left unmodified.
     pub async fn open_newest(
         disk: D,
         options: Options,
-        believed: LogPosition,
+        expected: LogPosition,
         floor: Option<AppliedFloor>,
     ) -> Result<Opened<D>, WalError> {
-        Self::open_newest_within(disk, options, believed, floor, u64::MAX).await
+        Self::open_newest_within(disk, options, expected, floor, u64::MAX).await
     }
 
     /// Like [`Wal::open_newest`], but evicts all except the newest `resident_bytes_max` of entries.
     pub async fn open_newest_within(
         disk: D,
         options: Options,
-        believed: LogPosition,
+        expected: LogPosition,
         floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<Opened<D>, WalError> {
         if !mutated!(NamesNotSettled) {
-            settle(&disk, &options.dir).await?;
+            sync_directories(&disk, &options.dir).await?;
         }
         // Errors can be ignored here: nothing has been modified yet, so the slow path below hits and reports them.
         if let Ok((wal, recovered, newest)) =
-            Self::replayed(disk.clone(), options.clone(), believed, resident_bytes_max).await
-            && newest == Some(believed)
+            Self::lock_and_replay(disk.clone(), options.clone(), expected, resident_bytes_max).await
+            && newest == Some(expected)
         {
-            wal.expect_floor(&recovered, believed, floor)?;
+            wal.check_floor(&recovered, expected, floor)?;
             wal.clear_tail().await?;
-            return Ok(Opened { wal, recovered, mark: believed });
+            return Ok(Opened { wal, recovered, snapshot: expected });
         }
-        let newest = marks(&disk, &options.dir).await?.last().map_or(LogPosition::ZERO, |marked| marked.mark);
+        let newest =
+            snapshot_records(&disk, &options.dir).await?.last().map_or(LogPosition::ZERO, |snapshot| snapshot.position);
         let (wal, recovered) = Self::open_repairing_within(disk, options, newest, floor, resident_bytes_max).await?;
-        Ok(Opened { wal, recovered, mark: newest })
+        Ok(Opened { wal, recovered, snapshot: newest })
     }
 
     /// Replays a WAL from `start`, locking every segment from there on without modifying any. Also returns the newest
     /// committed snapshot record that it saw.
-    async fn replayed(
+    async fn lock_and_replay(
         disk: D,
         options: Options,
         start: LogPosition,
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered, Option<LogPosition>), WalError> {
-        let names = names(&disk, &options.dir).await?;
-        let selected = select(&options.dir, &names, start.index)?;
-        let segments = segments(&disk, &options.dir, selected, Mode::Write).await?;
+        let names = list_segments(&disk, &options.dir).await?;
+        let selected = select_segments(&options.dir, &names, start.index)?;
+        let segments = open_segments(&disk, &options.dir, selected, Mode::Write).await?;
         let mut decoder = Decoder::new(sources(&segments).await?);
         let mut replay = Replay::new(start, resident_bytes_max);
         replay.run(&mut decoder).await?;
         let (offset, crc) = (decoder.offset(), decoder.crc());
-        let newest = replay.newest();
+        let newest = replay.newest_snapshot();
         let (recovered, last) = replay.finish(&options.dir)?;
 
-        let end = End { offset, crc, pending: Vec::new(), needs_sync: false };
+        let end = AppendPosition { offset, crc, pending: Vec::new(), needs_sync: false };
         let mut wal = Self::new(disk, options, recovered.metadata, segments, end);
         wal.state = recovered.hard_state;
-        wal.last = last;
-        wal.newest_mark = newest.map_or(start.index, |newest| newest.index.max(start.index));
+        wal.last_index = last;
+        wal.snapshot_index = newest.map_or(start.index, |newest| newest.index.max(start.index));
         Ok((wal, recovered, newest))
     }
 
@@ -301,8 +310,8 @@ impl<D: Disk> Wal<D> {
         floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
-        match Self::open_above(disk.clone(), options.clone(), start, floor, resident_bytes_max).await {
-            Err(WalError::Damaged(error)) if error.kind.is_repairable() => {
+        match Self::open_with_floor(disk.clone(), options.clone(), start, floor, resident_bytes_max).await {
+            Err(WalError::Corrupt(error)) if error.kind.is_repairable() => {
                 tracing::warn!(%error, "the WAL ends in an unfinished write");
                 if let Some(floor) = floor.filter(|_| !mutated!(RottenEndCut)) {
                     floor.check(
@@ -312,9 +321,9 @@ impl<D: Disk> Wal<D> {
                     )?;
                 }
                 repair(&disk, &options.dir).await?;
-                Self::open_above(disk, options, start, floor, resident_bytes_max).await
+                Self::open_with_floor(disk, options, start, floor, resident_bytes_max).await
             }
-            done => done,
+            result => result,
         }
     }
 
@@ -327,25 +336,27 @@ impl<D: Disk> Wal<D> {
     async fn clear_tail(&self) -> Result<(), Fault> {
         let (offset, tail) = (self.end.offset, self.tail());
         let size = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
-        assert!(offset <= size, "the last good frame lies in the file");
+        assert!(offset <= size, "the last valid frame must be within the file");
         if offset == size {
             // The data just read may exist only in the page cache. It is relied on from now on, so sync it.
             return tail.file.sync_all().await.map_err(Fault::disk("sync", &tail.path));
         }
         let is_zero = is_zero_from(&*tail.file, offset).await.map_err(Fault::disk("read", &tail.path))?;
         if !is_zero {
-            let copy = keep_copy(&self.disk, &self.options.dir, &tail.file, &tail.path).await?;
-            tracing::warn!(path = %tail.path.display(), copy = %copy.display(), offset, "wiped bytes behind the WAL's end");
+            let copy = back_up_segment(&self.disk, &self.options.dir, &tail.file, &tail.path).await?;
+            tracing::warn!(path = %tail.path.display(), copy = %copy.display(), offset, "zeroed data after the end of the WAL");
         }
-        if !is_zero || !(size - offset).is_multiple_of(FRAME_HEAD_BYTES) {
+        if !is_zero || !(size - offset).is_multiple_of(FRAME_HEADER_BYTES) {
             tail.file.set_size(offset).await.map_err(Fault::disk("truncate", &tail.path))?;
         }
         // Round up to whole frame headers: a shorter run of zeros would look like a torn header.
-        let size = offset + (size - offset).next_multiple_of(FRAME_HEAD_BYTES);
+        let size = offset + (size - offset).next_multiple_of(FRAME_HEADER_BYTES);
         match tail.file.allocate(size).await.map_err(Fault::disk("preallocate", &tail.path)) {
             // No record needs this space yet. Allocating the next segment will fail too, which stops proposals.
-            Err(fault) if fault.is_no_room() => tracing::warn!(%fault, "no room for the WAL file's tail"),
-            done => done?,
+            Err(fault) if fault.is_no_space() => {
+                tracing::warn!(%fault, "failed to preallocate the rest of the WAL segment")
+            }
+            result => result?,
         }
         tail.file.sync_all().await.map_err(Fault::disk("sync", &tail.path))
     }
@@ -353,7 +364,7 @@ impl<D: Disk> Wal<D> {
 
 /// Syncs the WAL directory and its parent. The process that created their entries may have been killed before syncing
 /// them, and what is read here is relied on from now on.
-async fn settle<D: Disk>(disk: &D, dir: &Path) -> Result<(), Fault> {
+async fn sync_directories<D: Disk>(disk: &D, dir: &Path) -> Result<(), Fault> {
     for dir in [dir, parent(dir)] {
         disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
     }
@@ -366,10 +377,10 @@ enum Mode {
     Write,
 }
 
-async fn segments<D: Disk>(
+async fn open_segments<D: Disk>(
     disk: &D,
     dir: &Path,
-    names: &[Name],
+    names: &[SegmentName],
     mode: Mode,
 ) -> Result<VecDeque<Segment<D::File>>, Fault> {
     let mut opened = VecDeque::with_capacity(names.len());
@@ -401,10 +412,10 @@ struct Replay {
     metadata: Option<Metadata>,
     hard_state: HardState,
     entries: ReplayedEntries,
-    marks: Vec<LogPosition>,
+    snapshots: Vec<LogPosition>,
     /// The last entry that was skipped because it is at or before the start.
-    before: Option<LogPosition>,
-    last: Index,
+    last_skipped: Option<LogPosition>,
+    last_index: Index,
 }
 
 impl Replay {
@@ -416,9 +427,9 @@ impl Replay {
             metadata: None,
             hard_state,
             entries: ReplayedEntries::new(start.index, resident_bytes_max),
-            marks: Vec::new(),
-            before: None,
-            last: Index::ZERO,
+            snapshots: Vec::new(),
+            last_skipped: None,
+            last_index: Index::ZERO,
         }
     }
 
@@ -432,48 +443,48 @@ impl Replay {
     fn on_record<F: File>(&mut self, decoder: &Decoder<F>, record: Record) -> Result<(), WalError> {
         match record.kind {
             Kind::Metadata => {
-                let metadata = parsed(decoder, entry::metadata(record.data))?;
-                if self.metadata.is_some_and(|before| before != metadata) {
-                    return Err(decoder.wrong(DecodeErrorKind::MetadataConflict));
+                let metadata = or_malformed(decoder, entry::decode_metadata(record.data))?;
+                if self.metadata.is_some_and(|previous| previous != metadata) {
+                    return Err(decoder.error_at_last_record(DecodeErrorKind::MetadataConflict));
                 }
                 self.metadata = Some(metadata);
             }
             Kind::Entry => {
-                let entry = parsed(decoder, entry::entry(record.data))?;
-                self.on_entry(entry).map_err(|kind| decoder.wrong(kind))?;
+                let entry = or_malformed(decoder, entry::decode_entry(record.data))?;
+                self.on_entry(entry).map_err(|kind| decoder.error_at_last_record(kind))?;
             }
-            Kind::State => self.hard_state = parsed(decoder, entry::state(record.data))?,
+            Kind::State => self.hard_state = or_malformed(decoder, entry::decode_state(record.data))?,
             Kind::Snapshot => {
-                let mark = parsed(decoder, entry::mark(record.data))?.mark;
-                if mark.index == self.start.index {
-                    if mark.term != self.start.term {
-                        return Err(decoder.wrong(DecodeErrorKind::SnapshotMismatch));
+                let position = or_malformed(decoder, entry::decode_snapshot(record.data))?.position;
+                if position.index == self.start.index {
+                    if position.term != self.start.term {
+                        return Err(decoder.error_at_last_record(DecodeErrorKind::SnapshotMismatch));
                     }
                     self.is_start_found = true;
                 }
-                self.on_mark(mark);
+                self.on_snapshot(position);
             }
             Kind::Crc => {}
-            Kind::Unknown(number) => return Err(decoder.wrong(DecodeErrorKind::UnknownType(number))),
+            Kind::Unknown(number) => return Err(decoder.error_at_last_record(DecodeErrorKind::UnknownType(number))),
         }
         Ok(())
     }
 
     /// A snapshot record for an entry that was read only means that the store contains that entry. Any other record
     /// belongs to a leader's snapshot and invalidates the entries read before it.
-    fn on_mark(&mut self, mark: LogPosition) {
-        let is_own = mark != self.start || mark == LogPosition::ZERO || self.before == Some(mark);
-        if !is_own {
+    fn on_snapshot(&mut self, position: LogPosition) {
+        let is_local = position != self.start || position == LogPosition::ZERO || self.last_skipped == Some(position);
+        if !is_local {
             self.entries.clear();
         }
-        self.last = if is_own { self.last.max(mark.index) } else { mark.index };
-        self.marks.push(mark);
+        self.last_index = if is_local { self.last_index.max(position.index) } else { position.index };
+        self.snapshots.push(position);
     }
 
     fn on_entry(&mut self, entry: Entry) -> Result<(), DecodeErrorKind> {
-        self.last = entry.index;
+        self.last_index = entry.index;
         if entry.index <= self.start.index {
-            self.before = Some(entry.mark());
+            self.last_skipped = Some(entry.mark());
             // This entry overwrote all entries read after its index. etcd keeps them, and would start with entries of
             // an older term after the snapshot.
             self.entries.clear();
@@ -483,9 +494,9 @@ impl Replay {
     }
 
     /// The newest snapshot record read so far whose entry is known to be committed.
-    fn newest(&self) -> Option<LogPosition> {
-        let known = self.marks.iter().filter(|mark| mark.index <= self.hard_state.commit);
-        known.max_by_key(|mark| mark.index).copied()
+    fn newest_snapshot(&self) -> Option<LogPosition> {
+        let committed = self.snapshots.iter().filter(|position| position.index <= self.hard_state.commit);
+        committed.max_by_key(|position| position.index).copied()
     }
 
     /// Returns the recovered state and the index after which the next segment is named.
@@ -497,10 +508,10 @@ impl Replay {
             return Err(WalError::SnapshotNotFound { dir: dir.to_owned(), index: self.start.index.0 });
         }
         let (evicted, entries) = self.entries.finish();
-        Ok((Recovered { metadata, hard_state: self.hard_state, evicted, entries }, self.last))
+        Ok((Recovered { metadata, hard_state: self.hard_state, evicted, entries }, self.last_index))
     }
 }
 
-fn parsed<T, F: File>(decoder: &Decoder<F>, read: Result<T, String>) -> Result<T, WalError> {
-    read.map_err(|cause| decoder.wrong(DecodeErrorKind::Malformed(cause)))
+fn or_malformed<T, F: File>(decoder: &Decoder<F>, result: Result<T, String>) -> Result<T, WalError> {
+    result.map_err(|cause| decoder.error_at_last_record(DecodeErrorKind::Malformed(cause)))
 }

@@ -13,19 +13,19 @@ use std::sync::Arc;
 
 use super::decoder::{Decoder, Source};
 use super::error::WalError;
-use super::segment::{Segment, names, remove_if_there, spare_path};
-use crate::disk::{Access, Disk, File, free_name};
+use super::segment::{Segment, list_segments, remove_if_exists, spare_path};
+use crate::disk::{Access, Disk, File, unused_broken_path};
 use crate::fault::Fault;
 
 const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The outcome of a repair.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Repaired {
+pub enum RepairOutcome {
     /// The last segment is intact and was not modified. If the WAL is unreadable, an earlier segment is corrupt.
-    Sound,
+    Intact,
     /// The last segment was truncated.
-    Cut {
+    Truncated {
         file: PathBuf,
         /// The new length of the file.
         offset: u64,
@@ -33,25 +33,29 @@ pub enum Repaired {
         copy: PathBuf,
     },
     /// The last segment was truncated, and there was no disk space for a backup.
-    CutWithoutCopy,
+    TruncatedWithoutBackup,
 }
 
 /// Repairs the last segment if it ends in a torn write. Any other corruption is returned as an error.
-pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<Repaired, WalError> {
-    let Some(name) = names(disk, dir).await?.pop() else {
+pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<RepairOutcome, WalError> {
+    let Some(name) = list_segments(disk, dir).await?.pop() else {
         return Err(WalError::FileNotFound { dir: dir.to_owned(), index: 0 });
     };
     let Segment { path, file, .. } = Segment::open(disk, dir, name).await?;
     tracing::info!(path = %path.display(), "repairing");
-    let (offset, Some(error)) = find_end(&file, &path).await? else { return Ok(Repaired::Sound) };
+    let (offset, Some(error)) = find_end(&file, &path).await? else { return Ok(RepairOutcome::Intact) };
     if !error.is_repairable() {
         return Err(error);
     }
-    let copy = keep_copy(disk, dir, &file, &path).await?;
+    let copy = back_up_segment(disk, dir, &file, &path).await?;
     file.set_size(offset).await.map_err(Fault::disk("truncate", &path))?;
     file.sync_all().await.map_err(Fault::disk("sync", &path))?;
     tracing::warn!(path = %path.display(), copy = %copy.display(), offset, %error, "repaired WAL");
-    Ok(copy.0.map_or(Repaired::CutWithoutCopy, |copy| Repaired::Cut { file: path, offset, copy }))
+    Ok(copy.0.map_or(RepairOutcome::TruncatedWithoutBackup, |copy| RepairOutcome::Truncated {
+        file: path,
+        offset,
+        copy,
+    }))
 }
 
 /// Returns the end of a segment's last intact record, and the corruption that follows it, if any.
@@ -67,38 +71,38 @@ async fn find_end<F: File>(file: &Arc<F>, path: &Path) -> Result<(u64, Option<Wa
 }
 
 /// The path of a segment's backup, or `None` if there was no disk space for one.
-pub(super) struct KeptCopy(Option<PathBuf>);
+pub(super) struct Backup(Option<PathBuf>);
 
-impl KeptCopy {
+impl Backup {
     pub(super) fn display(&self) -> impl std::fmt::Display {
         self.0.as_deref().unwrap_or_else(|| Path::new("none")).display()
     }
 }
 
 /// Makes a durable backup of a segment before the bytes after its last intact record are discarded.
-pub(super) async fn keep_copy<D: Disk>(
+pub(super) async fn back_up_segment<D: Disk>(
     disk: &D,
     dir: &Path,
     file: &Arc<D::File>,
     path: &Path,
-) -> Result<KeptCopy, Fault> {
+) -> Result<Backup, Fault> {
     match try_copy(disk, dir, file, path, Part::Whole).await {
-        Err(fault) if fault.is_no_room() => tracing::warn!(%fault, "failed to copy the whole WAL segment"),
-        copied => return copied.map(Some).map(KeptCopy),
+        Err(fault) if fault.is_no_space() => tracing::warn!(%fault, "failed to copy the whole WAL segment"),
+        result => return result.map(Some).map(Backup),
     }
     let (offset, _) = find_end(file, path).await?;
     for frees_spare in [false, true] {
         if frees_spare {
-            remove_if_there(disk, &spare_path(dir, 0)).await?;
-            remove_if_there(disk, &spare_path(dir, 1)).await?;
+            remove_if_exists(disk, &spare_path(dir, 0)).await?;
+            remove_if_exists(disk, &spare_path(dir, 1)).await?;
         }
         match try_copy(disk, dir, file, path, Part::From(offset)).await {
-            Err(fault) if fault.is_no_room() => tracing::warn!(%fault, "failed to copy the torn end of the WAL"),
-            copied => return copied.map(Some).map(KeptCopy),
+            Err(fault) if fault.is_no_space() => tracing::warn!(%fault, "failed to copy the torn end of the WAL"),
+            result => return result.map(Some).map(Backup),
         }
     }
     tracing::error!(path = %path.display(), offset, "the disk is full; discarding the torn end of the WAL without a copy");
-    Ok(KeptCopy(None))
+    Ok(Backup(None))
 }
 
 /// The part of a segment to copy.
@@ -110,7 +114,7 @@ enum Part {
 }
 
 async fn try_copy<D: Disk>(disk: &D, dir: &Path, file: &D::File, path: &Path, part: Part) -> Result<PathBuf, Fault> {
-    let copy = free_name(disk, path).await.map_err(Fault::disk("look beside", path))?;
+    let copy = unused_broken_path(disk, path).await.map_err(Fault::disk("find a backup name for", path))?;
     if let Err(fault) = copy_part(disk, file, path, &copy, part).await {
         // A partial copy is useless and may be what fills the disk. The segment itself is untouched.
         let _ = disk.remove_file(&copy).await;
@@ -128,18 +132,18 @@ async fn copy_part<D: Disk>(disk: &D, source: &D::File, path: &Path, copy: &Path
         Part::From(offset) => offset,
     };
     loop {
-        let read = source.read_at(&mut chunk, offset).await.map_err(Fault::disk("read", path))?;
-        if read == 0 {
+        let bytes_read = source.read_at(&mut chunk, offset).await.map_err(Fault::disk("read", path))?;
+        if bytes_read == 0 {
             break;
         }
         let length = match part {
-            Part::Whole => read,
-            Part::From(_) => chunk[..read].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1),
+            Part::Whole => bytes_read,
+            Part::From(_) => chunk[..bytes_read].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1),
         };
         if 0 < length {
             target.write_all_at(&chunk[..length], offset).await.map_err(Fault::disk("write", copy))?;
         }
-        offset += read as u64;
+        offset += bytes_read as u64;
     }
     target.sync_all().await.map_err(Fault::disk("sync", copy))
 }

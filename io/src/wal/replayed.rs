@@ -51,8 +51,8 @@ impl ReplayedEntries {
         if self.last <= keep {
             return;
         }
-        let kept = self.resident.partition_point(|entry| entry.index <= keep);
-        self.resident_bytes -= self.resident.drain(kept..).map(|entry| Log::memory_of(&entry)).sum::<u64>();
+        let keep_count = self.resident.partition_point(|entry| entry.index <= keep);
+        self.resident_bytes -= self.resident.drain(keep_count..).map(|entry| Log::memory_of(&entry)).sum::<u64>();
         self.evicted.truncate(self.base, keep);
         self.last = keep;
     }

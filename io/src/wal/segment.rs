@@ -12,7 +12,7 @@ use std::sync::Arc;
 use detcd_core::ids::Index;
 
 use super::error::WalError;
-use super::record::FRAME_HEAD_BYTES;
+use super::record::FRAME_HEADER_BYTES;
 use crate::disk::{Access, Disk, File, Kind, Lock};
 use crate::fault::Fault;
 
@@ -21,23 +21,23 @@ pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 
 /// A segment's file name: its sequence number and the first index that it may contain.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct Name {
+pub struct SegmentName {
     /// Counts from zero, without gaps.
     pub seq: u64,
     /// No earlier segment contains an entry at or after this index, except entries that were later overwritten.
     pub index: Index,
 }
 
-impl Name {
+impl SegmentName {
     /// Parses a file name. Returns `None` if it is not a segment name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let (seq, index) = name.strip_suffix(".wal")?.split_once('-')?;
-        Some(Self { seq: hex(seq)?, index: Index(hex(index)?) })
+        Some(Self { seq: parse_hex(seq)?, index: Index(parse_hex(index)?) })
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{:016x}.wal", self.seq, self.index.0)
     }
@@ -45,14 +45,14 @@ impl fmt::Display for Name {
 
 /// An open segment. It is locked if the WAL is open for writing.
 pub(crate) struct Segment<F> {
-    pub(crate) name: Name,
+    pub(crate) name: SegmentName,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<F>,
 }
 
 impl<F: File> Segment<F> {
     /// Opens a segment for writing and locks it.
-    pub(crate) async fn open<D: Disk<File = F>>(disk: &D, dir: &Path, name: Name) -> Result<Self, Fault> {
+    pub(crate) async fn open<D: Disk<File = F>>(disk: &D, dir: &Path, name: SegmentName) -> Result<Self, Fault> {
         let path = dir.join(name.to_string());
         let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
         lock(&file, &path).await?;
@@ -61,24 +61,28 @@ impl<F: File> Segment<F> {
 }
 
 /// Lists the segments, oldest first. Other files are skipped, with a warning unless they are `.tmp` or `.broken` files.
-pub async fn names<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Fault> {
-    let mut found = Vec::new();
+pub async fn list_segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SegmentName>, Fault> {
+    let mut segment_names = Vec::new();
     for name in disk.list(dir).await.map_err(Fault::disk("list", dir))? {
-        let Some(parsed) = name.to_str().and_then(Name::parse) else {
+        let Some(parsed) = name.to_str().and_then(SegmentName::parse) else {
             let is_known = name.to_str().is_some_and(|name| name.ends_with(".tmp") || name.ends_with(".broken"));
             if !is_known {
                 tracing::warn!(path = %dir.join(&name).display(), "ignored file in WAL directory");
             }
             continue;
         };
-        found.push(parsed);
+        segment_names.push(parsed);
     }
-    found.sort();
-    Ok(found)
+    segment_names.sort();
+    Ok(segment_names)
 }
 
 /// The segments to read when starting from `index`: the newest that can contain it, and all later ones.
-pub(crate) fn select<'names>(dir: &Path, names: &'names [Name], index: Index) -> Result<&'names [Name], WalError> {
+pub(crate) fn select_segments<'names>(
+    dir: &Path,
+    names: &'names [SegmentName],
+    index: Index,
+) -> Result<&'names [SegmentName], WalError> {
     let Some(first) = names.iter().rposition(|name| name.index <= index) else {
         return Err(WalError::FileNotFound { dir: dir.to_owned(), index: index.0 });
     };
@@ -99,25 +103,25 @@ pub enum DiskSpace {
     #[default]
     Enough,
     /// The disk is full and the reserve is in use: requests that add data are rejected.
-    None,
+    Low,
     /// The reserve is used up too: no entries are accepted.
     Exhausted,
 }
 
 /// The next segment, preallocated so that a full disk is detected while the active segment still has space.
-pub(crate) struct Spare<F> {
+pub(crate) struct SpareSegment<F> {
     /// Selects the next file name. Like etcd, each process alternates between two names, starting at zero.
-    made: u64,
+    counter: u64,
     ready: Option<(PathBuf, Arc<F>)>,
 }
 
-impl<F: File> Spare<F> {
+impl<F: File> SpareSegment<F> {
     pub(crate) const fn new() -> Self {
-        Self { made: 0, ready: None }
+        Self { counter: 0, ready: None }
     }
 
-    pub(crate) const fn room(&self) -> DiskSpace {
-        if self.ready.is_some() { DiskSpace::Enough } else { DiskSpace::None }
+    pub(crate) const fn disk_space(&self) -> DiskSpace {
+        if self.ready.is_some() { DiskSpace::Enough } else { DiskSpace::Low }
     }
 
     /// Preallocates the file unless that is already done.
@@ -130,17 +134,17 @@ impl<F: File> Spare<F> {
         if self.ready.is_some() {
             return Ok(DiskSpace::Enough);
         }
-        if self.made == 0 && self.adopt(disk, dir, size_bytes.next_multiple_of(FRAME_HEAD_BYTES)).await? {
+        if self.counter == 0 && self.adopt(disk, dir, size_bytes.next_multiple_of(FRAME_HEADER_BYTES)).await? {
             return Ok(DiskSpace::Enough);
         }
-        let path = spare_path(dir, self.made);
-        match allocated(disk, &path, size_bytes).await {
+        let path = spare_path(dir, self.counter);
+        match create_preallocated(disk, &path, size_bytes).await {
             Ok(file) => {
                 self.ready = Some((path, Arc::new(file)));
-                self.made += 1;
+                self.counter += 1;
                 Ok(DiskSpace::Enough)
             }
-            Err(fault) if fault.is_no_room() => Ok(DiskSpace::None),
+            Err(fault) if fault.is_no_space() => Ok(DiskSpace::Low),
             Err(fault) => Err(fault),
         }
     }
@@ -161,13 +165,13 @@ impl<F: File> Spare<F> {
             if !disk.stat(&path).await.is_ok_and(|stat| stat.kind == Kind::File && stat.size_bytes == size_bytes) {
                 continue;
             }
-            self.made = number;
+            self.counter = number;
             let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
             lock(&file, &path).await?;
             let is_zero = is_zero_from(&file, 0).await.map_err(Fault::disk("read", &path))?;
             // A copied file may be sparse.
             if is_zero && file.allocate(size_bytes).await.is_ok() {
-                (self.ready, self.made) = (Some((path, Arc::new(file))), number + 1);
+                (self.ready, self.counter) = (Some((path, Arc::new(file))), number + 1);
             }
             break;
         }
@@ -182,20 +186,20 @@ pub(super) fn spare_path(dir: &Path, number: u64) -> PathBuf {
 pub(super) async fn is_zero_from<F: File>(file: &F, offset: u64) -> io::Result<bool> {
     const ZEROS: &[u8] = &[0; 128 * 1024];
     let mut chunk = vec![0; ZEROS.len()];
-    let mut place = offset;
+    let mut position = offset;
     // Skip ranges that were preallocated but never written. Reading them would only fill the page cache with zeros.
-    while let Some(data) = file.data_from(place).await? {
-        place = data.start;
-        while place < data.end {
-            let most = usize::try_from(data.end - place).unwrap_or(usize::MAX).min(chunk.len());
-            let read = file.read_at(&mut chunk[..most], place).await?;
-            if read == 0 {
+    while let Some(data) = file.data_from(position).await? {
+        position = data.start;
+        while position < data.end {
+            let length = usize::try_from(data.end - position).unwrap_or(usize::MAX).min(chunk.len());
+            let bytes_read = file.read_at(&mut chunk[..length], position).await?;
+            if bytes_read == 0 {
                 return Ok(true);
             }
-            if chunk[..read] != ZEROS[..read] {
+            if chunk[..bytes_read] != ZEROS[..bytes_read] {
                 return Ok(false);
             }
-            place += read as u64;
+            position += bytes_read as u64;
         }
     }
     Ok(true)
@@ -206,11 +210,11 @@ pub(super) async fn is_zero_from<F: File>(file: &F, offset: u64) -> io::Result<b
 /// Content left by an earlier process is wiped, because bytes after a shorter header would be read as records. The
 /// length is rounded up to a frame boundary, because a run of zeros shorter than a frame header would look like a torn
 /// write.
-pub(crate) async fn allocated<D: Disk>(disk: &D, path: &Path, size_bytes: u64) -> Result<D::File, Fault> {
+pub(crate) async fn create_preallocated<D: Disk>(disk: &D, path: &Path, size_bytes: u64) -> Result<D::File, Fault> {
     let file = disk.open(path, Access::WriteOrCreate).await.map_err(Fault::disk("create", path))?;
     lock(&file, path).await?;
     file.set_size(0).await.map_err(Fault::disk("truncate", path))?;
-    if let Err(error) = file.allocate(size_bytes.next_multiple_of(FRAME_HEAD_BYTES)).await {
+    if let Err(error) = file.allocate(size_bytes.next_multiple_of(FRAME_HEADER_BYTES)).await {
         // Release any partial allocation. Only the original error is reported.
         let _ = file.set_size(0).await;
         return Err(Fault::disk("preallocate", path)(error));
@@ -225,15 +229,20 @@ pub(crate) async fn allocated<D: Disk>(disk: &D, path: &Path, size_bytes: u64) -
 /// work.
 ///
 /// Locks alone are not enough: the WAL releases them when it is closed, and a purge may be running at that time.
-pub async fn purge_one<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<Option<D::File>, Fault> {
-    let names = names(disk, dir).await?;
-    let is_behind = names.get(1).is_some_and(|next| next.index < mark);
-    if names.len() <= keep_max || !is_behind {
+pub async fn purge_one<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    keep_max: usize,
+    snapshot_index: Index,
+) -> Result<Option<D::File>, Fault> {
+    let names = list_segments(disk, dir).await?;
+    let is_obsolete = names.get(1).is_some_and(|next| next.index < snapshot_index);
+    if names.len() <= keep_max || !is_obsolete {
         return Ok(None);
     }
     let path = dir.join(names[0].to_string());
     let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
-    if file.lock().await.map_err(Fault::disk("lock", &path))? == Lock::Elsewhere {
+    if file.lock().await.map_err(Fault::disk("lock", &path))? == Lock::Contended {
         return Ok(None);
     }
     disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
@@ -244,9 +253,9 @@ pub async fn purge_one<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Ind
 
 /// Calls [`purge_one`] until nothing is left to purge, for callers that can block. Returns the number of segments
 /// removed.
-pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<usize, Fault> {
+pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize, snapshot_index: Index) -> Result<usize, Fault> {
     let mut removed = 0;
-    while purge_one(disk, dir, keep_max, mark).await?.is_some() {
+    while purge_one(disk, dir, keep_max, snapshot_index).await?.is_some() {
         removed += 1;
     }
     Ok(removed)
@@ -254,21 +263,21 @@ pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) 
 
 pub(crate) async fn lock<F: File>(file: &F, path: &Path) -> Result<(), Fault> {
     match file.lock().await.map_err(Fault::disk("lock", path))? {
-        Lock::Taken => Ok(()),
-        Lock::Elsewhere => Err(Fault::Locked { path: path.to_owned() }),
+        Lock::Acquired => Ok(()),
+        Lock::Contended => Err(Fault::Locked { path: path.to_owned() }),
     }
 }
 
-pub(crate) async fn remove_if_there<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
+pub(crate) async fn remove_if_exists<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
     match disk.remove_file(path).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Fault::disk("remove", path)(error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-fn hex(digits: &str) -> Option<u64> {
-    let is_plain = digits.len() == 16 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    if is_plain { u64::from_str_radix(digits, 16).ok() } else { None }
+fn parse_hex(digits: &str) -> Option<u64> {
+    let is_canonical = digits.len() == 16 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    if is_canonical { u64::from_str_radix(digits, 16).ok() } else { None }
 }
 
 #[cfg(test)]
@@ -276,10 +285,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_etcd() {
-        let name = Name { seq: 26, index: Index(0xabc) };
+    fn segment_names_match_etcd() {
+        let name = SegmentName { seq: 26, index: Index(0xabc) };
         assert_eq!(name.to_string(), "000000000000001a-0000000000000abc.wal");
-        assert_eq!(Name::parse("000000000000001a-0000000000000abc.wal"), Some(name));
+        assert_eq!(SegmentName::parse("000000000000001a-0000000000000abc.wal"), Some(name));
         for other in [
             "0.tmp",
             "1a-abc.wal",
@@ -288,15 +297,15 @@ mod tests {
             "-.wal",
             "+00000000000001a-0000000000000abc.wal",
         ] {
-            assert_eq!(Name::parse(other), None, "{other}");
+            assert_eq!(SegmentName::parse(other), None, "{other}");
         }
     }
 
     #[test]
-    fn reading_starts_in_the_newest_file_that_can_hold_the_index() {
+    fn replay_starts_in_newest_segment_that_can_contain_index() {
         let dir = Path::new("wal");
-        let names = [(3, 10), (4, 20), (5, 20), (6, 31)].map(|(seq, index)| Name { seq, index: Index(index) });
-        let first = |index| select(dir, &names, Index(index)).map(|selected| selected[0].seq).ok();
+        let names = [(3, 10), (4, 20), (5, 20), (6, 31)].map(|(seq, index)| SegmentName { seq, index: Index(index) });
+        let first = |index| select_segments(dir, &names, Index(index)).map(|selected| selected[0].seq).ok();
         assert_eq!(
             [9, 10, 19, 20, 30, 31, 99].map(first),
             [None, Some(3), Some(3), Some(5), Some(5), Some(6), Some(6)]
@@ -304,12 +313,16 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_in_the_middle_is_an_error() {
+    fn sequence_gap_is_an_error() {
         let dir = Path::new("wal");
-        let named =
-            |numbers: &[u64]| numbers.iter().map(|seq| Name { seq: *seq, index: Index(*seq) }).collect::<Vec<_>>();
-        assert!(matches!(select(dir, &named(&[1, 2, 4]), Index(1)), Err(WalError::Sequence { seq: 2, .. })));
-        assert_eq!(select(dir, &named(&[1, 2, 4]), Index(4)).unwrap().len(), 1);
-        assert_eq!(select(dir, &named(&[0, 3]), Index(0)).unwrap().len(), 2, "as etcd");
+        let with_sequence = |numbers: &[u64]| {
+            numbers.iter().map(|seq| SegmentName { seq: *seq, index: Index(*seq) }).collect::<Vec<_>>()
+        };
+        assert!(matches!(
+            select_segments(dir, &with_sequence(&[1, 2, 4]), Index(1)),
+            Err(WalError::Sequence { seq: 2, .. })
+        ));
+        assert_eq!(select_segments(dir, &with_sequence(&[1, 2, 4]), Index(4)).unwrap().len(), 1);
+        assert_eq!(select_segments(dir, &with_sequence(&[0, 3]), Index(0)).unwrap().len(), 2, "matches etcd");
     }
 }

@@ -8,8 +8,8 @@
 
 use detcd_core::raft::Write;
 
-use super::record::FRAME_HEAD_BYTES;
-use super::segment::Spare;
+use super::record::FRAME_HEADER_BYTES;
+use super::segment::SpareSegment;
 use super::{DiskSpace, SnapshotRecord, Wal};
 use crate::disk::{Disk, File};
 use crate::fault::Fault;
@@ -20,20 +20,20 @@ const RECORD_OVERHEAD_BYTES: u64 = 80;
 /// Upper bound on an encoded member ID.
 const MEMBER_BYTES: u64 = 11;
 /// Upper bound on the three records that start a segment.
-const SEGMENT_HEAD_BYTES: u64 = 3 * RECORD_OVERHEAD_BYTES;
+const SEGMENT_HEADER_BYTES: u64 = 3 * RECORD_OVERHEAD_BYTES;
 /// The last eighth of a segment is kept for votes and for the empty entries of new leaders, which reads depend on.
-const ELECTION_SHARE: u64 = 8;
+const ELECTION_RESERVE_DIVISOR: u64 = 8;
 
 /// The disk space that the WAL holds for future records.
 pub(super) struct Allocation<F> {
     /// Length up to which the active segment is known to be allocated; zero until it is first needed.
     pub(super) active_bytes: u64,
-    pub(super) spare: Spare<F>,
+    pub(super) spare: SpareSegment<F>,
 }
 
 impl<F: File> Allocation<F> {
     pub(super) const fn new() -> Self {
-        Self { active_bytes: 0, spare: Spare::new() }
+        Self { active_bytes: 0, spare: SpareSegment::new() }
     }
 }
 
@@ -47,8 +47,8 @@ pub(super) fn write_bytes_max(write: &Write) -> u64 {
     snapshot + entries + RECORD_OVERHEAD_BYTES
 }
 
-/// Upper bound on the bytes that [`Wal::save_mark`] adds.
-pub(super) fn mark_bytes_max(record: &SnapshotRecord) -> u64 {
+/// Upper bound on the bytes that [`Wal::save_snapshot`] adds.
+pub(super) fn snapshot_bytes_max(record: &SnapshotRecord) -> u64 {
     RECORD_OVERHEAD_BYTES + record.conf_state.as_ref().map_or(0, prost::Message::encoded_len) as u64
 }
 
@@ -59,8 +59,8 @@ impl<D: Disk> Wal<D> {
             return Ok(true);
         }
         // The record would cross the end of the segment, which cannot grow: start the next segment early.
-        let fits_next = SEGMENT_HEAD_BYTES + bytes <= self.options.segment_bytes;
-        if !fits_next || self.allocation.spare.room() != DiskSpace::Enough {
+        let fits_next = SEGMENT_HEADER_BYTES + bytes <= self.options.segment_bytes;
+        if !fits_next || self.allocation.spare.disk_space() != DiskSpace::Enough {
             return Ok(false);
         }
         self.cut().await?;
@@ -69,9 +69,9 @@ impl<D: Disk> Wal<D> {
 
     /// Classifies the space that is left while there is no next segment, and refills the reserve if it runs out.
     pub(super) async fn check_reserve(&mut self) -> Result<DiskSpace, Fault> {
-        let floor = self.options.segment_bytes / ELECTION_SHARE;
+        let floor = self.options.segment_bytes / ELECTION_RESERVE_DIVISOR;
         let has_reserve = self.has_allocated(floor) || self.extend(2 * floor).await? || self.extend(floor).await?;
-        Ok(if has_reserve { DiskSpace::None } else { DiskSpace::Exhausted })
+        Ok(if has_reserve { DiskSpace::Low } else { DiskSpace::Exhausted })
     }
 
     fn has_allocated(&self, bytes: u64) -> bool {
@@ -83,22 +83,22 @@ impl<D: Disk> Wal<D> {
         if self.has_allocated(bytes) {
             return Ok(true);
         }
-        self.unless_failed()?;
+        self.check_not_failed()?;
         let tail = self.tail();
-        let present = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
+        let current_length = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
         let needed = self.end.offset + self.end.pending.len() as u64 + bytes;
         // A segment that repair has truncated gets its full length back in one step. The current length is already
         // allocated, unless the file is a sparse copy.
-        let lengths = [present.max(self.options.segment_bytes), present, needed];
+        let lengths = [current_length.max(self.options.segment_bytes), current_length, needed];
         for length in lengths.into_iter().filter(|length| needed <= *length) {
             // A run of zeros shorter than a frame header would be read as a torn write.
-            let (length, tail) = (length.next_multiple_of(FRAME_HEAD_BYTES), self.tail());
+            let (length, tail) = (length.next_multiple_of(FRAME_HEADER_BYTES), self.tail());
             match tail.file.allocate(length).await.map_err(Fault::disk("preallocate", &tail.path)) {
                 Ok(()) => {
                     self.allocation.active_bytes = length;
                     return Ok(true);
                 }
-                Err(fault) if fault.is_no_room() => {}
+                Err(fault) if fault.is_no_space() => {}
                 Err(fault) => return Err(fault),
             }
         }
@@ -113,7 +113,7 @@ mod tests {
     use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition};
 
     use super::super::fuzz::ready;
-    use super::super::{Metadata, NOTHING, Options};
+    use super::super::{EMPTY_WRITE, Metadata, Options};
     use super::*;
     use crate::disk::MemoryDisk;
 
@@ -124,14 +124,17 @@ mod tests {
         let mut configuration = Configuration::default();
         configuration.voters.extend((0..9).map(|number| MemberId(u64::MAX - number)));
         let writes = [
-            Write { hard_state: Some(HardState { term, vote: Some(MemberId(u64::MAX)), commit: index }), ..NOTHING },
-            Write { entries: vec![entry; 9], ..NOTHING },
-            Write { snapshot: Some(Snapshot { mark: LogPosition { term, index }, configuration }), ..NOTHING },
+            Write {
+                hard_state: Some(HardState { term, vote: Some(MemberId(u64::MAX)), commit: index }),
+                ..EMPTY_WRITE
+            },
+            Write { entries: vec![entry; 9], ..EMPTY_WRITE },
+            Write { snapshot: Some(Snapshot { mark: LogPosition { term, index }, configuration }), ..EMPTY_WRITE },
         ];
         for write in writes {
-            let (options, metadata) = (Options { dir: "wal".into(), segment_bytes: 512 }, MemberId(1));
-            let metadata = Metadata { member: metadata, cluster: 2 };
-            let mut wal = ready(Wal::create(MemoryDisk::new(), options, metadata, &NOTHING)).unwrap();
+            let (options, member) = (Options { dir: "wal".into(), segment_bytes: 512 }, MemberId(1));
+            let metadata = Metadata { member: member, cluster: 2 };
+            let mut wal = ready(Wal::create(MemoryDisk::new(), options, metadata, &EMPTY_WRITE)).unwrap();
             wal.append(&write);
             assert!(wal.pending_bytes() as u64 <= write_bytes_max(&write));
         }

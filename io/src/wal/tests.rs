@@ -18,10 +18,10 @@ fn options(segment_bytes: u64) -> Options {
     Options { segment_bytes, ..Options::new("member/wal") }
 }
 
-fn new_log(segment_bytes: u64) -> (MemoryDisk, Wal<MemoryDisk>) {
+fn new_wal(segment_bytes: u64) -> (MemoryDisk, Wal<MemoryDisk>) {
     let disk = MemoryDisk::new();
     ready(disk.create_dir_all(Path::new("member"))).unwrap();
-    let wal = ready(Wal::create(disk.clone(), options(segment_bytes), METADATA, &NOTHING)).unwrap();
+    let wal = ready(Wal::create(disk.clone(), options(segment_bytes), METADATA, &EMPTY_WRITE)).unwrap();
     (disk, wal)
 }
 
@@ -38,9 +38,9 @@ fn write(entries: Vec<Entry>, hard_state: Option<HardState>) -> Write {
     Write { snapshot: None, entries, hard_state, sync: Sync::Required }
 }
 
-fn marked(index: u64) -> SnapshotRecord {
+fn snapshot_at(index: u64) -> SnapshotRecord {
     let conf_state = raftpb::ConfState { voters: vec![7], auto_leave: Some(false), ..Default::default() };
-    SnapshotRecord { mark: LogPosition { index: Index(index), term: Term(1) }, conf_state: Some(conf_state) }
+    SnapshotRecord { position: LogPosition { index: Index(index), term: Term(1) }, conf_state: Some(conf_state) }
 }
 
 /// Appends single entries until the WAL has `files` segments. Returns the last index.
@@ -59,20 +59,20 @@ fn reopen(disk: &MemoryDisk, segment_bytes: u64, start: LogPosition) -> Result<R
     ready(Wal::open(disk.clone(), options(segment_bytes), start)).map(|(_, recovered)| recovered)
 }
 
-fn file(name: &str) -> PathBuf {
+fn wal_path(name: &str) -> PathBuf {
     Path::new("member/wal").join(name)
 }
 
-const FIRST: &str = "0000000000000000-0000000000000000.wal";
+const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 #[test]
-fn a_new_log_is_that_of_etcd_to_the_byte() {
-    let (disk, _wal) = new_log(4096);
-    let bytes = disk.bytes(&file(FIRST)).unwrap();
+fn new_wal_matches_etcd_byte_for_byte() {
+    let (disk, _wal) = new_wal(4096);
+    let bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     assert_eq!(bytes.len(), 4096);
     assert_eq!(bytes[..16], [0x04, 0, 0, 0, 0, 0, 0, 0x84, 0x08, 0x04, 0x10, 0, 0, 0, 0, 0]);
 
-    let (mut wanted, mut crc) = (Vec::new(), 0);
+    let (mut expected, mut crc) = (Vec::new(), 0);
     for (kind, data) in [(1, &[0x08, 7, 0x10, 0xac, 0x02][..]), (5, &[0x08, 0, 0x10, 0])] {
         crc = crc32c::crc32c_append(crc, data);
         let mut body = vec![0x08, kind, 0x10];
@@ -81,26 +81,26 @@ fn a_new_log_is_that_of_etcd_to_the_byte() {
         body.extend_from_slice(data);
         let pad = (8 - body.len() % 8) % 8;
         let top = if pad == 0 { 0 } else { 0x80 | pad as u8 };
-        wanted.extend_from_slice(&[body.len() as u8, 0, 0, 0, 0, 0, 0, top]);
-        wanted.extend_from_slice(&body);
-        wanted.resize(wanted.len() + pad, 0);
+        expected.extend_from_slice(&[body.len() as u8, 0, 0, 0, 0, 0, 0, top]);
+        expected.extend_from_slice(&body);
+        expected.resize(expected.len() + pad, 0);
     }
-    assert_eq!(bytes[16..16 + wanted.len()], wanted[..]);
-    assert!(bytes[16 + wanted.len()..].iter().all(|byte| *byte == 0));
+    assert_eq!(bytes[16..16 + expected.len()], expected[..]);
+    assert!(bytes[16 + expected.len()..].iter().all(|byte| *byte == 0));
 }
 
 #[test]
-fn a_log_is_not_made_where_something_is() {
-    let (disk, wal) = new_log(4096);
+fn create_fails_if_wal_exists() {
+    let (disk, wal) = new_wal(4096);
     drop(wal);
-    let again = ready(Wal::create(disk.clone(), options(4096), METADATA, &NOTHING));
-    assert!(matches!(again.err(), Some(WalError::Exists { .. })));
+    let result = ready(Wal::create(disk.clone(), options(4096), METADATA, &EMPTY_WRITE));
+    assert!(matches!(result.err(), Some(WalError::Exists { .. })));
     assert!(reopen(&disk, 4096, LogPosition::ZERO).is_ok());
 }
 
 #[test]
-fn what_was_synced_is_read_back_and_what_was_not_is_not() {
-    let (disk, mut wal) = new_log(4096);
+fn only_synced_writes_are_recovered() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a"), entry(2, "")], Some(state(1, 1))));
     ready(wal.sync()).unwrap();
     wal.append(&write(vec![entry(3, "lost")], None));
@@ -112,8 +112,8 @@ fn what_was_synced_is_read_back_and_what_was_not_is_not() {
 }
 
 #[test]
-fn many_writes_cost_one_sync_and_a_moved_commit_none() {
-    let (disk, mut wal) = new_log(1 << 20);
+fn writes_share_one_fsync_and_commit_updates_need_none() {
+    let (disk, mut wal) = new_wal(1 << 20);
     let before = disk.syncs();
     for index in 1..=100 {
         wal.append(&write(vec![entry(index, "a")], None));
@@ -129,8 +129,8 @@ fn many_writes_cost_one_sync_and_a_moved_commit_none() {
 }
 
 #[test]
-fn a_later_entry_overrules_what_stood_there_and_behind() {
-    let (disk, mut wal) = new_log(4096);
+fn rewritten_entry_truncates_the_log() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write((1..=5).map(|index| entry(index, "old")).collect(), None));
     wal.append(&write(vec![entry(3, "new")], None));
     ready(wal.sync()).unwrap();
@@ -140,197 +140,205 @@ fn a_later_entry_overrules_what_stood_there_and_behind() {
 }
 
 #[test]
-fn a_gap_is_damage_with_a_place() {
-    let (disk, mut wal) = new_log(4096);
+fn index_gap_is_reported_with_file_and_offset() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a")], None));
     ready(wal.sync()).unwrap();
     let end = wal.end.offset;
     wal.append(&write(vec![entry(3, "c")], None));
     ready(wal.sync()).unwrap();
     drop(wal);
-    let WalError::Damaged(error) = reopen(&disk, 4096, LogPosition::ZERO).unwrap_err() else { panic!("damaged") };
+    let WalError::Corrupt(error) = reopen(&disk, 4096, LogPosition::ZERO).unwrap_err() else {
+        panic!("expected corruption")
+    };
     assert_eq!(error.kind, DecodeErrorKind::Gap { index: 3, last: 1 });
-    assert_eq!((error.file, error.offset), (file(FIRST), end));
+    assert_eq!((error.file, error.offset), (wal_path(FIRST_SEGMENT), end));
 }
 
 #[test]
-fn full_files_are_cut_to_their_length_and_the_next_begins_with_what_is_needed() {
-    let (disk, mut wal) = new_log(512);
+fn full_segments_are_trimmed_and_next_starts_with_header() {
+    let (disk, mut wal) = new_wal(512);
     let last = fill(&mut wal, 4);
-    let cuts = wal.segments.iter().map(|segment| segment.name).collect::<Vec<_>>();
-    assert_eq!(cuts.iter().map(|name| name.seq).collect::<Vec<_>>(), [0, 1, 2, 3]);
+    let segment_names = wal.segments.iter().map(|segment| segment.name).collect::<Vec<_>>();
+    assert_eq!(segment_names.iter().map(|name| name.seq).collect::<Vec<_>>(), [0, 1, 2, 3]);
     ready(wal.close()).unwrap();
-    for name in &cuts[..3] {
-        let length = disk.bytes(&file(&name.to_string())).unwrap().len();
+    for name in &segment_names[..3] {
+        let length = disk.bytes(&wal_path(&name.to_string())).unwrap().len();
         assert!((512..700).contains(&length), "{length}");
     }
     let recovered = reopen(&disk, 512, LogPosition::ZERO).unwrap();
     assert_eq!(recovered.entries.len() as u64, last);
     assert_eq!(recovered.hard_state, state(1, last));
     // The last segment has only its header, which holds the metadata and the newest hard state.
-    let names = ready(names(&disk, Path::new("member/wal"))).unwrap();
-    assert_eq!(names, cuts);
-    assert_eq!(cuts[3].index, Index(last + 1));
+    let names = ready(list_segments(&disk, Path::new("member/wal"))).unwrap();
+    assert_eq!(names, segment_names);
+    assert_eq!(segment_names[3].index, Index(last + 1));
 }
 
 #[test]
-fn a_mark_releases_only_the_files_before_the_one_that_may_hold_it() {
-    let (disk, mut wal) = new_log(512);
+fn snapshot_releases_only_segments_before_its_index() {
+    let (disk, mut wal) = new_wal(512);
     let last = fill(&mut wal, 4);
     let second = wal.segments[2].name.index;
-    ready(wal.save_mark(&marked(second.0))).unwrap();
-    assert_eq!(wal.segments.front().unwrap().name.seq, 1, "file 2 starts at the mark; file 1 precedes it");
+    ready(wal.save_snapshot(&snapshot_at(second.0))).unwrap();
+    assert_eq!(wal.segments.front().unwrap().name.seq, 1, "segment 2 starts at the snapshot; 1 precedes it");
     assert_eq!(
         ready(purge(&disk, Path::new("member/wal"), 1, Index(last))).unwrap(),
         1,
         "purge stops at a locked file"
     );
-    ready(wal.save_mark(&marked(last))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(last))).unwrap();
     assert_eq!(wal.segments.len(), 2);
     ready(wal.close()).unwrap();
-    let purged = |mark: Index| ready(purge(&disk, Path::new("member/wal"), 2, mark)).unwrap();
-    assert_eq!(purged(second), 0, "nobody has a lock any more, and the mark still needs what precedes it");
+    let purged = |snapshot_index: Index| ready(purge(&disk, Path::new("member/wal"), 2, snapshot_index)).unwrap();
+    assert_eq!(purged(second), 0, "the segment is unlocked, but the snapshot still needs it");
     assert_eq!(purged(Index(last)), 1);
 
-    let found = ready(marks(&disk, Path::new("member/wal"))).unwrap();
-    assert_eq!(found.last(), Some(&marked(last)));
-    let start = found.last().unwrap().mark;
+    let snapshots = ready(snapshot_records(&disk, Path::new("member/wal"))).unwrap();
+    assert_eq!(snapshots.last(), Some(&snapshot_at(last)));
+    let start = snapshots.last().unwrap().position;
     assert!(reopen(&disk, 512, start).unwrap().entries.is_empty());
     let other_term = LogPosition { term: Term(9), ..start };
-    let WalError::Damaged(error) = reopen(&disk, 512, other_term).unwrap_err() else { panic!("damaged") };
+    let WalError::Corrupt(error) = reopen(&disk, 512, other_term).unwrap_err() else { panic!("expected corruption") };
     assert_eq!(error.kind, DecodeErrorKind::SnapshotMismatch);
     assert!(matches!(reopen(&disk, 512, LogPosition::ZERO), Err(WalError::FileNotFound { .. })));
 }
 
-/// Opens the WAL at its newest snapshot record, with `believed` as the hint.
-fn open_newest(disk: &MemoryDisk, believed: LogPosition) -> Result<(Recovered, LogPosition), WalError> {
+/// Opens the WAL at its newest snapshot record, with `hint` as the hint.
+fn open_newest(disk: &MemoryDisk, hint: LogPosition) -> Result<(Recovered, LogPosition), WalError> {
     // A read-only replay before any repair must yield the same state as opening for writing.
-    let read = ready(read_newest(disk, &options(512).dir, believed)).ok();
-    let Opened { recovered, mark, .. } = ready(Wal::open_newest(disk.clone(), options(512), believed, None))?;
-    assert_eq!(read.as_ref(), Some(&recovered));
-    Ok((recovered, mark))
+    let read_only = ready(read_newest(disk, &options(512).dir, hint)).ok();
+    let Opened { recovered, snapshot, .. } = ready(Wal::open_newest(disk.clone(), options(512), hint, None))?;
+    assert_eq!(read_only.as_ref(), Some(&recovered));
+    Ok((recovered, snapshot))
 }
 
 #[test]
-fn files_before_the_newest_mark_are_read_only_to_look_for_it() {
-    let (disk, mut wal) = new_log(512);
+fn older_segments_are_read_only_if_snapshot_hint_is_wrong() {
+    let (disk, mut wal) = new_wal(512);
     let last = fill(&mut wal, 4);
-    let (first, newest) = (wal.segments[0].path.clone(), marked(last));
-    ready(wal.save_mark(&marked(2))).unwrap();
-    ready(wal.save_mark(&newest)).unwrap();
+    let (first, newest) = (wal.segments[0].path.clone(), snapshot_at(last));
+    ready(wal.save_snapshot(&snapshot_at(2))).unwrap();
+    ready(wal.save_snapshot(&newest)).unwrap();
     ready(wal.close()).unwrap();
-    let mark = |index, term| LogPosition { index: Index(index), term: Term(term) };
+    let position = |index, term| LogPosition { index: Index(index), term: Term(term) };
     // Wrong hints: an older record, none, one with another term, and two that are not in the WAL.
-    for wrong in [mark(2, 1), LogPosition::ZERO, mark(last, 2), mark(last - 1, 1), mark(last + 9, 1)] {
-        let (recovered, found) = open_newest(&disk, wrong).unwrap();
-        assert_eq!((recovered.entries, found), (Vec::new(), newest.mark), "{wrong:?}");
+    for wrong_hint in
+        [position(2, 1), LogPosition::ZERO, position(last, 2), position(last - 1, 1), position(last + 9, 1)]
+    {
+        let (recovered, actual) = open_newest(&disk, wrong_hint).unwrap();
+        assert_eq!((recovered.entries, actual), (Vec::new(), newest.position), "{wrong_hint:?}");
     }
 
     let mut bytes = disk.bytes(&first).unwrap();
     bytes[40] ^= 1;
     disk.put(&first, bytes);
-    assert_eq!(open_newest(&disk, newest.mark).unwrap().1, newest.mark);
-    assert!(matches!(open_newest(&disk, mark(last - 1, 1)), Err(WalError::Damaged(error)) if error.file == first));
+    assert_eq!(open_newest(&disk, newest.position).unwrap().1, newest.position);
+    assert!(matches!(open_newest(&disk, position(last - 1, 1)), Err(WalError::Corrupt(error)) if error.file == first));
 }
 
 #[test]
-fn a_mark_that_is_believed_but_not_committed_is_not_started_from() {
-    let (disk, mut wal) = new_log(512);
+fn uncommitted_snapshot_hint_is_ignored() {
+    let (disk, mut wal) = new_wal(512);
     wal.append(&write(vec![entry(1, "a"), entry(2, "b")], Some(state(1, 1))));
-    ready(wal.save_mark(&marked(1))).unwrap();
-    ready(wal.save_mark(&marked(2))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(1))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(2))).unwrap();
     ready(wal.close()).unwrap();
-    for believed in [marked(1).mark, marked(2).mark, LogPosition::ZERO] {
-        let (recovered, newest) = open_newest(&disk, believed).unwrap();
-        assert_eq!((recovered.entries, newest), (vec![entry(2, "b")], marked(1).mark));
+    for hint in [snapshot_at(1).position, snapshot_at(2).position, LogPosition::ZERO] {
+        let (recovered, newest) = open_newest(&disk, hint).unwrap();
+        assert_eq!((recovered.entries, newest), (vec![entry(2, "b")], snapshot_at(1).position));
     }
 }
 
 #[test]
-fn an_unfinished_write_is_repaired_wherever_the_newest_mark_is_believed() {
-    for believed in [marked(1).mark, LogPosition::ZERO] {
-        let (disk, mut wal) = new_log(4096);
+fn torn_write_is_repaired_with_any_snapshot_hint() {
+    for hint in [snapshot_at(1).position, LogPosition::ZERO] {
+        let (disk, mut wal) = new_wal(4096);
         wal.append(&write(vec![entry(1, "a"), entry(2, "b")], Some(state(1, 1))));
-        ready(wal.save_mark(&marked(1))).unwrap();
+        ready(wal.save_snapshot(&snapshot_at(1))).unwrap();
         let end = wal.end.offset;
         wal.append(&write(vec![entry(3, "this one is cut off")], None));
         ready(wal.sync()).unwrap();
         drop(wal);
-        let mut bytes = disk.bytes(&file(FIRST)).unwrap();
+        let mut bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
         bytes.truncate(end as usize + 20);
-        disk.put(&file(FIRST), bytes.clone());
-        assert_eq!(open_newest(&disk, believed).unwrap().0.entries, [entry(2, "b")]);
-        assert_eq!(disk.bytes(&file(&format!("{FIRST}.broken"))), Some(bytes));
+        disk.put(&wal_path(FIRST_SEGMENT), bytes.clone());
+        assert_eq!(open_newest(&disk, hint).unwrap().0.entries, [entry(2, "b")]);
+        assert_eq!(disk.bytes(&wal_path(&format!("{FIRST_SEGMENT}.broken"))), Some(bytes));
     }
 }
 
 #[test]
-fn a_mark_beyond_the_commit_is_not_started_from() {
-    let (disk, mut wal) = new_log(4096);
+fn snapshot_record_beyond_commit_index_is_ignored() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a"), entry(2, "b")], Some(state(1, 1))));
-    ready(wal.save_mark(&marked(2))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(2))).unwrap();
     drop(wal);
-    let found = ready(marks(&disk, Path::new("member/wal"))).unwrap();
-    assert_eq!(found, [SnapshotRecord { mark: LogPosition::ZERO, conf_state: None }]);
+    let snapshots = ready(snapshot_records(&disk, Path::new("member/wal"))).unwrap();
+    assert_eq!(snapshots, [SnapshotRecord { position: LogPosition::ZERO, conf_state: None }]);
 }
 
 #[test]
-fn an_open_log_locks_others_out() {
-    let (disk, wal) = new_log(4096);
+fn open_wal_is_locked_against_other_writers() {
+    let (disk, wal) = new_wal(4096);
     let second = reopen(&disk, 4096, LogPosition::ZERO);
-    assert!(matches!(second, Err(WalError::Fault(Fault::Locked { path })) if path == file(FIRST)));
+    assert!(matches!(second, Err(WalError::Fault(Fault::Locked { path })) if path == wal_path(FIRST_SEGMENT)));
     assert!(ready(read(&disk, Path::new("member/wal"), LogPosition::ZERO)).is_ok(), "reading needs no lock");
     drop(wal);
     assert!(reopen(&disk, 4096, LogPosition::ZERO).is_ok());
 }
 
 #[test]
-fn a_cut_off_write_is_repaired_once_and_a_copy_kept() {
-    let (disk, mut wal) = new_log(4096);
+fn torn_write_is_repaired_once_and_backed_up() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a")], Some(state(1, 0))));
     ready(wal.sync()).unwrap();
     let end = wal.end.offset;
     wal.append(&write(vec![entry(2, "this one is cut off")], None));
     ready(wal.sync()).unwrap();
     drop(wal);
-    let mut bytes = disk.bytes(&file(FIRST)).unwrap();
+    let mut bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     bytes.truncate(end as usize + 20);
-    disk.put(&file(FIRST), bytes.clone());
+    disk.put(&wal_path(FIRST_SEGMENT), bytes.clone());
 
     assert!(reopen(&disk, 4096, LogPosition::ZERO).unwrap_err().is_repairable());
-    assert_eq!(disk.bytes(&file(FIRST)), Some(bytes.clone()), "opening alone changes nothing");
+    assert_eq!(disk.bytes(&wal_path(FIRST_SEGMENT)), Some(bytes.clone()), "opening alone changes nothing");
     assert_eq!(ready(read(&disk, Path::new("member/wal"), LogPosition::ZERO)).unwrap().entries, [entry(1, "a")]);
     let (wal, recovered) = ready(Wal::open_repairing(disk.clone(), options(4096), LogPosition::ZERO, None)).unwrap();
     assert_eq!(recovered.entries, [entry(1, "a")]);
-    assert_eq!(disk.bytes(&file(FIRST)).unwrap().len() as u64, end, "a repaired file is not extended again");
-    assert_eq!(disk.bytes(&file(&format!("{FIRST}.broken"))), Some(bytes));
+    assert_eq!(
+        disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap().len() as u64,
+        end,
+        "a repaired file is not extended again"
+    );
+    assert_eq!(disk.bytes(&wal_path(&format!("{FIRST_SEGMENT}.broken"))), Some(bytes));
     drop(wal);
-    assert_eq!(ready(repair(&disk, Path::new("member/wal"))).unwrap(), Repaired::Sound);
+    assert_eq!(ready(repair(&disk, Path::new("member/wal"))).unwrap(), RepairOutcome::Intact);
 }
 
 #[test]
-fn a_length_that_rotted_passes_for_no_cut_off_write() {
-    let (disk, mut wal) = new_log(64 * 1024);
+fn corrupt_length_is_not_mistaken_for_torn_write() {
+    let (disk, mut wal) = new_wal(64 * 1024);
     wal.append(&write(vec![entry(1, "a")], Some(state(1, 0))));
     let start = wal.end.offset as usize;
     wal.append(&write(vec![entry(2, "the length before this one rots"), entry(3, "and this one is sound")], None));
     ready(wal.sync()).unwrap();
     drop(wal);
-    let sound = disk.bytes(&file(FIRST)).unwrap();
+    let intact = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     for bit in 0..64 {
-        let mut rotten = sound.clone();
-        rotten[start + bit / 8] ^= 1 << (bit % 8);
-        disk.put(&file(FIRST), rotten.clone());
-        let opened = ready(Wal::open_repairing(disk.clone(), options(64 * 1024), LogPosition::ZERO, None));
-        let error = opened.err().unwrap_or_else(|| panic!("bit {bit}: the log was cut, and taken"));
-        assert!(matches!(error, WalError::Damaged(DecodeError { offset, .. }) if offset == start as u64), "{error}");
-        assert_eq!(disk.bytes(&file(FIRST)), Some(rotten), "bit {bit}: it is left as it is");
+        let mut corrupted = intact.clone();
+        corrupted[start + bit / 8] ^= 1 << (bit % 8);
+        disk.put(&wal_path(FIRST_SEGMENT), corrupted.clone());
+        let result = ready(Wal::open_repairing(disk.clone(), options(64 * 1024), LogPosition::ZERO, None));
+        let error = result.err().unwrap_or_else(|| panic!("bit {bit}: the WAL was truncated and accepted"));
+        assert!(matches!(error, WalError::Corrupt(DecodeError { offset, .. }) if offset == start as u64), "{error}");
+        assert_eq!(disk.bytes(&wal_path(FIRST_SEGMENT)), Some(corrupted), "bit {bit}: the segment must be unchanged");
     }
 }
 
 #[test]
-fn damage_in_an_earlier_file_is_not_repaired() {
-    let (disk, mut wal) = new_log(512);
+fn corruption_in_earlier_segment_is_not_repaired() {
+    let (disk, mut wal) = new_wal(512);
     fill(&mut wal, 3);
     let second = wal.segments[1].path.clone();
     ready(wal.close()).unwrap();
@@ -338,29 +346,29 @@ fn damage_in_an_earlier_file_is_not_repaired() {
     bytes.truncate(bytes.len() - 8);
     disk.put(&second, bytes.clone());
     let error = ready(Wal::open_repairing(disk.clone(), options(512), LogPosition::ZERO, None)).err().unwrap();
-    assert!(matches!(error, WalError::Damaged(DecodeError { file, .. }) if file == second));
+    assert!(matches!(error, WalError::Corrupt(DecodeError { file, .. }) if file == second));
     assert_eq!(disk.bytes(&second), Some(bytes));
 }
 
 #[test]
-fn a_mark_beyond_the_entries_names_the_next_file() {
-    let (disk, mut wal) = new_log(512);
+fn snapshot_beyond_last_entry_names_next_segment() {
+    let (disk, mut wal) = new_wal(512);
     wal.append(&write(vec![entry(1, "a")], Some(state(1, 1))));
-    ready(wal.save_mark(&marked(10))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(10))).unwrap();
     ready(wal.close()).unwrap();
-    let (mut wal, recovered) = ready(Wal::open(disk, options(512), marked(10).mark)).unwrap();
-    assert_eq!(recovered.entries, [], "the entry lies before the mark");
+    let (mut wal, recovered) = ready(Wal::open(disk, options(512), snapshot_at(10).position)).unwrap();
+    assert_eq!(recovered.entries, [], "the entry precedes the snapshot");
     wal.append(&write(Vec::new(), Some(state(2, 10))));
     while wal.segments.len() < 2 {
         wal.append(&write(Vec::new(), Some(state(2, 10))));
         ready(wal.cut_if_full()).unwrap();
     }
-    assert_eq!(wal.segments[1].name, Name { seq: 1, index: Index(11) });
+    assert_eq!(wal.segments[1].name, SegmentName { seq: 1, index: Index(11) });
 }
 
 #[test]
-fn a_file_begins_with_the_state_of_an_earlier_life() {
-    let (disk, mut wal) = new_log(512);
+fn new_segment_repeats_hard_state_from_before_restart() {
+    let (disk, mut wal) = new_wal(512);
     wal.append(&write(vec![entry(1, "a")], Some(state(3, 1))));
     ready(wal.close()).unwrap();
     let (mut wal, _) = ready(Wal::open(disk.clone(), options(512), LogPosition::ZERO)).unwrap();
@@ -371,68 +379,71 @@ fn a_file_begins_with_the_state_of_an_earlier_life() {
         ready(wal.cut_if_full()).unwrap();
     }
     wal.append(&write(vec![entry(index + 1, "")], None));
-    ready(wal.save_mark(&marked(index + 1))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(index + 1))).unwrap();
     ready(wal.close()).unwrap();
-    disk.put(&file(FIRST), Vec::new());
-    let recovered = reopen(&disk, 512, marked(index + 1).mark).unwrap();
-    assert_eq!(recovered.hard_state, state(3, 1), "the first file may be gone by now");
+    disk.put(&wal_path(FIRST_SEGMENT), Vec::new());
+    let recovered = reopen(&disk, 512, snapshot_at(index + 1).position).unwrap();
+    assert_eq!(recovered.hard_state, state(3, 1), "the first segment may have been purged");
 }
 
 #[test]
-fn a_start_without_its_record_is_refused() {
-    let (disk, mut wal) = new_log(4096);
+fn open_fails_without_matching_snapshot_record() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a"), entry(2, "b")], Some(state(1, 2))));
-    ready(wal.save_mark(&marked(1))).unwrap();
+    ready(wal.save_snapshot(&snapshot_at(1))).unwrap();
     ready(wal.close()).unwrap();
-    assert_eq!(reopen(&disk, 4096, marked(1).mark).unwrap().entries, [entry(2, "b")]);
-    let other_term = LogPosition { term: Term(2), ..marked(1).mark };
+    assert_eq!(reopen(&disk, 4096, snapshot_at(1).position).unwrap().entries, [entry(2, "b")]);
+    let other_term = LogPosition { term: Term(2), ..snapshot_at(1).position };
     let error = reopen(&disk, 4096, other_term).unwrap_err();
-    assert!(matches!(&error, WalError::Damaged(damage) if damage.kind == DecodeErrorKind::SnapshotMismatch), "{error}");
-    assert!(matches!(reopen(&disk, 4096, marked(2).mark), Err(WalError::SnapshotNotFound { index: 2, .. })));
+    assert!(
+        matches!(&error, WalError::Corrupt(corruption) if corruption.kind == DecodeErrorKind::SnapshotMismatch),
+        "{error}"
+    );
+    assert!(matches!(reopen(&disk, 4096, snapshot_at(2).position), Err(WalError::SnapshotNotFound { index: 2, .. })));
 }
 
 #[test]
-fn a_repair_cuts_nothing_that_rotted() {
-    let (disk, mut wal) = new_log(512);
+fn repair_does_not_truncate_corrupt_records() {
+    let (disk, mut wal) = new_wal(512);
     fill(&mut wal, 3);
     let (second, last) = (wal.segments[1].path.clone(), wal.segments[2].path.clone());
     ready(wal.close()).unwrap();
     let mut torn = disk.bytes(&second).unwrap();
     torn.truncate(torn.len() - 8);
     disk.put(&second, torn);
-    let mut rotten = disk.bytes(&last).unwrap();
+    let mut corrupted = disk.bytes(&last).unwrap();
     // Flip a bit in the data of the metadata record, which follows the CRC frame.
-    rotten[16 + 8 + 10] ^= 1;
-    disk.put(&last, rotten.clone());
+    corrupted[16 + 8 + 10] ^= 1;
+    disk.put(&last, corrupted.clone());
     let error = ready(Wal::open_repairing(disk.clone(), options(512), LogPosition::ZERO, None)).err().unwrap();
-    assert!(matches!(&error, WalError::Damaged(DecodeError { file, .. }) if *file == last), "{error}");
+    assert!(matches!(&error, WalError::Corrupt(DecodeError { file, .. }) if *file == last), "{error}");
     assert!(!error.is_repairable());
-    assert_eq!(disk.bytes(&last), Some(rotten));
-    assert_eq!(ready(disk.list(Path::new("member/wal"))).unwrap().len(), 3, "no copy is needed of what is not cut");
+    assert_eq!(disk.bytes(&last), Some(corrupted));
+    assert_eq!(ready(disk.list(Path::new("member/wal"))).unwrap().len(), 3, "no backup is made without truncation");
 }
 
 #[test]
-fn where_there_is_no_file_there_is_no_mark() {
+fn listing_snapshots_fails_without_segments() {
     let disk = MemoryDisk::new();
     ready(disk.create_dir_all(Path::new("member/wal"))).unwrap();
-    let found = ready(marks(&disk, Path::new("member/wal")));
-    assert!(matches!(found, Err(WalError::FileNotFound { index: 0, .. })));
+    let result = ready(snapshot_records(&disk, Path::new("member/wal")));
+    assert!(matches!(result, Err(WalError::FileNotFound { index: 0, .. })));
 }
 
 #[test]
-fn a_vote_and_what_asks_for_it_is_synced() {
-    let (disk, mut wal) = new_log(4096);
+fn term_or_vote_change_and_required_writes_are_synced() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(Vec::new(), Some(state(1, 0))));
     ready(wal.sync()).unwrap();
-    let voted_anew = HardState { vote: Some(MemberId(8)), ..state(1, 0) };
-    let rows = [
+    let new_vote = HardState { vote: Some(MemberId(8)), ..state(1, 0) };
+    let cases = [
         (Sync::NotNeeded, state(1, 1), 0),
         (Sync::NotNeeded, state(2, 1), 1),
-        (Sync::NotNeeded, voted_anew, 1),
-        (Sync::NotNeeded, voted_anew, 0),
-        (Sync::Required, voted_anew, 1),
+        (Sync::NotNeeded, new_vote, 1),
+        (Sync::NotNeeded, new_vote, 0),
+        (Sync::Required, new_vote, 1),
     ];
-    for (sync, changed, syncs) in rows {
+    for (sync, changed, syncs) in cases {
         let before = disk.syncs();
         wal.append(&Write { sync, ..write(Vec::new(), Some(changed)) });
         ready(wal.sync()).unwrap();
@@ -441,8 +452,8 @@ fn a_vote_and_what_asks_for_it_is_synced() {
 }
 
 #[test]
-fn what_needs_no_sync_waits_in_memory_only_so_long() {
-    let (disk, mut wal) = new_log(1 << 20);
+fn unsynced_buffer_is_bounded() {
+    let (disk, mut wal) = new_wal(1 << 20);
     wal.append(&write(Vec::new(), Some(state(1, 1))));
     ready(wal.sync()).unwrap();
     let syncs = disk.syncs();
@@ -455,59 +466,59 @@ fn what_needs_no_sync_waits_in_memory_only_so_long() {
 }
 
 #[test]
-fn only_the_last_file_can_have_a_torn_write() {
-    let (disk, mut wal) = new_log(1024);
+fn only_last_segment_can_have_torn_write() {
+    let (disk, mut wal) = new_wal(1024);
     let long = Entry { payload: Bytes::from(vec![7; 1500]), ..entry(1, "") };
     wal.append(&write(vec![long], None));
     ready(wal.cut_if_full()).unwrap();
     wal.append(&write(vec![entry(2, "a")], Some(state(1, 2))));
     ready(wal.close()).unwrap();
-    let mut bytes = disk.bytes(&file(FIRST)).unwrap();
+    let mut bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     bytes[512..1024].fill(0);
-    disk.put(&file(FIRST), bytes.clone());
+    disk.put(&wal_path(FIRST_SEGMENT), bytes.clone());
     let error = ready(Wal::open_repairing(disk.clone(), options(1024), LogPosition::ZERO, None)).err().unwrap();
-    let WalError::Damaged(DecodeError { kind, .. }) = &error else { panic!("{error}") };
+    let WalError::Corrupt(DecodeError { kind, .. }) = &error else { panic!("{error}") };
     assert!(matches!(kind, DecodeErrorKind::Crc { .. }) && !error.is_repairable());
-    assert_eq!(disk.bytes(&file(FIRST)), Some(bytes));
+    assert_eq!(disk.bytes(&wal_path(FIRST_SEGMENT)), Some(bytes));
 }
 
 #[test]
-fn rotten_records_behind_the_end_are_kept_before_they_are_wiped() {
-    let (disk, mut wal) = new_log(4096);
+fn data_after_zeroed_header_is_backed_up_before_wiping() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a")], None));
     ready(wal.sync()).unwrap();
     let end = wal.end.offset as usize;
     wal.append(&write(vec![entry(2, "b")], None));
     ready(wal.sync()).unwrap();
     drop(wal);
-    let mut bytes = disk.bytes(&file(FIRST)).unwrap();
+    let mut bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     bytes[end..end + 8].fill(0);
-    disk.put(&file(FIRST), bytes.clone());
+    disk.put(&wal_path(FIRST_SEGMENT), bytes.clone());
     assert_eq!(reopen(&disk, 4096, LogPosition::ZERO).unwrap().entries, [entry(1, "a")]);
-    assert_eq!(disk.bytes(&file(&format!("{FIRST}.broken"))), Some(bytes));
-    assert!(disk.bytes(&file(FIRST)).unwrap()[end..].iter().all(|byte| *byte == 0));
+    assert_eq!(disk.bytes(&wal_path(&format!("{FIRST_SEGMENT}.broken"))), Some(bytes));
+    assert!(disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap()[end..].iter().all(|byte| *byte == 0));
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_written_or_synced() {
-    let (disk, mut wal) = new_log(4096);
+fn no_io_after_failed_fsync() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a")], None));
     disk.fail_syncs(1);
     assert!(matches!(ready(wal.sync()), Err(Fault::Disk { op: "sync", .. })));
-    let (bytes, syncs) = (disk.bytes(&file(FIRST)), disk.syncs());
+    let (bytes, syncs) = (disk.bytes(&wal_path(FIRST_SEGMENT)), disk.syncs());
     wal.append(&write(vec![entry(2, "b")], None));
-    assert!(matches!(ready(wal.sync()), Err(Fault::AfterFault { .. })));
-    assert!(matches!(ready(wal.save_mark(&marked(1))), Err(Fault::AfterFault { .. })));
-    assert!(matches!(ready(wal.prepare()), Err(Fault::AfterFault { .. })));
-    assert!(matches!(ready(wal.close()), Err(Fault::AfterFault { .. })));
-    assert_eq!((disk.bytes(&file(FIRST)), disk.syncs()), (bytes, syncs));
+    assert!(matches!(ready(wal.sync()), Err(Fault::Poisoned { .. })));
+    assert!(matches!(ready(wal.save_snapshot(&snapshot_at(1))), Err(Fault::Poisoned { .. })));
+    assert!(matches!(ready(wal.prepare()), Err(Fault::Poisoned { .. })));
+    assert!(matches!(ready(wal.close()), Err(Fault::Poisoned { .. })));
+    assert_eq!((disk.bytes(&wal_path(FIRST_SEGMENT)), disk.syncs()), (bytes, syncs));
 }
 
 #[test]
-fn without_room_the_file_grows_and_the_next_begins_when_there_is_room_again() {
-    let (disk, mut wal) = new_log(512);
+fn active_segment_grows_until_next_can_be_allocated() {
+    let (disk, mut wal) = new_wal(512);
     disk.limit_allocation(Some(100));
-    assert_eq!(ready(wal.prepare()).unwrap(), DiskSpace::None);
+    assert_eq!(ready(wal.prepare()).unwrap(), DiskSpace::Low);
     for index in 1..=30 {
         wal.append(&write(vec![entry(index, "some payload of some length")], None));
         ready(wal.cut_if_full()).unwrap();
@@ -523,42 +534,42 @@ fn without_room_the_file_grows_and_the_next_begins_when_there_is_room_again() {
 }
 
 #[test]
-fn a_spare_file_that_is_ready_stays_the_only_one() {
-    let (disk, mut wal) = new_log(512);
+fn prepare_creates_only_one_spare_segment() {
+    let (disk, mut wal) = new_wal(512);
     for _ in 0..2 {
         assert_eq!(ready(wal.prepare()).unwrap(), DiskSpace::Enough);
-        assert_eq!(ready(disk.list(Path::new("member/wal"))).unwrap(), ["0.tmp", FIRST]);
+        assert_eq!(ready(disk.list(Path::new("member/wal"))).unwrap(), ["0.tmp", FIRST_SEGMENT]);
     }
 }
 
 #[test]
-fn what_an_earlier_life_left_in_a_spare_file_is_wiped() {
-    let (disk, mut wal) = new_log(512);
-    disk.put(&file("0.tmp"), vec![0xff; 2000]);
+fn stale_data_in_spare_segment_is_wiped() {
+    let (disk, mut wal) = new_wal(512);
+    disk.put(&wal_path("0.tmp"), vec![0xff; 2000]);
     fill(&mut wal, 2);
     drop(wal);
     assert!(reopen(&disk, 512, LogPosition::ZERO).is_ok());
 }
 
 #[test]
-fn foreign_names_are_passed_over() {
-    let (disk, wal) = new_log(4096);
+fn unrelated_files_are_ignored() {
+    let (disk, wal) = new_wal(4096);
     drop(wal);
-    disk.put(&file("notes.txt"), b"x".to_vec());
-    disk.put(&file("0000000000000000-0000000000000000.wal.broken"), b"x".to_vec());
-    assert_eq!(ready(names(&disk, Path::new("member/wal"))).unwrap().len(), 1);
-    assert!(ready(disk.open(&file("notes.txt"), Access::Read)).is_ok());
+    disk.put(&wal_path("notes.txt"), b"x".to_vec());
+    disk.put(&wal_path("0000000000000000-0000000000000000.wal.broken"), b"x".to_vec());
+    assert_eq!(ready(list_segments(&disk, Path::new("member/wal"))).unwrap().len(), 1);
+    assert!(ready(disk.open(&wal_path("notes.txt"), Access::Read)).is_ok());
 }
 
 #[test]
-fn the_fuzzed_function_tells_a_log_from_noise() {
-    let (disk, mut wal) = new_log(4096);
+fn fuzz_target_distinguishes_wal_from_garbage() {
+    let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a")], Some(state(1, 0))));
     ready(wal.sync()).unwrap();
     let end = wal.end.offset as usize;
-    let bytes = disk.bytes(&file(FIRST)).unwrap();
+    let bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     assert_eq!(fuzz::decode_and_repair(&bytes), fuzz::Outcome::Opened { entries: 1, was_repaired: false });
-    let cut = fuzz::decode_and_repair(&bytes[..end - 1]);
-    assert_eq!(cut, fuzz::Outcome::Opened { entries: 1, was_repaired: true });
+    let truncated = fuzz::decode_and_repair(&bytes[..end - 1]);
+    assert_eq!(truncated, fuzz::Outcome::Opened { entries: 1, was_repaired: true });
     assert!(matches!(fuzz::decode_and_repair(b"no log at all, nothing like it"), fuzz::Outcome::Refused(_)));
 }

@@ -18,14 +18,14 @@ use tokio::sync::mpsc;
 use detcd_core::ids::Index;
 use detcd_core::raft::Write;
 
-use super::space::{mark_bytes_max, write_bytes_max};
+use super::space::{snapshot_bytes_max, write_bytes_max};
 use super::{DiskSpace, SnapshotRecord, Wal};
 use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
 /// A group is closed at this size, which bounds how long a response waits for its fsync.
-const GATHER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const GROUP_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// One request from the driver. An empty batch retries the allocation of disk space.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,22 +33,18 @@ pub struct Batch {
     /// Raft's writes, in order.
     pub writes: Vec<Write>,
     /// A snapshot record to append after the writes. The store must be durable at or beyond its index.
-    pub mark: Option<SnapshotRecord>,
+    pub snapshot: Option<SnapshotRecord>,
 }
 
 /// A report from the writer to the driver.
 #[derive(Debug)]
 pub enum Report {
     /// The oldest `writes` writes are durable.
-    Persisted {
-        writes: u32,
-    },
+    Persisted { writes: u32 },
     /// A snapshot record is durable, and the segments before it are released.
-    Marked {
-        index: Index,
-    },
+    SnapshotSaved { index: Index },
     /// The disk space left for the WAL has changed.
-    Room(DiskSpace),
+    Space(DiskSpace),
     /// The WAL failed. This is the last report.
     Failed(Fault),
 }
@@ -59,17 +55,17 @@ pub struct Writer<D: Disk> {
     wal: Wal<D>,
     batches: mpsc::Receiver<Batch>,
     reports: mpsc::Sender<Report>,
-    room: DiskSpace,
+    disk_space: DiskSpace,
     /// Batches waiting for disk space, oldest first.
     stalled: VecDeque<Batch>,
 }
 
 /// The writer must stop: the report receiver was dropped, or the WAL failed.
-struct Unheard;
+struct Stopped;
 
 impl<D: Disk> Writer<D> {
     pub const fn new(wal: Wal<D>, batches: mpsc::Receiver<Batch>, reports: mpsc::Sender<Report>) -> Self {
-        Self { wal, batches, reports, room: DiskSpace::Enough, stalled: VecDeque::new() }
+        Self { wal, batches, reports, disk_space: DiskSpace::Enough, stalled: VecDeque::new() }
     }
 
     pub fn disk(&self) -> &D {
@@ -79,11 +75,11 @@ impl<D: Disk> Writer<D> {
     /// Runs until all batch senders are dropped, then closes the WAL. If the WAL fails, reports that and returns.
     pub async fn run(mut self) {
         // Check before the first batch, so that a member that starts on a full disk knows before it proposes.
-        if self.look_for_room(true).await.is_err() {
+        if self.update_disk_space(true).await.is_err() {
             return;
         }
         while let Some(first) = self.batches.recv().await {
-            if self.serve(first).await.is_err() {
+            if self.write_group(first).await.is_err() {
                 return;
             }
         }
@@ -93,38 +89,43 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Appends, syncs and reports one group of batches.
-    async fn serve(&mut self, first: Batch) -> Result<(), Unheard> {
+    async fn write_group(&mut self, first: Batch) -> Result<(), Stopped> {
         let mut writes = 0;
-        let mut marked = None;
-        let is_retry = match self.persist(first, &mut writes, &mut marked).await {
+        let mut snapshot_index = None;
+        let is_retry = match self.persist(first, &mut writes, &mut snapshot_index).await {
             Ok(is_retry) => is_retry,
             Err(fault) => return self.fail(fault).await,
         };
         if writes > 0 {
             self.report(Report::Persisted { writes }).await?;
         }
-        if let Some(index) = marked {
-            self.report(Report::Marked { index }).await?;
+        if let Some(index) = snapshot_index {
+            self.report(Report::SnapshotSaved { index }).await?;
         }
-        self.look_for_room(is_retry).await
+        self.update_disk_space(is_retry).await
     }
 
     /// Returns whether the group contained an empty batch.
-    async fn persist(&mut self, first: Batch, writes: &mut u32, marked: &mut Option<Index>) -> Result<bool, Fault> {
+    async fn persist(
+        &mut self,
+        first: Batch,
+        writes: &mut u32,
+        snapshot_index: &mut Option<Index>,
+    ) -> Result<bool, Fault> {
         let (mut next, mut is_retry) = (Some(first), false);
         while let Some(batch) = next {
-            if batch.writes.is_empty() && batch.mark.is_none() {
+            if batch.writes.is_empty() && batch.snapshot.is_none() {
                 is_retry = true;
             } else {
                 self.stalled.push_back(batch);
             }
             while let Some(batch) = self.stalled.pop_front() {
-                if let Some(rest) = self.append(batch, writes, marked).await? {
+                if let Some(rest) = self.append(batch, writes, snapshot_index).await? {
                     self.stalled.push_front(rest);
                     break;
                 }
             }
-            let is_full = self.wal.pending_bytes() >= GATHER_BYTES_MAX;
+            let is_full = self.wal.pending_bytes() >= GROUP_BYTES_MAX;
             next = if is_full { None } else { self.batches.try_recv().ok() };
         }
         if mutated!(ReportBeforeSync) && *writes > 0 {
@@ -139,64 +140,64 @@ impl<D: Disk> Writer<D> {
         &mut self,
         mut batch: Batch,
         writes: &mut u32,
-        marked: &mut Option<Index>,
+        snapshot_index: &mut Option<Index>,
     ) -> Result<Option<Batch>, Fault> {
-        for (done, write) in batch.writes.iter().enumerate() {
+        for (written, write) in batch.writes.iter().enumerate() {
             if !self.wal.reserve(write_bytes_max(write)).await? {
-                batch.writes.drain(..done);
+                batch.writes.drain(..written);
                 return Ok(Some(batch));
             }
             self.wal.append(write);
             self.wal.cut_if_full().await?;
             *writes += 1;
         }
-        if let Some(mark) = &batch.mark {
-            if !self.wal.reserve(mark_bytes_max(mark)).await? {
+        if let Some(snapshot) = &batch.snapshot {
+            if !self.wal.reserve(snapshot_bytes_max(snapshot)).await? {
                 batch.writes.clear();
                 return Ok(Some(batch));
             }
-            self.wal.save_mark(mark).await?;
-            *marked = Some(mark.mark.index);
+            self.wal.save_snapshot(snapshot).await?;
+            *snapshot_index = Some(snapshot.position.index);
         }
         Ok(None)
     }
 
     /// Preallocates the next segment and reports changes in the available space. Runs after the group's reports are
     /// sent.
-    async fn look_for_room(&mut self, is_retry: bool) -> Result<(), Unheard> {
-        let room = match self.space(is_retry).await {
-            Ok(room) => room,
+    async fn update_disk_space(&mut self, is_retry: bool) -> Result<(), Stopped> {
+        let space = match self.check_disk_space(is_retry).await {
+            Ok(space) => space,
             Err(fault) => return self.fail(fault).await,
         };
-        if room != self.room {
-            if self.room == DiskSpace::Enough {
+        if space != self.disk_space {
+            if self.disk_space == DiskSpace::Enough {
                 let (path, bytes) = (self.wal.dir().display(), self.wal.segment_bytes());
                 tracing::warn!(%path, bytes, "failed to allocate the next WAL segment");
             }
-            self.room = room;
-            self.report(Report::Room(room)).await?;
+            self.disk_space = space;
+            self.report(Report::Space(space)).await?;
         }
         Ok(())
     }
 
-    async fn space(&mut self, is_retry: bool) -> Result<DiskSpace, Fault> {
+    async fn check_disk_space(&mut self, is_retry: bool) -> Result<DiskSpace, Fault> {
         if !self.stalled.is_empty() {
             return Ok(DiskSpace::Exhausted);
         }
         // On a full disk, the driver paces the retries.
-        if self.room == DiskSpace::Enough || is_retry {
+        if self.disk_space == DiskSpace::Enough || is_retry {
             self.wal.prepare().await?;
         }
-        if self.wal.room() == DiskSpace::Enough { Ok(DiskSpace::Enough) } else { self.wal.check_reserve().await }
+        if self.wal.disk_space() == DiskSpace::Enough { Ok(DiskSpace::Enough) } else { self.wal.check_reserve().await }
     }
 
-    async fn fail(&self, fault: Fault) -> Result<(), Unheard> {
-        tracing::error!(%fault, "the WAL failed; it is not written any more");
+    async fn fail(&self, fault: Fault) -> Result<(), Stopped> {
+        tracing::error!(%fault, "failed to write the WAL; no further writes will be attempted");
         self.report(Report::Failed(fault)).await?;
-        Err(Unheard)
+        Err(Stopped)
     }
 
-    async fn report(&self, report: Report) -> Result<(), Unheard> {
-        self.reports.send(report).await.map_err(|_| Unheard)
+    async fn report(&self, report: Report) -> Result<(), Stopped> {
+        self.reports.send(report).await.map_err(|_| Stopped)
     }
 }

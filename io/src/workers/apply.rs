@@ -12,7 +12,7 @@ use detcd_core::raft::{Change, Entry, EntryKind};
 use detcd_core::reply::Reply;
 
 use crate::clock::Instant;
-use crate::codec::entry::{Undecodable, decode, decode_conf_change};
+use crate::codec::entry::{EntryDecodeError, decode, decode_conf_change};
 use crate::fault::Fault;
 use crate::handle::Applied;
 use crate::limits;
@@ -32,7 +32,7 @@ pub struct ApplyBudget {
 
 impl Default for ApplyBudget {
     fn default() -> Self {
-        Self { commands: limits::APPLY_COMMANDS_PER_TURN, keys: limits::APPLY_KEYS_PER_TURN }
+        Self { commands: limits::APPLY_COMMANDS_PER_STEP, keys: limits::APPLY_KEYS_PER_STEP }
     }
 }
 
@@ -40,7 +40,7 @@ impl Default for ApplyBudget {
 #[derive(Debug, Default)]
 pub struct ApplyReport {
     /// Responses, each with the ticket of its request.
-    pub answers: Vec<(Ticket, Applied)>,
+    pub responses: Vec<(Ticket, Applied)>,
     /// The applied membership changes, each with its effect on the Raft configuration.
     pub changes: Vec<(Index, Option<Change>)>,
 }
@@ -48,37 +48,37 @@ pub struct ApplyReport {
 /// Applies entries to the store.
 pub struct Applier<B> {
     store: Store<B>,
-    waiting: VecDeque<Entry>,
-    current: Option<Current>,
+    queue: VecDeque<Entry>,
+    current: Option<InProgress>,
     applied: Index,
     #[cfg(mutants)]
-    own: detcd_core::ids::MemberId,
+    member_id: detcd_core::ids::MemberId,
 }
 
 /// A partly applied command.
-struct Current {
+struct InProgress {
     index: Index,
     term: Term,
     ticket: Ticket,
-    application: ApplyRun,
+    run: ApplyRun,
     /// The outcome of a large command, while its changes are added to the key index.
     indexing: Option<Box<Outcome>>,
-    counts: Counts,
+    follow_up: FollowUp,
 }
 
 /// Extra work to do when a command finishes.
-enum Counts {
+enum FollowUp {
     /// Record the request's metrics.
-    Request(Counted),
+    Request(RequestMetrics),
     /// Report the change to Raft, if it takes effect.
     Change(Option<Change>),
 }
 
 /// Metrics data captured before a command is applied.
-struct Counted {
+struct RequestMetrics {
     op: Op,
     ranges: u64,
-    began: Instant,
+    started: Instant,
 }
 
 impl<B: Backend> Applier<B> {
@@ -88,11 +88,11 @@ impl<B: Backend> Applier<B> {
         let applied = store.applied().index;
         Self {
             store,
-            waiting: VecDeque::new(),
+            queue: VecDeque::new(),
             current: None,
             applied,
             #[cfg(mutants)]
-            own: detcd_core::ids::MemberId(0),
+            member_id: detcd_core::ids::MemberId(0),
         }
     }
 
@@ -104,45 +104,46 @@ impl<B: Backend> Applier<B> {
 
     /// Resumes at the applied index of a newly installed snapshot.
     pub fn on_installed(&mut self) {
-        assert!(self.is_idle(), "nothing is applied while a store is installed");
+        assert!(self.is_idle(), "the applier must be idle during a snapshot install");
         self.applied = self.store.applied().index;
     }
 
     /// Whether no entry is queued or in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.current.is_none()
+        self.queue.is_empty() && self.current.is_none()
     }
 
     /// Queues committed entries. Entries that the store already contains are skipped, because a restart replays from
     /// the start of the Raft log.
     pub fn push(&mut self, entries: Vec<Entry>) {
-        let after = self.waiting.back().map(|last| last.index).or_else(|| self.current.as_ref().map(|now| now.index));
+        let after =
+            self.queue.back().map(|last| last.index).or_else(|| self.current.as_ref().map(|current| current.index));
         let after = after.unwrap_or(self.applied);
         if let Some(first) = entries.first() {
-            assert!(first.index <= after.next(), "committed entries come without a gap");
+            assert!(first.index <= after.next(), "gap in committed entries");
         }
-        self.waiting.extend(entries.into_iter().filter(|entry| after < entry.index));
+        self.queue.extend(entries.into_iter().filter(|entry| after < entry.index));
     }
 
-    /// Runs one step and adds its results to `harvest`. Watchers are woken at most once.
+    /// Runs one step and adds its results to `report`. Watchers are woken at most once.
     ///
     /// # Errors
     /// A fatal local error occurred, or an entry cannot be applied.
-    pub fn work(&mut self, budget: ApplyBudget, harvest: &mut ApplyReport) -> Result<(), Fault> {
-        let before = self.store.current();
-        self.work_on(budget, harvest)?;
-        if before != self.store.current() {
-            self.store.tell_news();
+    pub fn work(&mut self, budget: ApplyBudget, report: &mut ApplyReport) -> Result<(), Fault> {
+        let revision_before = self.store.current();
+        self.apply_entries(budget, report)?;
+        if revision_before != self.store.current() {
+            self.store.notify_watchers();
         }
         Ok(())
     }
 
-    fn work_on(&mut self, budget: ApplyBudget, harvest: &mut ApplyReport) -> Result<(), Fault> {
+    fn apply_entries(&mut self, budget: ApplyBudget, report: &mut ApplyReport) -> Result<(), Fault> {
         for _ in 0..budget.commands {
             let current = match self.current.take() {
                 Some(current) => Some(current),
-                None => match self.waiting.pop_front() {
+                None => match self.queue.pop_front() {
                     Some(entry) => self.begin(entry)?,
                     None => return Ok(()),
                 },
@@ -151,7 +152,7 @@ impl<B: Backend> Applier<B> {
             let view = self.store.view();
             let step = match current.indexing.take() {
                 Some(outcome) => Step::Done(*outcome),
-                None => current.application.advance(&view, budget.keys)?,
+                None => current.run.advance(&view, budget.keys)?,
             };
             match step {
                 Step::More => {
@@ -161,78 +162,80 @@ impl<B: Backend> Applier<B> {
                 Step::Done(outcome)
                     if budget.keys < outcome.writes.len() && !self.store.index_ahead(&outcome.writes, budget.keys) =>
                 {
-                    self.current = Some(Current { indexing: Some(Box::new(outcome)), ..current });
+                    self.current = Some(InProgress { indexing: Some(Box::new(outcome)), ..current });
                     return Ok(());
                 }
                 Step::Done(outcome) => {
                     let changes = view.tenant_changes(&outcome)?;
-                    self.finish(&current, outcome, view.pin(), harvest);
+                    self.finish(&current, outcome, view.pin(), report);
                     if let Some(changes) = changes {
-                        self.store.follow_tenants(changes);
+                        self.store.apply_tenant_changes(changes);
                     }
                 }
-                Step::Unbuilt(what) => return Err(Fault::Unbuilt(what)),
+                Step::Unsupported(feature) => return Err(Fault::Unsupported(feature)),
             }
         }
         Ok(())
     }
 
     /// Starts applying an entry. Returns `None` if it has no command and is already done.
-    fn begin(&mut self, entry: Entry) -> Result<Option<Current>, Fault> {
+    fn begin(&mut self, entry: Entry) -> Result<Option<InProgress>, Fault> {
         let (index, term) = (entry.index, entry.term);
         let undecodable = Fault::entry(index, term);
-        let (ticket, application, counts) = match entry.kind {
+        let (ticket, run, follow_up) = match entry.kind {
             EntryKind::Normal if entry.payload.is_empty() => {
-                self.pass_over(index, term);
+                self.apply_noop(index, term);
                 return Ok(None);
             }
             EntryKind::Normal => {
                 let request = match decode(entry.payload) {
-                    Err(Undecodable::OfV2Store { path }) => {
-                        tracing::info!(path, "dropping a request of the v2 store, which is gone");
-                        self.pass_over(index, term);
+                    Err(EntryDecodeError::V2Request { path }) => {
+                        tracing::info!(path, "dropping a request for the removed v2 store");
+                        self.apply_noop(index, term);
                         return Ok(None);
                     }
-                    decoded => decoded.map_err(undecodable)?,
+                    result => result.map_err(undecodable)?,
                 };
                 #[cfg(mutants)]
-                let request = self.without_ranges_of_others(request);
+                let request = self.drop_ranges_of_remote_requests(request);
                 let (op, ranges) = Op::of(&request.command);
-                let counted = Counted { op, ranges, began: Instant::now() };
-                (request.header.id, ApplyRun::begin(request), Counts::Request(counted))
+                let metrics = RequestMetrics { op, ranges, started: Instant::now() };
+                (request.header.id, ApplyRun::begin(request), FollowUp::Request(metrics))
             }
             EntryKind::ConfChange => {
                 let change = decode_conf_change(entry.payload).map_err(undecodable)?;
-                let counts = Counts::Change(raft_change(&change));
-                (change.id, ApplyRun::begin_conf_change(change), counts)
+                let follow_up = FollowUp::Change(raft_change(&change));
+                (change.id, ApplyRun::begin_conf_change(change), follow_up)
             }
-            EntryKind::ConfChangeV2 => return Err(Fault::Unbuilt("a joint membership change, which etcd never logs")),
+            EntryKind::ConfChangeV2 => {
+                return Err(Fault::Unsupported("a joint membership change, which etcd never logs"));
+            }
         };
-        Ok(Some(Current { index, term, ticket, application, indexing: None, counts }))
+        Ok(Some(InProgress { index, term, ticket, run, indexing: None, follow_up }))
     }
 
     /// Advances the applied index past an entry that has no command.
-    fn pass_over(&mut self, index: Index, term: Term) {
-        self.store.absorb(Vec::new(), &[], index, term);
+    fn apply_noop(&mut self, index: Index, term: Term) {
+        self.store.apply_writes(Vec::new(), &[], index, term);
         self.applied = index;
     }
 
-    fn finish(&mut self, current: &Current, outcome: Outcome, pin: Pin, harvest: &mut ApplyReport) {
+    fn finish(&mut self, current: &InProgress, outcome: Outcome, pin: Pin, report: &mut ApplyReport) {
         #[cfg(mutants)]
-        let outcome = self.tampered(outcome, &current.counts);
-        match &current.counts {
-            Counts::Request(Counted { op, ranges, began }) => {
-                self.store.stats().on_applied(*op, *ranges, &outcome, began.elapsed());
+        let outcome = self.tampered(outcome, &current.follow_up);
+        match &current.follow_up {
+            FollowUp::Request(RequestMetrics { op, ranges, started }) => {
+                self.store.stats().on_applied(*op, *ranges, &outcome, started.elapsed());
             }
             // A rejected change has no effect, but Raft must learn that it is no longer pending.
-            Counts::Change(change) => harvest.changes.push((current.index, change.filter(|_| outcome.reply.is_ok()))),
+            FollowUp::Change(change) => report.changes.push((current.index, change.filter(|_| outcome.reply.is_ok()))),
         }
-        let pin = outcome.reply.as_ref().is_ok_and(Reply::names_rows).then_some(pin);
-        self.store.absorb(outcome.writes, &outcome.events, current.index, current.term);
+        let pin = outcome.reply.as_ref().is_ok_and(Reply::references_rows).then_some(pin);
+        self.store.apply_writes(outcome.writes, &outcome.events, current.index, current.term);
         self.applied = current.index;
         let revision = self.store.current();
-        let Current { index, term, ticket, .. } = *current;
-        harvest.answers.push((ticket, Applied { reply: outcome.reply, revision, index, term, pin, times: None }));
+        let InProgress { index, term, ticket, .. } = *current;
+        report.responses.push((ticket, Applied { reply: outcome.reply, revision, index, term, pin, times: None }));
     }
 }
 
@@ -250,21 +253,24 @@ fn raft_change(change: &ConfChange) -> Option<Change> {
 #[cfg(mutants)]
 impl<B: Backend> Applier<B> {
     /// Sets the ID of the local member.
-    pub(crate) fn of(self, own: detcd_core::ids::MemberId) -> Self {
-        Self { own, ..self }
+    pub(crate) fn with_member_id(self, member_id: detcd_core::ids::MemberId) -> Self {
+        Self { member_id, ..self }
     }
 
-    fn without_ranges_of_others(&self, mut request: detcd_core::command::Request) -> detcd_core::command::Request {
-        let is_own = crate::handle::RequestIds::new(self.own, 0).is_own(request.header.id);
+    fn drop_ranges_of_remote_requests(
+        &self,
+        mut request: detcd_core::command::Request,
+    ) -> detcd_core::command::Request {
+        let is_own = crate::handle::RequestIds::new(self.member_id, 0).is_own(request.header.id);
         if crate::mutants::mutated!(RangesOnlyForCallers) && !is_own {
             crate::mutants::without_ranges(&mut request.command);
         }
         request
     }
 
-    fn tampered(&self, mut outcome: Outcome, counts: &Counts) -> Outcome {
-        if let Counts::Change(change) = counts {
-            crate::mutants::tamper(change.is_none(), &self.store.membership(), &mut outcome.writes);
+    fn tampered(&self, mut outcome: Outcome, follow_up: &FollowUp) -> Outcome {
+        if let FollowUp::Change(change) = follow_up {
+            crate::mutants::mutate_membership_writes(change.is_none(), &self.store.membership(), &mut outcome.writes);
         }
         outcome
     }

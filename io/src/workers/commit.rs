@@ -15,20 +15,20 @@ use tokio::sync::mpsc;
 
 use crate::boot::inspect::MemberPaths;
 use crate::boot::received;
-use crate::clock::{Instant, due};
+use crate::clock::{Instant, sleep_until_deadline};
 use crate::disk::Disk;
-use crate::disk::shrink::Shrinking;
+use crate::disk::shrink::ShrinkingFile;
 use crate::fault::Fault;
 use crate::snap::{self, Snapshot};
 use crate::stats::CommitStats;
 use crate::store::Store;
-use crate::store::backend::{Backend, Committed, Size};
+use crate::store::backend::{Backend, CommitOutcome, Size};
 use crate::store::batch::{Applied, Batch};
 use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::Defragmenter;
 
 /// Delay between commit attempts on a full disk.
-const NO_ROOM_PAUSE: Duration = Duration::from_millis(500);
+const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long excess `.snap` files stay. etcd purges at this interval, and backup scripts may still be reading one.
 const SNAP_PURGE_DELAY: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ pub enum Job {
     /// each.
     Purge {
         /// The index of the snapshot record.
-        mark: Index,
+        snapshot_index: Index,
     },
     /// Switch to the store received from the leader. Its snapshot record must be durable in the WAL.
     Install(LogPosition),
@@ -70,13 +70,9 @@ pub enum Completion {
         size: Size,
     },
     /// There was no disk space for the `.snap` file at this index. A later snapshot replaces it.
-    NoRoomToSnapshot {
-        index: Index,
-    },
+    NoSpaceForSnapshot { index: Index },
     /// The `.snap` file at this index is durable.
-    Snapshotted {
-        index: Index,
-    },
+    Snapshotted { index: Index },
     /// The store received from the leader is installed.
     Installed,
     /// A fatal local error occurred. This is the last report.
@@ -85,7 +81,7 @@ pub enum Completion {
 
 /// The locations and retention limits of WAL segments and `.snap` files.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct CommitterConfig {
     pub paths: MemberPaths,
     /// Number of WAL segments to retain when purging.
     pub wals_max: usize,
@@ -96,15 +92,15 @@ pub struct Places {
 pub struct Committer<B, D: Disk> {
     store: Store<B>,
     disk: D,
-    places: Places,
+    config: CommitterConfig,
     jobs: mpsc::Receiver<Job>,
-    done: mpsc::Sender<Completion>,
+    completions: mpsc::Sender<Completion>,
     defragmenter: Defragmenter<B>,
     stats: Arc<CommitStats>,
     /// The snapshot index of a pending purge. WAL segments and `.snap` files not needed from there on are removed.
     purging: Option<Index>,
     /// The most recently purged WAL segment, and when to free the next chunk of its space.
-    leaving: Option<(Instant, Shrinking<D::File>)>,
+    shrinking: Option<(Instant, ShrinkingFile<D::File>)>,
     /// When to purge `.snap` files.
     snap_purge_at: Option<Instant>,
     space: StoreSpace,
@@ -131,22 +127,22 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     pub fn new(
         store: Store<B>,
         disk: D,
-        places: Places,
+        config: CommitterConfig,
         jobs: mpsc::Receiver<Job>,
-        done: mpsc::Sender<Completion>,
+        completions: mpsc::Sender<Completion>,
         defragmenter: Defragmenter<B>,
     ) -> Self {
         let (stats, space) = Default::default();
         Self {
             store,
             disk,
-            places,
+            config,
             jobs,
-            done,
+            completions,
             defragmenter,
             stats,
             purging: None,
-            leaving: None,
+            shrinking: None,
             snap_purge_at: None,
             space,
         }
@@ -161,31 +157,31 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     pub async fn run(mut self) {
         loop {
             if let Err(fault) = self.check_space().await {
-                let _ = self.done.send(Completion::Failed(fault)).await;
+                let _ = self.completions.send(Completion::Failed(fault)).await;
                 return;
             }
-            let carried_out = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 job = self.jobs.recv() => match job {
-                    Some(job) => self.carry_out(job).await,
+                    Some(job) => self.execute(job).await,
                     None => return,
                 },
-                () = due(self.space.retry_at) => self.retry().await,
+                () = sleep_until_deadline(self.space.retry_at) => self.retry().await,
                 () = self.defragmenter.due() => self.defragment().await,
                 () = std::future::ready(()), if self.purging.is_some() => self.purge().await,
-                () = due(self.snap_purge_at) => self.purge_snaps().await,
-                () = due(self.leaving.as_ref().map(|(due, _)| *due)) => {
+                () = sleep_until_deadline(self.snap_purge_at) => self.purge_snaps().await,
+                () = sleep_until_deadline(self.shrinking.as_ref().map(|(due, _)| *due)) => {
                     self.shrink().await;
                     continue;
                 }
             };
-            let completion = match carried_out {
+            let completion = match result {
                 Ok(Some(completion)) => completion,
                 Ok(None) => continue,
                 Err(fault) => Completion::Failed(fault),
             };
             let failed = matches!(completion, Completion::Failed(_));
-            if self.done.send(completion).await.is_err() || failed {
+            if self.completions.send(completion).await.is_err() || failed {
                 return;
             }
         }
@@ -195,24 +191,24 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     /// channel ends `run` at its next step.
     async fn check_space(&mut self) -> Result<(), Fault> {
         if !self.defragmenter.needs_space() && self.space.is_lent.take().is_some() {
-            let _ = self.done.send(Completion::ReserveLent(false)).await;
+            let _ = self.completions.send(Completion::ReserveLent(false)).await;
         }
         let space = if self.space.stalled.is_some() {
             DiskSpace::Exhausted
         } else if self.space.is_lent != Some(true) && self.store.backend().fill_reserve().await? {
             DiskSpace::Enough
         } else {
-            DiskSpace::None
+            DiskSpace::Low
         };
         if space == DiskSpace::Enough {
             self.space.retry_at = None;
         } else {
             // Free the rest of a purged segment immediately.
-            self.leaving = None;
-            self.space.retry_at.get_or_insert_with(|| Instant::now() + NO_ROOM_PAUSE);
+            self.shrinking = None;
+            self.space.retry_at.get_or_insert_with(|| Instant::now() + NO_SPACE_RETRY_INTERVAL);
         }
         if std::mem::replace(&mut self.space.reported, space) != space {
-            let _ = self.done.send(Completion::Space(space)).await;
+            let _ = self.completions.send(Completion::Space(space)).await;
         }
         Ok(())
     }
@@ -227,53 +223,56 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 
     async fn defragment(&mut self) -> Result<Option<Completion>, Fault> {
         if self.defragmenter.needs_space() && self.space.is_lent.is_none() {
-            let _ = self.done.send(Completion::ReserveLent(true)).await;
+            let _ = self.completions.send(Completion::ReserveLent(true)).await;
             self.space.is_lent = Some(self.store.backend().release_reserve().await?);
         }
         let size = self.defragmenter.advance(self.store.backend(), &self.stats).await?;
         Ok(size.map(|size| Completion::Defragmented { size }))
     }
 
-    async fn carry_out(&mut self, job: Job) -> Result<Option<Completion>, Fault> {
+    async fn execute(&mut self, job: Job) -> Result<Option<Completion>, Fault> {
         match job {
             Job::Commit(batch) => self.commit(batch).await,
             Job::Snapshot(file) => {
-                let index = file.mark.index;
-                match snap::save_timed(&self.disk, &self.places.paths.snap(), &file, &self.stats).await {
-                    Err(fault) if fault.is_no_room() => {
+                let index = file.position.index;
+                match snap::save_timed(&self.disk, &self.config.paths.snap(), &file, &self.stats).await {
+                    Err(fault) if fault.is_no_space() => {
                         if !std::mem::replace(&mut self.space.has_snap_failed, true) {
                             tracing::warn!(%fault, "failed to write a .snap file; retrying after the next commit");
                         }
-                        return Ok(Some(Completion::NoRoomToSnapshot { index }));
+                        return Ok(Some(Completion::NoSpaceForSnapshot { index }));
                     }
-                    saved => saved?,
+                    result => result?,
                 }
                 self.space.has_snap_failed = false;
                 Ok(Some(Completion::Snapshotted { index }))
             }
-            Job::Purge { mark } => {
-                self.purging = self.purging.max(Some(mark));
+            Job::Purge { snapshot_index } => {
+                self.purging = self.purging.max(Some(snapshot_index));
                 Ok(None)
             }
-            Job::Install(mark) => self.install(mark).await.map(|()| Some(Completion::Installed)),
+            Job::Install(position) => self.install(position).await.map(|()| Some(Completion::Installed)),
         }
     }
 
-    async fn install(&mut self, mark: LogPosition) -> Result<(), Fault> {
-        let next = self.store.staged().take().expect("Raft hears only of a store that is staged");
-        assert_eq!(next.applied().index, mark.index, "one store is staged at a time");
+    async fn install(&mut self, position: LogPosition) -> Result<(), Fault> {
+        let next = self.store.staged().take().expect("a snapshot is staged before Raft sees it");
+        assert_eq!(next.applied().index, position.index, "only one snapshot is staged at a time");
         self.defragmenter.on_replaced(self.store.backend()).await;
-        received::put_in_place(&self.disk, &self.places.paths, mark).await?;
+        received::install(&self.disk, &self.config.paths, position).await?;
         self.store.install(next).await;
         Ok(())
     }
 
     /// Removes one WAL segment, so that jobs can run in between. After the last one, schedules the purge of `.snap` files.
     async fn purge(&mut self) -> Result<Option<Completion>, Fault> {
-        let Some(mark) = self.purging else { return Ok(None) };
-        if let Some(file) = wal::purge_one(&self.disk, &self.places.paths.wal_dir, self.places.wals_max, mark).await? {
+        let Some(snapshot_index) = self.purging else { return Ok(None) };
+        if let Some(file) =
+            wal::purge_one(&self.disk, &self.config.paths.wal_dir, self.config.wals_max, snapshot_index).await?
+        {
             // This frees the rest of the previous segment at once: the WAL must not grow faster than it is freed.
-            self.leaving = or_at_once(Shrinking::begin_of_log(file).await).map(|file| (Instant::now(), file));
+            self.shrinking =
+                log_shrink_error(ShrinkingFile::begin_wal_segment(file).await).map(|file| (Instant::now(), file));
         } else {
             self.purging = None;
             self.snap_purge_at.get_or_insert_with(|| Instant::now() + SNAP_PURGE_DELAY);
@@ -283,28 +282,28 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 
     async fn purge_snaps(&mut self) -> Result<Option<Completion>, Fault> {
         self.snap_purge_at = None;
-        snap::purge(&self.disk, &self.places.paths.snap(), self.places.snaps_max).await?;
+        snap::purge(&self.disk, &self.config.paths.snap(), self.config.snaps_max).await?;
         Ok(None)
     }
 
     /// Frees one chunk of a purged segment.
     async fn shrink(&mut self) {
-        let Some((_, mut file)) = self.leaving.take() else { return };
-        self.leaving = or_at_once(file.advance().await).map(|rest| (Instant::now() + rest, file));
+        let Some((_, mut file)) = self.shrinking.take() else { return };
+        self.shrinking = log_shrink_error(file.advance().await).map(|pause| (Instant::now() + pause, file));
     }
 
     /// Returns `None` if the disk is full. The batch is then kept for a retry.
     async fn commit(&mut self, batch: Arc<Batch>) -> Result<Option<Completion>, Fault> {
         #[cfg(mutants)]
-        if let Some(done) = self.commit_in_parts(&batch).await? {
-            return Ok(Some(done));
+        if let Some(completion) = self.commit_in_parts(&batch).await? {
+            return Ok(Some(completion));
         }
-        let began = Instant::now();
-        if self.store.backend().commit(&batch).await? == Committed::NoRoom {
+        let started = Instant::now();
+        if self.store.backend().commit(&batch).await? == CommitOutcome::NoSpace {
             self.space.stalled = Some(batch);
             return Ok(None);
         }
-        self.stats.commit.observe(began.elapsed());
+        self.stats.commit.observe(started.elapsed());
         self.defragmenter.on_committed(self.store.backend(), &batch).await?;
         let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
@@ -312,9 +311,9 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 }
 
 /// Logs a failure to shrink a file incrementally. Its space is then freed when the file is closed.
-fn or_at_once<T>(shrunk: std::io::Result<Option<T>>) -> Option<T> {
-    shrunk
-        .inspect_err(|error| tracing::warn!(%error, "cannot give back the room of a log file bit by bit"))
+fn log_shrink_error<T>(result: std::io::Result<Option<T>>) -> Option<T> {
+    result
+        .inspect_err(|error| tracing::warn!(%error, "failed to shrink a purged WAL segment incrementally"))
         .ok()
         .flatten()
 }
@@ -348,8 +347,8 @@ fn first_part<B: Backend>(backend: &B, batch: &Batch) -> Result<Option<Batch>, F
         return Ok(Some(part));
     }
     part.tables.retain(|(bucket, key), value| {
-        let is_decision = *bucket == Bucket::Meta && **key == *buckets::SCHEDULED_COMPACTION;
-        let is_lost = is_decision && mutated!(CompactionNotStored)
+        let is_scheduled_compaction = *bucket == Bucket::Meta && **key == *buckets::SCHEDULED_COMPACTION;
+        let is_lost = is_scheduled_compaction && mutated!(CompactionNotStored)
             || *bucket == Bucket::Alarm && value.is_some() && mutated!(AlarmNotStored);
         !is_lost
     });

@@ -15,59 +15,59 @@ use crate::mutants::mutated;
 use crate::stats::CommitStats;
 use crate::store::backend::{Backend, Release, Size};
 use crate::store::batch::Batch;
-use crate::store::online_copy::{Chunk, CopyPause, CopyProgress, Failed, OnlineCopy};
+use crate::store::online_copy::{ChunkLimits, CopyPause, CopyProgress, OnlineCopy, OnlineCopyError};
 
 /// How often to check whether a replaced store still has readers.
-const UNREAD_PAUSE: Duration = Duration::from_millis(100);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a defragmentation, with the cause on failure.
-pub type Answer = Result<(), String>;
+pub type Response = Result<(), String>;
 
 /// A defragmentation request. The response is sent once the store has switched to the new file.
-pub type Request = oneshot::Sender<Answer>;
+pub type Request = oneshot::Sender<Response>;
 
 /// Defragments the store on request. Requests that arrive during a run are served together by the next run.
 pub struct Defragmenter<B> {
-    asks: mpsc::Receiver<Request>,
+    requests: mpsc::Receiver<Request>,
     /// How much is copied before the committer checks for jobs again.
-    chunk: Chunk,
-    under_way: Option<UnderWay<B>>,
+    chunk_limits: ChunkLimits,
+    running: Option<Run<B>>,
     /// Requests whose copy has not started yet.
     waiting: Vec<Request>,
     /// When to free the next chunk of the replaced store.
     release_due: Option<Instant>,
 }
 
-struct UnderWay<B> {
-    copying: OnlineCopy<B>,
-    asks: Vec<Request>,
+struct Run<B> {
+    copier: OnlineCopy<B>,
+    requests: Vec<Request>,
     /// When the next chunk is due.
     due: Instant,
     /// Time of the last commit during this run.
-    committed: Option<Instant>,
-    began: Instant,
+    last_commit: Option<Instant>,
+    started: Instant,
 }
 
 impl<B: Backend> Defragmenter<B> {
     /// Creates a defragmenter that reads from `requests` and copies within `chunk_limits` per step.
     #[must_use]
-    pub const fn new(asks: mpsc::Receiver<Request>, chunk: Chunk) -> Self {
-        Self { asks, chunk, under_way: None, waiting: Vec::new(), release_due: None }
+    pub const fn new(requests: mpsc::Receiver<Request>, chunk_limits: ChunkLimits) -> Self {
+        Self { requests, chunk_limits, running: None, waiting: Vec::new(), release_due: None }
     }
 
     /// Whether a copy is running or about to start.
     pub(super) const fn needs_space(&self) -> bool {
-        self.under_way.is_some() || !self.waiting.is_empty()
+        self.running.is_some() || !self.waiting.is_empty()
     }
 
     /// Waits until there is work to do. Cancel safe.
     pub async fn due(&mut self) {
-        if let Some(due) = self.release_due.or_else(|| self.under_way.as_ref().map(|under_way| under_way.due)) {
+        if let Some(due) = self.release_due.or_else(|| self.running.as_ref().map(|run| run.due)) {
             return tokio::time::sleep_until(due).await;
         }
         if self.waiting.is_empty() {
-            match self.asks.recv().await {
-                Some(ask) => self.waiting.push(ask),
+            match self.requests.recv().await {
+                Some(request) => self.waiting.push(request),
                 // All request senders are gone.
                 None => std::future::pending().await,
             }
@@ -83,73 +83,74 @@ impl<B: Backend> Defragmenter<B> {
             self.release(store).await;
             return Ok(None);
         }
-        let advanced = self.work(store, stats).await;
-        stats.defragmenting.store(u64::from(self.under_way.is_some()), Ordering::Relaxed);
-        advanced
+        let result = self.work(store, stats).await;
+        stats.defragmenting.store(u64::from(self.running.is_some()), Ordering::Relaxed);
+        result
     }
 
     async fn work(&mut self, store: &B, stats: &CommitStats) -> Result<Option<Size>, Fault> {
-        let began = Instant::now();
-        let Some(mut under_way) = self.under_way.take() else {
+        let started = Instant::now();
+        let Some(mut run) = self.running.take() else {
             return self.begin(store).await.map(|()| None);
         };
-        match under_way.copying.advance(store, self.chunk).await {
+        match run.copier.advance(store, self.chunk_limits).await {
             Ok(CopyProgress::More) => {
                 let now = Instant::now();
-                let rest = under_way.committed.map_or(CopyPause::Short, |at| CopyPause::since(now - at));
-                under_way.due = now + rest.after(now - began);
-                self.under_way = Some(under_way);
+                let pause =
+                    run.last_commit.map_or(CopyPause::Short, |committed_at| CopyPause::since(now - committed_at));
+                run.due = now + pause.after(now - started);
+                self.running = Some(run);
                 Ok(None)
             }
-            Ok(CopyProgress::Equal) => {
-                let copy = under_way.copying.into_copy();
+            Ok(CopyProgress::CaughtUp) => {
+                let copy = run.copier.into_copy();
                 // Without a reserve the new file could not even be compacted.
-                let gets_reserve = store.size().await?.pays_for_reserve();
+                let gets_reserve = store.size().await?.defrag_frees_reserve();
                 let cause = match copy.fill_minimum_reserve().await {
                     Ok(has_reserve) => (!has_reserve && !gets_reserve).then(|| "no space left on device".to_owned()),
                     Err(fault) => Some(fault.to_string()),
                 };
                 if let Some(cause) = cause {
                     store.discard(copy).await;
-                    return answer_failed(under_way.asks, Failed::Copy(cause)).map(|()| None);
+                    return fail_requests(run.requests, OnlineCopyError::Copy(cause)).map(|()| None);
                 }
                 store.replace(copy).await?;
                 self.release_due = Some(Instant::now());
                 let size = store.size().await?;
-                stats.defragment.observe(under_way.began.elapsed());
+                stats.defragment.observe(run.started.elapsed());
                 tracing::info!(size = size.allocated, in_use = size.in_use, "finished defragmenting");
-                for ask in under_way.asks {
-                    let _ = ask.send(Ok(()));
+                for request in run.requests {
+                    let _ = request.send(Ok(()));
                 }
                 Ok(Some(size))
             }
-            Err(failed) => give_up(store, under_way, failed).await.map(|()| None),
+            Err(error) => abort_run(store, run, error).await.map(|()| None),
         }
     }
 
     /// Frees one chunk of the replaced store.
     async fn release(&mut self, store: &B) {
-        let began = Instant::now();
-        let rest = match store.release().await {
+        let started = Instant::now();
+        let pause = match store.release().await {
             Release::Done => None,
-            Release::More => Some(CopyPause::Long.after(began.elapsed())),
-            Release::Read => Some(UNREAD_PAUSE),
+            Release::More => Some(CopyPause::Long.after(started.elapsed())),
+            Release::InUse => Some(READER_POLL_INTERVAL),
         };
-        self.release_due = rest.map(|rest| Instant::now() + rest);
+        self.release_due = pause.map(|pause| Instant::now() + pause);
     }
 
     async fn begin(&mut self, store: &B) -> Result<(), Fault> {
-        let mut asks = std::mem::take(&mut self.waiting);
-        while let Ok(ask) = self.asks.try_recv() {
-            asks.push(ask);
+        let mut requests = std::mem::take(&mut self.waiting);
+        while let Ok(request) = self.requests.try_recv() {
+            requests.push(request);
         }
         tracing::info!("defragmenting");
         match OnlineCopy::begin(store).await {
-            Ok(copying) => {
+            Ok(copier) => {
                 let now = Instant::now();
-                self.under_way = Some(UnderWay { copying, asks, due: now, committed: None, began: now });
+                self.running = Some(Run { copier, requests, due: now, last_commit: None, started: now });
             }
-            Err(failed) => answer_failed(asks, failed)?,
+            Err(error) => fail_requests(requests, error)?,
         }
         Ok(())
     }
@@ -157,9 +158,9 @@ impl<B: Backend> Defragmenter<B> {
     /// Called when a snapshot replaces the store. A running copy is discarded, and restarts once the old store's space
     /// is freed.
     pub async fn on_replaced(&mut self, store: &B) {
-        if let Some(UnderWay { copying, asks, .. }) = self.under_way.take() {
-            store.discard(copying.into_copy()).await;
-            self.waiting.extend(asks);
+        if let Some(Run { copier, requests, .. }) = self.running.take() {
+            store.discard(copier.into_copy()).await;
+            self.waiting.extend(requests);
         }
         self.release_due = Some(Instant::now());
     }
@@ -172,32 +173,33 @@ impl<B: Backend> Defragmenter<B> {
         if mutated!(CopyMissesBatches) {
             return Ok(());
         }
-        let Some(mut under_way) = self.under_way.take() else { return Ok(()) };
-        let alive = mutated!(CopyKeepsTheDead).then(|| Batch { dead: Vec::new(), ..batch.clone() });
-        match under_way.copying.on_committed(alive.as_ref().unwrap_or(batch)).await {
+        let Some(mut run) = self.running.take() else { return Ok(()) };
+        let without_removals =
+            mutated!(CopyKeepsTheDead).then(|| Batch { compacted_rows: Vec::new(), ..batch.clone() });
+        match run.copier.on_committed(without_removals.as_ref().unwrap_or(batch)).await {
             Ok(()) => {
-                under_way.committed = Some(Instant::now());
-                self.under_way = Some(under_way);
+                run.last_commit = Some(Instant::now());
+                self.running = Some(run);
                 Ok(())
             }
-            Err(failed) => give_up(store, under_way, failed).await,
+            Err(error) => abort_run(store, run, error).await,
         }
     }
 }
 
-async fn give_up<B: Backend>(store: &B, under_way: UnderWay<B>, failed: Failed) -> Result<(), Fault> {
-    store.discard(under_way.copying.into_copy()).await;
-    answer_failed(under_way.asks, failed)
+async fn abort_run<B: Backend>(store: &B, run: Run<B>, error: OnlineCopyError) -> Result<(), Fault> {
+    store.discard(run.copier.into_copy()).await;
+    fail_requests(run.requests, error)
 }
 
-fn answer_failed(asks: Vec<Request>, failed: Failed) -> Result<(), Fault> {
-    let cause = match failed {
-        Failed::Copy(cause) => cause,
-        Failed::Store(fault) => return Err(fault),
+fn fail_requests(requests: Vec<Request>, error: OnlineCopyError) -> Result<(), Fault> {
+    let cause = match error {
+        OnlineCopyError::Copy(cause) => cause,
+        OnlineCopyError::Store(fault) => return Err(fault),
     };
-    tracing::error!(cause, "failed to defragment; the store is as it was");
-    for ask in asks {
-        let _ = ask.send(Err(cause.clone()));
+    tracing::error!(cause, "failed to defragment; the store is unchanged");
+    for request in requests {
+        let _ = request.send(Err(cause.clone()));
     }
     Ok(())
 }

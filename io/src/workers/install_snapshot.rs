@@ -22,7 +22,7 @@ use crate::disk::shrink::shrink;
 use crate::disk::{Access, Disk};
 use crate::fault::Fault;
 use crate::memory::{Consumer, MemoryBudget};
-use crate::peer::{SentStore, SnapshotRefused};
+use crate::peer::{SnapshotBody, SnapshotRefused};
 use crate::snap;
 use crate::snapshots::{ReceivedSnapshot, SnapshotEvent, StagedStore};
 use crate::store::Store;
@@ -35,18 +35,18 @@ pub enum Job {
     /// Build a store from a received snapshot.
     Stage(ReceivedSnapshot),
     /// Remove a received file that is not needed.
-    Drop(PathBuf),
+    RemoveFile(PathBuf),
     /// Remove a staged store that is no longer needed.
-    Forget(LogPosition),
+    Unstage(LogPosition),
 }
 
 /// The task that stages received snapshots, one at a time. Its calls block.
 pub struct Installer<B: Backend, D: Disk> {
     store: Store<B>,
     disk: D,
-    places: MemberPaths,
+    paths: MemberPaths,
     jobs: mpsc::Receiver<Job>,
-    staged: mpsc::Sender<SnapshotEvent>,
+    events: mpsc::Sender<SnapshotEvent>,
     memory: MemoryBudget,
 }
 
@@ -55,11 +55,11 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     pub fn new(
         store: Store<B>,
         disk: D,
-        places: MemberPaths,
-        (jobs, staged): (mpsc::Receiver<Job>, mpsc::Sender<SnapshotEvent>),
+        paths: MemberPaths,
+        (jobs, events): (mpsc::Receiver<Job>, mpsc::Sender<SnapshotEvent>),
         memory: MemoryBudget,
     ) -> Self {
-        Self { store, disk, places, jobs, staged, memory }
+        Self { store, disk, paths, jobs, events, memory }
     }
 
     /// Runs until the job channel is closed.
@@ -67,10 +67,10 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         while let Some(job) = self.jobs.recv().await {
             match job {
                 Job::Stage(received) => self.on_stage(received).await,
-                Job::Drop(path) => self.remove(&path).await,
-                Job::Forget(mark) => {
+                Job::RemoveFile(path) => self.remove(&path).await,
+                Job::Unstage(position) => {
                     drop(self.store.staged().take());
-                    self.remove(&received::file(&self.places, mark)).await;
+                    self.remove(&received::file(&self.paths, position)).await;
                 }
             }
         }
@@ -78,20 +78,20 @@ impl<B: Backend, D: Disk> Installer<B, D> {
 
     async fn on_stage(&self, mut received: ReceivedSnapshot) {
         let file = match &received.store {
-            SentStore::File(path) => Some(path.clone()),
-            SentStore::Rows(_) => None,
+            SnapshotBody::File(path) => Some(path.clone()),
+            SnapshotBody::Rows(_) => None,
         };
         match self.stage(&mut received).await {
             Ok(()) => {
                 // This fails only if the driver has stopped.
-                let _ = self.staged.send(SnapshotEvent::Staged(StagedStore { received })).await;
+                let _ = self.events.send(SnapshotEvent::Staged(StagedStore { received })).await;
                 self.remove_large(file.as_deref()).await;
             }
             Err(fault) => {
                 // Free the space before responding, because the next attempt needs it.
                 self.remove_large(file.as_deref()).await;
-                tracing::error!(%fault, from = %received.from, "a snapshot cannot be taken over");
-                let _ = received.answer.send(Err(SnapshotRefused::Refused(fault.to_string())));
+                tracing::error!(%fault, from = %received.from, "failed to stage a received snapshot");
+                let _ = received.responder.send(Err(SnapshotRefused::Refused(fault.to_string())));
             }
         }
     }
@@ -99,9 +99,9 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     /// Removes a store-sized file, if any. It is shrunk in steps first, so that other fsyncs are not stalled.
     async fn remove_large(&self, file: Option<&Path>) {
         let Some(path) = file else { return };
-        let emptied = async { shrink(self.disk.open(path, Access::Write).await?).await };
-        if let Err(error) = emptied.await {
-            tracing::warn!(%error, path = %path.display(), "cannot give back the room of a received store bit by bit");
+        let truncation = async { shrink(self.disk.open(path, Access::Write).await?).await };
+        if let Err(error) = truncation.await {
+            tracing::warn!(%error, path = %path.display(), "failed to shrink a received snapshot incrementally");
         }
         self.remove(path).await;
     }
@@ -109,20 +109,20 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     /// Best effort: the next startup removes any leftovers.
     async fn remove(&self, path: &Path) {
         if let Err(error) = self.disk.remove_file(path).await {
-            tracing::warn!(%error, path = %path.display(), "cannot remove a received store");
+            tracing::warn!(%error, path = %path.display(), "failed to remove a received snapshot");
         }
     }
 
     async fn stage(&self, received: &mut ReceivedSnapshot) -> Result<(), Fault> {
         let backend = self.store.backend();
-        let copy = backend.beside().await?;
+        let copy = backend.create_sibling().await?;
         match self.fill(&copy, received).await {
-            Ok(loaded) => {
-                if let Err(fault) = backend.detach(&copy, &received::file(&self.places, received.snapshot.mark)).await {
+            Ok(new_store) => {
+                if let Err(fault) = backend.detach(&copy, &received::file(&self.paths, received.snapshot.mark)).await {
                     backend.discard(copy).await;
                     return Err(fault);
                 }
-                *self.store.staged() = Some(loaded);
+                *self.store.staged() = Some(new_store);
                 Ok(())
             }
             Err(fault) => {
@@ -135,18 +135,20 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     /// Loads the received snapshot into `copy` and writes its `.snap` file.
     async fn fill(&self, copy: &B, received: &mut ReceivedSnapshot) -> Result<Store<B>, Fault> {
         let Snapshot { mark, configuration } = &received.snapshot;
-        let (rules, charge) = (*self.store.lease_rules(), self.memory.open(Consumer::Peers));
-        let loaded = match &mut received.store {
-            SentStore::File(path) => receive(&self.disk, path, copy, rules, &received.snapshot, charge).await?,
-            SentStore::Rows(parts) => {
-                rows::receive((parts, &self.staged), copy, rules, &received.snapshot, charge).await?
+        let (lease_settings, charge) = (*self.store.lease_settings(), self.memory.open(Consumer::Peers));
+        let new_store = match &mut received.store {
+            SnapshotBody::File(path) => {
+                receive(&self.disk, path, copy, lease_settings, &received.snapshot, charge).await?
+            }
+            SnapshotBody::Rows(chunks) => {
+                rows::receive((chunks, &self.events), copy, lease_settings, &received.snapshot, charge).await?
             }
         };
         // As in etcd, write the file before the WAL record: a record without its file is worse than a file without a
         // record.
         let conf_state = wal::entry::conf_state(configuration);
-        let data = snap::membership::json(&loaded.membership()).into();
-        snap::save(&self.disk, &self.places.snap(), &snap::Snapshot { mark: *mark, conf_state, data }).await?;
-        Ok(loaded)
+        let data = snap::membership::json(&new_store.membership()).into();
+        snap::save(&self.disk, &self.paths.snap(), &snap::Snapshot { position: *mark, conf_state, data }).await?;
+        Ok(new_store)
     }
 }

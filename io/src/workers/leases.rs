@@ -6,7 +6,7 @@
 //! Invariant: a checkpoint is in the driver's queue before it is observable as in flight, so any entry that clears it
 //! follows it in the Raft log.
 //!
-//! [`remember`] checkpoints the remaining TTLs before a leader shuts down.
+//! [`checkpoint_all`] checkpoints the remaining TTLs before a leader shuts down.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,29 +34,29 @@ pub struct LessorTask<B> {
     store: Store<B>,
     driver: DriverHandle,
     /// How long to wait for a response.
-    patience: Duration,
-    proof: Option<Proof>,
-    asked: Vec<Asked>,
+    timeout: Duration,
+    leadership_check: Option<LeadershipCheck>,
+    proposals: Vec<PendingProposal>,
 }
 
 /// A ReadIndex request in flight that confirms this member's leadership.
-struct Proof {
+struct LeadershipCheck {
     term: Term,
     /// When the request was sent, on the lessor's clock.
-    at: u64,
-    until: Instant,
-    answer: oneshot::Receiver<Result<ReadTimes, ProposeError>>,
+    sent_at: u64,
+    deadline: Instant,
+    response: oneshot::Receiver<Result<ReadTimes, ProposeError>>,
 }
 
 /// A proposal in flight.
-struct Asked {
+struct PendingProposal {
     term: Term,
-    what: What,
-    until: Instant,
-    answer: oneshot::Receiver<Result<Applied, ProposeError>>,
+    action: Action,
+    deadline: Instant,
+    response: oneshot::Receiver<Result<Applied, ProposeError>>,
 }
 
-enum What {
+enum Action {
     Revoke(LeaseId),
     Checkpoint(Vec<LeaseId>),
 }
@@ -64,82 +64,82 @@ enum What {
 impl<B: Backend> LessorTask<B> {
     /// Creates the task for `store`. `timeout` is the timeout of a client request.
     #[must_use]
-    pub const fn new(store: Store<B>, driver: DriverHandle, patience: Duration) -> Self {
-        Self { store, driver, patience, proof: None, asked: Vec::new() }
+    pub const fn new(store: Store<B>, driver: DriverHandle, timeout: Duration) -> Self {
+        Self { store, driver, timeout, leadership_check: None, proposals: Vec::new() }
     }
 
     /// Runs until the driver stops.
     pub async fn run(mut self) {
-        let tick = self.store.lease_rules().tick;
+        let tick = self.store.lease_settings().tick;
         while !self.driver.is_closed() {
             tokio::time::sleep(tick).await;
-            self.take_proof();
-            self.take_answers();
+            self.poll_leadership_check();
+            self.poll_proposals();
             self.tick();
-            self.rest().await;
+            self.wait_if_idle().await;
         }
     }
 
     /// Sleeps until there is work to do, so that an idle member is not woken ten times a second.
-    async fn rest(&self) {
-        let is_idle = self.proof.is_none() && self.asked.is_empty();
-        if is_idle && self.store.with_lessor(|lessor, _| lessor.is_at_rest()) {
+    async fn wait_if_idle(&self) {
+        let is_idle = self.leadership_check.is_none() && self.proposals.is_empty();
+        if is_idle && self.store.with_lessor(|lessor, _| lessor.is_idle()) {
             tokio::select! {
                 biased;
                 () = self.driver.closed() => {}
-                () = self.driver.gauges().leading_changed() => {}
+                () = self.driver.gauges().leadership_changed() => {}
                 () = self.store.lease_granted() => {}
             }
         }
     }
 
-    fn take_proof(&mut self) {
-        let Some(proof) = &mut self.proof else { return };
-        match proof.answer.try_recv() {
+    fn poll_leadership_check(&mut self) {
+        let Some(check) = &mut self.leadership_check else { return };
+        match check.response.try_recv() {
             Ok(Ok(_)) => {
                 // The leader of some term responded. If this member still leads in the request's term, it was that
                 // leader.
-                if self.driver.gauges().leading() == Some(proof.term) {
-                    self.store.on_leadership_proved(proof.term, proof.at);
+                if self.driver.gauges().leader_term() == Some(check.term) {
+                    self.store.on_leadership_confirmed(check.term, check.sent_at);
                 }
-                self.proof = None;
+                self.leadership_check = None;
             }
-            Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => self.proof = None,
+            Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => self.leadership_check = None,
             Err(oneshot::error::TryRecvError::Empty) => {
-                if proof.until <= Instant::now() || self.driver.gauges().leading() != Some(proof.term) {
-                    self.proof = None;
+                if check.deadline <= Instant::now() || self.driver.gauges().leader_term() != Some(check.term) {
+                    self.leadership_check = None;
                 }
             }
         }
     }
 
-    fn take_answers(&mut self) {
+    fn poll_proposals(&mut self) {
         let now = Instant::now();
         let store = &self.store;
-        self.asked.retain_mut(|asked| match asked.answer.try_recv() {
-            Ok(Ok(answer)) => {
-                match answer.reply {
-                    Ok(_) if matches!(asked.what, What::Revoke(_)) => {
+        self.proposals.retain_mut(|proposal| match proposal.response.try_recv() {
+            Ok(Ok(applied)) => {
+                match applied.reply {
+                    Ok(_) if matches!(proposal.action, Action::Revoke(_)) => {
                         store.lease_counts().expired.fetch_add(1, Ordering::Relaxed);
                     }
                     // The lease was already revoked by another request.
                     Ok(_) | Err(Rejected::LeaseNotFound) => {}
                     // An active alarm blocks the request for now.
-                    Err(_) => asked.fail(store, Failure::Rejected),
+                    Err(_) => proposal.fail(store, Failure::Rejected),
                 }
                 false
             }
-            Ok(Err(why)) => {
-                tracing::debug!(?why, "a lease's proposal was refused");
-                asked.fail(store, Failure::Refused);
+            Ok(Err(error)) => {
+                tracing::debug!(?error, "failed to propose a lease revocation or checkpoint");
+                proposal.fail(store, Failure::Dropped);
                 false
             }
             Err(oneshot::error::TryRecvError::Closed) => {
-                asked.fail(store, Failure::Unanswered);
+                proposal.fail(store, Failure::Indeterminate);
                 false
             }
-            Err(oneshot::error::TryRecvError::Empty) if asked.until <= now => {
-                asked.fail(store, Failure::Unanswered);
+            Err(oneshot::error::TryRecvError::Empty) if proposal.deadline <= now => {
+                proposal.fail(store, Failure::Indeterminate);
                 false
             }
             Err(oneshot::error::TryRecvError::Empty) => true,
@@ -149,71 +149,86 @@ impl<B: Backend> LessorTask<B> {
     fn tick(&mut self) {
         let store = self.store.clone();
         // Read this first: the store must not be locked while holding the lessor's lock.
-        let by = store.auth().as_root();
+        let auth_info = store.auth().as_root();
         store.with_lessor(|lessor, now| {
-            let leading = self.driver.gauges().leading();
-            let LeaseActions { prove, revoke, checkpoint } = lessor.tick(now, leading);
-            if let Some(term) = prove {
-                self.prove(term, now);
+            let leading = self.driver.gauges().leader_term();
+            let LeaseActions { confirm_leadership, revoke, checkpoint } = lessor.tick(now, leading);
+            if let Some(term) = confirm_leadership {
+                self.confirm_leadership(term, now);
             }
             let Some(term) = leading else { return };
             for id in revoke {
                 let message = pb::LeaseRevokeRequest { id: id.0 };
-                self.ask(lessor, now, term, What::Revoke(id), |ticket| {
-                    entry::encode(ticket, by.clone(), Field::LeaseRevoke, &message)
+                self.propose(lessor, now, term, Action::Revoke(id), |ticket| {
+                    entry::encode(ticket, auth_info.clone(), Field::LeaseRevoke, &message)
                 });
             }
             if !checkpoint.is_empty() {
-                self.ask(lessor, now, term, What::of(&checkpoint), |ticket| encode(ticket, &checkpoint));
+                self.propose(lessor, now, term, Action::from_checkpoints(&checkpoint), |ticket| {
+                    encode_checkpoints(ticket, &checkpoint)
+                });
             }
         });
     }
 
     /// Sends a ReadIndex request to confirm leadership, unless one is in flight.
-    fn prove(&mut self, term: Term, at: u64) {
-        if self.proof.is_some() {
+    fn confirm_leadership(&mut self, term: Term, sent_at: u64) {
+        if self.leadership_check.is_some() {
             return;
         }
-        let (answer, answered) = oneshot::channel();
-        if self.driver.try_urgently(Request::Read { answer }) {
-            self.proof = Some(Proof { term, at, until: Instant::now() + self.patience, answer: answered });
+        let (sender, receiver) = oneshot::channel();
+        if self.driver.try_send_urgent(Request::Read { responder: sender }) {
+            self.leadership_check =
+                Some(LeadershipCheck { term, sent_at, deadline: Instant::now() + self.timeout, response: receiver });
         }
     }
 
     /// Proposes an entry that is valid only in `term`, so that a deposed leader changes nothing.
-    fn ask(&mut self, lessor: &mut Lessor, now: u64, term: Term, what: What, encode: impl FnOnce(Ticket) -> Bytes) {
+    fn propose(
+        &mut self,
+        lessor: &mut Lessor,
+        now: u64,
+        term: Term,
+        action: Action,
+        encode: impl FnOnce(Ticket) -> Bytes,
+    ) {
         let ticket = self.driver.ticket();
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let (kind, payload) = (EntryKind::Normal, encode(ticket));
         let only_in = Some(term).filter(|_| !mutated!(RevokedInAnyTerm));
-        let ask = Request::Propose { ticket, kind, payload, only_in, queued: None, answer };
-        if limits::KEEPER_ASKS_MAX <= self.asked.len() || !self.driver.try_urgently(ask) {
-            return what.fail(lessor, term, Failure::Refused, now);
+        let request = Request::Propose { ticket, kind, payload, only_in, queued: None, responder: sender };
+        if limits::LESSOR_IN_FLIGHT_MAX <= self.proposals.len() || !self.driver.try_send_urgent(request) {
+            return action.fail(lessor, term, Failure::Dropped, now);
         }
-        self.asked.push(Asked { term, what, until: Instant::now() + self.patience, answer: answered });
+        self.proposals.push(PendingProposal {
+            term,
+            action,
+            deadline: Instant::now() + self.timeout,
+            response: receiver,
+        });
     }
 }
 
-impl Asked {
-    fn fail<B: Backend>(&self, store: &Store<B>, why: Failure) {
-        store.with_lessor(|lessor, now| self.what.fail(lessor, self.term, why, now));
+impl PendingProposal {
+    fn fail<B: Backend>(&self, store: &Store<B>, failure: Failure) {
+        store.with_lessor(|lessor, now| self.action.fail(lessor, self.term, failure, now));
     }
 }
 
-impl What {
-    fn of(checkpoints: &[LeaseCheckpoint]) -> Self {
-        Self::Checkpoint(checkpoints.iter().map(|each| each.id).collect())
+impl Action {
+    fn from_checkpoints(checkpoints: &[LeaseCheckpoint]) -> Self {
+        Self::Checkpoint(checkpoints.iter().map(|checkpoint| checkpoint.id).collect())
     }
 
-    fn fail(&self, lessor: &mut Lessor, term: Term, why: Failure, now: u64) {
+    fn fail(&self, lessor: &mut Lessor, term: Term, failure: Failure, now: u64) {
         match self {
-            Self::Revoke(id) => lessor.on_revoke_failed(term, *id, why, now),
-            Self::Checkpoint(ids) => ids.iter().for_each(|id| lessor.on_checkpoint_failed(term, *id, why, now)),
+            Self::Revoke(id) => lessor.on_revoke_failed(term, *id, failure, now),
+            Self::Checkpoint(ids) => ids.iter().for_each(|id| lessor.on_checkpoint_failed(term, *id, failure, now)),
         }
     }
 }
 
-fn encode(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes {
+fn encode_checkpoints(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes {
     let each = |each: &LeaseCheckpoint| pb::LeaseCheckpoint { id: each.id.0, remaining_ttl: each.remaining_ttl };
     let message = pb::LeaseCheckpointRequest { checkpoints: checkpoints.iter().map(each).collect() };
     entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message)
@@ -226,43 +241,45 @@ fn encode(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes {
 /// again.
 ///
 /// Not cancel safe: a lease whose checkpoint is abandoned in flight could not be renewed.
-pub async fn remember<B: Backend>(store: Store<B>, driver: DriverHandle, patience: Duration) {
-    let until = Instant::now() + patience;
+pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
     let mut after = None;
-    for _ in 0..limits::LAST_CHECKPOINTS_MAX {
-        let Some(term) = driver.gauges().leading() else { return };
-        let (asked, next) = store.with_lessor(|lessor, now| {
-            let (checkpoints, next) = lessor.remember(after, now);
+    for _ in 0..limits::SHUTDOWN_CHECKPOINTS_MAX {
+        let Some(term) = driver.gauges().leader_term() else { return };
+        let (proposal, next) = store.with_lessor(|lessor, now| {
+            let (checkpoints, next) = lessor.checkpoint_all(after, now);
             if checkpoints.is_empty() {
                 return (None, next);
             }
-            let (answer, answered) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             let ticket = driver.ticket();
-            let (kind, payload) = (EntryKind::Normal, encode(ticket, &checkpoints));
-            let what = What::of(&checkpoints);
-            if driver.try_urgently(Request::Propose {
+            let (kind, payload) = (EntryKind::Normal, encode_checkpoints(ticket, &checkpoints));
+            let action = Action::from_checkpoints(&checkpoints);
+            if driver.try_send_urgent(Request::Propose {
                 ticket,
                 kind,
                 payload,
                 only_in: Some(term),
                 queued: None,
-                answer,
+                responder: sender,
             }) {
-                return (Some(Asked { term, what, until, answer: answered }), next);
+                return (Some(PendingProposal { term, action, deadline, response: receiver }), next);
             }
-            what.fail(lessor, term, Failure::Refused, now);
+            action.fail(lessor, term, Failure::Dropped, now);
             (None, None)
         });
-        if let Some(mut asked) = asked {
-            let why =
-                match tokio::time::timeout(until.saturating_duration_since(Instant::now()), &mut asked.answer).await {
-                    Ok(Ok(Ok(answer))) => answer.reply.is_err().then_some(Failure::Rejected),
-                    Ok(Ok(Err(_))) => Some(Failure::Refused),
-                    Ok(Err(_)) | Err(_) => Some(Failure::Unanswered),
+        if let Some(mut proposal) = proposal {
+            let failure =
+                match tokio::time::timeout(deadline.saturating_duration_since(Instant::now()), &mut proposal.response)
+                    .await
+                {
+                    Ok(Ok(Ok(applied))) => applied.reply.is_err().then_some(Failure::Rejected),
+                    Ok(Ok(Err(_))) => Some(Failure::Dropped),
+                    Ok(Err(_)) | Err(_) => Some(Failure::Indeterminate),
                 };
-            if let Some(why) = why {
-                tracing::warn!(?why, "what leases have left was not remembered");
-                return asked.fail(&store, why);
+            if let Some(failure) = failure {
+                tracing::warn!(?failure, "failed to checkpoint lease TTLs");
+                return proposal.fail(&store, failure);
             }
         }
         match next {
@@ -297,55 +314,55 @@ mod tests {
     /// renewed (etcd issue 15247). The simulator cannot catch this, because there the driver receives the requests of
     /// the lessor immediately.
     fn just_now() -> ReadTimes {
-        ReadTimes { taken: Instant::now(), confirmed: Instant::now() }
+        ReadTimes { dequeued: Instant::now(), confirmed: Instant::now() }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn revocations_and_checkpoints_hold_in_their_term_alone() {
-        let rules = LeaseSettings::new(Duration::from_millis(100), 10);
-        let store = Store::load(MemoryBackend::default(), rules).await.unwrap();
+    async fn revocations_and_checkpoints_are_fenced_by_term() {
+        let lease_settings = LeaseSettings::new(Duration::from_millis(100), 10);
+        let store = Store::load(MemoryBackend::default(), lease_settings).await.unwrap();
         let leases =
             [(1, 2), (2, 3_600)].map(|(id, ttl)| Write::Lease(LeaseRow { id: LeaseId(id), ttl, remaining: 0 }));
-        store.absorb(leases.to_vec(), &[], Index(1), TERM);
-        let (asks, _asks) = mpsc::channel(1);
-        let (urgent, mut asked) = mpsc::channel(16);
+        store.apply_writes(leases.to_vec(), &[], Index(1), TERM);
+        let (request_sender, _request_receiver) = mpsc::channel(1);
+        let (urgent, mut urgent_requests) = mpsc::channel(16);
         let gauges = Arc::new(Gauges::default());
         gauges.elect(TERM);
         let tickets = RequestIds::new(MemberId(1), 0);
-        let driver = DriverHandle::new(asks, urgent, gauges, tickets, MemoryBudget::default());
+        let driver = DriverHandle::new(request_sender, urgent, gauges, tickets, MemoryBudget::default());
         tokio::spawn(LessorTask::new(store, driver, Duration::from_secs(7)).run());
-        let (mut revoked, mut remembered) = (0, 0);
-        while revoked == 0 || remembered == 0 {
-            match asked.recv().await.unwrap() {
-                Request::Read { answer } => answer.send(Ok(just_now())).unwrap(),
+        let (mut revoked, mut checkpoints) = (0, 0);
+        while revoked == 0 || checkpoints == 0 {
+            match urgent_requests.recv().await.unwrap() {
+                Request::Read { responder } => responder.send(Ok(just_now())).unwrap(),
                 Request::Propose { payload, only_in, .. } => {
                     assert_eq!(only_in, Some(TERM));
                     match entry::decode(payload).unwrap().command {
                         Command::LeaseRevoke(request) => revoked = request.id.0,
-                        _ => remembered += 1,
+                        _ => checkpoints += 1,
                     }
                 }
-                other => panic!("a lessor does not ask for {other:?}"),
+                other => panic!("unexpected request from the lessor: {other:?}"),
             }
         }
-        assert_eq!(revoked, 1, "the one that was over");
+        assert_eq!(revoked, 1, "only the expired lease is revoked");
     }
 
-    async fn next(asked: &mut mpsc::Receiver<Request>) -> Request {
-        let asked = tokio::time::timeout(Duration::from_secs(60), asked.recv()).await;
-        asked.expect("it asks for nothing").expect("it is there")
+    async fn next_request(urgent_requests: &mut mpsc::Receiver<Request>) -> Request {
+        let result = tokio::time::timeout(Duration::from_secs(60), urgent_requests.recv()).await;
+        result.expect("timed out waiting for a request").expect("channel closed")
     }
 
     /// On a follower, or without leases, the task sleeps until an election or a grant wakes it.
     #[tokio::test(start_paused = true)]
-    async fn a_keeper_at_rest_takes_up_what_comes() {
-        let rules = LeaseSettings::new(Duration::from_millis(100), 10);
-        let store = Store::load(MemoryBackend::default(), rules).await.unwrap();
-        let (asks, _asks) = mpsc::channel(1);
-        let (urgent, mut asked) = mpsc::channel(16);
+    async fn idle_lessor_wakes_on_election_and_grant() {
+        let lease_settings = LeaseSettings::new(Duration::from_millis(100), 10);
+        let store = Store::load(MemoryBackend::default(), lease_settings).await.unwrap();
+        let (request_sender, _request_receiver) = mpsc::channel(1);
+        let (urgent, mut urgent_requests) = mpsc::channel(16);
         let gauges = Arc::new(Gauges::default());
         let driver = DriverHandle::new(
-            asks,
+            request_sender,
             urgent,
             Arc::clone(&gauges),
             RequestIds::new(MemberId(1), 0),
@@ -353,27 +370,29 @@ mod tests {
         );
         tokio::spawn(LessorTask::new(store.clone(), driver, Duration::from_secs(7)).run());
         let hour = Duration::from_secs(3_600);
-        assert!(tokio::time::timeout(hour, asked.recv()).await.is_err(), "it follows");
+        assert!(tokio::time::timeout(hour, urgent_requests.recv()).await.is_err(), "a follower sends no requests");
 
-        let begin = Instant::now();
+        let started = Instant::now();
         gauges.elect(TERM);
-        let Request::Read { answer } = next(&mut asked).await else { panic!("it proves that it leads") };
-        answer.send(Ok(just_now())).unwrap();
-        assert!(begin.elapsed() < Duration::from_secs(1), "elected {:?} ago", begin.elapsed());
-        assert!(tokio::time::timeout(hour, asked.recv()).await.is_err(), "it has nothing to keep");
+        let Request::Read { responder } = next_request(&mut urgent_requests).await else {
+            panic!("expected a ReadIndex")
+        };
+        responder.send(Ok(just_now())).unwrap();
+        assert!(started.elapsed() < Duration::from_secs(1), "elected {:?} ago", started.elapsed());
+        assert!(tokio::time::timeout(hour, urgent_requests.recv()).await.is_err(), "no leases, so no requests");
 
-        let begin = Instant::now();
+        let started = Instant::now();
         let granted = Write::Lease(LeaseRow { id: LeaseId(1), ttl: 2, remaining: 0 });
-        store.absorb(vec![granted], &[], Index(1), TERM);
+        store.apply_writes(vec![granted], &[], Index(1), TERM);
         let only_in = loop {
-            match next(&mut asked).await {
-                Request::Read { answer } => answer.send(Ok(just_now())).unwrap(),
+            match next_request(&mut urgent_requests).await {
+                Request::Read { responder } => responder.send(Ok(just_now())).unwrap(),
                 Request::Propose { only_in, .. } => break only_in,
-                other => panic!("a lessor does not ask for {other:?}"),
+                other => panic!("unexpected request from the lessor: {other:?}"),
             }
         };
-        let after = begin.elapsed();
+        let elapsed = started.elapsed();
         assert_eq!(only_in, Some(TERM));
-        assert!(Duration::from_secs(2) <= after && after < Duration::from_secs(3), "revoked after {after:?}");
+        assert!(Duration::from_secs(2) <= elapsed && elapsed < Duration::from_secs(3), "revoked after {elapsed:?}");
     }
 }

@@ -5,7 +5,7 @@ use detcd_core::raft::Entry;
 use super::apply::{Applier, ApplyBudget, ApplyReport};
 use crate::fault::Fault;
 use crate::store::Store;
-use crate::store::backend::{Backend, Committed};
+use crate::store::backend::{Backend, CommitOutcome};
 
 /// The number of operations and of row bytes at which a transaction is committed.
 const BATCH_MAX: (usize, usize) = (10_000, 8 << 20);
@@ -29,8 +29,8 @@ pub async fn replay<B: Backend>(store: &Store<B>, entries: Vec<Entry>, revision:
 }
 
 async fn commit<B: Backend>(store: &Store<B>) -> Result<(), Fault> {
-    if store.backend().commit(&store.seal()).await? == Committed::NoRoom {
-        return Err(Fault::Store { action: "write", cause: "no space left on its disk".to_owned() });
+    if store.backend().commit(&store.seal()).await? == CommitOutcome::NoSpace {
+        return Err(Fault::Store { action: "write", cause: "no space left on device".to_owned() });
     }
     store.retire(store.backend().size().await?);
     Ok(())

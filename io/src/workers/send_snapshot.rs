@@ -13,9 +13,9 @@ use crate::snapshots::{OutgoingSnapshot, SnapshotEvent};
 #[derive(Debug)]
 pub struct SnapshotSender {
     driver: DriverHandle,
-    copies: CopierHandle,
-    wanted: mpsc::Receiver<(MemberId, Format)>,
-    made: mpsc::Sender<SnapshotEvent>,
+    copier: CopierHandle,
+    requests: mpsc::Receiver<(MemberId, Format)>,
+    events: mpsc::Sender<SnapshotEvent>,
 }
 
 impl SnapshotSender {
@@ -23,33 +23,33 @@ impl SnapshotSender {
     #[must_use]
     pub const fn new(
         driver: DriverHandle,
-        copies: CopierHandle,
-        wanted: mpsc::Receiver<(MemberId, Format)>,
-        made: mpsc::Sender<SnapshotEvent>,
+        copier: CopierHandle,
+        requests: mpsc::Receiver<(MemberId, Format)>,
+        events: mpsc::Sender<SnapshotEvent>,
     ) -> Self {
-        Self { driver, copies, wanted, made }
+        Self { driver, copier, requests, events }
     }
 
     /// Runs until the driver stops.
     pub async fn run(mut self) {
-        while let Some((to, format)) = self.wanted.recv().await {
-            let copied = self.make(to, format).await;
-            if self.made.send(SnapshotEvent::Shipment(OutgoingSnapshot { to, copied })).await.is_err() {
+        while let Some((to, format)) = self.requests.recv().await {
+            let copy = self.create_snapshot(to, format).await;
+            if self.events.send(SnapshotEvent::Created(OutgoingSnapshot { to, copy })).await.is_err() {
                 return;
             }
         }
     }
 
-    async fn make(&self, to: MemberId, format: Format) -> Option<StoreCopy> {
+    async fn create_snapshot(&self, to: MemberId, format: Format) -> Option<StoreCopy> {
         // Flush first: the snapshot must not be older than the start of the Raft log.
-        if let Err(why) = self.driver.flush().await {
-            tracing::warn!(%to, ?why, "no snapshot for a member that needs one");
+        if let Err(error) = self.driver.flush().await {
+            tracing::warn!(%to, ?error, "failed to flush the store for a snapshot");
             return None;
         }
-        match self.copies.stream(format).await {
-            Ok(copied) => Some(copied),
-            Err(why) => {
-                tracing::warn!(%to, %why, "no snapshot for a member that needs one");
+        match self.copier.stream(format).await {
+            Ok(copy) => Some(copy),
+            Err(error) => {
+                tracing::warn!(%to, %error, "failed to create a snapshot for a member");
                 None
             }
         }

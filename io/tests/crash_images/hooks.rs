@@ -2,7 +2,7 @@
 //! its effect.
 //!
 //! LMDB's C code and the standard library link to these, because a program's own symbols take precedence over libc's.
-#![expect(unsafe_code, reason = "the C library's own functions, with its own promises about pointers")]
+#![expect(unsafe_code, reason = "overrides libc functions, under libc's contracts for pointers")]
 
 use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt as _;
@@ -13,7 +13,7 @@ use nix::libc::{self, c_char, c_int, c_long, c_uint, c_void, iovec, off_t, size_
 use super::recorder;
 
 /// The current file offset, which a write without an explicit offset uses.
-fn place(fd: c_int) -> u64 {
+fn file_offset(fd: c_int) -> u64 {
     // SAFETY: no pointers are involved.
     u64::try_from(unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) }).unwrap_or(0)
 }
@@ -31,11 +31,12 @@ fn on_written(fd: c_int, offset: u64, bytes: &[u8], written: c_long) -> ssize_t 
 }
 
 /// Concatenates the contents of `count` buffers.
-unsafe fn gathered(buffers: *const iovec, count: c_int) -> Vec<u8> {
+unsafe fn concat_buffers(buffers: *const iovec, count: c_int) -> Vec<u8> {
     let count = usize::try_from(count).unwrap_or(0);
     // SAFETY: the C caller guarantees `count` valid buffers of the stated lengths.
-    let each = unsafe { std::slice::from_raw_parts(buffers, count) };
-    each.iter()
+    let iovecs = unsafe { std::slice::from_raw_parts(buffers, count) };
+    iovecs
+        .iter()
         // SAFETY: as above.
         .flat_map(|buffer| unsafe { std::slice::from_raw_parts(buffer.iov_base.cast::<u8>(), buffer.iov_len) })
         .copied()
@@ -67,19 +68,19 @@ unsafe extern "C" fn pwritev(fd: c_int, buffers: *const iovec, count: c_int, off
     // SAFETY: the arguments are forwarded unchanged; the offset fits in the first of the two offset words.
     let written = unsafe { libc::syscall(libc::SYS_pwritev, fd, buffers, c_long::from(count), offset, 0) };
     // SAFETY: the arguments are forwarded unchanged.
-    on_written(fd, offset.unsigned_abs(), &unsafe { gathered(buffers, count) }, written)
+    on_written(fd, offset.unsigned_abs(), &unsafe { concat_buffers(buffers, count) }, written)
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn writev(fd: c_int, buffers: *const iovec, count: c_int) -> ssize_t {
-    let offset = place(fd);
+    let offset = file_offset(fd);
     // SAFETY: the arguments are forwarded unchanged.
     let written = unsafe { libc::syscall(libc::SYS_writev, fd, buffers, c_long::from(count)) };
     // SAFETY: the arguments are forwarded unchanged.
-    on_written(fd, offset, &unsafe { gathered(buffers, count) }, written)
+    on_written(fd, offset, &unsafe { concat_buffers(buffers, count) }, written)
 }
 
-fn done(fd: c_int, result: c_long, record: impl FnOnce(c_int)) -> c_int {
+fn record_if_ok(fd: c_int, result: c_long, record: impl FnOnce(c_int)) -> c_int {
     if result == 0 {
         record(fd);
     }
@@ -89,18 +90,20 @@ fn done(fd: c_int, result: c_long, record: impl FnOnce(c_int)) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn fdatasync(fd: c_int) -> c_int {
     // SAFETY: no pointers are involved.
-    done(fd, unsafe { libc::syscall(libc::SYS_fdatasync, fd) }, recorder::on_sync)
+    record_if_ok(fd, unsafe { libc::syscall(libc::SYS_fdatasync, fd) }, recorder::on_sync)
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn fsync(fd: c_int) -> c_int {
     // SAFETY: no pointers are involved.
-    done(fd, unsafe { libc::syscall(libc::SYS_fsync, fd) }, recorder::on_sync)
+    record_if_ok(fd, unsafe { libc::syscall(libc::SYS_fsync, fd) }, recorder::on_sync)
 }
 
 fn resize(fd: c_int, size: off_t) -> c_int {
     // SAFETY: no pointers are involved.
-    done(fd, unsafe { libc::syscall(libc::SYS_ftruncate, fd, size) }, |fd| recorder::on_resize(fd, size.unsigned_abs()))
+    record_if_ok(fd, unsafe { libc::syscall(libc::SYS_ftruncate, fd, size) }, |fd| {
+        recorder::on_resize(fd, size.unsigned_abs())
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -117,7 +120,7 @@ fn allocate(fd: c_int, mode: c_int, offset: off_t, length: off_t) -> c_int {
     assert_eq!(mode, 0, "the images model only allocation that extends a file");
     // SAFETY: no pointers are involved.
     let result = unsafe { libc::syscall(libc::SYS_fallocate, fd, mode, offset, length) };
-    done(fd, result, |fd| recorder::on_allocate(fd, (offset + length).unsigned_abs()))
+    record_if_ok(fd, result, |fd| recorder::on_allocate(fd, (offset + length).unsigned_abs()))
 }
 
 #[unsafe(no_mangle)]
@@ -137,23 +140,23 @@ unsafe fn path(text: *const c_char) -> PathBuf {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    let here = libc::AT_FDCWD;
+    let cwd = libc::AT_FDCWD;
     // SAFETY: the arguments are forwarded unchanged.
-    let result = unsafe { libc::syscall(libc::SYS_renameat2, here, from, here, to, c_uint::MIN) };
+    let result = unsafe { libc::syscall(libc::SYS_renameat2, cwd, from, cwd, to, c_uint::MIN) };
     // SAFETY: the arguments are forwarded unchanged.
-    done(0, result, |_| recorder::on_rename(&unsafe { path(from) }, &unsafe { path(to) }))
+    record_if_ok(0, result, |_| recorder::on_rename(&unsafe { path(from) }, &unsafe { path(to) }))
 }
 
 unsafe fn remove(directory: c_int, name: *const c_char, flags: c_int) -> c_int {
     // SAFETY: the argument is forwarded unchanged.
     let name_path = unsafe { path(name) };
-    let whole = match directory {
+    let full_path = match directory {
         libc::AT_FDCWD => name_path,
         _ => recorder::path_of(directory).unwrap_or_default().join(name_path),
     };
     // SAFETY: the arguments are forwarded unchanged.
     let result = unsafe { libc::syscall(libc::SYS_unlinkat, directory, name, flags) };
-    done(0, result, |_| recorder::on_remove(Path::new(&whole)))
+    record_if_ok(0, result, |_| recorder::on_remove(Path::new(&full_path)))
 }
 
 #[unsafe(no_mangle)]

@@ -7,9 +7,9 @@
 #![allow(clippy::unwrap_used)]
 #![cfg(all(target_os = "linux", target_pointer_width = "64"))]
 
+mod disk_model;
 mod hooks;
 mod log;
-mod platters;
 mod recorder;
 mod store;
 
@@ -18,20 +18,20 @@ use std::path::{Path, PathBuf};
 use detcd_io::entropy::Entropy;
 use tempfile::TempDir;
 
-use self::platters::{Fate, Platters};
+use self::disk_model::{CrashKind, DiskModel};
 use self::recorder::Call;
 
 /// How many runs to record and how many power losses to simulate per prefix: a small sample, or as set by
 /// `CRASH_IMAGES`.
 struct Effort {
-    lives: u64,
-    cuts: u64,
+    runs: u64,
+    power_losses: u64,
 }
 
 impl Effort {
-    fn asked(lives: u64) -> Self {
-        let asked = std::env::var("CRASH_IMAGES").ok().and_then(|asked| asked.parse().ok());
-        asked.map_or(Self { lives: 1, cuts: 1 }, |cuts| Self { lives, cuts })
+    fn from_env(runs: u64) -> Self {
+        let value = std::env::var("CRASH_IMAGES").ok().and_then(|value| value.parse().ok());
+        value.map_or(Self { runs: 1, power_losses: 1 }, |power_losses| Self { runs, power_losses })
     }
 }
 
@@ -42,59 +42,62 @@ fn new_root() -> TempDir {
 }
 
 /// The result of checking the images of one run.
-struct Judged {
+struct CrashReport {
     images: usize,
     /// For each image that violated an invariant, a description of the image and the violation.
-    broken: Vec<String>,
+    failures: Vec<String>,
 }
 
 /// For each prefix of `calls`, checks one image as left by a kill and `power_losses` images as left by a power loss.
 /// The callback receives the image's root and the last acknowledgement number in the prefix.
-fn judge(
-    (calls, cuts): (&[Call], u64),
+fn check_images(
+    (calls, power_losses): (&[Call], u64),
     entropy: &mut Entropy,
-    judge: impl FnMut(&Path, Option<usize>) -> Result<(), String>,
-) -> Judged {
-    judge_from(0, (calls, cuts), entropy, judge)
+    check: impl FnMut(&Path, Option<usize>) -> Result<(), String>,
+) -> CrashReport {
+    check_images_from(0, (calls, power_losses), entropy, check)
 }
 
 /// Like `check_images`, but skips prefixes shorter than `first` calls.
-fn judge_from(
+fn check_images_from(
     first: usize,
-    (calls, cuts): (&[Call], u64),
+    (calls, power_losses): (&[Call], u64),
     entropy: &mut Entropy,
-    mut judge: impl FnMut(&Path, Option<usize>) -> Result<(), String>,
-) -> Judged {
-    let (mut platters, mut acknowledged) = (Platters::default(), None);
-    let mut judged = Judged { images: 0, broken: Vec::new() };
-    for place in 0..=calls.len() {
+    mut check: impl FnMut(&Path, Option<usize>) -> Result<(), String>,
+) -> CrashReport {
+    let (mut disk, mut acknowledged) = (DiskModel::default(), None);
+    let mut report = CrashReport { images: 0, failures: Vec::new() };
+    for call_index in 0..=calls.len() {
         // A store or WAL is created only once, in few calls, so sample that phase more heavily.
-        let cuts = if acknowledged.is_none() { cuts * 12 } else { cuts };
-        let drawn = (0..cuts).map(|_| Fate::POWER_CUTS[entropy.draw(0, Fate::POWER_CUTS.len() as u64 - 1) as usize]);
-        let fates: Vec<Fate> = [Fate::Killed].into_iter().chain(drawn).collect();
-        for fate in fates.into_iter().filter(|_| first <= place) {
+        let power_losses = if acknowledged.is_none() { power_losses * 12 } else { power_losses };
+        let sampled = (0..power_losses)
+            .map(|_| CrashKind::POWER_LOSSES[entropy.draw(0, CrashKind::POWER_LOSSES.len() as u64 - 1) as usize]);
+        let crashes: Vec<CrashKind> = [CrashKind::Killed].into_iter().chain(sampled).collect();
+        for kind in crashes.into_iter().filter(|_| first <= call_index) {
             let root = new_root();
-            platters.crash(fate, entropy, root.path());
-            judged.images += 1;
-            if let Err(why) = judge(root.path(), acknowledged) {
-                let next = calls.get(place).map_or_else(String::new, ToString::to_string);
-                judged.broken.push(format!("{fate:?} after call {place} of {}, before {next}: {why}", calls.len()));
+            disk.crash(kind, entropy, root.path());
+            report.images += 1;
+            if let Err(error) = check(root.path(), acknowledged) {
+                let next = calls.get(call_index).map_or_else(String::new, ToString::to_string);
+                report
+                    .failures
+                    .push(format!("{kind:?} after call {call_index} of {}, before {next}: {error}", calls.len()));
             }
         }
-        let Some(call) = calls.get(place) else { break };
-        platters.take(call);
+        let Some(call) = calls.get(call_index) else { break };
+        disk.apply(call);
         if let Call::Acknowledged { number } = call {
             acknowledged = Some(*number);
         }
     }
-    judged
+    report
 }
 
-fn ensure(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(why()) }
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(message()) }
 }
 
 /// The canonical path of a run's root directory.
-fn real(root: &TempDir) -> PathBuf {
+fn canonical(root: &TempDir) -> PathBuf {
     root.path().canonicalize().unwrap()
 }

@@ -19,11 +19,11 @@ pub(crate) enum Node {
 /// A call that succeeded. Paths are relative to the root.
 #[derive(Clone, Debug)]
 pub(crate) enum Call {
-    MakeFile {
+    CreateFile {
         path: PathBuf,
         file: FileId,
     },
-    MakeDirectory {
+    CreateDirectory {
         path: PathBuf,
     },
     Write {
@@ -32,7 +32,7 @@ pub(crate) enum Call {
         bytes: Vec<u8>,
     },
     /// The completion of an `O_DSYNC` write, which syncs only the range that it wrote.
-    Written {
+    SyncRange {
         file: FileId,
         offset: u64,
         length: u64,
@@ -109,63 +109,63 @@ impl Recorder {
 
     /// Starts recording below a non-empty `root`. The recording begins with calls that create and sync the existing
     /// content, and their number is returned.
-    pub(crate) fn take_over(root: &Path) -> (Self, usize) {
+    pub(crate) fn start_existing(root: &Path) -> (Self, usize) {
         let root = root.canonicalize().unwrap();
         let mut recording = Recording { root: root.clone(), ..Recording::default() };
-        recording.find(Path::new(""));
-        let found = recording.calls.len();
+        recording.record_existing(Path::new(""));
+        let setup_calls = recording.calls.len();
         recordings().push(recording);
-        (Self { root }, found)
+        (Self { root }, setup_calls)
     }
 
     pub(crate) fn acknowledge(&self, number: usize) {
-        on_calls_below(&self.root, |recording, _| recording.calls.push(Call::Acknowledged { number }));
+        with_recording(&self.root, |recording, _| recording.calls.push(Call::Acknowledged { number }));
     }
 
     pub(crate) fn finish(self) -> Vec<Call> {
         let mut recordings = recordings();
-        let place = recordings.iter().position(|recording| recording.root == self.root).unwrap();
-        recordings.swap_remove(place).calls
+        let index = recordings.iter().position(|recording| recording.root == self.root).unwrap();
+        recordings.swap_remove(index).calls
     }
 }
 
 impl Recording {
-    fn find(&mut self, directory: &Path) {
+    fn record_existing(&mut self, directory: &Path) {
         let names = fs::read_dir(self.root.join(directory)).unwrap().map(|entry| entry.unwrap().file_name());
         let mut paths: Vec<PathBuf> = names.map(|name| directory.join(name)).collect();
         paths.sort();
-        for path in paths.iter().filter(|path| !is_of_this_process_only(path)) {
-            let real = self.root.join(path);
-            if real.is_dir() {
-                self.make_directories(path);
-                self.find(path);
+        for path in paths.iter().filter(|path| !is_lock_file(path)) {
+            let absolute = self.root.join(path);
+            if absolute.is_dir() {
+                self.create_directories(path);
+                self.record_existing(path);
             } else {
                 let file = self.file(path);
-                self.calls.push(Call::Write { file, offset: 0, bytes: fs::read(&real).unwrap() });
+                self.calls.push(Call::Write { file, offset: 0, bytes: fs::read(&absolute).unwrap() });
                 self.calls.push(Call::Sync { file });
             }
         }
         self.calls.push(Call::SyncDirectory { path: directory.to_owned() });
     }
 
-    fn make_directories(&mut self, path: &Path) {
+    fn create_directories(&mut self, path: &Path) {
         if path.as_os_str().is_empty() || self.names.contains_key(path) {
             return;
         }
-        self.make_directories(path.parent().unwrap());
+        self.create_directories(path.parent().unwrap());
         self.names.insert(path.to_owned(), Node::Directory);
-        self.calls.push(Call::MakeDirectory { path: path.to_owned() });
+        self.calls.push(Call::CreateDirectory { path: path.to_owned() });
     }
 
     fn file(&mut self, path: &Path) -> FileId {
         if let Some(Node::File(file)) = self.names.get(path) {
             return *file;
         }
-        self.make_directories(path.parent().unwrap());
+        self.create_directories(path.parent().unwrap());
         let file = self.files;
         self.files += 1;
         self.names.insert(path.to_owned(), Node::File(file));
-        self.calls.push(Call::MakeFile { path: path.to_owned(), file });
+        self.calls.push(Call::CreateFile { path: path.to_owned(), file });
         file
     }
 
@@ -183,18 +183,18 @@ impl Recording {
 }
 
 /// LMDB's reader table is useless to the next process, so it is not part of an image.
-fn is_of_this_process_only(path: &Path) -> bool {
+fn is_lock_file(path: &Path) -> bool {
     path.ends_with("lock.mdb")
 }
 
-fn on_calls_below(path: &Path, record: impl FnOnce(&mut Recording, &Path)) {
-    if is_of_this_process_only(path) {
+fn with_recording(path: &Path, record: impl FnOnce(&mut Recording, &Path)) {
+    if is_lock_file(path) {
         return;
     }
     let mut recordings = recordings();
     let Some(recording) = recordings.iter_mut().find(|recording| path.starts_with(&recording.root)) else { return };
-    let below = path.strip_prefix(&recording.root).unwrap().to_owned();
-    record(recording, &below);
+    let relative = path.strip_prefix(&recording.root).unwrap().to_owned();
+    record(recording, &relative);
 }
 
 /// The current path of an open file or directory, or `None` if it has been unlinked.
@@ -209,7 +209,7 @@ pub(crate) fn path_of(fd: i32) -> Option<PathBuf> {
 
 fn on_file(fd: i32, record: impl FnOnce(&mut Recording, FileId)) {
     let Some(path) = path_of(fd) else { return };
-    on_calls_below(&path, |recording, path| {
+    with_recording(&path, |recording, path| {
         let file = recording.file(path);
         record(recording, file);
     });
@@ -219,7 +219,7 @@ pub(crate) fn on_write(fd: i32, offset: u64, bytes: &[u8], is_synchronous: bool)
     on_file(fd, |recording, file| {
         recording.calls.push(Call::Write { file, offset, bytes: bytes.to_vec() });
         if is_synchronous {
-            recording.calls.push(Call::Written { file, offset, length: bytes.len() as u64 });
+            recording.calls.push(Call::SyncRange { file, offset, length: bytes.len() as u64 });
         }
     });
 }
@@ -235,9 +235,9 @@ pub(crate) fn on_allocate(fd: i32, size: u64) {
 pub(crate) fn on_sync(fd: i32) {
     let Some(path) = path_of(fd) else { return };
     let is_directory = path.is_dir();
-    on_calls_below(&path, |recording, path| {
+    with_recording(&path, |recording, path| {
         if is_directory {
-            recording.make_directories(path);
+            recording.create_directories(path);
             recording.calls.push(Call::SyncDirectory { path: path.to_owned() });
         } else {
             let file = recording.file(path);
@@ -247,14 +247,14 @@ pub(crate) fn on_sync(fd: i32) {
 }
 
 pub(crate) fn on_rename(from: &Path, to: &Path) {
-    on_calls_below(from, |recording, from| {
+    with_recording(from, |recording, from| {
         let to = to.strip_prefix(&recording.root).unwrap().to_owned();
         recording.rename(from, &to);
     });
 }
 
 pub(crate) fn on_remove(path: &Path) {
-    on_calls_below(path, |recording, path| {
+    with_recording(path, |recording, path| {
         if recording.names.remove(path).is_some() {
             recording.calls.push(Call::Remove { path: path.to_owned() });
         }

@@ -12,19 +12,19 @@ use bytes::Bytes;
 use detcd_core::ids::{Index, LeaseId, Revision, Term};
 use detcd_core::mvcc::KeyValue;
 use detcd_io::entropy::Entropy;
-use detcd_io::store::backend::{Backend, Committed, Release, Slice, Visit};
+use detcd_io::store::backend::{Backend, CommitOutcome, Release, ScanRange, Visit};
 use detcd_io::store::batch::{Applied, Batch, Change, Row};
 use detcd_io::store::buckets::{Bucket, RevisionKey};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::memory::MemoryBackend;
-use detcd_io::store::online_copy::{Chunk, CopyProgress, OnlineCopy};
+use detcd_io::store::online_copy::{ChunkLimits, CopyProgress, OnlineCopy};
 use detcd_io::wal::fuzz::ready;
 
 use super::recorder::{Call, Recorder};
-use super::{Effort, ensure, judge, judge_from, new_root, real};
+use super::{Effort, canonical, check_images, check_images_from, ensure, new_root};
 
 /// The store's state after each batch, and the system calls that produced it.
-struct Life {
+struct Trace {
     calls: Vec<Call>,
     /// The batches, indexed by batch number.
     batches: Vec<Batch>,
@@ -32,9 +32,9 @@ struct Life {
     states: Vec<u64>,
 }
 
-struct Living {
+struct Workload {
     lmdb: Lmdb,
-    twin: MemoryBackend,
+    reference: MemoryBackend,
     entropy: Entropy,
     recorder: Recorder,
     /// The newest revision.
@@ -46,15 +46,15 @@ struct Living {
 }
 
 /// Hashes the entire content of a store.
-fn everything(backend: &impl Backend) -> u64 {
+fn hash_store(backend: &impl Backend) -> u64 {
     let mut hasher = DefaultHasher::new();
     for bucket in Bucket::ALL {
         bucket.name().hash(&mut hasher);
         let mut visit = |key: &[u8], value: &[u8]| {
             (key, value).hash(&mut hasher);
-            Visit::More
+            Visit::Continue
         };
-        backend.scan(Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, &mut visit).unwrap();
+        backend.scan(ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, &mut visit).unwrap();
     }
     hasher.finish()
 }
@@ -63,25 +63,25 @@ fn sync_directory(path: &Path) {
     File::open(path).unwrap().sync_all().unwrap();
 }
 
-impl Living {
+impl Workload {
     /// Creates the store as a member's startup does.
     fn begin(root: &Path, entropy: Entropy) -> Self {
         let recorder = Recorder::start(root);
-        let home = root.join("lmdb");
-        std::fs::create_dir(&home).unwrap();
-        sync_directory(&home);
+        let store_dir = root.join("lmdb");
+        std::fs::create_dir(&store_dir).unwrap();
+        sync_directory(&store_dir);
         sync_directory(root);
-        let lmdb = Lmdb::open(&home).unwrap();
-        sync_directory(&home);
-        let twin = MemoryBackend::default();
-        let states = vec![everything(&twin)];
+        let lmdb = Lmdb::open(&store_dir).unwrap();
+        sync_directory(&store_dir);
+        let reference = MemoryBackend::default();
+        let states = vec![hash_store(&reference)];
         recorder.acknowledge(0);
         let batches = vec![Batch::default()];
-        Self { lmdb, twin, entropy, recorder, newest: 1, present: Vec::new(), batches, states }
+        Self { lmdb, reference, entropy, recorder, newest: 1, present: Vec::new(), batches, states }
     }
 
     /// Generates a batch with new rows of varied sizes, table changes, and rows removed by a compaction.
-    fn draw_batch(&mut self) -> Batch {
+    fn random_batch(&mut self) -> Batch {
         let number = self.batches.len() as u64;
         let mut batch =
             Batch { applied: Applied { index: Index(number), term: Term(1 + number / 9) }, ..Batch::default() };
@@ -110,69 +110,69 @@ impl Living {
         if self.entropy.draw(0, 3) == 0 {
             let rows = self.present.len() - batch.rows.len();
             let dead = rows * self.entropy.draw(0, 9) as usize / 10;
-            batch.dead = self.present.drain(..dead).collect();
+            batch.compacted_rows = self.present.drain(..dead).collect();
         }
         batch
     }
 
     fn commit(&mut self) -> Batch {
-        let batch = self.draw_batch();
-        assert_eq!(ready(self.lmdb.commit(&batch)).unwrap(), Committed::Done);
+        let batch = self.random_batch();
+        assert_eq!(ready(self.lmdb.commit(&batch)).unwrap(), CommitOutcome::Done);
         self.recorder.acknowledge(self.batches.len());
-        assert_eq!(ready(self.twin.commit(&batch)).unwrap(), Committed::Done);
+        assert_eq!(ready(self.reference.commit(&batch)).unwrap(), CommitOutcome::Done);
         self.batches.push(batch.clone());
-        self.states.push(everything(&self.twin));
+        self.states.push(hash_store(&self.reference));
         batch
     }
 
     /// Replaces the store with a copy made in small chunks, committing batches in between.
     fn defragment(&mut self) {
-        let mut copying = ready(OnlineCopy::begin(&self.lmdb)).unwrap();
+        let mut copier = ready(OnlineCopy::begin(&self.lmdb)).unwrap();
         let mut batches = self.entropy.draw(0, 4);
         loop {
-            let stands = ready(copying.advance(&self.lmdb, Chunk { rows: 20, bytes: 50_000 })).unwrap();
+            let progress = ready(copier.advance(&self.lmdb, ChunkLimits { rows: 20, bytes: 50_000 })).unwrap();
             if batches > 0 {
                 batches -= 1;
                 let batch = self.commit();
-                ready(copying.on_committed(&batch)).unwrap();
-            } else if stands == CopyProgress::Equal {
+                ready(copier.on_committed(&batch)).unwrap();
+            } else if progress == CopyProgress::CaughtUp {
                 break;
             }
         }
-        ready(self.lmdb.replace(copying.into_copy())).unwrap();
+        ready(self.lmdb.replace(copier.into_copy())).unwrap();
         while ready(self.lmdb.release()) == Release::More {}
     }
 }
 
-fn live(seed: u64, batches: usize) -> Life {
+fn record_trace(seed: u64, batches: usize) -> Trace {
     let root = new_root();
-    let mut living = Living::begin(&real(&root), Entropy::seeded(seed));
+    let mut workload = Workload::begin(&canonical(&root), Entropy::seeded(seed));
     let mut frozen = None;
-    while living.batches.len() < batches {
-        match living.entropy.draw(0, 14) {
-            0 => living.defragment(),
+    while workload.batches.len() < batches {
+        match workload.entropy.draw(0, 14) {
+            0 => workload.defragment(),
             // A reader prevents its pages from being reused.
-            1 => frozen = Some(living.lmdb.freeze().unwrap()),
+            1 => frozen = Some(workload.lmdb.freeze().unwrap()),
             2 => drop(frozen.take()),
-            _ => drop(living.commit()),
+            _ => drop(workload.commit()),
         }
     }
-    living.defragment();
-    living.commit();
+    workload.defragment();
+    workload.commit();
     drop(frozen);
-    let Living { lmdb, recorder, batches, states, .. } = living;
+    let Workload { lmdb, recorder, batches, states, .. } = workload;
     drop(lmdb);
-    Life { calls: recorder.finish(), batches, states }
+    Trace { calls: recorder.finish(), batches, states }
 }
 
 /// Opens a crash image. Returns the number of the batch whose state it contains, which must be in `allowed`.
-fn open(life: &Life, root: &Path, allowed: RangeInclusive<usize>) -> Result<(Lmdb, usize), String> {
+fn open(trace: &Trace, root: &Path, allowed: RangeInclusive<usize>) -> Result<(Lmdb, usize), String> {
     let lmdb = Lmdb::open(&root.join("lmdb")).map_err(|fault| fault.to_string())?;
-    let found = everything(&lmdb);
-    let state = life.states.iter().position(|state| *state == found);
+    let hash = hash_store(&lmdb);
+    let state = trace.states.iter().position(|state| *state == hash);
     match state.filter(|state| allowed.contains(state)) {
         Some(state) => Ok((lmdb, state)),
-        None => Err(format!("{allowed:?} was to be found, and found is the state after batch {state:?}")),
+        None => Err(format!("expected a batch in {allowed:?}, but found the state after batch {state:?}")),
     }
 }
 
@@ -182,93 +182,99 @@ fn allowed(acknowledged: Option<usize>) -> RangeInclusive<usize> {
 }
 
 /// Commits the batch that follows batch `state` and verifies the result.
-fn go_on(life: &Life, lmdb: &Lmdb, state: usize) -> Result<(), String> {
-    let Some(next) = life.batches.get(state + 1) else { return Ok(()) };
-    let committed = ready(lmdb.commit(next)).map_err(|fault| format!("the next batch: {fault}"))?;
-    let is_whole = committed == Committed::Done && everything(lmdb) == life.states[state + 1];
-    ensure(is_whole, || format!("batch {} is not whole on what was found", state + 1))
+fn commit_next(trace: &Trace, lmdb: &Lmdb, state: usize) -> Result<(), String> {
+    let Some(next) = trace.batches.get(state + 1) else { return Ok(()) };
+    let committed = ready(lmdb.commit(next)).map_err(|fault| format!("failed to commit the next batch: {fault}"))?;
+    let is_complete = committed == CommitOutcome::Done && hash_store(lmdb) == trace.states[state + 1];
+    ensure(is_complete, || format!("batch {} gave the wrong state after recovery", state + 1))
 }
 
 /// Whether the store exists. It may be missing only if its creation was never acknowledged.
-fn is_there(root: &Path, acknowledged: Option<usize>) -> Result<bool, String> {
-    let is_there = root.join("lmdb").is_dir();
-    ensure(is_there || acknowledged.is_none(), || "the store is gone".to_owned())?;
-    Ok(is_there)
+fn store_exists(root: &Path, acknowledged: Option<usize>) -> Result<bool, String> {
+    let exists = root.join("lmdb").is_dir();
+    ensure(exists || acknowledged.is_none(), || "the store is missing".to_owned())?;
+    Ok(exists)
 }
 
 /// Opens a crash image and commits the next batch.
-fn check(life: &Life, root: &Path, acknowledged: Option<usize>) -> Result<(), String> {
-    if !is_there(root, acknowledged)? {
+fn check(trace: &Trace, root: &Path, acknowledged: Option<usize>) -> Result<(), String> {
+    if !store_exists(root, acknowledged)? {
         return Ok(());
     }
-    let (lmdb, state) = open(life, root, allowed(acknowledged))?;
-    go_on(life, &lmdb, state)
+    let (lmdb, state) = open(trace, root, allowed(acknowledged))?;
+    commit_next(trace, &lmdb, state)
 }
 
 /// Like `check`, but simulates a second crash before and after each system call. Returns the number of images checked.
-fn check_again(life: &Life, root: &Path, acknowledged: Option<usize>, entropy: &mut Entropy) -> Result<usize, String> {
+fn check_second_crash(
+    trace: &Trace,
+    root: &Path,
+    acknowledged: Option<usize>,
+    entropy: &mut Entropy,
+) -> Result<usize, String> {
     let root = root.canonicalize().unwrap();
-    if !is_there(&root, acknowledged)? {
+    if !store_exists(&root, acknowledged)? {
         return Ok(0);
     }
-    let (recorder, found_calls) = Recorder::take_over(&root);
-    let (lmdb, state) = open(life, &root, allowed(acknowledged))?;
+    let (recorder, setup_calls) = Recorder::start_existing(&root);
+    let (lmdb, state) = open(trace, &root, allowed(acknowledged))?;
     sync_directory(&root.join("lmdb"));
     recorder.acknowledge(0);
-    go_on(life, &lmdb, state)?;
+    commit_next(trace, &lmdb, state)?;
     recorder.acknowledge(1);
     drop(lmdb);
     let calls = recorder.finish();
-    let after = (state + 1).min(life.states.len() - 1);
-    let judged = judge_from(found_calls, (&calls, 1), entropy, |root, number| {
-        let least = if number == Some(1) { after } else { state };
-        let (lmdb, again) = open(life, root, least..=after)?;
-        go_on(life, &lmdb, again)
+    let after = (state + 1).min(trace.states.len() - 1);
+    let report = check_images_from(setup_calls, (&calls, 1), entropy, |root, number| {
+        let oldest = if number == Some(1) { after } else { state };
+        let (lmdb, recovered) = open(trace, root, oldest..=after)?;
+        commit_next(trace, &lmdb, recovered)
     });
-    ensure(judged.broken.is_empty(), || judged.broken.join("; and "))?;
-    Ok(judged.images)
+    ensure(report.failures.is_empty(), || report.failures.join("; and "))?;
+    Ok(report.images)
 }
 
 /// One in this many images of the first crash gets a second crash.
-const AGAIN_EVERY: usize = 23;
+const SECOND_CRASH_INTERVAL: usize = 23;
 
 /// Runs the second-crash checks for one trace. Returns the numbers of first and second images, and the failures.
-fn crash_twice(life: &Life, seed: u64, cuts: u64) -> (usize, usize, Vec<String>) {
-    let (mut entropy, mut dice) = (Entropy::seeded(seed), Entropy::seeded(!seed));
-    let (mut firsts, mut seconds) = (0, 0);
-    let judged = judge((&life.calls, cuts), &mut entropy, |root, number| {
-        firsts += 1;
-        if firsts % AGAIN_EVERY == 0 {
-            seconds += check_again(life, root, number, &mut dice)?;
+fn crash_twice(trace: &Trace, seed: u64, power_losses: u64) -> (usize, usize, Vec<String>) {
+    let (mut entropy, mut second_entropy) = (Entropy::seeded(seed), Entropy::seeded(!seed));
+    let (mut first_images, mut second_images) = (0, 0);
+    let report = check_images((&trace.calls, power_losses), &mut entropy, |root, number| {
+        first_images += 1;
+        if first_images % SECOND_CRASH_INTERVAL == 0 {
+            second_images += check_second_crash(trace, root, number, &mut second_entropy)?;
         }
         Ok(())
     });
-    (firsts, seconds, judged.broken)
+    (first_images, second_images, report.failures)
 }
 
 #[test]
-fn a_second_crash_of_a_store_takes_nothing_that_was_found() {
-    let effort = Effort::asked(4);
-    for seed in 0..effort.lives {
-        let life = live(seed, if effort.lives == 1 { 12 } else { 60 });
-        let (firsts, seconds, broken) = crash_twice(&life, seed, effort.cuts);
-        println!("life {seed} of the store: {firsts} images, and {seconds} of second crashes");
-        assert_eq!(broken, Vec::<String>::new());
-        assert!(seconds > firsts / AGAIN_EVERY, "only {seconds}");
+fn store_survives_second_crash_during_recovery() {
+    let effort = Effort::from_env(4);
+    for seed in 0..effort.runs {
+        let trace = record_trace(seed, if effort.runs == 1 { 12 } else { 60 });
+        let (first_images, second_images, failures) = crash_twice(&trace, seed, effort.power_losses);
+        println!("store run {seed}: {first_images} images, {second_images} second-crash images");
+        assert_eq!(failures, Vec::<String>::new());
+        assert!(second_images > first_images / SECOND_CRASH_INTERVAL, "only {second_images}");
     }
 }
 
 #[test]
-fn a_store_that_is_cut_short_holds_a_batch_that_is_not_too_old() {
-    let effort = Effort::asked(4);
-    for seed in 0..effort.lives {
-        let life = live(seed, if effort.lives == 1 { 12 } else { 60 });
+fn store_recovers_all_acknowledged_batches() {
+    let effort = Effort::from_env(4);
+    for seed in 0..effort.runs {
+        let trace = record_trace(seed, if effort.runs == 1 { 12 } else { 60 });
         let mut entropy = Entropy::seeded(seed);
-        let judged = judge((&life.calls, effort.cuts), &mut entropy, |root, number| check(&life, root, number));
-        let (batches, calls) = (life.batches.len() - 1, life.calls.len());
-        println!("life {seed} of the store: {batches} batches, {calls} calls, {} images", judged.images);
-        assert_eq!(judged.broken, Vec::<String>::new());
-        let writes = life.calls.iter().filter(|call| matches!(call, Call::Written { .. })).count();
+        let report =
+            check_images((&trace.calls, effort.power_losses), &mut entropy, |root, number| check(&trace, root, number));
+        let (batches, calls) = (trace.batches.len() - 1, trace.calls.len());
+        println!("store run {seed}: {batches} batches, {calls} calls, {} images", report.images);
+        assert_eq!(report.failures, Vec::<String>::new());
+        let writes = trace.calls.iter().filter(|call| matches!(call, Call::SyncRange { .. })).count();
         assert!(batches < writes, "LMDB's calls are not recorded");
     }
 }
@@ -276,9 +282,9 @@ fn a_store_that_is_cut_short_holds_a_batch_that_is_not_too_old() {
 /// Checks that the crash images can reveal data loss at all. Only the syncs of LMDB's meta pages are dropped: given a
 /// meta page without its data pages, LMDB would follow dangling pointers.
 #[test]
-fn a_store_that_does_not_sync_its_metas_is_seen_to_lose_batches() {
-    let mut life = live(0, 12);
-    life.calls.retain(|call| !matches!(call, Call::Written { .. }));
-    let judged = judge((&life.calls, 1), &mut Entropy::seeded(0), |root, number| check(&life, root, number));
-    assert!(judged.broken.iter().any(|what| what.contains("was to be found")), "{:?}", judged.broken);
+fn missing_meta_page_syncs_are_detected() {
+    let mut trace = record_trace(0, 12);
+    trace.calls.retain(|call| !matches!(call, Call::SyncRange { .. }));
+    let report = check_images((&trace.calls, 1), &mut Entropy::seeded(0), |root, number| check(&trace, root, number));
+    assert!(report.failures.iter().any(|failure| failure.contains("expected a batch in")), "{:?}", report.failures);
 }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use detcd_core::ids::MemberId;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_core::raft::Config;
-use detcd_io::boot::execute::Start;
+use detcd_io::boot::execute::BootConfig;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::machine::Machine;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions};
@@ -35,13 +35,13 @@ pub(crate) struct Expect {
     pub(crate) keys: usize,
     pub(crate) leases: usize,
     pub(crate) alarms: usize,
-    pub(crate) access: Rights,
+    pub(crate) access: AuthState,
 }
 
 /// Users and roles by name. A user maps to its roles, and a role to its permissions as type, key and range end.
 #[derive(Debug, Default, Deserialize, Eq, PartialEq)]
 #[serde(default)]
-pub(crate) struct Rights {
+pub(crate) struct AuthState {
     pub(crate) enabled: bool,
     pub(crate) revision: u64,
     pub(crate) users: BTreeMap<String, Vec<String>>,
@@ -84,10 +84,10 @@ impl Case {
 }
 
 /// The options for starting a member on `data_dir`.
-pub(crate) fn start(data_dir: &Path) -> Start {
-    Start {
-        places: MemberPaths::new(data_dir.to_owned(), None),
-        asked: StartOptions {
+pub(crate) fn start_config(data_dir: &Path) -> BootConfig {
+    BootConfig {
+        paths: MemberPaths::new(data_dir.to_owned(), None),
+        options: StartOptions {
             name: "a".to_owned(),
             initial_cluster: String::new(),
             token: String::new(),
@@ -95,13 +95,13 @@ pub(crate) fn start(data_dir: &Path) -> Start {
             advertise_peer_urls: Vec::new(),
             learners_max: 1,
             recovery: Recovery::Ordinary,
-            others: None,
+            running_cluster: None,
             resolved: BTreeMap::new(),
         },
         machine: Machine { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 1024 },
         segment_bytes: 16_384,
         raft: Config::new(MemberId(0)),
         leases: LeaseSettings::new(Duration::from_millis(100), 10),
-        gathered_rows_max: IndexLoader::ROWS_MAX,
+        index_batch_rows_max: IndexLoader::ROWS_MAX,
     }
 }

@@ -21,11 +21,11 @@ pub(crate) struct RecordingFile {
 
 impl RecordingDisk {
     /// Returns and clears the recorded calls.
-    pub(crate) fn calls(&self) -> Vec<String> {
+    pub(crate) fn take_calls(&self) -> Vec<String> {
         std::mem::take(&mut *self.calls.lock().unwrap())
     }
 
-    fn note(&self, call: &str, path: &Path) {
+    fn record(&self, call: &str, path: &Path) {
         self.calls.lock().unwrap().push(format!("{call} {}", path.display()));
     }
 }
@@ -37,13 +37,13 @@ impl Disk for RecordingDisk {
         let is_new = self.memory.stat(path).await.is_err();
         let file = self.memory.open(path, access).await?;
         if is_new {
-            self.note("create", path);
+            self.record("create", path);
         }
         Ok(RecordingFile { file, path: path.to_owned(), disk: self.clone() })
     }
 
     async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.note("mkdir", path);
+        self.record("mkdir", path);
         self.memory.create_dir_all(path).await
     }
 
@@ -52,17 +52,17 @@ impl Disk for RecordingDisk {
     }
 
     async fn rename(&self, source: &Path, target: &Path) -> io::Result<()> {
-        self.note(&format!("rename {} to", source.display()), target);
+        self.record(&format!("rename {} to", source.display()), target);
         self.memory.rename(source, target).await
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.note("remove", path);
+        self.record("remove", path);
         self.memory.remove_file(path).await
     }
 
     async fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.note("remove all", path);
+        self.record("remove all", path);
         self.memory.remove_dir_all(path).await
     }
 
@@ -71,7 +71,7 @@ impl Disk for RecordingDisk {
     }
 
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.note("sync", path);
+        self.record("sync", path);
         self.memory.sync_dir(path).await
     }
 }
@@ -82,17 +82,17 @@ impl File for RecordingFile {
     }
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.note("write", &self.path);
+        self.disk.record("write", &self.path);
         self.file.write_all_at(bytes, offset).await
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        self.disk.note("sync data", &self.path);
+        self.disk.record("sync data", &self.path);
         self.file.sync_data().await
     }
 
     async fn sync_all(&self) -> io::Result<()> {
-        self.disk.note("sync", &self.path);
+        self.disk.record("sync", &self.path);
         self.file.sync_all().await
     }
 
@@ -101,12 +101,12 @@ impl File for RecordingFile {
     }
 
     async fn set_size(&self, size_bytes: u64) -> io::Result<()> {
-        self.disk.note(if size_bytes == 0 { "empty" } else { "cut" }, &self.path);
+        self.disk.record(if size_bytes == 0 { "empty" } else { "cut" }, &self.path);
         self.file.set_size(size_bytes).await
     }
 
     async fn allocate(&self, size_bytes: u64) -> io::Result<()> {
-        self.disk.note("allocate", &self.path);
+        self.disk.record("allocate", &self.path);
         self.file.allocate(size_bytes).await
     }
 

@@ -15,8 +15,8 @@ use super::passwords::Passwords;
 use crate::config::Auth;
 
 /// The alphabet and length of a simple token's random prefix, which precedes its log index.
-const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-const PREFIX_LETTERS: usize = 16;
+const TOKEN_ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+const TOKEN_PREFIX_LEN: usize = 16;
 
 /// The token provider (`--auth-token`).
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -34,15 +34,15 @@ pub enum TokenKind {
 pub struct Authenticator {
     tokens: TokenKind,
     passwords: Passwords,
-    dice: Mutex<Entropy>,
+    rng: Mutex<Entropy>,
 }
 
 impl Authenticator {
     /// Uses its own branches of `entropy`, so its output reveals nothing about what other users of `entropy` draw.
     #[must_use]
     pub fn new(config: &Auth, entropy: &Entropy) -> Self {
-        let passwords = Passwords::new(config.bcrypt_cost, entropy.branch(1));
-        Self { tokens: config.tokens.clone(), passwords, dice: Mutex::new(entropy.branch(2)) }
+        let passwords = Passwords::new(config.bcrypt_cost, entropy.fork(1));
+        Self { tokens: config.tokens.clone(), passwords, rng: Mutex::new(entropy.fork(2)) }
     }
 
     #[must_use]
@@ -61,12 +61,12 @@ impl Authenticator {
         match self.tokens {
             TokenKind::None | TokenKind::Jwt(_) => String::new(),
             TokenKind::Simple => {
-                let mut dice = self.dice.lock().expect("a panic ends the process");
+                let mut rng = self.rng.lock().expect("a panic aborts the process");
                 let mut letter = || {
-                    let place = dice.draw(0, LETTERS.len() as u64 - 1);
-                    char::from(LETTERS[usize::try_from(place).expect("there are few letters")])
+                    let index = rng.draw(0, TOKEN_ALPHABET.len() as u64 - 1);
+                    char::from(TOKEN_ALPHABET[usize::try_from(index).expect("the index is within the alphabet")])
                 };
-                (0..PREFIX_LETTERS).map(|_| letter()).collect()
+                (0..TOKEN_PREFIX_LEN).map(|_| letter()).collect()
             }
         }
     }
@@ -77,7 +77,7 @@ impl Authenticator {
     /// This member cannot issue tokens: it has no token provider or no signing key.
     pub(crate) fn token(&self, info: &AuthInfo, prefix: &str, index: Index) -> Result<String, Rejected> {
         match &self.tokens {
-            TokenKind::Simple => Ok(tokens::text(prefix, index)),
+            TokenKind::Simple => Ok(tokens::format_token(prefix, index)),
             TokenKind::Jwt(jwt) => jwt.sign(info, Duration::from_millis(wall_millis())).ok_or(Rejected::VerifyOnly),
             TokenKind::None => Err(Rejected::AuthFailed),
         }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn simple_tokens_look_like_etcds() {
+    fn simple_token_format_matches_etcd() {
         let config = |tokens| Auth { tokens, token_ttl: Duration::ZERO, bcrypt_cost: 4 };
         let simple = Authenticator::new(&config(TokenKind::Simple), &Entropy::seeded(1));
         let prefix = simple.token_prefix();

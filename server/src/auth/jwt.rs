@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use x509_parser::pem::Pem;
 
-use crate::tls::files::parsed;
+use crate::tls::files::parse_lenient;
 
 /// An error loading the signing or verification keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -62,8 +62,8 @@ pub struct Jwt {
 
 impl Debug for Jwt {
     /// Omits the keys.
-    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Jwt").field("method", &self.method).field("ttl", &self.ttl).finish_non_exhaustive()
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Jwt").field("method", &self.method).field("ttl", &self.ttl).finish_non_exhaustive()
     }
 }
 
@@ -81,7 +81,7 @@ impl Jwt {
     /// # Errors
     /// [`KeyError`].
     pub fn new(method: &str, ttl: Duration, (public, private): (&[u8], &[u8])) -> Result<Self, KeyError> {
-        let keys = keys(method, public, private)?;
+        let keys = load_keys(method, public, private)?;
         let mut digest = Sha256::new();
         for part in [public, private] {
             digest.update((part.len() as u64).to_le_bytes());
@@ -94,31 +94,31 @@ impl Jwt {
     #[must_use]
     pub fn sign(&self, info: &AuthInfo, now: Duration) -> Option<String> {
         let sign = self.keys.sign.as_ref()?;
-        let ends = (now + self.ttl).as_secs();
+        let expires_at = (now + self.ttl).as_secs();
         let header = json!({ "alg": self.method, "typ": "JWT" });
-        let claims = json!({ "exp": ends, "revision": info.revision, "username": info.username });
-        let said = format!("{}.{}", encoded(&header), encoded(&claims));
-        let signature = sign(said.as_bytes())?;
-        Some(format!("{said}.{}", BASE64.encode(signature)))
+        let claims = json!({ "exp": expires_at, "revision": info.revision, "username": info.username });
+        let message = format!("{}.{}", encode_segment(&header), encode_segment(&claims));
+        let signature = sign(message.as_bytes())?;
+        Some(format!("{message}.{}", BASE64.encode(signature)))
     }
 
     /// Verifies a token. Returns its user and the auth revision at which it was issued.
     #[must_use]
-    pub fn read(&self, token: &str, now: Duration) -> Option<AuthInfo> {
-        let (said, signature) = token.rsplit_once('.')?;
-        let (header, claims) = said.split_once('.')?;
-        if decoded(header)?.get("alg")?.as_str() != Some(self.method.as_str()) {
+    pub fn verify(&self, token: &str, now: Duration) -> Option<AuthInfo> {
+        let (message, signature) = token.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        if decode_segment(header)?.get("alg")?.as_str() != Some(self.method.as_str()) {
             return None;
         }
-        if !(self.keys.verify)(said.as_bytes(), &BASE64.decode(signature).ok()?) {
+        if !(self.keys.verify)(message.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
-        let claims = decoded(claims)?;
+        let claims = decode_segment(claims)?;
         let now = now.as_secs_f64();
         // Both claims are optional, but must be numbers if present.
-        let ends = claims.get("exp").map_or(Some(f64::INFINITY), Value::as_f64)?;
-        let begins = claims.get("nbf").map_or(Some(0.0), Value::as_f64)?;
-        if ends <= now || now < begins {
+        let expires_at = claims.get("exp").map_or(Some(f64::INFINITY), Value::as_f64)?;
+        let not_before = claims.get("nbf").map_or(Some(0.0), Value::as_f64)?;
+        if expires_at <= now || now < not_before {
             return None;
         }
         let revision = claims.get("revision")?.as_f64()?;
@@ -127,19 +127,19 @@ impl Jwt {
     }
 }
 
-fn encoded(value: &impl Display) -> String {
+fn encode_segment(value: &impl Display) -> String {
     BASE64.encode(value.to_string())
 }
 
-fn decoded(part: &str) -> Option<Value> {
+fn decode_segment(part: &str) -> Option<Value> {
     serde_json::from_slice(&BASE64.decode(part).ok()?).ok()
 }
 
-fn keys(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+fn load_keys(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
     match method {
-        "HS256" => secret(hmac::HMAC_SHA256, private),
-        "HS384" => secret(hmac::HMAC_SHA384, private),
-        "HS512" => secret(hmac::HMAC_SHA512, private),
+        "HS256" => hmac_keys(hmac::HMAC_SHA256, private),
+        "HS384" => hmac_keys(hmac::HMAC_SHA384, private),
+        "HS512" => hmac_keys(hmac::HMAC_SHA512, private),
         "RS256" => rsa(&signatures::RSA_PKCS1_SHA256, &signatures::RSA_PKCS1_2048_8192_SHA256, public, private),
         "RS384" => rsa(&signatures::RSA_PKCS1_SHA384, &signatures::RSA_PKCS1_2048_8192_SHA384, public, private),
         "RS512" => rsa(&signatures::RSA_PKCS1_SHA512, &signatures::RSA_PKCS1_2048_8192_SHA512, public, private),
@@ -154,25 +154,25 @@ fn keys(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
     }
 }
 
-fn secret(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<Keys, KeyError> {
+fn hmac_keys(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<Keys, KeyError> {
     if secret.is_empty() {
         return Err(KeyError::Missing);
     }
     let key = hmac::Key::new(algorithm, secret);
-    let signing = key.clone();
+    let signing_key = key.clone();
     Ok(Keys {
-        sign: Some(Box::new(move |said| Some(hmac::sign(&signing, said).as_ref().to_vec()))),
-        verify: Box::new(move |said, signature| hmac::verify(&key, said, signature).is_ok()),
+        sign: Some(Box::new(move |message| Some(hmac::sign(&signing_key, message).as_ref().to_vec()))),
+        verify: Box::new(move |message, signature| hmac::verify(&key, message, signature).is_ok()),
     })
 }
 
 /// Parses the private key of a PEM file. Returns `None` if no file was given.
-fn private_key<K>(pem: &[u8], read: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K>) -> Result<Option<K>, KeyError> {
+fn private_key<K>(pem: &[u8], parse: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K>) -> Result<Option<K>, KeyError> {
     if pem.is_empty() {
         return Ok(None);
     }
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| KeyError::Private)?;
-    read(&key).ok_or(KeyError::Private).map(Some)
+    parse(&key).ok_or(KeyError::Private).map(Some)
 }
 
 /// Extracts the raw public key (a curve point or the RSA modulus and exponent) from a PEM file. Returns `None` if no
@@ -183,7 +183,7 @@ fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
     }
     let key_info = match (SubjectPublicKeyInfoDer::from_pem_slice(pem), CertificateDer::from_pem_slice(pem)) {
         (Ok(key_info), _) => key_info.to_vec(),
-        (_, Ok(certificate)) => parsed(&certificate).ok_or(KeyError::Public)?.public_key().raw.to_vec(),
+        (_, Ok(certificate)) => parse_lenient(&certificate).ok_or(KeyError::Public)?.public_key().raw.to_vec(),
         (Err(_), Err(_)) => {
             let mut blocks = Pem::iter_from_buffer(pem).map_while(Result::ok);
             let pkcs1 = blocks.find(|block| block.label == "RSA PUBLIC KEY").ok_or(KeyError::Public)?;
@@ -197,11 +197,11 @@ fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
 }
 
 /// Selects the verification key. If both are present, the key derived from the private key must equal the given one.
-fn matching(own: Option<Vec<u8>>, given: Option<Vec<u8>>) -> Result<Vec<u8>, KeyError> {
-    match (own, given) {
+fn verification_key(derived: Option<Vec<u8>>, given: Option<Vec<u8>>) -> Result<Vec<u8>, KeyError> {
+    match (derived, given) {
         (None, None) => Err(KeyError::Missing),
-        (Some(own), Some(given)) if own != given => Err(KeyError::Mismatch),
-        (Some(own), _) => Ok(own),
+        (Some(derived), Some(given)) if derived != given => Err(KeyError::Mismatch),
+        (Some(derived), _) => Ok(derived),
         (None, Some(given)) => Ok(given),
     }
 }
@@ -217,16 +217,16 @@ fn rsa(
         PrivateKeyDer::Pkcs8(der) => RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok(),
         _ => None,
     })?;
-    let own = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
-    let key = signatures::UnparsedPublicKey::new(parameters, matching(own, public_key(public)?)?);
+    let derived = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let key = signatures::UnparsedPublicKey::new(parameters, verification_key(derived, public_key(public)?)?);
     let sign = pair.map(|pair| -> Sign {
-        Box::new(move |said| {
+        Box::new(move |message| {
             let mut signature = vec![0; pair.public().modulus_len()];
-            pair.sign(encoding, &SystemRandom::new(), said, &mut signature).ok()?;
+            pair.sign(encoding, &SystemRandom::new(), message, &mut signature).ok()?;
             Some(signature)
         })
     });
-    Ok(Keys { sign, verify: Box::new(move |said, signature| key.verify(said, signature).is_ok()) })
+    Ok(Keys { sign, verify: Box::new(move |message, signature| key.verify(message, signature).is_ok()) })
 }
 
 fn ed25519(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
@@ -234,14 +234,14 @@ fn ed25519(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
         PrivateKeyDer::Pkcs8(der) => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok(),
         _ => None,
     })?;
-    let own = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
-    let public = matching(own, public_key(public)?)?;
+    let derived = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let public = verification_key(derived, public_key(public)?)?;
     if public.len() != signatures::ED25519_PUBLIC_KEY_LEN {
         return Err(KeyError::Public);
     }
     let key = signatures::UnparsedPublicKey::new(&signatures::ED25519, public);
-    let sign = pair.map(|pair| -> Sign { Box::new(move |said| Some(pair.sign(said).as_ref().to_vec())) });
-    Ok(Keys { sign, verify: Box::new(move |said, signature| key.verify(said, signature).is_ok()) })
+    let sign = pair.map(|pair| -> Sign { Box::new(move |message| Some(pair.sign(message).as_ref().to_vec())) });
+    Ok(Keys { sign, verify: Box::new(move |message, signature| key.verify(message, signature).is_ok()) })
 }
 
 /// Defines the key loader for one ECDSA curve.
@@ -261,7 +261,7 @@ macro_rules! curve {
                 SigningKey::from_slice(&secret.to_bytes()).ok()
             })?;
             let own = pair.as_ref().map(|pair| VerifyingKey::from(pair).to_encoded_point(false).as_bytes().to_vec());
-            let public = matching(own, public_key(public)?)?;
+            let public = verification_key(own, public_key(public)?)?;
             let key = VerifyingKey::from_sec1_bytes(&public).map_err(|_| KeyError::Public)?;
             let sign = pair.map(|pair| -> Sign {
                 Box::new(move |said| {
@@ -288,8 +288,8 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1_000_000);
 
     /// Reads a key file generated by openssl.
-    fn file(name: &str) -> Vec<u8> {
-        std::fs::read(format!("{}/tests/jwt/{name}.pem", env!("CARGO_MANIFEST_DIR"))).expect("it is there")
+    fn key_file(name: &str) -> Vec<u8> {
+        std::fs::read(format!("{}/tests/jwt/{name}.pem", env!("CARGO_MANIFEST_DIR"))).expect("the key file exists")
     }
 
     fn info() -> AuthInfo {
@@ -302,8 +302,8 @@ mod tests {
 
     /// Each method is tested with its key files and with a token that etcd 3.7.4 signed using the same keys.
     #[test]
-    fn tokens_of_every_method_are_made_and_read() {
-        let foreign = include_str!("../../tests/jwt/tokens.txt");
+    fn every_method_signs_and_verifies_tokens() {
+        let etcd_tokens = include_str!("../../tests/jwt/tokens.txt");
         for (method, key) in [
             ("HS256", "secret"),
             ("HS384", "secret"),
@@ -319,68 +319,74 @@ mod tests {
             ("ES512", "p521"),
             ("EdDSA", "ed25519"),
         ] {
-            let private = file(key);
-            let signing = jwt(method, b"", &private).expect(method);
-            let token = signing.sign(&info(), NOW).expect(method);
-            let mut readers = vec![jwt(method, b"", &private).expect(method)];
+            let private = key_file(key);
+            let signer = jwt(method, b"", &private).expect(method);
+            let token = signer.sign(&info(), NOW).expect(method);
+            let mut verifiers = vec![jwt(method, b"", &private).expect(method)];
             if key != "secret" {
-                let public = file(&format!("{}-public", key.trim_end_matches("-pkcs1")));
-                assert!(jwt(method, &public, &private).is_ok(), "{method}: they are a pair");
-                let verifying = jwt(method, &public, b"").expect(method);
-                assert_eq!(verifying.sign(&info(), NOW), None, "{method}");
-                readers.push(verifying);
+                let public = key_file(&format!("{}-public", key.trim_end_matches("-pkcs1")));
+                assert!(jwt(method, &public, &private).is_ok(), "{method}: the keys match");
+                let verify_only = jwt(method, &public, b"").expect(method);
+                assert_eq!(verify_only.sign(&info(), NOW), None, "{method}");
+                verifiers.push(verify_only);
             }
-            let line = foreign.lines().find_map(|line| line.strip_prefix(&format!("{method} ")));
-            for reader in readers {
-                assert_eq!(reader.read(&token, NOW), Some(info()), "{method}");
-                assert_eq!(reader.read(&token, NOW + Duration::from_mins(5)), None, "{method}: it is over");
+            let line = etcd_tokens.lines().find_map(|line| line.strip_prefix(&format!("{method} ")));
+            for verifier in verifiers {
+                assert_eq!(verifier.verify(&token, NOW), Some(info()), "{method}");
+                assert_eq!(verifier.verify(&token, NOW + Duration::from_mins(5)), None, "{method}: expired");
                 let signed = token.rsplit_once('.').expect("three parts").0;
-                assert_eq!(reader.read(&format!("{signed}."), NOW), None, "{method}: without a signature");
-                let other = token.replacen("eyJ", "eyK", 2);
-                assert_eq!(reader.read(&other, NOW), None, "{method}: another text");
+                assert_eq!(verifier.verify(&format!("{signed}."), NOW), None, "{method}: without a signature");
+                let tampered = token.replacen("eyJ", "eyK", 2);
+                assert_eq!(verifier.verify(&tampered, NOW), None, "{method}: tampered");
                 let root = AuthInfo { username: "root".to_owned(), revision: 6 };
-                let foreign = line.expect("etcd knows the method");
-                assert!(reader.read(foreign, NOW).is_some_and(|info| info.username == root.username), "{method}");
+                let etcd_token = line.expect("tokens.txt has the method");
+                assert!(
+                    verifier.verify(etcd_token, NOW).is_some_and(|info| info.username == root.username),
+                    "{method}"
+                );
             }
         }
     }
 
     #[test]
-    fn the_public_key_may_be_a_certificate_or_pkcs1() {
+    fn public_key_may_be_certificate_or_pkcs1() {
         for (method, public, private) in [
             ("RS256", "rsa-certificate", "rsa"),
             ("RS256", "rsa-public-pkcs1", "rsa"),
             ("ES256", "p256-certificate", "p256"),
         ] {
-            let token = jwt(method, &file(public), &file(private)).expect(public).sign(&info(), NOW).unwrap();
-            assert_eq!(jwt(method, &file(public), b"").expect(public).read(&token, NOW), Some(info()));
+            let token = jwt(method, &key_file(public), &key_file(private)).expect(public).sign(&info(), NOW).unwrap();
+            assert_eq!(jwt(method, &key_file(public), b"").expect(public).verify(&token, NOW), Some(info()));
         }
     }
 
     #[test]
-    fn keys_that_do_not_fit_are_refused() {
-        let refused = |method, public: &[u8], private: &[u8]| jwt(method, public, private).err();
-        let (rsa, other, point) = (file("rsa"), file("p256-public"), file("p256"));
-        assert_eq!(refused("none", b"", b"x"), Some(KeyError::Method));
-        assert_eq!(refused("HS256", b"", b""), Some(KeyError::Missing));
-        assert_eq!(refused("RS256", b"", b""), Some(KeyError::Missing));
-        assert_eq!(refused("RS256", b"", b"x"), Some(KeyError::Private));
-        assert_eq!(refused("RS256", b"x", b""), Some(KeyError::Public));
-        assert_eq!(refused("RS256", b"", &point), Some(KeyError::Private));
-        assert_eq!(refused("ES384", b"", &point), Some(KeyError::Private));
-        assert_eq!(refused("RS256", &other, &rsa), Some(KeyError::Mismatch));
-        assert_eq!(refused("ES384", &other, b""), Some(KeyError::Public));
+    fn invalid_or_mismatched_keys_are_rejected() {
+        let error = |method, public: &[u8], private: &[u8]| jwt(method, public, private).err();
+        let (rsa, ec_public, ec_private) = (key_file("rsa"), key_file("p256-public"), key_file("p256"));
+        assert_eq!(error("none", b"", b"x"), Some(KeyError::Method));
+        assert_eq!(error("HS256", b"", b""), Some(KeyError::Missing));
+        assert_eq!(error("RS256", b"", b""), Some(KeyError::Missing));
+        assert_eq!(error("RS256", b"", b"x"), Some(KeyError::Private));
+        assert_eq!(error("RS256", b"x", b""), Some(KeyError::Public));
+        assert_eq!(error("RS256", b"", &ec_private), Some(KeyError::Private));
+        assert_eq!(error("ES384", b"", &ec_private), Some(KeyError::Private));
+        assert_eq!(error("RS256", &ec_public, &rsa), Some(KeyError::Mismatch));
+        assert_eq!(error("ES384", &ec_public, b""), Some(KeyError::Public));
     }
 
     /// Algorithm confusion: a token signed with the public key as an HMAC secret must be rejected.
     #[test]
-    fn a_token_does_not_choose_its_method() {
-        let public = file("rsa-public");
-        let forged = jwt("HS256", b"", &public).expect("any bytes are a secret").sign(&info(), NOW).expect("signed");
-        let reader = jwt("RS256", &public, b"").expect("a key");
-        assert_eq!(reader.read(&forged, NOW), None);
-        let none =
-            format!("{}.{}.", encoded(&json!({"alg": "none"})), encoded(&json!({"username": "root", "revision": 1})));
-        assert_eq!(reader.read(&none, NOW), None);
+    fn token_cannot_choose_signing_method() {
+        let public = key_file("rsa-public");
+        let forged = jwt("HS256", b"", &public).expect("valid HMAC secret").sign(&info(), NOW).expect("signed");
+        let verifier = jwt("RS256", &public, b"").expect("a key");
+        assert_eq!(verifier.verify(&forged, NOW), None);
+        let none = format!(
+            "{}.{}.",
+            encode_segment(&json!({"alg": "none"})),
+            encode_segment(&json!({"username": "root", "revision": 1}))
+        );
+        assert_eq!(verifier.verify(&none, NOW), None);
     }
 }

@@ -12,10 +12,10 @@ use detcd_core::reply::Rejected;
 use detcd_io::stats::add;
 use detcd_io::stats::slow::excerpt;
 
-use crate::log::repeats::Repeats;
+use crate::log::repeats::LogLimiter;
 
 /// The maximum number of distinct refusals logged per interval. Logins and requests are limited separately.
-const TOLD_MAX: usize = 32;
+const LOGGED_MAX: usize = 32;
 
 /// The auth errors for which a request is refused, with their metric label values.
 const CAUSES: [(Rejected, &str); 5] = [
@@ -28,49 +28,49 @@ const CAUSES: [(Rejected, &str); 5] = [
 
 /// The outcome of an Authenticate request.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Login {
+pub enum LoginOutcome {
     /// A token was issued.
-    Done,
+    Succeeded,
     UnknownUser,
     WrongPassword,
     /// The user has no password and can authenticate only with a certificate.
     NoPasswordUser,
     /// The user was deleted, or authentication was disabled, while the password was being verified.
-    ChangedUser,
+    UserChanged,
     AuthDisabled,
     /// This member cannot issue tokens.
-    NoTokensHere,
+    CannotIssueTokens,
     /// The password queue is full.
-    TooMany,
+    QueueFull,
     /// The client cancelled the request before its password was verified.
-    GivenUp,
+    Cancelled,
 }
 
-impl Login {
+impl LoginOutcome {
     const ALL: [Self; 9] = [
-        Self::Done,
+        Self::Succeeded,
         Self::UnknownUser,
         Self::WrongPassword,
         Self::NoPasswordUser,
-        Self::ChangedUser,
+        Self::UserChanged,
         Self::AuthDisabled,
-        Self::NoTokensHere,
-        Self::TooMany,
-        Self::GivenUp,
+        Self::CannotIssueTokens,
+        Self::QueueFull,
+        Self::Cancelled,
     ];
 
     /// The value used in the metric label and in the log.
     const fn name(self) -> &'static str {
         match self {
-            Self::Done => "done",
+            Self::Succeeded => "done",
             Self::UnknownUser => "unknown user",
             Self::WrongPassword => "wrong password",
             Self::NoPasswordUser => "user without a password",
-            Self::ChangedUser => "user changed meanwhile",
+            Self::UserChanged => "user changed meanwhile",
             Self::AuthDisabled => "authentication is off",
-            Self::NoTokensHere => "no tokens here",
-            Self::TooMany => "too many at once",
-            Self::GivenUp => "given up while waiting",
+            Self::CannotIssueTokens => "no tokens here",
+            Self::QueueFull => "too many at once",
+            Self::Cancelled => "given up while waiting",
         }
     }
 }
@@ -78,15 +78,15 @@ impl Login {
 /// A member's counters and log rate limiters for logins and refused requests.
 #[derive(Debug)]
 pub struct Refusals {
-    logins: [AtomicU64; Login::ALL.len()],
+    logins: [AtomicU64; LoginOutcome::ALL.len()],
     requests: [AtomicU64; CAUSES.len()],
-    told_logins: Mutex<Repeats<(String, Login)>>,
-    told_requests: Mutex<Repeats<Told>>,
+    logged_logins: Mutex<LogLimiter<(String, LoginOutcome)>>,
+    logged_denials: Mutex<LogLimiter<DenialRecord>>,
 }
 
 /// The log fields of a denied request.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Told {
+struct DenialRecord {
     user: String,
     method: &'static str,
     access: &'static str,
@@ -99,8 +99,8 @@ impl Default for Refusals {
         Self {
             logins: Default::default(),
             requests: Default::default(),
-            told_logins: Mutex::new(Repeats::new(TOLD_MAX)),
-            told_requests: Mutex::new(Repeats::new(TOLD_MAX)),
+            logged_logins: Mutex::new(LogLimiter::new(LOGGED_MAX)),
+            logged_denials: Mutex::new(LogLimiter::new(LOGGED_MAX)),
         }
     }
 }
@@ -108,8 +108,8 @@ impl Default for Refusals {
 impl Refusals {
     /// Login counts by outcome.
     pub fn logins(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let counts = Login::ALL.into_iter().zip(&self.logins);
-        counts.map(|(login, count)| (login.name(), count.load(Ordering::Relaxed)))
+        let counts = LoginOutcome::ALL.into_iter().zip(&self.logins);
+        counts.map(|(outcome, count)| (outcome.name(), count.load(Ordering::Relaxed)))
     }
 
     /// Counts of refused requests by cause.
@@ -118,22 +118,22 @@ impl Refusals {
     }
 
     /// Counts a login attempt, and logs it if it failed.
-    pub(crate) fn on_login(&self, user: &str, login: Login) {
-        add(&self.logins[login as usize], 1);
-        if login == Login::Done {
+    pub(crate) fn on_login(&self, user: &str, outcome: LoginOutcome) {
+        add(&self.logins[outcome as usize], 1);
+        if outcome == LoginOutcome::Succeeded {
             return;
         }
         let user = excerpt(user.as_bytes());
-        if self.told_logins.lock().expect("a panic ends the process").may_tell((user.clone(), login)) {
-            tracing::warn!(user, cause = login.name(), "login refused");
+        if self.logged_logins.lock().expect("a panic aborts the process").should_log((user.clone(), outcome)) {
+            tracing::warn!(user, cause = outcome.name(), "login refused");
         }
     }
 
-    /// Records that `user` was denied a request; `request` is its type name. Only `PermissionDenied` is logged: the
-    /// client sees the other errors and can fix them itself.
-    pub(crate) fn on_denial(&self, user: &str, request: &'static str, denial: &Denial) {
-        self.count(denial.why);
-        if denial.why != Rejected::PermissionDenied {
+    /// Records that `user` was denied a request; `request_type` is its type name. Only `PermissionDenied` is logged:
+    /// the client sees the other errors and can fix them itself.
+    pub(crate) fn on_denial(&self, user: &str, request_type: &'static str, denial: &Denial) {
+        self.count(denial.reason);
+        if denial.reason != Rejected::PermissionDenied {
             return;
         }
         let (access, key, range_end) = match &denial.keys {
@@ -146,33 +146,34 @@ impl Refusals {
                 (access, excerpt(&keys.key), excerpt(&keys.range_end))
             }
         };
-        let told = Told { user: excerpt(user.as_bytes()), method: method(request), access, key, range_end };
-        if self.told_requests.lock().expect("a panic ends the process").may_tell(told.clone()) {
-            let Told { user, method, access, key, range_end } = told;
+        let record =
+            DenialRecord { user: excerpt(user.as_bytes()), method: method_name(request_type), access, key, range_end };
+        if self.logged_denials.lock().expect("a panic aborts the process").should_log(record.clone()) {
+            let DenialRecord { user, method, access, key, range_end } = record;
             tracing::warn!(user, method, access, key, range_end, "permission denied");
         }
     }
 
     /// Counts a request that was refused with an auth error.
-    pub(crate) fn count(&self, why: Rejected) {
-        if let Some(place) = CAUSES.iter().position(|(cause, _)| *cause == why) {
-            add(&self.requests[place], 1);
+    pub(crate) fn count(&self, reason: Rejected) {
+        if let Some(index) = CAUSES.iter().position(|(cause, _)| *cause == reason) {
+            add(&self.requests[index], 1);
         }
     }
 }
 
-/// Whether `why` is one of the auth errors that are counted.
-pub(super) fn is_known(why: Rejected) -> bool {
-    CAUSES.iter().any(|(cause, _)| *cause == why)
+/// Whether `reason` is one of the auth errors that are counted.
+pub(super) fn is_auth_error(reason: Rejected) -> bool {
+    CAUSES.iter().any(|(cause, _)| *cause == reason)
 }
 
 /// The type name of a request, from which [`method`] extracts the method name on demand.
-pub(super) fn path<T>() -> &'static str {
+pub(super) fn type_path<T>() -> &'static str {
     type_name::<T>()
 }
 
 /// The request's name as in etcd, such as `Put` or `AuthUserAdd`.
-fn method(path: &'static str) -> &'static str {
+fn method_name(path: &'static str) -> &'static str {
     let name = path.rsplit("::").next().unwrap_or(path);
     // For a stream, use the message type.
     let name = name.trim_end_matches('>');
@@ -187,15 +188,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn methods_are_called_as_their_requests() {
-        assert_eq!(method(path::<pb::PutRequest>()), "Put");
-        assert_eq!(method(path::<Streaming<pb::WatchRequest>>()), "Watch");
+    fn method_name_is_derived_from_request_type() {
+        assert_eq!(method_name(type_path::<pb::PutRequest>()), "Put");
+        assert_eq!(method_name(type_path::<Streaming<pb::WatchRequest>>()), "Watch");
     }
 
     #[test]
-    fn every_login_has_its_place() {
-        for (place, login) in Login::ALL.into_iter().enumerate() {
-            assert_eq!(login as usize, place);
+    fn login_outcomes_are_listed_in_discriminant_order() {
+        for (index, outcome) in LoginOutcome::ALL.into_iter().enumerate() {
+            assert_eq!(outcome as usize, index);
         }
     }
 }

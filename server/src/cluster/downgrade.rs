@@ -11,7 +11,7 @@ use detcd_proto::membershippb;
 use tonic::Status;
 
 use crate::auth::Administrator;
-use crate::cluster::publish::VERSION_LEAST;
+use crate::cluster::publish::MIN_CLUSTER_VERSION;
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
@@ -20,64 +20,64 @@ impl<B: Backend> ServerContext<B> {
     ///
     /// # Errors
     /// The status that etcd returns.
-    pub async fn validate_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
-        let target = parse(target).ok_or(Refused::DowngradeFormat)?;
+    pub async fn validate_downgrade(&self, admin: &Administrator, target: &str) -> Result<String, Status> {
+        let target = parse_target(target).ok_or(Refused::DowngradeFormat)?;
         let version = self.store().membership().cluster_version().ok_or(Refused::NoClusterVersion)?;
-        self.check_downgrade(by, target).await?;
-        Ok(shown(version))
+        self.check_downgrade(admin, target).await?;
+        Ok(major_minor(version))
     }
 
     /// Enables a downgrade to `target`. Returns the cluster version for the response.
     ///
     /// # Errors
     /// The status that etcd returns.
-    pub async fn enable_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
-        let target = parse(target).ok_or(Refused::DowngradeFormat)?;
-        self.check_downgrade(by, target).await?;
-        let set = membershippb::DowngradeInfoSetRequest { enabled: true, ver: target.to_string() };
-        self.set_downgrade(by, &set).await?;
-        Ok(self.shown_version())
+    pub async fn enable_downgrade(&self, admin: &Administrator, target: &str) -> Result<String, Status> {
+        let target = parse_target(target).ok_or(Refused::DowngradeFormat)?;
+        self.check_downgrade(admin, target).await?;
+        let request = membershippb::DowngradeInfoSetRequest { enabled: true, ver: target.to_string() };
+        self.set_downgrade(admin, &request).await?;
+        Ok(self.cluster_version_string())
     }
 
     /// Cancels the downgrade. As in etcd, the call succeeds even if none is in progress or cancelling fails.
-    pub async fn cancel_downgrade(&self, by: &Administrator) -> String {
-        if let Err(status) = self.try_cancel(by).await {
+    pub async fn cancel_downgrade(&self, admin: &Administrator) -> String {
+        if let Err(status) = self.try_cancel(admin).await {
             tracing::warn!(%status, "failed to cancel downgrade");
         }
-        self.shown_version()
+        self.cluster_version_string()
     }
 
-    async fn try_cancel(&self, by: &Administrator) -> Result<(), Status> {
-        self.read_barrier(by.caller()).await?;
+    async fn try_cancel(&self, admin: &Administrator) -> Result<(), Status> {
+        self.read_barrier(admin.caller()).await?;
         if !self.store().membership().downgrade().enabled {
             return Err(Refused::NoDowngrade.into());
         }
-        let set = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-        self.set_downgrade(by, &set).await
+        let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+        self.set_downgrade(admin, &request).await
     }
 
-    async fn check_downgrade(&self, by: &Administrator, target: Version) -> Result<(), Status> {
-        self.read_barrier(by.caller()).await?;
-        may_downgrade(&self.store().membership(), target).map_err(Status::from)
+    async fn check_downgrade(&self, admin: &Administrator, target: Version) -> Result<(), Status> {
+        self.read_barrier(admin.caller()).await?;
+        check_downgrade_target(&self.store().membership(), target).map_err(Status::from)
     }
 
     async fn set_downgrade(
         &self,
-        by: &Administrator,
-        set: &membershippb::DowngradeInfoSetRequest,
+        admin: &Administrator,
+        request: &membershippb::DowngradeInfoSetRequest,
     ) -> Result<(), Status> {
-        let answer = self.propose(by.caller(), Field::DowngradeInfoSet, set).await?;
-        answer.reply.map(drop).map_err(|why| status::status(status::rejected(why)))
+        let response = self.propose(admin.caller(), Field::DowngradeInfoSet, request).await?;
+        response.reply.map(drop).map_err(|reason| status::status(status::rejected(reason)))
     }
 
-    fn shown_version(&self) -> String {
-        self.store().membership().cluster_version().map_or_else(String::new, shown)
+    fn cluster_version_string(&self) -> String {
+        self.store().membership().cluster_version().map_or_else(String::new, major_minor)
     }
 }
 
-fn may_downgrade(membership: &Membership, target: Version) -> Result<(), Refused> {
+fn check_downgrade_target(membership: &Membership, target: Version) -> Result<(), Refused> {
     let version = membership.cluster_version().ok_or(Refused::NoClusterVersion)?;
-    if !is_step_down(version, target) {
+    if !is_previous_minor(version, target) {
         return Err(Refused::DowngradeTarget);
     }
     if membership.downgrade().enabled { Err(Refused::DowngradeInProcess) } else { Ok(()) }
@@ -88,8 +88,12 @@ fn may_downgrade(membership: &Membership, target: Version) -> Result<(), Refused
 /// While a member is unreachable (`oldest` is `None`), the current version stays. If there is none yet, the minimum
 /// version is assumed.
 #[must_use]
-pub fn version_to_set(decided: Option<Version>, oldest: Option<Version>, downgrade: &Downgrade) -> Option<Version> {
-    let Some(decided) = decided else { return Some(oldest.unwrap_or(VERSION_LEAST)) };
+pub fn next_cluster_version(
+    decided: Option<Version>,
+    oldest: Option<Version>,
+    downgrade: &Downgrade,
+) -> Option<Version> {
+    let Some(decided) = decided else { return Some(oldest.unwrap_or(MIN_CLUSTER_VERSION)) };
     let oldest = oldest?;
     if !downgrade.enabled {
         return (decided < oldest && decided.major == oldest.major).then_some(oldest);
@@ -98,29 +102,29 @@ pub fn version_to_set(decided: Option<Version>, oldest: Option<Version>, downgra
     if target == decided {
         return None;
     }
-    if !is_step_down(decided, target) || !is_step_down(oldest, target) {
-        tracing::error!(%target, %decided, %oldest, "the target of the downgrade cannot be reached from here");
+    if !is_previous_minor(decided, target) || !is_previous_minor(oldest, target) {
+        tracing::error!(%target, %decided, %oldest, "downgrade target is not one minor version lower");
         return None;
     }
     Some(target)
 }
 
-const fn is_step_down(version: Version, target: Version) -> bool {
+const fn is_previous_minor(version: Version, target: Version) -> bool {
     target.major == version.major && target.minor + 1 == version.minor && target.patch == 0
 }
 
 /// Formats a version as `major.minor`, the form in which the cluster version is reported.
-fn shown(version: Version) -> String {
+fn major_minor(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
 /// Parses a downgrade target as etcd does: the patch number is optional and ignored.
-fn parse(text: &str) -> Option<Version> {
-    semantic(text).or_else(|| semantic(&format!("{text}.0")))
+fn parse_target(text: &str) -> Option<Version> {
+    parse_semver(text).or_else(|| parse_semver(&format!("{text}.0")))
 }
 
 /// Parses `major.minor.patch[-pre-release][+metadata]`. The pre-release and metadata are only validated.
-fn semantic(text: &str) -> Option<Version> {
+fn parse_semver(text: &str) -> Option<Version> {
     let is_identifier = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
     let (rest, metadata) = text.split_once('+').unwrap_or((text, ""));
     let (numbers, release) = rest.split_once('-').unwrap_or((rest, ""));
@@ -128,8 +132,8 @@ fn semantic(text: &str) -> Option<Version> {
         return None;
     }
     let number = |text: &str| {
-        let is_plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if is_plain { text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok()) } else { None }
+        let is_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        if is_digits { text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok()) } else { None }
     };
     let mut parts = numbers.splitn(3, '.').map(number);
     let (major, minor, _patch) = (parts.next()??, parts.next()??, parts.next()??);
@@ -141,26 +145,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_are_read_as_etcd_reads_them() {
+    fn downgrade_target_parsing_matches_etcd() {
         for text in ["3.6", "3.6.0", "3.6.9", "03.06", "3.6.0-rc.1+a", "3.6.0+a-b"] {
-            assert_eq!(parse(text), Some(Version::new(3, 6, 0)), "{text}");
+            assert_eq!(parse_target(text), Some(Version::new(3, 6, 0)), "{text}");
         }
         for text in
             ["", "3", "3.", "3.6.", "v3.6", "3.6.0.1", "3.x", "-3.6", "3.6.0-a_b", "3.6-", "9223372036854775808.1"]
         {
-            assert_eq!(parse(text), None, "{text}");
+            assert_eq!(parse_target(text), None, "{text}");
         }
         // The `.0` is appended to the pre-release, so the patch number is still missing.
-        assert_eq!(parse("3.6-rc"), None);
+        assert_eq!(parse_target("3.6-rc"), None);
     }
 
     #[test]
-    fn a_cluster_follows_its_members_up_and_a_downgrade_down() {
+    fn cluster_version_follows_member_upgrades_and_downgrade_target() {
         let version = |minor| Version::new(3, minor, 0);
         let none = Downgrade::default();
         let to = |target: &str| Downgrade { enabled: true, target: target.to_owned() };
         for (decided, oldest, downgrade, expected) in [
-            (None, None, &none, Some(VERSION_LEAST)),
+            (None, None, &none, Some(MIN_CLUSTER_VERSION)),
             (None, Some(7), &none, Some(version(7))),
             (Some(6), Some(7), &none, Some(version(7))),
             (Some(7), Some(7), &none, None),
@@ -172,23 +176,25 @@ mod tests {
             (Some(7), Some(8), &to("3.6.0"), None),
             (Some(7), Some(7), &to("soon"), None),
         ] {
-            let set = version_to_set(decided.map(version), oldest.map(version), downgrade);
-            assert_eq!(set, expected, "{decided:?} {oldest:?} {downgrade:?}");
+            let next = next_cluster_version(decided.map(version), oldest.map(version), downgrade);
+            assert_eq!(next, expected, "{decided:?} {oldest:?} {downgrade:?}");
         }
     }
 
     #[test]
-    fn one_step_down_at_a_time_and_one_downgrade() {
+    fn downgrade_requires_previous_minor_and_none_in_progress() {
         let mut membership = Membership::default();
-        let may = |membership: &Membership, text: &str| may_downgrade(membership, parse(text).expect("a version"));
-        assert_eq!(may(&membership, "3.6"), Err(Refused::NoClusterVersion));
-        membership = Membership::restore([], [], Some(Version::new(3, 7, 0))).expect("sound");
-        assert_eq!(may(&membership, "3.6.4"), Ok(()));
+        let check = |membership: &Membership, text: &str| {
+            check_downgrade_target(membership, parse_target(text).expect("a version"))
+        };
+        assert_eq!(check(&membership, "3.6"), Err(Refused::NoClusterVersion));
+        membership = Membership::restore([], [], Some(Version::new(3, 7, 0))).expect("valid membership");
+        assert_eq!(check(&membership, "3.6.4"), Ok(()));
         for text in ["3.5", "3.7", "3.8", "2.6"] {
-            assert_eq!(may(&membership, text), Err(Refused::DowngradeTarget), "{text}");
+            assert_eq!(check(&membership, text), Err(Refused::DowngradeTarget), "{text}");
         }
         let enabled = Downgrade { enabled: true, target: "3.6.0".to_owned() };
         membership.on_write(&detcd_core::apply::Write::Downgrade(enabled));
-        assert_eq!(may(&membership, "3.6"), Err(Refused::DowngradeInProcess));
+        assert_eq!(check(&membership, "3.6"), Err(Refused::DowngradeInProcess));
     }
 }

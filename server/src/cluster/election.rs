@@ -15,7 +15,7 @@ use crate::config::Raft;
 use crate::context::ServerContext;
 
 /// The interval between checks of peer connectivity.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Election ticks left after fast-forwarding. A leader sends a heartbeat within one tick.
 const TICKS_LEFT: u64 = 2;
@@ -24,23 +24,24 @@ const TICKS_LEFT: u64 = 2;
 pub async fn advance<B: Backend>(member: &ServerContext<B>, raft: Raft) {
     let driver = member.driver();
     while driver.gauges().leader().is_none() && !driver.is_closed() {
-        if let Some(first) = first_of_majority(member) {
-            let is_first = raft.pre_vote && first == member.identity().member;
+        if let Some(lowest) = lowest_connected_voter(member) {
+            let campaigns_now = raft.pre_vote && lowest == member.identity().member;
             // The randomized election timeout is always shorter than twice the configured one.
-            let ticks = if is_first { 2 * raft.election_ticks } else { raft.election_ticks.saturating_sub(TICKS_LEFT) };
+            let ticks =
+                if campaigns_now { 2 * raft.election_ticks } else { raft.election_ticks.saturating_sub(TICKS_LEFT) };
             if driver.advance_election(u32::try_from(ticks).unwrap_or(u32::MAX)).await.is_ok() {
-                tracing::info!(ticks, "connected to a majority; shortening the first wait for a leader");
+                tracing::info!(ticks, "connected to a quorum; fast-forwarding initial election ticks");
                 return;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The lowest ID among the connected voters, including this member, if they form a quorum.
-fn first_of_majority<B: Backend>(member: &ServerContext<B>) -> Option<MemberId> {
-    let (own, voters) = (member.identity().member, voters(&member.store().membership()));
-    let is_here = |id: &MemberId| *id == own || member.transport().active_since(*id).is_some();
-    let here = || voters.iter().copied().filter(is_here);
-    here().min().filter(|_| voters.len() / 2 < here().count())
+fn lowest_connected_voter<B: Backend>(member: &ServerContext<B>) -> Option<MemberId> {
+    let (local_id, voters) = (member.identity().member, voters(&member.store().membership()));
+    let is_connected = |id: &MemberId| *id == local_id || member.transport().active_since(*id).is_some();
+    let connected = || voters.iter().copied().filter(is_connected);
+    connected().min().filter(|_| voters.len() / 2 < connected().count())
 }

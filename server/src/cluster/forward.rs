@@ -10,31 +10,31 @@ use detcd_core::ids::LeaseId;
 use detcd_core::membership;
 
 use crate::cluster::promotions::NotPromotable;
-use crate::lease::LeaseSeen;
+use crate::lease::LeaseInfo;
 
 /// The pending response to a peer request.
-pub type Asking<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
+pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
 
 /// The reason a peer request failed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum ForwardError {
     /// The peer was unreachable or is not the leader. A retry may reach the right member.
-    Again,
+    Retry,
     /// The leader refused to promote the learner.
     NotPromoted(NotPromotable),
     /// The peer could not compute the requested hash, for the given reason.
-    NotHashed(&'static str),
+    HashUnavailable(&'static str),
 }
 
 /// A peer's response to a KV hash request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct HashTold {
+pub struct PeerHash {
     /// The KV hash at the requested revision.
     pub hash: u32,
     /// The compaction revision that the hash is based on; -1 if there was no compaction.
-    pub compacted: i64,
+    pub compact_revision: i64,
     /// The peer's current revision.
-    pub current: i64,
+    pub revision: i64,
 }
 
 /// The versions that a peer reports.
@@ -47,55 +47,55 @@ pub struct Versions {
 /// A client for the peer API of other members. `urls` are the target's peer URLs, which are tried in order.
 pub trait MemberClient: Send + Sync + 'static {
     /// Renews a lease on the leader. Returns its TTL in seconds, or `None` if the lease does not exist.
-    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> Asking<Option<i64>>;
+    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>>;
 
     /// Gets a lease's remaining TTL from the leader. Returns `None` if the lease does not exist.
-    fn look_at_lease(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> Asking<Option<LeaseSeen>>;
+    fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>>;
 
     /// Whether a peer, as leader, clears a lease's checkpointed TTL before renewing it. etcd does so only with a
     /// feature gate that is off by default.
-    fn clears_checkpoints(&self, urls: Vec<String>) -> Asking<bool>;
+    fn clears_checkpoints(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
-    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>>;
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
 
     /// Gets a peer's version.
-    fn versions(&self, urls: Vec<String>) -> Asking<Versions>;
+    fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions>;
 
     /// Gets the KV hash at `revision` from a member of this cluster.
-    fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> Asking<HashTold>;
+    fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> ForwardFuture<PeerHash>;
 }
 
 /// A client without peers: every request fails.
 #[derive(Clone, Copy, Debug)]
 pub struct NoMembers;
 
-fn unheard<T: Send + 'static>() -> Asking<T> {
-    Box::pin(std::future::ready(Err(ForwardError::Again)))
+fn unreachable_peer<T: Send + 'static>() -> ForwardFuture<T> {
+    Box::pin(std::future::ready(Err(ForwardError::Retry)))
 }
 
 impl MemberClient for NoMembers {
-    fn renew_lease(&self, _: Vec<String>, _: LeaseId) -> Asking<Option<i64>> {
-        unheard()
+    fn renew_lease(&self, _: Vec<String>, _: LeaseId) -> ForwardFuture<Option<i64>> {
+        unreachable_peer()
     }
 
-    fn look_at_lease(&self, _: Vec<String>, _: LeaseId, _: bool) -> Asking<Option<LeaseSeen>> {
-        unheard()
+    fn lease_time_to_live(&self, _: Vec<String>, _: LeaseId, _: bool) -> ForwardFuture<Option<LeaseInfo>> {
+        unreachable_peer()
     }
 
-    fn clears_checkpoints(&self, _: Vec<String>) -> Asking<bool> {
-        unheard()
+    fn clears_checkpoints(&self, _: Vec<String>) -> ForwardFuture<bool> {
+        unreachable_peer()
     }
 
-    fn promote(&self, _: Vec<String>, _: u64, _: Option<String>) -> Asking<Vec<membership::Member>> {
-        unheard()
+    fn promote(&self, _: Vec<String>, _: u64, _: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
+        unreachable_peer()
     }
 
-    fn versions(&self, _: Vec<String>) -> Asking<Versions> {
-        unheard()
+    fn versions(&self, _: Vec<String>) -> ForwardFuture<Versions> {
+        unreachable_peer()
     }
 
-    fn hash_keys(&self, _: Vec<String>, _: u64, _: i64) -> Asking<HashTold> {
-        unheard()
+    fn hash_keys(&self, _: Vec<String>, _: u64, _: i64) -> ForwardFuture<PeerHash> {
+        unreachable_peer()
     }
 }

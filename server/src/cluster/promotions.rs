@@ -32,18 +32,18 @@ pub enum PromoteError {
 }
 
 impl From<Rejected> for PromoteError {
-    fn from(why: Rejected) -> Self {
-        match why {
+    fn from(reason: Rejected) -> Self {
+        match reason {
             Rejected::MemberNotFound | Rejected::MemberRemoved => Self::Learner(NotPromotable::NotFound),
             Rejected::MemberNotLearner => Self::Learner(NotPromotable::NotLearner),
-            why => Self::Other(status::status(status::rejected(why))),
+            reason => Self::Other(status::status(status::rejected(reason))),
         }
     }
 }
 
 impl From<NotPromotable> for Status {
-    fn from(why: NotPromotable) -> Self {
-        match why {
+    fn from(reason: NotPromotable) -> Self {
+        match reason {
             NotPromotable::NotFound => status::status(status::rejected(Rejected::MemberNotFound)),
             NotPromotable::NotLearner => status::status(status::rejected(Rejected::MemberNotLearner)),
             NotPromotable::NotReady => Refused::LearnerNotReady.into(),
@@ -52,10 +52,10 @@ impl From<NotPromotable> for Status {
 }
 
 impl From<PromoteError> for Status {
-    fn from(why: PromoteError) -> Self {
-        match why {
+    fn from(reason: PromoteError) -> Self {
+        match reason {
             PromoteError::NotLeader => Refused::NotLeader.into(),
-            PromoteError::Learner(why) => why.into(),
+            PromoteError::Learner(reason) => reason.into(),
             PromoteError::NotEnoughStarted => Refused::NotEnoughStarted.into(),
             PromoteError::Other(status) => status,
         }
@@ -63,21 +63,21 @@ impl From<PromoteError> for Status {
 }
 
 /// The number of successes, and the number of failures by etcd's error text.
-type Told = (u64, BTreeMap<&'static str, u64>);
+type PromotionCounts = (u64, BTreeMap<&'static str, u64>);
 
 /// Counters of the promotions that this member handled as leader.
 #[derive(Debug, Default)]
-pub struct Promotions(Mutex<Told>);
+pub struct Promotions(Mutex<PromotionCounts>);
 
 impl Promotions {
     /// Counts the result of a promotion. `NotLeader` does not count as a failure.
-    pub fn count<T>(&self, outcome: &Result<T, PromoteError>) {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match outcome {
-            Ok(_) => told.0 += 1,
-            Err(why) => {
-                if let Some(why) = reason(why) {
-                    *told.1.entry(why).or_default() += 1;
+    pub fn count<T>(&self, result: &Result<T, PromoteError>) {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match result {
+            Ok(_) => counts.0 += 1,
+            Err(reason) => {
+                if let Some(reason) = failure_label(reason) {
+                    *counts.1.entry(reason).or_default() += 1;
                 }
             }
         }
@@ -85,14 +85,14 @@ impl Promotions {
 
     /// Returns a copy of the counters.
     #[must_use]
-    pub fn read(&self) -> Told {
+    pub fn read(&self) -> PromotionCounts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 /// The metric label for a failure: one of a fixed set of etcd's internal error texts.
-const fn reason(why: &PromoteError) -> Option<&'static str> {
-    match why {
+const fn failure_label(reason: &PromoteError) -> Option<&'static str> {
+    match reason {
         PromoteError::NotLeader => None,
         PromoteError::Learner(NotPromotable::NotFound) => Some("membership: ID not found"),
         PromoteError::Learner(NotPromotable::NotLearner) => Some("membership: can only promote a learner member"),
@@ -107,16 +107,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_told_apart_by_a_closed_set_of_reasons() {
+    fn promotion_failures_are_counted_by_fixed_labels() {
         let promotions = Promotions::default();
         promotions.count(&Ok(()));
         let behind = PromoteError::Learner(NotPromotable::NotReady);
         let stopped = PromoteError::Other(Refused::Stopped.into());
-        for why in [PromoteError::NotLeader, behind.clone(), behind, stopped, Rejected::MemberNotFound.into()] {
-            promotions.count::<()>(&Err(why));
+        for reason in [PromoteError::NotLeader, behind.clone(), behind, stopped, Rejected::MemberNotFound.into()] {
+            promotions.count::<()>(&Err(reason));
         }
-        let (done, failed) = promotions.read();
-        assert_eq!(done, 1);
+        let (succeeded, failed) = promotions.read();
+        assert_eq!(succeeded, 1);
         let failed: Vec<_> = failed.into_iter().collect();
         let behind = "etcdserver: can only promote a learner member which is in sync with leader";
         let expected = [(behind, 2), ("etcdserver: request timed out", 1), ("membership: ID not found", 1)];

@@ -14,21 +14,21 @@ use detcd_proto::membershippb;
 use crate::auth::Caller;
 use crate::cluster::downgrade;
 use crate::context::ServerContext;
-use crate::log::repeats::Repeats;
+use crate::log::repeats::LogLimiter;
 
 /// The cluster version when all members run this release.
 pub const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
 
 /// The cluster version assumed while member versions are unknown, as in etcd.
-pub const VERSION_LEAST: Version = Version::new(3, 0, 0);
+pub const MIN_CLUSTER_VERSION: Version = Version::new(3, 0, 0);
 
 /// The interval between checks of the members' versions, as in etcd.
-const VERSION_PAUSE: Duration = Duration::from_secs(4);
+const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of distinct failure reasons logged per interval.
-const REASONS_MAX: usize = 8;
+const LOGGED_REASONS_MAX: usize = 8;
 
 /// The interval at which to poll for the first leader. Short, because clients are not served until there is one.
 const LEADER_POLL: Duration = Duration::from_millis(10);
@@ -40,16 +40,16 @@ const SETTLED_POLL: Duration = Duration::from_millis(1);
 pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
     let is_first_start = !has_published(member) || member.store().membership().cluster_version().is_none();
     publish_unless_full(member, client_urls).await;
-    let deciding = member.clone();
-    tokio::spawn(async move { decide_versions(&deciding).await });
+    let context = member.clone();
+    tokio::spawn(async move { monitor_cluster_version(&context).await });
     if is_first_start {
         // A peer that has died since it published must not keep this member from serving.
-        let _ = tokio::time::timeout(member.limits().leader_loss, settled(member)).await;
+        let _ = tokio::time::timeout(member.limits().failover_timeout, settled(member)).await;
     }
 }
 
 fn has_published<B: Backend>(member: &ServerContext<B>) -> bool {
-    member.store().membership().get(member.identity().member).is_some_and(|own| !own.name.is_empty())
+    member.store().membership().get(member.identity().member).is_some_and(|local_id| !local_id.name.is_empty())
 }
 
 /// Returns once the cluster has a version, and every started peer is connected.
@@ -88,7 +88,7 @@ async fn publish_unless_full<B: Backend>(member: &ServerContext<B>, client_urls:
 async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
     let gauges = member.driver().gauges();
     loop {
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
         if !gauges.is_reserve_exhausted() {
             continue;
         }
@@ -99,7 +99,7 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
         // A follower that cannot store the leader's newest entries never passes the barrier.
         let barrier = async {
             while member.read_barrier(&Caller::MEMBER).await.is_err() {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
         if tokio::time::timeout(member.limits().timeout, barrier).await.is_ok() || gauges.is_reserve_exhausted() {
@@ -112,14 +112,14 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
 async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
     let attributes =
         membershippb::Attributes { name: member.identity().name.clone(), client_urls: client_urls.to_vec() };
-    let set = membershippb::ClusterMemberAttrSetRequest {
+    let request = membershippb::ClusterMemberAttrSetRequest {
         member_id: member.identity().member.0,
         member_attributes: Some(attributes),
     };
     loop {
         tokio::select! {
             biased;
-            () = until_applied(member, Field::ClusterMemberAttrSet, &set) => break,
+            () = propose_until_applied(member, Field::ClusterMemberAttrSet, &request) => break,
             // The installed snapshot may contain the entry, which is then never applied on this member.
             () = member.store().next_installed() => {}
         }
@@ -129,15 +129,15 @@ async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: 
 
 /// While this member is the leader, keeps the cluster version at the lowest member version. Checks every few seconds,
 /// as etcd does, and more often until a version is set. Returns when the member stops.
-pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
+pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>) {
     let driver = member.driver();
     while !driver.is_closed() {
-        if driver.gauges().leading().is_some()
-            && let Some(version) = version_to_set(member).await
+        if driver.gauges().leader_term().is_some()
+            && let Some(version) = poll_cluster_version(member).await
         {
-            let set = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
-            if let Err(status) = member.propose(&Caller::MEMBER, Field::ClusterVersionSet, &set).await {
-                tracing::warn!(%status, "the cluster's version was not set; trying again");
+            let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
+            if let Err(status) = member.propose(&Caller::MEMBER, Field::ClusterVersionSet, &request).await {
+                tracing::warn!(%status, "failed to set cluster version; retrying");
             } else {
                 tracing::info!(
                     "cluster-version" = format!("{}.{}", version.major, version.minor),
@@ -145,37 +145,41 @@ pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
                 );
             }
         }
-        let patience = if member.store().membership().cluster_version().is_none() { AGAIN } else { VERSION_PAUSE };
+        let interval = if member.store().membership().cluster_version().is_none() {
+            RETRY_INTERVAL
+        } else {
+            VERSION_CHECK_INTERVAL
+        };
         tokio::select! {
             biased;
-            () = tokio::time::sleep(patience) => {}
+            () = tokio::time::sleep(interval) => {}
             () = driver.stopped() => return,
         }
     }
 }
 
 /// Queries every peer's version, and returns the new cluster version if it should change.
-async fn version_to_set<B: Backend>(member: &ServerContext<B>) -> Option<Version> {
+async fn poll_cluster_version<B: Backend>(member: &ServerContext<B>) -> Option<Version> {
     let membership = member.store().membership();
     let mut oldest = Some(CLUSTER_VERSION);
-    for other in membership.iter().filter(|other| other.id != member.identity().member) {
-        let told = member.forward().versions(other.peer_urls.clone()).await.ok();
-        let told = told.map(|told| Version::new(told.server.major, told.server.minor, 0));
-        oldest = oldest.zip(told).map(|(oldest, told)| oldest.min(told));
+    for peer in membership.iter().filter(|peer| peer.id != member.identity().member) {
+        let response = member.forward().versions(peer.peer_urls.clone()).await.ok();
+        let version = response.map(|version| Version::new(version.server.major, version.server.minor, 0));
+        oldest = oldest.zip(version).map(|(oldest, version)| oldest.min(version));
     }
-    downgrade::version_to_set(membership.cluster_version(), oldest, membership.downgrade())
+    downgrade::next_cluster_version(membership.cluster_version(), oldest, membership.downgrade())
 }
 
-async fn until_applied<B: Backend>(member: &ServerContext<B>, field: Field, message: &impl prost::Message) {
+async fn propose_until_applied<B: Backend>(member: &ServerContext<B>, field: Field, message: &impl prost::Message) {
     // `propose` also waits for a leader, but polls less often.
     while member.driver().gauges().leader().is_none() {
         tokio::time::sleep(LEADER_POLL).await;
     }
-    let mut told = Repeats::new(REASONS_MAX);
+    let mut logged = LogLimiter::new(LOGGED_REASONS_MAX);
     while let Err(status) = member.propose(&Caller::MEMBER, field, message).await {
-        if told.may_tell(status.message().to_owned()) {
-            tracing::warn!(%status, "publishing failed; trying again");
+        if logged.should_log(status.message().to_owned()) {
+            tracing::warn!(%status, "failed to publish member attributes; retrying");
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

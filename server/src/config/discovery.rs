@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use detcd_io::boot::url::Url;
 
-use super::build::{duration, endpoint};
-use super::strict::tolerate;
+use super::build::{duration, parse_endpoint};
+use super::strict::warn_or_reject;
 use super::tls::KeyFiles;
 use super::validate::{DEFAULT_CLUSTER, Invalid};
 use crate::flags::settings::Settings;
@@ -37,11 +37,11 @@ pub struct Service {
     /// The client certificate presented to the service.
     pub identity: Option<KeyFiles>,
     /// The CA file for verifying the service. With `None`, the system roots are used.
-    pub trusted: Option<PathBuf>,
+    pub trusted_ca: Option<PathBuf>,
     /// Whether the service's certificate is accepted without verification.
     pub skips_verification: bool,
     /// The user to authenticate as.
-    pub login: Option<Login>,
+    pub credentials: Option<Credentials>,
 }
 
 /// Timeouts for the connection to a discovery service. `None` disables a timeout or the pings, except that `dial` falls
@@ -58,14 +58,14 @@ pub struct Timeouts {
 
 /// The credentials for a discovery service.
 #[derive(Clone, Eq, PartialEq)]
-pub struct Login {
+pub struct Credentials {
     pub name: String,
     pub password: String,
 }
 
-impl fmt::Debug for Login {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Login").field("name", &self.name).finish_non_exhaustive()
+impl fmt::Debug for Credentials {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Credentials").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
@@ -86,40 +86,43 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Option
 }
 
 fn service(settings: &Settings, lines: &mut Vec<Line>) -> Result<Service, Invalid> {
-    let given = |flag| Some(settings.text(flag)).filter(|text| !text.is_empty());
-    let time = |flag| Some(duration(settings, flag)).filter(|time| !time.is_zero());
+    let non_empty = |flag| Some(settings.text(flag)).filter(|text| !text.is_empty());
+    let timeout = |flag| Some(duration(settings, flag)).filter(|timeout| !timeout.is_zero());
     let identity = match (settings.path("discovery-cert"), settings.path("discovery-key")) {
         (Some(certificate), Some(key)) => Some(KeyFiles { certificate, key }),
         (None, None) => None,
-        _ => return Err(Invalid::HalfPair { certificate: "discovery-cert", key: "discovery-key" }),
+        _ => return Err(Invalid::IncompleteKeyPair { certificate: "discovery-cert", key: "discovery-key" }),
     };
-    let login = match (given("discovery-user"), given("discovery-password")) {
+    let login = match (non_empty("discovery-user"), non_empty("discovery-password")) {
         (Some(name), Some(password)) => Some((name, password)),
         (None, None) => None,
         _ => {
             let problem = "only one of --discovery-user and --discovery-password is set".to_owned();
-            tolerate(settings, problem, "the member does not log in", lines).map(|()| None)?
+            warn_or_reject(settings, problem, "the member does not authenticate to the discovery service", lines)
+                .map(|()| None)?
         }
     };
-    let trusted = settings.path("discovery-cacert");
-    let skips_verification = settings.switch("discovery-insecure-skip-tls-verify");
+    let trusted_ca = settings.path("discovery-cacert");
+    let skips_verification = settings.boolean("discovery-insecure-skip-tls-verify");
     let is_secure = identity.is_some()
-        || trusted.is_some()
+        || trusted_ca.is_some()
         || skips_verification
-        || !settings.switch("discovery-insecure-transport");
+        || !settings.boolean("discovery-insecure-transport");
     let endpoints = settings.texts("discovery-endpoints").iter();
     Ok(Service {
-        endpoints: endpoints.map(|text| endpoint("discovery-endpoints", text, is_secure)).collect::<Result<_, _>>()?,
+        endpoints: endpoints
+            .map(|text| parse_endpoint("discovery-endpoints", text, is_secure))
+            .collect::<Result<_, _>>()?,
         token: settings.text("discovery-token").to_owned(),
         timeouts: Timeouts {
-            dial: time("discovery-dial-timeout"),
-            request: time("discovery-request-timeout"),
-            keepalive_time: time("discovery-keepalive-time"),
-            keepalive_timeout: time("discovery-keepalive-timeout"),
+            dial: timeout("discovery-dial-timeout"),
+            request: timeout("discovery-request-timeout"),
+            keepalive_time: timeout("discovery-keepalive-time"),
+            keepalive_timeout: timeout("discovery-keepalive-timeout"),
         },
         identity,
-        trusted,
+        trusted_ca,
         skips_verification,
-        login: login.map(|(name, password)| Login { name: name.to_owned(), password: password.to_owned() }),
+        credentials: login.map(|(name, password)| Credentials { name: name.to_owned(), password: password.to_owned() }),
     })
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use detcd_io::boot::url::Url;
 
 use super::Refused;
-use super::build::endpoint;
-use super::strict::tolerate;
+use super::build::parse_endpoint;
+use super::strict::warn_or_reject;
 use super::validate::Invalid;
 use crate::flags::gates;
 use crate::flags::settings::Settings;
@@ -23,17 +23,17 @@ pub struct Features {
     /// The state of every gate by name, for metrics.
     pub gates: BTreeMap<&'static str, bool>,
     /// Whether a member compares its data with its peers' before it starts (`InitialCorruptCheck`).
-    pub compares_at_start: bool,
+    pub initial_corrupt_check: bool,
     /// The interval between full corruption checks; `None` disables them.
-    pub compares_data: Option<Duration>,
+    pub corrupt_check_interval: Option<Duration>,
     /// The interval between compaction hash checks; `None` disables them.
-    pub compares_compactions: Option<Duration>,
+    pub compact_hash_check_interval: Option<Duration>,
     /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
-    pub steps_aside_to_defragment: bool,
+    pub stop_grpc_on_defrag: bool,
     /// Whether lease revocations are still accepted when other requests are rejected for overload.
-    pub revokes_first: bool,
+    pub prioritize_revokes: bool,
     /// Whether etcd would serve `/debug/pprof/`.
-    pub has_profiler_paths: bool,
+    pub pprof_enabled: bool,
     /// `None` if tracing is disabled.
     pub tracing: Option<Tracing>,
 }
@@ -48,13 +48,13 @@ pub struct Tracing {
     /// The `service.instance.id` of the spans; may be empty.
     pub instance: String,
     /// The sampling rate for requests whose client made no sampling decision.
-    pub per_million: u64,
+    pub samples_per_million: u64,
 }
 
 /// Gates that cannot be disabled, with the reason.
 const ALWAYS_ON: &[(&str, &str)] = &[
-    ("FastLeaseKeepAlive", "a renewal waits for the log only where its lease is not known yet"),
-    ("TxnModeWriteWithSharedBuffer", "no transaction copies a buffer for its reads"),
+    ("FastLeaseKeepAlive", "a renewal waits for apply only if its lease is not known yet"),
+    ("TxnModeWriteWithSharedBuffer", "transactions never copy the read buffer"),
 ];
 
 /// Resolves the feature gates.
@@ -64,21 +64,21 @@ const ALWAYS_ON: &[(&str, &str)] = &[
 pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Features, Refused> {
     let gates = gates::resolve(settings.gates());
     for (gate, reason) in ALWAYS_ON.iter().filter(|(gate, _)| !gates[gate]) {
-        tolerate(settings, format!("--feature-gates={gate}=false has no effect"), reason, lines)?;
+        warn_or_reject(settings, format!("--feature-gates={gate}=false has no effect"), reason, lines)?;
     }
-    let time = |flag: &'static str| {
+    let interval = |flag: &'static str| {
         let nanos = settings.nanos(flag);
         let nanos = u64::try_from(nanos).map_err(|_| Invalid::Negative { flag, value: format_duration(nanos) })?;
         Ok::<_, Refused>(Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero()))
     };
     Ok(Features {
-        tracing: settings.switch("enable-distributed-tracing").then(|| tracing(settings)).transpose()?,
-        compares_at_start: gates["InitialCorruptCheck"],
-        compares_data: time("corrupt-check-time")?,
-        compares_compactions: time("compact-hash-check-time")?.filter(|_| gates["CompactHashCheck"]),
-        steps_aside_to_defragment: gates["StopGRPCServiceOnDefrag"],
-        revokes_first: gates["PriorityRequest"],
-        has_profiler_paths: settings.switch("enable-pprof")
+        tracing: settings.boolean("enable-distributed-tracing").then(|| tracing(settings)).transpose()?,
+        initial_corrupt_check: gates["InitialCorruptCheck"],
+        corrupt_check_interval: interval("corrupt-check-time")?,
+        compact_hash_check_interval: interval("compact-hash-check-time")?.filter(|_| gates["CompactHashCheck"]),
+        stop_grpc_on_defrag: gates["StopGRPCServiceOnDefrag"],
+        prioritize_revokes: gates["PriorityRequest"],
+        pprof_enabled: settings.boolean("enable-pprof")
             || Severity::parse(settings.text("log-level")) == Some(Severity::Debug),
         gates,
     })
@@ -91,8 +91,8 @@ pub(super) fn local_address(settings: &Settings, advertised: &[Url], lines: &mut
         return None;
     }
     let mut addresses = advertised.iter().filter_map(|url| url.host_port()?.0.parse::<IpAddr>().ok());
-    let found = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
-    lines.push(match found {
+    let selected = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
+    lines.push(match selected {
         Some(address) => {
             Line::new(Severity::Info, "setting member local address").with("LocalAddr", address.to_string())
         }
@@ -100,15 +100,15 @@ pub(super) fn local_address(settings: &Settings, advertised: &[Url], lines: &mut
             Line::new(Severity::Warn, "unable to set a member local address due to lack of suitable local addresses")
         }
     });
-    found
+    selected
 }
 
 fn tracing(settings: &Settings) -> Result<Tracing, Invalid> {
     let address = "distributed-tracing-address";
     Ok(Tracing {
-        collector: endpoint(address, settings.text(address), false)?,
+        collector: parse_endpoint(address, settings.text(address), false)?,
         service: settings.text("distributed-tracing-service-name").to_owned(),
         instance: settings.text("distributed-tracing-instance-id").to_owned(),
-        per_million: settings.signed("distributed-tracing-sampling-rate").unsigned_abs(),
+        samples_per_million: settings.signed("distributed-tracing-sampling-rate").unsigned_abs(),
     })
 }

@@ -27,7 +27,7 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
     if outputs.len() > 1 && outputs.iter().any(|output| output == "default") {
         return Err(Invalid::LogOutputs);
     }
-    if settings.switch("enable-log-rotation") {
+    if settings.boolean("enable-log-rotation") {
         let files = outputs
             .iter()
             .filter(|output| !matches!(output.as_str(), "default" | "stderr" | "stdout" | "systemd/journal"))
@@ -35,7 +35,7 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
         if files > 1 || (files == 0 && outputs.len() == 1) {
             return Err(Invalid::LogRotation);
         }
-        rotation(settings.text("log-rotation-config-json"), &mut Vec::new())?;
+        parse_rotation(settings.text("log-rotation-config-json"), &mut Vec::new())?;
     }
     let level = settings.text("log-level");
     if Severity::parse(level).is_none() {
@@ -55,8 +55,8 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refu
     let level = settings.text("log-level");
     let threshold = Severity::parse(level).ok_or_else(|| Invalid::LogLevel(level.to_owned()))?;
     let format = if settings.text("log-format") == "console" { Format::Console } else { Format::Json };
-    let rotation = match settings.switch("enable-log-rotation") {
-        true => Some(rotation(settings.text("log-rotation-config-json"), lines)?),
+    let rotation = match settings.boolean("enable-log-rotation") {
+        true => Some(parse_rotation(settings.text("log-rotation-config-json"), lines)?),
         false => None,
     };
     let output = |output: &OsStr| match output.to_str() {
@@ -70,17 +70,17 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refu
 }
 
 /// Parses `--log-rotation-config-json`. Keys are case-insensitive and optional.
-fn rotation(text: &str, lines: &mut Vec<Line>) -> Result<Rotation, Invalid> {
+fn parse_rotation(text: &str, lines: &mut Vec<Line>) -> Result<Rotation, Invalid> {
     let invalid = |kind, cause: String| Invalid::LogRotationConfig { kind, cause };
     let json: Value = serde_json::from_str(text).map_err(|error| invalid("improperly formatted", error.to_string()))?;
     let Value::Object(keys) = json else {
-        return Err(invalid("invalid", format!("{json} is no object")));
+        return Err(invalid("invalid", format!("{json} is not a JSON object")));
     };
     let (mut megabytes, mut days_max, mut files_max, mut compress) = (0, 0, 0, false);
     for (key, value) in &keys {
         // As in etcd, negative values count as zero.
         let number = || value.as_i64().map(|number| u64::try_from(number).unwrap_or(0));
-        let is_taken = match key.to_ascii_lowercase().as_str() {
+        let is_valid = match key.to_ascii_lowercase().as_str() {
             "maxsize" => number().map(|number| megabytes = number).is_some(),
             "maxage" => number().map(|number| days_max = number).is_some(),
             "maxbackups" => number().map(|number| files_max = number).is_some(),
@@ -88,14 +88,14 @@ fn rotation(text: &str, lines: &mut Vec<Line>) -> Result<Rotation, Invalid> {
             "localtime" => {
                 if value == true {
                     let message =
-                        "localtime in --log-rotation-config-json has no effect: names of full log files tell UTC";
+                        "localtime in --log-rotation-config-json has no effect: rotated log files are named in UTC";
                     lines.push(Line::new(Severity::Warn, message));
                 }
                 value.is_boolean()
             }
             _ => true,
         };
-        if !is_taken && !value.is_null() {
+        if !is_valid && !value.is_null() {
             return Err(invalid("invalid", format!("{key} cannot be {value}")));
         }
     }

@@ -19,24 +19,24 @@ pub(super) fn build(
     lines: &mut Vec<Line>,
 ) -> Result<Shares, Invalid> {
     let text = settings.text("memory-budget");
-    let asked = if text.is_empty() { Some(0) } else { size::parse(text) };
-    let asked = asked.and_then(|bytes| usize::try_from(bytes).ok());
-    let asked = asked.filter(|bytes| *bytes == 0 || BUDGET_BYTES_MIN <= *bytes);
-    let asked = asked.ok_or_else(|| Invalid::MemoryBudget(text.to_owned()))?;
-    let available = available(|path| String::from_utf8(open(path).ok()?).ok());
-    if asked == 0 {
+    let configured = if text.is_empty() { Some(0) } else { size::parse(text) };
+    let configured = configured.and_then(|bytes| usize::try_from(bytes).ok());
+    let configured = configured.filter(|bytes| *bytes == 0 || BUDGET_BYTES_MIN <= *bytes);
+    let configured = configured.ok_or_else(|| Invalid::MemoryBudget(text.to_owned()))?;
+    let available = available_memory(|path| String::from_utf8(open(path).ok()?).ok());
+    if configured == 0 {
         return Ok(available.map_or_else(Shares::default, |bytes| Shares::of((bytes / 2).max(BUDGET_BYTES_MIN))));
     }
-    if let Some(available) = available.filter(|available| *available < asked) {
+    if let Some(available) = available.filter(|available| *available < configured) {
         let line = Line::new(Severity::Warn, "--memory-budget exceeds the memory available to the process");
-        let hint = "lower it or leave it out, or the member may be OOM-killed";
+        let hint = "lower or remove the flag, or the member may be OOM-killed";
         lines.push(line.with("available-bytes", available.to_string()).with("hint", hint));
     }
-    Ok(Shares::of(asked))
+    Ok(Shares::of(configured))
 }
 
 /// The smallest of the machine's memory and the limits of the process's cgroup and its ancestors.
-fn available(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
+fn available_memory(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
     let mut limits = Vec::from_iter(total.and_then(|kib| kib.parse::<usize>().ok()?.checked_mul(1024)));
@@ -71,8 +71,8 @@ mod tests {
     /// The budget in MiB, or the error.
     fn budget(flag: &str, files: &[(&str, &str)]) -> Result<usize, String> {
         let open = |path: &Path| {
-            let found = files.iter().find(|(name, _)| Path::new(name) == path);
-            found.map(|(_, text)| text.as_bytes().to_vec()).ok_or_else(|| io::ErrorKind::NotFound.into())
+            let file = files.iter().find(|(name, _)| Path::new(name) == path);
+            file.map(|(_, text)| text.as_bytes().to_vec()).ok_or_else(|| io::ErrorKind::NotFound.into())
         };
         match read(&[format!("--memory-budget={flag}")], &[], open).result {
             Ok(Request::Start(config)) => Ok(config.limits.memory.total() / MIB),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_is_half_of_the_tightest_limit() {
+    fn default_budget_is_half_of_lowest_limit() {
         assert_eq!(budget("", &[]), Ok(2048));
         assert_eq!(budget("0", &[MEMINFO]), Ok(4096));
         let v2 = ("/proc/self/cgroup", "0::/kubepods/pod/etcd\n");
@@ -95,12 +95,12 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_wins_and_a_bad_value_names_the_flag() {
+    fn flag_overrides_default_budget_and_invalid_sizes_are_rejected() {
         assert_eq!(budget("256MiB", &[MEMINFO]), Ok(256));
         assert_eq!(budget("16Gi", &[MEMINFO]), Ok(16_384));
         assert_eq!(budget("1.073741824e+09", &[MEMINFO]), Ok(1024));
-        for wrong in ["256", "-1", "much"] {
-            assert!(budget(wrong, &[]).unwrap_err().contains("MemoryBudget"), "{wrong}");
+        for invalid in ["256", "-1", "much"] {
+            assert!(budget(invalid, &[]).unwrap_err().contains("MemoryBudget"), "{invalid}");
         }
     }
 }

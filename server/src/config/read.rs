@@ -14,56 +14,56 @@ use detcd_io::boot::url::escape_non_utf8;
 use super::validate::{Invalid, Origin, validate};
 use super::{Outcome, Refused, Request, build};
 use crate::flags::command_line::{self, Invocation};
-use crate::flags::file::FileFault;
+use crate::flags::file::FileError;
 use crate::flags::settings::{Settings, Source};
 use crate::flags::{environment, file};
 use crate::log::{Line, Severity};
 
-/// Reads the configuration. `words` is the command line without the program name, and `open` reads a file.
+/// Reads the configuration. `args` is the command line without the program name, and `open` reads a file.
 pub fn read_bytes(
-    words: &[OsString],
+    args: &[OsString],
     variables: impl Iterator<Item = (OsString, OsString)>,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
 ) -> Outcome {
     let variables: Vec<_> = variables.map(|(name, value)| (escape_non_utf8(&name), value)).collect();
     let (mut lines, mut settings) = (Vec::new(), Vec::new());
-    let result = request(words, &variables, open, &mut lines, &mut settings);
+    let result = read_request(args, &variables, open, &mut lines, &mut settings);
     Outcome { lines, settings, result }
 }
 
 /// [`read_bytes`] for arguments and variables that are UTF-8.
-pub fn read(words: &[String], variables: &[(String, String)], open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Outcome {
-    let words: Vec<_> = words.iter().map(OsString::from).collect();
-    read_bytes(&words, variables.iter().map(|(name, value)| (name.into(), value.into())), open)
+pub fn read(args: &[String], variables: &[(String, String)], open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Outcome {
+    let args: Vec<_> = args.iter().map(OsString::from).collect();
+    read_bytes(&args, variables.iter().map(|(name, value)| (name.into(), value.into())), open)
 }
 
-fn request(
-    words: &[OsString],
+fn read_request(
+    args: &[OsString],
     variables: &[(String, OsString)],
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
     redacted: &mut Vec<String>,
 ) -> Result<Request, Refused> {
-    let mut typed = Settings::default();
-    match command_line::read(words, &mut typed)? {
+    let mut from_flags = Settings::default();
+    match command_line::read(args, &mut from_flags)? {
         Invocation::Help => return Ok(Request::Help),
-        Invocation::Start { left_over: Some(word) } => return Err(Refused::LeftOver(word)),
-        Invocation::Start { left_over: None } => {}
+        Invocation::Start { stray_arg: Some(arg) } => return Err(Refused::StrayArgument(arg)),
+        Invocation::Start { stray_arg: None } => {}
     }
-    if typed.switch("version") {
+    if from_flags.boolean("version") {
         return Ok(Request::Version);
     }
-    let by_variable = variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| path);
-    let path = typed.path("config-file").or_else(|| by_variable.filter(|path| !path.is_empty()).map(Into::into));
+    let env_path = variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| path);
+    let path = from_flags.path("config-file").or_else(|| env_path.filter(|path| !path.is_empty()).map(Into::into));
     let (settings, origin) = match path {
         Some(path) => (from_file(&path, &open, lines)?, Origin::File),
         None => {
-            environment::read(variables, &mut typed, lines)?;
-            (typed, Origin::CommandLine)
+            environment::read(variables, &mut from_flags, lines)?;
+            (from_flags, Origin::CommandLine)
         }
     };
     validate(&settings, origin, lines)?;
-    deprecations(&settings, lines);
+    warn_about_deprecated_flags(&settings, lines);
     let mut config = build::build(&settings, open, lines)?;
     config.data.exports_on_stop = exports_on_stop(variables)?;
     *redacted = settings.redacted();
@@ -93,7 +93,7 @@ fn from_file(
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
             _ => error.to_string(),
         };
-        FileFault::Open { path: path.clone(), cause }
+        FileError::Open { path: path.clone(), cause }
     })?;
     let mut settings = Settings::default();
     file::read(&bytes, &mut settings, lines)?;
@@ -102,7 +102,7 @@ fn from_file(
     Ok(settings)
 }
 
-fn deprecations(settings: &Settings, lines: &mut Vec<Line>) {
+fn warn_about_deprecated_flags(settings: &Settings, lines: &mut Vec<Line>) {
     let deprecated = [
         ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
         (

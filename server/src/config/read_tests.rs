@@ -11,34 +11,34 @@ use crate::log::{Format, Output};
 
 /// Reads a configuration. Arguments and `NAME=value` variables are space-separated; `text` is the content of the file
 /// `f`.
-fn outcome(words: &str, variables: &str, text: &str) -> Outcome {
-    let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
+fn read_config(args: &str, variables: &str, text: &str) -> Outcome {
+    let args: Vec<String> = args.split_whitespace().map(str::to_owned).collect();
     let variables: Vec<(String, String)> = variables
         .split_whitespace()
         .filter_map(|variable| variable.split_once('='))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect();
-    read(&words, &variables, |path| {
+    read(&args, &variables, |path| {
         if path == Path::new("f") { Ok(text.as_bytes().to_vec()) } else { Err(io::ErrorKind::NotFound.into()) }
     })
 }
 
-fn refusal(outcome: &Outcome) -> String {
+fn error_text(outcome: &Outcome) -> String {
     match &outcome.result {
-        Ok(request) => format!("taken: {request:?}"),
-        Err(refused) => format!("{}: {refused}", refused.exit_code()),
+        Ok(request) => format!("accepted: {request:?}"),
+        Err(error) => format!("{}: {error}", error.exit_code()),
     }
 }
 
 fn config(outcome: &Outcome) -> &Config {
     match &outcome.result {
         Ok(Request::Start(config)) => config,
-        other => panic!("no start: {other:?}"),
+        other => panic!("expected a start request: {other:?}"),
     }
 }
 
 #[test]
-fn command_lines_are_refused_in_etcds_words() {
+fn invalid_command_lines_fail_with_etcd_error_texts() {
     let rows = [
         ("--nonsense", "2: flag provided but not defined: -nonsense"),
         ("--max-wals=x", "2: invalid value \"x\" for flag -max-wals: parse error"),
@@ -166,7 +166,7 @@ fn command_lines_are_refused_in_etcds_words() {
         ("--cipher-suites=TLS_A", "1: unexpected TLS cipher suite \"TLS_A\""),
         (
             "--cipher-suites=TLS_ECDHE_RSA_WITH_RC4_128_SHA --tls-max-version=TLS1.2",
-            "1: none of --cipher-suites is built in detcd, and --tls-max-version leaves no other; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+            "1: detcd supports none of --cipher-suites, and --tls-max-version excludes TLS 1.3; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         ),
         (
             "--listen-peer-urls=https://1.1.1.1:1",
@@ -178,22 +178,22 @@ fn command_lines_are_refused_in_etcds_words() {
         ),
         (
             "--peer-auto-tls --peer-cert-allowed-cn=a",
-            "1: --peer-cert-allowed-cn cannot be kept with --peer-auto-tls: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --peer-cert-allowed-cn out",
+            "1: --peer-cert-allowed-cn cannot be enforced with --peer-auto-tls: self-signed certificates cannot be verified. Use CA-signed certificates, or remove --peer-cert-allowed-cn",
         ),
         (
             "--auto-tls --client-cert-auth",
-            "1: --client-cert-auth cannot be kept with --auto-tls: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --client-cert-auth out",
+            "1: --client-cert-auth cannot be enforced with --auto-tls: self-signed certificates cannot be verified. Use CA-signed certificates, or remove --client-cert-auth",
         ),
         ("--config-file=gone", "1: open gone: no such file or directory"),
     ];
-    for (words, expected) in rows {
-        assert_eq!(refusal(&outcome(words, "", "")), expected, "{words}");
+    for (args, expected) in rows {
+        assert_eq!(error_text(&read_config(args, "", "")), expected, "{args}");
     }
 }
 
 #[test]
-fn unwise_settings_are_warnings_and_errors_only_with_strict() {
-    let unwise = [
+fn questionable_settings_warn_by_default_and_fail_with_strict() {
+    let rows = [
         ("--feature-gates=FastLeaseKeepAlive=false", "--feature-gates=FastLeaseKeepAlive=false has no effect"),
         (
             "--feature-gates=AllBeta=0,FastLeaseKeepAlive=1",
@@ -207,66 +207,70 @@ fn unwise_settings_are_warnings_and_errors_only_with_strict() {
             "only one of --discovery-user and --discovery-password is set",
         ),
     ];
-    for (words, expected) in unwise {
-        let tolerated = outcome(words, "", "");
+    for (args, expected) in rows {
+        let tolerated = read_config(args, "", "");
         assert!(config(&tolerated).limits.request_bytes_max <= 66_000_000);
-        assert!(format!("{:?}", tolerated.lines).contains(expected), "{words}: {:?}", tolerated.lines);
-        let refused = refusal(&outcome(words, "ETCD_STRICT=true", ""));
-        assert_eq!(refused, format!("1: {expected}; correct it, or start without --strict"));
+        assert!(format!("{:?}", tolerated.lines).contains(expected), "{args}: {:?}", tolerated.lines);
+        let error = error_text(&read_config(args, "ETCD_STRICT=true", ""));
+        assert_eq!(error, format!("1: {expected}; correct it, or start without --strict"));
     }
 }
 
 #[test]
-fn the_export_on_stop_is_a_variable_that_also_counts_beside_a_file() {
-    let exports = |variables| config(&outcome("--config-file=f", variables, "name: a")).data.exports_on_stop;
+fn export_on_stop_variable_applies_even_with_config_file() {
+    let exports = |variables| config(&read_config("--config-file=f", variables, "name: a")).data.exports_on_stop;
     assert!(exports("DETCD_EXPORT_ON_STOP=True") && !exports("DETCD_EXPORT_ON_STOP=0") && !exports(""));
-    assert!(refusal(&outcome("", "DETCD_EXPORT_ON_STOP=maybe", "")).contains("must be true or false"));
+    assert!(error_text(&read_config("", "DETCD_EXPORT_ON_STOP=maybe", "")).contains("must be true or false"));
 }
 
 #[test]
-fn a_flag_that_is_set_to_its_default_changes_nothing() {
-    let taken = "--listen-metrics-urls= --auth-token=simple --unsafe-no-fsync=false --quota-backend-bytes=2147483648 \
+fn flags_set_to_their_defaults_change_nothing() {
+    let explicit = "--listen-metrics-urls= --auth-token=simple --unsafe-no-fsync=false --quota-backend-bytes=2147483648 \
                  --auto-compaction-mode=revision --auto-compaction-retention=0s --feature-gates=AllAlpha=false,FastLeaseKeepAlive=true \
                  --metrics=basic --cors=* --host-whitelist=* --raft-read-timeout=1s --enable-grpc-gateway=true --v2-deprecation=gone \
                  --force --snapshot=1 --compaction-batch-limit=1000 --watch-progress-notify-interval=10m0s --bcrypt-cost=10";
-    let plain = outcome("", "", "");
-    assert_eq!(config(&outcome(taken, "", "")), config(&plain), "a default that is said changes nothing");
+    let baseline = read_config("", "", "");
+    assert_eq!(config(&read_config(explicit, "", "")), config(&baseline), "explicit defaults change nothing");
 }
 
 #[test]
-fn sources_set_what_they_say() {
-    type Fact = fn(&Config) -> String;
-    let cluster: Fact = |config| config.asked.initial_cluster.clone();
-    let name: Fact = |config| config.asked.name.clone();
-    let dirs: Fact =
-        |config| format!("{} {}", config.data.places.data_dir.display(), config.data.places.wal_dir.display());
-    let ticks: Fact = |config| format!("{:?} {}", config.raft.heartbeat, config.raft.election_ticks);
-    let batch: Fact = |config| format!("{:?} {}", config.store.batch_interval, config.store.batch_ops_max);
-    let limits: Fact = |config| {
+fn each_source_sets_expected_config_values() {
+    type Getter = fn(&Config) -> String;
+    let cluster: Getter = |config| config.start_options.initial_cluster.clone();
+    let name: Getter = |config| config.start_options.name.clone();
+    let dirs: Getter =
+        |config| format!("{} {}", config.data.paths.data_dir.display(), config.data.paths.wal_dir.display());
+    let ticks: Getter = |config| format!("{:?} {}", config.raft.heartbeat, config.raft.election_ticks);
+    let batch: Getter = |config| format!("{:?} {}", config.store.batch_interval, config.store.batch_ops_max);
+    let limits: Getter = |config| {
         let limits = &config.limits;
         let (streams, quota) = (limits.streams_max, limits.quota_bytes);
         format!("{} {} {} {streams} {quota}", limits.strict_reconfig, limits.txn_ops_max, limits.request_bytes_max)
     };
-    let json: Fact = |config| config.limits.json_gateway.to_string();
-    let compares: Fact = |config| {
+    let json: Getter = |config| config.limits.json_gateway.to_string();
+    let corrupt_checks: Getter = |config| {
         let features = &config.features;
-        format!("{} {:?} {:?}", features.compares_at_start, features.compares_data, features.compares_compactions)
+        format!(
+            "{} {:?} {:?}",
+            features.initial_corrupt_check, features.corrupt_check_interval, features.compact_hash_check_interval
+        )
     };
-    let browsers: Fact = |config| format!("{:?}", config.limits.browsers);
-    let calls_from: Fact = |config| format!("{:?}", config.sockets.local_address);
-    let logging: Fact = |config| format!("{:?}", config.logging);
-    let client: Fact =
+    let http_access: Getter = |config| format!("{:?}", config.limits.http_access);
+    let local_address: Getter = |config| format!("{:?}", config.sockets.local_address);
+    let logging: Getter = |config| format!("{:?}", config.logging);
+    let client: Getter =
         |config| format!("{:?}", config.urls.listen_client.iter().map(ToString::to_string).collect::<Vec<_>>());
-    let apart: Fact =
+    let extra_listeners: Getter =
         |config| format!("{}|{}", join(&config.urls.listen_client_http), join(&config.urls.listen_metrics));
-    let kept: Fact = |config| {
+    let retention: Getter = |config| {
         let data = &config.data;
         format!("{} {} {} {}", data.snapshot_entries, data.catch_up_entries, data.wals_max, data.snapshots_max)
     };
-    let alone: Fact = |config| format!("{} {:?}", config.asked.learners_max, config.asked.recovery);
-    let compaction: Fact = |config| format!("{:?} {:?}", config.store.retention, config.store.sweeps);
-    let votes: Fact = |config| format!("{}", config.raft.pre_vote);
-    let rows: Vec<(&str, &str, &str, Fact, &str)> = vec![
+    let recovery: Getter =
+        |config| format!("{} {:?}", config.start_options.learners_max, config.start_options.recovery);
+    let compaction: Getter = |config| format!("{:?} {:?}", config.store.retention, config.store.compaction_pace);
+    let pre_vote: Getter = |config| format!("{}", config.raft.pre_vote);
+    let rows: Vec<(&str, &str, &str, Getter, &str)> = vec![
         ("", "", "", compaction, "None CompactionPace { rows: 1000, pause: 10ms }"),
         (
             "--auto-compaction-retention=2",
@@ -297,8 +301,8 @@ fn sources_set_what_they_say() {
         ("", "", "", limits, "true 128 1572864 4294967295 2147483648"),
         ("", "", "", logging, "Logging { threshold: Info, format: Json, outputs: [Stderr] }"),
         ("", "", "", client, "[\"http://localhost:2379\"]"),
-        ("", "", "", kept, "10000 5000 5 5"),
-        ("", "", "", votes, "true"),
+        ("", "", "", retention, "10000 5000 5 5"),
+        ("", "", "", pre_vote, "true"),
         ("--name a", "", "", cluster, "a=http://localhost:2380"),
         ("--name=", "", "", cluster, "default=http://localhost:2380"),
         ("--name a --initial-advertise-peer-urls http://b:2,http://b:1", "", "", cluster, "a=http://b:1,a=http://b:2"),
@@ -315,27 +319,33 @@ fn sources_set_what_they_say() {
             "--listen-metrics-urls http://1.1.1.1:2,http://1.1.1.1:1 --listen-client-http-urls http://1.1.1.1:3",
             "",
             "",
-            apart,
+            extra_listeners,
             "http://1.1.1.1:3|http://1.1.1.1:1,http://1.1.1.1:2",
         ),
         ("--enable-grpc-gateway=false", "", "", json, "false"),
-        ("--compact-hash-check-time 5s", "", "", compares, "false None None"),
-        ("--feature-gates InitialCorruptCheck=true --corrupt-check-time 2m", "", "", compares, "true Some(120s) None"),
-        ("--feature-gates CompactHashCheck=true", "", "", compares, "false None Some(60s)"),
+        ("--compact-hash-check-time 5s", "", "", corrupt_checks, "false None None"),
+        (
+            "--feature-gates InitialCorruptCheck=true --corrupt-check-time 2m",
+            "",
+            "",
+            corrupt_checks,
+            "true Some(120s) None",
+        ),
+        ("--feature-gates CompactHashCheck=true", "", "", corrupt_checks, "false None Some(60s)"),
         (
             "--feature-gates SetMemberLocalAddr=true --initial-advertise-peer-urls http://127.0.0.1:1,http://10.0.0.7:1",
             "",
             "",
-            calls_from,
+            local_address,
             "Some(10.0.0.7)",
         ),
-        ("--initial-advertise-peer-urls http://10.0.0.7:1", "", "", calls_from, "None"),
+        ("--initial-advertise-peer-urls http://10.0.0.7:1", "", "", local_address, "None"),
         (
             "--cors http://b:80,http://a:80 --host-whitelist h,localhost",
             "",
             "",
-            browsers,
-            "Browsers { origins: [\"http://a:80\", \"http://b:80\"], hosts: [\"h\", \"localhost\"] }",
+            http_access,
+            "HttpAccess { origins: [\"http://a:80\", \"http://b:80\"], hosts: [\"h\", \"localhost\"] }",
         ),
         (
             "--listen-client-urls unix:///run/d.sock --advertise-client-urls unix:///run/d.sock",
@@ -359,12 +369,18 @@ fn sources_set_what_they_say() {
             logging,
             "Logging { threshold: Debug, format: Console, outputs: [Stdout] }",
         ),
-        ("--snapshot-count 1 --snapshot-catchup-entries 4 --max-wals 2 --max-snapshots 3", "", "", kept, "1 4 2 3"),
-        ("--snapshot-catchup-entries 0", "", "", kept, "10000 5000 5 5"),
-        ("", "", "", alone, "1 Ordinary"),
-        ("--force-new-cluster --max-learners 3", "", "", alone, "3 ForceNewCluster"),
-        ("--max-learners=-1", "", "", alone, "0 Ordinary"),
-        ("--pre-vote=false", "", "", votes, "false"),
+        (
+            "--snapshot-count 1 --snapshot-catchup-entries 4 --max-wals 2 --max-snapshots 3",
+            "",
+            "",
+            retention,
+            "1 4 2 3",
+        ),
+        ("--snapshot-catchup-entries 0", "", "", retention, "10000 5000 5 5"),
+        ("", "", "", recovery, "1 Ordinary"),
+        ("--force-new-cluster --max-learners 3", "", "", recovery, "3 ForceNewCluster"),
+        ("--max-learners=-1", "", "", recovery, "0 Ordinary"),
+        ("--pre-vote=false", "", "", pre_vote, "false"),
         (
             "--listen-client-urls http://[::1]:2,http://1.1.1.1:1,http://[::1]:2 --advertise-client-urls http://a:1",
             "",
@@ -376,10 +392,10 @@ fn sources_set_what_they_say() {
         ("", "ETCD_NAME=e", "", name, "e"),
         ("--name a", "OTHER=e", "", name, "a"),
         ("", "ETCD_NAME=e ETCD_DATA_DIR=/e", "", dirs, "/e /e/member/wal"),
-        ("", "ETCD_PRE_VOTE=F ETCD_MAX_WALS=0x10", "", votes, "false"),
+        ("", "ETCD_PRE_VOTE=F ETCD_MAX_WALS=0x10", "", pre_vote, "false"),
         ("--config-file=f", "", "name: n", name, "n"),
         ("", "ETCD_CONFIG_FILE=f", "name: n", name, "n"),
-        ("--config-file=f --name a --max-wals 1", "ETCD_NAME=e", "max-wals: 3", kept, "10000 5000 3 5"),
+        ("--config-file=f --name a --max-wals 1", "ETCD_NAME=e", "max-wals: 3", retention, "10000 5000 3 5"),
         ("--config-file=f --name a", "ETCD_NAME=e", "", name, "default"),
         ("--config-file=f", "", "name: 12", name, "12"),
         ("--config-file=f", "", "{\"name\": \"n\", \"data-dir\": \"/n\"}", dirs, "/n /n/member/wal"),
@@ -403,22 +419,22 @@ fn sources_set_what_they_say() {
             "--config-file=f",
             "",
             "pre-vote: false\nclient-transport-security:\n  auto-tls: false\nsocket-options:",
-            votes,
+            pre_vote,
             "false",
         ),
         ("--config-file=f", "", "initial-cluster-state: ''\nself-signed-cert-validity: 0", name, "default"),
     ];
-    for (words, variables, text, fact, expected) in rows {
-        assert_eq!(fact(config(&outcome(words, variables, text))), expected, "{words} | {variables} | {text}");
+    for (args, variables, text, getter, expected) in rows {
+        assert_eq!(getter(config(&read_config(args, variables, text))), expected, "{args} | {variables} | {text}");
     }
-    let file = outcome("--log-outputs /l/detcd.log", "", "");
+    let file = read_config("--log-outputs /l/detcd.log", "", "");
     let logging = &config(&file).logging;
     let path = PathBuf::from("/l/detcd.log");
     assert_eq!((logging.format, &logging.outputs), (Format::Json, &vec![Output::File { path, rotation: None }]));
 }
 
 #[test]
-fn environments_and_files_are_refused_in_etcds_words() {
+fn invalid_variables_and_files_fail_with_etcd_error_texts() {
     let shadowed = "1: conflicting environment variable is shadowed by corresponding command-line flag (either unset environment variable or disable flag))";
     let json = "1: error unmarshaling JSON: while decoding JSON: json: cannot unmarshal";
     let rows = [
@@ -439,7 +455,7 @@ fn environments_and_files_are_refused_in_etcds_words() {
         ("--config-file=f", "", "max-wals: '7'", format!("{json} string into Go struct field configYAML.Config.max-wals of type uint (write it without quotes)")),
         ("--config-file=f", "", "max-wals: 'x'", format!("{json} string into Go struct field configYAML.Config.max-wals of type uint")),
         ("--config-file=f", "", "max-wals: 1.5", format!("{json} number 1.5 into Go struct field configYAML.Config.max-wals of type uint")),
-        ("--config-file=f", "", "backend-batch-interval: 5s", format!("{json} string into Go struct field configYAML.Config.backend-batch-interval of type time.Duration (in a file, a time is a number of nanoseconds: 5000000000)")),
+        ("--config-file=f", "", "backend-batch-interval: 5s", format!("{json} string into Go struct field configYAML.Config.backend-batch-interval of type time.Duration (in a config file, durations are in nanoseconds: 5000000000)")),
         ("--config-file=f", "", "log-outputs: stderr", format!("{json} string into Go struct field configYAML.Config.log-outputs of type []string")),
         ("--config-file=f", "", "name: [a]", format!("{json} array into Go struct field configYAML.Config.name of type string")),
         ("--config-file=f", "", "- a", format!("{json} array into Go value of type embed.configYAML")),
@@ -450,23 +466,23 @@ fn environments_and_files_are_refused_in_etcds_words() {
         ("--config-file=f", "", "discovery-config:\n  token: t", "1: both --discovery-token and --discovery-endpoints must be set".to_owned()),
         ("--config-file=f", "", "max-txn-ops: 99999999999", String::new()),
     ];
-    for (words, variables, text, expected) in rows {
-        let seen = outcome(words, variables, text);
+    for (args, variables, text, expected) in rows {
+        let actual = read_config(args, variables, text);
         if expected.is_empty() {
-            assert_eq!(config(&seen).limits.txn_ops_max, 99_999_999_999);
+            assert_eq!(config(&actual).limits.txn_ops_max, 99_999_999_999);
         } else {
-            assert_eq!(refusal(&seen), expected, "{words} | {variables} | {text}");
+            assert_eq!(error_text(&actual), expected, "{args} | {variables} | {text}");
         }
     }
-    let yaml = refusal(&outcome("--config-file=f", "", "a: [b"));
+    let yaml = error_text(&read_config("--config-file=f", "", "a: [b"));
     assert!(yaml.starts_with("1: error converting YAML to JSON: yaml: "), "{yaml}");
 }
 
 #[test]
-fn warnings_are_returned_as_lines() {
-    let single = "Running http and grpc server on single port. This is not recommended for production.";
+fn warnings_are_returned_as_log_lines() {
+    let single_port = "Running http and grpc server on single port. This is not recommended for production.";
     let rows = [
-        ("", "", "", single),
+        ("", "", "", single_port),
         (
             "",
             "",
@@ -502,7 +518,7 @@ fn warnings_are_returned_as_lines() {
             "--listen-peer-urls http://0.0.0.0:2380",
             "",
             "",
-            "peers are told http://localhost:2380; set --initial-advertise-peer-urls to an address they can reach",
+            "advertising http://localhost:2380; set --initial-advertise-peer-urls to an address that peers can reach",
         ),
         ("", "ETCD_NAME=a", "", "recognized and used environment variable"),
         ("", "ETCD_NONSENSE=a", "", "unrecognized environment variable"),
@@ -517,53 +533,54 @@ fn warnings_are_returned_as_lines() {
             "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided",
         ),
     ];
-    for (words, variables, text, expected) in rows {
-        let seen = outcome(words, variables, text);
-        let count = seen.lines.iter().filter(|line| line.message == expected).count();
-        assert_eq!(count, 1, "{words} | {variables} | {text}: {:?}", seen.lines);
+    for (args, variables, text, expected) in rows {
+        let actual = read_config(args, variables, text);
+        let count = actual.lines.iter().filter(|line| line.message == expected).count();
+        assert_eq!(count, 1, "{args} | {variables} | {text}: {:?}", actual.lines);
     }
-    let quiet = outcome("--name a --data-dir /d", "PATH=/bin", "");
+    let quiet = read_config("--name a --data-dir /d", "PATH=/bin", "");
     assert_eq!(quiet.lines.len(), 2, "{:?}", quiet.lines);
-    let file = outcome("--config-file=f", "ETCD_NONSENSE=a", "name: a");
+    let file = read_config("--config-file=f", "ETCD_NONSENSE=a", "name: a");
     assert!(!file.lines.iter().any(|line| line.message.starts_with("unrecognized environment")));
 }
 
 #[test]
-fn values_of_unknown_and_secret_variables_stay_out_of_the_log() {
-    let seen = outcome("", "ETCD_ROOT_PASSWORD=hush ETCD_DISCOVERY_PASSWORD=hush ETCD_DISCOVERY_DIAL_TIMEOUT=2s", "");
-    assert!(!format!("{:?}", seen.lines).contains("hush"));
-    assert!(format!("{:?}", seen.lines).contains("ETCD_ROOT_PASSWORD"));
+fn values_of_unknown_and_secret_variables_are_not_logged() {
+    let actual =
+        read_config("", "ETCD_ROOT_PASSWORD=hush ETCD_DISCOVERY_PASSWORD=hush ETCD_DISCOVERY_DIAL_TIMEOUT=2s", "");
+    assert!(!format!("{:?}", actual.lines).contains("hush"));
+    assert!(format!("{:?}", actual.lines).contains("ETCD_ROOT_PASSWORD"));
 }
 
 #[test]
-fn help_and_version_come_before_everything_else() {
+fn help_and_version_take_precedence_over_other_errors() {
     let rows = [
         ("--help --nonsense", "ETCD_MAX_WALS=x", Ok(Request::Help)),
         ("-h", "", Ok(Request::Help)),
         ("--version", "ETCD_MAX_WALS=x", Ok(Request::Version)),
         ("--version --config-file=gone", "", Ok(Request::Version)),
-        ("--version word", "", Err(Refused::LeftOver("word".to_owned()))),
+        ("--version word", "", Err(Refused::StrayArgument("word".to_owned()))),
     ];
-    for (words, variables, expected) in rows {
-        assert_eq!(outcome(words, variables, "").result, expected, "{words}");
+    for (args, variables, expected) in rows {
+        assert_eq!(read_config(args, variables, "").result, expected, "{args}");
     }
 }
 
 #[test]
-fn what_flags_say_of_tls_holds_for_their_port() {
+fn tls_flags_apply_to_their_own_port() {
     use crate::config::tls::{Allowed, Certificate, KeyFiles, Protocol};
-    let tls = |words: &str| config(&outcome(words, "", "")).sockets.tls.clone();
+    let tls = |args: &str| config(&read_config(args, "", "")).sockets.tls.clone();
     let files = |certificate: &str, key: &str| KeyFiles { certificate: certificate.into(), key: key.into() };
     let client = tls("--cert-file=c --key-file=k --trusted-ca-file=t").client;
     assert_eq!(client.certificate, Certificate::Files(files("c", "k")));
-    assert!(client.asks_for_certificate && !client.names_users && !client.compares_address);
-    assert!(tls("--client-cert-auth").client.names_users);
+    assert!(client.requires_client_cert && !client.cert_auth && !client.verifies_client_san);
+    assert!(tls("--client-cert-auth").client.cert_auth);
     let peer =
         tls("--peer-client-cert-file=c --peer-client-key-file=k --peer-cert-allowed-cn=a,b --peer-crl-file=r").peer;
-    assert_eq!((peer.certificate, peer.call_certificate), (Certificate::None, Some(files("c", "k"))));
-    assert_eq!(peer.allowed, Allowed::Names(vec!["a".to_owned(), "b".to_owned()]));
-    assert!(peer.compares_address && peer.revoked == Some("r".into()));
-    assert!(!tls("--peer-skip-client-san-verification").peer.compares_address);
+    assert_eq!((peer.certificate, peer.client_certificate), (Certificate::None, Some(files("c", "k"))));
+    assert_eq!(peer.allowed, Allowed::CommonNames(vec!["a".to_owned(), "b".to_owned()]));
+    assert!(peer.verifies_client_san && peer.crl_file == Some("r".into()));
+    assert!(!tls("--peer-skip-client-san-verification").peer.verifies_client_san);
     let generated = tls("--auto-tls --self-signed-cert-validity=0 --data-dir=d --listen-client-urls=https://0.0.0.0:1 --advertise-client-urls=https://a:1").client;
     let hosts = vec!["0.0.0.0".to_owned(), "a".to_owned()];
     assert_eq!(
@@ -577,12 +594,12 @@ fn what_flags_say_of_tls_holds_for_their_port() {
 }
 
 #[test]
-fn refusals_are_reported_the_way_etcd_ends() {
-    let report = |words: &str| outcome(words, "", "").result.expect_err("refused").report();
+fn config_errors_match_etcd_output_and_exit_codes() {
+    let report = |args: &str| read_config(args, "", "").result.expect_err("refused").report();
     let syntax = report("--nonsense");
     assert!(syntax.stderr.starts_with("flag provided but not defined: -nonsense\nUsage:\n"));
     assert_eq!((syntax.lines.len(), syntax.exit_code), (0, 2));
-    let messages = |words: &str| report(words).lines.into_iter().map(|line| line.message).collect::<Vec<_>>();
+    let messages = |args: &str| report(args).lines.into_iter().map(|line| line.message).collect::<Vec<_>>();
     assert_eq!(messages("--heartbeat-interval=0"), ["failed to verify flags"]);
     assert_eq!(
         messages("--listen-client-urls=http://1.1.1.1:1"),
@@ -592,44 +609,45 @@ fn refusals_are_reported_the_way_etcd_ends() {
     assert_eq!(messages("--discovery-srv-name=d"), ["failed to verify flags"]);
     let level = report("--log-level=x");
     assert_eq!((level.stderr.as_str(), level.exit_code), ("unrecognized level: \"x\"\n", 2));
-    let shadowed = outcome("--name a", "ETCD_NAME=b", "").result.expect_err("refused").report();
+    let shadowed = read_config("--name a", "ETCD_NAME=b", "").result.expect_err("refused").report();
     assert_eq!((shadowed.lines[0].severity, shadowed.exit_code), (Severity::Fatal, 1));
 }
 
 /// Templates emit an empty string for options that they do not use.
 #[test]
-fn an_empty_text_sets_no_flag_at_all() {
-    let plain = outcome("--name a", "", "");
-    let plain_file = outcome("--config-file=f", "", "name: a");
-    for flag in FLAGS.iter().filter(|flag| flag.name != "name" && !flag.takes_empty()) {
-        let (word, variable) = (format!("--name a --{}=", flag.name), format!("{}=", flag.variable()));
-        assert_eq!(outcome(&word, "", ""), plain, "{word}");
-        assert_eq!(outcome("--name a", &variable, ""), plain, "{variable}");
-        assert_eq!(outcome(&word, &variable, ""), plain, "{word} {variable}");
+fn empty_value_leaves_flag_unset() {
+    let baseline = read_config("--name a", "", "");
+    let baseline_file = read_config("--config-file=f", "", "name: a");
+    for flag in FLAGS.iter().filter(|flag| flag.name != "name" && !flag.accepts_empty()) {
+        let (arg, variable) = (format!("--name a --{}=", flag.name), format!("{}=", flag.env_var()));
+        assert_eq!(read_config(&arg, "", ""), baseline, "{arg}");
+        assert_eq!(read_config("--name a", &variable, ""), baseline, "{variable}");
+        assert_eq!(read_config(&arg, &variable, ""), baseline, "{arg} {variable}");
         let Some(key) = flag.yaml else { continue };
         let (sections, name) = key.rsplit_once('.').map_or(("", key), |(sections, name)| (sections, name));
-        let begin: String =
+        let prefix: String =
             sections.split('.').filter(|section| !section.is_empty()).map(|section| format!("{section}: {{")).collect();
-        let end = "}".repeat(begin.matches('{').count());
+        let suffix = "}".repeat(prefix.matches('{').count());
         for empty in ["", "''", "~", "[]", "['']"] {
-            let text = format!("name: a\n{begin}{name}: {empty}{end}");
-            assert_eq!(outcome("--config-file=f", "", &text), plain_file, "{text}");
+            let text = format!("name: a\n{prefix}{name}: {empty}{suffix}");
+            assert_eq!(read_config("--config-file=f", "", &text), baseline_file, "{text}");
         }
     }
-    let set_before = outcome("--name b --wal-dir=/w --name= --wal-dir= --log-level=", "", "");
-    assert_eq!(config(&set_before), config(&outcome("", "", "")), "what is empty takes back what was said before");
+    let set_before = read_config("--name b --wal-dir=/w --name= --wal-dir= --log-level=", "", "");
+    assert_eq!(config(&set_before), config(&read_config("", "", "")), "an empty value resets the flag");
     // The cluster ID is derived from the token, and etcd accepts an empty one too.
-    for token in
-        [outcome("--initial-cluster-token=", "", ""), outcome("--config-file=f", "", "initial-cluster-token: ''")]
-    {
-        assert_eq!(config(&token).asked.token, "");
+    for token in [
+        read_config("--initial-cluster-token=", "", ""),
+        read_config("--config-file=f", "", "initial-cluster-token: ''"),
+    ] {
+        assert_eq!(config(&token).start_options.token, "");
     }
 }
 
 #[test]
-fn files_are_read_as_people_windows_and_helm_write_them() {
+fn config_file_accepts_yaml_variants_and_windows_encodings() {
     let plain = "name: a\nmax-wals: 10000000\npre-vote: false\nquota-backend-bytes: 8589934592\n";
-    let expected = outcome("--config-file=f", "", plain);
+    let expected = read_config("--config-file=f", "", plain);
     let rows = [
         "name: a\nmax-wals: 1e+07\npre-vote: no\nquota-backend-bytes: 8.589934592e+09\n",
         "name: a\r\nmax-wals: 10_000_000\r\npre-vote: off\r\nquota-backend-bytes: 0x200000000\r\n",
@@ -638,11 +656,11 @@ fn files_are_read_as_people_windows_and_helm_write_them() {
         "x: &x\n  name: a\n<<: *x\nmax-wals: 10000000\npre-vote: false\nquota-backend-bytes: 8589934592\n",
     ];
     for text in rows {
-        assert_eq!(config(&outcome("--config-file=f", "", text)), config(&expected), "{text}");
+        assert_eq!(config(&read_config("--config-file=f", "", text)), config(&expected), "{text}");
     }
-    let utf16 = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
+    let utf16 = |bom: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
         let text = plain.replace('\n', "\r\n");
-        mark.into_iter().chain(text.encode_utf16().flat_map(bytes)).collect::<Vec<u8>>()
+        bom.into_iter().chain(text.encode_utf16().flat_map(bytes)).collect::<Vec<u8>>()
     };
     let encoded = [
         [b"\xEF\xBB\xBF", plain.as_bytes()].concat(),
@@ -653,20 +671,20 @@ fn files_are_read_as_people_windows_and_helm_write_them() {
         let read = read(&["--config-file=f".to_owned()], &[], |_| Ok(bytes.clone()));
         assert_eq!(read, expected, "{bytes:?}");
     }
-    let refused: [(&[u8], &str); 4] = [
-        (b"name: a\n# caf\xE9\n", "line 2: this is not UTF-8 text; save the file in that encoding"),
+    let invalid: [(&[u8], &str); 4] = [
+        (b"name: a\n# caf\xE9\n", "line 2: invalid UTF-8; save the file as UTF-8"),
         (b"name: a\0\nmax-wals: 1\n", "line 1: control characters are not allowed"),
-        (b"\xFF\xFEn", "this begins like UTF-16 text and is none"),
-        (b"a: &a [*a]", "line 1: this refers to itself"),
+        (b"\xFF\xFEn", "invalid UTF-16 after a UTF-16 byte order mark"),
+        (b"a: &a [*a]", "line 1: alias refers to itself"),
     ];
-    for (bytes, cause) in refused {
+    for (bytes, cause) in invalid {
         let read = read(&["--config-file=f".to_owned()], &[], |_| Ok(bytes.to_vec()));
-        assert_eq!(refusal(&read), format!("1: error converting YAML to JSON: yaml: {cause}"));
+        assert_eq!(error_text(&read), format!("1: error converting YAML to JSON: yaml: {cause}"));
     }
 }
 
 #[test]
-fn a_flag_that_has_another_name_in_the_file_is_told_that_one() {
-    let lines = format!("{:?}", outcome("--config-file=f", "", "discovery-token: t").lines);
+fn flag_name_used_as_file_key_gets_hint_with_nested_key() {
+    let lines = format!("{:?}", read_config("--config-file=f", "", "discovery-token: t").lines);
     assert!(lines.contains("the nested key discovery-config.token"), "{lines}");
 }

@@ -4,9 +4,9 @@
 //! flag parser or its logger (which panics), and 1 for the rest.
 
 use crate::config::validate::Invalid;
-use crate::flags::command_line::FlagFault;
-use crate::flags::environment::EnvironmentFault;
-use crate::flags::file::FileFault;
+use crate::flags::command_line::FlagError;
+use crate::flags::environment::EnvironmentError;
+use crate::flags::file::FileError;
 use crate::flags::help;
 use crate::log::{Line, Severity};
 
@@ -15,16 +15,16 @@ use crate::log::{Line, Severity};
 pub enum Refused {
     /// The command line does not parse.
     #[error(transparent)]
-    Flag(#[from] FlagFault),
+    Flag(#[from] FlagError),
     /// A stray argument that belongs to no flag.
     #[error("{0:?} is not a valid flag")]
-    LeftOver(String),
+    StrayArgument(String),
     /// An environment variable is invalid or conflicts with a flag.
     #[error(transparent)]
-    Environment(#[from] EnvironmentFault),
+    Environment(#[from] EnvironmentError),
     /// The config file is unreadable or invalid.
     #[error(transparent)]
-    File(#[from] FileFault),
+    File(#[from] FileError),
     /// The values violate a validation rule.
     #[error(transparent)]
     Invalid(#[from] Invalid),
@@ -44,26 +44,26 @@ impl Refused {
     #[must_use]
     pub fn report(&self) -> Report {
         let text = self.to_string();
-        let failed = |severity, message: &str| vec![Line::new(severity, message).with("error", text.as_str())];
+        let error_lines = |severity, message: &str| vec![Line::new(severity, message).with("error", text.as_str())];
         let lines = match self {
-            Self::Flag(_) | Self::Invalid(Invalid::LogLevel(_)) | Self::File(FileFault::Url { .. }) => Vec::new(),
-            Self::Environment(EnvironmentFault::Shadowed { variable }) => {
+            Self::Flag(_) | Self::Invalid(Invalid::LogLevel(_)) | Self::File(FileError::Url { .. }) => Vec::new(),
+            Self::Environment(EnvironmentError::Shadowed { variable }) => {
                 vec![Line::new(Severity::Fatal, text.as_str()).with("environment-variable", variable.as_str())]
             }
-            Self::Invalid(invalid) if invalid.is_found_at_start() => failed(Severity::Fatal, "discovery failed"),
+            Self::Invalid(invalid) if invalid.is_startup_error() => error_lines(Severity::Fatal, "discovery failed"),
             Self::Invalid(Invalid::AdvertiseClientUnset) => {
-                let mut lines = failed(Severity::Warn, "failed to verify flags");
-                lines.extend(failed(Severity::Warn, "advertise client URLs are not set"));
+                let mut lines = error_lines(Severity::Warn, "failed to verify flags");
+                lines.extend(error_lines(Severity::Warn, "advertise client URLs are not set"));
                 lines
             }
-            Self::LeftOver(_)
-            | Self::Environment(EnvironmentFault::Value { .. })
+            Self::StrayArgument(_)
+            | Self::Environment(EnvironmentError::Value { .. })
             | Self::File(_)
-            | Self::Invalid(_) => failed(Severity::Warn, "failed to verify flags"),
+            | Self::Invalid(_) => error_lines(Severity::Warn, "failed to verify flags"),
         };
         let stderr = match self {
             Self::Flag(_) => format!("{text}\n{}", help::usage()),
-            Self::Invalid(Invalid::LogLevel(_)) | Self::File(FileFault::Url { .. }) => format!("{text}\n"),
+            Self::Invalid(Invalid::LogLevel(_)) | Self::File(FileError::Url { .. }) => format!("{text}\n"),
             _ => String::new(),
         };
         Report { stderr, lines, exit_code: self.exit_code() }

@@ -5,13 +5,13 @@ use crate::flags::settings::Settings;
 use crate::log::{Line, Severity};
 
 /// Reports that a setting is ignored or changed. `effect` says what the member does instead.
-pub(super) fn tolerate(
+pub(super) fn warn_or_reject(
     settings: &Settings,
     problem: String,
     effect: &str,
     lines: &mut Vec<Line>,
 ) -> Result<(), Invalid> {
-    if settings.switch("strict") {
+    if settings.boolean("strict") {
         return Err(Invalid::Strict(problem));
     }
     lines.push(Line::new(Severity::Warn, problem).with("hint", effect));

@@ -26,20 +26,20 @@ pub struct PortTls {
     /// The server certificate.
     pub certificate: Certificate,
     /// The client certificate for outgoing connections, if it differs from the server certificate.
-    pub call_certificate: Option<KeyFiles>,
+    pub client_certificate: Option<KeyFiles>,
     /// The CA file for verifying the other side. With `None`, the system roots are used.
-    pub trusted: Option<PathBuf>,
+    pub trusted_ca: Option<PathBuf>,
     /// Whether every incoming connection must present a certificate.
-    pub asks_for_certificate: bool,
+    pub requires_client_cert: bool,
     /// Whether a client certificate's common name authenticates a user.
-    pub names_users: bool,
+    pub cert_auth: bool,
     /// The certificate revocation list.
-    pub revoked: Option<PathBuf>,
+    pub crl_file: Option<PathBuf>,
     pub allowed: Allowed,
     /// Whether a certificate's SANs must match the connection's source address.
-    pub compares_address: bool,
+    pub verifies_client_san: bool,
     /// Whether an expired certificate of this member is an error instead of a warning.
-    pub refuses_expired: bool,
+    pub rejects_expired: bool,
 }
 
 /// The paths of a certificate and its private key.
@@ -73,9 +73,9 @@ pub enum Certificate {
 pub enum Allowed {
     /// No restriction.
     #[default]
-    Everybody,
+    Any,
     /// Only certificates with one of these common names.
-    Names(Vec<String>),
+    CommonNames(Vec<String>),
     /// Only certificates that are valid for one of these hosts.
     Hosts(Vec<String>),
 }
@@ -106,7 +106,7 @@ const CIPHER_SUITES: &[&str] = &[
 ];
 
 /// The TLS 1.3 cipher suites. etcd accepts them in `--cipher-suites`, but they are always enabled.
-const CIPHER_SUITES_OF_TLS13: &[&str] =
+const TLS13_CIPHER_SUITES: &[&str] =
     &["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
 /// Cipher suites that etcd supports but detcd does not, because they have known weaknesses.
@@ -130,7 +130,7 @@ const WEAK_CIPHER_SUITES: &[&str] = &[
 ];
 
 /// Reads the TLS flags of one port. The peer port has the same flags as the client port, mostly prefixed with `peer-`.
-struct Flags<'a> {
+struct PortSettings<'a> {
     settings: &'a Settings,
     names: PortFlags,
 }
@@ -139,11 +139,11 @@ struct Flags<'a> {
 struct PortFlags {
     certificate: &'static str,
     key: &'static str,
-    trusted: &'static str,
-    asks: &'static str,
-    revoked: &'static str,
-    generated: &'static str,
-    hosts: &'static str,
+    trusted_ca: &'static str,
+    client_cert_auth: &'static str,
+    crl_file: &'static str,
+    auto_tls: &'static str,
+    allowed_hosts: &'static str,
     /// The flags with the listen URLs.
     listen: &'static [&'static str],
     /// The flag with the advertised URLs.
@@ -155,11 +155,11 @@ struct PortFlags {
 const CLIENT: PortFlags = PortFlags {
     certificate: "cert-file",
     key: "key-file",
-    trusted: "trusted-ca-file",
-    asks: "client-cert-auth",
-    revoked: "client-crl-file",
-    generated: "auto-tls",
-    hosts: "client-cert-allowed-hostname",
+    trusted_ca: "trusted-ca-file",
+    client_cert_auth: "client-cert-auth",
+    crl_file: "client-crl-file",
+    auto_tls: "auto-tls",
+    allowed_hosts: "client-cert-allowed-hostname",
     listen: &["listen-client-urls", "listen-client-http-urls"],
     advertise: "advertise-client-urls",
     directory: "client",
@@ -168,11 +168,11 @@ const CLIENT: PortFlags = PortFlags {
 const PEER: PortFlags = PortFlags {
     certificate: "peer-cert-file",
     key: "peer-key-file",
-    trusted: "peer-trusted-ca-file",
-    asks: "peer-client-cert-auth",
-    revoked: "peer-crl-file",
-    generated: "peer-auto-tls",
-    hosts: "peer-cert-allowed-hostname",
+    trusted_ca: "peer-trusted-ca-file",
+    client_cert_auth: "peer-client-cert-auth",
+    crl_file: "peer-crl-file",
+    auto_tls: "peer-auto-tls",
+    allowed_hosts: "peer-cert-allowed-hostname",
     listen: &["listen-peer-urls"],
     advertise: "initial-advertise-peer-urls",
     directory: "peer",
@@ -180,27 +180,27 @@ const PEER: PortFlags = PortFlags {
 
 /// Builds the TLS configuration. Generated certificates are stored under `data_dir`.
 pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
-    let port = |names| Flags { settings, names }.port(data_dir);
+    let port = |names| PortSettings { settings, names }.port(data_dir);
     let names = settings.texts("peer-cert-allowed-cn");
     let mut peer = port(PEER);
     if !names.is_empty() {
-        peer.allowed = Allowed::Names(names.to_vec());
+        peer.allowed = Allowed::CommonNames(names.to_vec());
     }
-    let text = |name| PathBuf::from(settings.bytes(name));
-    let shown = KeyFiles { certificate: text("peer-client-cert-file"), key: text("peer-client-key-file") };
+    let path = |name| PathBuf::from(settings.bytes(name));
+    let files = KeyFiles { certificate: path("peer-client-cert-file"), key: path("peer-client-key-file") };
     // Validation ensures that both or neither are set.
-    peer.call_certificate = Some(shown).filter(|shown| !shown.certificate.as_os_str().is_empty());
-    peer.compares_address = !settings.switch("peer-skip-client-san-verification");
-    let (lowest, highest) = (settings.text("tls-min-version"), settings.text("tls-max-version"));
+    peer.client_certificate = Some(files).filter(|files| !files.certificate.as_os_str().is_empty());
+    peer.verifies_client_san = !settings.boolean("peer-skip-client-san-verification");
+    let (min_version, max_version) = (settings.text("tls-min-version"), settings.text("tls-max-version"));
     let protocol = Protocol {
-        has_tls12: lowest != "TLS1.3",
-        has_tls13: highest != "TLS1.2",
-        cipher_suites: cipher_suites(settings).map(|(spoken, _)| spoken),
+        has_tls12: min_version != "TLS1.3",
+        has_tls13: max_version != "TLS1.2",
+        cipher_suites: cipher_suites(settings).map(|(supported, _)| supported),
     };
     Tls { client: port(CLIENT), peer, protocol }
 }
 
-impl Flags<'_> {
+impl PortSettings<'_> {
     fn path(&self, name: &'static str) -> Option<PathBuf> {
         self.settings.path(name)
     }
@@ -209,7 +209,7 @@ impl Flags<'_> {
         if let (Some(certificate), Some(key)) = (self.path(self.names.certificate), self.path(self.names.key)) {
             return Certificate::Files(KeyFiles { certificate, key });
         }
-        if !self.settings.switch(self.names.generated) {
+        if !self.settings.boolean(self.names.auto_tls) {
             return Certificate::None;
         }
         let names = self.names.listen.iter().chain([&self.names.advertise]);
@@ -223,19 +223,19 @@ impl Flags<'_> {
     }
 
     fn port(&self, data_dir: &std::path::Path) -> PortTls {
-        let trusted = self.path(self.names.trusted);
-        let hosts = self.settings.texts(self.names.hosts);
+        let trusted_ca = self.path(self.names.trusted_ca);
+        let hosts = self.settings.texts(self.names.allowed_hosts);
         PortTls {
             certificate: self.certificate(data_dir),
-            call_certificate: None,
+            client_certificate: None,
             // As in etcd, setting a trusted CA file implies that client certificates are required.
-            asks_for_certificate: trusted.is_some() || self.settings.switch(self.names.asks),
-            names_users: self.settings.switch(self.names.asks),
-            trusted,
-            revoked: self.path(self.names.revoked),
-            allowed: if hosts.is_empty() { Allowed::Everybody } else { Allowed::Hosts(hosts.to_vec()) },
-            compares_address: false,
-            refuses_expired: self.settings.switch("strict"),
+            requires_client_cert: trusted_ca.is_some() || self.settings.boolean(self.names.client_cert_auth),
+            cert_auth: self.settings.boolean(self.names.client_cert_auth),
+            trusted_ca,
+            crl_file: self.path(self.names.crl_file),
+            allowed: if hosts.is_empty() { Allowed::Any } else { Allowed::Hosts(hosts.to_vec()) },
+            verifies_client_san: false,
+            rejects_expired: self.settings.boolean("strict"),
         }
     }
 
@@ -243,12 +243,12 @@ impl Flags<'_> {
     fn check(&self, lines: &mut Vec<Line>) -> Result<(), Invalid> {
         let names = &self.names;
         let has_files = self.path(names.certificate).is_some() && self.path(names.key).is_some();
-        if self.settings.switch(names.generated) {
+        if self.settings.boolean(names.auto_tls) {
             if has_files {
                 let line = Line::new(Severity::Warn, "ignoring auto TLS since certs given");
-                lines.push(line.with("flag", names.generated));
-            } else if let Some(flag) = self.protection() {
-                return Err(Invalid::Unverifiable { flag, generated: names.generated });
+                lines.push(line.with("flag", names.auto_tls));
+            } else if let Some(flag) = self.verification_flag() {
+                return Err(Invalid::Unverifiable { flag, generated: names.auto_tls });
             }
         }
         let listen = names.listen.iter().flat_map(|name| self.settings.urls(name));
@@ -258,25 +258,25 @@ impl Flags<'_> {
                 let text = "scheme is http or unix while key and cert files are present; ignoring key and cert files";
                 lines.push(warn(text));
             }
-            if self.settings.switch(names.asks) {
+            if self.settings.boolean(names.client_cert_auth) {
                 let text = "scheme is http or unix while client cert auth is enabled; ignoring it for this URL";
-                lines.push(warn(text).with("flag", names.asks));
+                lines.push(warn(text).with("flag", names.client_cert_auth));
             }
         }
         Ok(())
     }
 
     /// The first flag that is set and requires verifying the other side's certificate.
-    fn protection(&self) -> Option<&'static str> {
-        let PortFlags { trusted, asks, revoked, hosts, .. } = self.names;
-        if self.settings.switch(asks) {
-            return Some(asks);
+    fn verification_flag(&self) -> Option<&'static str> {
+        let PortFlags { trusted_ca, client_cert_auth, crl_file, allowed_hosts, .. } = self.names;
+        if self.settings.boolean(client_cert_auth) {
+            return Some(client_cert_auth);
         }
         let has_names =
             self.names.directory == PEER.directory && !self.settings.texts("peer-cert-allowed-cn").is_empty();
-        let texts = [trusted, revoked].into_iter().find(|name| !self.settings.text(name).is_empty());
-        let hosts = Some(hosts).filter(|name| !self.settings.texts(name).is_empty());
-        texts.or(hosts).or_else(|| has_names.then_some("peer-cert-allowed-cn"))
+        let files = [trusted_ca, crl_file].into_iter().find(|name| !self.settings.text(name).is_empty());
+        let hosts = Some(allowed_hosts).filter(|name| !self.settings.texts(name).is_empty());
+        files.or(hosts).or_else(|| has_names.then_some("peer-cert-allowed-cn"))
     }
 }
 
@@ -290,13 +290,15 @@ pub(super) const fn is_secure(url: &Url) -> bool {
 
 /// Splits `--cipher-suites` into supported TLS 1.2 suites and unsupported names. Returns `None` if the flag is unset.
 fn cipher_suites(settings: &Settings) -> Option<(Vec<&'static str>, Vec<&String>)> {
-    let asked = settings.texts("cipher-suites");
+    let configured = settings.texts("cipher-suites");
     let find = |name: &String| {
-        let is_it = |known: &&&str| **known == name || known.strip_suffix("_SHA256") == Some(name) && is_legacy(name);
-        CIPHER_SUITES.iter().find(is_it).copied()
+        let is_match =
+            |known: &&&str| **known == name || known.strip_suffix("_SHA256") == Some(name) && is_legacy(name);
+        CIPHER_SUITES.iter().find(is_match).copied()
     };
-    let weak = |name: &&String| find(name).is_none() && !CIPHER_SUITES_OF_TLS13.contains(&name.as_str());
-    (!asked.is_empty()).then(|| (asked.iter().filter_map(find).collect(), asked.iter().filter(weak).collect()))
+    let is_unsupported = |name: &&String| find(name).is_none() && !TLS13_CIPHER_SUITES.contains(&name.as_str());
+    (!configured.is_empty())
+        .then(|| (configured.iter().filter_map(find).collect(), configured.iter().filter(is_unsupported).collect()))
 }
 
 /// Whether this is one of the pre-standard suite names that etcd also accepts.
@@ -306,34 +308,34 @@ fn is_legacy(name: &str) -> bool {
 
 /// Applies the TLS checks that etcd makes during startup.
 pub(super) fn check(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
-    if let Some((spoken, others)) = cipher_suites(settings) {
-        if let Some(unknown) = others.iter().find(|name| !WEAK_CIPHER_SUITES.contains(&name.as_str())) {
+    if let Some((supported, unsupported)) = cipher_suites(settings) {
+        if let Some(unknown) = unsupported.iter().find(|name| !WEAK_CIPHER_SUITES.contains(&name.as_str())) {
             return Err(Invalid::CipherSuite((*unknown).clone()));
         }
-        if spoken.is_empty() && settings.text("tls-max-version") == "TLS1.2" {
+        if supported.is_empty() && settings.text("tls-max-version") == "TLS1.2" {
             return Err(Invalid::NoCipherSuite);
         }
-        for name in others {
-            let line = Line::new(Severity::Warn, "a cipher suite with known weaknesses is not spoken");
+        for name in unsupported {
+            let line = Line::new(Severity::Warn, "ignoring a cipher suite with known weaknesses");
             lines.push(line.with("cipher-suite", name.as_str()));
         }
     }
     let text = |name| settings.text(name);
     for (certificate, key) in [("peer-cert-file", "peer-key-file"), ("peer-client-cert-file", "peer-client-key-file")] {
         if text(certificate).is_empty() != text(key).is_empty() {
-            return Err(Invalid::HalfPair { certificate, key });
+            return Err(Invalid::IncompleteKeyPair { certificate, key });
         }
     }
     if text("peer-cert-file").is_empty()
-        && !settings.switch("peer-auto-tls")
+        && !settings.boolean("peer-auto-tls")
         && let Some(url) = settings.urls("listen-peer-urls").iter().find(|url| is_secure(url))
     {
         return Err(Invalid::PeerCertificate(url.to_string()));
     }
     let (names, hosts) = (settings.texts("peer-cert-allowed-cn"), settings.texts("peer-cert-allowed-hostname"));
     if !names.is_empty() && !hosts.is_empty() {
-        return Err(Invalid::AllowedTwice { names: names.to_vec(), hosts: hosts.to_vec() });
+        return Err(Invalid::AllowedNamesConflict { names: names.to_vec(), hosts: hosts.to_vec() });
     }
-    Flags { settings, names: PEER }.check(lines)?;
-    Flags { settings, names: CLIENT }.check(lines)
+    PortSettings { settings, names: PEER }.check(lines)?;
+    PortSettings { settings, names: CLIENT }.check(lines)
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Auth;
-use super::validate::{BCRYPT_COST, BCRYPT_COSTS, Invalid};
+use super::validate::{BCRYPT_COSTS, DEFAULT_BCRYPT_COST, Invalid};
 use crate::auth::authenticator::TokenKind;
 use crate::auth::jwt::{Jwt, KeyError};
 use crate::flags::settings::Settings;
@@ -18,7 +18,7 @@ use crate::flags::value::parse_duration;
 use crate::log::{Line, Severity};
 
 /// The default token TTL, and a maximum that is effectively infinite.
-const TTL: Duration = Duration::from_mins(5);
+const DEFAULT_TTL: Duration = Duration::from_mins(5);
 const TTL_SECONDS_MAX: u64 = 100 * 365 * 86_400;
 
 /// Builds the authentication settings. `open` reads a file.
@@ -35,12 +35,12 @@ pub(super) fn build(
         _ => TokenKind::Simple,
     };
     let token_ttl = match settings.unsigned("auth-token-ttl") {
-        0 => TTL,
+        0 => DEFAULT_TTL,
         seconds => Duration::from_secs(seconds.min(TTL_SECONDS_MAX)),
     };
     // Validation has already warned about a cost that is out of range.
     let cost = u32::try_from(settings.unsigned("bcrypt-cost")).ok().filter(|cost| BCRYPT_COSTS.contains(cost));
-    Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(BCRYPT_COST) })
+    Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(DEFAULT_BCRYPT_COST) })
 }
 
 fn jwt<'a>(
@@ -48,7 +48,7 @@ fn jwt<'a>(
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Jwt, Invalid> {
-    let (mut method, mut ttl, mut public, mut private) = (String::new(), TTL, Vec::new(), Vec::new());
+    let (mut method, mut ttl, mut public, mut private) = (String::new(), DEFAULT_TTL, Vec::new(), Vec::new());
     let mut unknown = Vec::new();
     for option in options {
         let text = String::from_utf8_lossy(option);
@@ -60,24 +60,24 @@ fn jwt<'a>(
             // An empty value means unset.
             "ttl" | "pub-key" | "priv-key" if value.is_empty() => {}
             "ttl" => {
-                let nanos = parse_duration(value).map_err(|cause| unusable(name, cause, lines))?;
+                let nanos = parse_duration(value).map_err(|cause| invalid_option(name, cause, lines))?;
                 ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
             }
-            "pub-key" => public = read().map_err(|cause| unusable(name, cause, lines))?,
-            "priv-key" => private = read().map_err(|cause| unusable(name, cause, lines))?,
+            "pub-key" => public = read().map_err(|cause| invalid_option(name, cause, lines))?,
+            "priv-key" => private = read().map_err(|cause| invalid_option(name, cause, lines))?,
             _ => unknown.push(name.to_owned()),
         }
     }
     if !unknown.is_empty() {
         lines.push(Line::new(Severity::Warn, "unknown JWT options").with("keys", unknown.join(",")));
     }
-    Jwt::new(&method, ttl, (&public, &private)).map_err(|why| match why {
-        KeyError::Method => unusable("sign-method", why.to_string(), lines),
-        _ => Invalid::AuthKeys(why),
+    Jwt::new(&method, ttl, (&public, &private)).map_err(|error| match error {
+        KeyError::Method => invalid_option("sign-method", error.to_string(), lines),
+        _ => Invalid::AuthKeys(error),
     })
 }
 
-fn unusable(option: &str, cause: String, lines: &mut Vec<Line>) -> Invalid {
+fn invalid_option(option: &str, cause: String, lines: &mut Vec<Line>) -> Invalid {
     lines.push(Line::new(Severity::Error, "problem loading JWT options").with("option", option).with("error", cause));
     Invalid::AuthToken
 }

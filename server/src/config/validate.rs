@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use detcd_core::mvcc::auto_compact::Retention;
 use detcd_io::boot::url::{Url, join, split_host_port};
 
-use super::strict::tolerate;
+use super::strict::warn_or_reject;
 use super::tls::is_secure;
 use super::{logging, tls as certificates};
 use crate::auth::jwt::KeyError;
@@ -51,18 +51,12 @@ pub enum Invalid {
     Bind(String),
     /// An advertised peer URL that cannot be dialed.
     #[error("--initial-advertise-peer-urls {urls:?} must be \"host:port\" ({cause})")]
-    AdvertisePeer {
-        urls: String,
-        cause: String,
-    },
+    AdvertisePeer { urls: String, cause: String },
     /// An advertised client URL that cannot be dialed.
     #[error(
         "--advertise-client-urls {urls:?} must be in the format \"host:port\", \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" ({cause})"
     )]
-    AdvertiseClient {
-        urls: String,
-        cause: String,
-    },
+    AdvertiseClient { urls: String, cause: String },
     /// The state is neither `new` nor `existing`.
     #[error("unexpected clusterState {0:?}")]
     ClusterState(String),
@@ -71,7 +65,7 @@ pub enum Invalid {
     )]
     BootstrapConflict,
     #[error("both --discovery-token and --discovery-endpoints must be set")]
-    DiscoveryHalf,
+    DiscoveryIncomplete,
     #[error("--discovery-endpoints must not contain empty endpoints")]
     DiscoveryEndpoints,
     #[error("--discovery-srv-name needs the domain in --discovery-srv")]
@@ -89,7 +83,7 @@ pub enum Invalid {
     Zero(&'static str),
     /// The election timeout is too short for heartbeats to prevent elections.
     #[error("--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]")]
-    ElectionShort {
+    ElectionTimeoutTooShort {
         /// Milliseconds.
         election: u64,
         /// Milliseconds.
@@ -99,7 +93,7 @@ pub enum Invalid {
     #[error("--memory-budget {0:?} must be a size of at least 64MiB, such as 512MiB or 4GiB, or 0 for the default")]
     MemoryBudget(String),
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
-    ElectionLong(u64),
+    ElectionTimeoutTooLong(u64),
     /// The default advertised URL would not match the listeners.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseClientUnset,
@@ -117,10 +111,7 @@ pub enum Invalid {
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     TlsVersion(String),
     #[error("min version ({min}) is greater than max version ({max})")]
-    TlsRange {
-        min: String,
-        max: String,
-    },
+    TlsRange { min: String, max: String },
     /// TLS 1.3 cipher suites are not configurable.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     CipherSuites,
@@ -129,12 +120,12 @@ pub enum Invalid {
     CipherSuite(String),
     /// No usable cipher suite remains.
     #[error(
-        "none of --cipher-suites is built in detcd, and --tls-max-version leaves no other; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
+        "detcd supports none of --cipher-suites, and --tls-max-version excludes TLS 1.3; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
     )]
     NoCipherSuite,
     /// A certificate without its key, or a key without its certificate.
     #[error("--{certificate} and --{key} must both be given, or neither")]
-    HalfPair {
+    IncompleteKeyPair {
         /// The name of the certificate flag.
         certificate: &'static str,
         /// The name of the key flag.
@@ -144,7 +135,7 @@ pub enum Invalid {
     #[error("TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {0} with HTTPS scheme")]
     PeerCertificate(String),
     #[error("AllowedCNs and AllowedHostnames are mutually exclusive (cns={names:?}, hostnames={hosts:?})")]
-    AllowedTwice {
+    AllowedNamesConflict {
         /// `--peer-cert-allowed-cn`.
         names: Vec<String>,
         /// `--peer-cert-allowed-hostname`.
@@ -152,7 +143,7 @@ pub enum Invalid {
     },
     /// Certificate verification is requested together with auto TLS.
     #[error(
-        "--{flag} cannot be kept with --{generated}: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --{flag} out"
+        "--{flag} cannot be enforced with --{generated}: self-signed certificates cannot be verified. Use CA-signed certificates, or remove --{flag}"
     )]
     Unverifiable {
         /// The flag that requires verification.
@@ -176,16 +167,13 @@ pub enum Invalid {
     AuthKeys(KeyError),
     /// A negative duration or count, on which etcd panics.
     #[error("--{flag} must not be negative (set to {value})")]
-    Negative {
-        flag: &'static str,
-        value: String,
-    },
+    Negative { flag: &'static str, value: String },
 }
 
 impl Invalid {
     /// Whether etcd detects this only during startup, after flag validation. It logs such errors differently.
     #[must_use]
-    pub const fn is_found_at_start(&self) -> bool {
+    pub const fn is_startup_error(&self) -> bool {
         matches!(
             self,
             Self::CompactionRetention(_)
@@ -194,9 +182,9 @@ impl Invalid {
                 | Self::MetricsCertificate
                 | Self::CipherSuite(_)
                 | Self::NoCipherSuite
-                | Self::HalfPair { .. }
+                | Self::IncompleteKeyPair { .. }
                 | Self::PeerCertificate(_)
-                | Self::AllowedTwice { .. }
+                | Self::AllowedNamesConflict { .. }
                 | Self::Unverifiable { .. }
                 | Self::AuthToken
                 | Self::AuthKeys(_)
@@ -222,42 +210,42 @@ pub fn validate(settings: &Settings, origin: Origin, lines: &mut Vec<Line>) -> R
         return Err(Invalid::DiscoveryFallback);
     }
     logging::check(settings)?;
-    addresses(settings, lines)?;
-    bootstrap(settings, origin)?;
-    times(settings)?;
+    check_urls(settings, lines)?;
+    check_bootstrap(settings, origin)?;
+    check_raft_timing(settings)?;
     if origin == Origin::CommandLine
         && settings.is_set("listen-client-urls")
         && !settings.is_set("advertise-client-urls")
     {
         return Err(Invalid::AdvertiseClientUnset);
     }
-    features(settings, lines)?;
+    check_features(settings, lines)?;
     if settings.text("name") == "default" {
         let message = "it isn't recommended to use default name, please set a value for --name. \
                        Note that etcd might run into issue when multiple members have the same default name";
         lines.push(Line::new(Severity::Warn, message).with("name", "default"));
     }
-    tls(settings)?;
-    starting(settings, lines)
+    check_tls_versions(settings)?;
+    check_startup(settings, lines)
 }
 
-fn addresses(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+fn check_urls(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     for name in ["listen-peer-urls", "listen-client-urls", "listen-client-http-urls"] {
-        bindable(settings.urls(name))?;
+        check_bindable(settings.urls(name))?;
     }
     if settings.urls("listen-client-http-urls").is_empty() {
         let message = "Running http and grpc server on single port. This is not recommended for production.";
         lines.push(Line::new(Severity::Warn, message));
     }
-    bindable(settings.urls("listen-metrics-urls"))?;
+    check_bindable(settings.urls("listen-metrics-urls"))?;
     let peer = settings.urls("initial-advertise-peer-urls");
-    callable(peer).map_err(|cause| Invalid::AdvertisePeer { urls: join(peer), cause })?;
+    check_dialable(peer).map_err(|cause| Invalid::AdvertisePeer { urls: join(peer), cause })?;
     let client = settings.urls("advertise-client-urls");
-    callable(client).map_err(|cause| Invalid::AdvertiseClient { urls: join(client), cause })
+    check_dialable(client).map_err(|cause| Invalid::AdvertiseClient { urls: join(client), cause })
 }
 
 /// A listen host must be an IP address or `localhost`, because any other name could resolve to another machine.
-fn bindable(urls: &[Url]) -> Result<(), Invalid> {
+fn check_bindable(urls: &[Url]) -> Result<(), Invalid> {
     for url in urls {
         if url.scheme().is_local() {
             continue;
@@ -270,7 +258,7 @@ fn bindable(urls: &[Url]) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn callable(urls: &[Url]) -> Result<(), String> {
+fn check_dialable(urls: &[Url]) -> Result<(), String> {
     for url in urls {
         if url.scheme().is_local() {
             continue;
@@ -283,26 +271,26 @@ fn callable(urls: &[Url]) -> Result<(), String> {
     Ok(())
 }
 
-fn bootstrap(settings: &Settings, origin: Origin) -> Result<(), Invalid> {
+fn check_bootstrap(settings: &Settings, origin: Origin) -> Result<(), Invalid> {
     let state = settings.text("initial-cluster-state");
     if !matches!(state, "new" | "existing") {
         return Err(Invalid::ClusterState(state.to_owned()));
     }
     let endpoints = settings.texts("discovery-endpoints");
-    let by_service = !settings.text("discovery-srv").is_empty();
-    let by_name = origin == Origin::CommandLine && !settings.text("discovery-srv-name").is_empty();
-    let discovers = by_service || by_name || !endpoints.is_empty();
+    let uses_srv = !settings.text("discovery-srv").is_empty();
+    let has_srv_name = origin == Origin::CommandLine && !settings.text("discovery-srv-name").is_empty();
+    let uses_discovery = uses_srv || has_srv_name || !endpoints.is_empty();
     // Discovery overrides the default `--initial-cluster`, but conflicts with an explicit one.
-    let is_asked_for = match origin {
+    let is_explicit = match origin {
         Origin::CommandLine => settings.is_set("initial-cluster"),
         Origin::File => settings.text("initial-cluster") != DEFAULT_CLUSTER,
     };
-    let by_list = !settings.text("initial-cluster").is_empty() && (is_asked_for || !discovers);
-    if [by_list, by_service, !endpoints.is_empty()].iter().filter(|&&way| way).count() > 1 {
+    let uses_static_list = !settings.text("initial-cluster").is_empty() && (is_explicit || !uses_discovery);
+    if [uses_static_list, uses_srv, !endpoints.is_empty()].iter().filter(|&&is_used| is_used).count() > 1 {
         return Err(Invalid::BootstrapConflict);
     }
     if settings.text("discovery-token").is_empty() != endpoints.is_empty() {
-        return Err(Invalid::DiscoveryHalf);
+        return Err(Invalid::DiscoveryIncomplete);
     }
     if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
         return Err(Invalid::DiscoveryEndpoints);
@@ -313,7 +301,7 @@ fn bootstrap(settings: &Settings, origin: Origin) -> Result<(), Invalid> {
 /// The default of `--initial-cluster`.
 pub const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
-fn times(settings: &Settings) -> Result<(), Invalid> {
+fn check_raft_timing(settings: &Settings) -> Result<(), Invalid> {
     let heartbeat = settings.unsigned("heartbeat-interval");
     let election = settings.unsigned("election-timeout");
     if heartbeat == 0 {
@@ -323,10 +311,10 @@ fn times(settings: &Settings) -> Result<(), Invalid> {
         return Err(Invalid::Zero("election-timeout"));
     }
     if heartbeat.saturating_mul(5) > election {
-        return Err(Invalid::ElectionShort { election, heartbeat });
+        return Err(Invalid::ElectionTimeoutTooShort { election, heartbeat });
     }
     if election > ELECTION_MS_MAX {
-        return Err(Invalid::ElectionLong(election));
+        return Err(Invalid::ElectionTimeoutTooLong(election));
     }
     Ok(())
 }
@@ -334,12 +322,12 @@ fn times(settings: &Settings) -> Result<(), Invalid> {
 /// The longest election timeout that etcd accepts.
 const ELECTION_MS_MAX: u64 = 50_000;
 
-fn features(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+fn check_features(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     match settings.text("auto-compaction-mode") {
         "periodic" | "revision" => {}
         other => return Err(Invalid::CompactionMode(other.to_owned())),
     }
-    if settings.switch("enable-distributed-tracing") {
+    if settings.boolean("enable-distributed-tracing") {
         match settings.signed("distributed-tracing-sampling-rate") {
             ..0 => return Err(Invalid::Tracing("positive")),
             0..=1_000_000 => {}
@@ -362,7 +350,7 @@ fn features(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn tls(settings: &Settings) -> Result<(), Invalid> {
+fn check_tls_versions(settings: &Settings) -> Result<(), Invalid> {
     let (min, max) = (settings.text("tls-min-version"), settings.text("tls-max-version"));
     for version in [min, max] {
         if !matches!(version, "" | "TLS1.2" | "TLS1.3") {
@@ -379,12 +367,12 @@ fn tls(settings: &Settings) -> Result<(), Invalid> {
 }
 
 /// The checks that etcd makes only during startup. Here they run before anything is written.
-fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+fn check_startup(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     certificates::check(settings, lines)?;
     let client = settings.urls("listen-client-urls");
     let http = settings.urls("listen-client-http-urls");
-    let has_certificate =
-        settings.switch("auto-tls") || !(settings.text("cert-file").is_empty() || settings.text("key-file").is_empty());
+    let has_certificate = settings.boolean("auto-tls")
+        || !(settings.text("cert-file").is_empty() || settings.text("key-file").is_empty());
     for url in client.iter().chain(http) {
         if is_secure(url) && !has_certificate {
             return Err(Invalid::ClientCertificate(url.to_string()));
@@ -398,7 +386,7 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
         return Err(Invalid::MetricsCertificate);
     }
     retention(settings)?;
-    token(settings.text("auth-token"), lines)?;
+    check_auth_token(settings.text("auth-token"), lines)?;
     if settings.unsigned("max-request-bytes") > REQUEST_BYTES_RECOMMENDED {
         let line = Line::new(Severity::Warn, "exceeded recommended request limit");
         let line = line.with("max-request-bytes", settings.unsigned("max-request-bytes"));
@@ -411,20 +399,20 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     let cost = settings.unsigned("bcrypt-cost");
     if !u32::try_from(cost).is_ok_and(|cost| BCRYPT_COSTS.contains(&cost)) {
         let line = Line::new(Severity::Warn, "use default bcrypt cost instead of the invalid given cost");
-        lines.push(line.with("given-cost", cost).with("default-cost", BCRYPT_COST));
+        lines.push(line.with("given-cost", cost).with("default-cost", DEFAULT_BCRYPT_COST));
     }
     let batches = [settings.nanos("backend-batch-interval"), settings.signed("backend-batch-limit")];
     for (flag, _) in
         ["backend-batch-interval", "backend-batch-limit"].iter().zip(batches).filter(|(_, value)| *value < 0)
     {
-        tolerate(settings, format!("--{flag} is negative"), "the default is used", lines)?;
+        warn_or_reject(settings, format!("--{flag} is negative"), "the default is used", lines)?;
     }
     Ok(())
 }
 
 /// The valid range of bcrypt costs, and the default.
 pub(super) const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
-pub(super) const BCRYPT_COST: u32 = 10;
+pub(super) const DEFAULT_BCRYPT_COST: u32 = 10;
 
 /// A higher request size limit is accepted with a warning.
 const REQUEST_BYTES_RECOMMENDED: u64 = 10 * 1024 * 1024;
@@ -458,14 +446,14 @@ pub fn retention(settings: &Settings) -> Result<Option<Retention>, Invalid> {
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 const MILLI_NANOS: u64 = 1_000_000;
 
-fn token(options: &str, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+fn check_auth_token(options: &str, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     let mut parts = options.split(',');
     let kind = parts.next().unwrap_or_default();
     let options: Vec<&str> = parts.collect();
     let names: BTreeSet<&str> =
         options.iter().filter_map(|option| option.split_once('=')).map(|(name, _)| name).collect();
-    let is_sound = options.iter().all(|option| option.matches('=').count() == 1) && names.len() == options.len();
-    if !is_sound || !matches!(kind, "simple" | "jwt" | "") {
+    let is_well_formed = options.iter().all(|option| option.matches('=').count() == 1) && names.len() == options.len();
+    if !is_well_formed || !matches!(kind, "simple" | "jwt" | "") {
         return Err(Invalid::AuthToken);
     }
     if kind == "simple" {

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use detcd_core::ids::MemberId;
 use detcd_core::reply::Rejected;
+use detcd_io::coop;
 use detcd_io::fault::Fault;
 use detcd_io::limits;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
-use detcd_io::store::hash::{HashKeys, Hashed, KeysHash};
-use detcd_io::turn;
+use detcd_io::store::hash::{HashKeys, HashProgress, KeysHash};
 
-use super::verdict::Seen;
-use crate::cluster::forward::{ForwardError, HashTold};
+use super::verdict::Observation;
+use crate::cluster::forward::{ForwardError, PeerHash};
 use crate::context::ServerContext;
 
 /// The reason a hash could not be computed.
 #[derive(Debug)]
-pub enum NotHashed {
+pub enum HashError {
     /// The revision is compacted or in the future.
     Rejected(Rejected),
     /// A fatal local error.
@@ -28,42 +28,48 @@ pub enum NotHashed {
 ///
 /// # Errors
 /// See [`NotHashed`].
-pub async fn hash_keys<B: Backend>(store: &Store<B>, asked: i64) -> Result<KeysHash, NotHashed> {
-    hash(|| HashKeys::new(store, asked).map_err(NotHashed::Rejected)).await
+pub async fn hash_keys<B: Backend>(store: &Store<B>, revision: i64) -> Result<KeysHash, HashError> {
+    run_hasher(|| HashKeys::new(store, revision).map_err(HashError::Rejected)).await
 }
 
-async fn hash<B: Backend>(begin: impl Fn() -> Result<HashKeys<B>, NotHashed>) -> Result<KeysHash, NotHashed> {
-    let mut hashing = begin()?;
+async fn run_hasher<B: Backend>(
+    new_hasher: impl Fn() -> Result<HashKeys<B>, HashError>,
+) -> Result<KeysHash, HashError> {
+    let mut hasher = new_hasher()?;
     loop {
-        match hashing.advance(limits::READ_KEYS_PER_TURN).map_err(NotHashed::Fault)? {
-            Hashed::Done(hashed) => return Ok(hashed),
-            Hashed::More => turn::end().await,
-            Hashed::Overtaken => hashing = begin()?,
+        match hasher.advance(limits::READ_KEYS_PER_STEP).map_err(HashError::Fault)? {
+            HashProgress::Done(hash) => return Ok(hash),
+            HashProgress::More => coop::yield_now().await,
+            HashProgress::Compacted => hasher = new_hasher()?,
         }
     }
 }
 
 /// The local hash at a revision, taken from a compaction at that revision if there was one. Returns `None` if the
 /// revision is compacted, or after a fatal local error, which stops the member.
-pub(super) async fn own<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<KeysHash> {
-    if let Some(taken) = member.store().compaction_hash(revision) {
-        return Some(taken);
+pub(super) async fn local_hash<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<KeysHash> {
+    if let Some(hash) = member.store().compaction_hash(revision) {
+        return Some(hash);
     }
-    known(member, hash_keys(member.store(), revision).await)
+    hash_or_fail(member, hash_keys(member.store(), revision).await)
 }
 
-/// The hash that a compaction at the revision of `of` would record. It differs from `of` in a store without live keys,
-/// and peers may report it.
-pub(super) async fn as_compaction<B: Backend>(member: &ServerContext<B>, of: &KeysHash) -> Option<KeysHash> {
-    let begin = || HashKeys::of_compaction(member.store(), of.revision, of.compacted).map_err(NotHashed::Fault);
-    known(member, hash(begin).await)
+/// The hash that a compaction at the revision of `kv_hash` would record. It differs from `kv_hash` in a store without
+/// live keys, and peers may report it.
+pub(super) async fn compaction_style_hash<B: Backend>(
+    member: &ServerContext<B>,
+    kv_hash: &KeysHash,
+) -> Option<KeysHash> {
+    let new_hasher =
+        || HashKeys::of_compaction(member.store(), kv_hash.revision, kv_hash.compacted).map_err(HashError::Fault);
+    hash_or_fail(member, run_hasher(new_hasher).await)
 }
 
-fn known<B: Backend>(member: &ServerContext<B>, hashed: Result<KeysHash, NotHashed>) -> Option<KeysHash> {
-    match hashed {
+fn hash_or_fail<B: Backend>(member: &ServerContext<B>, result: Result<KeysHash, HashError>) -> Option<KeysHash> {
+    match result {
         Ok(hash) => Some(hash),
-        Err(NotHashed::Rejected(_)) => None,
-        Err(NotHashed::Fault(fault)) => {
+        Err(HashError::Rejected(_)) => None,
+        Err(HashError::Fault(fault)) => {
             drop(member.fail(fault));
             None
         }
@@ -71,39 +77,39 @@ fn known<B: Backend>(member: &ServerContext<B>, hashed: Result<KeysHash, NotHash
 }
 
 /// Fetches every peer's hash at a revision. A peer that does not respond in time is logged and omitted.
-pub(super) async fn others<B: Backend>(
+pub(super) async fn peer_hashes<B: Backend>(
     member: &ServerContext<B>,
     revision: i64,
-    patience: Duration,
-) -> Vec<(MemberId, HashTold)> {
-    let mut asked = Vec::new();
-    let own = member.identity().member;
-    for other in member.store().membership().iter().filter(|other| other.id != own) {
-        let asking = member.forward().hash_keys(other.peer_urls.clone(), member.identity().cluster, revision);
+    timeout: Duration,
+) -> Vec<(MemberId, PeerHash)> {
+    let mut tasks = Vec::new();
+    let local_id = member.identity().member;
+    for peer in member.store().membership().iter().filter(|peer| peer.id != local_id) {
+        let request = member.forward().hash_keys(peer.peer_urls.clone(), member.identity().cluster, revision);
         // One task per peer, so that the requests run concurrently.
-        asked.push((other.id, tokio::spawn(tokio::time::timeout(patience, asking))));
+        tasks.push((peer.id, tokio::spawn(tokio::time::timeout(timeout, request))));
     }
-    let mut told = Vec::new();
-    for (id, answer) in asked {
-        let cause = match answer.await.expect("a panic ends the process") {
+    let mut hashes = Vec::new();
+    for (id, task) in tasks {
+        let cause = match task.await.expect("a panic aborts the process") {
             Ok(Ok(hash)) => {
-                told.push((id, hash));
+                hashes.push((id, hash));
                 continue;
             }
-            Ok(Err(ForwardError::NotHashed(cause))) => cause,
-            Ok(Err(ForwardError::Again | ForwardError::NotPromoted(_))) | Err(_) => "it does not answer",
+            Ok(Err(ForwardError::HashUnavailable(cause))) => cause,
+            Ok(Err(ForwardError::Retry | ForwardError::NotPromoted(_))) | Err(_) => "no response",
         };
-        tracing::warn!(member = %id, revision, cause, "a member's data cannot be compared");
+        tracing::warn!(member = %id, revision, cause, "failed to fetch peer's KV hash");
     }
-    told
+    hashes
 }
 
 /// Converts the local hash into an input for the verdict.
-pub(super) const fn seen_here(member: MemberId, hash: &KeysHash) -> Seen {
-    Seen { member, hash: hash.hash, compacted: hash.compacted, is_ahead: false }
+pub(super) const fn local_observation(member: MemberId, hash: &KeysHash) -> Observation {
+    Observation { member, hash: hash.hash, compact_revision: hash.compacted, is_ahead: false }
 }
 
 /// Converts a peer's hash into an input for the verdict.
-pub(super) const fn seen_there(member: MemberId, told: &HashTold, is_ahead: bool) -> Seen {
-    Seen { member, hash: told.hash, compacted: told.compacted, is_ahead }
+pub(super) const fn peer_observation(member: MemberId, peer_hash: &PeerHash, is_ahead: bool) -> Observation {
+    Observation { member, hash: peer_hash.hash, compact_revision: peer_hash.compact_revision, is_ahead }
 }

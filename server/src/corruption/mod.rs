@@ -7,14 +7,14 @@
 //!
 //! - [`verdict`]: decides which members are corrupt
 //! - [`hashes`]: local and peer hashes
-//! - [`at_start`]: the check before a member starts
+//! - [`initial`]: the check before a member starts
 //! - [`periodic`]: the leader's periodic checks
-//! - [`place`]: finds the first divergent revision
-//! - [`found`]: findings for metrics
+//! - [`divergence`]: finds the first divergent revision
+//! - [`findings`]: findings for metrics
 
-pub mod at_start;
-pub mod found;
+pub mod divergence;
+pub mod findings;
 pub mod hashes;
+pub mod initial;
 pub mod periodic;
-pub mod place;
 pub mod verdict;

@@ -15,22 +15,22 @@ use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::KeysHash;
 use detcd_proto::etcdserverpb as pb;
 
+use super::divergence::{self, Divergence};
 use super::hashes;
-use super::place::{self, Place};
-use super::verdict::{Seen, Verdict, judge};
+use super::verdict::{Observation, Verdict, decide};
 use crate::auth::Caller;
-use crate::cluster::forward::HashTold;
+use crate::cluster::forward::PeerHash;
 use crate::context::ServerContext;
 
 /// How long a peer may take to hash all its data.
-const PATIENCE: Duration = Duration::from_secs(60);
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between finding a mismatch and the check that confirms it.
-const SECOND_LOOK: Duration = Duration::from_secs(1);
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// The number of rechecks spent waiting for a lagging member that could decide the majority. It is bounded because a
 /// restarted member has lost its compaction hashes.
-const LOOKS_MAX: usize = 30;
+const RECHECKS_MAX: usize = 30;
 /// The time limit for finding the first divergent revision.
-const SEARCH: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kind of hash that is compared.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -43,95 +43,97 @@ pub enum Comparison {
 
 /// A hash mismatch between members.
 #[derive(Clone, Debug, Eq, PartialEq)]
-struct Difference {
+struct Mismatch {
     revision: i64,
     /// Whether a majority agrees, so that `members` are known to be the corrupt ones.
-    is_clear: bool,
+    has_majority: bool,
     /// Whether a majority may still form: a member responded that has not finished the same compaction yet.
     is_undecided: bool,
     members: Vec<MemberId>,
 }
 
-struct Comparer<B> {
+struct Checker<B> {
     member: ServerContext<B>,
     comparison: Comparison,
     /// The latest compaction revision at which all members agreed.
-    checked: i64,
+    verified_revision: i64,
 }
 
 /// Runs the check every `pause` while `member` is the leader, until the member stops.
-pub async fn run<B: Backend>(member: ServerContext<B>, comparison: Comparison, pause: Duration) {
-    let mut comparer = Comparer { member, comparison, checked: 0 };
-    while comparer.is_still_there_after(pause).await {
-        if !comparer.member.driver().gauges().leads() {
+pub async fn run<B: Backend>(member: ServerContext<B>, comparison: Comparison, interval: Duration) {
+    let mut checker = Checker { member, comparison, verified_revision: 0 };
+    while checker.sleep_unless_stopped(interval).await {
+        if !checker.member.driver().gauges().is_leader() {
             continue;
         }
-        let Some(first) = comparer.look_until_decided().await else { continue };
-        if !comparer.is_still_there_after(SECOND_LOOK).await {
+        let Some(first) = checker.check_until_decided().await else { continue };
+        if !checker.sleep_unless_stopped(RECHECK_DELAY).await {
             return;
         }
-        match comparer.look().await {
-            Some(again) if again.members == first.members => comparer.tell(&again).await,
-            again => tracing::warn!(?first, ?again, "members seemed to hold different data for a moment"),
+        match checker.check().await {
+            Some(again) if again.members == first.members => checker.report(&again).await,
+            again => tracing::warn!(?first, ?again, "ignoring transient hash mismatch between members"),
         }
     }
 }
 
-impl<B: Backend> Comparer<B> {
-    async fn is_still_there_after(&self, pause: Duration) -> bool {
+impl<B: Backend> Checker<B> {
+    async fn sleep_unless_stopped(&self, duration: Duration) -> bool {
         tokio::select! {
             biased;
             () = self.member.driver().stopped() => false,
-            () = tokio::time::sleep(pause) => true,
+            () = tokio::time::sleep(duration) => true,
         }
     }
 
     /// Members finish a compaction at different times. Without the slow ones there may be no majority, and the alarm
     /// would name all members.
-    async fn look_until_decided(&mut self) -> Option<Difference> {
-        let mut difference = self.look().await?;
-        for _ in 0..LOOKS_MAX {
-            if !difference.is_undecided || !self.is_still_there_after(SECOND_LOOK).await {
+    async fn check_until_decided(&mut self) -> Option<Mismatch> {
+        let mut mismatch = self.check().await?;
+        for _ in 0..RECHECKS_MAX {
+            if !mismatch.is_undecided || !self.sleep_unless_stopped(RECHECK_DELAY).await {
                 break;
             }
-            difference = self.look().await?;
+            mismatch = self.check().await?;
         }
-        Some(difference)
+        Some(mismatch)
     }
 
-    async fn look(&mut self) -> Option<Difference> {
+    async fn check(&mut self) -> Option<Mismatch> {
         match self.comparison {
-            Comparison::Data => self.look_at_data().await,
-            Comparison::Compactions => self.look_at_compactions().await,
+            Comparison::Data => self.check_data().await,
+            Comparison::Compactions => self.check_compactions().await,
         }
     }
 
-    async fn look_at_data(&self) -> Option<Difference> {
+    async fn check_data(&self) -> Option<Mismatch> {
         let (member, store) = (&self.member, self.member.store());
         // At a compaction's revision, members report that compaction's hash. Passing the revision explicitly makes this
         // member do the same.
-        let own = hashes::own(member, store.current()).await?;
-        let told = hashes::others(member, own.revision, PATIENCE).await;
+        let local_hash = hashes::local_hash(member, store.current()).await?;
+        let peer_hashes = hashes::peer_hashes(member, local_hash.revision, HASH_TIMEOUT).await;
         // Everything the peers had applied when they responded is committed, so it is applied here after this barrier.
         member.read_barrier(&Caller::MEMBER).await.ok()?;
         let (current, compacted) = (store.current(), store.compacted());
-        let is_ahead = |told: &HashTold| current < told.current || compacted < told.compacted;
-        let others: Vec<_> = told.iter().map(|(id, told)| hashes::seen_there(*id, told, is_ahead(told))).collect();
-        self.judge(&own, &others).1
+        let is_ahead = |peer: &PeerHash| current < peer.revision || compacted < peer.compact_revision;
+        let others: Vec<_> =
+            peer_hashes.iter().map(|(id, peer)| hashes::peer_observation(*id, peer, is_ahead(peer))).collect();
+        self.evaluate(&local_hash, &others).1
     }
 
     /// Checks the newest compactions first. One whose hash all members still have is enough.
-    async fn look_at_compactions(&mut self) -> Option<Difference> {
-        let (hashes, checked) = (self.member.store().compaction_hashes(), self.checked);
-        for own in hashes.into_iter().rev().take_while(|hash| checked < hash.revision) {
-            let told = hashes::others(&self.member, own.revision, PATIENCE).await;
-            let others: Vec<_> = told.iter().map(|(id, told)| hashes::seen_there(*id, told, false)).collect();
-            let (is_whole, difference) = self.judge(&own, &others);
-            if difference.is_some() {
-                return difference;
+    async fn check_compactions(&mut self) -> Option<Mismatch> {
+        let (hashes, verified_revision) = (self.member.store().compaction_hashes(), self.verified_revision);
+        for local_hash in hashes.into_iter().rev().take_while(|hash| verified_revision < hash.revision) {
+            let peer_hashes = hashes::peer_hashes(&self.member, local_hash.revision, HASH_TIMEOUT).await;
+            let others: Vec<_> =
+                peer_hashes.iter().map(|(id, peer)| hashes::peer_observation(*id, peer, false)).collect();
+            let (all_compared, mismatch) = self.evaluate(&local_hash, &others);
+            if mismatch.is_some() {
+                return mismatch;
             }
-            if is_whole {
-                self.checked = own.revision;
+            if all_compared {
+                self.verified_revision = local_hash.revision;
                 break;
             }
         }
@@ -139,16 +141,21 @@ impl<B: Backend> Comparer<B> {
     }
 
     /// Returns whether all members were compared, and the mismatch, if any.
-    fn judge(&self, own: &KeysHash, others: &[Seen]) -> (bool, Option<Difference>) {
+    fn evaluate(&self, local_hash: &KeysHash, others: &[Observation]) -> (bool, Option<Mismatch>) {
         let members = self.member.store().membership().iter().len();
-        let own_id = self.member.identity().member;
-        let lags = others.iter().any(|other| other.compacted != own.compacted);
-        let found = |is_clear: bool, members| {
-            Some(Difference { revision: own.revision, is_clear, is_undecided: lags && !is_clear, members })
+        let local_id = self.member.identity().member;
+        let is_peer_lagging = others.iter().any(|other| other.compact_revision != local_hash.compacted);
+        let mismatch = |has_majority: bool, members| {
+            Some(Mismatch {
+                revision: local_hash.revision,
+                has_majority,
+                is_undecided: is_peer_lagging && !has_majority,
+                members,
+            })
         };
-        match judge(hashes::seen_here(own_id, own), others, members) {
-            Verdict::Same(compared) => {
-                tracing::info!(comparison = ?self.comparison, revision = own.revision, compared, members, "members hold the same data");
+        match decide(hashes::local_observation(local_id, local_hash), others, members) {
+            Verdict::Consistent(compared) => {
+                tracing::info!(comparison = ?self.comparison, revision = local_hash.revision, compared, members, "members' KV hashes match");
                 if matches!(self.comparison, Comparison::Compactions) {
                     // etcd's message, which scripts wait for.
                     tracing::info!("finished compaction hash check");
@@ -158,82 +165,84 @@ impl<B: Backend> Comparer<B> {
                 }
                 (compared == members, None)
             }
-            Verdict::Wrong(members) => (true, found(true, members)),
-            Verdict::Unclear(members) => (true, found(false, members)),
+            Verdict::Corrupt(members) => (true, mismatch(true, members)),
+            Verdict::NoMajority(members) => (true, mismatch(false, members)),
         }
     }
 
     /// Logs the corrupt members, raises the CORRUPT alarm, which stops writes, and searches for the first divergent
     /// revision.
-    async fn tell(&self, difference: &Difference) {
-        let Difference { revision, is_clear, members, .. } = difference;
+    async fn report(&self, mismatch: &Mismatch) {
+        let Mismatch { revision, has_majority, members, .. } = mismatch;
         // As in etcd, an alarm for member 0 applies to all members.
-        let accused = if *is_clear { members.as_slice() } else { &[MemberId(0)] };
-        self.member.counters().corruption.set(accused, *revision);
-        let named: Vec<String> = members.iter().map(|id| self.name(*id)).collect();
-        let members = named.join(", ");
-        if *is_clear {
-            tracing::error!(members, revision, "these members hold other data than most");
+        let suspects = if *has_majority { members.as_slice() } else { &[MemberId(0)] };
+        self.member.counters().corruption.set(suspects, *revision);
+        let names: Vec<String> = members.iter().map(|id| self.describe_member(*id)).collect();
+        let members = names.join(", ");
+        if *has_majority {
+            tracing::error!(members, revision, "members' data differs from the majority");
         } else {
-            tracing::error!(members, revision, "members hold different data, and no majority holds the same");
+            tracing::error!(members, revision, "members' data is inconsistent, and no majority agrees");
         }
-        for member in accused {
-            self.raise(*member).await;
+        for member in suspects {
+            self.raise_alarm(*member).await;
         }
-        for member in accused {
-            let members = if *is_clear { self.name(*member) } else { members.clone() };
-            let Ok(Some(place)) = tokio::time::timeout(SEARCH, self.find_place(difference, *member)).await else {
-                tracing::warn!(members, "where the difference begins was not found");
+        for member in suspects {
+            let members = if *has_majority { self.describe_member(*member) } else { members.clone() };
+            let Ok(Some(divergence)) =
+                tokio::time::timeout(SEARCH_TIMEOUT, self.find_divergence(mismatch, *member)).await
+            else {
+                tracing::warn!(members, "failed to find the first divergent revision");
                 continue;
             };
-            self.member.counters().corruption.set_place(*member, place.clone());
-            match place {
-                Place::Revision(revision, [first, last]) => {
+            self.member.counters().corruption.set_divergence(*member, divergence.clone());
+            match divergence {
+                Divergence::Revision(revision, [first, last]) => {
                     let (first_key, last_key) = (excerpt(&first), excerpt(&last));
-                    tracing::error!(members, revision, first_key, last_key, "the difference begins with this change");
+                    tracing::error!(members, revision, first_key, last_key, "found the first divergent revision");
                 }
-                Place::UpTo(revision) => {
+                Divergence::AtOrBefore(revision) => {
                     tracing::error!(
                         members,
                         revision,
-                        "the difference begins here or before, where history is compacted"
+                        "data diverges at or before this revision; earlier history is compacted"
                     );
                 }
             }
         }
     }
 
-    fn name(&self, id: MemberId) -> String {
+    fn describe_member(&self, id: MemberId) -> String {
         let membership = self.member.store().membership();
         membership.get(id).map_or_else(|| id.to_string(), |member| format!("{id} ({})", member.name))
     }
 
-    async fn raise(&self, of: MemberId) {
-        if self.member.store().alarms().contains(Alarm { member: of, kind: AlarmKind::Corrupt }) {
+    async fn raise_alarm(&self, member_id: MemberId) {
+        if self.member.store().alarms().contains(Alarm { member: member_id, kind: AlarmKind::Corrupt }) {
             return;
         }
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),
-            member_id: of.0,
+            member_id: member_id.0,
             alarm: pb::AlarmType::Corrupt.into(),
         };
         if let Err(status) = self.member.propose(&Caller::MEMBER, Field::Alarm, &request).await {
-            tracing::warn!(%status, member = %of, "the alarm CORRUPT was not raised; the next comparison tries again");
+            tracing::warn!(%status, member = %member_id, "failed to raise CORRUPT alarm; the next check retries");
         }
     }
 
     /// Finds where the data of `accused` diverges. This member can only compare itself with another member.
-    async fn find_place(&self, difference: &Difference, accused: MemberId) -> Option<Place> {
-        let (own, membership) = (self.member.identity().member, self.member.store().membership());
-        let is_wrong = |id: &MemberId| difference.members.contains(id);
-        let differs = |id: &MemberId| match difference.is_clear {
-            false => *id != own,
-            true if accused == own => !is_wrong(id),
-            true => *id == accused && !is_wrong(&own),
+    async fn find_divergence(&self, mismatch: &Mismatch, suspect: MemberId) -> Option<Divergence> {
+        let (local_id, membership) = (self.member.identity().member, self.member.store().membership());
+        let is_corrupt = |id: &MemberId| mismatch.members.contains(id);
+        let differs = |id: &MemberId| match mismatch.has_majority {
+            false => *id != local_id,
+            true if suspect == local_id => !is_corrupt(id),
+            true => *id == suspect && !is_corrupt(&local_id),
         };
         for other in membership.iter().map(|member| member.id).filter(differs) {
-            if let Some(place) = place::find(&self.member, other).await {
-                return Some(place);
+            if let Some(divergence) = divergence::find(&self.member, other).await {
+                return Some(divergence);
             }
         }
         None

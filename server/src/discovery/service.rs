@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_io::boot::identity::member_id;
-use detcd_io::boot::options::{ClusterState, StartOptions, cluster_of_one, parse_members};
+use detcd_io::boot::options::{ClusterState, StartOptions, parse_members, single_member_cluster};
 use detcd_io::boot::url::Url;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::auth_client::AuthClient;
 use detcd_proto::etcdserverpb::kv_client::KvClient;
 use detcd_proto::mvccpb::KeyValue;
-use detcd_server::config::discovery::{Login, Service};
+use detcd_server::config::discovery::{Credentials, Service};
 use detcd_server::tls::client;
 use tokio::time::sleep;
 use tonic::metadata::AsciiMetadataValue;
@@ -23,54 +23,54 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::DiscoveryError;
-use crate::transport::channel::{cause, channel};
+use crate::transport::channel::{channel, root_cause};
 
 /// The interval for polling the registrations, and the initial retry backoff.
-const PAUSE: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The reason an attempt failed.
 #[derive(Debug, thiserror::Error)]
-enum Setback {
+enum AttemptError {
     #[error(transparent)]
-    Final(#[from] DiscoveryError),
+    Permanent(#[from] DiscoveryError),
     #[error("{0}")]
-    Passing(String),
+    Transient(String),
 }
 
-impl From<Status> for Setback {
+impl From<Status> for AttemptError {
     fn from(status: Status) -> Self {
         // A token from before an auth change fails with the same code as a wrong password, but a retry fixes it.
         let is_outdated = status.message().ends_with("revision of auth store is old");
         match status.code() {
             Code::PermissionDenied | Code::InvalidArgument if !is_outdated => {
-                DiscoveryError::Denied(cause(&status)).into()
+                DiscoveryError::Denied(root_cause(&status)).into()
             }
-            _ => Self::Passing(cause(&status)),
+            _ => Self::Transient(root_cause(&status)),
         }
     }
 }
 
 /// Registers this member and waits indefinitely for the service and the other members. Returns them in
 /// `--initial-cluster` format.
-pub(super) async fn founders(service: &Service, asked: &StartOptions) -> Result<String, DiscoveryError> {
-    if asked.state == ClusterState::Existing {
+pub(super) async fn initial_cluster(service: &Service, options: &StartOptions) -> Result<String, DiscoveryError> {
+    if options.state == ClusterState::Existing {
         return Err(DiscoveryError::Joining);
     }
-    let mut pause = PAUSE;
+    let mut backoff = POLL_INTERVAL;
     loop {
         for url in &service.endpoints {
-            match async { Registry::open(service, url).await?.found(asked).await }.await {
-                Ok(founders) => return Ok(founders),
-                Err(Setback::Final(error)) => return Err(error),
-                Err(Setback::Passing(error)) => {
-                    let hint = "see that it runs, and that --discovery-endpoints and the flags for its TLS are right";
+            match async { Registry::open(service, url).await?.register_and_wait(options).await }.await {
+                Ok(cluster) => return Ok(cluster),
+                Err(AttemptError::Permanent(error)) => return Err(error),
+                Err(AttemptError::Transient(error)) => {
+                    let hint = "check that the service is running, and check --discovery-endpoints and the discovery TLS flags";
                     tracing::warn!(endpoint = url.as_str(), error, hint, "retry connecting to discovery service");
                 }
             }
         }
-        sleep(pause).await;
-        pause = PAUSE_MAX.min(2 * pause);
+        sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(2 * backoff);
     }
 }
 
@@ -82,61 +82,66 @@ struct Registry {
 }
 
 impl Registry {
-    async fn open(service: &Service, url: &Url) -> Result<Self, Setback> {
-        let tls = || client::config(service.identity.as_ref(), service.trusted.as_deref(), service.skips_verification);
+    async fn open(service: &Service, url: &Url) -> Result<Self, AttemptError> {
+        let tls =
+            || client::config(service.identity.as_ref(), service.trusted_ca.as_deref(), service.skips_verification);
         let tls = url.scheme().is_secure().then(tls).transpose().map_err(DiscoveryError::Tls)?;
         let (channel, mut auth_token) = (channel(url, tls, service.timeouts), None);
-        if let Some(Login { name, password }) = service.login.clone() {
+        if let Some(Credentials { name, password }) = service.credentials.clone() {
             match AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await {
                 // The service has authentication disabled.
                 Err(status) if status.code() == Code::FailedPrecondition => {}
-                answer => auth_token = answer?.get_ref().token.parse().ok(),
+                response => auth_token = response?.get_ref().token.parse().ok(),
             }
         }
         let prefix = format!("/_etcd/registry/{}", service.token.trim_matches('/'));
         Ok(Self { kv: KvClient::new(channel), auth_token, prefix })
     }
 
-    async fn found(&self, asked: &StartOptions) -> Result<String, Setback> {
-        let own_key = format!("{}/members/{}", self.prefix, member_id(&asked.advertise_peer_urls, &asked.token));
-        let (own, mut told, mut has_put) = (cluster_of_one(&asked.name, &asked.advertise_peer_urls), 0, false);
+    async fn register_and_wait(&self, options: &StartOptions) -> Result<String, AttemptError> {
+        let own_key = format!("{}/members/{}", self.prefix, member_id(&options.advertise_peer_urls, &options.token));
+        let (own_value, mut logged_count, mut has_put) =
+            (single_member_cluster(&options.name, &options.advertise_peer_urls), 0, false);
         loop {
             let size = self.size().await?;
-            let founders = self.first(size).await?;
-            let registered = founders.iter().find(|(key, _)| *key == own_key);
-            if registered.is_none() && founders.len() == size {
+            let members = self.first_members(size).await?;
+            let registered = members.iter().find(|(key, _)| *key == own_key);
+            if registered.is_none() && members.len() == size {
                 return Err(DiscoveryError::Full.into());
             }
-            check(&founders, (&own_key, &asked.name))?;
-            if registered.is_none_or(|(_, urls)| *urls != own) {
+            check_unique_names(&members, (&own_key, &options.name))?;
+            if registered.is_none_or(|(_, urls)| *urls != own_value) {
                 if std::mem::replace(&mut has_put, true) && registered.is_some() {
                     return Err(DiscoveryError::UrlTaken.into());
                 }
-                let put =
-                    pb::PutRequest { key: own_key.clone().into(), value: own.clone().into(), ..Default::default() };
+                let put = pb::PutRequest {
+                    key: own_key.clone().into(),
+                    value: own_value.clone().into(),
+                    ..Default::default()
+                };
                 self.kv.clone().put(self.request(put)).await?;
-            } else if founders.len() == size {
-                return Ok(founders.into_iter().map(|(_, urls)| urls).collect::<Vec<_>>().join(","));
-            } else if std::mem::replace(&mut told, founders.len()) != founders.len() {
-                tracing::info!(found = told, needed = size, "waiting for peers from discovery service");
+            } else if members.len() == size {
+                return Ok(members.into_iter().map(|(_, urls)| urls).collect::<Vec<_>>().join(","));
+            } else if std::mem::replace(&mut logged_count, members.len()) != members.len() {
+                tracing::info!(found = logged_count, needed = size, "waiting for peers from discovery service");
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn size(&self) -> Result<usize, Setback> {
+    async fn size(&self) -> Result<usize, AttemptError> {
         let key = format!("{}/_config/size", self.prefix);
-        let found = self.range(key.clone(), String::new()).await?;
-        let Some(found) = found.first() else { return Err(DiscoveryError::NoSize { key }.into()) };
-        Ok(text(&found.value).parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize { key })?)
+        let kvs = self.range(key.clone(), String::new()).await?;
+        let Some(kv) = kvs.first() else { return Err(DiscoveryError::NoSize { key }.into()) };
+        Ok(text(&kv.value).parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize { key })?)
     }
 
     /// The keys and values of the first `size` registrations. As in etcd, values that are not `name=url` are skipped.
-    async fn first(&self, size: usize) -> Result<Vec<(String, String)>, Setback> {
+    async fn first_members(&self, size: usize) -> Result<Vec<(String, String)>, AttemptError> {
         let mut all = self.range(format!("{}/members/", self.prefix), format!("{}/members0", self.prefix)).await?;
         all.sort_by_key(|kv| kv.create_revision);
-        let founders = all.iter().filter(|kv| kv.value.contains(&b'='));
-        Ok(founders.take(size).map(|kv| (text(&kv.key), text(&kv.value))).collect())
+        let members = all.iter().filter(|kv| kv.value.contains(&b'='));
+        Ok(members.take(size).map(|kv| (text(&kv.key), text(&kv.value))).collect())
     }
 
     async fn range(&self, key: String, end: String) -> Result<Vec<KeyValue>, Status> {
@@ -154,14 +159,14 @@ impl Registry {
 }
 
 /// Rejects duplicate names, which would be parsed as one member with two URLs.
-fn check(founders: &[(String, String)], (own_key, own_name): (&str, &str)) -> Result<(), DiscoveryError> {
+fn check_unique_names(members: &[(String, String)], (own_key, own_name): (&str, &str)) -> Result<(), DiscoveryError> {
     let mut names = vec![own_name.to_owned()];
-    for (key, urls) in founders.iter().filter(|(key, _)| key != own_key) {
-        let named = parse_members(urls).map_err(|_| DiscoveryError::BadFounder { key: key.clone() })?;
-        if names.iter().any(|name| named.contains_key(name)) {
+    for (key, urls) in members.iter().filter(|(key, _)| key != own_key) {
+        let parsed = parse_members(urls).map_err(|_| DiscoveryError::BadRegistration { key: key.clone() })?;
+        if names.iter().any(|name| parsed.contains_key(name)) {
             return Err(DiscoveryError::NameTaken { key: key.clone() });
         }
-        names.extend(named.into_keys());
+        names.extend(parsed.into_keys());
     }
     Ok(())
 }

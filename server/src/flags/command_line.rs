@@ -26,13 +26,13 @@ pub enum Invocation {
     /// Start a member, unless there is a stray argument.
     Start {
         /// The first argument that is not a flag.
-        left_over: Option<String>,
+        stray_arg: Option<String>,
     },
 }
 
 /// A command line that Go's `flag` package rejects. Exit code 2.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum FlagFault {
+pub enum FlagError {
     #[error("flag provided but not defined: -{0}")]
     NotDefined(String),
     /// Three dashes, or no name before `=`.
@@ -43,81 +43,73 @@ pub enum FlagFault {
     NoValue(&'static str),
     /// A value of the wrong type.
     #[error("invalid value {value:?} for flag -{name}: {cause}")]
-    Value {
-        value: String,
-        name: &'static str,
-        cause: String,
-    },
+    Value { value: String, name: &'static str, cause: String },
     /// A boolean flag whose value is neither true nor false.
     #[error("invalid boolean value {value:?} for -{name}: {cause}")]
-    Switch {
-        value: String,
-        name: &'static str,
-        cause: String,
-    },
+    Switch { value: String, name: &'static str, cause: String },
 }
 
 /// Parses the arguments after the program name into `settings`.
 ///
 /// # Errors
 /// The first invalid argument.
-pub fn read(words: &[impl AsRef<OsStr>], settings: &mut Settings) -> Result<Invocation, FlagFault> {
-    let mut words = words.iter().map(AsRef::as_ref);
-    while let Some(bytes) = words.next() {
-        let word = escape_non_utf8(bytes);
-        let Some(flag) = word.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
-            return Ok(Invocation::Start { left_over: Some(word.clone()) });
+pub fn read(args: &[impl AsRef<OsStr>], settings: &mut Settings) -> Result<Invocation, FlagError> {
+    let mut args = args.iter().map(AsRef::as_ref);
+    while let Some(bytes) = args.next() {
+        let arg = escape_non_utf8(bytes);
+        let Some(flag) = arg.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
+            return Ok(Invocation::Start { stray_arg: Some(arg.clone()) });
         };
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         if flag.is_empty() {
-            return Ok(Invocation::Start { left_over: words.next().map(escape_non_utf8) });
+            return Ok(Invocation::Start { stray_arg: args.next().map(escape_non_utf8) });
         }
         if flag.starts_with(['-', '=']) {
-            return Err(FlagFault::Syntax(word.clone()));
+            return Err(FlagError::Syntax(arg.clone()));
         }
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
         let value = bytes.as_bytes().splitn(2, |byte| *byte == b'=').nth(1).map(OsStr::from_bytes);
-        let Some(place) = position(name) else {
+        let Some(index) = position(name) else {
             let is_help = name == "h" || name == "help";
-            return if is_help { Ok(Invocation::Help) } else { Err(FlagFault::NotDefined(name.to_owned())) };
+            return if is_help { Ok(Invocation::Help) } else { Err(FlagError::NotDefined(name.to_owned())) };
         };
-        let flag = &FLAGS[place];
+        let flag = &FLAGS[index];
         let value = match value {
             Some(value) => value,
-            None if flag.is_switch() => OsStr::new("true"),
-            None => words.next().ok_or(FlagFault::NoValue(flag.name))?,
+            None if flag.is_boolean() => OsStr::new("true"),
+            None => args.next().ok_or(FlagError::NoValue(flag.name))?,
         };
-        settings.set_bytes(place, value, Source::CommandLine).map_err(|cause| {
+        settings.set_bytes(index, value, Source::CommandLine).map_err(|cause| {
             let value = escape_non_utf8(value);
             if flag.kind == Kind::Bool {
-                FlagFault::Switch { value, name: flag.name, cause }
+                FlagError::Switch { value, name: flag.name, cause }
             } else {
-                FlagFault::Value { value, name: flag.name, cause }
+                FlagError::Value { value, name: flag.name, cause }
             }
         })?;
     }
-    Ok(Invocation::Start { left_over: None })
+    Ok(Invocation::Start { stray_arg: None })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn told(line: &str) -> String {
-        let words: Vec<String> = line.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect();
+    fn parse_result(line: &str) -> String {
+        let args: Vec<String> = line.split(' ').filter(|arg| !arg.is_empty()).map(str::to_owned).collect();
         let mut settings = Settings::default();
-        match read(&words, &mut settings) {
-            Err(fault) => fault.to_string(),
+        match read(&args, &mut settings) {
+            Err(error) => error.to_string(),
             Ok(Invocation::Help) => "help".to_owned(),
-            Ok(Invocation::Start { left_over: Some(word) }) => format!("left {word}"),
-            Ok(Invocation::Start { left_over: None }) => {
-                format!("name {} pre-vote {}", settings.text("name"), settings.switch("pre-vote"))
+            Ok(Invocation::Start { stray_arg: Some(arg) }) => format!("left {arg}"),
+            Ok(Invocation::Start { stray_arg: None }) => {
+                format!("name {} pre-vote {}", settings.text("name"), settings.boolean("pre-vote"))
             }
         }
     }
 
     #[test]
-    fn words_are_read_as_go_reads_them() {
+    fn argument_parsing_matches_go() {
         let rows = [
             ("", "name default pre-vote true"),
             ("-name a", "name a pre-vote true"),
@@ -166,7 +158,7 @@ mod tests {
             ),
         ];
         for (line, expected) in rows {
-            assert_eq!(told(line), expected, "{line}");
+            assert_eq!(parse_result(line), expected, "{line}");
         }
     }
 }

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use super::settings::{Settings, Source};
 use super::table::{FLAGS, Flag, Kind};
 use super::value::{Value, parse_duration};
-use super::yaml::{self, Meaning, Node, Scalar};
+use super::yaml::{self, Node, Resolved, Scalar};
 use crate::log::{Line, Severity};
 
 /// An unreadable or invalid config file. Exit code 1.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum FileFault {
+pub enum FileError {
     /// The file cannot be read.
     #[error("open {path}: {cause}")]
     Open {
@@ -32,23 +32,20 @@ pub enum FileFault {
     Shape(&'static str),
     /// A value of the wrong type.
     #[error(
-        "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go struct field configYAML.Config.{key} of type {wanted}{hint}"
+        "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go struct field configYAML.Config.{key} of type {expected}{hint}"
     )]
     Type {
         /// The type that was found.
         found: String,
         key: String,
         /// The Go type that was expected.
-        wanted: &'static str,
+        expected: &'static str,
         /// A suggested correction; empty if there is no obvious one.
         hint: String,
     },
     /// An invalid URL.
     #[error("unexpected error setting up {key}: {cause}")]
-    Url {
-        key: String,
-        cause: String,
-    },
+    Url { key: String, cause: String },
     /// An invalid feature gate.
     #[error("{0}")]
     Gate(String),
@@ -58,44 +55,46 @@ pub enum FileFault {
 ///
 /// # Errors
 /// The first invalid element.
-pub fn read(bytes: &[u8], settings: &mut Settings, lines: &mut Vec<Line>) -> Result<(), FileFault> {
-    match yaml::read(bytes).map_err(FileFault::Yaml)? {
+pub fn read(bytes: &[u8], settings: &mut Settings, lines: &mut Vec<Line>) -> Result<(), FileError> {
+    match yaml::read(bytes).map_err(FileError::Yaml)? {
         None => Ok(()),
-        Some(Node::Mapping(entries)) => section("", &entries, settings, lines),
-        Some(Node::Scalar(scalar)) if scalar.resolve() == Meaning::Null => Ok(()),
-        Some(other) => Err(FileFault::Shape(kind_of(&other))),
+        Some(Node::Mapping(entries)) => read_section("", &entries, settings, lines),
+        Some(Node::Scalar(scalar)) if scalar.resolve() == Resolved::Null => Ok(()),
+        Some(other) => Err(FileError::Shape(json_type(&other))),
     }
 }
 
 /// Reads one mapping. The keys in the flag table bound the recursion depth. Keys are case-insensitive; as in etcd, of
 /// several spellings the last in sort order wins.
-fn section(
-    above: &str,
+fn read_section(
+    parent: &str,
     entries: &BTreeMap<String, Node>,
     settings: &mut Settings,
     lines: &mut Vec<Line>,
-) -> Result<(), FileFault> {
+) -> Result<(), FileError> {
     for (name, node) in entries {
-        let key = if above.is_empty() { name.clone() } else { format!("{above}.{name}") };
-        if let Some(place) =
+        let key = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
+        if let Some(index) =
             FLAGS.iter().position(|flag| flag.yaml.is_some_and(|known| known.eq_ignore_ascii_case(&key)))
         {
-            set(place, node, settings)?;
+            set(index, node, settings)?;
         } else if FLAGS.iter().any(|flag| flag.yaml.is_some_and(|known| is_inside(known, &key))) {
             match node {
-                Node::Mapping(entries) => section(&key, entries, settings, lines)?,
+                Node::Mapping(entries) => read_section(&key, entries, settings, lines)?,
                 node if is_unset(node) => {}
                 other => {
-                    let found = kind_of(other).to_owned();
-                    return Err(FileFault::Type { found, key, wanted: "struct", hint: String::new() });
+                    let found = json_type(other).to_owned();
+                    return Err(FileError::Type { found, key, expected: "struct", hint: String::new() });
                 }
             }
         } else {
             let line = Line::new(Severity::Warn, "unrecognized key in the configuration file");
-            let meant = FLAGS.iter().find(|flag| flag.name == key).and_then(|flag| flag.yaml);
+            let nested_key = FLAGS.iter().find(|flag| flag.name == key).and_then(|flag| flag.yaml);
             let mut line = line.with("key", key);
             line.fields
-                .extend(meant.map(|path| ("hint", format!("in a file this flag is the nested key {path}").into())));
+                .extend(nested_key.map(|path| {
+                    ("hint", format!("in a config file, set this flag with the nested key {path}").into())
+                }));
             lines.push(line);
         }
     }
@@ -110,48 +109,48 @@ fn is_inside(known: &str, section: &str) -> bool {
 /// Templates emit an empty string for options that they do not use.
 fn is_unset(node: &Node) -> bool {
     match node {
-        Node::Scalar(scalar) => scalar.text.is_empty() || scalar.resolve() == Meaning::Null,
+        Node::Scalar(scalar) => scalar.text.is_empty() || scalar.resolve() == Resolved::Null,
         Node::Sequence(items) => items.iter().all(is_unset),
         Node::Mapping(_) => false,
     }
 }
 
-fn set(place: usize, node: &Node, settings: &mut Settings) -> Result<(), FileFault> {
-    let flag = &FLAGS[place];
+fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileError> {
+    let flag = &FLAGS[index];
     match node {
-        Node::Scalar(scalar) if scalar.is_text && flag.takes_empty() => {}
+        Node::Scalar(scalar) if scalar.is_string && flag.accepts_empty() => {}
         node if is_unset(node) => return Ok(()),
         _ => {}
     }
     let value = match node {
         Node::Scalar(scalar) => match (flag.kind, scalar.resolve()) {
-            (Kind::Bool | Kind::Ignored, Meaning::Bool(on)) => Some(Value::Bool(on)),
-            (Kind::Uint | Kind::Uint64, Meaning::Whole(number)) => u64::try_from(number).ok().map(Value::Unsigned),
-            (Kind::Uint32, Meaning::Whole(number)) => {
+            (Kind::Bool | Kind::Ignored, Resolved::Bool(on)) => Some(Value::Bool(on)),
+            (Kind::Uint | Kind::Uint64, Resolved::Integer(number)) => u64::try_from(number).ok().map(Value::Unsigned),
+            (Kind::Uint32, Resolved::Integer(number)) => {
                 u32::try_from(number).ok().map(|number| Value::Unsigned(number.into()))
             }
-            (Kind::Int | Kind::Int64, Meaning::Whole(number)) => i64::try_from(number).ok().map(Value::Signed),
-            (Kind::Duration, Meaning::Whole(nanos)) => i64::try_from(nanos).ok().map(Value::Duration),
+            (Kind::Int | Kind::Int64, Resolved::Integer(number)) => i64::try_from(number).ok().map(Value::Signed),
+            (Kind::Duration, Resolved::Integer(nanos)) => i64::try_from(nanos).ok().map(Value::Duration),
             // Validation checks later whether the value is one of the choices.
             (Kind::OneOf(_) | Kind::SomeOf(_), _) => Some(Value::Text(scalar.text.clone())),
             (Kind::Text | Kind::Urls | Kind::Origins | Kind::Gates, _) => {
-                return set_text(place, &scalar.text, settings);
+                return set_text(index, &scalar.text, settings);
             }
-            (Kind::Texts | Kind::UniqueTexts, _) if !is_list(flag) => return set_text(place, &scalar.text, settings),
+            (Kind::Texts | Kind::UniqueTexts, _) if !is_list(flag) => return set_text(index, &scalar.text, settings),
             _ => None,
         },
         Node::Sequence(items) if is_list(flag) => texts(items).map(Value::Texts),
         Node::Sequence(_) | Node::Mapping(_) => None,
     };
-    settings.put(place, value.ok_or_else(|| wrong(flag, node))?, Source::File);
+    settings.put(index, value.ok_or_else(|| type_error(flag, node))?, Source::File);
     Ok(())
 }
 
-fn set_text(place: usize, text: &str, settings: &mut Settings) -> Result<(), FileFault> {
-    let flag = &FLAGS[place];
-    settings.set(place, text, Source::File).map_err(|cause| match flag.kind {
-        Kind::Gates => FileFault::Gate(cause),
-        _ => FileFault::Url { key: key_of(flag), cause },
+fn set_text(index: usize, text: &str, settings: &mut Settings) -> Result<(), FileError> {
+    let flag = &FLAGS[index];
+    settings.set(index, text, Source::File).map_err(|cause| match flag.kind {
+        Kind::Gates => FileError::Gate(cause),
+        _ => FileError::Url { key: key_of(flag), cause },
     })
 }
 
@@ -160,33 +159,33 @@ fn key_of(flag: &Flag) -> String {
 }
 
 /// The error for a value of the wrong type, with a suggested correction where one is obvious.
-fn wrong(flag: &Flag, node: &Node) -> FileFault {
+fn type_error(flag: &Flag, node: &Node) -> FileError {
     let hint = match node {
         Node::Scalar(scalar) if flag.kind == Kind::Duration => parse_duration(&scalar.text).map_or_else(
             |_| String::new(),
-            |nanos| format!(" (in a file, a time is a number of nanoseconds: {nanos})"),
+            |nanos| format!(" (in a config file, durations are in nanoseconds: {nanos})"),
         ),
-        Node::Scalar(scalar) if scalar.is_text => {
-            let unquoted = Scalar { is_text: false, ..scalar.clone() }.resolve();
-            let is_wanted = if flag.kind == Kind::Bool {
-                matches!(unquoted, Meaning::Bool(_))
+        Node::Scalar(scalar) if scalar.is_string => {
+            let unquoted = Scalar { is_string: false, ..scalar.clone() }.resolve();
+            let fits_unquoted = if flag.kind == Kind::Bool {
+                matches!(unquoted, Resolved::Bool(_))
             } else {
-                matches!(unquoted, Meaning::Whole(_)) && !is_list(flag)
+                matches!(unquoted, Resolved::Integer(_)) && !is_list(flag)
             };
-            if is_wanted { " (write it without quotes)".to_owned() } else { String::new() }
+            if fits_unquoted { " (write it without quotes)".to_owned() } else { String::new() }
         }
         _ => String::new(),
     };
-    let is_number = !matches!(type_of(flag), "bool" | "string" | "[]string");
+    let is_number = !matches!(go_type(flag), "bool" | "string" | "[]string");
     let found = match node {
         Node::Scalar(scalar) => match scalar.resolve() {
-            Meaning::Whole(number) if is_number => format!("number {number}"),
-            Meaning::Fraction(number) if is_number => format!("number {number}"),
-            _ => kind_of(node).to_owned(),
+            Resolved::Integer(number) if is_number => format!("number {number}"),
+            Resolved::Float(number) if is_number => format!("number {number}"),
+            _ => json_type(node).to_owned(),
         },
-        _ => kind_of(node).to_owned(),
+        _ => json_type(node).to_owned(),
     };
-    FileFault::Type { found, key: key_of(flag), wanted: type_of(flag), hint }
+    FileError::Type { found, key: key_of(flag), expected: go_type(flag), hint }
 }
 
 /// Whether the flag is a sequence in YAML. `host-whitelist` is a comma-separated string, as on the command line.
@@ -203,20 +202,20 @@ fn texts(items: &[Node]) -> Option<Vec<String>> {
     items.iter().filter(|item| !is_unset(item)).map(text).collect()
 }
 
-fn kind_of(node: &Node) -> &'static str {
+fn json_type(node: &Node) -> &'static str {
     match node {
         Node::Scalar(scalar) => match scalar.resolve() {
-            Meaning::Null => "null",
-            Meaning::Bool(_) => "bool",
-            Meaning::Whole(_) | Meaning::Fraction(_) => "number",
-            Meaning::Text => "string",
+            Resolved::Null => "null",
+            Resolved::Bool(_) => "bool",
+            Resolved::Integer(_) | Resolved::Float(_) => "number",
+            Resolved::Text => "string",
         },
         Node::Sequence(_) => "array",
         Node::Mapping(_) => "object",
     }
 }
 
-fn type_of(flag: &Flag) -> &'static str {
+fn go_type(flag: &Flag) -> &'static str {
     match flag.kind {
         Kind::Bool | Kind::Ignored => "bool",
         Kind::Uint => "uint",

@@ -12,7 +12,7 @@ pub struct Gate {
     /// The gate's maturity in etcd.
     pub stage: Stage,
     /// Whether the gate is enabled by default.
-    pub is_on: bool,
+    pub default: bool,
 }
 
 /// The maturity of a feature in etcd.
@@ -35,7 +35,7 @@ impl Stage {
     }
 
     /// The gate that sets all gates of this stage.
-    const fn all(self) -> &'static str {
+    const fn group_gate(self) -> &'static str {
         match self {
             Self::Alpha => "AllAlpha",
             Self::Beta => "AllBeta",
@@ -44,17 +44,17 @@ impl Stage {
 }
 
 const fn alpha(name: &'static str) -> Gate {
-    Gate { name, stage: Stage::Alpha, is_on: false }
+    Gate { name, stage: Stage::Alpha, default: false }
 }
 
 const fn beta(name: &'static str) -> Gate {
-    Gate { name, stage: Stage::Beta, is_on: true }
+    Gate { name, stage: Stage::Beta, default: true }
 }
 
 /// All gates, sorted by name.
 pub const GATES: &[Gate] = &[
     alpha("AllAlpha"),
-    Gate { is_on: false, ..beta("AllBeta") },
+    Gate { default: false, ..beta("AllBeta") },
     alpha("CompactHashCheck"),
     beta("FastLeaseKeepAlive"),
     alpha("InitialCorruptCheck"),
@@ -68,10 +68,10 @@ pub const GATES: &[Gate] = &[
 
 /// Resolves the state of every gate. A gate's own setting overrides `AllAlpha` and `AllBeta`.
 #[must_use]
-pub fn resolve(set: &BTreeMap<&'static str, bool>) -> BTreeMap<&'static str, bool> {
+pub fn resolve(overrides: &BTreeMap<&'static str, bool>) -> BTreeMap<&'static str, bool> {
     let is_on = |gate: &Gate| {
-        let said = set.get(gate.name).or_else(|| set.get(gate.stage.all()));
-        (gate.name, said.copied().unwrap_or(gate.is_on))
+        let explicit = overrides.get(gate.name).or_else(|| overrides.get(gate.stage.group_gate()));
+        (gate.name, explicit.copied().unwrap_or(gate.default))
     };
     GATES.iter().map(is_on).collect()
 }
@@ -81,14 +81,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_counts_more_than_all_of_its_stage() {
-        let on = |set: &[(&'static str, bool)]| -> Vec<&'static str> {
+    fn explicit_gate_overrides_all_alpha_and_all_beta() {
+        let enabled = |set: &[(&'static str, bool)]| -> Vec<&'static str> {
             let resolved = resolve(&set.iter().copied().collect());
             resolved.into_iter().filter(|(_, is_on)| *is_on).map(|(name, _)| name).collect()
         };
-        assert_eq!(on(&[]), ["FastLeaseKeepAlive", "TxnModeWriteWithSharedBuffer"]);
-        assert_eq!(on(&[("AllBeta", false), ("FastLeaseKeepAlive", true)]), ["FastLeaseKeepAlive"]);
-        let alpha = on(&[("AllAlpha", true), ("LeaseCheckpoint", false)]);
+        assert_eq!(enabled(&[]), ["FastLeaseKeepAlive", "TxnModeWriteWithSharedBuffer"]);
+        assert_eq!(enabled(&[("AllBeta", false), ("FastLeaseKeepAlive", true)]), ["FastLeaseKeepAlive"]);
+        let alpha = enabled(&[("AllAlpha", true), ("LeaseCheckpoint", false)]);
         assert!(alpha.contains(&"InitialCorruptCheck") && !alpha.contains(&"LeaseCheckpoint"), "{alpha:?}");
         assert!(GATES.is_sorted_by_key(|gate| gate.name));
     }

@@ -15,8 +15,8 @@ use crate::context::VERSION;
 pub fn help() -> String {
     let listed = FLAGS.iter().filter(|flag| !flag.help.is_empty());
     let mut command = Command::new("detcd")
-        .about("A member of an etcd cluster")
-        .after_help("Every flag but --version can also be set by an environment variable: --data-dir by ETCD_DATA_DIR.")
+        .about("Runs a member of an etcd cluster")
+        .after_help("Every flag except --version has an environment variable, such as ETCD_DATA_DIR for --data-dir.")
         .override_usage("detcd [flags]")
         .disable_help_flag(true)
         .disable_version_flag(true)
@@ -40,7 +40,7 @@ pub fn usage() -> &'static str {
     Show the flags.
 
   detcd --config-file
-    Path to the configuration file. Where one is given, other flags and environment variables are ignored.
+    Path to the configuration file. If one is given, other flags and environment variables are ignored.
 "
 }
 
@@ -53,9 +53,9 @@ pub fn version(arch: &str) -> String {
         "macos" => "darwin",
         os => os,
     };
-    let ours = env!("CARGO_PKG_VERSION");
-    writeln!(text, "Git SHA: {sha}\nGo Version: none (detcd {ours}, Rust)\nGo OS/Arch: {os}/{arch}")
-        .expect("a String takes every write");
+    let detcd_version = env!("CARGO_PKG_VERSION");
+    writeln!(text, "Git SHA: {sha}\nGo Version: none (detcd {detcd_version}, Rust)\nGo OS/Arch: {os}/{arch}")
+        .expect("writing to a String cannot fail");
     text
 }
 
@@ -68,11 +68,11 @@ pub fn is_called_as_etcd() -> bool {
 
 fn argument(flag: &'static Flag) -> Arg {
     let help = match flag.support {
-        Support::Built => flag.help.to_owned(),
-        Support::NoEffect(why) => format!("has no effect: {why}"),
+        Support::Supported => flag.help.to_owned(),
+        Support::NoEffect(reason) => format!("has no effect: {reason}"),
     };
     let argument = Arg::new(flag.name).long(flag.name).help(help).help_heading(flag.group.title());
-    let argument = argument.value_name(if flag.is_switch() { "true|false" } else { "value" });
+    let argument = argument.value_name(if flag.is_boolean() { "true|false" } else { "value" });
     if flag.default.is_empty() { argument } else { argument.default_value(flag.default) }
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_help_lists_every_flag_once() {
+    fn help_lists_every_flag_once() {
         let help = help();
         for flag in FLAGS.iter().filter(|flag| !flag.help.is_empty()) {
             let option = format!("--{} <", flag.name);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_has_etcds_four_lines() {
+    fn version_output_matches_etcd_format() {
         let text = version("amd64");
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4);

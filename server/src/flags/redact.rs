@@ -10,28 +10,27 @@ const REDACTED: &str = "<redacted>";
 /// This process's command line as text, without secrets.
 #[must_use]
 pub fn redacted_command_line() -> Vec<String> {
-    redacted_args(&std::env::args_os().map(|word| escape_non_utf8(&word)).collect::<Vec<_>>())
+    redacted_args(&std::env::args_os().map(|arg| escape_non_utf8(&arg)).collect::<Vec<_>>())
 }
 
 /// Redacts secrets from command-line arguments.
 #[must_use]
-pub fn redacted_args(words: &[String]) -> Vec<String> {
-    let mut follows = false;
-    words
-        .iter()
-        .map(|word| {
-            let is_value = core::mem::take(&mut follows);
-            let Some(flag) = word.strip_prefix('-').map(|flag| flag.trim_start_matches('-')) else {
-                return if is_value { REDACTED.to_owned() } else { without_user(word) };
+pub fn redacted_args(args: &[String]) -> Vec<String> {
+    let mut next_is_secret = false;
+    args.iter()
+        .map(|arg| {
+            let is_secret_value = core::mem::take(&mut next_is_secret);
+            let Some(flag) = arg.strip_prefix('-').map(|flag| flag.trim_start_matches('-')) else {
+                return if is_secret_value { REDACTED.to_owned() } else { redact_userinfo(arg) };
             };
-            if is_value {
+            if is_secret_value {
                 return REDACTED.to_owned();
             }
             let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-            follows = is_secret(name) && value.is_none();
+            next_is_secret = is_secret(name) && value.is_none();
             match value {
-                Some(value) => format!("{}{}", &word[..word.len() - value.len()], shown(name, value)),
-                None => word.clone(),
+                Some(value) => format!("{}{}", &arg[..arg.len() - value.len()], redacted_value(name, value)),
+                None => arg.clone(),
             }
         })
         .collect()
@@ -39,8 +38,8 @@ pub fn redacted_args(words: &[String]) -> Vec<String> {
 
 /// Redacts secrets from a flag's value.
 #[must_use]
-pub fn shown(name: &str, value: &str) -> String {
-    if is_secret(name) { REDACTED.to_owned() } else { without_user(value) }
+pub fn redacted_value(name: &str, value: &str) -> String {
+    if is_secret(name) { REDACTED.to_owned() } else { redact_userinfo(value) }
 }
 
 fn is_secret(name: &str) -> bool {
@@ -49,7 +48,7 @@ fn is_secret(name: &str) -> bool {
 }
 
 /// Replaces `user:password` in each URL of a list. Endpoints may lack the scheme.
-fn without_user(text: &str) -> String {
+fn redact_userinfo(text: &str) -> String {
     let parts = text.split(',').map(|part| {
         let (scheme, rest) = part.split_at(part.find("://").map_or(0, |at| at + "://".len()));
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
@@ -66,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_do_not_reach_the_log() {
+    fn secrets_are_redacted() {
         let rows = [
             ("--name a --data-dir=/d", "--name a --data-dir=/d"),
             ("--discovery-password=x --name a", "--discovery-password=<redacted> --name a"),
@@ -80,10 +79,10 @@ mod tests {
             ("--initial-cluster-token t", "--initial-cluster-token t"),
         ];
         for (line, expected) in rows {
-            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(redacted_args(&words).join(" "), expected);
+            let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(redacted_args(&args).join(" "), expected);
         }
-        assert_eq!(shown("discovery-password", "x"), "<redacted>");
-        assert_eq!(shown("name", "x"), "x");
+        assert_eq!(redacted_value("discovery-password", "x"), "<redacted>");
+        assert_eq!(redacted_value("name", "x"), "x");
     }
 }

@@ -43,17 +43,17 @@ impl Settings {
     ///
     /// # Errors
     /// etcd's error text. The previous value is kept.
-    pub fn set(&mut self, place: usize, text: &str, source: Source) -> Result<(), String> {
-        let flag = &FLAGS[place];
-        if text.is_empty() && !flag.takes_empty() {
+    pub fn set(&mut self, index: usize, text: &str, source: Source) -> Result<(), String> {
+        let flag = &FLAGS[index];
+        if text.is_empty() && !flag.accepts_empty() {
             // As in etcd, an empty URL or gate list does not reset an earlier value.
             if !matches!(flag.kind, Kind::Urls | Kind::Gates) {
-                self.put(place, Value::default_of(flag), Source::Default);
+                self.put(index, Value::default_of(flag), Source::Default);
             }
             return Ok(());
         }
-        let value = Value::parse(flag, text, &self.values[place])?;
-        self.put(place, value, source);
+        let value = Value::parse(flag, text, &self.values[index])?;
+        self.put(index, value, source);
         Ok(())
     }
 
@@ -61,19 +61,19 @@ impl Settings {
     ///
     /// # Errors
     /// As [`Self::set`].
-    pub fn set_bytes(&mut self, place: usize, bytes: &OsStr, source: Source) -> Result<(), String> {
-        self.set(place, &escape_non_utf8(bytes), source)?;
+    pub fn set_bytes(&mut self, index: usize, bytes: &OsStr, source: Source) -> Result<(), String> {
+        self.set(index, &escape_non_utf8(bytes), source)?;
         if bytes.to_str().is_none() {
-            self.non_utf8.insert(place, bytes.to_owned());
+            self.non_utf8.insert(index, bytes.to_owned());
         }
         Ok(())
     }
 
     /// Stores an already parsed value.
-    pub fn put(&mut self, place: usize, value: Value, source: Source) {
-        self.values[place] = value;
-        self.sources[place] = source;
-        self.non_utf8.remove(&place);
+    pub fn put(&mut self, index: usize, value: Value, source: Source) {
+        self.values[index] = value;
+        self.sources[index] = source;
+        self.non_utf8.remove(&index);
     }
 
     /// Each flag with its value.
@@ -85,12 +85,12 @@ impl Settings {
     #[must_use]
     pub fn redacted(&self) -> Vec<String> {
         let set = self.iter().filter(|(flag, _)| self.is_set(flag.name));
-        set.map(|(flag, value)| format!("{}={}", flag.name, redact::shown(flag.name, &value.text()))).collect()
+        set.map(|(flag, value)| format!("{}={}", flag.name, redact::redacted_value(flag.name, &value.text()))).collect()
     }
 
     #[must_use]
     pub fn source(&self, name: &str) -> Source {
-        self.sources[place_of(name)]
+        self.sources[index_of(name)]
     }
 
     /// Whether any source set the flag.
@@ -101,13 +101,13 @@ impl Settings {
 
     #[must_use]
     pub fn value(&self, name: &str) -> &Value {
-        &self.values[place_of(name)]
+        &self.values[index_of(name)]
     }
 
     /// The original bytes of a string flag.
     #[must_use]
     pub fn bytes(&self, name: &str) -> &OsStr {
-        self.non_utf8.get(&place_of(name)).map_or_else(|| self.text(name).as_ref(), OsString::as_os_str)
+        self.non_utf8.get(&index_of(name)).map_or_else(|| self.text(name).as_ref(), OsString::as_os_str)
     }
 
     /// A flag's value as a path, or `None` if it is empty.
@@ -119,7 +119,7 @@ impl Settings {
     /// [`Self::texts`] with their original bytes, sorted and without duplicates.
     #[must_use]
     pub fn paths(&self, name: &str) -> Vec<&OsStr> {
-        let mut paths: Vec<&OsStr> = match self.non_utf8.get(&place_of(name)) {
+        let mut paths: Vec<&OsStr> = match self.non_utf8.get(&index_of(name)) {
             Some(list) => list.as_bytes().split(|byte| *byte == b',').map(OsStr::from_bytes).collect(),
             None => self.texts(name).iter().map(OsStr::new).collect(),
         };
@@ -133,16 +133,16 @@ impl Settings {
     pub fn text(&self, name: &str) -> &str {
         match self.value(name) {
             Value::Text(text) => text,
-            other => unreachable!("--{name} is no text: {other:?}"),
+            other => unreachable!("--{name} is not a string flag: {other:?}"),
         }
     }
 
     /// The value of a boolean flag.
     #[must_use]
-    pub fn switch(&self, name: &str) -> bool {
+    pub fn boolean(&self, name: &str) -> bool {
         match self.value(name) {
             Value::Bool(on) => *on,
-            other => unreachable!("--{name} is no switch: {other:?}"),
+            other => unreachable!("--{name} is not a boolean flag: {other:?}"),
         }
     }
 
@@ -150,7 +150,7 @@ impl Settings {
     pub fn unsigned(&self, name: &str) -> u64 {
         match self.value(name) {
             Value::Unsigned(number) => *number,
-            other => unreachable!("--{name} is no unsigned number: {other:?}"),
+            other => unreachable!("--{name} is not an unsigned integer flag: {other:?}"),
         }
     }
 
@@ -158,7 +158,7 @@ impl Settings {
     pub fn signed(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Signed(number) => *number,
-            other => unreachable!("--{name} is no signed number: {other:?}"),
+            other => unreachable!("--{name} is not a signed integer flag: {other:?}"),
         }
     }
 
@@ -167,7 +167,7 @@ impl Settings {
     pub fn nanos(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Duration(nanos) => *nanos,
-            other => unreachable!("--{name} is no duration: {other:?}"),
+            other => unreachable!("--{name} is not a duration flag: {other:?}"),
         }
     }
 
@@ -175,7 +175,7 @@ impl Settings {
     pub fn urls(&self, name: &str) -> &[Url] {
         match self.value(name) {
             Value::Urls(urls) => urls,
-            other => unreachable!("--{name} is no list of URLs: {other:?}"),
+            other => unreachable!("--{name} is not a URL list flag: {other:?}"),
         }
     }
 
@@ -184,7 +184,7 @@ impl Settings {
     pub fn texts(&self, name: &str) -> &[String] {
         match self.value(name) {
             Value::Texts(texts) => texts,
-            other => unreachable!("--{name} is no list of texts: {other:?}"),
+            other => unreachable!("--{name} is not a string list flag: {other:?}"),
         }
     }
 
@@ -193,11 +193,11 @@ impl Settings {
     pub fn gates(&self) -> &BTreeMap<&'static str, bool> {
         match self.value("feature-gates") {
             Value::Gates(gates) => gates,
-            other => unreachable!("--feature-gates holds no gates: {other:?}"),
+            other => unreachable!("--feature-gates is not a feature gate flag: {other:?}"),
         }
     }
 }
 
-fn place_of(name: &str) -> usize {
-    position(name).expect("our own code asks only for flags of the table")
+fn index_of(name: &str) -> usize {
+    position(name).expect("the flag is in the table")
 }

@@ -52,11 +52,11 @@ impl Value {
         }
     }
 
-    /// Parses a flag's value. `before` is the current value, to which feature gates are added.
+    /// Parses a flag's value. `current` is the current value, to which feature gates are added.
     ///
     /// # Errors
     /// etcd's error text.
-    pub fn parse(flag: &Flag, text: &str, before: &Self) -> Result<Self, String> {
+    pub fn parse(flag: &Flag, text: &str, current: &Self) -> Result<Self, String> {
         Ok(match flag.kind {
             Kind::Text => Self::Text(text.to_owned()),
             Kind::Ignored => Self::Bool(false),
@@ -66,13 +66,13 @@ impl Value {
             Kind::Int | Kind::Int64 => Self::Signed(parse_signed(text)?),
             Kind::Duration => Self::Duration(parse_duration(text).map_err(|_| "parse error")?),
             Kind::Urls => {
-                let mut urls = url::parse_list(text).map_err(|fault| fault.to_string())?;
+                let mut urls = url::parse_list(text).map_err(|error| error.to_string())?;
                 urls.dedup();
                 Self::Urls(urls)
             }
             Kind::Origins if text == "*" => Self::Texts(vec!["*".to_owned()]),
             Kind::Origins => {
-                let urls = url::parse_list(text).map_err(|fault| fault.to_string())?;
+                let urls = url::parse_list(text).map_err(|error| error.to_string())?;
                 Self::Texts(unique(urls.iter().map(Url::to_string).collect()))
             }
             Kind::Texts => Self::Texts(text.split(',').map(str::to_owned).collect()),
@@ -83,7 +83,7 @@ impl Value {
                 Some(part) => return Err(format!("invalid value {part:?}")),
                 None => Self::Text(text.to_owned()),
             },
-            Kind::Gates => Self::Gates(parse_gates(text, before)?),
+            Kind::Gates => Self::Gates(parse_gates(text, current)?),
         })
     }
 }
@@ -92,7 +92,8 @@ impl Value {
 #[must_use]
 pub fn is_default(flag: &Flag, value: &Value) -> bool {
     let default = Value::default_of(flag);
-    *value == default || flag.also.iter().any(|text| Value::parse(flag, text, &default).as_ref() == Ok(value))
+    *value == default
+        || flag.default_aliases.iter().any(|text| Value::parse(flag, text, &default).as_ref() == Ok(value))
 }
 
 /// Sorts and deduplicates.
@@ -136,29 +137,29 @@ fn parse_unsigned(text: &str) -> Result<u64, &'static str> {
 
 /// etcd's own 32-bit flag type reports Go's full `strconv` errors.
 fn parse_uint32(text: &str) -> Result<u64, String> {
-    let fault = |why: &str| format!("strconv.ParseUint: parsing {text:?}: {why}");
+    let error = |reason: &str| format!("strconv.ParseUint: parsing {text:?}: {reason}");
     match parse_unsigned(text) {
         Ok(number) if number <= u64::from(u32::MAX) => Ok(number),
-        Ok(_) | Err("value out of range") => Err(fault("value out of range")),
-        Err(_) => Err(fault("invalid syntax")),
+        Ok(_) | Err("value out of range") => Err(error("value out of range")),
+        Err(_) => Err(error("invalid syntax")),
     }
 }
 
 fn parse_signed(text: &str) -> Result<i64, &'static str> {
-    i64::try_from(parse_whole(text)?).map_err(|_| "value out of range")
+    i64::try_from(parse_integer(text)?).map_err(|_| "value out of range")
 }
 
 /// Parses an integer with an optional sign.
 ///
 /// # Errors
 /// Go's error text.
-pub fn parse_whole(text: &str) -> Result<i128, &'static str> {
+pub fn parse_integer(text: &str) -> Result<i128, &'static str> {
     let number = i128::from(parse_unsigned(text.strip_prefix(['-', '+']).unwrap_or(text))?);
     Ok(if text.starts_with('-') { -number } else { number })
 }
 
-fn parse_gates(text: &str, before: &Value) -> Result<BTreeMap<&'static str, bool>, String> {
-    let mut gates = match before {
+fn parse_gates(text: &str, current: &Value) -> Result<BTreeMap<&'static str, bool>, String> {
+    let mut gates = match current {
         Value::Gates(gates) => gates.clone(),
         _ => BTreeMap::new(),
     };
@@ -279,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read_as_go_reads_them() {
+    fn integer_parsing_matches_go() {
         let rows = [
             ("0", Ok(0)),
             ("12", Ok(12)),
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_and_printed_as_go_does() {
+    fn duration_parsing_and_formatting_match_go() {
         let rows = [
             ("0", "0s"),
             ("100ms", "100ms"),
@@ -322,38 +323,38 @@ mod tests {
         for (text, expected) in rows {
             assert_eq!(parse_duration(text).map(format_duration), Ok(expected.to_owned()), "{text}");
         }
-        let refused = [
+        let invalid = [
             ("", "time: invalid duration \"\""),
             ("x", "time: invalid duration \"x\""),
             ("-1", "time: missing unit in duration \"-1\""),
             ("1x", "time: unknown unit \"x\" in duration \"1x\""),
             ("9999999h", "time: invalid duration \"9999999h\""),
         ];
-        for (text, expected) in refused {
+        for (text, expected) in invalid {
             assert_eq!(parse_duration(text), Err(expected.to_owned()));
         }
     }
 
     #[test]
-    fn gates_add_up_and_are_refused_in_etcds_words() {
+    fn feature_gates_accumulate_and_fail_with_etcd_error_texts() {
         let flag = &FLAGS[position("feature-gates").expect("listed")];
         let first = Value::parse(flag, "LeaseCheckpoint=true", &Value::default_of(flag)).unwrap();
         let Value::Gates(both) = Value::parse(flag, " CompactHashCheck = 1 ,", &first).unwrap() else {
-            panic!("gates stay gates");
+            panic!("expected feature gates");
         };
         assert_eq!(both, BTreeMap::from([("LeaseCheckpoint", true), ("CompactHashCheck", true)]));
-        let refused = [
+        let invalid = [
             ("X=true", "unrecognized feature gate: X"),
             ("AllAlpha", "missing bool value for AllAlpha"),
             ("AllAlpha=2", "invalid value of AllAlpha=2, err: strconv.ParseBool: parsing \"2\": invalid syntax"),
         ];
-        for (text, expected) in refused {
+        for (text, expected) in invalid {
             assert_eq!(Value::parse(flag, text, &first), Err(expected.to_owned()));
         }
     }
 
     #[test]
-    fn every_default_is_its_own_default() {
+    fn is_default_accepts_defaults_and_their_aliases() {
         for (flag, value) in FLAGS.iter().zip(defaults()) {
             assert!(is_default(flag, &value), "{}", flag.name);
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
 
-use super::value::parse_whole;
+use super::value::parse_integer;
 
 /// A YAML node.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,18 +25,18 @@ pub(super) struct Scalar {
     /// The source text, without quotes.
     pub text: String,
     /// Whether it is always a string, because it is quoted or tagged as one.
-    pub is_text: bool,
+    pub is_string: bool,
 }
 
 /// The resolved value of a scalar.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Meaning {
+pub(super) enum Resolved {
     Null,
     Bool(bool),
     /// An integer, in any notation.
-    Whole(i128),
+    Integer(i128),
     /// Any other number.
-    Fraction(f64),
+    Float(f64),
     Text,
 }
 
@@ -46,35 +46,37 @@ const NODES_MAX: usize = 10_000;
 
 impl Scalar {
     /// Resolves the scalar by the rules of YAML 1.1.
-    pub(super) fn resolve(&self) -> Meaning {
-        if self.is_text {
-            return Meaning::Text;
+    pub(super) fn resolve(&self) -> Resolved {
+        if self.is_string {
+            return Resolved::Text;
         }
         match self.text.as_str() {
-            "" | "~" | "null" | "Null" | "NULL" => return Meaning::Null,
+            "" | "~" | "null" | "Null" | "NULL" => return Resolved::Null,
             "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
-                return Meaning::Bool(true);
+                return Resolved::Bool(true);
             }
             "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
-                return Meaning::Bool(false);
+                return Resolved::Bool(false);
             }
             _ => {}
         }
         if !self.text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-' | '.')) {
-            return Meaning::Text;
+            return Resolved::Text;
         }
         let plain = self.text.replace('_', "");
-        if let Ok(whole) = parse_whole(&plain) {
-            return Meaning::Whole(whole);
+        if let Ok(integer) = parse_integer(&plain) {
+            return Resolved::Integer(integer);
         }
         // Rust's float parser accepts YAML's syntax, but also `inf` and `nan`.
         let is_number =
             plain.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'+' | b'-' | b'.' | b'e' | b'E'));
         match plain.parse::<f64>() {
             // From 1e21 on, etcd's parser formats the number with an exponent, which is not a valid integer.
-            Ok(number) if is_number && number.fract() == 0.0 && number.abs() < 1e21 => Meaning::Whole(number as i128),
-            Ok(number) if is_number && number.is_finite() => Meaning::Fraction(number),
-            _ => Meaning::Text,
+            Ok(number) if is_number && number.fract() == 0.0 && number.abs() < 1e21 => {
+                Resolved::Integer(number as i128)
+            }
+            Ok(number) if is_number && number.is_finite() => Resolved::Float(number),
+            _ => Resolved::Text,
         }
     }
 }
@@ -90,7 +92,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
         match reader.next()? {
             (Event::StreamEnd, _) => return Ok(None),
             (Event::StreamStart | Event::DocumentStart(_), _) => {}
-            (event, place) => return reader.node(event, place, 0).map(Some),
+            (event, span) => return reader.node(event, span, 0).map(Some),
         }
     }
 }
@@ -102,14 +104,14 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
         [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
         _ => {
             let text = std::str::from_utf8(bytes).map_err(|error| {
-                at(line_of(&bytes[..error.valid_up_to()]), "this is not UTF-8 text; save the file in that encoding")
+                error_at(line_of(&bytes[..error.valid_up_to()]), "invalid UTF-8; save the file as UTF-8")
             })?;
             text.strip_prefix('\u{FEFF}').unwrap_or(text).to_owned()
         }
     };
     // This includes NUL, which the parser would treat as the end of the file.
-    match text.find(|letter: char| letter.is_control() && !matches!(letter, '\t' | '\n' | '\r' | '\u{85}')) {
-        Some(found) => Err(at(line_of(&text.as_bytes()[..found]), "control characters are not allowed")),
+    match text.find(|ch: char| ch.is_control() && !matches!(ch, '\t' | '\n' | '\r' | '\u{85}')) {
+        Some(offset) => Err(error_at(line_of(&text.as_bytes()[..offset]), "control characters are not allowed")),
         None => Ok(text),
     }
 }
@@ -117,12 +119,12 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "this begins like UTF-16 text and is none".to_owned())
+    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "invalid UTF-16 after a UTF-16 byte order mark".to_owned())
 }
 
 /// The line number at the end of these bytes.
-fn line_of(before: &[u8]) -> usize {
-    before.iter().filter(|byte| **byte == b'\n').count() + 1
+fn line_of(prefix: &[u8]) -> usize {
+    prefix.iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
 /// Builds nodes from the parser's events.
@@ -138,31 +140,31 @@ impl<'a> Reader<'a> {
     fn next(&mut self) -> Result<(Event<'a>, Span), String> {
         match self.parser.next_event() {
             Some(Ok(event)) => Ok(event),
-            Some(Err(error)) => Err(at(error.marker().line(), error.info())),
+            Some(Err(error)) => Err(error_at(error.marker().line(), error.info())),
             None => Ok((Event::StreamEnd, Span::default())),
         }
     }
 
     /// Reads the node that starts with this event.
-    fn node(&mut self, event: Event<'a>, place: Span, depth: usize) -> Result<Node, String> {
-        let line = place.start.line();
+    fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, String> {
+        let line = span.start.line();
         self.nodes += 1;
         if DEPTH_MAX < depth || NODES_MAX < self.nodes {
-            return Err(at(line, "this is more than a configuration may hold"));
+            return Err(error_at(line, "document is too large or too deeply nested"));
         }
         let (anchor, node) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let is_text = tag.map_or(style != ScalarStyle::Plain, |tag| is_text(&tag));
-                (anchor, Node::Scalar(Scalar { text: text.into_owned(), is_text }))
+                let is_string = tag.map_or(style != ScalarStyle::Plain, |tag| is_string_tag(&tag));
+                (anchor, Node::Scalar(Scalar { text: text.into_owned(), is_string }))
             }
             Event::SequenceStart(anchor, _) => (anchor, self.sequence(depth)?),
             Event::MappingStart(anchor, _) => (anchor, self.mapping(depth)?),
             Event::Alias(anchor) => {
-                let node = self.anchors.get(&anchor).ok_or_else(|| at(line, "this refers to itself"))?.clone();
+                let node = self.anchors.get(&anchor).ok_or_else(|| error_at(line, "alias refers to itself"))?.clone();
                 self.nodes += size(&node);
                 return Ok(node);
             }
-            _ => return Err(at(line, "a value is missing")),
+            _ => return Err(error_at(line, "a value is missing")),
         };
         // Anchor ID 0 means that the node has no anchor.
         if anchor > 0 {
@@ -176,7 +178,7 @@ impl<'a> Reader<'a> {
         loop {
             match self.next()? {
                 (Event::SequenceEnd, _) => return Ok(Node::Sequence(items)),
-                (event, place) => items.push(self.node(event, place, depth + 1)?),
+                (event, span) => items.push(self.node(event, span, depth + 1)?),
             }
         }
     }
@@ -184,28 +186,28 @@ impl<'a> Reader<'a> {
     fn mapping(&mut self, depth: usize) -> Result<Node, String> {
         let mut entries = BTreeMap::new();
         loop {
-            let (event, place) = self.next()?;
+            let (event, span) = self.next()?;
             if event == Event::MappingEnd {
                 return Ok(Node::Mapping(entries));
             }
-            let Node::Scalar(key) = self.node(event, place, depth + 1)? else {
-                return Err(at(place.start.line(), "a key must be a word"));
+            let Node::Scalar(key) = self.node(event, span, depth + 1)? else {
+                return Err(error_at(span.start.line(), "a mapping key must be a scalar"));
             };
-            let (event, place) = self.next()?;
-            match self.node(event, place, depth + 1)? {
+            let (event, span) = self.next()?;
+            match self.node(event, span, depth + 1)? {
                 // A merge key (`<<: *common`) inserts the entries of the mapping that it refers to.
-                Node::Mapping(others) if key.text == "<<" && !key.is_text => entries.extend(others),
+                Node::Mapping(others) if key.text == "<<" && !key.is_string => entries.extend(others),
                 value => drop(entries.insert(key.text, value)),
             }
         }
     }
 }
 
-fn at(line: usize, what: &str) -> String {
-    format!("line {line}: {what}")
+fn error_at(line: usize, message: &str) -> String {
+    format!("line {line}: {message}")
 }
 
-fn is_text(tag: &Tag) -> bool {
+fn is_string_tag(tag: &Tag) -> bool {
     !tag.is_yaml_core_schema() || tag.suffix == "str"
 }
 

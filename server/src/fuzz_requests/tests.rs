@@ -88,7 +88,7 @@ fn pick<'a, T>(rng: &mut Entropy, all: &'a [T]) -> &'a T {
 }
 
 /// A well-formed message with boundary values.
-fn draw_message(rng: &mut Entropy, message: &Message, depth: u32) -> Vec<u8> {
+fn random_message(rng: &mut Entropy, message: &Message, depth: u32) -> Vec<u8> {
     let mut bytes = Vec::new();
     for field in message.fields {
         let count = match field.name {
@@ -100,7 +100,7 @@ fn draw_message(rng: &mut Entropy, message: &Message, depth: u32) -> Vec<u8> {
         for _ in 0..count {
             let payload = match field.kind {
                 Kind::Message(_) if depth == 0 => continue,
-                Kind::Message(inner) => draw_message(rng, inner, depth - 1),
+                Kind::Message(inner) => random_message(rng, inner, depth - 1),
                 Kind::Text | Kind::Bytes => pick(rng, &STRINGS).to_vec(),
                 kind => {
                     let number = match kind {
@@ -120,18 +120,18 @@ fn draw_message(rng: &mut Entropy, message: &Message, depth: u32) -> Vec<u8> {
     bytes
 }
 
-fn draw_call(rng: &mut Entropy) -> Vec<u8> {
+fn random_call(rng: &mut Entropy) -> Vec<u8> {
     let method = pick(rng, METHODS);
     let header = if rng.draw(0, 3) == 0 { format!("\n{}", pick(rng, &HEADERS)) } else { String::new() };
     let head = format!("g{}POST {}{header}\n\n", pick(rng, &['o', 'o', 'a']), method.path);
-    [head.into_bytes(), draw_message(rng, method.input, 4)].concat()
+    [head.into_bytes(), random_message(rng, method.input, 4)].concat()
 }
 
 /// Mutates the input after the two bytes that select the transport and the member.
 fn mutate(rng: &mut Entropy, mut input: Vec<u8>, seeds: &[(String, Vec<u8>)]) -> Vec<u8> {
     for _ in 0..rng.draw(1, 3) {
-        let from = rng.draw(2, input.len() as u64) as usize;
-        let to = input.len().min(from + *pick(rng, &[0, 0, 1, 1, 4, 30]));
+        let address = rng.draw(2, input.len() as u64) as usize;
+        let to = input.len().min(address + *pick(rng, &[0, 0, 1, 1, 4, 30]));
         let replacement = match rng.draw(0, 4) {
             0 => Vec::new(),
             1 => rng.bytes::<1>().to_vec(),
@@ -141,7 +141,7 @@ fn mutate(rng: &mut Entropy, mut input: Vec<u8>, seeds: &[(String, Vec<u8>)]) ->
             }
             _ => pick(rng, &TOKENS).to_vec(),
         };
-        input.splice(from..to, replacement);
+        input.splice(address..to, replacement);
     }
     input
 }
@@ -168,7 +168,7 @@ fn nested_txns(member: char, depth: usize) -> [Vec<u8>; 3] {
 }
 
 /// Closes connections while the member is still accepting their streams. If a stream leaks, the member cannot stop.
-fn close_while_streams_begin(members: &Members) {
+fn close_while_streams_open(members: &Members) {
     let block = b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x41\x01a\x5f\x10application/grpc";
     let (mut preface, mut streams) = (PREFACE.to_vec(), Vec::new());
     frame(&mut preface, (SETTINGS, 0, 0), &[]);
@@ -204,13 +204,13 @@ fn no_unauthenticated_request_panics_or_stops_a_member() {
             assert_no_panic(&input[..100]);
         }
     }
-    close_while_streams_begin(&members);
+    close_while_streams_open(&members);
     let rng = &mut Entropy::seeded(setting("SEED", 1));
     for _ in 0..setting("INPUTS", 1_000) {
         let input = match rng.draw(0, 5) {
-            0..=2 => draw_call(rng),
+            0..=2 => random_call(rng),
             kind => {
-                let original = if kind == 3 { draw_call(rng) } else { pick(rng, &seeds).1.clone() };
+                let original = if kind == 3 { random_call(rng) } else { pick(rng, &seeds).1.clone() };
                 mutate(rng, original, &seeds)
             }
         };

@@ -23,26 +23,26 @@ pub(super) fn forwarded(headers: &HeaderMap) -> Result<(HeaderMap, Option<Durati
         if name == AUTHORIZATION {
             forwarded.append(AUTHORIZATION, value.clone());
         } else if let Some(name) = name.as_str().strip_prefix(PREFIX)
-            && !is_of_grpc(name)
+            && !is_reserved(name)
             && let Ok(name) = HeaderName::try_from(name)
         {
             forwarded.append(name, value.clone());
         }
     }
-    let patience = headers.get(TIMEOUT).map(patience).transpose()?.flatten();
-    if let Some(patience) = patience {
-        forwarded.insert(TIMEOUT, as_grpc_has_it(patience));
+    let timeout = headers.get(TIMEOUT).map(parse_timeout).transpose()?.flatten();
+    if let Some(timeout) = timeout {
+        forwarded.insert(TIMEOUT, format_timeout(timeout));
     }
-    Ok((forwarded, patience))
+    Ok((forwarded, timeout))
 }
 
 /// Whether gRPC or HTTP reserves this header name, so that it must not be forwarded as metadata.
-fn is_of_grpc(name: &str) -> bool {
+fn is_reserved(name: &str) -> bool {
     name.starts_with("grpc-") || ["content-type", "te", "user-agent", "host", "connection"].contains(&name)
 }
 
 /// Parses a `grpc-timeout` header. Zero means no timeout.
-fn patience(header: &HeaderValue) -> Result<Option<Duration>, Status> {
+fn parse_timeout(header: &HeaderValue) -> Result<Option<Duration>, Status> {
     let text = String::from_utf8_lossy(header.as_bytes());
     let parsed = UNITS.iter().find_map(|(unit, nanos)| {
         let count: i64 = text.strip_suffix(*unit)?.parse().ok()?;
@@ -55,8 +55,8 @@ fn patience(header: &HeaderValue) -> Result<Option<Duration>, Status> {
 }
 
 /// Formats a `grpc-timeout` value: up to eight digits and a unit, rounded up.
-fn as_grpc_has_it(patience: Duration) -> HeaderValue {
-    let counts = UNITS.iter().map(|(unit, nanos)| (patience.as_nanos().div_ceil(*nanos), unit));
+fn format_timeout(timeout: Duration) -> HeaderValue {
+    let counts = UNITS.iter().map(|(unit, nanos)| (timeout.as_nanos().div_ceil(*nanos), unit));
     let (count, unit) = counts.into_iter().find(|(count, _)| *count <= COUNT_MAX).unwrap_or((COUNT_MAX, &'H'));
     HeaderValue::try_from(format!("{count}{unit}")).expect("digits and a letter")
 }
@@ -65,14 +65,14 @@ fn as_grpc_has_it(patience: Duration) -> HeaderValue {
 mod tests {
     use super::*;
 
-    fn ask(pairs: &[(&'static str, &'static str)]) -> Result<(HeaderMap, Option<Duration>), String> {
+    fn forward(pairs: &[(&'static str, &'static str)]) -> Result<(HeaderMap, Option<Duration>), String> {
         let pairs = pairs.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
         forwarded(&HeaderMap::from_iter(pairs)).map_err(|status| status.message().to_owned())
     }
 
     #[test]
-    fn tokens_and_metadata_go_on_and_nothing_else() {
-        let (headers, patience) = ask(&[
+    fn only_authorization_and_metadata_are_forwarded() {
+        let (headers, timeout) = forward(&[
             ("authorization", "Bearer token"),
             ("grpc-metadata-hasleader", "true"),
             ("grpc-metadata-content-type", "text/plain"),
@@ -86,23 +86,23 @@ mod tests {
             (&b"Bearer token"[..], &"true".parse::<HeaderValue>().unwrap())
         );
         assert_eq!((headers.len(), &headers[CONTENT_TYPE]), (4, &HeaderValue::from_static("application/grpc")));
-        assert_eq!(patience, None);
+        assert_eq!(timeout, None);
     }
 
     #[test]
-    fn any_number_of_digits_becomes_eight() {
-        for (said, expected, header) in [
+    fn timeout_is_reformatted_to_at_most_eight_digits() {
+        for (input, expected, header) in [
             ("5S", Duration::from_secs(5), "5000000u"),
             ("100000000n", Duration::from_millis(100), "100000u"),
             ("-1m", Duration::ZERO, "0n"),
             ("1000000H", Duration::from_hours(1_000_000), "60000000M"),
         ] {
-            let (headers, patience) = ask(&[(TIMEOUT, said)]).unwrap();
-            assert_eq!((patience, &headers[TIMEOUT]), (Some(expected), &HeaderValue::from_static(header)), "{said}");
+            let (headers, timeout) = forward(&[(TIMEOUT, input)]).unwrap();
+            assert_eq!((timeout, &headers[TIMEOUT]), (Some(expected), &HeaderValue::from_static(header)), "{input}");
         }
-        assert_eq!(ask(&[(TIMEOUT, "0S")]).unwrap().1, None);
-        for said in ["5", "S", "5s", "1.5S"] {
-            assert_eq!(ask(&[(TIMEOUT, said)]).unwrap_err(), format!("invalid grpc-timeout: {said}"));
+        assert_eq!(forward(&[(TIMEOUT, "0S")]).unwrap().1, None);
+        for input in ["5", "S", "5s", "1.5S"] {
+            assert_eq!(forward(&[(TIMEOUT, input)]).unwrap_err(), format!("invalid grpc-timeout: {input}"));
         }
     }
 }

@@ -19,10 +19,14 @@ pub(super) struct MeteredSocket {
 }
 
 impl AsyncRead for MeteredSocket {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
-        let read = Pin::new(&mut self.socket).poll_read(context, into);
-        match self.unparsed.fetch_add(into.filled().len() - before, Ordering::Relaxed) {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.socket).poll_read(context, buffer);
+        match self.unparsed.fetch_add(buffer.filled().len() - before, Ordering::Relaxed) {
             0 => self.upload.finish(),
             unparsed if read.is_pending() => {
                 return self.upload.poll_refusal(unparsed, context).map(|refusal| Err(io::Error::other(refusal)));

@@ -10,10 +10,10 @@
 //! - [`status`]: errors
 //! - [`websocket`]: the WebSocket transport
 
-mod answers;
 mod headers;
 mod metered_socket;
 mod requests;
+mod responses;
 mod routes;
 mod status;
 mod websocket;
@@ -30,8 +30,8 @@ use detcd_server::certificate::ClientCertificate;
 use detcd_server::overload::BusyConnection;
 use tonic::{Code, Status};
 
-use self::answers::Answers;
-use self::requests::Requests;
+use self::requests::RequestBody;
+use self::responses::ResponseBody;
 use crate::http::{self, paths};
 use crate::transport::grpc::GrpcServices;
 
@@ -49,19 +49,20 @@ const JSON_FACTOR: usize = 2;
 pub(crate) fn router(services: Arc<GrpcServices>, is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>) -> Router {
     let json_max = services.receive_max().saturating_mul(JSON_FACTOR);
     let gateway = Arc::new(Gateway { services, is_auth_enabled, json_max });
-    let call = any(move |request| take(Arc::clone(&gateway), request));
-    let to_root = any(async |request: Request<Body>| paths::lead_to(&request, "/v3/"));
+    let call = any(move |request| handle(Arc::clone(&gateway), request));
+    let redirect = any(async |request: Request<Body>| paths::redirect(&request, "/v3/"));
     let paths = ["/v3/", "/v3/{*path}", "/v3beta/", "/v3beta/{*path}"];
-    paths.into_iter().fold(Router::new(), |router, path| router.route(path, call.clone())).route("/v3", to_root)
+    paths.into_iter().fold(Router::new(), |router, path| router.route(path, call.clone())).route("/v3", redirect)
 }
 
-async fn take(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
+async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
     let certificate = request.extensions().get::<ClientCertificate>();
-    if certificate.is_some_and(|shown| !shown.common_name.is_empty()) && (gateway.is_auth_enabled)() {
-        let why = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
-        return http::text(StatusCode::BAD_REQUEST, why.to_owned());
+    if certificate.is_some_and(|certificate| !certificate.common_name.is_empty()) && (gateway.is_auth_enabled)() {
+        let message =
+            "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+        return http::text(StatusCode::BAD_REQUEST, message.to_owned());
     }
-    if websocket::is_wanted(request.headers()) {
+    if websocket::is_upgrade(request.headers()) {
         return websocket::accept(gateway, request);
     }
     gateway.call(request).await
@@ -69,10 +70,10 @@ async fn take(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
 
 impl Gateway {
     async fn call(&self, request: Request<Body>) -> Response<Body> {
-        self.answer(request).await.unwrap_or_else(|status| status::refuse(&status))
+        self.try_call(request).await.unwrap_or_else(|status| status::error_response(&status))
     }
 
-    async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+    async fn try_call(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         let path = path.strip_prefix("/v3beta/").map_or_else(|| path.to_owned(), |rest| format!("/v3/{rest}"));
@@ -80,31 +81,31 @@ impl Gateway {
         if head.method != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));
         }
-        let (headers, patience) = headers::forwarded(&head.headers)?;
-        let requests = Requests::new(body, method.input, self.json_max, self.services.memory().clone());
+        let (headers, timeout) = headers::forwarded(&head.headers)?;
+        let requests = RequestBody::new(body, method.input, self.json_max, self.services.memory().clone());
         let body = if method.takes_stream { Body::new(requests) } else { Body::from(requests.single().await?) };
         let mut request = Request::new(body);
         *request.method_mut() = Method::POST;
         *request.uri_mut() = method.path.parse().expect("a path");
         *request.version_mut() = Version::HTTP_2;
         *request.headers_mut() = headers;
-        if let Some(from) = head.extensions.get::<SocketAddr>() {
-            request.extensions_mut().insert(*from);
+        if let Some(address) = head.extensions.get::<SocketAddr>() {
+            request.extensions_mut().insert(*address);
         }
         if let Some(busy) = head.extensions.get::<BusyConnection>() {
             request.extensions_mut().insert(*busy);
         }
-        let (head, body) = self.services.answer(request).await.into_parts();
-        let mut answers = Answers::new(method, body, patience, self.services.memory().clone());
-        let begun = match Status::from_header_map(&head.headers) {
+        let (head, body) = self.services.handle(request).await.into_parts();
+        let mut response_body = ResponseBody::new(method, body, timeout, self.services.memory().clone());
+        let result = match Status::from_header_map(&head.headers) {
             Some(status) if status.code() != Code::Ok => Err(status),
-            _ => answers.begin().await,
+            _ => response_body.read_first_chunk().await,
         };
-        if let Err(status) = begun {
-            return if method.gives_stream { Ok(status::refuse_stream(&status)) } else { Err(status) };
+        if let Err(status) = result {
+            return if method.gives_stream { Ok(status::stream_error_response(&status)) } else { Err(status) };
         }
-        let is_empty = answers.is_empty();
-        let mut response = Response::new(Body::new(answers));
+        let is_empty = response_body.is_empty();
+        let mut response = Response::new(Body::new(response_body));
         if !is_empty {
             response.headers_mut().insert(CONTENT_TYPE, status::JSON);
             // etcd's gateway echoes the gRPC response's content type, and some clients check for it.

@@ -7,7 +7,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use detcd_io::memory::MemoryBudget;
 use detcd_proto::schema::Message;
 use detcd_server::json::to_proto::encode;
-use detcd_server::json::values::{Unreadable, Values};
+use detcd_server::json::values::{ScanError, ValueSplitter};
 use http_body::Frame;
 use tonic::Status;
 
@@ -18,21 +18,21 @@ use crate::transport::upload::Upload;
 pub(super) const PREFIX_BYTES: usize = 5;
 
 /// A client's JSON request body, and the message type that it is parsed as.
-pub(super) struct Requests {
+pub(super) struct RequestBody {
     body: Body,
     message: &'static Message,
-    values: Values,
+    values: ValueSplitter,
     /// Received bytes that are not parsed yet.
-    waiting: Bytes,
+    pending: Bytes,
     has_ended: bool,
     upload: Upload,
 }
 
-impl Requests {
+impl RequestBody {
     /// Wraps a body whose JSON values may each have up to `json_max` bytes.
     pub(super) fn new(body: Body, message: &'static Message, json_max: usize, memory: MemoryBudget) -> Self {
-        let (values, upload) = (Values::new(json_max), Upload::new(memory));
-        Self { body, message, values, waiting: Bytes::new(), has_ended: false, upload }
+        let (values, upload) = (ValueSplitter::new(json_max), Upload::new(memory));
+        Self { body, message, values, pending: Bytes::new(), has_ended: false, upload }
     }
 
     /// Reads the only message of a request that is not client-streaming. As in etcd, any further data is ignored but
@@ -40,12 +40,12 @@ impl Requests {
     pub(super) async fn single(mut self) -> Result<Bytes, Status> {
         let value = std::future::poll_fn(|context| self.poll_value(context, true)).await?;
         let message = match value {
-            Some(value) => framed(&value, self.message)?,
+            Some(value) => encode_frame(&value, self.message)?,
             None => Bytes::from_static(&[0; PREFIX_BYTES]),
         };
         tokio::select! {
             biased;
-            () = unread_body::take(self.body) => Ok(message),
+            () = unread_body::drain(self.body) => Ok(message),
             refusal = std::future::poll_fn(|context| self.upload.poll_refusal(message.len(), context)) => Err(refusal),
         }
     }
@@ -53,19 +53,19 @@ impl Requests {
     /// Polls for the next JSON value. Unless one `is_expected`, the client may stay idle before the value starts.
     fn poll_value(&mut self, context: &mut Context<'_>, is_expected: bool) -> Poll<Result<Option<Vec<u8>>, Status>> {
         loop {
-            if let Some(value) = self.values.next(&mut self.waiting).map_err(refused)? {
+            if let Some(value) = self.values.next(&mut self.pending).map_err(to_status)? {
                 self.upload.finish();
                 return Poll::Ready(Ok(Some(value)));
             }
             if self.has_ended {
-                return Poll::Ready(self.values.last().map_err(refused));
+                return Poll::Ready(self.values.finish().map_err(to_status));
             }
             let frame = Pin::new(&mut self.body).poll_frame(context);
             if frame.is_pending() && (is_expected || 0 < self.values.buffered()) {
                 return self.upload.poll_refusal(self.values.buffered(), context).map(Err);
             }
             match ready!(frame) {
-                Some(Ok(frame)) => self.waiting = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) => self.pending = frame.into_data().unwrap_or_default(),
                 // A disconnect ends the body.
                 Some(Err(_)) | None => self.has_ended = true,
             }
@@ -73,38 +73,38 @@ impl Requests {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it maps errors")]
-fn refused(why: Unreadable) -> Status {
-    match why {
-        Unreadable::TooLong(_) => Status::resource_exhausted(why.to_string()),
-        Unreadable::Syntax(_) | Unreadable::Ended => Status::invalid_argument(why.to_string()),
+#[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
+fn to_status(error: ScanError) -> Status {
+    match error {
+        ScanError::TooLong(_) => Status::resource_exhausted(error.to_string()),
+        ScanError::Syntax(_) | ScanError::UnexpectedEof => Status::invalid_argument(error.to_string()),
     }
 }
 
-fn framed(value: &[u8], message: &Message) -> Result<Bytes, Status> {
+fn encode_frame(value: &[u8], message: &Message) -> Result<Bytes, Status> {
     let mut frame = vec![0; PREFIX_BYTES];
     encode(value, message, &mut frame).map_err(Status::invalid_argument)?;
     let length = u32::try_from(frame.len() - PREFIX_BYTES);
-    let length = length.map_err(|_| Status::resource_exhausted("a message has less than 4 GiB"))?;
+    let length = length.map_err(|_| Status::resource_exhausted("message must be smaller than 4 GiB"))?;
     frame[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     Ok(frame.into())
 }
 
 /// Yields the messages one by one, for a client-streaming method.
-impl HttpBody for Requests {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let next = ready!(this.poll_value(context, false));
-        let message = next.and_then(|value| value.map(|value| framed(&value, this.message)).transpose());
+        let message = next.and_then(|value| value.map(|value| encode_frame(&value, this.message)).transpose());
         Poll::Ready(match message {
             Ok(message) => message.map(|message| Ok(Frame::data(message))),
             Err(status) if status.code() != tonic::Code::InvalidArgument => Some(Err(status)),
             // As in etcd, invalid JSON ends the request stream, and earlier requests still get their responses.
             Err(status) => {
-                tracing::debug!(error = status.message(), "a request in JSON cannot be read");
+                tracing::debug!(error = status.message(), "failed to parse JSON request");
                 None
             }
         })
@@ -122,13 +122,13 @@ mod tests {
 
     use super::*;
 
-    const ROOM: usize = 100;
+    const JSON_MAX: usize = 100;
 
-    fn of(text: &str) -> Requests {
+    fn request_body(text: &str) -> RequestBody {
         let method = METHODS.iter().find(|method| method.path.ends_with("/LeaseKeepAlive")).unwrap();
-        let pieces: Vec<_> = text.as_bytes().chunks(3).map(Bytes::copy_from_slice).collect();
-        let stream = tokio_stream::iter(pieces.into_iter().map(Ok::<_, std::convert::Infallible>));
-        Requests::new(Body::from_stream(stream), method.input, ROOM, MemoryBudget::default())
+        let chunks: Vec<_> = text.as_bytes().chunks(3).map(Bytes::copy_from_slice).collect();
+        let stream = tokio_stream::iter(chunks.into_iter().map(Ok::<_, std::convert::Infallible>));
+        RequestBody::new(Body::from_stream(stream), method.input, JSON_MAX, MemoryBudget::default())
     }
 
     fn id(frame: &[u8]) -> i64 {
@@ -137,35 +137,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_single_request_is_the_first_value() {
-        assert_eq!(id(&of(r#" {"ID":"7"} {"ID":"8"} nonsense"#).single().await.unwrap()), 7);
-        assert_eq!(id(&of(" ").single().await.unwrap()), 0);
-        let refused = async |text: &str| {
-            let status = of(text).single().await.unwrap_err();
+    async fn unary_request_uses_first_json_value() {
+        assert_eq!(id(&request_body(r#" {"ID":"7"} {"ID":"8"} nonsense"#).single().await.unwrap()), 7);
+        assert_eq!(id(&request_body(" ").single().await.unwrap()), 0);
+        let error = async |text: &str| {
+            let status = request_body(text).single().await.unwrap_err();
             (status.code(), status.message().to_owned())
         };
-        assert_eq!(refused(r#"{"ID":"#).await, (Code::InvalidArgument, "unexpected EOF".to_owned()));
+        assert_eq!(error(r#"{"ID":"#).await, (Code::InvalidArgument, "unexpected EOF".to_owned()));
         let expected = "proto: (line 1:7): invalid value for int64 field ID: true";
-        assert_eq!(refused(r#"{"ID":true}"#).await, (Code::InvalidArgument, expected.to_owned()));
-        let expected = "the JSON of a message has more than 100 bytes";
-        assert_eq!(refused(&"[".repeat(101)).await, (Code::ResourceExhausted, expected.to_owned()));
+        assert_eq!(error(r#"{"ID":true}"#).await, (Code::InvalidArgument, expected.to_owned()));
+        let expected = "JSON message exceeds 100 bytes";
+        assert_eq!(error(&"[".repeat(101)).await, (Code::ResourceExhausted, expected.to_owned()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_incomplete_value_is_charged_and_times_out() {
+    async fn incomplete_value_is_charged_and_times_out() {
         let (memory, method) = (MemoryBudget::default(), &METHODS[0]);
-        let begun =
+        let partial =
             tokio_stream::once(Ok::<_, std::convert::Infallible>(format!("{{\"key\":\"{}", "a".repeat(50_000))));
-        let body = Body::from_stream(tokio_stream::StreamExt::chain(begun, tokio_stream::pending()));
-        let refused = Requests::new(body, method.input, 1 << 20, memory.clone()).single().await.unwrap_err();
-        assert_eq!(refused.code(), Code::DeadlineExceeded);
+        let body = Body::from_stream(tokio_stream::StreamExt::chain(partial, tokio_stream::pending()));
+        let status = RequestBody::new(body, method.input, 1 << 20, memory.clone()).single().await.unwrap_err();
+        assert_eq!(status.code(), Code::DeadlineExceeded);
         assert!(50_000 < memory.peak(Consumer::Requests) && memory.used(Consumer::Requests) == 0);
     }
 
     #[tokio::test]
-    async fn a_stream_ends_with_the_first_value_that_cannot_be_read() {
+    async fn request_stream_ends_at_first_invalid_value() {
         let ids = async |text: &str| {
-            let (mut body, mut ids) = (Body::new(of(text)), Vec::new());
+            let (mut body, mut ids) = (Body::new(request_body(text)), Vec::new());
             while let Some(frame) = body.frame().await {
                 ids.push(frame.map(|frame| id(&frame.into_data().unwrap())).ok());
             }

@@ -59,8 +59,8 @@ const ROUTES: &[(&str, &str)] = &[
 
 /// The method that a gateway path calls.
 pub(super) fn find(path: &str) -> Option<&'static Method> {
-    let (_, called) = ROUTES.iter().find(|(known, _)| *known == path)?;
-    METHODS.iter().find(|method| method.path == *called)
+    let (_, grpc_path) = ROUTES.iter().find(|(known, _)| *known == path)?;
+    METHODS.iter().find(|method| method.path == *grpc_path)
 }
 
 #[cfg(test)]
@@ -70,9 +70,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_but_one_has_a_path() {
-        let called: BTreeSet<&str> = ROUTES.iter().map(|(path, _)| find(path).expect(path).path).collect();
-        let missing: Vec<_> = METHODS.iter().map(|method| method.path).filter(|path| !called.contains(path)).collect();
+    fn every_method_except_range_stream_has_a_route() {
+        let routed: BTreeSet<&str> = ROUTES.iter().map(|(path, _)| find(path).expect(path).path).collect();
+        let missing: Vec<_> = METHODS.iter().map(|method| method.path).filter(|path| !routed.contains(path)).collect();
         assert_eq!(missing, ["/etcdserverpb.KV/RangeStream"], "as in etcd");
         assert_eq!(ROUTES.len(), 51);
         assert!(find("/v3/kv/put/").is_none());

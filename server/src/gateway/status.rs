@@ -31,13 +31,13 @@ fn as_json(status: &Status) -> Value {
 }
 
 /// Formats the error as the last line of a stream.
-pub(super) fn last_line(status: &Status) -> String {
+pub(super) fn error_line(status: &Status) -> String {
     format!("{}\n", json!({ "error": as_json(status) }))
 }
 
 /// The HTTP response for a failed unary call.
-pub(super) fn refuse(status: &Status) -> Response<Body> {
-    let mut response = with_code(status, as_json(status).to_string());
+pub(super) fn error_response(status: &Status) -> Response<Body> {
+    let mut response = json_response(status, as_json(status).to_string());
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(status.message())
     {
@@ -47,11 +47,11 @@ pub(super) fn refuse(status: &Status) -> Response<Body> {
 }
 
 /// The HTTP response for a stream that failed before its first message.
-pub(super) fn refuse_stream(status: &Status) -> Response<Body> {
-    with_code(status, last_line(status))
+pub(super) fn stream_error_response(status: &Status) -> Response<Body> {
+    json_response(status, error_line(status))
 }
 
-fn with_code(status: &Status, body: String) -> Response<Body> {
+fn json_response(status: &Status, body: String) -> Response<Body> {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = http_status(status.code());
     response.headers_mut().insert(CONTENT_TYPE, JSON);
@@ -65,13 +65,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn errors_have_a_status_and_a_body() {
-        let response = refuse(&Status::unauthenticated("etcdserver: invalid auth token"));
+    async fn grpc_errors_map_to_http_status_and_json_body() {
+        let response = error_response(&Status::unauthenticated("etcdserver: invalid auth token"));
         assert_eq!(response.status(), 401);
         assert_eq!(response.headers()[WWW_AUTHENTICATE], "etcdserver: invalid auth token");
         let body = to_bytes(response.into_body(), 1_000).await.unwrap();
         assert_eq!(body, r#"{"code":16,"message":"etcdserver: invalid auth token"}"#);
-        let response = refuse_stream(&Status::cancelled("gone"));
+        let response = stream_error_response(&Status::cancelled("gone"));
         assert_eq!(response.status(), 499);
         let body = to_bytes(response.into_body(), 1_000).await.unwrap();
         assert_eq!(body, "{\"error\":{\"code\":1,\"message\":\"gone\"}}\n");

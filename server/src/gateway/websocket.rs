@@ -42,55 +42,56 @@ const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// The read buffer size, which is what an idle connection costs.
 const BUFFER_BYTES: usize = 4 * 1024;
 /// How long to wait for the client's close frame.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a comma-separated header, which may be repeated, contains this token.
-fn has_word(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
+fn header_contains(headers: &HeaderMap, name: HeaderName, expected: &str) -> bool {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
+    values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(expected))
 }
 
 /// Whether the client requests a WebSocket upgrade.
-pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
-    has_word(headers, CONNECTION, "upgrade") && has_word(headers, UPGRADE, "websocket")
+pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
+    header_contains(headers, CONNECTION, "upgrade") && header_contains(headers, UPGRADE, "websocket")
 }
 
 /// Responds to the upgrade request, and arranges for the WebSocket session to take over the connection.
 pub(super) fn accept(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
-    let refuse = |status: StatusCode| {
+    let reject = |status: StatusCode| {
         let mut response = text(status, format!("{}\n", status.canonical_reason().unwrap_or_default()));
         response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         response
     };
     if request.method() != Method::GET {
-        return refuse(StatusCode::METHOD_NOT_ALLOWED);
+        return reject(StatusCode::METHOD_NOT_ALLOWED);
     }
     let takeover = request.extensions().get::<Takeover>().cloned();
     let key = request.headers().get(SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty()).cloned();
-    let (Some(takeover), Some(key)) = (takeover, key) else { return refuse(StatusCode::BAD_REQUEST) };
-    if !has_word(request.headers(), SEC_WEBSOCKET_VERSION, "13") {
-        return refuse(StatusCode::BAD_REQUEST);
+    let (Some(takeover), Some(key)) = (takeover, key) else { return reject(StatusCode::BAD_REQUEST) };
+    if !header_contains(request.headers(), SEC_WEBSOCKET_VERSION, "13") {
+        return reject(StatusCode::BAD_REQUEST);
     }
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    headers.insert(SEC_WEBSOCKET_ACCEPT, answer_to(&key));
-    if request.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|asked| asked.as_bytes().starts_with(b"Bearer")) {
+    headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key(&key));
+    if request.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|protocol| protocol.as_bytes().starts_with(b"Bearer"))
+    {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
-    let mut asked = Request::post(request.uri()).body(()).expect("it has come with this path");
-    asked.headers_mut().extend(token(request.headers()).map(|token| (AUTHORIZATION, token)));
-    if let Some(from) = request.extensions().get::<SocketAddr>() {
-        asked.extensions_mut().insert(*from);
+    let mut gateway_request = Request::post(request.uri()).body(()).expect("the URI comes from a valid request");
+    gateway_request.headers_mut().extend(token(request.headers()).map(|token| (AUTHORIZATION, token)));
+    if let Some(address) = request.extensions().get::<SocketAddr>() {
+        gateway_request.extensions_mut().insert(*address);
     }
-    takeover.leave(|socket| talk(gateway, asked, socket));
+    takeover.register(|socket| run_session(gateway, gateway_request, socket));
     response
 }
 
 /// Computes `Sec-WebSocket-Accept` for the client's key.
-fn answer_to(key: &HeaderValue) -> HeaderValue {
+fn accept_key(key: &HeaderValue) -> HeaderValue {
     let mut digest = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     digest.update(key.as_bytes());
     digest.update(GUID);
@@ -112,7 +113,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Forwards WebSocket messages as one streaming request, and its responses as messages, until either side closes.
-async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket) {
+async fn run_session(gateway: Arc<Gateway>, gateway_request: Request<()>, socket: BufferedSocket) {
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
         .write_buffer_size(0)
@@ -127,7 +128,7 @@ async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket)
     let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     let (mut sink, mut messages) = socket.split();
     let (requests, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
-    let mut listening = pin!(async move {
+    let mut receive = pin!(async move {
         while let Some(Ok(message)) = messages.next().await {
             unparsed.store(0, Ordering::Relaxed);
             if message.is_text() || message.is_binary() {
@@ -136,19 +137,19 @@ async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket)
             }
         }
     });
-    let answering = async {
-        let request = asked.map(|()| Body::from_stream(ReceiverStream::new(body)));
-        let answer = gateway.call(request).await;
-        if send_lines(answer.into_body(), &mut sink).await.is_ok() {
+    let respond = async {
+        let request = gateway_request.map(|()| Body::from_stream(ReceiverStream::new(body)));
+        let response = gateway.call(request).await;
+        if send_lines(response.into_body(), &mut sink).await.is_ok() {
             let _ = sink.close().await;
         }
     };
-    let is_answered = tokio::select! {
-        () = &mut listening => false,
-        () = answering => true,
+    let response_ended = tokio::select! {
+        () = &mut receive => false,
+        () = respond => true,
     };
-    if is_answered {
-        let _ = tokio::time::timeout(LAST_WORDS, listening).await;
+    if response_ended {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, receive).await;
     }
 }
 
@@ -161,16 +162,16 @@ async fn send_lines<S: Sink<Message> + Unpin>(mut body: Body, sink: &mut S) -> R
             let end = bytes.iter().position(|byte| *byte == b'\n');
             let part = bytes.split_to(end.unwrap_or(bytes.len()));
             bytes.advance(usize::from(end.is_some()));
-            sink.send(part_of_line(part, &mut is_open, end.is_some())).await?;
+            sink.send(line_fragment(part, &mut is_open, end.is_some())).await?;
         }
     }
     if is_open {
-        sink.send(part_of_line(Bytes::new(), &mut is_open, true)).await?;
+        sink.send(line_fragment(Bytes::new(), &mut is_open, true)).await?;
     }
     Ok(())
 }
 
-fn part_of_line(part: Bytes, is_open: &mut bool, is_last: bool) -> Message {
+fn line_fragment(part: Bytes, is_open: &mut bool, is_last: bool) -> Message {
     let kind = if *is_open { Data::Continue } else { Data::Text };
     *is_open = !is_last;
     Message::Frame(Frame::message(part, OpCode::Data(kind), is_last))
@@ -181,26 +182,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_tokens_are_read_as_browsers_write_them() {
+    fn handshake_key_token_and_upgrade_headers_are_parsed() {
         let key = HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ==");
-        assert_eq!(answer_to(&key), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "the example of RFC 6455");
-        let of = |name, value| token(&HeaderMap::from_iter([(name, HeaderValue::from_static(value))]));
+        assert_eq!(accept_key(&key), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "the example of RFC 6455");
+        let token_from = |name, value| token(&HeaderMap::from_iter([(name, HeaderValue::from_static(value))]));
         let expected = Some(HeaderValue::from_static("Bearer abc.7"));
-        assert_eq!(of(SEC_WEBSOCKET_PROTOCOL, "Bearer, abc.7"), expected);
-        assert_eq!(of(SEC_WEBSOCKET_PROTOCOL, "Bearer,abc.7"), expected);
-        assert_eq!(of(COOKIE, "a=b; token=abc.7; c=d"), expected);
-        assert_eq!(of(SEC_WEBSOCKET_PROTOCOL, "chat"), Some(HeaderValue::from_static("")));
-        assert_eq!(of(COOKIE, "a=b"), None);
+        assert_eq!(token_from(SEC_WEBSOCKET_PROTOCOL, "Bearer, abc.7"), expected);
+        assert_eq!(token_from(SEC_WEBSOCKET_PROTOCOL, "Bearer,abc.7"), expected);
+        assert_eq!(token_from(COOKIE, "a=b; token=abc.7; c=d"), expected);
+        assert_eq!(token_from(SEC_WEBSOCKET_PROTOCOL, "chat"), Some(HeaderValue::from_static("")));
+        assert_eq!(token_from(COOKIE, "a=b"), None);
         let upgrade = [(CONNECTION, "keep-alive, Upgrade"), (UPGRADE, "WebSocket")];
         let headers = HeaderMap::from_iter(upgrade.map(|(name, value)| (name, HeaderValue::from_static(value))));
-        assert!(is_wanted(&headers) && !is_wanted(&HeaderMap::new()));
+        assert!(is_upgrade(&headers) && !is_upgrade(&HeaderMap::new()));
     }
 
     #[tokio::test]
-    async fn a_line_is_a_message_however_it_comes() {
-        let pieces = ["one\ntw", "o", "\n", "three"].map(|piece| Ok::<_, Infallible>(Bytes::from(piece)));
+    async fn each_line_is_one_message_regardless_of_chunking() {
+        let chunks = ["one\ntw", "o", "\n", "three"].map(|chunk| Ok::<_, Infallible>(Bytes::from(chunk)));
         let mut sent: Vec<Message> = Vec::new();
-        send_lines(Body::from_stream(tokio_stream::iter(pieces)), &mut sent).await.unwrap();
+        send_lines(Body::from_stream(tokio_stream::iter(chunks)), &mut sent).await.unwrap();
         let frames = sent.iter().map(|message| match message {
             Message::Frame(frame) => {
                 let is_first = frame.header().opcode == OpCode::Data(Data::Text);

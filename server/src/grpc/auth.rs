@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
 use crate::auth::passwords::PasswordError;
-use crate::auth::refusals::{Login, Refusals};
+use crate::auth::refusals::{LoginOutcome, Refusals};
 use crate::context::{ServerContext, respond};
 use crate::status;
 use crate::timeline::Phase;
@@ -30,19 +30,19 @@ pub struct AuthService<B> {
 }
 
 /// The response header and reply of an applied request.
-type Answer = (Option<pb::ResponseHeader>, Reply);
+type HeaderAndReply = (Option<pb::ResponseHeader>, Reply);
 
 /// A login whose password is being verified. Dropping it records a failure, which includes client cancellation.
-struct Attempt<'a> {
+struct LoginAttempt<'a> {
     refusals: &'a Refusals,
     user: &'a str,
-    refused: Option<Login>,
+    failure: Option<LoginOutcome>,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for LoginAttempt<'_> {
     fn drop(&mut self) {
-        if let Some(login) = self.refused {
-            self.refusals.on_login(self.user, login);
+        if let Some(outcome) = self.failure {
+            self.refusals.on_login(self.user, outcome);
         }
     }
 }
@@ -54,78 +54,83 @@ impl<B: Backend> AuthService<B> {
     }
 
     /// Checks a request's metadata and proposes it unchanged.
-    async fn ask<T: prost::Message>(&self, field: Field, request: Request<T>) -> Result<Answer, Status> {
+    async fn propose<T: prost::Message>(&self, field: Field, request: Request<T>) -> Result<HeaderAndReply, Status> {
         let caller = self.member.check_metadata(&request)?;
         self.apply(&caller, field, request.get_ref()).await
     }
 
-    async fn apply(&self, caller: &Caller, field: Field, message: &impl prost::Message) -> Result<Answer, Status> {
-        let answer = self.member.propose(caller, field, message).await?;
-        Ok((Some(self.member.header(answer.revision)), answer.reply.map_err(refuse)?))
+    async fn apply(
+        &self,
+        caller: &Caller,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<HeaderAndReply, Status> {
+        let applied = self.member.propose(caller, field, message).await?;
+        Ok((Some(self.member.header(applied.revision)), applied.reply.map_err(rejection_status)?))
     }
 
     /// Hashes a new password into the base64 form that the Raft entry carries.
     async fn hash(&self, password: String) -> Result<String, Status> {
-        let hash = self.member.auth().passwords().hash(password).await.map_err(unhashed)?;
+        let hash = self.member.auth().passwords().hash(password).await.map_err(password_error_status)?;
         Ok(BASE64_STANDARD.encode(hash))
     }
 
     /// Verifies a user's password. Returns the auth revision at which it was valid.
     async fn check_password(&self, caller: &Caller, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
-        let refuse = |login, why| self.refuse_login(&request.name, login, why);
+        let reject = |outcome, reason| self.reject_login(&request.name, outcome, reason);
         let auth = self.member.store().auth();
         if !auth.is_enabled() {
-            return Err(refuse(Login::AuthDisabled, Rejected::AuthNotEnabled));
+            return Err(reject(LoginOutcome::AuthDisabled, Rejected::AuthNotEnabled));
         }
-        let user = auth.user(&request.name).ok_or_else(|| refuse(Login::UnknownUser, Rejected::AuthFailed))?;
+        let user = auth.user(&request.name).ok_or_else(|| reject(LoginOutcome::UnknownUser, Rejected::AuthFailed))?;
         if user.no_password == Some(true) {
-            return Err(refuse(Login::NoPasswordUser, Rejected::NoPasswordUser));
+            return Err(reject(LoginOutcome::NoPasswordUser, Rejected::NoPasswordUser));
         }
         let passwords = self.member.auth().passwords();
         let refusals = &self.member.counters().refusals;
-        let mut attempt = Attempt { refusals, user: &request.name, refused: Some(Login::GivenUp) };
+        let mut attempt = LoginAttempt { refusals, user: &request.name, failure: Some(LoginOutcome::Cancelled) };
         caller.enter(Phase::Password);
-        match passwords.is_right(&user.name, request.password.clone(), user.password.clone()).await {
+        match passwords.verify_password(&user.name, request.password.clone(), user.password.clone()).await {
             Ok(true) => {
-                attempt.refused = None;
+                attempt.failure = None;
                 caller.enter(Phase::Other);
                 Ok(auth.revision())
             }
             Ok(false) => {
-                attempt.refused = Some(Login::WrongPassword);
-                Err(self::refuse(Rejected::AuthFailed))
+                attempt.failure = Some(LoginOutcome::WrongPassword);
+                Err(rejection_status(Rejected::AuthFailed))
             }
-            Err(busy) => {
-                attempt.refused = Some(Login::TooMany);
-                Err(unhashed(busy))
+            Err(error) => {
+                attempt.failure = Some(LoginOutcome::QueueFull);
+                Err(password_error_status(error))
             }
         }
     }
 
     /// Counts and logs a failed login, and returns its status.
-    fn refuse_login(&self, user: &str, login: Login, why: Rejected) -> Status {
-        self.member.counters().refusals.on_login(user, login);
-        refuse(why)
+    fn reject_login(&self, user: &str, outcome: LoginOutcome, reason: Rejected) -> Status {
+        self.member.counters().refusals.on_login(user, outcome);
+        rejection_status(reason)
     }
 }
 
-fn refuse(why: Rejected) -> Status {
-    status::status(status::rejected(why))
+fn rejection_status(reason: Rejected) -> Status {
+    status::status(status::rejected(reason))
 }
 
-fn unhashed(why: PasswordError) -> Status {
-    match why {
+fn password_error_status(error: PasswordError) -> Status {
+    match error {
         PasswordError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
-        PasswordError::Busy => status::status(status::unanswered(ProposeError::TooManyRequests)),
+        PasswordError::Busy => status::status(status::propose_error(ProposeError::TooManyRequests)),
     }
 }
 
-fn names((header, reply): Answer) -> (Option<pb::ResponseHeader>, Vec<String>) {
-    let Reply::Names(names) = reply else { unreachable!("a question for names is answered by them, not by {reply:?}") };
+fn into_names((header, reply): HeaderAndReply) -> (Option<pb::ResponseHeader>, Vec<String>) {
+    let Reply::Names(names) = reply else { unreachable!("expected a Names reply, got {reply:?}") };
     (header, names)
 }
 
-fn permission(permission: Permission) -> authpb::Permission {
+fn encode_permission(permission: Permission) -> authpb::Permission {
     let Permission { kind, key, range_end } = permission;
     authpb::Permission { perm_type: kind.number(), key, range_end }
 }
@@ -136,7 +141,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthEnable, request).await?;
+        let (header, _) = self.propose(Field::AuthEnable, request).await?;
         respond(pb::AuthEnableResponse { header })
     }
 
@@ -144,7 +149,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthDisable, request).await?;
+        let (header, _) = self.propose(Field::AuthDisable, request).await?;
         respond(pb::AuthDisableResponse { header })
     }
 
@@ -152,9 +157,9 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let (header, reply) = self.ask(Field::AuthStatus, request).await?;
+        let (header, reply) = self.propose(Field::AuthStatus, request).await?;
         let Reply::AuthStatus { is_enabled, revision } = reply else {
-            unreachable!("the question for the switch is answered by it, not by {reply:?}")
+            unreachable!("expected an AuthStatus reply, got {reply:?}")
         };
         respond(pb::AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision })
     }
@@ -175,15 +180,16 @@ impl<B: Backend> Auth for AuthService<B> {
                 password: String::new(),
                 simple_token: prefix.clone(),
             };
-            let answer = self.member.propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
-            answer.reply.map_err(|why| self.refuse_login(&request.name, Login::ChangedUser, why))?;
+            let applied = self.member.propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
+            applied.reply.map_err(|reason| self.reject_login(&request.name, LoginOutcome::UserChanged, reason))?;
             // If the auth revision has changed, the password may have too, so verify it again.
             if revision == self.member.store().auth().revision() {
-                let header = Some(self.member.header(answer.revision));
+                let header = Some(self.member.header(applied.revision));
                 let info = AuthInfo { username: request.name, revision };
-                let token = self.member.auth().token(&info, &prefix, answer.index);
-                let token = token.map_err(|why| self.refuse_login(&info.username, Login::NoTokensHere, why))?;
-                self.member.counters().refusals.on_login(&info.username, Login::Done);
+                let token = self.member.auth().token(&info, &prefix, applied.index);
+                let token = token
+                    .map_err(|reason| self.reject_login(&info.username, LoginOutcome::CannotIssueTokens, reason))?;
+                self.member.counters().refusals.on_login(&info.username, LoginOutcome::Succeeded);
                 return respond(pb::AuthenticateResponse { header, token });
             }
         }
@@ -195,13 +201,13 @@ impl<B: Backend> Auth for AuthService<B> {
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         // Apply checks the permission again. This check keeps unauthorized callers from triggering an expensive hash.
-        let by = self.member.administrator(caller).await?;
+        let admin = self.member.require_admin(caller).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
         if !request.options.as_ref().is_some_and(|options| options.no_password) {
             request.hashed_password = self.hash(password).await?;
         }
-        let (header, _) = self.apply(by.caller(), Field::AuthUserAdd, &request).await?;
+        let (header, _) = self.apply(admin.caller(), Field::AuthUserAdd, &request).await?;
         respond(pb::AuthUserAddResponse { header })
     }
 
@@ -209,7 +215,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (header, roles) = names(self.ask(Field::AuthUserGet, request).await?);
+        let (header, roles) = into_names(self.propose(Field::AuthUserGet, request).await?);
         respond(pb::AuthUserGetResponse { header, roles })
     }
 
@@ -217,7 +223,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-        let (header, users) = names(self.ask(Field::AuthUserList, request).await?);
+        let (header, users) = into_names(self.propose(Field::AuthUserList, request).await?);
         respond(pb::AuthUserListResponse { header, users })
     }
 
@@ -225,7 +231,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
     ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthUserDelete, request).await?;
+        let (header, _) = self.propose(Field::AuthUserDelete, request).await?;
         respond(pb::AuthUserDeleteResponse { header })
     }
 
@@ -234,14 +240,14 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
+        let admin = self.member.require_admin(caller).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
         // Without a password, the hash in the request is used.
         if !password.is_empty() {
             request.hashed_password = self.hash(password).await?;
         }
-        let (header, _) = self.apply(by.caller(), Field::AuthUserChangePassword, &request).await?;
+        let (header, _) = self.apply(admin.caller(), Field::AuthUserChangePassword, &request).await?;
         respond(pb::AuthUserChangePasswordResponse { header })
     }
 
@@ -249,7 +255,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthUserGrantRole, request).await?;
+        let (header, _) = self.propose(Field::AuthUserGrantRole, request).await?;
         respond(pb::AuthUserGrantRoleResponse { header })
     }
 
@@ -257,7 +263,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthUserRevokeRole, request).await?;
+        let (header, _) = self.propose(Field::AuthUserRevokeRole, request).await?;
         respond(pb::AuthUserRevokeRoleResponse { header })
     }
 
@@ -265,7 +271,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthRoleAdd, request).await?;
+        let (header, _) = self.propose(Field::AuthRoleAdd, request).await?;
         respond(pb::AuthRoleAddResponse { header })
     }
 
@@ -273,18 +279,18 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (header, reply) = self.ask(Field::AuthRoleGet, request).await?;
+        let (header, reply) = self.propose(Field::AuthRoleGet, request).await?;
         let Reply::Permissions(permissions) = reply else {
-            unreachable!("a question for a role is answered by what it allows, not by {reply:?}")
+            unreachable!("expected a Permissions reply, got {reply:?}")
         };
-        respond(pb::AuthRoleGetResponse { header, perm: permissions.into_iter().map(permission).collect() })
+        respond(pb::AuthRoleGetResponse { header, perm: permissions.into_iter().map(encode_permission).collect() })
     }
 
     async fn role_list(
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-        let (header, roles) = names(self.ask(Field::AuthRoleList, request).await?);
+        let (header, roles) = into_names(self.propose(Field::AuthRoleList, request).await?);
         respond(pb::AuthRoleListResponse { header, roles })
     }
 
@@ -292,7 +298,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
     ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthRoleDelete, request).await?;
+        let (header, _) = self.propose(Field::AuthRoleDelete, request).await?;
         respond(pb::AuthRoleDeleteResponse { header })
     }
 
@@ -300,7 +306,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthRoleGrantPermission, request).await?;
+        let (header, _) = self.propose(Field::AuthRoleGrantPermission, request).await?;
         respond(pb::AuthRoleGrantPermissionResponse { header })
     }
 
@@ -308,7 +314,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let (header, _) = self.ask(Field::AuthRoleRevokePermission, request).await?;
+        let (header, _) = self.propose(Field::AuthRoleRevokePermission, request).await?;
         respond(pb::AuthRoleRevokePermissionResponse { header })
     }
 }

@@ -29,7 +29,7 @@ impl<B: Backend> ClusterService<B> {
 
 /// Converts a member to its protobuf form.
 #[must_use]
-pub fn member(member: &membership::Member) -> pb::Member {
+pub fn encode_member(member: &membership::Member) -> pb::Member {
     pb::Member {
         id: member.id.0,
         name: member.name.clone(),
@@ -49,8 +49,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
         if request.get_ref().linearizable {
             self.member.read_barrier(&caller).await?;
         }
-        let _known = self.member.permit(&caller, Action::BeKnown).await?;
-        let members = self.member.store().membership().iter().map(member).collect();
+        let _permit = self.member.permit(&caller, Action::Authenticated).await?;
+        let members = self.member.store().membership().iter().map(encode_member).collect();
         respond(pb::MemberListResponse { header: self.header(), members })
     }
 
@@ -61,8 +61,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let caller = self.member.check_metadata(&request)?;
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let (added, members) = self.member.add_member(caller, &peer_ur_ls, is_learner).await?;
-        let members = members.iter().map(member).collect();
-        respond(pb::MemberAddResponse { header: self.header(), member: Some(member(&added)), members })
+        let members = members.iter().map(encode_member).collect();
+        respond(pb::MemberAddResponse { header: self.header(), member: Some(encode_member(&added)), members })
     }
 
     async fn member_remove(
@@ -70,9 +70,12 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
-        let members = self.member.remove_member(&by, MemberId(request.get_ref().id)).await?;
-        respond(pb::MemberRemoveResponse { header: self.header(), members: members.iter().map(member).collect() })
+        let admin = self.member.require_admin(caller).await?;
+        let members = self.member.remove_member(&admin, MemberId(request.get_ref().id)).await?;
+        respond(pb::MemberRemoveResponse {
+            header: self.header(),
+            members: members.iter().map(encode_member).collect(),
+        })
     }
 
     async fn member_update(
@@ -80,10 +83,13 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
+        let admin = self.member.require_admin(caller).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let members = self.member.update_member(&by, MemberId(id), &peer_ur_ls).await?;
-        respond(pb::MemberUpdateResponse { header: self.header(), members: members.iter().map(member).collect() })
+        let members = self.member.update_member(&admin, MemberId(id), &peer_ur_ls).await?;
+        respond(pb::MemberUpdateResponse {
+            header: self.header(),
+            members: members.iter().map(encode_member).collect(),
+        })
     }
 
     async fn member_promote(
@@ -91,8 +97,11 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
-        let members = self.member.promote_member(&by, MemberId(request.get_ref().id)).await?;
-        respond(pb::MemberPromoteResponse { header: self.header(), members: members.iter().map(member).collect() })
+        let admin = self.member.require_admin(caller).await?;
+        let members = self.member.promote_member(&admin, MemberId(request.get_ref().id)).await?;
+        respond(pb::MemberPromoteResponse {
+            header: self.header(),
+            members: members.iter().map(encode_member).collect(),
+        })
     }
 }

@@ -40,15 +40,15 @@ impl<B: Backend> DiagnosticsService<B> {
         Self { member, process }
     }
 
-    async fn administrator<T: Sync>(&self, request: &Request<T>) -> Result<Administrator, Status> {
-        self.member.administrator(self.member.check_metadata_at_any(request)?).await
+    async fn require_admin<T: Sync>(&self, request: &Request<T>) -> Result<Administrator, Status> {
+        self.member.require_admin(self.member.check_metadata_allow_learner(request)?).await
     }
 }
 
 #[tonic::async_trait]
 impl<B: Backend> Diagnostics for DiagnosticsService<B> {
     async fn report(&self, request: Request<pb::ReportRequest>) -> Result<Response<pb::ReportResponse>, Status> {
-        let _by = self.administrator(&request).await?;
+        let _admin = self.require_admin(&request).await?;
         respond(pb::ReportResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             settings: self.process.settings.clone(),
@@ -57,8 +57,8 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
     }
 
     async fn quotas(&self, request: Request<pb::QuotasRequest>) -> Result<Response<pb::QuotasResponse>, Status> {
-        let by = self.administrator(&request).await?;
-        self.member.read_barrier(by.caller()).await?;
+        let admin = self.require_admin(&request).await?;
+        self.member.read_barrier(admin.caller()).await?;
         let tenants = self.member.store().tenants();
         let quotas = tenants.all().iter().map(|(prefix, tenant)| pb::PrefixQuota {
             prefix: prefix.clone(),
@@ -72,10 +72,10 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
     }
 
     async fn writers(&self, request: Request<pb::WritersRequest>) -> Result<Response<pb::WritersResponse>, Status> {
-        let _by = self.administrator(&request).await?;
-        let time = Duration::from_secs(request.get_ref().seconds).min(Duration::from_hours(24));
+        let _admin = self.require_admin(&request).await?;
+        let window = Duration::from_secs(request.get_ref().seconds).min(Duration::from_hours(24));
         let writers =
-            self.member.counters().writers.look(time).into_iter().map(|((user, address), (requests, bytes))| {
+            self.member.counters().writers.snapshot(window).into_iter().map(|((user, address), (requests, bytes))| {
                 pb::Writer {
                     user,
                     address: address.map(|address| address.to_string()).unwrap_or_default(),
@@ -90,8 +90,8 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
         &self,
         request: Request<pb::WatchedRangesRequest>,
     ) -> Result<Response<pb::WatchedRangesResponse>, Status> {
-        let by = self.administrator(&request).await?;
-        let page = self.member.fanout().ranges(&by, request.get_ref().after).await.map_err(|_| Refused::Stopped)?;
+        let admin = self.require_admin(&request).await?;
+        let page = self.member.fanout().ranges(&admin, request.get_ref().after).await.map_err(|_| Refused::Stopped)?;
         let mut bytes = 0;
         let ranges = page.into_iter().map(encode).take_while(|range| {
             let fits = bytes < PAGE_BYTES;

@@ -14,7 +14,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::ownership::{OwnKey, Owners, Wish, changes, oldest, passed_on, prefix, prefix_end};
+use super::ownership::{
+    AcquireRequest, ContenderKey, Owners, oldest_key_request, prefix, prefix_end, to_service_error, watch_request,
+};
 use crate::auth::Caller;
 use crate::context::{ServerContext, respond};
 use crate::respond::reply::key_value;
@@ -37,51 +39,57 @@ impl<B: Backend> Election for ElectionService<B> {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let wish = Wish { name: name.clone(), lease, value: Some(value) };
-        let owned = self.owners.acquire(caller, wish).await.map_err(passed_on)?;
-        let owned = owned.ok_or(Refused::ElectionNotLeader)?;
-        let OwnKey { key, lease, created } = owned.own;
+        let claim = AcquireRequest { name: name.clone(), lease, value: Some(value) };
+        let ownership = self.owners.acquire(caller, claim).await.map_err(to_service_error)?;
+        let ownership = ownership.ok_or(Refused::ElectionNotLeader)?;
+        let ContenderKey { key, lease, create_revision } = ownership.contender;
         // As in etcd, the header is that of the transaction that created the candidate's key.
-        respond(CampaignResponse { header: owned.entered, leader: Some(LeaderKey { name, key, rev: created, lease }) })
+        respond(CampaignResponse {
+            header: ownership.enqueue_header,
+            leader: Some(LeaderKey { name, key, rev: create_revision, lease }),
+        })
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, lease, .. } = leader.ok_or(Refused::NoLeaderKey)?;
-        let lease = self.owners.lease(&caller, lease).await.map_err(passed_on)?;
-        let own = OwnKey { key, lease, created: rev };
-        let header = self.owners.proclaim(&caller, own, value).await.map_err(passed_on)?;
+        let lease = self.owners.lease_or_grant(&caller, lease).await.map_err(to_service_error)?;
+        let own = ContenderKey { key, lease, create_revision: rev };
+        let header = self.owners.proclaim(&caller, own, value).await.map_err(to_service_error)?;
         respond(ProclaimResponse { header: Some(header.ok_or(Refused::ElectionNotLeader)?) })
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
-        let (leader, revision) =
-            self.owners.first(&caller, oldest(&request.into_inner().name)).await.map_err(passed_on)?;
+        let (leader, revision) = self
+            .owners
+            .first_key(&caller, oldest_key_request(&request.into_inner().name))
+            .await
+            .map_err(to_service_error)?;
         let leader = leader.ok_or(Refused::ElectionNoLeader)?;
-        respond(told(&self.owners.member, leader, revision))
+        respond(leader_response(&self.owners.member, leader, revision))
     }
 
     type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
-        let wants_leader = self.owners.member.wants_leader(request.metadata());
-        let (leaders, stream) = mpsc::channel(1);
+        let requires_leader = self.owners.member.requires_leader(request.metadata());
+        let (sender, stream) = mpsc::channel(1);
         let owners = self.owners.clone();
         tokio::spawn(async move {
-            let caller = owners.member.by_name(&caller).await;
+            let caller = owners.member.resolve_user(&caller).await;
             let member = owners.member.clone();
-            let observer = Observer { owners, caller, wants_leader, leaders: leaders.clone(), told: 0 };
-            let observed = tokio::select! {
+            let observer = Observer { owners, caller, requires_leader, sender: sender.clone(), sent_revision: 0 };
+            let result = tokio::select! {
                 biased;
-                () = leaders.closed() => return,
-                observed = member.until_shutdown(observer.observe(request.into_inner())) => observed,
+                () = sender.closed() => return,
+                result = member.until_shutdown(observer.observe(request.into_inner())) => result,
             };
-            if let Err(status) = observed {
+            if let Err(status) = result {
                 // The client may have disconnected.
-                let _ = leaders.send(Err(status)).await;
+                let _ = sender.send(Err(status)).await;
             }
         });
         respond(ReceiverStream::new(stream))
@@ -90,12 +98,12 @@ impl<B: Backend> Election for ElectionService<B> {
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or(Refused::NoLeaderKey)?;
-        let header = self.owners.resign(&caller, key, rev).await.map_err(passed_on)?;
+        let header = self.owners.resign(&caller, key, rev).await.map_err(to_service_error)?;
         respond(ResignResponse { header })
     }
 }
 
-fn told<B: Backend>(member: &ServerContext<B>, leader: KeyValue, revision: i64) -> LeaderResponse {
+fn leader_response<B: Backend>(member: &ServerContext<B>, leader: KeyValue, revision: i64) -> LeaderResponse {
     LeaderResponse { header: Some(member.header(revision)), kv: Some(key_value(leader)) }
 }
 
@@ -103,19 +111,19 @@ fn told<B: Backend>(member: &ServerContext<B>, leader: KeyValue, revision: i64) 
 struct Observer<B> {
     owners: Owners<B>,
     caller: Caller,
-    wants_leader: bool,
-    leaders: mpsc::Sender<Result<LeaderResponse, Status>>,
+    requires_leader: bool,
+    sender: mpsc::Sender<Result<LeaderResponse, Status>>,
     /// The mod revision of the last key-value that was sent.
-    told: i64,
+    sent_revision: i64,
 }
 
 impl<B: Backend> Observer<B> {
     /// Runs until the client disconnects.
     async fn observe(mut self, LeaderRequest { name }: LeaderRequest) -> Result<(), Status> {
         loop {
-            let (leader, revision) = match self.owners.first(&self.caller, oldest(&name)).await? {
+            let (leader, revision) = match self.owners.first_key(&self.caller, oldest_key_request(&name)).await? {
                 (Some(leader), revision) => (leader, revision),
-                (None, revision) => match self.candidate(&name, revision).await? {
+                (None, revision) => match self.wait_for_candidate(&name, revision).await? {
                     Some(candidate) => {
                         let revision = candidate.modified;
                         (candidate, revision)
@@ -125,34 +133,34 @@ impl<B: Backend> Observer<B> {
             };
             let key = leader.key.clone();
             // After a compaction, this leader may already have been sent.
-            if self.told < leader.modified && !self.tell(leader, revision).await {
+            if self.sent_revision < leader.modified && !self.send_leader(leader, revision).await {
                 return Ok(());
             }
-            if !self.follow(key, revision).await? {
+            if !self.follow_leader(key, revision).await? {
                 return Ok(());
             }
         }
     }
 
     /// Waits for the first candidate after a revision that had none. Returns `None` if that history was compacted.
-    async fn candidate(&self, name: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
+    async fn wait_for_candidate(&self, name: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let puts = Filter { no_put: false, no_delete: true };
-        let create = changes(prefix(name), prefix_end(name), revision + 1, puts);
-        let mut watcher = self.owners.member.watch(&self.caller, create, self.wants_leader).await?;
+        let create = watch_request(prefix(name), prefix_end(name), revision + 1, puts);
+        let mut watcher = self.owners.member.watch(&self.caller, create, self.requires_leader).await?;
         Ok(watcher.next().await?.and_then(|(_, events)| events.first().map(|change| change.kv.clone())))
     }
 
     /// Sends a leader's proclamations until its key is deleted. Returns whether the client is still connected.
-    async fn follow(&mut self, key: Bytes, revision: i64) -> Result<bool, Status> {
-        let create = changes(key, Bytes::new(), revision + 1, Filter::default());
+    async fn follow_leader(&mut self, key: Bytes, revision: i64) -> Result<bool, Status> {
+        let create = watch_request(key, Bytes::new(), revision + 1, Filter::default());
         let member = self.owners.member.clone();
-        let mut watcher = member.watch(&self.caller, create, self.wants_leader).await?;
+        let mut watcher = member.watch(&self.caller, create, self.requires_leader).await?;
         while let Some((revision, events)) = watcher.next().await? {
             for change in events {
                 if change.kind == EventKind::Delete {
                     return Ok(true);
                 }
-                if !self.tell(change.kv, revision).await {
+                if !self.send_leader(change.kv, revision).await {
                     return Ok(false);
                 }
             }
@@ -160,8 +168,8 @@ impl<B: Backend> Observer<B> {
         Ok(true)
     }
 
-    async fn tell(&mut self, leader: KeyValue, revision: i64) -> bool {
-        self.told = leader.modified;
-        self.leaders.send(Ok(told(&self.owners.member, leader, revision))).await.is_ok()
+    async fn send_leader(&mut self, leader: KeyValue, revision: i64) -> bool {
+        self.sent_revision = leader.modified;
+        self.sender.send(Ok(leader_response(&self.owners.member, leader, revision))).await.is_ok()
     }
 }

@@ -32,8 +32,8 @@ impl<B: Backend> HealthService<B> {
 }
 
 /// The status for a given number of live not-serving guards.
-const fn status(reasons: usize) -> ServingStatus {
-    if reasons == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
+const fn serving_status(guards: usize) -> ServingStatus {
+    if guards == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
 fn response(status: ServingStatus) -> HealthCheckResponse {
@@ -45,14 +45,14 @@ impl<B: Backend> Health for HealthService<B> {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         drop(self.member.check_metadata(&request)?);
         if request.get_ref().service.is_empty() {
-            return respond(response(status(*self.member.maintenance().aside.borrow())));
+            return respond(response(serving_status(*self.member.maintenance().not_serving.borrow())));
         }
         Err(Status::not_found("unknown service"))
     }
 
     async fn list(&self, request: Request<HealthListRequest>) -> Result<Response<HealthListResponse>, Status> {
         drop(self.member.check_metadata(&request)?);
-        let status = status(*self.member.maintenance().aside.borrow());
+        let status = serving_status(*self.member.maintenance().not_serving.borrow());
         let statuses = HashMap::from([(String::new(), response(status))]);
         respond(HealthListResponse { statuses })
     }
@@ -62,23 +62,27 @@ impl<B: Backend> Health for HealthService<B> {
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         drop(self.member.check_metadata(&request)?);
         let (updates, stream) = mpsc::channel(1);
-        let mut aside = self.member.maintenance().aside.subscribe();
+        let mut not_serving = self.member.maintenance().not_serving.subscribe();
         let is_known = request.get_ref().service.is_empty();
         let driver = self.member.driver().clone();
         tokio::spawn(async move {
-            let mut told = None;
+            let mut last_sent = None;
             loop {
-                let now = if is_known { status(*aside.borrow_and_update()) } else { ServingStatus::ServiceUnknown };
-                if told != Some(now) && updates.send(Ok(response(now))).await.is_err() {
+                let current = if is_known {
+                    serving_status(*not_serving.borrow_and_update())
+                } else {
+                    ServingStatus::ServiceUnknown
+                };
+                if last_sent != Some(current) && updates.send(Ok(response(current))).await.is_err() {
                     return;
                 }
-                told = Some(now);
+                last_sent = Some(current);
                 // The stream stays open until the client disconnects or the server shuts down.
                 tokio::select! {
                     biased;
                     () = updates.closed() => return,
                     () = driver.shutting_down() => return drop(updates.send(Err(Refused::Stopped.into())).await),
-                    Ok(()) = aside.changed() => {}
+                    Ok(()) = not_serving.changed() => {}
                 }
             }
         });

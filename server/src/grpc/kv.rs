@@ -8,13 +8,13 @@ use detcd_core::reply::{Rejected, Reply, TxnReply};
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::codec::request;
+use detcd_io::coop;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::stats::add;
 use detcd_io::stats::ops::Operations;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::compaction::Pin;
-use detcd_io::turn;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv;
 use tokio::sync::mpsc;
@@ -50,84 +50,84 @@ impl<B: Backend> KvService<B> {
     async fn apply(
         &self,
         caller: &Caller,
-        (field, checked): (Field, &Command),
+        (field, command): (Field, &Command),
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
-        let _room = self.member.admit(caller, Action::Apply(checked)).await?;
-        let answer = self.member.propose(caller, field, message).await?;
+        let _reservation = self.member.admit(caller, Action::Apply(command)).await?;
+        let applied = self.member.propose(caller, field, message).await?;
         caller.enter(Phase::Store);
-        Ok((answer.reply.map_err(refuse)?, answer.pin))
+        Ok((applied.reply.map_err(rejection_status)?, applied.pin))
     }
 
     /// Executes a DeleteRange request on behalf of `caller`.
-    pub(super) async fn delete_range_of(
+    pub(super) async fn delete_range_as(
         &self,
         caller: &Caller,
         request: pb::DeleteRangeRequest,
         chunks: Option<AcceptsChunks>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let checked = request::delete_range(request.clone());
-        validate::delete_range(&checked).map_err(refuse)?;
-        let (reply, _pin) = self.apply(caller, (Field::DeleteRange, &Command::DeleteRange(checked)), &request).await?;
-        let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
-        let mut replier = ReplyBuilder::new(&self.member, chunks).after_write(reply.revision);
-        let mut response = replier.delete_range(&reply).await?;
+        let delete = request::delete_range(request.clone());
+        validate::delete_range(&delete).map_err(rejection_status)?;
+        let (reply, _pin) = self.apply(caller, (Field::DeleteRange, &Command::DeleteRange(delete)), &request).await?;
+        let Reply::DeleteRange(reply) = reply else { unreachable!("expected a DeleteRange reply, got {reply:?}") };
+        let mut builder = ReplyBuilder::new(&self.member, chunks).after_write(reply.revision);
+        let mut response = builder.delete_range(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
-        replier.respond(response)
+        builder.respond(response)
     }
 
     /// Executes a transaction on behalf of `caller`.
-    pub(super) async fn txn_of(
+    pub(super) async fn txn_as(
         &self,
         caller: &Caller,
         request: pb::TxnRequest,
         chunks: Option<AcceptsChunks>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let checked = request::txn(request.clone());
-        let cost = self.member.cost_of_txn(&checked);
+        let txn = request::txn(request.clone());
+        let cost = self.member.cost_of_txn(&txn);
         self.member.check_quota(cost).await?;
-        match validate::txn(&checked, self.member.limits().txn_ops_max) {
+        match validate::txn(&txn, self.member.limits().txn_ops_max) {
             Err(Rejected::DuplicateKey) if mutated!(DuplicateKeysTaken) => {}
-            checked => checked.map_err(refuse)?,
+            result => result.map_err(rejection_status)?,
         }
-        let is_read_only = checked.is_read_only();
+        let is_read_only = txn.is_read_only();
         let (reply, _pin) = if is_read_only {
-            self.member.admit(caller, Action::ReadTxn(&checked)).await?;
-            let asked = Instant::now();
-            let _pin = self.member.until_readable(caller, checked.is_serializable()).await?;
-            let began = Instant::now();
-            let read = self.read_only(caller, checked).await;
-            self.member.counters().read_txns.observe(read.is_ok(), began.elapsed());
-            self.member.store().stats().slow.look_at(asked.elapsed(), || "read-only txn".to_owned());
-            read?
+            self.member.admit(caller, Action::ReadTxn(&txn)).await?;
+            let received = Instant::now();
+            let _pin = self.member.wait_until_readable(caller, txn.is_serializable()).await?;
+            let started = Instant::now();
+            let result = self.read_only_txn(caller, txn).await;
+            self.member.counters().read_txns.observe(result.is_ok(), started.elapsed());
+            self.member.store().stats().slow.observe(received.elapsed(), || "read-only txn".to_owned());
+            result?
         } else {
-            let (reply, pin) = self.apply(caller, (Field::Txn, &Command::Txn(checked)), &request).await?;
-            let Reply::Txn(reply) = reply else { unreachable!("a transaction is answered by one, not by {reply:?}") };
+            let (reply, pin) = self.apply(caller, (Field::Txn, &Command::Txn(txn)), &request).await?;
+            let Reply::Txn(reply) = reply else { unreachable!("expected a Txn reply, got {reply:?}") };
             self.member.recheck_quota(cost).await?;
             (reply, pin)
         };
-        let replier = ReplyBuilder::new(&self.member, chunks);
-        let mut replier = if is_read_only { replier } else { replier.after_write(reply.revision) };
-        let mut response = replier.txn(&reply).await?;
+        let builder = ReplyBuilder::new(&self.member, chunks);
+        let mut builder = if is_read_only { builder } else { builder.after_write(reply.revision) };
+        let mut response = builder.txn(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
-        replier.respond(response)
+        builder.respond(response)
     }
 
     /// Executes a read-only transaction against the local store.
-    async fn read_only(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
+    async fn read_only_txn(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
         let permit = self.member.permit(caller, Action::ReadTxn(&request)).await?;
         caller.enter(Phase::Store);
         let view = self.member.store().view();
-        let mut application = ApplyRun::begin_read(request);
+        let mut run = ApplyRun::begin_read(request);
         loop {
-            let step = application.advance(&view, limits::READ_KEYS_PER_TURN);
+            let step = run.advance(&view, limits::READ_KEYS_PER_STEP);
             match step.map_err(|fault| self.member.fail(fault))? {
-                Step::More => turn::end().await,
+                Step::More => coop::yield_now().await,
                 Step::Done(outcome) => {
                     assert!(outcome.writes.is_empty(), "a read-only transaction writes nothing");
-                    return match outcome.reply.map_err(refuse)? {
+                    return match outcome.reply.map_err(rejection_status)? {
                         Reply::Txn(reply) => {
                             if Operations::of_txn(&reply).sum() > 1 {
                                 add(&self.member.store().stats().txns, 1);
@@ -135,36 +135,36 @@ impl<B: Backend> KvService<B> {
                             self.member.recheck(&permit)?;
                             Ok((reply, Some(view.pin())))
                         }
-                        other => unreachable!("a transaction is answered by one, not by {other:?}"),
+                        other => unreachable!("expected a Txn reply, got {other:?}"),
                     };
                 }
-                Step::Unbuilt(what) => unreachable!("transactions are built, {what} is not"),
+                Step::Unsupported(what) => unreachable!("unimplemented operation in a transaction: {what}"),
             }
         }
     }
 }
 
-fn refuse(why: Rejected) -> Status {
-    status::status(status::rejected(why))
+fn rejection_status(reason: Rejected) -> Status {
+    status::status(status::rejected(reason))
 }
 
 #[tonic::async_trait]
 impl<B: Backend> Kv for KvService<B> {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let caller = if request.get_ref().serializable {
-            self.member.check_metadata_at_any(&request)?
+            self.member.check_metadata_allow_learner(&request)?
         } else {
             self.member.check_metadata(&request)?
         };
         let chunks = request.extensions().get().copied();
         let request = request::range(request.into_inner());
-        validate::range(&request).map_err(refuse)?;
+        validate::range(&request).map_err(rejection_status)?;
         self.member.admit(&caller, Action::Range(&request)).await?;
-        let (reply, replier) = self.member.range(&caller, &request, chunks).await?;
+        let (reply, builder) = self.member.range(&caller, &request, chunks).await?;
         let mut response = range_response(reply);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         response.header = Some(self.member.header(revision));
-        replier.respond(response)
+        builder.respond(response)
     }
 
     type RangeStreamStream = ReceiverStream<Result<pb::RangeStreamResponse, Status>>;
@@ -175,22 +175,22 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());
-        validate::range_stream(&request).map_err(refuse)?;
+        validate::range_stream(&request).map_err(rejection_status)?;
         self.member.admit(&caller, Action::Range(&request)).await?;
-        let _pin = self.member.until_readable(&caller, request.serializable).await?;
+        let _pin = self.member.wait_until_readable(&caller, request.serializable).await?;
         let permit = self.member.permit(&caller, Action::Range(&request)).await?;
         let view = self.member.store().view();
-        let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(refuse)?;
+        let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(rejection_status)?;
         let (chunks, stream) = mpsc::channel(STREAM_CHUNKS_MAX);
         let member = self.member.clone();
-        let (mut response, kept) = (Response::new(ReceiverStream::new(stream)), SharedPermit::default());
-        response.extensions_mut().insert(SharedPermit::clone(&kept));
+        let (mut response, shared_permit) = (Response::new(ReceiverStream::new(stream)), SharedPermit::default());
+        response.extensions_mut().insert(SharedPermit::clone(&shared_permit));
         tokio::spawn(async move {
-            let mut held = member.reply_budget().enter();
-            let streamed = stream_range(&member, &permit, read, &mut held, &chunks).await;
+            let mut reply_permit = member.reply_budget().permit();
+            let result = stream_range(&member, &permit, read, &mut reply_permit, &chunks).await;
             // The last chunks are still queued.
-            held.into_charge().map(|charge| kept.set(charge));
-            if let Err(status) = streamed {
+            reply_permit.into_charge().map(|charge| shared_permit.set(charge));
+            if let Err(status) = result {
                 // The client may have disconnected.
                 let _ = chunks.send(Err(status)).await;
             }
@@ -201,12 +201,12 @@ impl<B: Backend> Kv for KvService<B> {
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        let checked = request::put(request.clone());
-        let cost = Cost::of_put(&checked);
+        let put = request::put(request.clone());
+        let cost = Cost::of_put(&put);
         self.member.check_quota(cost).await?;
-        validate::put(&checked).map_err(refuse)?;
-        let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(checked)), &request).await?;
-        let Reply::Put(reply) = reply else { unreachable!("a put is answered by a put, not by {reply:?}") };
+        validate::put(&put).map_err(rejection_status)?;
+        let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(put)), &request).await?;
+        let Reply::Put(reply) = reply else { unreachable!("expected a Put reply, got {reply:?}") };
         self.member.recheck_quota(cost).await?;
         let header = Some(self.member.header(reply.revision));
         if reply.prev.is_none() {
@@ -215,10 +215,10 @@ impl<B: Backend> Kv for KvService<B> {
         }
         // Boxed, so that it does not enlarge the future of every put.
         Box::pin(async {
-            let mut replier = ReplyBuilder::new(&self.member, None).after_write(reply.revision);
-            let response = replier.put(&reply).await?;
+            let mut builder = ReplyBuilder::new(&self.member, None).after_write(reply.revision);
+            let response = builder.put(&reply).await?;
             caller.enter(Phase::Other);
-            replier.respond(pb::PutResponse { header, ..response })
+            builder.respond(pb::PutResponse { header, ..response })
         })
         .await
     }
@@ -229,13 +229,13 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let chunks = request.extensions().get().copied();
-        self.delete_range_of(&caller, request.into_inner(), chunks).await
+        self.delete_range_as(&caller, request.into_inner(), chunks).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let chunks = request.extensions().get().copied();
-        self.txn_of(&caller, request.into_inner(), chunks).await
+        self.txn_as(&caller, request.into_inner(), chunks).await
     }
 
     async fn compact(
@@ -244,16 +244,16 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        let administrator = self.member.administrator(caller).await?;
-        let answer = self.member.propose(administrator.caller(), Field::Compaction, &request).await?;
+        let admin = self.member.require_admin(caller).await?;
+        let applied = self.member.propose(admin.caller(), Field::Compaction, &request).await?;
         // A request for an already compacted revision waits too, because its caller expects the rows to be deleted.
-        if request.physical && matches!(answer.reply, Ok(_) | Err(Rejected::Compacted)) {
+        if request.physical && matches!(applied.reply, Ok(_) | Err(Rejected::Compacted)) {
             self.member.store().compactions_done().await;
             let flushed = self.member.driver().flush().await;
-            flushed.map_err(|why| status::status(status::unanswered(why)))?;
+            flushed.map_err(|reason| status::status(status::propose_error(reason)))?;
         }
-        answer.reply.map_err(refuse)?;
-        respond(pb::CompactionResponse { header: Some(self.member.header(answer.revision)) })
+        applied.reply.map_err(rejection_status)?;
+        respond(pb::CompactionResponse { header: Some(self.member.header(applied.revision)) })
     }
 }
 
@@ -262,40 +262,40 @@ async fn stream_range<B: Backend>(
     member: &ServerContext<B>,
     permit: &Permit,
     mut read: StreamRead,
-    held: &mut ReplyPermit<'_>,
+    reply_permit: &mut ReplyPermit<'_>,
     chunks: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
 ) -> Result<(), Status> {
     let mut size = ChunkSize::new(member.limits().request_bytes_max);
     let stats = member.store().stats();
-    let mut began = Instant::now();
+    let mut started = Instant::now();
     loop {
         // Take a new view for each batch, so that a slow client does not block compaction.
-        let progress = read.advance(&member.store().view(), size.keys(), limits::READ_KEYS_PER_TURN);
+        let progress = read.advance(&member.store().view(), size.keys(), limits::READ_KEYS_PER_STEP);
         match progress.map_err(|fault| member.fail(fault))? {
-            Progress::More => turn::end().await,
-            Progress::Rejected(why) => return Err(refuse(why)),
+            Progress::More => coop::yield_now().await,
+            Progress::Rejected(reason) => return Err(rejection_status(reason)),
             Progress::Done(chunk) => {
                 member.recheck(permit)?;
                 let is_last = chunk.end.is_some();
                 add(&stats.ranges, 1);
-                stats.range.observe(true, began.elapsed());
+                stats.range.observe(true, started.elapsed());
                 let response = pb::RangeResponse {
                     header: chunk.end.as_ref().map(|end| member.header(end.revision)),
                     kvs: chunk.kvs.into_iter().map(key_value).collect(),
                     more: chunk.end.as_ref().is_some_and(|end| end.more),
                     count: chunk.end.as_ref().map_or(0, |end| end.count),
                 };
-                let encoded = prost::Message::encoded_len(&response);
-                size.on_chunk(encoded);
+                let encoded_len = prost::Message::encoded_len(&response);
+                size.on_chunk(encoded_len);
                 // This chunk and a queued one are decoded, and the transport holds an encoded one.
-                let bytes = 3 * encoded + 2 * size_of_val(response.kvs.as_slice());
-                held.grow_to(bytes).await.map_err(|why| member.reply_budget().refuse(why, None))?;
-                held.pause();
+                let bytes = 3 * encoded_len + 2 * size_of_val(response.kvs.as_slice());
+                reply_permit.grow_to(bytes).await.map_err(|reason| member.reply_budget().refuse(reason, None))?;
+                reply_permit.pause();
                 let message = pb::RangeStreamResponse { range_response: Some(response) };
                 if chunks.send(Ok(message)).await.is_err() || is_last {
                     return Ok(());
                 }
-                began = Instant::now();
+                started = Instant::now();
             }
         }
     }

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::Caller;
 use crate::context::{ServerContext, respond};
-use crate::lease::LeaseSeen;
+use crate::lease::LeaseInfo;
 use crate::quota::Cost;
 use crate::status;
 
@@ -40,13 +40,13 @@ impl<B: Backend> LeaseService<B> {
         field: Field,
         message: &impl prost::Message,
     ) -> Result<(Option<pb::ResponseHeader>, Reply), Status> {
-        let _known = self.member.permit(caller, Action::BeKnown).await?;
-        let answer = self.member.propose(caller, field, message).await?;
-        let reply = answer.reply.map_err(|why| status::status(status::rejected(why)))?;
+        let _permit = self.member.permit(caller, Action::Authenticated).await?;
+        let applied = self.member.propose(caller, field, message).await?;
+        let reply = applied.reply.map_err(|reason| status::status(status::rejected(reason)))?;
         if mutated!(LeaseHeaderCurrent) {
             return Ok((self.header(), reply));
         }
-        Ok((Some(self.member.header(answer.revision)), reply))
+        Ok((Some(self.member.header(applied.revision)), reply))
     }
 
     /// Grants a lease on behalf of `caller`.
@@ -57,10 +57,10 @@ impl<B: Backend> LeaseService<B> {
     ) -> Result<pb::LeaseGrantResponse, Status> {
         self.member.check_quota(Cost::LEASE).await?;
         if request.id == 0 {
-            request.id = self.fresh_id();
+            request.id = self.generate_lease_id();
         }
         let (header, reply) = self.apply(caller, Field::LeaseGrant, &request).await?;
-        let Reply::LeaseGrant(granted) = reply else { unreachable!("a grant is answered by one, not by {reply:?}") };
+        let Reply::LeaseGrant(granted) = reply else { unreachable!("expected a LeaseGrant reply, got {reply:?}") };
         self.member.recheck_quota(Cost::LEASE).await?;
         Ok(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
     }
@@ -71,7 +71,7 @@ impl<B: Backend> LeaseService<B> {
     }
 
     /// Generates a positive lease ID from the request ID generator, for a grant that specifies none.
-    fn fresh_id(&self) -> i64 {
+    fn generate_lease_id(&self) -> i64 {
         loop {
             let id = (self.member.driver().ticket().0 & (u64::MAX >> 1)).cast_signed();
             if id != 0 {
@@ -111,13 +111,13 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let (answers, stream) = mpsc::channel(KEEP_ALIVES_MAX);
+        let (responses, stream) = mpsc::channel(KEEP_ALIVES_MAX);
         let member = self.member.clone();
         let requests = request.into_inner();
         tokio::spawn(async move {
-            if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &answers)).await {
+            if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &responses)).await {
                 // The client may have disconnected.
-                let _ = answers.send(Err(status)).await;
+                let _ = responses.send(Err(status)).await;
             }
         });
         respond(ReceiverStream::new(stream))
@@ -129,12 +129,12 @@ impl<B: Backend> Lease for LeaseService<B> {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let seen = self.member.look_at_lease(&caller, LeaseId(id), keys).await?;
+        let lease = self.member.lease_time_to_live(&caller, LeaseId(id), keys).await?;
         let response = pb::LeaseTimeToLiveResponse { header: self.header(), id, ..Default::default() };
-        let response = match seen {
+        let response = match lease {
             None => pb::LeaseTimeToLiveResponse { ttl: -1, ..response },
-            Some(LeaseSeen { left, ttl, keys }) => {
-                pb::LeaseTimeToLiveResponse { ttl: left, granted_ttl: ttl, keys, ..response }
+            Some(LeaseInfo { remaining_ttl, ttl, keys }) => {
+                pb::LeaseTimeToLiveResponse { ttl: remaining_ttl, granted_ttl: ttl, keys, ..response }
             }
         };
         self.member.reply_budget().respond(response).await
@@ -157,12 +157,12 @@ async fn keep_alive<B: Backend>(
     member: &ServerContext<B>,
     caller: &Caller,
     mut requests: Streaming<pb::LeaseKeepAliveRequest>,
-    answers: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
+    responses: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) -> Result<(), Status> {
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? {
         let header = header(member);
         let ttl = member.renew_lease(caller, LeaseId(id)).await?;
-        if answers.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
+        if responses.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
             return Ok(());
         }
     }

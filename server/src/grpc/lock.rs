@@ -7,7 +7,7 @@ use detcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResp
 use tonic::{Request, Response, Status};
 
 use super::kv::KvService;
-use super::ownership::{Owners, Wish, passed_on};
+use super::ownership::{AcquireRequest, Owners, to_service_error};
 use crate::context::{ServerContext, respond};
 use crate::status::Refused;
 
@@ -28,9 +28,10 @@ impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let LockRequest { name, lease } = request.into_inner();
-        let owned = self.owners.acquire(caller, Wish { name, lease, value: None }).await.map_err(passed_on)?;
-        let owned = owned.ok_or(Refused::SessionExpired)?;
-        respond(LockResponse { header: owned.seen, key: owned.own.key })
+        let ownership =
+            self.owners.acquire(caller, AcquireRequest { name, lease, value: None }).await.map_err(to_service_error)?;
+        let ownership = ownership.ok_or(Refused::SessionExpired)?;
+        respond(LockResponse { header: ownership.acquire_header, key: ownership.contender.key })
     }
 
     /// Deletes the given key, whichever it is and whoever holds it. As in etcd, only the caller's permissions restrict
@@ -38,7 +39,7 @@ impl<B: Backend> Lock for LockService<B> {
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let request = pb::DeleteRangeRequest { key: request.into_inner().key, ..pb::DeleteRangeRequest::default() };
-        let deleted = KvService::new(self.owners.member.clone()).delete_range_of(&caller, request, None).await;
-        respond(UnlockResponse { header: deleted.map_err(passed_on)?.into_inner().header })
+        let result = KvService::new(self.owners.member.clone()).delete_range_as(&caller, request, None).await;
+        respond(UnlockResponse { header: result.map_err(to_service_error)?.into_inner().header })
     }
 }

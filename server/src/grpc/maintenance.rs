@@ -8,11 +8,11 @@ use detcd_core::membership::Membership;
 use detcd_core::reply::Reply;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
+use detcd_io::coop;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::HashAll;
-use detcd_io::turn;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use tokio::sync::mpsc;
@@ -22,11 +22,11 @@ use tonic::{Request, Response, Status};
 use super::snapshot;
 use crate::auth::{Administrator, Caller};
 use crate::context::{ServerContext, VERSION, respond};
-use crate::corruption::hashes::{NotHashed, hash_keys};
+use crate::corruption::hashes::{HashError, hash_keys};
 use crate::status::{self, Refused};
 
 /// The number of snapshot chunks that may be queued for the client.
-const PIECES_MAX: usize = 2;
+const SNAPSHOT_CHUNKS_MAX: usize = 2;
 
 /// Implements the Maintenance service for a member.
 pub struct MaintenanceService<B> {
@@ -45,26 +45,26 @@ impl<B: Backend> MaintenanceService<B> {
     ///
     /// # Errors
     /// The revision is compacted or in the future, or a fatal local error occurred.
-    pub async fn hash_of_keys(&self, _: &Administrator, asked: i64) -> Result<pb::HashKvResponse, Status> {
+    pub async fn kv_hash(&self, _: &Administrator, revision: i64) -> Result<pb::HashKvResponse, Status> {
         let store = self.member.store();
-        let hashed = match store.compaction_hash(asked) {
-            Some(hashed) => hashed,
+        let hash = match store.compaction_hash(revision) {
+            Some(hash) => hash,
             None => {
-                let began = Instant::now();
-                let hashed = hash_keys(store, asked).await.map_err(|why| match why {
-                    NotHashed::Rejected(why) => status::status(status::rejected(why)),
-                    NotHashed::Fault(fault) => self.member.fail(fault),
+                let started = Instant::now();
+                let hash = hash_keys(store, revision).await.map_err(|reason| match reason {
+                    HashError::Rejected(reason) => status::status(status::rejected(reason)),
+                    HashError::Fault(fault) => self.member.fail(fault),
                 })?;
-                self.member.counters().maintenance.key_hashes.observe(began.elapsed());
-                hashed
+                self.member.counters().maintenance.key_hashes.observe(started.elapsed());
+                hash
             }
         };
-        let is_apart = asked == 0 && mutated!(HashAndRevisionApart);
+        let is_mutated = revision == 0 && mutated!(HashAndRevisionApart);
         Ok(pb::HashKvResponse {
             header: Some(self.member.header(store.current())),
-            hash: hashed.hash,
-            compact_revision: hashed.compacted,
-            hash_revision: if is_apart { store.current() } else { hashed.revision },
+            hash: hash.hash,
+            compact_revision: hash.compacted,
+            hash_revision: if is_mutated { store.current() } else { hash.revision },
         })
     }
 }
@@ -79,7 +79,7 @@ fn downgrade_info(membership: &Membership) -> pb::DowngradeInfo {
 }
 
 /// The `errors` of a Status response. Alarms are in Go's protobuf text format.
-fn errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
+fn status_errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
     let mut errors = Vec::new();
     if leaderless {
         errors.push("etcdserver: no leader".to_owned());
@@ -97,7 +97,11 @@ fn errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
 impl<B: Backend> MaintenanceService<B> {
     /// Lists the active alarms with a linearizable read. Alarm requests normally go through Raft, which accepts no
     /// entries while the disk is full.
-    async fn alarms(&self, caller: &Caller, request: &pb::AlarmRequest) -> Result<Response<pb::AlarmResponse>, Status> {
+    async fn read_alarms(
+        &self,
+        caller: &Caller,
+        request: &pb::AlarmRequest,
+    ) -> Result<Response<pb::AlarmResponse>, Status> {
         self.member.read_barrier(caller).await?;
         let store = self.member.store();
         let alarms = store.alarms().of_kind(AlarmKind::from_number(request.alarm)).map(alarm_member).collect();
@@ -108,12 +112,12 @@ impl<B: Backend> MaintenanceService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        let caller = self.member.check_metadata_at_any(&request)?;
-        let _known = self.member.permit(&caller, Action::BeKnown).await?;
+        let caller = self.member.check_metadata_allow_learner(&request)?;
+        let _permit = self.member.permit(&caller, Action::Authenticated).await?;
         let (store, gauges) = (self.member.store(), self.member.driver().gauges());
         let size = store.size();
         let leader = gauges.leader();
-        let disk_full = gauges.no_room().then(|| status::DISK_FULL.to_owned());
+        let disk_full = gauges.is_disk_full().then(|| status::DISK_FULL.to_owned());
         respond(pb::StatusResponse {
             header: Some(self.member.header(store.current())),
             version: VERSION.to_owned(),
@@ -122,7 +126,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             raft_index: gauges.committed().0,
             raft_term: gauges.term().0,
             raft_applied_index: gauges.applied().0,
-            errors: errors(leader.is_none(), &store.alarms()).into_iter().chain(disk_full).collect(),
+            errors: status_errors(leader.is_none(), &store.alarms()).into_iter().chain(disk_full).collect(),
             db_size_in_use: i64::try_from(size.in_use).unwrap_or(i64::MAX),
             is_learner: self.member.is_learner(),
             storage_version: store.storage_version().map_or(String::new(), |version| version.to_string()),
@@ -133,46 +137,44 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
-        respond(self.hash_of_keys(&by, request.get_ref().revision).await?)
+        let admin = self.member.require_admin(caller).await?;
+        respond(self.kv_hash(&admin, request.get_ref().revision).await?)
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let _by = self.member.administrator(caller).await?;
+        let _admin = self.member.require_admin(caller).await?;
         let store = self.member.store();
-        let began = Instant::now();
-        let mut hashing = HashAll::new(store);
+        let started = Instant::now();
+        let mut hasher = HashAll::new(store);
         let hash = loop {
-            match hashing.advance(limits::READ_KEYS_PER_TURN).map_err(|fault| self.member.fail(fault))? {
+            match hasher.advance(limits::READ_KEYS_PER_STEP).map_err(|fault| self.member.fail(fault))? {
                 Some(hash) => break hash,
-                None => turn::end().await,
+                None => coop::yield_now().await,
             }
         };
-        self.member.counters().maintenance.hashes.observe(began.elapsed());
+        self.member.counters().maintenance.hashes.observe(started.elapsed());
         respond(pb::HashResponse { header: Some(self.member.header(store.current())), hash })
     }
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        let is_question = AlarmAction::from_number(request.action) == AlarmAction::Get;
-        let action = if is_question { Action::BeKnown } else { Action::Administer };
+        let is_get = AlarmAction::from_number(request.action) == AlarmAction::Get;
+        let action = if is_get { Action::Authenticated } else { Action::Administer };
         let _permit = self.member.permit(&caller, action).await?;
         // etcd proposes an unknown action and then panics.
         if let AlarmAction::Unknown(number) = AlarmAction::from_number(request.action) {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
         }
-        if is_question && self.member.driver().gauges().no_room() {
-            return self.alarms(&caller, &request).await;
+        if is_get && self.member.driver().gauges().is_disk_full() {
+            return self.read_alarms(&caller, &request).await;
         }
-        let answer = self.member.propose(&caller, Field::Alarm, &request).await?;
-        let reply = answer.reply.map_err(|why| status::status(status::rejected(why)))?;
-        let Reply::Alarms(alarms) = reply else {
-            unreachable!("an alarm request is answered by one, not by {reply:?}")
-        };
+        let applied = self.member.propose(&caller, Field::Alarm, &request).await?;
+        let reply = applied.reply.map_err(|reason| status::status(status::rejected(reason)))?;
+        let Reply::Alarms(alarms) = reply else { unreachable!("expected an Alarms reply, got {reply:?}") };
         let alarms = alarms.into_iter().map(alarm_member).collect();
-        respond(pb::AlarmResponse { header: Some(self.member.header(answer.revision)), alarms })
+        respond(pb::AlarmResponse { header: Some(self.member.header(applied.revision)), alarms })
     }
 
     async fn defragment(
@@ -180,15 +182,15 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
+        let admin = self.member.require_admin(caller).await?;
         let maintenance = self.member.maintenance().clone();
-        let aside = self.member.limits().steps_aside_to_defragment.then(|| maintenance.step_aside());
+        let guard = self.member.limits().stop_grpc_on_defrag.then(|| maintenance.report_not_serving());
         // A separate task, so that defragmentation continues if the client cancels.
-        let defragmenting = tokio::spawn(async move {
-            let _aside = aside;
-            maintenance.defragment(&by).await
+        let task = tokio::spawn(async move {
+            let _guard = guard;
+            maintenance.defragment(&admin).await
         });
-        match defragmenting.await.expect("a panic ends the process") {
+        match task.await.expect("a panic aborts the process") {
             Some(Ok(())) => respond(pb::DefragmentResponse { header: None }),
             Some(Err(cause)) => Err(Status::unknown(cause)),
             None => Err(Refused::Stopped.into()),
@@ -198,24 +200,24 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     type SnapshotStream = ReceiverStream<Result<pb::SnapshotResponse, Status>>;
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let caller = self.member.check_metadata_at_any(&request)?;
-        let by = self.member.administrator(caller).await?;
+        let caller = self.member.check_metadata_allow_learner(&request)?;
+        let admin = self.member.require_admin(caller).await?;
         let member = self.member.clone();
-        let (pieces, stream) = mpsc::channel(PIECES_MAX);
+        let (chunks, stream) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
         tokio::spawn(async move {
             let version = member.store().storage_version().map_or(String::new(), |version| version.to_string());
-            let began = Instant::now();
-            let copied = tokio::select! {
-                copied = snapshot::copy(&member, &by) => copied,
+            let started = Instant::now();
+            let result = tokio::select! {
+                result = snapshot::create(&member, &admin) => result,
                 // A client that disconnects while waiting needs no snapshot.
-                () = pieces.closed() => return,
+                () = chunks.closed() => return,
             };
-            match copied {
-                Ok(copied) => {
-                    snapshot::send(copied, version, pieces).await;
-                    member.counters().maintenance.snapshots.observe(began.elapsed());
+            match result {
+                Ok(store_copy) => {
+                    snapshot::send(store_copy, version, chunks).await;
+                    member.counters().maintenance.snapshots.observe(started.elapsed());
                 }
-                Err(status) => drop(pieces.send(Err(status)).await),
+                Err(status) => drop(chunks.send(Err(status)).await),
             }
         });
         respond(ReceiverStream::new(stream))
@@ -226,8 +228,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
-        self.member.move_leader(&by, MemberId(request.get_ref().target_id)).await?;
+        let admin = self.member.require_admin(caller).await?;
+        self.member.move_leader(&admin, MemberId(request.get_ref().target_id)).await?;
         // etcd omits the header here.
         respond(pb::MoveLeaderResponse { header: None })
     }
@@ -237,14 +239,14 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let by = self.member.administrator(caller).await?;
+        let admin = self.member.require_admin(caller).await?;
         let pb::DowngradeRequest { action, version } = request.get_ref();
         let version = match pb::downgrade_request::DowngradeAction::try_from(*action) {
             Ok(pb::downgrade_request::DowngradeAction::Validate) => {
-                self.member.validate_downgrade(&by, version).await?
+                self.member.validate_downgrade(&admin, version).await?
             }
-            Ok(pb::downgrade_request::DowngradeAction::Enable) => self.member.enable_downgrade(&by, version).await?,
-            Ok(pb::downgrade_request::DowngradeAction::Cancel) => self.member.cancel_downgrade(&by).await,
+            Ok(pb::downgrade_request::DowngradeAction::Enable) => self.member.enable_downgrade(&admin, version).await?,
+            Ok(pb::downgrade_request::DowngradeAction::Cancel) => self.member.cancel_downgrade(&admin).await,
             Err(_) => return Err(Refused::UnknownMethod.into()),
         };
         respond(pb::DowngradeResponse { header: Some(self.member.header(self.member.store().current())), version })

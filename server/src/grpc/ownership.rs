@@ -35,19 +35,19 @@ use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
 /// TTL in seconds of the lease granted to a caller that supplies none, as in etcd.
-const LEASE_SECONDS: i64 = 60;
+const DEFAULT_TTL_SECONDS: i64 = 60;
 /// Delay between attempts to delete an abandoned key.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Acquires and releases names on behalf of callers.
 pub(super) struct Owners<B> {
     pub(super) member: ServerContext<B>,
     /// Limits the number of concurrent acquire calls.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// A request to lock a name or to campaign for it.
-pub(super) struct Wish {
+pub(super) struct AcquireRequest {
     pub(super) name: Bytes,
     /// The lease to attach the key to. Zero grants a new lease.
     pub(super) lease: i64,
@@ -57,29 +57,29 @@ pub(super) struct Wish {
 
 /// One contender's key under a name.
 #[derive(Clone, Debug)]
-pub(super) struct OwnKey {
+pub(super) struct ContenderKey {
     pub(super) key: Bytes,
     pub(super) lease: i64,
-    pub(super) created: i64,
+    pub(super) create_revision: i64,
 }
 
 /// The result of a successful acquisition.
 #[derive(Debug)]
-pub(super) struct Owned {
-    pub(super) own: OwnKey,
-    pub(super) entered: Option<pb::ResponseHeader>,
-    pub(super) seen: Option<pb::ResponseHeader>,
+pub(super) struct Ownership {
+    pub(super) contender: ContenderKey,
+    pub(super) enqueue_header: Option<pb::ResponseHeader>,
+    pub(super) acquire_header: Option<pb::ResponseHeader>,
 }
 
 /// `None` means that the key was deleted while its caller waited.
-type Acquired = Result<Option<Owned>, Status>;
+type AcquireResult = Result<Option<Ownership>, Status>;
 
 /// A contender's state right after its key was created or found.
-struct Entered {
-    own: OwnKey,
+struct Enqueued {
+    contender: ContenderKey,
     header: Option<pb::ResponseHeader>,
     /// The key existed before this call.
-    was_there: bool,
+    already_existed: bool,
     is_oldest: bool,
     /// The existing key's value differs from the requested one.
     is_outdated: bool,
@@ -87,137 +87,141 @@ struct Entered {
 
 impl<B> Clone for Owners<B> {
     fn clone(&self) -> Self {
-        Self { member: self.member.clone(), places: Arc::clone(&self.places) }
+        Self { member: self.member.clone(), permits: Arc::clone(&self.permits) }
     }
 }
 
 impl<B: Backend> Owners<B> {
     pub(super) fn new(member: ServerContext<B>) -> Self {
-        Self { member, places: Arc::new(Semaphore::new(limits::OWNERSHIP_CALLS_MAX)) }
+        Self { member, permits: Arc::new(Semaphore::new(limits::OWNERSHIP_CALLS_MAX)) }
     }
 
     /// Waits until the caller owns the name.
-    pub(super) async fn acquire(&self, caller: Caller, wish: Wish) -> Acquired {
-        let place = Arc::clone(&self.places).try_acquire_owned();
-        let too_many = || status::status(status::unanswered(ProposeError::TooManyRequests));
-        let place = place.map_err(|_| too_many())?;
-        let (client, answered) = oneshot::channel();
+    pub(super) async fn acquire(&self, caller: Caller, request: AcquireRequest) -> AcquireResult {
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        let too_many = || status::status(status::propose_error(ProposeError::TooManyRequests));
+        let permit = permit.map_err(|_| too_many())?;
+        let (sender, receiver) = oneshot::channel();
         let owners = self.clone();
         // A separate task, so that the key is still deleted if the client disconnects.
         tokio::spawn(async move {
-            owners.contend(&caller, wish, client).await;
-            drop(place);
+            owners.contend(&caller, request, sender).await;
+            drop(permit);
         });
-        answered.await.unwrap_or_else(|_| Err(Refused::Stopped.into()))
+        receiver.await.unwrap_or_else(|_| Err(Refused::Stopped.into()))
     }
 
-    async fn contend(&self, caller: &Caller, wish: Wish, mut client: oneshot::Sender<Acquired>) {
-        let entered = match self.enter(caller, &wish).await {
-            Ok(entered) => entered,
-            Err(status) => return drop(client.send(Err(status))),
+    async fn contend(&self, caller: &Caller, request: AcquireRequest, mut sender: oneshot::Sender<AcquireResult>) {
+        let enqueued = match self.enqueue(caller, &request).await {
+            Ok(enqueued) => enqueued,
+            Err(status) => return drop(sender.send(Err(status))),
         };
-        let caller = &self.member.by_name(caller).await;
-        let own = entered.own.clone();
+        let caller = &self.member.resolve_user(caller).await;
+        let contender = enqueued.contender.clone();
         // If the caller already owned the name, the earlier call is responsible for the key.
-        let was_owned = entered.was_there && entered.is_oldest;
-        let acquired = tokio::select! {
+        let was_owned = enqueued.already_existed && enqueued.is_oldest;
+        let result = tokio::select! {
             biased;
-            () = client.closed() => Ok(None),
+            () = sender.closed() => Ok(None),
             () = self.member.driver().shutting_down() => Err(Refused::Stopped.into()),
-            acquired = self.wait_for_turn(caller, wish, entered) => acquired,
+            result = self.wait_for_ownership(caller, request, enqueued) => result,
         };
-        let has_failed = acquired.is_err();
+        let has_failed = result.is_err();
         if has_failed {
             // Delete the key before responding, because the client may retry with the same lease.
-            self.leave(caller, &own).await;
+            self.delete_abandoned(caller, &contender).await;
         }
-        if client.send(acquired).is_err() && !has_failed && !was_owned {
-            self.leave(caller, &own).await;
+        if sender.send(result).is_err() && !has_failed && !was_owned {
+            self.delete_abandoned(caller, &contender).await;
         }
     }
 
     /// Creates the caller's key, or finds the existing one.
-    async fn enter(&self, caller: &Caller, wish: &Wish) -> Result<Entered, Status> {
-        let lease = self.lease(caller, wish.lease).await?;
-        let key = own_key(&wish.name, lease);
-        let value = wish.value.clone().unwrap_or_default();
+    async fn enqueue(&self, caller: &Caller, request: &AcquireRequest) -> Result<Enqueued, Status> {
+        let lease = self.lease_or_grant(caller, request.lease).await?;
+        let key = contender_key(&request.name, lease);
+        let value = request.value.clone().unwrap_or_default();
         let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
-        let own = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
-        let oldest = oldest(&wish.name);
-        let request = pb::TxnRequest {
-            compare: vec![is_created_at(key.clone(), 0)],
+        let own_range = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
+        let oldest = oldest_key_request(&request.name);
+        let txn = pb::TxnRequest {
+            compare: vec![compare_create_revision(key.clone(), 0)],
             success: ops([Op::RequestPut(put), Op::RequestRange(oldest.clone())]),
-            failure: ops([Op::RequestRange(own), Op::RequestRange(oldest)]),
+            failure: ops([Op::RequestRange(own_range), Op::RequestRange(oldest)]),
         };
-        let response = self.txn(caller, request).await?;
-        let there = found(&response, 0);
-        let created = match there {
+        let response = self.txn(caller, txn).await?;
+        let existing = first_kv(&response, 0);
+        let create_revision = match existing {
             Some(kv) => kv.create_revision,
             None => response.header.as_ref().map_or(0, |header| header.revision),
         };
-        Ok(Entered {
-            own: OwnKey { key, lease, created },
-            was_there: there.is_some(),
-            is_oldest: found(&response, 1).is_none_or(|kv| kv.create_revision == created),
-            is_outdated: there.zip(wish.value.as_ref()).is_some_and(|(kv, value)| kv.value != *value),
+        Ok(Enqueued {
+            contender: ContenderKey { key, lease, create_revision },
+            already_existed: existing.is_some(),
+            is_oldest: first_kv(&response, 1).is_none_or(|kv| kv.create_revision == create_revision),
+            is_outdated: existing.zip(request.value.as_ref()).is_some_and(|(kv, value)| kv.value != *value),
             header: response.header,
         })
     }
 
-    async fn wait_for_turn(&self, caller: &Caller, wish: Wish, entered: Entered) -> Acquired {
-        let Entered { own, header: entered, is_oldest, is_outdated, .. } = entered;
-        if let Some(value) = wish.value.filter(|_| is_outdated)
-            && self.proclaim(caller, own.clone(), value).await?.is_none()
+    async fn wait_for_ownership(&self, caller: &Caller, request: AcquireRequest, enqueued: Enqueued) -> AcquireResult {
+        let Enqueued { contender, header: enqueue_header, is_oldest, is_outdated, .. } = enqueued;
+        if let Some(value) = request.value.filter(|_| is_outdated)
+            && self.proclaim(caller, contender.clone(), value).await?.is_none()
         {
             return Ok(None);
         }
         if is_oldest {
-            return Ok(Some(Owned { own, seen: entered, entered }));
+            return Ok(Some(Ownership { contender, acquire_header: enqueue_header, enqueue_header }));
         }
         loop {
-            let (sort_order, max_create_revision) = (SortOrder::Descend.into(), own.created - 1);
-            let older = pb::RangeRequest { sort_order, max_create_revision, ..oldest(&wish.name) };
-            let (older, revision) = self.first(caller, older).await?;
+            let (sort_order, max_create_revision) = (SortOrder::Descend.into(), contender.create_revision - 1);
+            let older = pb::RangeRequest { sort_order, max_create_revision, ..oldest_key_request(&request.name) };
+            let (older, revision) = self.first_key(caller, older).await?;
             let Some(older) = older else { break };
-            self.deleted(caller, older.key, revision).await?;
+            self.wait_for_delete(caller, older.key, revision).await?;
             if mutated!(TurnAfterOne) {
                 break;
             }
         }
-        let there = pb::RangeRequest { key: own.key.clone(), ..pb::RangeRequest::default() };
-        let (there, revision) = self.first(caller, there).await?;
-        let is_there = there.is_some_and(|kv| kv.created == own.created);
-        Ok(is_there.then(|| Owned { own, entered, seen: Some(self.member.header(revision)) }))
+        let own_range = pb::RangeRequest { key: contender.key.clone(), ..pb::RangeRequest::default() };
+        let (current, revision) = self.first_key(caller, own_range).await?;
+        let still_exists = current.is_some_and(|kv| kv.created == contender.create_revision);
+        Ok(still_exists.then(|| Ownership {
+            contender,
+            enqueue_header,
+            acquire_header: Some(self.member.header(revision)),
+        }))
     }
 
     /// Waits until a key that existed at `revision` is deleted, or until the watch can no longer tell whether it was.
-    async fn deleted(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<(), Status> {
+    async fn wait_for_delete(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<(), Status> {
         let filter = Filter { no_put: true, no_delete: false };
-        let create = changes(key, Bytes::new(), revision + 1, filter);
+        let create = watch_request(key, Bytes::new(), revision + 1, filter);
         self.member.watch(caller, create, false).await?.next().await.map(drop)
     }
 
     /// Deletes an abandoned key. If that does not succeed within the request timeout, the key expires with its lease.
-    async fn leave(&self, caller: &Caller, own: &OwnKey) {
-        let leaving = async {
-            while let Err(status) = self.resign(caller, own.key.clone(), own.created).await {
-                let may_pass = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded);
-                if !may_pass || self.member.driver().is_closed() {
+    async fn delete_abandoned(&self, caller: &Caller, contender: &ContenderKey) {
+        let delete = async {
+            while let Err(status) = self.resign(caller, contender.key.clone(), contender.create_revision).await {
+                let is_transient = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded);
+                if !is_transient || self.member.driver().is_closed() {
                     return;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
         // There is no client left to report a failure to.
-        let _ = tokio::time::timeout(self.member.limits().timeout, leaving).await;
+        let _ = tokio::time::timeout(self.member.limits().timeout, delete).await;
     }
 
     /// Returns `id`, or grants a new lease if it is zero.
-    pub(super) async fn lease(&self, caller: &Caller, id: i64) -> Result<i64, Status> {
+    pub(super) async fn lease_or_grant(&self, caller: &Caller, id: i64) -> Result<i64, Status> {
         if id != 0 {
             return Ok(id);
         }
-        let request = pb::LeaseGrantRequest { id: 0, ttl: LEASE_SECONDS };
+        let request = pb::LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL_SECONDS };
         Ok(LeaseService::new(self.member.clone()).grant(caller, request).await?.id)
     }
 
@@ -225,13 +229,13 @@ impl<B: Backend> Owners<B> {
     pub(super) async fn proclaim(
         &self,
         caller: &Caller,
-        own: OwnKey,
+        contender: ContenderKey,
         value: Bytes,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
-        let OwnKey { key, lease, created } = own;
+        let ContenderKey { key, lease, create_revision } = contender;
         let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
         let request = pb::TxnRequest {
-            compare: vec![is_created_at(key, created)],
+            compare: vec![compare_create_revision(key, create_revision)],
             success: ops([Op::RequestPut(put)]),
             failure: Vec::new(),
         };
@@ -244,11 +248,11 @@ impl<B: Backend> Owners<B> {
         &self,
         caller: &Caller,
         key: Bytes,
-        created: i64,
+        create_revision: i64,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         let delete = pb::DeleteRangeRequest { key: key.clone(), ..pb::DeleteRangeRequest::default() };
         let request = pb::TxnRequest {
-            compare: vec![is_created_at(key, created)],
+            compare: vec![compare_create_revision(key, create_revision)],
             success: ops([Op::RequestDeleteRange(delete)]),
             failure: Vec::new(),
         };
@@ -256,7 +260,7 @@ impl<B: Backend> Owners<B> {
     }
 
     /// Returns the first key of a range and the revision of the read.
-    pub(super) async fn first(
+    pub(super) async fn first_key(
         &self,
         caller: &Caller,
         request: pb::RangeRequest,
@@ -266,18 +270,18 @@ impl<B: Backend> Owners<B> {
     }
 
     async fn txn(&self, caller: &Caller, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        KvService::new(self.member.clone()).txn_of(caller, request, None).await.map(Response::into_inner)
+        KvService::new(self.member.clone()).txn_as(caller, request, None).await.map(Response::into_inner)
     }
 }
 
 /// Converts the error of an internal request as etcd's Lock and Election services do: the message is kept and the code
 /// becomes `Unknown`, except for `DeadlineExceeded`.
-pub(super) fn passed_on(status: Status) -> Status {
+pub(super) fn to_service_error(status: Status) -> Status {
     if status.code() == Code::DeadlineExceeded { status } else { Status::unknown(status.message()) }
 }
 
 /// Builds the range request for the owner's key.
-pub(super) fn oldest(name: &Bytes) -> pb::RangeRequest {
+pub(super) fn oldest_key_request(name: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest {
         key: prefix(name),
         range_end: prefix_end(name),
@@ -289,9 +293,9 @@ pub(super) fn oldest(name: &Bytes) -> pb::RangeRequest {
 }
 
 /// Builds a request to watch a range from revision `start`.
-pub(super) fn changes(key: Bytes, range_end: Bytes, start: i64, filter: Filter) -> Create {
-    let interest = WatchOptions { filter, ..WatchOptions::default() };
-    Create { id: 0, key, range_end, start, interest, progress: false }
+pub(super) fn watch_request(key: Bytes, range_end: Bytes, start: i64, filter: Filter) -> Create {
+    let options = WatchOptions { filter, ..WatchOptions::default() };
+    Create { id: 0, key, range_end, start, options, progress_notify: false }
 }
 
 /// The common prefix of a name's keys.
@@ -305,12 +309,12 @@ pub(super) fn prefix_end(name: &Bytes) -> Bytes {
 }
 
 /// The key for a lease. The ID is formatted as Go formats it: in hexadecimal, with a sign.
-fn own_key(name: &Bytes, lease: i64) -> Bytes {
+fn contender_key(name: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
-fn is_created_at(key: Bytes, revision: i64) -> pb::Compare {
+fn compare_create_revision(key: Bytes, revision: i64) -> pb::Compare {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     pb::Compare {
         result: CompareResult::Equal.into(),
@@ -326,8 +330,8 @@ fn ops<const N: usize>(ops: [Op; N]) -> Vec<pb::RequestOp> {
 }
 
 /// The first key of the range response at `index` in a transaction response.
-fn found(response: &pb::TxnResponse, place: usize) -> Option<&mvccpb::KeyValue> {
-    match &response.responses.get(place)?.response {
+fn first_kv(response: &pb::TxnResponse, index: usize) -> Option<&mvccpb::KeyValue> {
+    match &response.responses.get(index)?.response {
         Some(OpResponse::ResponseRange(range)) => range.kvs.first(),
         _ => None,
     }
@@ -338,9 +342,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_named_as_go_writes_leases() {
+    fn key_suffix_matches_go_hex_lease_id() {
         let name = Bytes::from_static(b"a\xff");
-        let key = |lease| own_key(&name, lease);
+        let key = |lease| contender_key(&name, lease);
         assert_eq!(key(0x7fff_0a0b), &b"a\xff/7fff0a0b"[..]);
         assert_eq!(key(-0x2a), &b"a\xff/-2a"[..]);
         assert_eq!(key(i64::MIN), &b"a\xff/-8000000000000000"[..]);

@@ -2,7 +2,7 @@
 //! limit.
 
 /// Keys in the first chunk.
-const KEYS_FIRST: usize = 10;
+const INITIAL_KEYS: usize = 10;
 
 /// Adaptive chunk size of one stream.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -14,7 +14,7 @@ pub(super) struct ChunkSize {
 impl ChunkSize {
     #[must_use]
     pub(super) const fn new(target_bytes: usize) -> Self {
-        Self { keys: KEYS_FIRST, target_bytes }
+        Self { keys: INITIAL_KEYS, target_bytes }
     }
 
     /// Keys in the next chunk.
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_grow_to_the_target_and_shrink_from_beyond_it() {
+    fn chunk_size_doubles_below_target_and_halves_above_it() {
         let mut size = ChunkSize::new(1000);
         size.on_chunk(499);
         assert_eq!(size.keys(), 20);

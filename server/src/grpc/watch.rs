@@ -44,22 +44,22 @@ impl<B: Backend> Watch for WatchService<B> {
 
     async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Responses<B>>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let wants_leader = self.member.wants_leader(request.metadata());
-        let takes_frames = request.extensions().get::<AcceptsChunks>().is_some();
-        let requests = self.member.fanout().open(wants_leader).await?;
-        let outbox = Arc::clone(&requests.outbox);
-        let (member, ending) = (self.member.clone(), Arc::clone(&outbox));
-        let reading = tokio::spawn(async move {
-            let served = async {
-                read(member.clone(), caller, requests, request.into_inner()).await;
+        let wants_leader = self.member.requires_leader(request.metadata());
+        let accepts_frames = request.extensions().get::<AcceptsChunks>().is_some();
+        let handle = self.member.fanout().open(wants_leader).await?;
+        let outbox = Arc::clone(&handle.outbox);
+        let (member, shutdown_outbox) = (self.member.clone(), Arc::clone(&outbox));
+        let reader_task = tokio::spawn(async move {
+            let read_loop = async {
+                read_requests(member.clone(), caller, handle, request.into_inner()).await;
                 std::future::pending::<Result<(), Status>>().await
             };
-            if let Err(status) = member.until_shutdown(served).await {
-                ending.end(status);
+            if let Err(status) = member.until_shutdown(read_loop).await {
+                shutdown_outbox.end(status);
             }
         });
-        let frames = Frames::new(self.member.clone(), outbox, reading);
-        if !takes_frames {
+        let frames = Frames::new(self.member.clone(), outbox, reader_task);
+        if !accepts_frames {
             return respond(Responses { frames: Some(frames), received: BytesMut::new() });
         }
         let mut response = Response::new(Responses { frames: None, received: BytesMut::new() });
@@ -69,60 +69,60 @@ impl<B: Backend> Watch for WatchService<B> {
 }
 
 /// Handles requests until the client's side of the stream ends.
-async fn read<B: Backend>(
+async fn read_requests<B: Backend>(
     member: ServerContext<B>,
     caller: Caller,
-    requests: WatchStreamHandle,
+    handle: WatchStreamHandle,
     mut stream: Streaming<pb::WatchRequest>,
 ) {
-    let token_losses = member.store().token_losses();
+    let token_losses = member.store().token_invalidations();
     loop {
         let request = match stream.message().await {
             Ok(Some(request)) => request,
             // The client half-closed the stream.
             Ok(None) => return,
             Err(status) if status.code() == Code::Cancelled => {
-                requests.outbox.end(Refused::WatchCanceled.into());
+                handle.outbox.end(Refused::WatchCanceled.into());
                 return;
             }
             Err(status) => {
-                requests.outbox.count_receive_failure();
-                requests.outbox.end(status);
+                handle.outbox.count_receive_failure();
+                handle.outbox.end(status);
                 return;
             }
         };
-        let asked = match request.request_union {
+        let result = match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 // A stream keeps the token it was opened with. If a snapshot install invalidated that token, end the
                 // stream so that the client reauthenticates and resumes its watchers.
-                if token_losses != member.store().token_losses() && member.identify(&caller).await.is_err() {
-                    return requests.outbox.end(Refused::Stopped.into());
+                if token_losses != member.store().token_invalidations() && member.identify(&caller).await.is_err() {
+                    return handle.outbox.end(Refused::Stopped.into());
                 }
-                requests.create(member.judge_watch(&caller, create(&request)).await).await
+                handle.create(member.check_watch_permission(&caller, decode_create(&request)).await).await
             }
-            Some(RequestUnion::CancelRequest(request)) => requests.cancel(request.watch_id).await,
-            Some(RequestUnion::ProgressRequest(_)) => requests.progress().await,
+            Some(RequestUnion::CancelRequest(request)) => handle.cancel(request.watch_id).await,
+            Some(RequestUnion::ProgressRequest(_)) => handle.progress().await,
             None => Ok(()),
         };
-        if asked == Err(FanoutStopped) {
-            requests.outbox.end(Refused::Stopped.into());
+        if result == Err(FanoutStopped) {
+            handle.outbox.end(Refused::Stopped.into());
             return;
         }
     }
 }
 
-fn create(request: &pb::WatchCreateRequest) -> Create {
+fn decode_create(request: &pb::WatchCreateRequest) -> Create {
     use pb::watch_create_request::FilterType;
-    let drops = |filter: FilterType| request.filters.contains(&(filter as i32));
-    let filter = Filter { no_put: drops(FilterType::Noput), no_delete: drops(FilterType::Nodelete) };
+    let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
+    let filter = Filter { no_put: has_filter(FilterType::Noput), no_delete: has_filter(FilterType::Nodelete) };
     Create {
         id: request.watch_id,
-        interest: WatchOptions { filter, prev_kv: request.prev_kv, fragment: request.fragment },
+        options: WatchOptions { filter, prev_kv: request.prev_kv, fragment: request.fragment },
         // Copies, because slices would keep the stream's receive buffer alive.
         key: Bytes::copy_from_slice(&request.key),
         range_end: Bytes::copy_from_slice(&request.range_end),
         start: request.start_revision,
-        progress: request.progress_notify,
+        progress_notify: request.progress_notify,
     }
 }
 
@@ -144,7 +144,7 @@ impl<B: Backend> Stream for Responses<B> {
             {
                 self.received.advance(PREFIX_BYTES);
                 let response = pb::WatchResponse::decode(self.received.split_to(length).freeze());
-                return Poll::Ready(Some(Ok(response.expect("the member encoded it"))));
+                return Poll::Ready(Some(Ok(response.expect("frames encoded by this member are valid"))));
             }
             let Some(frames) = &mut self.frames else { return Poll::Ready(None) };
             let Some(frame) = ready!(Pin::new(frames).poll_next(context)?) else { return Poll::Ready(None) };

@@ -9,8 +9,8 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use tonic::Status;
 
 use super::text;
-use crate::transport::connections::Secured;
-use crate::transport::grpc::has_type_of_grpc;
+use crate::transport::connections::OverTls;
+use crate::transport::grpc::has_grpc_content_type;
 
 /// Whether etcd would pass the request to its gRPC server, whatever the path.
 pub(super) fn claims_grpc<B>(request: &Request<B>) -> bool {
@@ -19,7 +19,7 @@ pub(super) fn claims_grpc<B>(request: &Request<B>) -> bool {
 
 /// Rejects the request on a port that serves both gRPC and HTTP.
 pub(super) fn on_shared_port<B>(request: &Request<B>) -> Response<Body> {
-    if request.extensions().get::<Secured>().is_none() {
+    if request.extensions().get::<OverTls>().is_none() {
         return on_grpc_port(request);
     }
     if request.method() == Method::OPTIONS {
@@ -36,7 +36,7 @@ pub(super) fn on_shared_port<B>(request: &Request<B>) -> Response<Body> {
 
 /// Rejects the request on a port that serves only gRPC.
 pub(super) fn on_grpc_port<B>(request: &Request<B>) -> Response<Body> {
-    let (code, status) = if has_type_of_grpc(request) {
+    let (code, status) = if has_grpc_content_type(request) {
         let method = request.method().as_str();
         let message = format!("Received a HEADERS frame with :method {method:?} which should be POST");
         (StatusCode::METHOD_NOT_ALLOWED, Status::internal(message))
@@ -69,7 +69,7 @@ mod tests {
             ("POST", 415, "invalid gRPC request content-type \"application/grpc-web\"\n"),
         ] {
             let request = Request::builder().method(method).header(CONTENT_TYPE, "application/grpc-web");
-            let response = on_shared_port(&request.extension(Secured).body(()).unwrap());
+            let response = on_shared_port(&request.extension(OverTls).body(()).unwrap());
             assert_eq!(response.status(), code);
             assert_eq!(to_bytes(response.into_body(), 100).await.unwrap(), expected);
         }

@@ -37,24 +37,24 @@ use crate::transport::grpc::GrpcServices;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-struct Client<B> {
+struct ClientState<B> {
     member: ServerContext<B>,
     metrics: Metrics,
 }
 
-impl<B> Clone for Client<B> {
+impl<B> Clone for ClientState<B> {
     fn clone(&self) -> Self {
         Self { member: self.member.clone(), metrics: self.metrics.clone() }
     }
 }
 
-impl<B: Backend> Clone for WithMember<B> {
+impl<B: Backend> Clone for PeerState<B> {
     fn clone(&self) -> Self {
         Self { member: self.member.clone() }
     }
 }
 
-struct WithMember<B> {
+struct PeerState<B> {
     member: ServerContext<B>,
 }
 
@@ -66,24 +66,24 @@ pub(crate) fn client_router<B: Backend>(
     grpc: Option<Arc<GrpcServices>>,
 ) -> Router {
     let serves_grpc = grpc.is_some();
-    http_paths(Client { member, metrics })
+    client_routes(ClientState { member, metrics })
         .merge(optional)
         .fallback(async move |request: Request<Body>| {
-            let is_meant_for_grpc = |grpc: &Arc<GrpcServices>| grpc.has(request.uri().path());
-            if access::belongs_to_grpc(&request) && grpc.as_ref().is_some_and(is_meant_for_grpc) {
+            let is_meant_for_grpc = |grpc: &Arc<GrpcServices>| grpc.has_path(request.uri().path());
+            if access::is_grpc_request(&request) && grpc.as_ref().is_some_and(is_meant_for_grpc) {
                 return invalid_grpc::on_grpc_port(&request);
             }
-            no_path().await
+            page_not_found().await
         })
         .layer(middleware::from_fn(move |request: Request<Body>, next| {
-            let admitted = match serves_grpc && invalid_grpc::claims_grpc(&request) {
+            let admission = match serves_grpc && invalid_grpc::claims_grpc(&request) {
                 true => Err(Box::new(invalid_grpc::on_shared_port(&request))),
                 false => access.admit(&request),
             };
             async move {
-                match admitted {
-                    Ok(cors) => cors.on(answered_early(request, next, Port::Client).await),
-                    Err(refused) => *refused,
+                match admission {
+                    Ok(cors) => cors.apply(respond_before_routing(request, next, Port::Client).await),
+                    Err(response) => *response,
                 }
             }
         }))
@@ -91,55 +91,55 @@ pub(crate) fn client_router<B: Backend>(
 
 /// Go's profiler routes for `--enable-pprof`. They return an error in the form that `go tool pprof` prints.
 pub(crate) fn profiler_router() -> Router {
-    let refuse = any(async || {
-        let why = "detcd has no Go runtime to profile. For CPU: perf record -g -p PID. For memory: process_resident_memory_bytes in /metrics\n";
-        let mut response = text(StatusCode::NOT_IMPLEMENTED, why.to_owned());
+    let handler = any(async || {
+        let message = "detcd has no Go runtime to profile. For CPU: perf record -g -p PID. For memory: process_resident_memory_bytes in /metrics\n";
+        let mut response = text(StatusCode::NOT_IMPLEMENTED, message.to_owned());
         response.headers_mut().insert("x-go-pprof", HeaderValue::from_static("1"));
         response
     });
     let paths = ["/debug/pprof", "/debug/pprof/", "/debug/pprof/{*profile}"];
-    paths.into_iter().fold(Router::new(), |router, path| router.route(path, refuse.clone()))
+    paths.into_iter().fold(Router::new(), |router, path| router.route(path, handler.clone()))
 }
 
 /// The fallback for a gRPC-only port, used when HTTP is served on separate ports.
-pub(crate) fn no_router() -> Router {
+pub(crate) fn grpc_only_router() -> Router {
     Router::new().fallback(async |request: Request<Body>| invalid_grpc::on_grpc_port(&request))
 }
 
 /// The routes of a `--listen-metrics-urls` port.
 pub(crate) fn metrics_router<B: Backend>(member: ServerContext<B>, metrics: Metrics) -> Router {
-    monitoring_paths()
-        .route("/", get(status_page::page::<B>).fallback(no_path))
-        .with_state(Client { member, metrics })
-        .fallback(no_path)
-        .layer(middleware::from_fn(|request, next| answered_early(request, next, Port::Metrics)))
+    monitoring_routes()
+        .route("/", get(status_page::page::<B>).fallback(page_not_found))
+        .with_state(ClientState { member, metrics })
+        .fallback(page_not_found)
+        .layer(middleware::from_fn(|request, next| respond_before_routing(request, next, Port::Metrics)))
 }
 
-fn http_paths<B: Backend>(client: Client<B>) -> Router {
-    let member = client.member.clone();
-    monitoring_paths().route("/debug/vars", any(variables::<B>)).with_state(client).merge(peer_paths(member))
+fn client_routes<B: Backend>(state: ClientState<B>) -> Router {
+    let member = state.member.clone();
+    monitoring_routes().route("/debug/vars", any(debug_vars::<B>)).with_state(state).merge(peer_routes(member))
 }
 
 /// Health checks and metrics.
-fn monitoring_paths<B: Backend>() -> Router<Client<B>> {
+fn monitoring_routes<B: Backend>() -> Router<ClientState<B>> {
     let health = Router::new().route("/health", any(health::<B>));
     health.merge(LIVEZ.router()).merge(READYZ.router()).route("/metrics", any(scrape::<B>))
 }
 
-async fn answered_early(request: Request<Body>, next: Next, port: Port) -> Response<Body> {
-    match paths::answer(&request, port) {
-        Some(answer) => answer,
+async fn respond_before_routing(request: Request<Body>, next: Next, port: Port) -> Response<Body> {
+    match paths::early_response(&request, port) {
+        Some(response) => response,
         None => next.run(request).await,
     }
 }
 
 /// The general routes of a peer port, and its fallback.
 pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>) -> Router {
-    peer_paths(member).fallback(not_found)
+    peer_routes(member).fallback(not_found)
 }
 
-fn peer_paths<B: Backend>(member: ServerContext<B>) -> Router {
-    Router::new().route("/version", any(version::<B>)).with_state(WithMember { member })
+fn peer_routes<B: Backend>(member: ServerContext<B>) -> Router {
+    Router::new().route("/version", any(version::<B>)).with_state(PeerState { member })
 }
 
 /// Builds a response like Go's `http.Error`.
@@ -151,7 +151,7 @@ pub(crate) fn text(status: StatusCode, body: String) -> Response<Body> {
     response
 }
 
-async fn no_path() -> Response<Body> {
+async fn page_not_found() -> Response<Body> {
     text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned())
 }
 
@@ -162,11 +162,11 @@ async fn not_found(uri: Uri, headers: HeaderMap) -> Response<Body> {
         let service = path.rsplit_once('/').map_or("", |(service, _)| service);
         return tonic::Status::unimplemented(format!("unknown service {service}")).into_http();
     }
-    no_path().await
+    page_not_found().await
 }
 
 /// Returns a 405 response unless the method is GET. Like etcd, it sets `Allow`.
-fn refuse_method(method: &Method) -> Option<Response<Body>> {
+fn require_get(method: &Method) -> Option<Response<Body>> {
     if method == Method::GET {
         return None;
     }
@@ -175,12 +175,12 @@ fn refuse_method(method: &Method) -> Option<Response<Body>> {
     Some(response)
 }
 
-async fn version<B: Backend>(State(with): State<WithMember<B>>, method: Method) -> Response<Body> {
-    if let Some(refused) = refuse_method(&method) {
-        return refused;
+async fn version<B: Backend>(State(state): State<PeerState<B>>, method: Method) -> Response<Body> {
+    if let Some(response) = require_get(&method) {
+        return response;
     }
-    let cluster = with.member.store().membership().cluster_version();
-    let storage = with.member.store().storage_version();
+    let cluster = state.member.store().membership().cluster_version();
+    let storage = state.member.store().storage_version();
     let body = format!(
         "{{\"etcdserver\":\"{VERSION}\",\"etcdcluster\":\"{}\",\"storage\":\"{}\"}}",
         cluster.map_or_else(|| "not_decided".to_owned(), |version| version.to_string()),
@@ -201,23 +201,23 @@ fn parameters<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item =
 }
 
 async fn health<B: Backend>(
-    State(client): State<Client<B>>,
+    State(state): State<ClientState<B>>,
     method: Method,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
-    if let Some(refused) = refuse_method(&method) {
-        return refused;
+    if let Some(response) = require_get(&method) {
+        return response;
     }
     let serializable = parameters(query.as_deref(), "serializable").next() == Some("true");
     let excluded: Vec<&str> = parameters(query.as_deref(), "exclude").collect();
-    let reason = if let Some(alarm) = alarm(&client.member, &excluded) {
+    let reason = if let Some(alarm) = active_alarm(&state.member, &excluded) {
         Some(format!("ALARM {alarm}"))
-    } else if !serializable && client.member.driver().gauges().leader().is_none() {
+    } else if !serializable && state.member.driver().gauges().leader().is_none() {
         Some("RAFT NO LEADER".to_owned())
     } else {
-        probe(&client.member, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+        probe(&state.member, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
     };
-    client.metrics.on_health(reason.is_none());
+    state.metrics.on_health(reason.is_none());
     let Some(reason) = reason else {
         let mut response = Response::new(Body::from("{\"health\":\"true\",\"reason\":\"\"}"));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
@@ -227,17 +227,17 @@ async fn health<B: Backend>(
     text(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"))
 }
 
-async fn variables<B: Backend>(State(client): State<Client<B>>, method: Method) -> Response<Body> {
-    if let Some(refused) = refuse_method(&method) {
-        return refused;
+async fn debug_vars<B: Backend>(State(state): State<ClientState<B>>, method: Method) -> Response<Body> {
+    if let Some(response) = require_get(&method) {
+        return response;
     }
-    let mut response = Response::new(Body::from(vars::text(&client.member)));
+    let mut response = Response::new(Body::from(vars::render(&state.member)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
     response
 }
 
 /// The name of an active alarm that is not excluded.
-fn alarm<B: Backend>(member: &ServerContext<B>, excluded: &[&str]) -> Option<&'static str> {
+fn active_alarm<B: Backend>(member: &ServerContext<B>, excluded: &[&str]) -> Option<&'static str> {
     member.store().alarms().iter().map(|alarm| alarm_name(alarm.kind)).find(|name| !excluded.contains(name))
 }
 
@@ -292,8 +292,8 @@ impl Check {
     }
 }
 
-async fn checked<B: Backend>(
-    client: &Client<B>,
+async fn run_checks<B: Backend>(
+    state: &ClientState<B>,
     kind: &'static str,
     checks: &[Check],
     excluded: &[&str],
@@ -302,13 +302,13 @@ async fn checked<B: Backend>(
     let verbose = parameters(query, "verbose").next().is_some();
     let (mut report, mut failed) = (String::new(), false);
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
-        let result = check.run(&client.member).await;
-        client.metrics.on_check(kind, check.name(), result.is_ok());
+        let result = check.run(&state.member).await;
+        state.metrics.on_check(kind, check.name(), result.is_ok());
         match result {
-            Ok(()) => writeln!(report, "[+]{} ok", check.name()).expect("a String takes every write"),
+            Ok(()) => writeln!(report, "[+]{} ok", check.name()).expect("writing to a String cannot fail"),
             Err(error) => {
                 failed = true;
-                writeln!(report, "[-]{} failed: {error}", check.name()).expect("a String takes every write");
+                writeln!(report, "[-]{} failed: {error}", check.name()).expect("writing to a String cannot fail");
             }
         }
     }
@@ -332,40 +332,40 @@ const READYZ: Checks = Checks {
 };
 
 impl Checks {
-    async fn answer<B: Backend>(
+    async fn handle<B: Backend>(
         self,
-        client: Client<B>,
+        state: ClientState<B>,
         name: Option<String>,
         method: Method,
         query: Option<String>,
     ) -> Response<Body> {
-        if let Some(refused) = refuse_method(&method) {
-            return refused;
+        if let Some(response) = require_get(&method) {
+            return response;
         }
         let Some(name) = name else {
             let excluded: Vec<&str> = parameters(query.as_deref(), "exclude").collect();
-            return checked(&client, self.kind, self.all, &excluded, query.as_deref()).await;
+            return run_checks(&state, self.kind, self.all, &excluded, query.as_deref()).await;
         };
         match self.all.iter().find(|check| check.name() == name) {
             // `exclude` does not apply to a check that is requested by name.
-            Some(check) => checked(&client, self.kind, &[*check], &[], query.as_deref()).await,
-            None => no_path().await,
+            Some(check) => run_checks(&state, self.kind, &[*check], &[], query.as_deref()).await,
+            None => page_not_found().await,
         }
     }
 
     /// Routes the endpoint and its subpaths.
-    fn router<B: Backend>(self) -> Router<Client<B>> {
-        let root = move |State(client), method, RawQuery(query)| self.answer::<B>(client, None, method, query);
-        let one = move |State(client), extract::Path(name), method, RawQuery(query)| {
-            self.answer::<B>(client, Some(name), method, query)
+    fn router<B: Backend>(self) -> Router<ClientState<B>> {
+        let root = move |State(state), method, RawQuery(query)| self.handle::<B>(state, None, method, query);
+        let single = move |State(state), extract::Path(name), method, RawQuery(query)| {
+            self.handle::<B>(state, Some(name), method, query)
         };
         let path = format!("/{}", self.kind);
-        Router::new().route(&path, any(root)).route(&format!("{path}/{{check}}"), any(one))
+        Router::new().route(&path, any(root)).route(&format!("{path}/{{check}}"), any(single))
     }
 }
 
-async fn scrape<B: Backend>(State(client): State<Client<B>>) -> Response<Body> {
-    let mut response = Response::new(Body::from(client.metrics.text(&client.member).await));
+async fn scrape<B: Backend>(State(state): State<ClientState<B>>) -> Response<Body> {
+    let mut response = Response::new(Body::from(state.metrics.render(&state.member).await));
     let format = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(format));
     response

@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use axum::http::{Method, Request, Response, StatusCode};
 
-use super::access::belongs_to_grpc;
+use super::access::is_grpc_request;
 
 /// The kind of listener that received a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -16,27 +16,28 @@ pub(crate) enum Port {
 }
 
 /// Returns the response to a request that needs no routing.
-pub(crate) fn answer<B>(request: &Request<B>, port: Port) -> Option<Response<Body>> {
+pub(crate) fn early_response<B>(request: &Request<B>, port: Port) -> Option<Response<Body>> {
     let (method, path) = (request.method(), request.uri().path());
-    if belongs_to_grpc(request) {
+    if is_grpc_request(request) {
         return None;
     }
     if method == Method::OPTIONS && (port == Port::Client || path == "*") {
         return Some(Response::new(Body::empty()));
     }
-    clean(path).map(|clean| lead_to(request, &clean))
+    clean(path).map(|clean| redirect(request, &clean))
 }
 
 /// Redirects to `path`, keeping the query.
-pub(crate) fn lead_to<B>(request: &Request<B>, path: &str) -> Response<Body> {
+pub(crate) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
     let location = request.uri().query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     if request.method() == Method::GET {
-        *response.body_mut() = Body::from(format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escaped(&location)));
+        *response.body_mut() =
+            Body::from(format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escape_html(&location)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     }
-    let location = HeaderValue::try_from(location).expect("it is made of parts of a path and a query");
+    let location = HeaderValue::try_from(location).expect("a URI's path and query form a valid header value");
     response.headers_mut().insert(LOCATION, location);
     response
 }
@@ -59,7 +60,7 @@ fn clean(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-pub(super) fn escaped(plain: &str) -> String {
+pub(super) fn escape_html(plain: &str) -> String {
     let mut text = String::new();
     for character in plain.chars() {
         match character {
@@ -80,30 +81,30 @@ mod tests {
     use axum::http::Version;
 
     use super::*;
-    use crate::transport::connections::Secured;
+    use crate::transport::connections::OverTls;
 
-    fn asked(method: Method, path: &str, port: Port) -> Option<Response<Body>> {
-        answer(&Request::builder().method(method).uri(path).body(Body::empty()).unwrap(), port)
+    fn response_to(method: Method, path: &str, port: Port) -> Option<Response<Body>> {
+        early_response(&Request::builder().method(method).uri(path).body(Body::empty()).unwrap(), port)
     }
 
     #[test]
-    fn options_are_answered_on_every_path_of_clients_and_on_none_of_members() {
+    fn options_is_handled_on_all_paths_only_on_client_ports() {
         for path in ["/", "/health", "/nothing", "//health", "*"] {
-            assert_eq!(asked(Method::OPTIONS, path, Port::Client).unwrap().status(), 200, "{path}");
+            assert_eq!(response_to(Method::OPTIONS, path, Port::Client).unwrap().status(), 200, "{path}");
         }
         for port in [Port::Peer, Port::Metrics] {
-            assert_eq!(asked(Method::OPTIONS, "*", port).unwrap().status(), 200);
-            assert!(asked(Method::OPTIONS, "/health", port).is_none());
+            assert_eq!(response_to(Method::OPTIONS, "*", port).unwrap().status(), 200);
+            assert!(response_to(Method::OPTIONS, "/health", port).is_none());
         }
-        assert!(asked(Method::GET, "/health", Port::Client).is_none());
+        assert!(response_to(Method::GET, "/health", Port::Client).is_none());
         let mut over_http2 = Request::options("/").version(Version::HTTP_2).body(Body::empty()).unwrap();
-        assert!(answer(&over_http2, Port::Client).is_none(), "which is gRPC's alone");
-        over_http2.extensions_mut().insert(Secured);
-        assert_eq!(answer(&over_http2, Port::Client).unwrap().status(), 200, "a browser asks so before it posts");
+        assert!(early_response(&over_http2, Port::Client).is_none(), "plaintext HTTP/2 is left to gRPC");
+        over_http2.extensions_mut().insert(OverTls);
+        assert_eq!(early_response(&over_http2, Port::Client).unwrap().status(), 200, "CORS preflight over TLS");
     }
 
     #[tokio::test]
-    async fn clumsy_paths_lead_to_clean_ones() {
+    async fn non_canonical_paths_redirect_to_clean_paths() {
         for (path, expected) in [
             ("//health", "/health"),
             ("/x/../health?a=b&c", "/health?a=b&c"),
@@ -111,19 +112,19 @@ mod tests {
             ("/../..", "/"),
             ("//", "/"),
         ] {
-            let answer = asked(Method::GET, path, Port::Client).unwrap();
+            let response = response_to(Method::GET, path, Port::Client).unwrap();
             assert_eq!(
-                (answer.status().as_u16(), answer.headers()[LOCATION].to_str().unwrap()),
+                (response.status().as_u16(), response.headers()[LOCATION].to_str().unwrap()),
                 (307, expected),
                 "{path}"
             );
-            let page = to_bytes(answer.into_body(), 1_000).await.unwrap();
+            let page = to_bytes(response.into_body(), 1_000).await.unwrap();
             let page = String::from_utf8(page.to_vec()).unwrap();
             assert_eq!(page, format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", expected.replace('&', "&amp;")));
         }
         for path in ["/", "/health", "/health/", "/a.b/..c", "*"] {
-            assert!(asked(Method::GET, path, Port::Client).is_none(), "{path}");
+            assert!(response_to(Method::GET, path, Port::Client).is_none(), "{path}");
         }
-        assert_eq!(escaped("/<a href='x'>\""), "/&lt;a href=&#39;x&#39;&gt;&#34;");
+        assert_eq!(escape_html("/<a href='x'>\""), "/&lt;a href=&#39;x&#39;&gt;&#34;");
     }
 }

@@ -14,11 +14,11 @@ use detcd_io::store::backend::Backend;
 use detcd_server::context::{ServerContext, VERSION};
 use futures_util::future::join_all;
 
-use super::paths::escaped;
-use super::{Client, alarm_name};
+use super::paths::escape_html;
+use super::{ClientState, alarm_name};
 
 /// Timeout for reading a member's replication progress from the driver.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 const HEAD: &str = r#"<!doctype html><html lang="en"><meta charset="utf-8">
 <meta name="viewport" content="width=device-width"><meta http-equiv="refresh" content="5">
@@ -32,23 +32,25 @@ th { font-weight: normal; opacity: .7 }
 .trouble { background: #b3261e; color: white; padding: .5em 1em }
 </style>"#;
 
-pub(super) async fn page<B: Backend>(State(Client { member, metrics }): State<Client<B>>) -> impl IntoResponse {
+pub(super) async fn page<B: Backend>(
+    State(ClientState { member, metrics }): State<ClientState<B>>,
+) -> impl IntoResponse {
     let (identity, membership) = (member.identity(), member.store().membership());
-    let (name, cluster) = (escaped(&identity.name), identity.cluster);
+    let (name, cluster) = (escape_html(&identity.name), identity.cluster);
     let members = join_all(membership.iter().map(|other| member_row(&member, other))).await;
     let slowest = metrics.rpcs().slowest.recent().into_iter().map(|request| {
         let method = request.path.rsplit('/').next().unwrap_or_default().to_owned();
         let (ago, phases) = (request.ended.elapsed().as_secs(), request.timeline.explain(request.ended).0);
-        [format!("{ago} s ago"), method, request.result.to_owned(), format!("{:.1?}", request.took), phases]
+        [format!("{ago} s ago"), method, request.result.to_owned(), format!("{:.1?}", request.duration), phases]
     });
     let parts = [
         format!("{HEAD}<title>{name} · detcd</title><h1>{name}</h1>"),
         format!("<p>detcd {}, as etcd {VERSION}, in cluster {cluster:x}.</p>", env!("CARGO_PKG_VERSION")),
-        verdict(&member),
+        health_summary(&member),
         table("Members", ["name", "id", "role", "connection", "entries behind"], members),
         table("Log", ["term", "committed", "not yet applied"], [log_row(&member)]),
         table("Store", ["keys", "revision", "size", "in use", "quota"], [store_row(&member)]),
-        table("The slowest request of each minute", ["when", "method", "result", "time", "spent in"], slowest),
+        table("Slowest request per minute", ["when", "method", "result", "time", "spent in"], slowest),
         r#"<p><a href="metrics">metrics</a> · <a href="readyz?verbose">readiness</a></p>"#.to_owned(),
     ];
     (
@@ -57,21 +59,18 @@ pub(super) async fn page<B: Backend>(State(Client { member, metrics }): State<Cl
     )
 }
 
-fn verdict<B: Backend>(member: &ServerContext<B>) -> String {
+fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
     let (gauges, alarms) = (member.driver().gauges(), member.store().alarms());
-    let mut troubles: Vec<_> =
+    let mut problems: Vec<_> =
         alarms.iter().map(|alarm| format!("Alarm {} of member {}.", alarm_name(alarm.kind), alarm.member)).collect();
-    troubles.extend(
-        gauges
-            .leader()
-            .is_none()
-            .then(|| "No leader: more than half of the voters must run and reach each other.".to_owned()),
+    problems.extend(
+        gauges.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
     );
-    troubles.extend(gauges.no_room().then(|| "The disk is full.".to_owned()));
-    if troubles.is_empty() {
+    problems.extend(gauges.is_disk_full().then(|| "The disk is full.".to_owned()));
+    if problems.is_empty() {
         return "<p>There is a leader, and no alarm.</p>".to_owned();
     }
-    format!(r#"<p class="trouble">{}</p>"#, troubles.join("<br>"))
+    format!(r#"<p class="trouble">{}</p>"#, problems.join("<br>"))
 }
 
 async fn member_row<B: Backend>(member: &ServerContext<B>, other: &Member) -> [String; 5] {
@@ -89,15 +88,15 @@ async fn member_row<B: Backend>(member: &ServerContext<B>, other: &Member) -> [S
     [other.name.clone(), other.id.to_string(), role.to_owned(), connection.to_owned(), lag]
 }
 
-async fn lag<B: Backend>(member: &ServerContext<B>, of: MemberId) -> Option<u64> {
-    let progress = tokio::time::timeout(PATIENCE, member.driver().progress(of)).await.ok()?.ok()??;
-    Some(progress.own.0.saturating_sub(progress.matched?.0))
+async fn lag<B: Backend>(member: &ServerContext<B>, member_id: MemberId) -> Option<u64> {
+    let progress = tokio::time::timeout(PROGRESS_TIMEOUT, member.driver().progress(member_id)).await.ok()?.ok()??;
+    Some(progress.leader_persisted.0.saturating_sub(progress.matched?.0))
 }
 
 fn log_row<B: Backend>(member: &ServerContext<B>) -> [String; 3] {
     let gauges = member.driver().gauges();
     let committed = gauges.committed().0;
-    [gauges.term().0, committed, committed.saturating_sub(gauges.applied().0)].map(|figure| figure.to_string())
+    [gauges.term().0, committed, committed.saturating_sub(gauges.applied().0)].map(|value| value.to_string())
 }
 
 fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
@@ -114,6 +113,6 @@ fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
 
 fn table<const N: usize>(title: &str, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let rows: Vec<_> =
-        rows.into_iter().map(|row| format!("<tr><td>{}", row.map(|cell| escaped(&cell)).join("<td>"))).collect();
+        rows.into_iter().map(|row| format!("<tr><td>{}", row.map(|cell| escape_html(&cell)).join("<td>"))).collect();
     format!("<h2>{title}</h2><table><tr><th>{}\n{}</table>", head.join("<th>"), rows.join("\n"))
 }

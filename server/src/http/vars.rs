@@ -11,35 +11,35 @@ use detcd_server::flags::redact::redacted_command_line;
 use nix::sys::resource::{Resource, getrlimit};
 
 /// Renders the variables as JSON, sorted by name.
-pub(crate) fn text<B: Backend>(member: &ServerContext<B>) -> String {
+pub(crate) fn render<B: Backend>(member: &ServerContext<B>) -> String {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let (sys, heap) = (bytes(&status, "VmRSS"), bytes(&status, "RssAnon"));
+    let (sys, heap) = (status_bytes(&status, "VmRSS"), status_bytes(&status, "RssAnon"));
     let mut out = String::from("{\n");
     let mut push = |name: &str, value: &str, end: &str| {
-        writeln!(out, "\"{name}\": {value}{end}").expect("a String takes every write");
+        writeln!(out, "\"{name}\": {value}{end}").expect("writing to a String cannot fail");
     };
     push("cmdline", &serde_json::json!(redacted_command_line()).to_string(), ",");
     push("file_descriptor_limit", &limit.to_string(), ",");
     push("memstats", &format!("{{\"Sys\":{sys},\"HeapSys\":{heap}}}"), ",");
-    push("raft.status", &raft(member), "");
+    push("raft.status", &raft_status(member), "");
     out.push_str("}\n");
     out
 }
 
 /// Reads a field of `/proc/self/status` and converts it from kB to bytes.
-fn bytes(status: &str, name: &str) -> u64 {
+fn status_bytes(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let kilobytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     kilobytes.unwrap_or(0) * 1024
 }
 
 /// The Raft status. A leader also reports `progress`, but only its own.
-fn raft<B: Backend>(member: &ServerContext<B>) -> String {
+fn raft_status<B: Backend>(member: &ServerContext<B>) -> String {
     let gauges = member.driver().gauges();
     let (id, leader) = (member.identity().member, gauges.leader().map_or(0, |leader| leader.0));
-    let last = gauges.last().0;
-    let progress = if gauges.leads() {
+    let last = gauges.last_index().0;
+    let progress = if gauges.is_leader() {
         format!("\"{id}\":{{\"match\":{last},\"next\":{},\"state\":\"StateReplicate\"}}", last + 1)
     } else {
         String::new()
@@ -59,8 +59,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_from_the_systems_lines() {
+    fn memory_is_parsed_from_proc_status() {
         let status = "VmPeak:\t 9 kB\nVmRSS:\t   12 kB\nRssAnon:\t\t7 kB\n";
-        assert_eq!([bytes(status, "VmRSS"), bytes(status, "RssAnon"), bytes(status, "Vm")], [12 << 10, 7 << 10, 0]);
+        assert_eq!(
+            [status_bytes(status, "VmRSS"), status_bytes(status, "RssAnon"), status_bytes(status, "Vm")],
+            [12 << 10, 7 << 10, 0]
+        );
     }
 }

@@ -10,7 +10,7 @@ use detcd_proto::schema::{METHODS, Message};
 
 use super::from_proto::JsonWriter;
 use super::to_proto::encode;
-use super::values::Values;
+use super::values::ValueSplitter;
 
 /// Value size limit, larger than any fuzzer input.
 const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -20,43 +20,43 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 /// # Panics
 /// If one of the invariants in the module documentation is violated.
 #[must_use]
-pub fn ask(input: &[u8]) -> Vec<Result<String, String>> {
+pub fn check_input(input: &[u8]) -> Vec<Result<String, String>> {
     let end = input.iter().position(|byte| *byte == b'\n').unwrap_or(input.len());
     let (path, text) = (&input[..end], input.get(end + 1..).unwrap_or_default());
     let method = METHODS.iter().find(|method| method.path.as_bytes() == path).unwrap_or(&METHODS[0]);
-    let found = values(text, usize::MAX);
-    assert_eq!(values(text, 1), found, "byte by byte");
-    found.into_iter().map(|value| value.and_then(|value| there_and_back(&value, method.input))).collect()
+    let results = split_values(text, usize::MAX);
+    assert_eq!(split_values(text, 1), results, "result differs when the input is fed byte by byte");
+    results.into_iter().map(|value| value.and_then(|value| round_trip(&value, method.input))).collect()
 }
 
-fn values(text: &[u8], size: usize) -> Vec<Result<Vec<u8>, String>> {
-    let (mut values, mut found) = (Values::new(VALUE_BYTES_MAX), Vec::new());
-    for piece in text.chunks(size) {
-        let mut piece = Bytes::copy_from_slice(piece);
+fn split_values(text: &[u8], size: usize) -> Vec<Result<Vec<u8>, String>> {
+    let (mut values, mut results) = (ValueSplitter::new(VALUE_BYTES_MAX), Vec::new());
+    for chunk in text.chunks(size) {
+        let mut chunk = Bytes::copy_from_slice(chunk);
         loop {
-            match values.next(&mut piece) {
-                Ok(Some(value)) => found.push(Ok(value)),
+            match values.next(&mut chunk) {
+                Ok(Some(value)) => results.push(Ok(value)),
                 Ok(None) => break,
                 Err(error) => {
-                    found.push(Err(error.to_string()));
-                    return found;
+                    results.push(Err(error.to_string()));
+                    return results;
                 }
             }
         }
     }
-    found.extend(values.last().map_err(|error| error.to_string()).transpose());
-    found
+    results.extend(values.finish().map_err(|error| error.to_string()).transpose());
+    results
 }
 
-fn there_and_back(value: &[u8], message: &'static Message) -> Result<String, String> {
-    let (mut bytes, mut text, mut again) = (Vec::new(), Vec::new(), Vec::new());
+fn round_trip(value: &[u8], message: &'static Message) -> Result<String, String> {
+    let (mut bytes, mut text, mut reencoded) = (Vec::new(), Vec::new(), Vec::new());
     encode(value, message, &mut bytes).inspect_err(|error| assert!(error.starts_with("proto: "), "{error}"))?;
     let mut writer = JsonWriter::new(message, bytes.len(), &mut text);
-    for piece in bytes.chunks(5) {
-        writer.write(piece, &mut text).expect("it is a message");
+    for chunk in bytes.chunks(5) {
+        writer.write(chunk, &mut text).expect("encoded message is valid protobuf");
     }
-    assert_eq!(writer.left(), 0);
-    encode(&text, message, &mut again).expect("it is JSON of such a message");
-    assert_eq!(again, bytes, "{}", String::from_utf8_lossy(&text));
-    Ok(String::from_utf8(text).expect("texts are UTF-8"))
+    assert_eq!(writer.remaining(), 0);
+    encode(&text, message, &mut reencoded).expect("generated JSON parses as the same message type");
+    assert_eq!(reencoded, bytes, "{}", String::from_utf8_lossy(&text));
+    Ok(String::from_utf8(text).expect("JSON output is UTF-8"))
 }

@@ -33,30 +33,30 @@ impl Encoder<'_> {
         if depth == 0 {
             return Err("proto: exceeded max recursion depth".to_owned());
         }
-        if self.tokens.next()? != Token::Object {
+        if self.tokens.next()? != Token::ObjectStart {
             return Err(self.tokens.unexpected());
         }
-        let (mut seen, mut groups) = (Vec::new(), Vec::new());
+        let (mut seen, mut seen_oneofs) = (Vec::new(), Vec::new());
         while let Token::Text(name) = self.tokens.next()? {
             let Some(field) = message.fields.iter().find(|field| field.json_name == name || field.name == name) else {
                 self.tokens.skip()?;
                 continue;
             };
-            let written = self.tokens.written();
+            let raw_name = self.tokens.raw();
             if seen.contains(&field.number) {
-                return Err(self.tokens.wrong(&format!("duplicate field {written}")));
+                return Err(self.tokens.error(&format!("duplicate field {raw_name}")));
             }
             seen.push(field.number);
             if self.tokens.peek() == b'n' {
                 self.tokens.skip()?;
                 continue;
             }
-            if let Some(group) = field.oneof {
-                if groups.contains(&group) {
-                    let what = format!("error parsing {written}, oneof {group} is already set");
-                    return Err(self.tokens.wrong(&what));
+            if let Some(oneof) = field.oneof {
+                if seen_oneofs.contains(&oneof) {
+                    let detail = format!("error parsing {raw_name}, oneof {oneof} is already set");
+                    return Err(self.tokens.error(&detail));
                 }
-                groups.push(group);
+                seen_oneofs.push(oneof);
             }
             if field.is_repeated { self.list(field, depth)? } else { self.field(field, depth)? }
         }
@@ -64,7 +64,7 @@ impl Encoder<'_> {
     }
 
     fn list(&mut self, field: &Field, depth: usize) -> Result<(), String> {
-        if self.tokens.next()? != Token::List {
+        if self.tokens.next()? != Token::ArrayStart {
             return Err(self.tokens.unexpected());
         }
         if matches!(field.kind, Kind::Message(_) | Kind::Text | Kind::Bytes) {
@@ -75,7 +75,7 @@ impl Encoder<'_> {
             // Numeric elements are packed under a single key.
             let mut numbers = Vec::new();
             while self.tokens.peek() != b']' {
-                if let Some(number) = self.number(field)? {
+                if let Some(number) = self.varint(field)? {
                     encode_varint(number, &mut numbers);
                 }
             }
@@ -90,12 +90,12 @@ impl Encoder<'_> {
 
     fn field(&mut self, field: &Field, depth: usize) -> Result<(), String> {
         // Default values are omitted, except in repeated fields and oneofs, where presence is observable.
-        let is_told = field.is_repeated || field.oneof.is_some();
+        let has_presence = field.is_repeated || field.oneof.is_some();
         match field.kind {
             Kind::Message(message) => self.with_length(field, |encoder| encoder.message(message, depth - 1)),
             Kind::Text | Kind::Bytes => {
-                let Token::Text(text) = self.tokens.next()? else { return Err(self.invalid(field)) };
-                if text.is_empty() && !is_told {
+                let Token::Text(text) = self.tokens.next()? else { return Err(self.invalid_value(field)) };
+                if text.is_empty() && !has_presence {
                     return Ok(());
                 }
                 encode_key(field.number, WireType::LengthDelimited, self.out);
@@ -104,11 +104,11 @@ impl Encoder<'_> {
                     self.out.extend_from_slice(text.as_bytes());
                     return Ok(());
                 }
-                bytes(&text, self.out).ok_or_else(|| self.invalid(field))
+                decode_base64(&text, self.out).ok_or_else(|| self.invalid_value(field))
             }
             _ => {
-                if let Some(number) = self.number(field)?
-                    && (number != 0 || is_told)
+                if let Some(number) = self.varint(field)?
+                    && (number != 0 || has_presence)
                 {
                     encode_key(field.number, WireType::Varint, self.out);
                     encode_varint(number, self.out);
@@ -119,23 +119,23 @@ impl Encoder<'_> {
     }
 
     /// Parses an integer, bool or enum into its varint value. Returns `None` for an unknown enum name.
-    fn number(&mut self, field: &Field) -> Result<Option<u64>, String> {
+    fn varint(&mut self, field: &Field) -> Result<Option<u64>, String> {
         let token = self.tokens.next()?;
         let signed = |number: i64| number.cast_unsigned();
         let number = match (field.kind, &token) {
             (Kind::Bool, Token::Bool(is_set)) => Some(u64::from(*is_set)),
-            (Kind::Int32, _) => token.whole::<i32>().map(i64::from).map(signed),
-            (Kind::Int64, _) => token.whole().map(signed),
-            (Kind::Uint32, _) => token.whole::<u32>().map(u64::from),
-            (Kind::Uint64, _) => token.whole(),
+            (Kind::Int32, _) => token.to_integer::<i32>().map(i64::from).map(signed),
+            (Kind::Int64, _) => token.to_integer().map(signed),
+            (Kind::Uint32, _) => token.to_integer::<u32>().map(u64::from),
+            (Kind::Uint64, _) => token.to_integer(),
             (Kind::Enum(names), Token::Text(name)) => {
-                let found = names.iter().find(|(known, _)| *known == name);
-                return Ok(found.map(|(_, number)| signed(i64::from(*number))));
+                let variant = names.iter().find(|(candidate, _)| *candidate == name);
+                return Ok(variant.map(|(_, number)| signed(i64::from(*number))));
             }
-            (Kind::Enum(_), Token::Number(_)) => token.whole::<i32>().map(i64::from).map(signed),
+            (Kind::Enum(_), Token::Number(_)) => token.to_integer::<i32>().map(i64::from).map(signed),
             _ => None,
         };
-        number.map(Some).ok_or_else(|| self.invalid(field))
+        number.map(Some).ok_or_else(|| self.invalid_value(field))
     }
 
     /// Writes a length-delimited field whose length is known only after its content is written.
@@ -153,7 +153,7 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn invalid(&self, field: &Field) -> String {
+    fn invalid_value(&self, field: &Field) -> String {
         let kind = match field.kind {
             Kind::Bool => "bool",
             Kind::Int32 => "int32",
@@ -165,27 +165,29 @@ impl Encoder<'_> {
             Kind::Enum(_) => "enum",
             Kind::Message(_) => "message",
         };
-        let what = format!("invalid value for {kind} field {}: {}", field.json_name, self.tokens.written());
-        self.tokens.wrong(&what)
+        let detail = format!("invalid value for {kind} field {}: {}", field.json_name, self.tokens.raw());
+        self.tokens.error(&detail)
     }
 }
 
 /// Go's base64 decoders allow non-zero trailing bits.
-const fn reader(alphabet: &Alphabet, is_padded: bool) -> GeneralPurpose {
+const fn base64_decoder(alphabet: &Alphabet, is_padded: bool) -> GeneralPurpose {
     let padding = if is_padded { RequireCanonical } else { RequireNone };
     let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true).with_decode_padding_mode(padding);
     GeneralPurpose::new(alphabet, config)
 }
 
 /// Indexed by alphabet, then by whether the input is padded.
-const READERS: [[GeneralPurpose; 2]; 2] =
-    [[reader(&STANDARD, false), reader(&STANDARD, true)], [reader(&URL_SAFE, false), reader(&URL_SAFE, true)]];
+const BASE64_DECODERS: [[GeneralPurpose; 2]; 2] = [
+    [base64_decoder(&STANDARD, false), base64_decoder(&STANDARD, true)],
+    [base64_decoder(&URL_SAFE, false), base64_decoder(&URL_SAFE, true)],
+];
 
 /// Decodes base64 and writes the bytes with a length prefix. As in Go, both alphabets are accepted and padding is
 /// optional.
-fn bytes(text: &str, out: &mut Vec<u8>) -> Option<()> {
+fn decode_base64(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let is_padded = text.len().is_multiple_of(4);
-    let reader = &READERS[usize::from(text.contains(['-', '_']))][usize::from(is_padded)];
+    let decoder = &BASE64_DECODERS[usize::from(text.contains(['-', '_']))][usize::from(is_padded)];
     let joined;
     let mut text = text;
     if text.contains(['\r', '\n']) {
@@ -195,7 +197,7 @@ fn bytes(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let length = text.trim_end_matches('=').len() * 3 / 4;
     encode_varint(length as u64, out);
     let start = out.len();
-    reader.decode_vec(text, out).ok()?;
+    decoder.decode_vec(text, out).ok()?;
     (out.len() - start == length).then_some(())
 }
 
@@ -207,7 +209,7 @@ mod tests {
     use super::*;
 
     fn encoded<T: prost::Message + Default>(method: &str, value: &str) -> Result<T, String> {
-        let method = METHODS.iter().find(|known| known.path.ends_with(method)).expect("a method");
+        let method = METHODS.iter().find(|candidate| candidate.path.ends_with(method)).expect("a method");
         let mut bytes = Vec::new();
         encode(value.as_bytes(), method.input, &mut bytes)?;
         Ok(T::decode(&bytes[..]).expect("a message"))
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_have_two_names_and_what_is_unknown_is_passed_over() {
+    fn both_field_names_are_accepted_and_unknown_fields_ignored() {
         let expected = pb::RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_in_either_alphabet_and_with_breaks() {
+    fn base64_accepts_both_alphabets_and_line_breaks() {
         for (value, expected) in [
             ("-_-_", &[0xfb, 0xff, 0xbf][..]),
             ("+/+/", &[0xfb, 0xff, 0xbf]),
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_gos() {
+    fn errors_match_go_protojson() {
         for (value, expected) in [
             (r#"{"key":5}"#, "proto: (line 1:8): invalid value for bytes field key: 5"),
             ("{\n\"value\": \"*\"}", "proto: (line 2:10): invalid value for bytes field value: \"*\""),
@@ -277,23 +279,23 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_in_messages_up_to_a_bound() {
+    fn nesting_depth_is_limited() {
         let nested = |depth: usize| {
             let open = r#"{"success":[{"request_txn":"#.repeat(depth);
             encoded::<pb::TxnRequest>("/Txn", &format!("{open}{{}}{}", "}]}".repeat(depth)))
         };
-        let txn = nested(49).expect("as deep as it may be");
+        let txn = nested(49).expect("maximum depth is accepted");
         assert_eq!(txn.success.len(), 1);
         assert_eq!(nested(50), Err("proto: exceeded max recursion depth".to_owned()));
     }
 
     #[test]
-    fn watches_keep_what_is_zero_in_a_group_and_numbers_in_a_row() {
+    fn zero_values_are_kept_in_oneofs_and_packed_fields() {
         let value = r#"{"create_request":{"key":"YQ==","filters":["NOPUT","NONE",1]}}"#;
         let Some(pb::watch_request::RequestUnion::CreateRequest(create)) =
             encoded::<pb::WatchRequest>("/Watch", value).expect("a watch").request_union
         else {
-            panic!("no creation");
+            panic!("expected a create request");
         };
         assert_eq!(create.filters, [0, 1]);
         let value = r#"{"compare":[{"version":"0","result":"GREATER"}]}"#;

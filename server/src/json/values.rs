@@ -9,57 +9,57 @@ use bytes::{Buf as _, Bytes};
 const DEPTH_MAX: usize = 10_000;
 
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum Unreadable {
+pub enum ScanError {
     /// The input is not valid JSON.
     #[error("{0}")]
     Syntax(String),
     /// The input ended in the middle of a value.
     #[error("unexpected EOF")]
-    Ended,
+    UnexpectedEof,
     /// The value exceeds this many bytes.
-    #[error("the JSON of a message has more than {0} bytes")]
+    #[error("JSON message exceeds {0} bytes")]
     TooLong(usize),
 }
 
 /// Consumes chunks of input and yields complete values.
 #[derive(Debug)]
-pub struct Values {
+pub struct ValueSplitter {
     scanner: Scanner,
     /// The incomplete value read so far.
-    text: Vec<u8>,
+    buffer: Vec<u8>,
     bytes_max: usize,
 }
 
-impl Values {
+impl ValueSplitter {
     /// Creates a splitter that accepts values of up to `bytes_max` bytes.
     #[must_use]
     pub const fn new(bytes_max: usize) -> Self {
-        Self { scanner: Scanner::new(), text: Vec::new(), bytes_max }
+        Self { scanner: Scanner::new(), buffer: Vec::new(), bytes_max }
     }
 
     /// Consumes input until a value is complete, leaving the rest in `bytes`. Returns `None` if it needs more input.
     ///
     /// # Errors
     /// The input is not JSON, or the value is too long. The splitter must not be used afterwards.
-    pub fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Vec<u8>>, Unreadable> {
-        if self.text.is_empty() {
+    pub fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Vec<u8>>, ScanError> {
+        if self.buffer.is_empty() {
             // Whitespace between values is not buffered, so it does not count towards the limit.
             bytes.advance(bytes.iter().take_while(|byte| is_space(**byte)).count());
         }
-        let (mut taken, mut step) = (0, Step::On);
-        while taken < bytes.len() && step == Step::On {
-            taken += self.scanner.skip(&bytes[taken..]);
-            if let Some(byte) = bytes.get(taken) {
-                step = self.scanner.step(*byte).map_err(Unreadable::Syntax)?;
-                taken += usize::from(step != Step::Over);
+        let (mut consumed, mut step) = (0, Step::Continue);
+        while consumed < bytes.len() && step == Step::Continue {
+            consumed += self.scanner.plain_prefix_len(&bytes[consumed..]);
+            if let Some(byte) = bytes.get(consumed) {
+                step = self.scanner.step(*byte).map_err(ScanError::Syntax)?;
+                consumed += usize::from(step != Step::EndedBefore);
             }
         }
-        if self.bytes_max - self.text.len() < taken {
-            return Err(Unreadable::TooLong(self.bytes_max));
+        if self.bytes_max - self.buffer.len() < consumed {
+            return Err(ScanError::TooLong(self.bytes_max));
         }
-        self.text.extend_from_slice(&bytes[..taken]);
-        bytes.advance(taken);
-        Ok((step != Step::On).then(|| self.take()))
+        self.buffer.extend_from_slice(&bytes[..consumed]);
+        bytes.advance(consumed);
+        Ok((step != Step::Continue).then(|| self.take_value()))
     }
 
     /// Handles the end of input. Returns the last value if only the end of input terminates it, or `None` if nothing is
@@ -67,25 +67,25 @@ impl Values {
     ///
     /// # Errors
     /// The input ends in the middle of a value.
-    pub fn last(&mut self) -> Result<Option<Vec<u8>>, Unreadable> {
-        if self.text.is_empty() {
+    pub fn finish(&mut self) -> Result<Option<Vec<u8>>, ScanError> {
+        if self.buffer.is_empty() {
             return Ok(None);
         }
         match self.scanner.step(b' ') {
-            Ok(Step::Over) => Ok(Some(self.take())),
-            Ok(_) | Err(_) => Err(Unreadable::Ended),
+            Ok(Step::EndedBefore) => Ok(Some(self.take_value())),
+            Ok(_) | Err(_) => Err(ScanError::UnexpectedEof),
         }
     }
 
     /// Number of buffered bytes of the incomplete value.
     #[must_use]
     pub const fn buffered(&self) -> usize {
-        self.text.len()
+        self.buffer.len()
     }
 
-    fn take(&mut self) -> Vec<u8> {
+    fn take_value(&mut self) -> Vec<u8> {
         self.scanner = Scanner::new();
-        std::mem::take(&mut self.text)
+        std::mem::take(&mut self.buffer)
     }
 }
 
@@ -96,16 +96,16 @@ const fn is_space(byte: u8) -> bool {
 /// The effect of one input byte.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Step {
-    On,
+    Continue,
     /// The value ends with this byte.
-    Last,
+    EndsHere,
     /// The value ended before this byte.
-    Over,
+    EndedBefore,
 }
 
 /// What the scanner expects next.
 #[derive(Clone, Copy, Debug)]
-enum Next {
+enum State {
     Value,
     /// The first value of an array, or its end.
     FirstElement,
@@ -113,7 +113,7 @@ enum Next {
     /// The first key of an object, or its end.
     FirstKey,
     /// After a value: a comma, a colon or a closing bracket.
-    Behind,
+    AfterValue,
     /// Inside a string.
     Text,
     /// After a backslash.
@@ -121,7 +121,7 @@ enum Next {
     /// This many remaining digits of a `\u` escape.
     Hex(u8),
     /// The rest of `true`, `false` or `null`, starting at this index.
-    Word(&'static str, usize),
+    Literal(&'static str, usize),
     /// After a minus sign.
     FirstDigit,
     /// More integer digits, a decimal point or an exponent.
@@ -129,18 +129,18 @@ enum Next {
     /// After a leading zero: a decimal point or an exponent, but no more digits.
     Zero,
     /// After the decimal point.
-    FirstOfFraction,
+    FirstFractionDigit,
     Fraction,
     /// After an `e`.
     Exponent,
     /// After the sign of an exponent.
-    FirstOfExponent,
-    DigitsOfExponent,
+    FirstExponentDigit,
+    ExponentDigits,
 }
 
 /// The current position within an open object or array.
 #[derive(Clone, Copy, Debug)]
-enum Inside {
+enum Scope {
     Key,
     Field,
     Element,
@@ -148,124 +148,128 @@ enum Inside {
 
 #[derive(Debug)]
 struct Scanner {
-    next: Next,
-    open: Vec<Inside>,
+    state: State,
+    stack: Vec<Scope>,
 }
 
 impl Scanner {
     const fn new() -> Self {
-        Self { next: Next::Value, open: Vec::new() }
+        Self { state: State::Value, stack: Vec::new() }
     }
 
     /// Inside a string, counts the leading bytes that need no handling. Elsewhere, returns zero.
-    fn skip(&self, bytes: &[u8]) -> usize {
+    fn plain_prefix_len(&self, bytes: &[u8]) -> usize {
         let is_plain = |byte: &&u8| b' ' <= **byte && **byte != b'"' && **byte != b'\\';
-        if matches!(self.next, Next::Text) { bytes.iter().take_while(is_plain).count() } else { 0 }
+        if matches!(self.state, State::Text) { bytes.iter().take_while(is_plain).count() } else { 0 }
     }
 
     fn step(&mut self, byte: u8) -> Result<Step, String> {
-        self.next = match (self.next, byte) {
-            (Next::Value | Next::FirstElement | Next::Key | Next::FirstKey, byte) if is_space(byte) => self.next,
-            (Next::FirstElement, b']') | (Next::FirstKey, b'}') => return Ok(self.close()),
-            (Next::Value | Next::FirstElement, byte) => self.value(byte)?,
-            (Next::Key | Next::FirstKey, b'"') => Next::Text,
-            (Next::Key | Next::FirstKey, _) => return refuse(byte, "looking for beginning of object key string"),
-            (Next::Text, b'"') => Next::Behind,
-            (Next::Text, b'\\') => Next::Escape,
-            (Next::Text, ..b' ') => return refuse(byte, "in string literal"),
-            (Next::Text, _) => Next::Text,
-            (Next::Escape, b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"') => Next::Text,
-            (Next::Escape, b'u') => Next::Hex(4),
-            (Next::Escape, _) => return refuse(byte, "in string escape code"),
-            (Next::Hex(left), byte) if byte.is_ascii_hexdigit() => {
-                if left == 1 {
-                    Next::Text
+        self.state = match (self.state, byte) {
+            (State::Value | State::FirstElement | State::Key | State::FirstKey, byte) if is_space(byte) => self.state,
+            (State::FirstElement, b']') | (State::FirstKey, b'}') => return Ok(self.close()),
+            (State::Value | State::FirstElement, byte) => self.start_value(byte)?,
+            (State::Key | State::FirstKey, b'"') => State::Text,
+            (State::Key | State::FirstKey, _) => {
+                return invalid_character(byte, "looking for beginning of object key string");
+            }
+            (State::Text, b'"') => State::AfterValue,
+            (State::Text, b'\\') => State::Escape,
+            (State::Text, ..b' ') => return invalid_character(byte, "in string literal"),
+            (State::Text, _) => State::Text,
+            (State::Escape, b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"') => State::Text,
+            (State::Escape, b'u') => State::Hex(4),
+            (State::Escape, _) => return invalid_character(byte, "in string escape code"),
+            (State::Hex(remaining), byte) if byte.is_ascii_hexdigit() => {
+                if remaining == 1 {
+                    State::Text
                 } else {
-                    Next::Hex(left - 1)
+                    State::Hex(remaining - 1)
                 }
             }
-            (Next::Hex(_), _) => return refuse(byte, "in \\u hexadecimal character escape"),
-            (Next::Word(word, at), byte) => {
-                let expected = word.as_bytes()[at];
+            (State::Hex(_), _) => return invalid_character(byte, "in \\u hexadecimal character escape"),
+            (State::Literal(literal, index), byte) => {
+                let expected = literal.as_bytes()[index];
                 if byte != expected {
                     let expected = char::from(expected);
-                    return refuse(byte, &format!("in literal {word} (expecting '{expected}')"));
+                    return invalid_character(byte, &format!("in literal {literal} (expecting '{expected}')"));
                 }
-                if at + 1 == word.len() { Next::Behind } else { Next::Word(word, at + 1) }
+                if index + 1 == literal.len() { State::AfterValue } else { State::Literal(literal, index + 1) }
             }
-            (Next::Behind, _) => return self.behind(byte),
-            (number, _) => return self.number(number, byte),
+            (State::AfterValue, _) => return self.after_value(byte),
+            (number, _) => return self.step_number(number, byte),
         };
-        Ok(Step::On)
+        Ok(Step::Continue)
     }
 
-    fn value(&mut self, byte: u8) -> Result<Next, String> {
-        let (inside, next) = match byte {
-            b'{' => (Inside::Key, Next::FirstKey),
-            b'[' => (Inside::Element, Next::FirstElement),
-            b'"' => return Ok(Next::Text),
-            b'-' => return Ok(Next::FirstDigit),
-            b'0' => return Ok(Next::Zero),
-            b'1'..=b'9' => return Ok(Next::Digits),
-            b't' => return Ok(Next::Word("true", 1)),
-            b'f' => return Ok(Next::Word("false", 1)),
-            b'n' => return Ok(Next::Word("null", 1)),
-            _ => return refuse(byte, "looking for beginning of value"),
+    fn start_value(&mut self, byte: u8) -> Result<State, String> {
+        let (scope, next) = match byte {
+            b'{' => (Scope::Key, State::FirstKey),
+            b'[' => (Scope::Element, State::FirstElement),
+            b'"' => return Ok(State::Text),
+            b'-' => return Ok(State::FirstDigit),
+            b'0' => return Ok(State::Zero),
+            b'1'..=b'9' => return Ok(State::Digits),
+            b't' => return Ok(State::Literal("true", 1)),
+            b'f' => return Ok(State::Literal("false", 1)),
+            b'n' => return Ok(State::Literal("null", 1)),
+            _ => return invalid_character(byte, "looking for beginning of value"),
         };
-        if self.open.len() == DEPTH_MAX {
-            return refuse(byte, "exceeded max depth");
+        if self.stack.len() == DEPTH_MAX {
+            return invalid_character(byte, "exceeded max depth");
         }
-        self.open.push(inside);
+        self.stack.push(scope);
         Ok(next)
     }
 
     /// Scans a byte in or right after a number. A number has no terminator of its own.
-    fn number(&mut self, number: Next, byte: u8) -> Result<Step, String> {
-        self.next = match (number, byte) {
-            (Next::FirstDigit, b'0') => Next::Zero,
-            (Next::FirstDigit | Next::Digits, b'0'..=b'9') => Next::Digits,
-            (Next::FirstDigit, _) => return refuse(byte, "in numeric literal"),
-            (Next::Digits | Next::Zero, b'.') => Next::FirstOfFraction,
-            (Next::Digits | Next::Zero | Next::Fraction, b'e' | b'E') => Next::Exponent,
-            (Next::FirstOfFraction | Next::Fraction, b'0'..=b'9') => Next::Fraction,
-            (Next::FirstOfFraction, _) => return refuse(byte, "after decimal point in numeric literal"),
-            (Next::Exponent, b'+' | b'-') => Next::FirstOfExponent,
-            (Next::Exponent | Next::FirstOfExponent | Next::DigitsOfExponent, b'0'..=b'9') => Next::DigitsOfExponent,
-            (Next::Exponent | Next::FirstOfExponent, _) => return refuse(byte, "in exponent of numeric literal"),
-            _ => return self.behind(byte),
+    fn step_number(&mut self, step_number: State, byte: u8) -> Result<Step, String> {
+        self.state = match (step_number, byte) {
+            (State::FirstDigit, b'0') => State::Zero,
+            (State::FirstDigit | State::Digits, b'0'..=b'9') => State::Digits,
+            (State::FirstDigit, _) => return invalid_character(byte, "in numeric literal"),
+            (State::Digits | State::Zero, b'.') => State::FirstFractionDigit,
+            (State::Digits | State::Zero | State::Fraction, b'e' | b'E') => State::Exponent,
+            (State::FirstFractionDigit | State::Fraction, b'0'..=b'9') => State::Fraction,
+            (State::FirstFractionDigit, _) => return invalid_character(byte, "after decimal point in numeric literal"),
+            (State::Exponent, b'+' | b'-') => State::FirstExponentDigit,
+            (State::Exponent | State::FirstExponentDigit | State::ExponentDigits, b'0'..=b'9') => State::ExponentDigits,
+            (State::Exponent | State::FirstExponentDigit, _) => {
+                return invalid_character(byte, "in exponent of numeric literal");
+            }
+            _ => return self.after_value(byte),
         };
-        Ok(Step::On)
+        Ok(Step::Continue)
     }
 
-    fn behind(&mut self, byte: u8) -> Result<Step, String> {
-        let Some(inside) = self.open.last_mut() else { return Ok(Step::Over) };
-        self.next = match (*inside, byte) {
-            (_, byte) if is_space(byte) => Next::Behind,
-            (Inside::Key, b':') => {
-                *inside = Inside::Field;
-                Next::Value
+    fn after_value(&mut self, byte: u8) -> Result<Step, String> {
+        let Some(scope) = self.stack.last_mut() else { return Ok(Step::EndedBefore) };
+        self.state = match (*scope, byte) {
+            (_, byte) if is_space(byte) => State::AfterValue,
+            (Scope::Key, b':') => {
+                *scope = Scope::Field;
+                State::Value
             }
-            (Inside::Field, b',') => {
-                *inside = Inside::Key;
-                Next::Key
+            (Scope::Field, b',') => {
+                *scope = Scope::Key;
+                State::Key
             }
-            (Inside::Element, b',') => Next::Value,
-            (Inside::Field, b'}') | (Inside::Element, b']') => return Ok(self.close()),
-            (Inside::Key, _) => return refuse(byte, "after object key"),
-            (Inside::Field, _) => return refuse(byte, "after object key:value pair"),
-            (Inside::Element, _) => return refuse(byte, "after array element"),
+            (Scope::Element, b',') => State::Value,
+            (Scope::Field, b'}') | (Scope::Element, b']') => return Ok(self.close()),
+            (Scope::Key, _) => return invalid_character(byte, "after object key"),
+            (Scope::Field, _) => return invalid_character(byte, "after object key:value pair"),
+            (Scope::Element, _) => return invalid_character(byte, "after array element"),
         };
-        Ok(Step::On)
+        Ok(Step::Continue)
     }
 
     fn close(&mut self) -> Step {
-        self.open.pop();
-        self.next = Next::Behind;
-        if self.open.is_empty() { Step::Last } else { Step::On }
+        self.stack.pop();
+        self.state = State::AfterValue;
+        if self.stack.is_empty() { Step::EndsHere } else { Step::Continue }
     }
 }
 
-fn refuse<T>(byte: u8, place: &str) -> Result<T, String> {
+fn invalid_character<T>(byte: u8, context: &str) -> Result<T, String> {
     let quoted = match byte {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
@@ -277,7 +281,7 @@ fn refuse<T>(byte: u8, place: &str) -> Result<T, String> {
         0x80.. => format!("\\u{byte:04x}"),
         _ => format!("\\x{byte:02x}"),
     };
-    Err(format!("invalid character '{quoted}' {place}"))
+    Err(format!("invalid character '{quoted}' {context}"))
 }
 
 #[cfg(test)]
@@ -287,40 +291,40 @@ mod tests {
     use super::*;
 
     /// Feeds `text` in chunks of `size` bytes. Returns its values, and the error if there is one.
-    fn values(text: &str, size: usize) -> (Vec<String>, Option<String>) {
-        let (mut values, mut found) = (Values::new(1_000), Vec::new());
-        let mut take = |value: Vec<u8>| found.push(String::from_utf8(value).expect("as it came"));
-        for piece in text.as_bytes().chunks(size) {
-            let mut piece = Bytes::copy_from_slice(piece);
+    fn split(text: &str, size: usize) -> (Vec<String>, Option<String>) {
+        let (mut values, mut results) = (ValueSplitter::new(1_000), Vec::new());
+        let mut push = |value: Vec<u8>| results.push(String::from_utf8(value).expect("input is UTF-8"));
+        for chunk in text.as_bytes().chunks(size) {
+            let mut chunk = Bytes::copy_from_slice(chunk);
             loop {
-                match values.next(&mut piece) {
-                    Ok(Some(value)) => take(value),
+                match values.next(&mut chunk) {
+                    Ok(Some(value)) => push(value),
                     Ok(None) => break,
-                    Err(error) => return (found, Some(error.to_string())),
+                    Err(error) => return (results, Some(error.to_string())),
                 }
             }
-            assert!(piece.is_empty());
+            assert!(chunk.is_empty());
         }
-        match values.last() {
-            Ok(value) => value.into_iter().for_each(take),
-            Err(error) => return (found, Some(error.to_string())),
+        match values.finish() {
+            Ok(value) => value.into_iter().for_each(push),
+            Err(error) => return (results, Some(error.to_string())),
         }
-        (found, None)
+        (results, None)
     }
 
     #[test]
-    fn values_end_where_their_last_bracket_closes() {
+    fn values_are_split_correctly_for_any_chunk_size() {
         let text = " {\"a\": [1, {}, []], \"b}\": \"\\\"}\\u007d\"}\n{}[true,null]-1.5e+7 0 \"x\"7";
         let expected =
             ["{\"a\": [1, {}, []], \"b}\": \"\\\"}\\u007d\"}", "{}", "[true,null]", "-1.5e+7", "0", "\"x\"", "7"];
         for size in 1..=text.len() {
-            assert_eq!(values(text, size), (expected.map(str::to_owned).to_vec(), None), "pieces of {size}");
+            assert_eq!(split(text, size), (expected.map(str::to_owned).to_vec(), None), "chunks of {size}");
         }
-        assert_eq!(values(" \n\t", 1), (Vec::new(), None));
+        assert_eq!(split(" \n\t", 1), (Vec::new(), None));
     }
 
     #[test]
-    fn errors_are_gos() {
+    fn errors_match_go_encoding_json() {
         for (text, expected) in [
             ("{\"a\":1", "unexpected EOF"),
             ("-", "unexpected EOF"),
@@ -343,29 +347,29 @@ mod tests {
             ("'", "invalid character '\\'' looking for beginning of value"),
             ("\u{1}", "invalid character '\\x01' looking for beginning of value"),
         ] {
-            assert_eq!(values(text, 3).1.as_deref(), Some(expected), "{text}");
+            assert_eq!(split(text, 3).1.as_deref(), Some(expected), "{text}");
         }
         let deep = "[".repeat(DEPTH_MAX + 1);
-        let mut values = Values::new(usize::MAX);
+        let mut values = ValueSplitter::new(usize::MAX);
         let error = values.next(&mut Bytes::from(deep)).unwrap_err().to_string();
         assert_eq!(error, "invalid character '[' exceeded max depth");
     }
 
     #[test]
-    fn only_so_much_is_kept() {
-        let mut values = Values::new(10);
+    fn value_size_is_limited() {
+        let mut values = ValueSplitter::new(10);
         assert_eq!(values.next(&mut Bytes::from(" ".repeat(100))), Ok(None));
         assert_eq!(values.next(&mut Bytes::from("\"12345678\"")), Ok(None));
         assert_eq!(values.next(&mut Bytes::from("\"12345678\"")), Ok(Some(b"\"12345678\"".to_vec())));
-        assert_eq!(values.next(&mut Bytes::from("\"123456789\"")), Err(Unreadable::TooLong(10)));
+        assert_eq!(values.next(&mut Bytes::from("\"123456789\"")), Err(ScanError::TooLong(10)));
     }
 
     proptest! {
         #[test]
-        fn agrees_with_another_reader(text in "[\\[\\]{}:,\"\\\\ 0-9.eE+\\-atruflsn]{0,12}") {
+        fn scanner_agrees_with_serde_json(text in "[\\[\\]{}:,\"\\\\ 0-9.eE+\\-atruflsn]{0,12}") {
             let is_json = serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok();
-            let (found, error) = values(&text, 2);
-            prop_assert_eq!(is_json, found.len() == 1 && error.is_none(), "{:?} {:?}", found, error);
+            let (results, error) = split(&text, 2);
+            prop_assert_eq!(is_json, results.len() == 1 && error.is_none(), "{:?} {:?}", results, error);
         }
     }
 }

@@ -53,7 +53,7 @@ mod tests {
     use crate::log::{Format, Line, Log, Severity};
 
     #[test]
-    fn a_line_is_one_entry_with_the_priority_of_its_level() {
+    fn each_line_is_one_journal_entry_with_matching_priority() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         assert!(Journal::open(&path).is_err());

@@ -26,13 +26,13 @@ pub enum Output {
 
 /// A log output could not be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot open the log file {path:?} of --log-outputs: {cause}")]
-pub struct OpenFault {
+#[error("failed to open log file {path:?} from --log-outputs: {cause}")]
+pub struct OpenError {
     path: PathBuf,
     cause: io::Error,
 }
 
-impl OpenFault {
+impl OpenError {
     /// The suggested remedy.
     #[must_use]
     pub fn hint(&self) -> String {
@@ -42,15 +42,15 @@ impl OpenFault {
         };
         match self.cause.kind() {
             _ if self.path == Path::new(journal::SOCKET) => {
-                "systemd/journal needs a journald that runs; without one, name stderr".to_owned()
+                "systemd/journal requires a running journald; otherwise use stderr".to_owned()
             }
-            ErrorKind::NotFound => format!("make the directory {directory:?}, or name a file in one that exists"),
+            ErrorKind::NotFound => format!("create the directory {directory:?}, or use an existing one"),
             ErrorKind::PermissionDenied => {
-                format!("let this process's user write to {:?} and to {directory:?}", self.path)
+                format!("give this process's user write access to {:?} and {directory:?}", self.path)
             }
-            ErrorKind::IsADirectory => "name a file in this directory".to_owned(),
-            ErrorKind::ReadOnlyFilesystem => "name a file on a disk that can be written to".to_owned(),
-            _ => "name another file, or stderr".to_owned(),
+            ErrorKind::IsADirectory => "specify a file in this directory".to_owned(),
+            ErrorKind::ReadOnlyFilesystem => "specify a file on a writable file system".to_owned(),
+            _ => "specify another file, or stderr".to_owned(),
         }
     }
 }
@@ -59,37 +59,37 @@ impl OpenFault {
 ///
 /// # Errors
 /// Returns the error of the first output that cannot be opened.
-pub fn open(outputs: &[Output]) -> Result<Box<dyn Write + Send>, OpenFault> {
-    let mut opened = Vec::new();
+pub fn open(outputs: &[Output]) -> Result<Box<dyn Write + Send>, OpenError> {
+    let mut writers = Vec::new();
     let mut has_stderr = outputs.contains(&Output::Stderr);
     for output in outputs {
         match open_one(output) {
             // A full disk must not prevent a start.
-            Err(fault) if matches!(fault.cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                let _ = writeln!(io::stderr(), "{fault}; logging to stderr instead until the next restart");
+            Err(error) if matches!(error.cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                let _ = writeln!(io::stderr(), "{error}; logging to stderr instead until the next restart");
                 if !std::mem::replace(&mut has_stderr, true) {
-                    opened.push(open_one(&Output::Stderr)?);
+                    writers.push(open_one(&Output::Stderr)?);
                 }
             }
-            one => opened.push(one?),
+            result => writers.push(result?),
         }
     }
-    Ok(if opened.len() == 1 { opened.remove(0) } else { Box::new(Several(opened)) })
+    Ok(if writers.len() == 1 { writers.remove(0) } else { Box::new(MultiWriter(writers)) })
 }
 
-fn open_one(output: &Output) -> Result<Box<dyn Write + Send>, OpenFault> {
+fn open_one(output: &Output) -> Result<Box<dyn Write + Send>, OpenError> {
     Ok(match output {
         Output::Stderr => Box::new(io::stderr()),
         Output::Stdout => Box::new(io::stdout()),
         Output::Journal => {
             let path = PathBuf::from(journal::SOCKET);
-            Box::new(Journal::open(&path).map_err(|cause| OpenFault { path, cause })?)
+            Box::new(Journal::open(&path).map_err(|cause| OpenError { path, cause })?)
         }
         Output::File { path, rotation } => {
-            let fault = |cause| OpenFault { path: path.clone(), cause };
+            let to_error = |cause| OpenError { path: path.clone(), cause };
             match rotation {
-                None => Box::new(append(path).map_err(fault)?),
-                Some(rotation) => Box::new(RotatedFile::open(path, *rotation).map_err(fault)?),
+                None => Box::new(append(path).map_err(to_error)?),
+                Some(rotation) => Box::new(RotatedFile::open(path, *rotation).map_err(to_error)?),
             }
         }
     })
@@ -100,9 +100,9 @@ pub(super) fn append(path: &Path) -> io::Result<File> {
 }
 
 /// Writes every line to all outputs.
-struct Several(Vec<Box<dyn Write + Send>>);
+struct MultiWriter(Vec<Box<dyn Write + Send>>);
 
-impl Write for Several {
+impl Write for MultiWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         for output in &mut self.0 {
             // There is nowhere to report a logging failure.

@@ -9,9 +9,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long a caller waits for its line to be written. Well below an election timeout.
-const LINE_PATIENCE: Duration = Duration::from_millis(250);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the final flush may delay process exit.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Queue capacity. The last accepted line may exceed it.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
@@ -38,8 +38,8 @@ impl LineQueue {
     /// The thread cannot be spawned.
     pub fn start(output: Box<dyn Write + Send>) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
-        let writing = Arc::clone(&shared);
-        std::thread::Builder::new().name("detcd-log".to_owned()).spawn(move || writing.write_to(output))?;
+        let thread_shared = Arc::clone(&shared);
+        std::thread::Builder::new().name("detcd-log".to_owned()).spawn(move || thread_shared.write_to(output))?;
         Ok(Self(shared))
     }
 }
@@ -51,8 +51,8 @@ impl Shared {
 
     fn write_to(&self, mut output: Box<dyn Write + Send>) {
         loop {
-            let waited = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
-            let line = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front().expect("it was waited for");
+            let guard = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
+            let line = guard.unwrap_or_else(PoisonError::into_inner).lines.pop_front().expect("queue is not empty");
             // There is nowhere to report a logging failure.
             let _ = output.write_all(&line).and_then(|()| output.flush());
             self.lock().bytes -= line.len();
@@ -60,8 +60,8 @@ impl Shared {
         }
     }
 
-    fn wait_until_written(&self, state: MutexGuard<'_, State>, patience: Duration) {
-        drop(self.changed.wait_timeout_while(state, patience, |state| state.bytes > 0));
+    fn wait_until_written(&self, state: MutexGuard<'_, State>, timeout: Duration) {
+        drop(self.changed.wait_timeout_while(state, timeout, |state| state.bytes > 0));
     }
 }
 
@@ -76,13 +76,13 @@ impl Write for LineQueue {
         state.lines.push_back(line.to_vec());
         self.0.changed.notify_all();
         if !is_behind {
-            self.0.wait_until_written(state, LINE_PATIENCE);
+            self.0.wait_until_written(state, WRITE_TIMEOUT);
         }
         Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.wait_until_written(self.0.lock(), FLUSH_PATIENCE);
+        self.0.wait_until_written(self.0.lock(), FLUSH_TIMEOUT);
         Ok(())
     }
 }
@@ -95,7 +95,7 @@ mod tests {
     use crate::log::{Format, Line, Log, Severity};
 
     #[test]
-    fn lines_wait_within_a_bound_and_the_lost_ones_are_counted() {
+    fn full_queue_drops_lines_and_reports_the_count() {
         let (reader, writer) = io::pipe().unwrap();
         let log = Log::new(Severity::Info, Format::Json, Box::new(LineQueue::start(Box::new(writer)).unwrap()));
         for number in 0..5 {

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_lines_make_room() {
+    fn oldest_lines_are_evicted_first() {
         let (mut recent, half) = (RecentLines::default(), |letter: &str| letter.repeat(BYTES_MAX / 2));
         for letter in ["a", "b", "c"] {
             recent.push(&half(letter));

@@ -51,29 +51,29 @@ impl RotatedFile {
         let file = append(path)?;
         let bytes = file.metadata()?.len();
         let mut rotated = Self { path: path.to_owned(), file, bytes, rotation, cleaner: None };
-        rotated.clean();
+        rotated.spawn_cleaner();
         Ok(rotated)
     }
 
     /// If a new file cannot be created, keeps writing to the old one and retries after another file's worth of bytes.
-    fn begin_anew(&mut self) {
+    fn rotate(&mut self) {
         self.bytes = 0;
-        let full = full_path(&self.path, SystemTime::now());
-        if !full.exists()
-            && fs::rename(&self.path, full).is_ok()
+        let backup = backup_path(&self.path, SystemTime::now());
+        if !backup.exists()
+            && fs::rename(&self.path, backup).is_ok()
             && let Ok(file) = append(&self.path)
         {
             self.file = file;
-            self.clean();
+            self.spawn_cleaner();
         }
     }
 
-    fn clean(&mut self) {
+    fn spawn_cleaner(&mut self) {
         if self.cleaner.as_ref().is_none_or(JoinHandle::is_finished) {
             let (path, rotation) = (self.path.clone(), self.rotation);
             let clean = move || {
                 // On failure, the next run finishes the work.
-                let _ = clean(&path, rotation, SystemTime::now());
+                let _ = clean_backups(&path, rotation, SystemTime::now());
             };
             self.cleaner = std::thread::Builder::new().name("detcd-log".to_owned()).spawn(clean).ok();
         }
@@ -83,7 +83,7 @@ impl RotatedFile {
 impl Write for RotatedFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.bytes > 0 && self.rotation.file_bytes_max < self.bytes + line.len() as u64 {
-            self.begin_anew();
+            self.rotate();
         }
         self.bytes += line.len() as u64;
         self.file.write_all(line)?;
@@ -96,40 +96,41 @@ impl Write for RotatedFile {
 }
 
 /// The timestamp in a backup's name. Lexicographic order is chronological.
-fn stamp(time: SystemTime) -> String {
+fn backup_timestamp(time: SystemTime) -> String {
     timestamp(time)[..23].replace(':', "-")
 }
 
 /// The prefix and suffix around the timestamp in a backup's name.
-fn parts(path: &Path) -> (Vec<u8>, Vec<u8>) {
-    let end = path.extension().map(|end| [b".", end.as_bytes()].concat()).unwrap_or_default();
-    ([path.file_stem().unwrap_or_default().as_bytes(), b"-"].concat(), end)
+fn backup_affixes(path: &Path) -> (Vec<u8>, Vec<u8>) {
+    let suffix = path.extension().map(|suffix| [b".", suffix.as_bytes()].concat()).unwrap_or_default();
+    ([path.file_stem().unwrap_or_default().as_bytes(), b"-"].concat(), suffix)
 }
 
-fn full_path(path: &Path, now: SystemTime) -> PathBuf {
-    let (begin, end) = parts(path);
-    path.with_file_name(OsStr::from_bytes(&[begin, stamp(now).into_bytes(), end].concat()))
+fn backup_path(path: &Path, now: SystemTime) -> PathBuf {
+    let (prefix, suffix) = backup_affixes(path);
+    path.with_file_name(OsStr::from_bytes(&[prefix, backup_timestamp(now).into_bytes(), suffix].concat()))
 }
 
 /// Removes backups beyond the age or count limit, and compresses the rest.
-fn clean(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
-    let (begin, end) = parts(path);
+fn clean_backups(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
+    let (prefix, suffix) = backup_affixes(path);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    let mut full = Vec::new();
+    let mut backups = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name().into_vec();
         let inner = name.strip_suffix(b".gz").unwrap_or(&name);
-        let time = inner.strip_prefix(&begin[..]).and_then(|rest| str::from_utf8(rest.strip_suffix(&end[..])?).ok());
-        if let Some(time) = time.filter(|time| is_stamp(time)) {
-            full.push((time.to_owned(), name));
+        let time =
+            inner.strip_prefix(&prefix[..]).and_then(|rest| str::from_utf8(rest.strip_suffix(&suffix[..])?).ok());
+        if let Some(time) = time.filter(|time| is_backup_timestamp(time)) {
+            backups.push((time.to_owned(), name));
         }
     }
-    full.sort_by(|one, other| other.cmp(one));
-    let oldest = now.checked_sub(Duration::from_secs(rotation.days_max.saturating_mul(86_400))).map(stamp);
-    for (place, (time, name)) in full.iter().enumerate() {
-        let is_late = rotation.days_max > 0 && oldest.as_ref().is_some_and(|oldest| time < oldest);
+    backups.sort_by(|a, b| b.cmp(a));
+    let cutoff = now.checked_sub(Duration::from_secs(rotation.days_max.saturating_mul(86_400))).map(backup_timestamp);
+    for (index, (time, name)) in backups.iter().enumerate() {
+        let is_expired = rotation.days_max > 0 && cutoff.as_ref().is_some_and(|cutoff| time < cutoff);
         let file = directory.join(OsStr::from_bytes(name));
-        if is_late || (rotation.files_max > 0 && place >= rotation.files_max) {
+        if is_expired || (rotation.files_max > 0 && index >= rotation.files_max) {
             fs::remove_file(file)?;
         } else if rotation.compress && !name.ends_with(b".gz") {
             compress(&file)?;
@@ -138,25 +139,26 @@ fn clean(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether `text` has the format of a [`stamp`].
-fn is_stamp(text: &str) -> bool {
-    let is_like = |(one, like): (u8, u8)| if like.is_ascii_digit() { one.is_ascii_digit() } else { one == like };
-    let like = "1970-01-01T00-00-00.000";
-    text.len() == like.len() && text.bytes().zip(like.bytes()).all(is_like)
+/// Whether `text` has the format of a [`backup_timestamp`].
+fn is_backup_timestamp(text: &str) -> bool {
+    let matches_pattern =
+        |(byte, expected): (u8, u8)| if expected.is_ascii_digit() { byte.is_ascii_digit() } else { byte == expected };
+    let pattern = "1970-01-01T00-00-00.000";
+    text.len() == pattern.len() && text.bytes().zip(pattern.bytes()).all(matches_pattern)
 }
 
 /// Gzips a file. The original is removed only after the compressed file is complete.
 fn compress(path: &Path) -> io::Result<()> {
-    let name = |end: &str| {
+    let name = |suffix: &str| {
         let mut name = path.as_os_str().to_owned();
-        name.push(end);
+        name.push(suffix);
         PathBuf::from(name)
     };
-    let mut whole = File::open(path)?;
+    let mut source = File::open(path)?;
     let file = File::create(name(".gz.part"))?;
-    file.set_permissions(whole.metadata()?.permissions())?;
+    file.set_permissions(source.metadata()?.permissions())?;
     let mut encoder = GzEncoder::new(file, Compression::default());
-    io::copy(&mut whole, &mut encoder)?;
+    io::copy(&mut source, &mut encoder)?;
     encoder.finish()?;
     fs::rename(name(".gz.part"), name(".gz"))?;
     fs::remove_file(path)
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_named_by_their_time_and_no_line_is_cut() {
+    fn rotation_timestamps_backups_and_never_splits_lines() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("made/detcd.log");
         let rotation = Rotation { file_bytes_max: 20, days_max: 0, files_max: 0, compress: false };
@@ -191,32 +193,32 @@ mod tests {
             names.iter().map(|name| fs::read_to_string(path.with_file_name(name)).unwrap()).collect();
         assert_eq!(texts, ["0123456789012345678901234567890\n", "0123456789\n0123\n", "56789\n"], "{names:?}");
         assert_eq!(names[2], "detcd.log");
-        assert!(is_stamp(&names[0]["detcd-".len()..names[0].len() - ".log".len()]), "{names:?}");
+        assert!(is_backup_timestamp(&names[0]["detcd-".len()..names[0].len() - ".log".len()]), "{names:?}");
         // An existing file is appended to.
-        let again = RotatedFile::open(&path, rotation).unwrap();
-        assert_eq!(again.bytes, 6);
+        let reopened = RotatedFile::open(&path, rotation).unwrap();
+        assert_eq!(reopened.bytes, 6);
     }
 
     #[test]
-    fn full_files_are_compressed_and_only_so_many_and_so_old_are_kept() {
+    fn backups_are_compressed_and_pruned_by_age_and_count() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("detcd.log");
         let day = Duration::from_hours(24);
         let now = SystemTime::UNIX_EPOCH + 100 * day;
         for days in [1, 2, 3, 9] {
-            fs::write(full_path(&path, now - days * day), format!("{days}")).unwrap();
+            fs::write(backup_path(&path, now - days * day), format!("{days}")).unwrap();
         }
-        let others = ["detcd-.log", "detcd-1970.log", "detcd.log", "other-1970-01-01T00-00-00.000.log"];
-        others.iter().for_each(|name| fs::write(directory.path().join(name), "").unwrap());
+        let unrelated = ["detcd-.log", "detcd-1970.log", "detcd.log", "other-1970-01-01T00-00-00.000.log"];
+        unrelated.iter().for_each(|name| fs::write(directory.path().join(name), "").unwrap());
         let rotation = Rotation { file_bytes_max: 1, days_max: 5, files_max: 0, compress: true };
-        clean(&path, rotation, now).unwrap();
-        clean(&path, Rotation { files_max: 2, ..rotation }, now).unwrap();
-        let kept = ["detcd-1970-04-09T00-00-00.000.log.gz", "detcd-1970-04-10T00-00-00.000.log.gz"];
-        let mut expected: Vec<&str> = others.iter().chain(&kept).copied().collect();
+        clean_backups(&path, rotation, now).unwrap();
+        clean_backups(&path, Rotation { files_max: 2, ..rotation }, now).unwrap();
+        let retained = ["detcd-1970-04-09T00-00-00.000.log.gz", "detcd-1970-04-10T00-00-00.000.log.gz"];
+        let mut expected: Vec<&str> = unrelated.iter().chain(&retained).copied().collect();
         expected.sort_unstable();
         assert_eq!(names(directory.path()), expected);
         let mut text = String::new();
-        flate2::read::GzDecoder::new(File::open(directory.path().join(kept[1])).unwrap())
+        flate2::read::GzDecoder::new(File::open(directory.path().join(retained[1])).unwrap())
             .read_to_string(&mut text)
             .unwrap();
         assert_eq!(text, "1");

@@ -16,31 +16,31 @@ use crate::context::ServerContext;
 
 /// Compacts until the member stops.
 pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
-    let began = Instant::now();
-    let now = || u64::try_from((Instant::now() - began).as_millis()).unwrap_or(u64::MAX);
+    let started = Instant::now();
+    let now = || u64::try_from((Instant::now() - started).as_millis()).unwrap_or(u64::MAX);
     let mut schedule = AutoCompaction::new(retention, now(), member.store().current());
     loop {
         tokio::select! {
             biased;
             () = member.driver().stopped() => return,
-            () = tokio::time::sleep(Duration::from_millis(schedule.pause())) => {}
+            () = tokio::time::sleep(Duration::from_millis(schedule.poll_interval())) => {}
         }
-        let leads = member.driver().gauges().leads();
+        let is_leader = member.driver().gauges().is_leader();
         let current = member.store().current();
-        let Some(revision) = schedule.due(now(), current, leads) else { continue };
+        let Some(revision) = schedule.due(now(), current, is_leader) else { continue };
         if mutated!(OldKept) {
-            schedule.done(now(), revision);
+            schedule.on_compacted(now(), revision);
             continue;
         }
         let revision = if mutated!(YoungCompacted) { current } else { revision };
         tracing::info!(revision, ?retention, "starting auto compaction");
         let request = pb::CompactionRequest { revision, physical: false };
-        match member.propose(&Caller::MEMBER, Field::Compaction, &request).await.map(|answer| answer.reply) {
+        match member.propose(&Caller::MEMBER, Field::Compaction, &request).await.map(|response| response.reply) {
             Ok(Ok(_) | Err(Rejected::Compacted)) => {
-                schedule.done(now(), revision);
+                schedule.on_compacted(now(), revision);
                 tracing::info!(revision, "completed auto compaction");
             }
-            Ok(Err(why)) => tracing::warn!(revision, ?why, "failed auto compaction"),
+            Ok(Err(reason)) => tracing::warn!(revision, ?reason, "failed auto compaction"),
             Err(status) => tracing::warn!(revision, %status, "failed auto compaction"),
         }
     }

@@ -1,4 +1,4 @@
 //! Automatic background maintenance.
 
 pub mod auto_compact;
-pub mod first_defragment;
+pub mod startup_defragment;

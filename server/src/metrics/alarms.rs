@@ -11,23 +11,24 @@ use super::families::Families;
 
 /// Every alarm that a scrape has reported.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct AlarmMetrics {
     seen: Mutex<BTreeSet<(MemberId, &'static str)>>,
 }
 
-impl Told {
+impl AlarmMetrics {
     pub(super) fn add(&self, out: &mut Families, alarms: &Alarms) {
-        let named = |kind| match kind {
+        let kind_name = |kind| match kind {
             AlarmKind::NoSpace => "NOSPACE",
             AlarmKind::Corrupt => "CORRUPT",
             AlarmKind::None | AlarmKind::Unknown(_) => "UNKNOWN",
         };
-        let raised: BTreeSet<_> = alarms.iter().map(|alarm| (alarm.member, named(alarm.kind))).collect();
-        let mut seen = self.seen.lock().expect("a panic ends the process");
-        seen.extend(&raised);
-        let mut series = out.gauges("etcd_debugging_server_alarms", "Alarms that are raised, by member and kind.");
+        let active: BTreeSet<_> = alarms.iter().map(|alarm| (alarm.member, kind_name(alarm.kind))).collect();
+        let mut seen = self.seen.lock().expect("a panic aborts the process");
+        seen.extend(&active);
+        let mut series =
+            out.gauges("etcd_debugging_server_alarms", "Alarms by member and type. 1 if active, 0 if disarmed.");
         for alarm @ (member, kind) in &*seen {
-            let value = if raised.contains(alarm) { 1.0 } else { 0.0 };
+            let value = if active.contains(alarm) { 1.0 } else { 0.0 };
             series.gauge(&[("alarm_type", kind), ("server_id", &member.to_string())], value);
         }
     }

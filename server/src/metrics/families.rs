@@ -2,7 +2,7 @@
 //!
 //! Nothing is registered or cached, so the reported values cannot drift from their sources.
 
-use detcd_io::stats::{Histogram, Outcomes};
+use detcd_io::stats::{Histogram, OutcomeHistograms};
 use prometheus::proto::{self, Bucket, Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 
 /// Histogram units: nanoseconds per second and per millisecond.
@@ -91,25 +91,25 @@ impl Series<'_> {
     }
 
     pub(super) fn histogram(&mut self, labels: Labels<'_>, unit: f64, histogram: &Histogram) {
-        let read = histogram.read();
-        let mut told = proto::Histogram::default();
-        let bucket = |(end, count): &(u64, u64)| {
+        let sample = histogram.read();
+        let mut proto_histogram = proto::Histogram::default();
+        let bucket = |(upper_bound, count): &(u64, u64)| {
             let mut bucket = Bucket::default();
-            bucket.set_upper_bound(*end as f64 / unit);
+            bucket.set_upper_bound(*upper_bound as f64 / unit);
             bucket.set_cumulative_count(*count);
             bucket
         };
-        told.set_bucket(read.buckets.iter().map(bucket).collect());
-        told.set_sample_count(read.count);
-        told.set_sample_sum(read.nanos as f64 / unit);
+        proto_histogram.set_bucket(sample.buckets.iter().map(bucket).collect());
+        proto_histogram.set_sample_count(sample.count);
+        proto_histogram.set_sample_sum(sample.sum_nanos as f64 / unit);
         let mut metric = labelled(labels);
-        metric.set_histogram(told);
+        metric.set_histogram(proto_histogram);
         self.family.mut_metric().push(metric);
     }
 
     /// Adds the success and failure histograms. As in etcd, one without observations is omitted.
-    pub(super) fn outcomes(&mut self, labels: Labels<'_>, outcomes: &Outcomes) {
-        for (success, histogram) in [("true", &outcomes.done), ("false", &outcomes.failed)] {
+    pub(super) fn outcomes(&mut self, labels: Labels<'_>, outcomes: &OutcomeHistograms) {
+        for (success, histogram) in [("true", &outcomes.succeeded), ("false", &outcomes.failed)] {
             if histogram.read().count > 0 {
                 let mut all = labels.to_vec();
                 all.push(("success", success));

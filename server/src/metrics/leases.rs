@@ -15,12 +15,12 @@ const COUNTERS: [(&str, &str); 4] = [
 ];
 const TTL: (&str, &str) = ("etcd_debugging_lease_ttl_total", "Bucketed histogram of lease TTLs.");
 
-pub(super) struct Leases<B> {
+pub(super) struct LeaseCollector<B> {
     store: Store<B>,
     descs: Vec<Desc>,
 }
 
-impl<B: Backend> Leases<B> {
+impl<B: Backend> LeaseCollector<B> {
     pub(super) fn new(store: Store<B>) -> Self {
         let desc = |(name, help): &(&str, &str)| {
             let desc = Desc::new((*name).to_owned(), (*help).to_owned(), Vec::new(), Default::default());
@@ -30,7 +30,7 @@ impl<B: Backend> Leases<B> {
     }
 }
 
-impl<B: Backend> Collector for Leases<B> {
+impl<B: Backend> Collector for LeaseCollector<B> {
     fn desc(&self) -> Vec<&Desc> {
         self.descs.iter().collect()
     }
@@ -48,16 +48,16 @@ impl<B: Backend> Collector for Leases<B> {
         };
         let mut families: Vec<MetricFamily> = COUNTERS.iter().zip(numbers).map(counter).collect();
         let mut histogram = Histogram::default();
-        let mut sum = 0;
+        let mut cumulative_count = 0;
         let bucket = |(exponent, count): (usize, &AtomicU64)| {
-            sum += load(count);
+            cumulative_count += load(count);
             let mut bucket = Bucket::default();
             bucket.set_upper_bound((1_u64 << exponent) as f64);
-            bucket.set_cumulative_count(sum);
+            bucket.set_cumulative_count(cumulative_count);
             bucket
         };
         histogram.set_bucket(counts.ttl_buckets.iter().enumerate().map(bucket).collect());
-        histogram.set_sample_count(numbers[0].max(sum));
+        histogram.set_sample_count(numbers[0].max(cumulative_count));
         histogram.set_sample_sum(load(&counts.ttl_seconds) as f64);
         let mut metric = Metric::default();
         metric.set_histogram(histogram);

@@ -18,8 +18,8 @@ pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
         }
     };
     gauges("etcd_server_memory_budget_bytes", "A consumer's share of --memory-budget.", MemoryBudget::limit);
-    gauges("etcd_server_memory_used_bytes", "Bytes that a consumer holds.", MemoryBudget::used);
-    gauges("etcd_server_memory_peak_bytes", "The most bytes that a consumer has held.", MemoryBudget::peak);
+    gauges("etcd_server_memory_used_bytes", "Bytes currently held by a consumer.", MemoryBudget::used);
+    gauges("etcd_server_memory_peak_bytes", "Peak bytes held by a consumer.", MemoryBudget::peak);
     let help = "Requests and watches refused because a consumer's share was exhausted.";
     let mut series = out.counters("etcd_server_memory_refusals_total", help);
     for consumer in Consumer::ALL {

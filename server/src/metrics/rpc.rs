@@ -23,7 +23,7 @@ use self::Kind::{BidiStream, ServerStream, Unary};
 use self::body::{CountedRequest, CountedResponse};
 use self::slowest::{SlowRequest, Slowest};
 use super::families::{Families, SECONDS};
-use crate::traces::{Sampled, Traced, Tracer};
+use crate::traces::{TraceContext, TracedRequest, Tracer};
 
 /// Whether a method streams requests or responses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -126,7 +126,7 @@ const UNKNOWN: usize = 2;
 
 const MILLI: u64 = 1_000_000;
 /// Bucket bounds for the handling time, in nanoseconds.
-const HANDLING: &[u64] = &[
+const HANDLING_BUCKETS: &[u64] = &[
     5 * MILLI,
     10 * MILLI,
     25 * MILLI,
@@ -146,7 +146,7 @@ const VERSION_BYTES_MAX: usize = 64;
 const OTHER_VERSIONS: &str = "other";
 
 #[derive(Debug, Default)]
-struct Method {
+struct MethodCounters {
     started: AtomicU64,
     received: AtomicU64,
     sent: AtomicU64,
@@ -156,7 +156,7 @@ struct Method {
 
 /// Request counts for one client version: unary, then streaming.
 #[derive(Debug, Default)]
-struct Clients {
+struct ClientCounters {
     version: OnceLock<Box<str>>,
     requests: [AtomicU64; 2],
 }
@@ -164,12 +164,12 @@ struct Clients {
 /// The gRPC counters of one server.
 #[derive(Debug)]
 pub(crate) struct Rpcs {
-    methods: Box<[Method]>,
-    clients: [Clients; VERSIONS_MAX],
+    methods: Box<[MethodCounters]>,
+    clients: [ClientCounters; VERSIONS_MAX],
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     /// A unary request that takes longer is logged.
-    slow: Duration,
+    slow_threshold: Duration,
     pub(crate) slowest: Slowest,
     pub(super) tracer: Option<Arc<Tracer>>,
 }
@@ -179,9 +179,9 @@ pub(crate) struct Rpcs {
 pub(crate) struct Call {
     rpcs: Arc<Rpcs>,
     method: usize,
-    began: Instant,
+    started: Instant,
     timeline: Timeline,
-    sampled: Option<Sampled>,
+    sampled: Option<TraceContext>,
     has_sent: bool,
     has_ended: bool,
 }
@@ -195,16 +195,19 @@ fn load(counter: &AtomicU64) -> u64 {
 }
 
 impl Rpcs {
-    /// With `extensive`, records a latency histogram per method. A unary request that takes longer than `slow` is
-    /// logged.
-    pub(crate) fn new(extensive: bool, slow: Duration) -> Self {
-        let method = |_| Method { seconds: extensive.then(|| Histogram::new(HANDLING)), ..Method::default() };
+    /// With `extensive`, records a latency histogram per method. A unary request that takes longer than
+    /// `slow_threshold` is logged.
+    pub(crate) fn new(extensive: bool, slow_threshold: Duration) -> Self {
+        let method = |_| MethodCounters {
+            seconds: extensive.then(|| Histogram::new(HANDLING_BUCKETS)),
+            ..MethodCounters::default()
+        };
         Self {
             methods: METHODS.iter().map(method).collect(),
             clients: Default::default(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
-            slow,
+            slow_threshold,
             slowest: Slowest::new(),
             tracer: None,
         }
@@ -215,16 +218,17 @@ impl Rpcs {
         let is_grpc = request.version() == Version::HTTP_2
             && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let path = request.uri().path();
-        let found = if is_grpc { METHODS.binary_search_by(|(method, _)| (*method).cmp(path)).ok() } else { None };
-        let method = found?;
-        let counted = &self.methods[method];
-        count(&counted.started, 1);
+        let index = if is_grpc { METHODS.binary_search_by(|(method, _)| (*method).cmp(path)).ok() } else { None };
+        let method = index?;
+        let counters = &self.methods[method];
+        count(&counters.started, 1);
         self.on_client(METHODS[method].1, request.headers());
-        let began = Instant::now();
-        let timeline = Timeline::new(request.extensions().get().copied(), began);
+        let started = Instant::now();
+        let timeline = Timeline::new(request.extensions().get().copied(), started);
         request.extensions_mut().insert(timeline.clone());
         let sampled = self.tracer.as_ref().and_then(|tracer| tracer.sample(request.headers()));
-        let call = Call { rpcs: Arc::clone(self), method, began, timeline, sampled, has_sent: false, has_ended: false };
+        let call =
+            Call { rpcs: Arc::clone(self), method, started, timeline, sampled, has_sent: false, has_ended: false };
         let rpcs = Arc::clone(self);
         *request.body_mut() = Body::new(CountedRequest::new(std::mem::take(request.body_mut()), rpcs, method));
         Some(call)
@@ -240,54 +244,53 @@ impl Rpcs {
                 // The whole request will be rejected.
                 Some(Err(_)) => return,
             };
-        let (others, places) = self.clients.split_last().expect("a place for the others");
-        let same = |place: &&Clients| {
-            version.is_some_and(|version| **place.version.get_or_init(|| version.into()) == *version)
+        let (others, slots) = self.clients.split_last().expect("the last slot is for other versions");
+        let claim_or_match = |slot: &&ClientCounters| {
+            version.is_some_and(|version| **slot.version.get_or_init(|| version.into()) == *version)
         };
-        let place = places.iter().find(same).unwrap_or(others);
-        count(&place.requests[usize::from(kind != Unary)], 1);
+        let slot = slots.iter().find(claim_or_match).unwrap_or(others);
+        count(&slot.requests[usize::from(kind != Unary)], 1);
     }
 
     /// Adds all gRPC metrics to a scrape.
     pub(super) fn add(&self, out: &mut Families) {
         let each = || self.methods.iter().zip(METHODS);
-        type Get = fn(&Method) -> &AtomicU64;
+        type Get = fn(&MethodCounters) -> &AtomicU64;
         let simple: [(&str, &str, Get); 3] = [
-            ("grpc_server_started_total", "Requests that were begun.", |method| &method.started),
-            ("grpc_server_msg_received_total", "Messages that came from clients.", |method| &method.received),
-            ("grpc_server_msg_sent_total", "Messages that went to clients.", |method| &method.sent),
+            ("grpc_server_started_total", "Total number of RPCs started.", |method| &method.started),
+            ("grpc_server_msg_received_total", "Total gRPC messages received.", |method| &method.received),
+            ("grpc_server_msg_sent_total", "Total gRPC messages sent.", |method| &method.sent),
         ];
         for (name, help, counter) in simple {
             let mut series = out.counters(name, help);
-            let counted = each().map(|(method, named)| (named, load(counter(method))));
-            counted.filter(is_told).for_each(|(named, count)| series.count(&labels(named), count));
+            let counts = each().map(|(method, descriptor)| (descriptor, load(counter(method))));
+            counts.filter(is_exported).for_each(|(descriptor, count)| series.count(&labels(descriptor), count));
         }
-        let mut series = out.counters("grpc_server_handled_total", "Requests that ended, by their result.");
-        for (method, named) in each() {
+        let mut series = out.counters("grpc_server_handled_total", "Total number of RPCs completed, by status code.");
+        for (method, descriptor) in each() {
             for (code, handled) in CODES.iter().zip(&method.handled) {
-                let [kind, service, name] = labels(named);
-                if is_told(&(named, load(handled))) {
+                let [kind, service, name] = labels(descriptor);
+                if is_exported(&(descriptor, load(handled))) {
                     series.count(&[("grpc_code", code), name, service, kind], load(handled));
                 }
             }
         }
-        let mut series =
-            out.histograms("grpc_server_handling_seconds", "Time from the beginning of a request to its end.");
-        for (method, named) in each() {
-            let ended = method.handled.iter().map(load).sum();
-            if let Some(seconds) = method.seconds.as_ref().filter(|_| is_told(&(named, ended))) {
-                series.histogram(&labels(named), SECONDS, seconds);
+        let mut series = out.histograms("grpc_server_handling_seconds", "Latency of RPCs from start to completion.");
+        for (method, descriptor) in each() {
+            let completed = method.handled.iter().map(load).sum();
+            if let Some(seconds) = method.seconds.as_ref().filter(|_| is_exported(&(descriptor, completed))) {
+                series.histogram(&labels(descriptor), SECONDS, seconds);
             }
         }
         let (name, help) =
-            ("etcd_network_client_grpc_received_bytes_total", "Bytes of messages that came from clients.");
+            ("etcd_network_client_grpc_received_bytes_total", "Total message bytes received from gRPC clients.");
         out.counter(name, help, load(&self.received_bytes));
-        let (name, help) = ("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages that went to clients.");
+        let (name, help) = ("etcd_network_client_grpc_sent_bytes_total", "Total message bytes sent to gRPC clients.");
         out.counter(name, help, load(&self.sent_bytes));
-        let mut series = out.counters("etcd_server_client_requests_total", "Requests by the version of their client.");
-        for (at, clients) in self.clients.iter().enumerate() {
+        let mut series = out.counters("etcd_server_client_requests_total", "Total requests by client API version.");
+        for (index, clients) in self.clients.iter().enumerate() {
             let version =
-                if at + 1 == VERSIONS_MAX { Some(OTHER_VERSIONS) } else { clients.version.get().map(|v| &**v) };
+                if index + 1 == VERSIONS_MAX { Some(OTHER_VERSIONS) } else { clients.version.get().map(|v| &**v) };
             for (kind, requests) in ["unary", "stream"].iter().zip(&clients.requests) {
                 if let Some(version) = version.filter(|_| load(requests) > 0) {
                     series.count(&[("client_api_version", version), ("type", kind)], load(requests));
@@ -298,7 +301,7 @@ impl Rpcs {
 }
 
 /// Whether a method's series is exported. etcd exports the Lock and Election series only once they are non-zero.
-fn is_told(((path, _), count): &(&(&'static str, Kind), u64)) -> bool {
+fn is_exported(((path, _), count): &(&(&'static str, Kind), u64)) -> bool {
     *count > 0 || !path.starts_with("/v3")
 }
 
@@ -309,8 +312,8 @@ fn labels((path, kind): &(&'static str, Kind)) -> [(&'static str, &'static str);
 
 impl Call {
     /// Wraps the response to count its messages and its final status.
-    pub(crate) fn answered(mut self, response: Response<Body>) -> Response<Body> {
-        if let Some(code) = code(response.headers()) {
+    pub(crate) fn on_response(mut self, response: Response<Body>) -> Response<Body> {
+        if let Some(code) = status_code(response.headers()) {
             self.end(code);
             return response;
         }
@@ -337,27 +340,27 @@ impl Call {
             count(&method.sent, 1);
         }
         count(&method.handled[code], 1);
-        let (took, (path, kind)) = (self.began.elapsed(), METHODS[self.method]);
+        let (duration, (path, kind)) = (self.started.elapsed(), METHODS[self.method]);
         if let Some(seconds) = &method.seconds {
-            seconds.observe(took);
+            seconds.observe(duration);
         }
-        if let (Some(tracer), Some(sampled)) = (&self.rpcs.tracer, self.sampled) {
-            let (time, timeline) = (self.began..self.began + took, self.timeline.clone());
-            tracer.record(Traced { sampled, path, code: (code as i32).into(), time, timeline });
+        if let (Some(tracer), Some(context)) = (&self.rpcs.tracer, self.sampled) {
+            let (time, timeline) = (self.started..self.started + duration, self.timeline.clone());
+            tracer.record(TracedRequest { context, path, code: (code as i32).into(), time, timeline });
         }
-        if kind != Unary || self.timeline.is_held_back() {
+        if kind != Unary || self.timeline.is_throttled() {
             return;
         }
         // Lock and Election calls block by design.
         if !path.starts_with("/v3") {
-            let (ended, timeline) = (self.began + took, self.timeline.clone());
-            self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], took, ended, timeline });
+            let (ended, timeline) = (self.started + duration, self.timeline.clone());
+            self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], duration, ended, timeline });
         }
-        if took > self.rpcs.slow {
-            let (phases, hint) = self.timeline.explain(self.began + took);
+        if duration > self.rpcs.slow_threshold {
+            let (phases, hint) = self.timeline.explain(self.started + duration);
             let remote = self.timeline.client().map(|address| address.to_string());
             // The message and field names are etcd's.
-            tracing::warn!("time spent" = ?took, remote, "response type" = path, result = CODES[code], phases, hint, "request stats");
+            tracing::warn!("time spent" = ?duration, remote, "response type" = path, result = CODES[code], phases, hint, "request stats");
         }
     }
 }
@@ -369,7 +372,7 @@ impl Drop for Call {
 }
 
 /// The gRPC status code in headers or trailers, if present.
-fn code(headers: &HeaderMap) -> Option<usize> {
+fn status_code(headers: &HeaderMap) -> Option<usize> {
     let status = header::find(headers, "grpc-status")?;
     let code = status.to_str().ok().and_then(|text| text.parse().ok());
     Some(code.filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN))

@@ -35,8 +35,7 @@ fn prefix_labels<B: Backend>(store: &Store<B>, tenants: &Tenants) -> Vec<String>
 pub(super) fn add<B: Backend>(out: &mut Families, store: &Store<B>) {
     let tenants = store.tenants().clone();
     let all: Vec<_> = prefix_labels(store, &tenants).into_iter().zip(tenants.all().values()).collect();
-    let mut series =
-        out.gauges("etcd_server_prefix_quota", "Bytes, keys and requests a second that a prefix may have.");
+    let mut series = out.gauges("etcd_server_prefix_quota", "Quota of a prefix in bytes, keys or requests per second.");
     for (prefix, tenant) in &all {
         let Quota { bytes, keys, rate } = tenant.quota;
         for (resource, limit) in Resource::ALL.into_iter().zip([bytes, keys, rate]) {
@@ -45,14 +44,14 @@ pub(super) fn add<B: Backend>(out: &mut Families, store: &Store<B>) {
             }
         }
     }
-    let mut series = out.gauges("etcd_server_prefix_used", "Bytes and keys that a prefix with a quota holds.");
+    let mut series = out.gauges("etcd_server_prefix_used", "Bytes and keys used by a prefix with a quota.");
     for (prefix, used) in all.iter().filter_map(|(prefix, tenant)| Some((prefix, tenant.used()?))) {
         series.gauge(&labels(prefix, Resource::Bytes), used.bytes as f64);
         series.gauge(&labels(prefix, Resource::Keys), used.keys as f64);
     }
-    let mut series = out.counters("etcd_server_prefix_requests_total", "Requests within the quota of a prefix.");
+    let mut series = out.counters("etcd_server_prefix_requests_total", "Requests admitted by a prefix quota.");
     all.iter().for_each(|(prefix, tenant)| series.count(&[("prefix", prefix)], tenant.admitted));
-    let mut series = out.counters("etcd_server_prefix_refusals_total", "Requests beyond the quota of a prefix.");
+    let mut series = out.counters("etcd_server_prefix_refusals_total", "Requests rejected by a prefix quota.");
     for (prefix, tenant) in &all {
         for resource in Resource::ALL {
             series.count(&labels(prefix, resource), tenant.refused[resource as usize]);

@@ -3,44 +3,48 @@
 use std::sync::Arc;
 
 use super::families::Families;
-use crate::transport::connection_limit::Places;
-use crate::transport::tls::CertificateEnd;
+use crate::transport::connection_limit::ConnectionSlots;
+use crate::transport::tls::CertificateExpiry;
 
 /// For each listener: its certificates' expiry times, and whether reloading newer files failed.
-pub(super) type States = Vec<(Arc<Places>, (Vec<CertificateEnd>, bool))>;
+pub(super) type States = Vec<(Arc<ConnectionSlots>, (Vec<CertificateExpiry>, bool))>;
 
 /// Reads the TLS state of every listener.
-pub(super) async fn states(places: &[Arc<Places>]) -> States {
+pub(super) async fn states(connection_limits: &[Arc<ConnectionSlots>]) -> States {
     let mut states = Vec::new();
-    for places in places {
-        states.push((Arc::clone(places), places.tls.state().await));
+    for listener in connection_limits {
+        states.push((Arc::clone(listener), listener.tls.state().await));
     }
     states
 }
 
 /// Adds the metrics of listeners that have a certificate or dial peers over TLS.
 pub(super) fn add(out: &mut Families, states: &States) {
-    let help = "When a certificate in use ends, in seconds since 1970.";
+    let help = "Unix time at which a certificate in use expires.";
     let mut series = out.gauges("etcd_network_tls_certificate_expiry_timestamp_seconds", help);
-    for (places, (ends, _)) in states {
-        for end in ends {
-            let labels =
-                [("file", &*end.file), ("port", places.port), ("serial", &*end.serial), ("subject", &*end.subject)];
-            series.gauge(&labels, end.at as f64);
+    for (listener, (expiries, _)) in states {
+        for expiry in expiries {
+            let labels = [
+                ("file", &*expiry.file),
+                ("port", listener.port),
+                ("serial", &*expiry.serial),
+                ("subject", &*expiry.subject),
+            ];
+            series.gauge(&labels, expiry.expires_at as f64);
         }
     }
-    let help = "1 while a new certificate, key or list cannot be used and the earlier one is, else 0.";
+    let help = "1 while a new certificate, key or CRL fails to load and the previous one stays in use, 0 otherwise.";
     let mut series = out.gauges("etcd_network_tls_files_unusable", help);
-    for (places, (ends, is_outdated)) in states {
-        if !ends.is_empty() {
-            series.gauge(&[("port", places.port)], f64::from(u8::from(*is_outdated)));
+    for (listener, (expiries, is_outdated)) in states {
+        if !expiries.is_empty() {
+            series.gauge(&[("port", listener.port)], f64::from(u8::from(*is_outdated)));
         }
     }
-    let help = "Connections that were rejected in the handshake of TLS.";
+    let help = "Total number of connections rejected during the TLS handshake.";
     let mut series = out.counters("etcd_network_tls_handshake_failures_total", help);
-    for (places, _) in states.iter().filter(|(places, _)| places.tls.accepts()) {
-        for (cause, count) in places.tls.failures.counts() {
-            series.count(&[("cause", cause), ("port", places.port)], count);
+    for (listener, _) in states.iter().filter(|(listener, _)| listener.tls.has_server_certificate()) {
+        for (cause, count) in listener.tls.failures.counts() {
+            series.count(&[("cause", cause), ("port", listener.port)], count);
         }
     }
 }

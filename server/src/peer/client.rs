@@ -19,20 +19,20 @@ use hyper_util::rt::TokioIo;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::times;
+use super::timeouts;
 use super::write_timeout::WriteTimeout;
 use crate::transport::dialer::Dialer;
 use crate::transport::tls::HandshakeFailed;
 
 /// Size limit for a response body that is read into memory.
-pub(super) const REPLY_BYTES_MAX: usize = 1 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// hyper's buffer limit: for the headers, and for body data between two reads.
 pub(super) const BUFFER_BYTES: usize = 128 << 10;
 
-pub(super) type Says = UnsyncBoxBody<Bytes, io::Error>;
+pub(super) type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
 
 pub(super) struct Connection {
-    sender: SendRequest<Says>,
+    sender: SendRequest<RequestBody>,
     host: HeaderValue,
     task: Option<JoinHandle<()>>,
     /// It uses TLS and has had no response yet. In TLS 1.3 a client learns only then that its certificate was refused.
@@ -50,8 +50,8 @@ pub(super) fn is_rejection(error: &io::Error) -> bool {
 }
 
 /// The error for an unexpected response. Status 412 means a wrong cluster ID, member ID or version.
-pub(super) fn refusal(status: StatusCode, text: &str) -> io::Error {
-    let message = format!("it answered {status}: {text}");
+pub(super) fn status_error(status: StatusCode, text: &str) -> io::Error {
+    let message = format!("peer responded with {status}: {text}");
     if status == StatusCode::PRECONDITION_FAILED {
         io::Error::other(Rejected(message))
     } else {
@@ -80,22 +80,22 @@ impl Drop for Connection {
 impl Connection {
     /// Connects to the member at `url`.
     pub(super) async fn open(dialer: &Dialer, url: &Url) -> io::Result<Self> {
-        let (mut connection, carrier) = Self::open_in_place(dialer, url).await?;
-        connection.task = Some(tokio::spawn(carrier));
+        let (mut connection, io_future) = Self::open_without_task(dialer, url).await?;
+        connection.task = Some(tokio::spawn(io_future));
         Ok(connection)
     }
 
     /// Connects without spawning a task. The connection makes progress only while the caller polls the returned future.
-    pub(super) async fn open_in_place(
+    pub(super) async fn open_without_task(
         dialer: &Dialer,
         url: &Url,
     ) -> io::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
-        let socket = dialer.dial(url, times::DIAL).await?;
-        let paced = TokioIo::new(WriteTimeout::new(socket, times::write()));
+        let socket = dialer.dial(url, timeouts::DIAL).await?;
+        let io = TokioIo::new(WriteTimeout::new(socket, timeouts::write()));
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
             .max_buf_size(BUFFER_BYTES)
-            .handshake(paced)
+            .handshake(io)
             .await
             .map_err(io::Error::other)?;
         let host = url.host_port().map_or("localhost", |_| url.authority());
@@ -112,50 +112,50 @@ impl Connection {
     }
 
     /// Sends a request and waits at most `timeout` for the response headers.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         &mut self,
-        mut request: Request<Says>,
-        patience: Duration,
+        mut request: Request<RequestBody>,
+        timeout: Duration,
     ) -> io::Result<Response<Incoming>> {
         request.headers_mut().insert(HOST, self.host.clone());
-        let asking = async {
+        let exchange = async {
             let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
             let failure = |error| if is_unconfirmed { closed_after_handshake(&error) } else { io::Error::other(error) };
             self.sender.ready().await.map_err(failure)?;
             self.sender.send_request(request).await.map_err(failure)
         };
-        timed("answer", patience, asking).await
+        with_timeout("response", timeout, exchange).await
     }
 
     /// Sends a request and reads the whole response.
-    pub(super) async fn ask_all(
+    pub(super) async fn send_and_read(
         &mut self,
-        request: Request<Says>,
-        patience: Duration,
+        request: Request<RequestBody>,
+        timeout: Duration,
     ) -> io::Result<(StatusCode, Bytes)> {
-        let reply = self.ask(request, patience).await?;
-        let status = reply.status();
-        Ok((status, rest(reply).await?))
+        let response = self.send(request, timeout).await?;
+        let status = response.status();
+        Ok((status, read_body(response).await?))
     }
 }
 
 /// Reads a response body, within the read timeout and the size limit.
-pub(super) async fn rest(reply: Response<Incoming>) -> io::Result<Bytes> {
-    let reading = async {
-        let body = Limited::new(reply.into_body(), REPLY_BYTES_MAX).collect().await;
+pub(super) async fn read_body(response: Response<Incoming>) -> io::Result<Bytes> {
+    let read = async {
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         body.map(http_body_util::Collected::to_bytes).map_err(io::Error::other)
     };
-    timed("finish its answer", times::read(), reading).await
+    with_timeout("response body", timeouts::read(), read).await
 }
 
 /// Wraps `bytes` as a request body.
-pub(super) fn says(bytes: Bytes) -> Says {
+pub(super) fn full_body(bytes: Bytes) -> RequestBody {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-async fn timed<T>(what: &str, patience: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    match timeout(patience, work).await {
-        Ok(done) => done,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("it did not {what} in time"))),
+async fn with_timeout<T>(what: &str, limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    match timeout(limit, future).await {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out waiting for the {what}"))),
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use detcd_core::ids::MemberId;
-use detcd_io::stats::{DISK, Histogram, ROUND_TRIP, STORES, add};
+use detcd_io::stats::{DISK, Histogram, ROUND_TRIP, SNAPSHOT_TRANSFER, add};
 
 /// Size of a stream heartbeat, as etcd counts it.
 const HEARTBEAT_BYTES: u64 = 2;
@@ -20,9 +20,9 @@ pub(crate) struct PeerCounters {
     /// Bytes of stream heartbeats received from any peer.
     heartbeats: AtomicU64,
     /// Time to receive a snapshot, from the first byte to the final fsync.
-    pub(crate) stored: Histogram,
+    pub(crate) snapshot_save: Histogram,
     /// Time of the final fsync alone.
-    pub(crate) synced: Histogram,
+    pub(crate) snapshot_fsync: Histogram,
 }
 
 /// The counters of one peer.
@@ -38,29 +38,29 @@ pub(crate) struct PeerTraffic {
     deactivated: AtomicU64,
     /// Round-trip times of probes.
     pub(crate) round_trips: Histogram,
-    pub(crate) shipped: Copies,
-    pub(crate) received: Copies,
+    pub(crate) snapshots_sent: SnapshotTransfers,
+    pub(crate) snapshots_received: SnapshotTransfers,
 }
 
 /// Snapshot transfers in one direction.
 #[derive(Debug)]
-pub(crate) struct Copies {
-    begun: AtomicU64,
+pub(crate) struct SnapshotTransfers {
+    started: AtomicU64,
     failed: AtomicU64,
     /// Durations of successful transfers.
-    pub(crate) done: Histogram,
+    pub(crate) durations: Histogram,
 }
 
 impl Default for PeerCounters {
     fn default() -> Self {
-        let (stored, synced) = (Histogram::new(STORES), Histogram::new(DISK));
-        Self { members: Mutex::default(), heartbeats: AtomicU64::new(0), stored, synced }
+        let (snapshot_save, snapshot_fsync) = (Histogram::new(SNAPSHOT_TRANSFER), Histogram::new(DISK));
+        Self { members: Mutex::default(), heartbeats: AtomicU64::new(0), snapshot_save, snapshot_fsync }
     }
 }
 
 impl PeerCounters {
     /// The counters of `member`, which must belong to the cluster.
-    pub(crate) fn of(&self, member: MemberId) -> Arc<PeerTraffic> {
+    pub(crate) fn for_peer(&self, member: MemberId) -> Arc<PeerTraffic> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(members.entry(member).or_default())
     }
@@ -68,7 +68,7 @@ impl PeerCounters {
     /// Every peer that has ever had counters.
     pub(crate) fn all(&self) -> Vec<(MemberId, Arc<PeerTraffic>)> {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        members.iter().map(|(member, talk)| (*member, Arc::clone(talk))).collect()
+        members.iter().map(|(member, traffic)| (*member, Arc::clone(traffic))).collect()
     }
 
     /// Counts a received stream heartbeat.
@@ -92,15 +92,15 @@ impl Default for PeerTraffic {
             activated: counter(),
             deactivated: counter(),
             round_trips: Histogram::new(ROUND_TRIP),
-            shipped: Copies::default(),
-            received: Copies::default(),
+            snapshots_sent: SnapshotTransfers::default(),
+            snapshots_received: SnapshotTransfers::default(),
         }
     }
 }
 
-impl Default for Copies {
+impl Default for SnapshotTransfers {
     fn default() -> Self {
-        Self { begun: AtomicU64::new(0), failed: AtomicU64::new(0), done: Histogram::new(STORES) }
+        Self { started: AtomicU64::new(0), failed: AtomicU64::new(0), durations: Histogram::new(SNAPSHOT_TRANSFER) }
     }
 }
 
@@ -112,9 +112,9 @@ impl PeerTraffic {
 
     /// Whether the peer is active, or `None` if it never was.
     pub(crate) fn is_active(&self) -> Option<bool> {
-        let ceased = self.deactivations();
+        let deactivated = self.deactivations();
         let activated = self.activated.load(Ordering::Relaxed);
-        (0 < activated).then_some(ceased < activated)
+        (0 < activated).then_some(deactivated < activated)
     }
 
     pub(crate) fn deactivations(&self) -> u64 {
@@ -122,12 +122,12 @@ impl PeerTraffic {
     }
 }
 
-impl Copies {
-    pub(crate) fn begin(&self) {
-        add(&self.begun, 1);
+impl SnapshotTransfers {
+    pub(crate) fn on_start(&self) {
+        add(&self.started, 1);
     }
 
-    pub(crate) fn fail(&self) {
+    pub(crate) fn on_failure(&self) {
         add(&self.failed, 1);
     }
 
@@ -135,16 +135,16 @@ impl Copies {
         self.failed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn begun(&self) -> u64 {
-        self.begun.load(Ordering::Relaxed)
+    pub(crate) fn started(&self) -> u64 {
+        self.started.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn under_way(&self) -> u64 {
-        let ended = self.failures() + self.arrived();
-        self.begun().saturating_sub(ended)
+    pub(crate) fn in_flight(&self) -> u64 {
+        let finished = self.failures() + self.successes();
+        self.started().saturating_sub(finished)
     }
 
-    pub(crate) fn arrived(&self) -> u64 {
-        self.done.read().count
+    pub(crate) fn successes(&self) -> u64 {
+        self.durations.read().count
     }
 }

@@ -15,15 +15,15 @@ use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
 use detcd_proto::{etcdserverpb as pb, leasepb};
-use detcd_server::cluster::forward::{Asking, ForwardError, HashTold, MemberClient, Versions};
+use detcd_server::cluster::forward::{ForwardError, ForwardFuture, MemberClient, PeerHash, Versions};
 use detcd_server::cluster::promotions::NotPromotable;
-use detcd_server::lease::LeaseSeen;
+use detcd_server::lease::LeaseInfo;
 use detcd_server::status::{self, Refused};
 use prost::Message as _;
 
-use super::client::{Connection, Says, says};
-use super::members_api::{CHECKPOINTS, HASHES};
-use super::{headers, times};
+use super::client::{Connection, RequestBody, full_body};
+use super::members_api::{CHECKPOINTS_PATH, HASH_KV_PATH};
+use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
 /// Maximum number of idle connections per peer URL.
@@ -40,39 +40,39 @@ pub(crate) struct HttpMemberClient {
 
 /// A request that can be sent more than once.
 #[derive(Clone)]
-struct Question {
+struct PeerRequest {
     path: String,
-    says: Words,
+    payload: Payload,
     /// The caller's auth token, if the peer has to verify it.
     token: Option<String>,
     /// How long to wait for the response.
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A request's method and body.
 #[derive(Clone)]
-enum Words {
+enum Payload {
     /// A GET without a body.
-    Nothing,
+    Empty,
     /// A POST with a protobuf body.
     Protobuf(Bytes),
     /// A GET with a JSON body and the cluster ID header.
     Json(Bytes, HeaderValue),
 }
 
-impl Question {
-    fn new(path: impl Into<String>, says: Words) -> Self {
-        Self { path: path.into(), says, token: None, patience: times::ANSWER }
+impl PeerRequest {
+    fn new(path: impl Into<String>, payload: Payload) -> Self {
+        Self { path: path.into(), payload, token: None, timeout: timeouts::RESPONSE }
     }
 
-    fn request(&self) -> io::Result<Request<Says>> {
-        let (request, body) = match &self.says {
-            Words::Nothing => (Request::get(&self.path), Bytes::new()),
-            Words::Protobuf(body) if body.is_empty() => (Request::post(&self.path), Bytes::new()),
-            Words::Protobuf(body) => {
+    fn to_http(&self) -> io::Result<Request<RequestBody>> {
+        let (request, body) = match &self.payload {
+            Payload::Empty => (Request::get(&self.path), Bytes::new()),
+            Payload::Protobuf(body) if body.is_empty() => (Request::post(&self.path), Bytes::new()),
+            Payload::Protobuf(body) => {
                 (Request::post(&self.path).header(CONTENT_TYPE, "application/protobuf"), body.clone())
             }
-            Words::Json(body, cluster) => {
+            Payload::Json(body, cluster) => {
                 let request = Request::get(&self.path).header(CONTENT_TYPE, "application/json");
                 (request.header(headers::CLUSTER, cluster), body.clone())
             }
@@ -81,7 +81,7 @@ impl Question {
             Some(token) => request.header(AUTHORIZATION, token),
             None => request,
         };
-        request.body(says(body)).map_err(io::Error::other)
+        request.body(full_body(body)).map_err(io::Error::other)
     }
 }
 
@@ -91,34 +91,36 @@ impl HttpMemberClient {
     }
 
     /// Tries the URLs in order, and returns the first response.
-    async fn ask(&self, urls: &[String], question: &Question) -> Result<(StatusCode, Bytes), ForwardError> {
+    async fn send(&self, urls: &[String], request: &PeerRequest) -> Result<(StatusCode, Bytes), ForwardError> {
         for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
-            match self.ask_one(&url, question).await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => tracing::debug!(url = url.as_str(), path = question.path, %error, "no answer"),
+            match self.send_to(&url, request).await {
+                Ok(response) => return Ok(response),
+                Err(error) => {
+                    tracing::debug!(url = url.as_str(), path = request.path, %error, "request to peer failed")
+                }
             }
         }
-        Err(ForwardError::Again)
+        Err(ForwardError::Retry)
     }
 
-    async fn ask_one(&self, url: &Url, question: &Question) -> io::Result<(StatusCode, Bytes)> {
-        let mut connection = match self.take(url) {
+    async fn send_to(&self, url: &Url, request: &PeerRequest) -> io::Result<(StatusCode, Bytes)> {
+        let mut connection = match self.take_idle(url) {
             Some(connection) => connection,
             None => Connection::open(&self.dialer, url).await?,
         };
-        let answer = connection.ask_all(question.request()?, question.patience).await?;
-        self.keep(url, connection);
-        Ok(answer)
+        let response = connection.send_and_read(request.to_http()?, request.timeout).await?;
+        self.return_idle(url, connection);
+        Ok(response)
     }
 
-    fn take(&self, url: &Url) -> Option<Connection> {
+    fn take_idle(&self, url: &Url) -> Option<Connection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let connections = idle.get_mut(url.as_str())?;
         connections.retain(Connection::is_open);
         connections.pop()
     }
 
-    fn keep(&self, url: &Url, connection: Connection) {
+    fn return_idle(&self, url: &Url, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if MEMBERS_MAX <= idle.len() && !idle.contains_key(url.as_str()) {
             idle.pop_first();
@@ -130,135 +132,136 @@ impl HttpMemberClient {
     }
 }
 
-fn text(body: &[u8]) -> String {
+fn body_text(body: &[u8]) -> String {
     String::from_utf8_lossy(body).trim_end().to_owned()
 }
 
-fn lease_keep_alive(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Option<i64>, ForwardError> {
+fn parse_keep_alive(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Option<i64>, ForwardError> {
     match status {
         StatusCode::OK => {
-            let answer = pb::LeaseKeepAliveResponse::decode(body).ok().filter(|answer| answer.id == id.0);
-            answer.map(|answer| Some(answer.ttl)).ok_or(ForwardError::Again)
+            let response = pb::LeaseKeepAliveResponse::decode(body).ok().filter(|response| response.id == id.0);
+            response.map(|response| Some(response.ttl)).ok_or(ForwardError::Retry)
         }
         StatusCode::NOT_FOUND => Ok(None),
         // The peer is not the leader, or is lagging.
-        _ => Err(ForwardError::Again),
+        _ => Err(ForwardError::Retry),
     }
 }
 
-fn lease_seen(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Option<LeaseSeen>, ForwardError> {
+fn parse_time_to_live(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Option<LeaseInfo>, ForwardError> {
     match status {
         StatusCode::OK => {
-            let answer = leasepb::LeaseInternalResponse::decode(body).ok();
-            let answer = answer.and_then(|answer| answer.lease_time_to_live_response);
-            let answer = answer.filter(|answer| answer.id == id.0).ok_or(ForwardError::Again)?;
-            Ok(Some(LeaseSeen { left: answer.ttl, ttl: answer.granted_ttl, keys: answer.keys }))
+            let response = leasepb::LeaseInternalResponse::decode(body).ok();
+            let response = response.and_then(|response| response.lease_time_to_live_response);
+            let response = response.filter(|response| response.id == id.0).ok_or(ForwardError::Retry)?;
+            Ok(Some(LeaseInfo { remaining_ttl: response.ttl, ttl: response.granted_ttl, keys: response.keys }))
         }
         StatusCode::NOT_FOUND => Ok(None),
-        _ => Err(ForwardError::Again),
+        _ => Err(ForwardError::Retry),
     }
 }
 
-fn promoted(status: StatusCode, body: &[u8]) -> Result<Vec<membership::Member>, ForwardError> {
+fn parse_promotion(status: StatusCode, body: &[u8]) -> Result<Vec<membership::Member>, ForwardError> {
     match status {
         StatusCode::OK => {
-            let rows: Vec<serde_json::Value> = serde_json::from_slice(body).map_err(|_| ForwardError::Again)?;
+            let rows: Vec<serde_json::Value> = serde_json::from_slice(body).map_err(|_| ForwardError::Retry)?;
             let members = rows.iter().map(|row| member::decode(row.to_string().as_bytes()));
-            members.collect::<Result<_, _>>().map_err(|_| ForwardError::Again)
+            members.collect::<Result<_, _>>().map_err(|_| ForwardError::Retry)
         }
         StatusCode::NOT_FOUND => Err(ForwardError::NotPromoted(NotPromotable::NotFound)),
         StatusCode::PRECONDITION_FAILED => {
-            let is_behind = text(body).contains(status::refused(Refused::LearnerNotReady).1);
-            let why = if is_behind { NotPromotable::NotReady } else { NotPromotable::NotLearner };
-            Err(ForwardError::NotPromoted(why))
+            let is_behind = body_text(body).contains(status::refused(Refused::LearnerNotReady).1);
+            let reason = if is_behind { NotPromotable::NotReady } else { NotPromotable::NotLearner };
+            Err(ForwardError::NotPromoted(reason))
         }
-        _ => Err(ForwardError::Again),
+        _ => Err(ForwardError::Retry),
     }
 }
 
-fn versions(status: StatusCode, body: &[u8]) -> Result<Versions, ForwardError> {
-    let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Again)?;
+fn parse_versions(status: StatusCode, body: &[u8]) -> Result<Versions, ForwardError> {
+    let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Retry)?;
     let server = json.get("etcdserver").and_then(serde_json::Value::as_str).filter(|_| status == StatusCode::OK);
     // Prerelease and build suffixes are ignored in comparisons.
     let numbers = server.and_then(|server| server.split(['-', '+']).next());
-    let server = numbers.and_then(Version::parse).ok_or(ForwardError::Again)?;
+    let server = numbers.and_then(Version::parse).ok_or(ForwardError::Retry)?;
     Ok(Versions { server })
 }
 
-fn hash(status: StatusCode, body: &[u8]) -> Result<HashTold, ForwardError> {
+fn parse_hash(status: StatusCode, body: &[u8]) -> Result<PeerHash, ForwardError> {
     if status != StatusCode::OK {
-        let said = text(body);
-        let known = NOT_HASHED.iter().find(|(words, _)| said.contains(words));
-        return Err(known.map_or(ForwardError::Again, |&(_, cause)| ForwardError::NotHashed(cause)));
+        let message = body_text(body);
+        let known = HASH_ERRORS.iter().find(|(pattern, _)| message.contains(pattern));
+        return Err(known.map_or(ForwardError::Retry, |&(_, cause)| ForwardError::HashUnavailable(cause)));
     }
-    let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Again)?;
+    let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Retry)?;
     // Go omits zero values.
-    let number = |at: &str| json.pointer(at).map_or(Some(0), serde_json::Value::as_i64).ok_or(ForwardError::Again);
-    let hash = u32::try_from(number("/hash")?).map_err(|_| ForwardError::Again)?;
-    Ok(HashTold { hash, compacted: number("/compact_revision")?, current: number("/header/revision")? })
+    let number =
+        |pointer: &str| json.pointer(pointer).map_or(Some(0), serde_json::Value::as_i64).ok_or(ForwardError::Retry);
+    let hash = u32::try_from(number("/hash")?).map_err(|_| ForwardError::Retry)?;
+    Ok(PeerHash { hash, compact_revision: number("/compact_revision")?, revision: number("/header/revision")? })
 }
 
 /// Maps a peer's error text to the cause that is reported locally.
-const NOT_HASHED: [(&str, &str); 3] = [
-    ("required revision has been compacted", "it has compacted that revision"),
-    ("required revision is a future revision", "it has not come that far"),
-    ("cluster ID mismatch", "it belongs to another cluster"),
+const HASH_ERRORS: [(&str, &str); 3] = [
+    ("required revision has been compacted", "the peer has compacted that revision"),
+    ("required revision is a future revision", "the peer has not reached that revision"),
+    ("cluster ID mismatch", "the peer belongs to another cluster"),
 ];
 
 impl MemberClient for HttpMemberClient {
-    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> Asking<Option<i64>> {
-        let (http, request) = (self.clone(), pb::LeaseKeepAliveRequest { id: id.0 });
+    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>> {
+        let (client, message) = (self.clone(), pb::LeaseKeepAliveRequest { id: id.0 });
         Box::pin(async move {
-            let question = Question::new("/leases", Words::Protobuf(request.encode_to_vec().into()));
-            let (status, body) = http.ask(&urls, &question).await?;
-            lease_keep_alive(id, status, body)
+            let request = PeerRequest::new("/leases", Payload::Protobuf(message.encode_to_vec().into()));
+            let (status, body) = client.send(&urls, &request).await?;
+            parse_keep_alive(id, status, body)
         })
     }
 
-    fn look_at_lease(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> Asking<Option<LeaseSeen>> {
-        let http = self.clone();
-        let look = pb::LeaseTimeToLiveRequest { id: id.0, keys: wants_keys };
-        let request = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(look) };
+    fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>> {
+        let client = self.clone();
+        let time_to_live = pb::LeaseTimeToLiveRequest { id: id.0, keys: wants_keys };
+        let message = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(time_to_live) };
         Box::pin(async move {
-            let question = Question::new("/leases/internal", Words::Protobuf(request.encode_to_vec().into()));
-            let (status, body) = http.ask(&urls, &question).await?;
-            lease_seen(id, status, body)
+            let request = PeerRequest::new("/leases/internal", Payload::Protobuf(message.encode_to_vec().into()));
+            let (status, body) = client.send(&urls, &request).await?;
+            parse_time_to_live(id, status, body)
         })
     }
 
-    fn clears_checkpoints(&self, urls: Vec<String>) -> Asking<bool> {
-        let http = self.clone();
+    fn clears_checkpoints(&self, urls: Vec<String>) -> ForwardFuture<bool> {
+        let client = self.clone();
         Box::pin(async move {
-            let (status, _) = http.ask(&urls, &Question::new(CHECKPOINTS, Words::Nothing)).await?;
+            let (status, _) = client.send(&urls, &PeerRequest::new(CHECKPOINTS_PATH, Payload::Empty)).await?;
             Ok(status == StatusCode::NO_CONTENT)
         })
     }
 
-    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>> {
-        let http = self.clone();
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
+        let client = self.clone();
         Box::pin(async move {
-            let asked = Question::new(format!("/members/promote/{id}"), Words::Protobuf(Bytes::new()));
-            let question = Question { token, ..asked };
-            let (status, body) = http.ask(&urls, &question).await?;
-            promoted(status, &body)
+            let base = PeerRequest::new(format!("/members/promote/{id}"), Payload::Protobuf(Bytes::new()));
+            let request = PeerRequest { token, ..base };
+            let (status, body) = client.send(&urls, &request).await?;
+            parse_promotion(status, &body)
         })
     }
 
-    fn versions(&self, urls: Vec<String>) -> Asking<Versions> {
-        let http = self.clone();
+    fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions> {
+        let client = self.clone();
         Box::pin(async move {
-            let (status, body) = http.ask(&urls, &Question::new("/version", Words::Nothing)).await?;
-            versions(status, &body)
+            let (status, body) = client.send(&urls, &PeerRequest::new("/version", Payload::Empty)).await?;
+            parse_versions(status, &body)
         })
     }
 
-    fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> Asking<HashTold> {
-        let http = self.clone();
+    fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> ForwardFuture<PeerHash> {
+        let client = self.clone();
         Box::pin(async move {
-            let asked = format!("{{\"revision\":{revision}}}");
-            let asked = Question::new(HASHES, Words::Json(asked.into(), headers::id_value(cluster)));
-            let (status, body) = http.ask(&urls, &Question { patience: times::HASH, ..asked }).await?;
-            hash(status, &body)
+            let body = format!("{{\"revision\":{revision}}}");
+            let request = PeerRequest::new(HASH_KV_PATH, Payload::Json(body.into(), headers::id_value(cluster)));
+            let (status, body) = client.send(&urls, &PeerRequest { timeout: timeouts::HASH, ..request }).await?;
+            parse_hash(status, &body)
         })
     }
 }
@@ -268,55 +271,59 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_believed_only_if_they_are_to_the_question() {
+    fn lease_responses_must_match_the_requested_id() {
         let id = LeaseId(7);
-        let renewed = |of: i64| pb::LeaseKeepAliveResponse { header: None, id: of, ttl: 9 }.encode_to_vec().into();
-        assert_eq!(lease_keep_alive(id, StatusCode::OK, renewed(7)), Ok(Some(9)));
-        assert_eq!(lease_keep_alive(id, StatusCode::OK, renewed(8)), Err(ForwardError::Again));
-        assert_eq!(lease_keep_alive(id, StatusCode::NOT_FOUND, Bytes::new()), Ok(None));
-        assert_eq!(lease_keep_alive(id, StatusCode::BAD_REQUEST, Bytes::new()), Err(ForwardError::Again));
-        assert_eq!(lease_seen(id, StatusCode::OK, Bytes::new()), Err(ForwardError::Again));
-        assert_eq!(lease_seen(id, StatusCode::NOT_FOUND, Bytes::new()), Ok(None));
+        let renewed =
+            |lease_id: i64| pb::LeaseKeepAliveResponse { header: None, id: lease_id, ttl: 9 }.encode_to_vec().into();
+        assert_eq!(parse_keep_alive(id, StatusCode::OK, renewed(7)), Ok(Some(9)));
+        assert_eq!(parse_keep_alive(id, StatusCode::OK, renewed(8)), Err(ForwardError::Retry));
+        assert_eq!(parse_keep_alive(id, StatusCode::NOT_FOUND, Bytes::new()), Ok(None));
+        assert_eq!(parse_keep_alive(id, StatusCode::BAD_REQUEST, Bytes::new()), Err(ForwardError::Retry));
+        assert_eq!(parse_time_to_live(id, StatusCode::OK, Bytes::new()), Err(ForwardError::Retry));
+        assert_eq!(parse_time_to_live(id, StatusCode::NOT_FOUND, Bytes::new()), Ok(None));
     }
 
     #[test]
-    fn hashes_are_read_as_go_writes_them() {
-        let told = |text: &str| hash(StatusCode::OK, text.as_bytes());
-        let expected = HashTold { hash: u32::MAX, compacted: -1, current: 9 };
+    fn hash_response_is_parsed_from_go_json() {
+        let parse = |text: &str| parse_hash(StatusCode::OK, text.as_bytes());
+        let expected = PeerHash { hash: u32::MAX, compact_revision: -1, revision: 9 };
         let text = "{\"header\":{\"revision\":9},\"hash\":4294967295,\"compact_revision\":-1,\"hash_revision\":9}";
-        assert_eq!(told(text), Ok(expected));
-        assert_eq!(told("{\"header\":{}}"), Ok(HashTold { hash: 0, compacted: 0, current: 0 }));
+        assert_eq!(parse(text), Ok(expected));
+        assert_eq!(parse("{\"header\":{}}"), Ok(PeerHash { hash: 0, compact_revision: 0, revision: 0 }));
         assert_eq!(
-            [told("{\"hash\":-1}"), told("{\"hash\":\"1\"}"), told("")],
-            [const { Err(ForwardError::Again) }; 3]
+            [parse("{\"hash\":-1}"), parse("{\"hash\":\"1\"}"), parse("")],
+            [const { Err(ForwardError::Retry) }; 3]
         );
-        let refused = |status, said: &str| hash(status, said.as_bytes()).unwrap_err();
+        let error_for = |status, body: &str| parse_hash(status, body.as_bytes()).unwrap_err();
         assert_eq!(
-            refused(StatusCode::BAD_REQUEST, "mvcc: required revision is a future revision\n"),
-            ForwardError::NotHashed("it has not come that far")
+            error_for(StatusCode::BAD_REQUEST, "mvcc: required revision is a future revision\n"),
+            ForwardError::HashUnavailable("the peer has not reached that revision")
         );
-        assert_eq!(refused(StatusCode::NOT_FOUND, "404 page not found\n"), ForwardError::Again);
+        assert_eq!(error_for(StatusCode::NOT_FOUND, "404 page not found\n"), ForwardError::Retry);
     }
 
     #[test]
-    fn versions_and_refusals_are_read_in_etcds_words() {
-        let version = |text: &str| versions(StatusCode::OK, text.as_bytes()).map(|versions| versions.server);
+    fn etcd_version_and_promotion_responses_are_parsed() {
+        let version = |text: &str| parse_versions(StatusCode::OK, text.as_bytes()).map(|versions| versions.server);
         let json = "{\"etcdserver\":\"3.6.1-rc.0\",\"etcdcluster\":\"not_decided\"}";
         assert_eq!(version(json), Ok(Version::new(3, 6, 1)));
-        assert_eq!(version("{}"), Err(ForwardError::Again));
-        assert_eq!(version("<html>"), Err(ForwardError::Again));
-        let refused = |status, body: &str| promoted(status, body.as_bytes()).unwrap_err();
+        assert_eq!(version("{}"), Err(ForwardError::Retry));
+        assert_eq!(version("<html>"), Err(ForwardError::Retry));
+        let error_for = |status, body: &str| parse_promotion(status, body.as_bytes()).unwrap_err();
         let not_ready = status::refused(Refused::LearnerNotReady).1;
-        let said = format!("{not_ready}\n");
-        assert_eq!(refused(StatusCode::PRECONDITION_FAILED, &said), ForwardError::NotPromoted(NotPromotable::NotReady));
-        let said = "membership: can only promote a learner member\n";
+        let body = format!("{not_ready}\n");
         assert_eq!(
-            refused(StatusCode::PRECONDITION_FAILED, said),
+            error_for(StatusCode::PRECONDITION_FAILED, &body),
+            ForwardError::NotPromoted(NotPromotable::NotReady)
+        );
+        let body = "membership: can only promote a learner member\n";
+        assert_eq!(
+            error_for(StatusCode::PRECONDITION_FAILED, body),
             ForwardError::NotPromoted(NotPromotable::NotLearner)
         );
-        assert_eq!(refused(StatusCode::INTERNAL_SERVER_ERROR, ""), ForwardError::Again);
+        assert_eq!(error_for(StatusCode::INTERNAL_SERVER_ERROR, ""), ForwardError::Retry);
         let members = "[{\"id\":18446744073709551615,\"peerURLs\":[\"http://h:1\"],\"name\":\"n\"}]";
-        let members = promoted(StatusCode::OK, members.as_bytes()).unwrap();
+        let members = parse_promotion(StatusCode::OK, members.as_bytes()).unwrap();
         assert_eq!((members.len(), members[0].id.0, members[0].name.as_str()), (1, u64::MAX, "n"));
     }
 }

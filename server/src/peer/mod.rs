@@ -18,7 +18,7 @@
 //! - [`members_api`], [`member_client`]: server and client of the member API
 //! - [`serve`]: peer connections
 //! - [`starting`], [`discovery`]: the peer port and membership lookup during startup
-//! - [`headers`], [`client`], [`times`]: HTTP helpers and timeouts
+//! - [`headers`], [`client`], [`timeouts`]: HTTP helpers and timeouts
 //! - [`probe`], [`counters`]: monitoring
 
 mod client;
@@ -39,7 +39,7 @@ mod stream_writer;
 mod streams_task;
 #[cfg(test)]
 mod tests;
-pub(crate) mod times;
+pub(crate) mod timeouts;
 mod write_timeout;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -79,10 +79,10 @@ pub(crate) struct Shared {
     bodies: BodyBudget,
     counts: Arc<PeerCounters>,
     dialer: Dialer,
-    dialer_for_strangers: Dialer,
+    unknown_peer_dialer: Dialer,
     streams: StreamsTask,
     /// Whether the peer list has been set at least once.
-    is_told: watch::Sender<bool>,
+    has_peer_list: watch::Sender<bool>,
 }
 
 impl fmt::Debug for Shared {
@@ -93,8 +93,8 @@ impl fmt::Debug for Shared {
 
 impl Shared {
     /// Adds this member's identity headers to a request.
-    fn introduced(&self, request: Builder) -> Builder {
-        headers::introduce(request, self.directory.member(), self.directory.cluster(), &self.peer_urls)
+    fn with_identity(&self, request: Builder) -> Builder {
+        headers::add_identity(request, self.directory.member(), self.directory.cluster(), &self.peer_urls)
     }
 }
 
@@ -102,14 +102,14 @@ impl Shared {
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     shared: Arc<Shared>,
-    others: Arc<RwLock<Others>>,
+    remotes: Arc<RwLock<Remotes>>,
 }
 
 #[derive(Debug, Default)]
-struct Others {
+struct Remotes {
     peers: BTreeMap<MemberId, Arc<Remote>>,
     /// Senders outside the known membership that may need responses, oldest first.
-    strangers: VecDeque<Arc<Remote>>,
+    unknown_peers: VecDeque<Arc<Remote>>,
 }
 
 impl Network {
@@ -126,7 +126,7 @@ impl Network {
         let peer_urls =
             HeaderValue::from_str(&peer_urls.join(",")).expect("URLs that were accepted have no control characters");
         let bodies = BodyBudget::new(inbox.memory().clone());
-        let is_told = watch::Sender::new(false);
+        let has_peer_list = watch::Sender::new(false);
         let shared = Shared {
             directory,
             inbox,
@@ -135,18 +135,18 @@ impl Network {
             peer_urls,
             bodies,
             counts,
-            dialer_for_strangers: dialer.for_strangers(),
+            unknown_peer_dialer: dialer.for_unknown_peers(),
             dialer,
             streams: StreamsTask::start(),
-            is_told,
+            has_peer_list,
         };
-        Self { shared: Arc::new(shared), others: Arc::default() }
+        Self { shared: Arc::new(shared), remotes: Arc::default() }
     }
 
     /// Waits until the peer list has been set. Before that, every peer would be rejected as unknown.
-    pub(crate) async fn is_told(&self) {
+    pub(crate) async fn wait_for_peer_list(&self) {
         // Cannot fail, because `self` owns the sender.
-        let _ = self.shared.is_told.subscribe().wait_for(|is_told| *is_told).await;
+        let _ = self.shared.has_peer_list.subscribe().wait_for(|is_told| *is_told).await;
     }
 
     pub(crate) fn counts(&self) -> &Arc<PeerCounters> {
@@ -154,55 +154,55 @@ impl Network {
     }
 
     /// The counters of peer `id`. An unknown ID gets throwaway counters.
-    fn talk(&self, id: MemberId) -> Arc<PeerTraffic> {
-        if self.peer(id).is_some() { self.shared.counts.of(id) } else { Arc::default() }
+    fn traffic(&self, id: MemberId) -> Arc<PeerTraffic> {
+        if self.peer(id).is_some() { self.shared.counts.for_peer(id) } else { Arc::default() }
     }
 
     fn peer(&self, id: MemberId) -> Option<Arc<Remote>> {
-        self.others.read().unwrap_or_else(PoisonError::into_inner).peers.get(&id).cloned()
+        self.remotes.read().unwrap_or_else(PoisonError::into_inner).peers.get(&id).cloned()
     }
 
-    fn anybody(&self, id: MemberId) -> Option<Arc<Remote>> {
-        let others = self.others.read().unwrap_or_else(PoisonError::into_inner);
-        let stranger = || others.strangers.iter().find(|remote| remote.id() == id);
-        others.peers.get(&id).or_else(stranger).cloned()
+    fn any_remote(&self, id: MemberId) -> Option<Arc<Remote>> {
+        let remotes = self.remotes.read().unwrap_or_else(PoisonError::into_inner);
+        let find_unknown = || remotes.unknown_peers.iter().find(|remote| remote.id() == id);
+        remotes.peers.get(&id).or_else(find_unknown).cloned()
     }
 
     /// Registers an unknown sender so that it can receive responses. This is how a lagging member replies to a leader
     /// that it does not know yet.
-    fn meet(&self, id: MemberId, urls: &str) {
+    fn add_unknown_peer(&self, id: MemberId, urls: &str) {
         let status = self.shared.directory.status_of(id);
-        if id.0 == 0 || matches!(status, PeerStatus::Own | PeerStatus::Removed) || self.anybody(id).is_some() {
+        if id.0 == 0 || matches!(status, PeerStatus::Local | PeerStatus::Removed) || self.any_remote(id).is_some() {
             return;
         }
         let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
-        let mut others = self.others.write().unwrap_or_else(PoisonError::into_inner);
-        if others.strangers.iter().any(|remote| remote.id() == id) {
+        let mut remotes = self.remotes.write().unwrap_or_else(PoisonError::into_inner);
+        if remotes.unknown_peers.iter().any(|remote| remote.id() == id) {
             return;
         }
-        if others.strangers.len() == limits::STRANGERS_MAX
-            && let Some(oldest) = others.strangers.pop_front()
+        if remotes.unknown_peers.len() == limits::UNKNOWN_PEERS_MAX
+            && let Some(oldest) = remotes.unknown_peers.pop_front()
         {
             oldest.stop();
         }
-        others.strangers.push_back(Remote::start(id, &urls, &self.shared, true));
+        remotes.unknown_peers.push_back(Remote::start(id, &urls, &self.shared, true));
     }
 }
 
 impl Transport for Network {
     fn send(&self, to: MemberId, message: Message) {
-        match self.anybody(to) {
+        match self.any_remote(to) {
             Some(remote) => remote.send(message),
             None => tracing::debug!(%to, what = %message, "ignored message send request; unknown remote peer target"),
         }
     }
 
     fn snapshot_format(&self, of: MemberId) -> Format {
-        self.anybody(of).map_or(Format::Bbolt, |remote| remote.snapshots.format())
+        self.any_remote(of).map_or(Format::Bbolt, |remote| remote.snapshots.format())
     }
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {
-        match self.anybody(to) {
+        match self.any_remote(to) {
             Some(remote) => drop(tokio::spawn(pipeline::send_snapshot(remote, message, copy))),
             None => {
                 let inbox = self.shared.inbox.clone();
@@ -213,29 +213,29 @@ impl Transport for Network {
     }
 
     fn set_peers(&self, peers: &[Peer]) {
-        let mut others = self.others.write().unwrap_or_else(PoisonError::into_inner);
-        let mut before = std::mem::take(&mut others.peers);
+        let mut remotes = self.remotes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut previous = std::mem::take(&mut remotes.peers);
         for Peer { id, urls } in peers {
-            let remote = match before.remove(id) {
+            let remote = match previous.remove(id) {
                 Some(remote) => {
-                    remote.move_to(urls);
+                    remote.set_urls(urls);
                     remote
                 }
                 None => Remote::start(*id, urls, &self.shared, false),
             };
-            others.peers.insert(*id, remote);
+            remotes.peers.insert(*id, remote);
         }
-        before.values().for_each(|remote| remote.stop());
-        let Others { peers, strangers } = &mut *others;
-        strangers.retain(|remote| {
-            let is_stranger = !peers.contains_key(&remote.id())
+        previous.values().for_each(|remote| remote.stop());
+        let Remotes { peers, unknown_peers } = &mut *remotes;
+        unknown_peers.retain(|remote| {
+            let is_unknown = !peers.contains_key(&remote.id())
                 && self.shared.directory.status_of(remote.id()) != PeerStatus::Removed;
-            if !is_stranger {
+            if !is_unknown {
                 remote.stop();
             }
-            is_stranger
+            is_unknown
         });
-        self.shared.is_told.send_replace(true);
+        self.shared.has_peer_list.send_replace(true);
     }
 
     fn active_since(&self, member: MemberId) -> Option<Instant> {

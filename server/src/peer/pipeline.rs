@@ -19,23 +19,23 @@ use prost::Message as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::client::{Connection, refusal, rest, says};
+use super::client::{Connection, full_body, read_body, status_error};
 use super::remote::Remote;
-use super::{receive, times};
+use super::{receive, timeouts};
 
 /// Size of one snapshot read: a typical chunk plus its last row.
 const READ_BYTES: usize = 320 << 10;
 
 /// Posts queued messages one at a time until the peer is stopped.
-pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
+pub(super) async fn run_worker(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
     let mut connection = None;
     loop {
         let is_stopping = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => true,
-            () = remote.posts.filled() => false,
+            () = remote.posts.wait_non_empty() => false,
         };
-        let flushing = async {
+        let flush = async {
             while let Some(message) = remote.posts.pop() {
                 if let Err(error) = post(&remote, &mut connection, &message).await {
                     connection = None;
@@ -46,10 +46,10 @@ pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
         };
         if is_stopping {
             // Messages that are not sent in time are dropped without a report.
-            let _ = timeout(times::LAST_FLUSH, flushing).await;
+            let _ = timeout(timeouts::FINAL_FLUSH, flush).await;
             return;
         }
-        flushing.await;
+        flush.await;
     }
 }
 
@@ -57,27 +57,30 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
     if remote.backoff().is_paused() && !connection.as_ref().is_some_and(Connection::is_open) {
         return Err(io::Error::other("backing off after a rejection"));
     }
-    let bytes = codec::wire(remote.local(), remote.id(), message).encode_to_vec();
+    let bytes = codec::to_proto(remote.local(), remote.id(), message).encode_to_vec();
     let length = bytes.len() as u64;
     let Some(url) = remote.url() else {
-        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
+        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "peer has no usable URL"));
     };
-    let posting = async {
+    let send_request = async {
         if !connection.as_ref().is_some_and(Connection::is_open) {
             *connection = Some(Connection::open(&remote.dialer, &url).await?);
         }
-        let request = remote.shared.introduced(Request::post("/raft"));
+        let request = remote.shared.with_identity(Request::post("/raft"));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
-        let request = request.body(says(bytes.into())).map_err(io::Error::other)?;
+        let request = request.body(full_body(bytes.into())).map_err(io::Error::other)?;
         let connection = connection.as_mut().expect("opened above");
-        let (status, text) = connection.ask_all(request, times::POST).await?;
-        accepted(remote, status, &text).await
+        let (status, text) = connection.send_and_read(request, timeouts::POST).await?;
+        check_accepted(remote, status, &text).await
     };
-    posting.await.inspect(|()| add(&remote.talk.sent_bytes, length)).inspect_err(|error| remote.on_failure(&url, error))
+    send_request
+        .await
+        .inspect(|()| add(&remote.traffic.sent_bytes, length))
+        .inspect_err(|error| remote.on_failure(&url, error))
 }
 
 /// Checks that the peer accepted a POST. Status 403 means that this member was removed.
-async fn accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Result<()> {
+async fn check_accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Result<()> {
     if status == StatusCode::NO_CONTENT {
         return Ok(());
     }
@@ -85,74 +88,74 @@ async fn accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Resul
         let _ = remote.shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;
     }
     let text = String::from_utf8_lossy(text.get(..200).unwrap_or(text));
-    Err(refusal(status, text.trim_end()))
+    Err(status_error(status, text.trim_end()))
 }
 
 /// Sends a snapshot message with its data, and reports the outcome to the engine.
-pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, copy: StoreCopy) {
-    let began = Instant::now();
-    remote.talk.shipped.begin();
-    let sent = match remote.snapshots.turn.try_acquire() {
-        Err(_) => Err(io::Error::new(io::ErrorKind::WouldBlock, "another one is on its way")),
-        Ok(_turn) => {
-            let mut stop = remote.stopping();
+pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, store_copy: StoreCopy) {
+    let started = Instant::now();
+    remote.traffic.snapshots_sent.on_start();
+    let result = match remote.snapshots.in_flight.try_acquire() {
+        Err(_) => Err(io::Error::new(io::ErrorKind::WouldBlock, "a snapshot is already being sent")),
+        Ok(_permit) => {
+            let mut stop = remote.subscribe_stop();
             tokio::select! {
                 biased;
-                _ = stop.wait_for(|stop| *stop) => Err(io::Error::other("the member is talked to no more")),
-                sent = post_snapshot(&remote, &message, copy) => sent,
+                _ = stop.wait_for(|stop| *stop) => Err(io::Error::other("peer was stopped")),
+                result = post_snapshot(&remote, &message, store_copy) => result,
             }
         }
     };
-    match &sent {
+    match &result {
         Ok(bytes) => {
             tracing::info!("remote-peer-id" = %remote.id(), what = %message, "sent database snapshot");
-            add(&remote.talk.sent_bytes, *bytes);
-            remote.talk.shipped.done.observe(began.elapsed());
+            add(&remote.traffic.sent_bytes, *bytes);
+            remote.traffic.snapshots_sent.durations.observe(started.elapsed());
         }
         Err(error) => {
             tracing::warn!("remote-peer-id" = %remote.id(), what = %message, %error, "failed to send database snapshot");
-            remote.talk.shipped.fail();
+            remote.traffic.snapshots_sent.on_failure();
             remote.report_lost();
         }
     }
-    let incoming = Incoming::SnapshotSent { to: remote.id(), is_received: sent.is_ok() };
+    let incoming = Incoming::SnapshotSent { to: remote.id(), is_received: result.is_ok() };
     // Delivery fails only if the driver has stopped.
     let _ = remote.shared.inbox.deliver(incoming).await;
 }
 
 /// Returns the number of snapshot bytes sent.
-async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> io::Result<u64> {
+async fn post_snapshot(remote: &Remote, message: &Message, store_copy: StoreCopy) -> io::Result<u64> {
     let Some(url) = remote.url() else {
-        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
+        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "peer has no usable URL"));
     };
-    let format = copy.format();
-    tracing::info!("remote-peer-id" = %remote.id(), what = %message, bytes = copy.size_bytes(), ?format, "sending database snapshot");
-    let (parts, body) = mpsc::channel(1);
-    let (said, is_said) = oneshot::channel();
-    let feeding = feed(snapshot_head(remote, message), copy, parts, said);
-    let posting = async {
+    let format = store_copy.format();
+    tracing::info!("remote-peer-id" = %remote.id(), what = %message, bytes = store_copy.size_bytes(), ?format, "sending database snapshot");
+    let (chunks, body) = mpsc::channel(1);
+    let (done_sender, done_receiver) = oneshot::channel();
+    let feed_body = feed(snapshot_head(remote, message), store_copy, chunks, done_sender);
+    let send_request = async {
         let mut connection = Connection::open(&remote.dialer, &url).await?;
-        let request = remote.shared.introduced(Request::post(receive::path(format)));
+        let request = remote.shared.with_identity(Request::post(receive::path(format)));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        let request = request.body(Store(body).boxed_unsync()).map_err(io::Error::other)?;
+        let request = request.body(SnapshotBody(body).boxed_unsync()).map_err(io::Error::other)?;
         // While the body is being sent, only the socket's write timeout applies.
-        let mut asking = Box::pin(connection.ask(request, FOREVER));
-        let reply = tokio::select! {
-            reply = &mut asking => reply?,
-            _ = is_said => match timeout(times::SNAPSHOT_ANSWER, asking).await {
-                Ok(reply) => reply?,
-                Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "it did not answer in time")),
+        let mut exchange = Box::pin(connection.send(request, FOREVER));
+        let response = tokio::select! {
+            response = &mut exchange => response?,
+            _ = done_receiver => match timeout(timeouts::SNAPSHOT_RESPONSE, exchange).await {
+                Ok(response) => response?,
+                Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the response")),
             },
         };
-        let status = reply.status();
+        let status = response.status();
         if status == StatusCode::NOT_FOUND {
             // The peer has been replaced by etcd, which has no path for rows.
             remote.snapshots.set_format(Format::Bbolt);
         }
-        accepted(remote, status, &rest(reply).await.unwrap_or_default()).await
+        check_accepted(remote, status, &read_body(response).await.unwrap_or_default()).await
     };
-    let (posted, bytes) = tokio::join!(posting, feeding);
-    posted.map(|()| bytes).inspect_err(|error| remote.on_failure(&url, error))
+    let (result, bytes) = tokio::join!(send_request, feed_body);
+    result.map(|()| bytes).inspect_err(|error| remote.on_failure(&url, error))
 }
 
 /// Longer than any snapshot transfer.
@@ -160,48 +163,53 @@ const FOREVER: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 36
 
 /// Encodes the length-prefixed message, with the membership in the format of etcd's v2 store.
 fn snapshot_head(remote: &Remote, message: &Message) -> Bytes {
-    let mut wire = codec::wire(remote.local(), remote.id(), message);
+    let mut wire = codec::to_proto(remote.local(), remote.id(), message);
     if let Some(snapshot) = &mut wire.snapshot {
         snapshot.data = Some((remote.shared.membership)());
     }
     let mut head = BytesMut::with_capacity(8 + wire.encoded_len());
     head.put_u64(wire.encoded_len() as u64);
-    wire.encode(&mut head).expect("there is room for its length");
+    wire.encode(&mut head).expect("the buffer has enough capacity");
     head.freeze()
 }
 
 /// A chunk of the request body, or the error that ends it.
-type Part = Result<Bytes, io::Error>;
+type BodyChunk = Result<Bytes, io::Error>;
 
-/// Reads the snapshot only as fast as the connection accepts it. Signals `said` after the last chunk, and returns the
-/// number of bytes read.
-async fn feed(head: Bytes, copy: StoreCopy, parts: mpsc::Sender<Part>, said: oneshot::Sender<()>) -> u64 {
+/// Reads the snapshot only as fast as the connection accepts it. Signals `done_sender` after the last chunk, and
+/// returns the number of bytes read.
+async fn feed(
+    head: Bytes,
+    store_copy: StoreCopy,
+    chunks: mpsc::Sender<BodyChunk>,
+    done_sender: oneshot::Sender<()>,
+) -> u64 {
     let (mut next, mut offset) = (Ok(head), 0);
     while !next.as_ref().is_ok_and(Bytes::is_empty) {
         let has_failed = next.is_err();
-        if parts.send(next).await.is_err() || has_failed {
+        if chunks.send(next).await.is_err() || has_failed {
             return offset;
         }
-        next = copy.read(offset, READ_BYTES).await.map_err(io::Error::other);
-        let is_short = copy.format() == Format::Bbolt && offset < copy.size_bytes();
+        next = store_copy.read(offset, READ_BYTES).await.map_err(io::Error::other);
+        let is_short = store_copy.format() == Format::Bbolt && offset < store_copy.size_bytes();
         if is_short && next.as_ref().is_ok_and(Bytes::is_empty) {
             next = Err(io::ErrorKind::UnexpectedEof.into());
         }
         offset += next.as_ref().map_or(0, |bytes| bytes.len() as u64);
     }
     // The receiver may have been dropped.
-    let _ = said.send(());
+    let _ = done_sender.send(());
     offset
 }
 
 /// A request body that ends cleanly only if the whole snapshot was read.
-struct Store(mpsc::Receiver<Part>);
+struct SnapshotBody(mpsc::Receiver<BodyChunk>);
 
-impl Body for Store {
+impl Body for SnapshotBody {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        self.0.poll_recv(context).map(|part| part.map(|bytes| bytes.map(Frame::data)))
+        self.0.poll_recv(context).map(|chunk| chunk.map(|bytes| bytes.map(Frame::data)))
     }
 }

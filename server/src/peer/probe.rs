@@ -10,68 +10,68 @@ use detcd_io::clock::Instant;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::client::{Connection, says};
+use super::client::{Connection, full_body};
 use super::remote::Remote;
-use super::times;
+use super::timeouts;
 
 /// Interval after a successful probe.
-const PAUSE: Duration = Duration::from_secs(30);
+const INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before the first probe, and after a failed one.
-const PAUSE_AT_FIRST: Duration = Duration::from_secs(5);
+const SHORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Probes a peer until it is stopped.
 pub(super) async fn probe(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
-    let (mut connection, mut pause, mut has_failed) = (None, PAUSE_AT_FIRST, false);
+    let (mut connection, mut delay, mut has_failed) = (None, SHORT_INTERVAL, false);
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep(pause) => {}
+            () = sleep(delay) => {}
         }
-        match ask(&remote, &mut connection).await {
-            Ok(took) => {
-                remote.talk.round_trips.observe(took);
-                (pause, has_failed) = (PAUSE, false);
+        match probe_once(&remote, &mut connection).await {
+            Ok(round_trip) => {
+                remote.traffic.round_trips.observe(round_trip);
+                (delay, has_failed) = (INTERVAL, false);
             }
             Err(error) => {
                 connection = None;
                 if !has_failed {
                     tracing::warn!("remote-peer-id" = %remote.id(), %error, "prober detected unhealthy status");
                 }
-                (pause, has_failed) = (PAUSE_AT_FIRST, true);
+                (delay, has_failed) = (SHORT_INTERVAL, true);
             }
         }
     }
 }
 
-async fn ask(remote: &Remote, connection: &mut Option<Connection>) -> io::Result<Duration> {
+async fn probe_once(remote: &Remote, connection: &mut Option<Connection>) -> io::Result<Duration> {
     let Some(url) = remote.url() else {
-        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
+        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "peer has no usable URL"));
     };
     if !connection.as_ref().is_some_and(Connection::is_open) {
         *connection = Some(Connection::open(&remote.dialer, &url).await?);
     }
     let connection = connection.as_mut().expect("opened above");
-    let request = Request::get("/raft/probing").body(says(Bytes::new())).map_err(io::Error::other)?;
-    let asked = Instant::now();
-    match connection.ask_all(request, times::ANSWER).await? {
-        (StatusCode::OK, text) if is_well(&text) => Ok(asked.elapsed()),
-        (status, _) => Err(io::Error::other(format!("it answered {status}"))),
+    let request = Request::get("/raft/probing").body(full_body(Bytes::new())).map_err(io::Error::other)?;
+    let started = Instant::now();
+    match connection.send_and_read(request, timeouts::RESPONSE).await? {
+        (StatusCode::OK, text) if is_healthy(&text) => Ok(started.elapsed()),
+        (status, _) => Err(io::Error::other(format!("peer responded with {status}"))),
     }
 }
 
-fn is_well(text: &[u8]) -> bool {
-    let said: Option<serde_json::Value> = serde_json::from_slice(text).ok();
-    said.is_some_and(|said| said["OK"] == true)
+fn is_healthy(text: &[u8]) -> bool {
+    let json: Option<serde_json::Value> = serde_json::from_slice(text).ok();
+    json.is_some_and(|json| json["OK"] == true)
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_a_member_says_that_it_is_well() {
-        assert!(super::is_well(br#"{"OK":true,"Now":"2026-01-01T00:00:00Z"}"#));
+    fn probe_requires_ok_true_in_response() {
+        assert!(super::is_healthy(br#"{"OK":true,"Linearizable":"2026-01-01T00:00:00Z"}"#));
         for text in ["", "{}", "[]", r#"{"OK":false}"#, r#"{"OK":"true"}"#] {
-            assert!(!super::is_well(text.as_bytes()), "{text}");
+            assert!(!super::is_healthy(text.as_bytes()), "{text}");
         }
     }
 }

@@ -15,9 +15,9 @@ use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::Format;
 use detcd_io::peer::body_budget::BodyCharge;
-use detcd_io::peer::snapshot_head::{Head, SnapshotHead, SnapshotRejection, accept};
+use detcd_io::peer::snapshot_head::{HeadDecoder, SnapshotHead, SnapshotRejection, accept};
 use detcd_io::peer::snapshot_receiver::{self, ReceiveError};
-use detcd_io::peer::{self, SentStore, SnapshotRefused};
+use detcd_io::peer::{self, SnapshotBody, SnapshotRefused};
 use detcd_io::stats::add;
 use detcd_proto::raftpb;
 use http_body_util::BodyExt as _;
@@ -25,52 +25,54 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::counters::{PeerCounters, PeerTraffic};
-use super::routes::{cut, empty, no_memory, refuse_method};
-use super::{Network, Shared, times};
+use super::routes::{abort_connection, empty, no_memory, require_method};
+use super::{Network, Shared, timeouts};
 use crate::http::text;
 
 /// Why a snapshot was rejected, as reported to its sender.
-enum Refused {
+enum SnapshotError {
     /// The snapshot message is invalid or not acceptable.
-    NotTaken(SnapshotRejection),
+    Header(SnapshotRejection),
     /// Another snapshot is being received.
     Busy,
     /// Its header does not fit in the memory budget.
     NoMemory,
     /// The data could not be received or written to disk.
-    File(String),
+    Save(String),
     /// The member refused to install it.
-    Member(SnapshotRefused),
+    Install(SnapshotRefused),
 }
 
-impl From<SnapshotRejection> for Refused {
-    fn from(why: SnapshotRejection) -> Self {
-        Self::NotTaken(why)
+impl From<SnapshotRejection> for SnapshotError {
+    fn from(reason: SnapshotRejection) -> Self {
+        Self::Header(reason)
     }
 }
 
-impl Refused {
+impl SnapshotError {
     fn response(self) -> Response<Body> {
-        let (status, said) = match self {
-            Self::NotTaken(SnapshotRejection::Nothing) => return cut(),
-            Self::NotTaken(SnapshotRejection::Head(why)) => {
-                (StatusCode::BAD_REQUEST, format!("failed to decode raft message ({why})\n"))
+        let (status, message) = match self {
+            Self::Header(SnapshotRejection::MissingSnapshot) => return abort_connection(),
+            Self::Header(SnapshotRejection::InvalidHeader(reason)) => {
+                (StatusCode::BAD_REQUEST, format!("failed to decode raft message ({reason})\n"))
             }
-            Self::NotTaken(SnapshotRejection::Kind) => {
+            Self::Header(SnapshotRejection::WrongType) => {
                 (StatusCode::BAD_REQUEST, "wrong raft message type\n".to_owned())
             }
-            Self::NotTaken(SnapshotRejection::ForAnother) => {
-                let said = "failed to process raft message (cannot process message to mismatch member)\n";
-                (StatusCode::INTERNAL_SERVER_ERROR, said.to_owned())
+            Self::Header(SnapshotRejection::WrongRecipient) => {
+                let message = "failed to process raft message (cannot process message to mismatch member)\n";
+                (StatusCode::INTERNAL_SERVER_ERROR, message.to_owned())
             }
             Self::NoMemory => return no_memory(),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "another snapshot is being received\n".to_owned()),
-            Self::File(why) => (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({why})\n")),
-            Self::NotTaken(SnapshotRejection::Member(why)) | Self::Member(why) => {
-                (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to process raft message ({why})\n"))
+            Self::Save(reason) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({reason})\n"))
+            }
+            Self::Header(SnapshotRejection::Member(reason)) | Self::Install(reason) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to process raft message ({reason})\n"))
             }
         };
-        text(status, said)
+        text(status, message)
     }
 }
 
@@ -84,153 +86,162 @@ pub(super) const fn path(format: Format) -> &'static str {
 }
 
 pub(super) async fn snapshot(State(network): State<Network>, request: Request<Body>, format: Format) -> Response<Body> {
-    if let Some(refused) = refuse_method(request.method(), &Method::POST) {
-        return refused;
+    if let Some(rejection) = require_method(request.method(), &Method::POST) {
+        return rejection;
     }
     let (head, body) = request.into_parts();
-    if let Some(refused) = network.refuse(&head.headers) {
-        return network.signed(refused);
+    if let Some(rejection) = network.check_headers(&head.headers) {
+        return network.with_cluster_id(rejection);
     }
-    network.meet_sender(&head.headers);
-    let response = match receive(&network, Reader { body }, format).await {
+    network.register_sender(&head.headers);
+    let response = match receive(&network, BodyReader { body }, format).await {
         Ok(()) => empty(StatusCode::NO_CONTENT),
-        Err(refused) => refused.response(),
+        Err(error) => error.response(),
     };
-    network.signed(response)
+    network.with_cluster_id(response)
 }
 
-async fn receive(network: &Network, mut reader: Reader, format: Format) -> Result<(), Refused> {
+async fn receive(network: &Network, mut reader: BodyReader, format: Format) -> Result<(), SnapshotError> {
     let mut charge = network.shared.bodies.open();
-    let (wire, first) = reader.head(&mut charge).await?;
+    let (wire, first_chunk) = reader.read_head(&mut charge).await?;
     let SnapshotHead { from, message, snapshot } = accept(&network.shared.directory, wire)?;
     drop(charge);
-    let (talk, Shared { receiver_handle, counts, .. }) = (network.talk(from), &*network.shared);
-    let arriving = Arriving::begin(Arc::clone(&talk));
-    let tell_begun = || tracing::info!(%from, what = %message, ?format, "receiving database snapshot");
+    let (traffic, Shared { receiver_handle, counts, .. }) = (network.traffic(from), &*network.shared);
+    let transfer = TransferGuard::begin(Arc::clone(&traffic));
+    let log_start = || tracing::info!(%from, what = %message, ?format, "receiving database snapshot");
     match format {
         Format::Bbolt => {
-            let file = receiver_handle.begin(snapshot.mark.index).ok_or(Refused::Busy)?;
-            tell_begun();
-            let (path, _turn) = save(file, (first, reader), (&talk, counts)).await?;
+            let file = receiver_handle.begin(snapshot.mark.index).ok_or(SnapshotError::Busy)?;
+            log_start();
+            let (path, _permit) = save(file, (first_chunk, reader), (&traffic, counts)).await?;
             tracing::info!(%from, what = %message, path = %path.display(), "received and saved database snapshot");
-            hand_over(network, from, message, SentStore::File(path)).await?;
+            install(network, from, message, SnapshotBody::File(path)).await?;
         }
         Format::Rows => {
-            let (parts, store, _turn) = receiver_handle.begin_rows().ok_or(Refused::Busy)?;
-            tell_begun();
-            let handing = hand_over(network, from, message.clone(), store);
-            let (handed, ()) = tokio::join!(handing, pass_on(parts, (first, reader), &talk));
-            handed?;
-            counts.stored.observe(arriving.began.elapsed());
+            let (chunks, store, _permit) = receiver_handle.begin_rows().ok_or(SnapshotError::Busy)?;
+            log_start();
+            let install_future = install(network, from, message.clone(), store);
+            let (result, ()) = tokio::join!(install_future, forward_rows(chunks, (first_chunk, reader), &traffic));
+            result?;
+            counts.snapshot_save.observe(transfer.started.elapsed());
             tracing::info!(%from, what = %message, "received and saved database snapshot");
         }
     }
-    arriving.done();
+    transfer.finish();
     Ok(())
 }
 
 /// Passes a snapshot to the driver and waits until it is installed.
-async fn hand_over(network: &Network, from: MemberId, message: Message, store: SentStore) -> Result<(), Refused> {
-    let (answer, answered) = oneshot::channel();
-    let incoming = peer::Incoming::Snapshot { from, message, store, answer };
-    let stopping = || Refused::Member(SnapshotRefused::Stopping);
+async fn install(
+    network: &Network,
+    from: MemberId,
+    message: Message,
+    store: SnapshotBody,
+) -> Result<(), SnapshotError> {
+    let (responder, receiver) = oneshot::channel();
+    let incoming = peer::Incoming::Snapshot { from, message, store, responder };
+    let stopping = || SnapshotError::Install(SnapshotRefused::Stopping);
     network.shared.inbox.deliver(incoming).await.map_err(|_| stopping())?;
-    answered.await.map_err(|_| stopping())?.map_err(Refused::Member)
+    receiver.await.map_err(|_| stopping())?.map_err(SnapshotError::Install)
 }
 
 /// Forwards rows until the receiver stops accepting them. The receiver checks that they are complete.
-async fn pass_on(parts: mpsc::Sender<Bytes>, (mut part, mut reader): (Bytes, Reader), talk: &PeerTraffic) {
+async fn forward_rows(
+    chunks: mpsc::Sender<Bytes>,
+    (mut chunk, mut reader): (Bytes, BodyReader),
+    traffic: &PeerTraffic,
+) {
     loop {
-        add(&talk.received_bytes, part.len() as u64);
-        if parts.send(part).await.is_err() {
+        add(&traffic.received_bytes, chunk.len() as u64);
+        if chunks.send(chunk).await.is_err() {
             return;
         }
-        part = match reader.more().await {
+        chunk = match reader.next_chunk().await {
             Ok(Some(next)) => next,
             Ok(None) => return,
-            Err(error) => return tracing::warn!(%error, "lost the connection of a database snapshot"),
+            Err(error) => return tracing::warn!(%error, "lost connection while receiving database snapshot"),
         };
     }
 }
 
 /// Records a snapshot transfer in the metrics. Dropping it before it is done counts as a failure.
-struct Arriving {
-    talk: Arc<PeerTraffic>,
-    began: Instant,
+struct TransferGuard {
+    traffic: Arc<PeerTraffic>,
+    started: Instant,
     is_done: bool,
 }
 
-impl Arriving {
-    fn begin(talk: Arc<PeerTraffic>) -> Self {
-        talk.received.begin();
-        Self { talk, began: Instant::now(), is_done: false }
+impl TransferGuard {
+    fn begin(traffic: Arc<PeerTraffic>) -> Self {
+        traffic.snapshots_received.on_start();
+        Self { traffic, started: Instant::now(), is_done: false }
     }
 
-    fn done(mut self) {
+    fn finish(mut self) {
         self.is_done = true;
-        self.talk.received.done.observe(self.began.elapsed());
+        self.traffic.snapshots_received.durations.observe(self.started.elapsed());
     }
 }
 
-impl Drop for Arriving {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
         if !self.is_done {
-            self.talk.received.fail();
+            self.traffic.snapshots_received.on_failure();
         }
     }
 }
 
 async fn save(
     mut file: snapshot_receiver::ReceivingFile,
-    (first, mut reader): (Bytes, Reader),
-    (talk, counts): (&PeerTraffic, &PeerCounters),
-) -> Result<(std::path::PathBuf, snapshot_receiver::Turn), Refused> {
-    let began = Instant::now();
-    let failed = |error: ReceiveError| Refused::File(error.to_string());
-    if !first.is_empty() {
-        file.write(first).await.map_err(failed)?;
+    (first_chunk, mut reader): (Bytes, BodyReader),
+    (traffic, counts): (&PeerTraffic, &PeerCounters),
+) -> Result<(std::path::PathBuf, snapshot_receiver::ReceivePermit), SnapshotError> {
+    let started = Instant::now();
+    let failed = |error: ReceiveError| SnapshotError::Save(error.to_string());
+    if !first_chunk.is_empty() {
+        file.write(first_chunk).await.map_err(failed)?;
     }
-    while let Some(bytes) = reader.more().await.map_err(|error| Refused::File(error.to_string()))? {
-        add(&talk.received_bytes, bytes.len() as u64);
+    while let Some(bytes) = reader.next_chunk().await.map_err(|error| SnapshotError::Save(error.to_string()))? {
+        add(&traffic.received_bytes, bytes.len() as u64);
         file.write(bytes).await.map_err(failed)?;
     }
-    let written = Instant::now();
+    let sync_started = Instant::now();
     let saved = file.finish().await.map_err(failed)?;
-    counts.synced.observe(written.elapsed());
-    counts.stored.observe(began.elapsed());
+    counts.snapshot_fsync.observe(sync_started.elapsed());
+    counts.snapshot_save.observe(started.elapsed());
     Ok(saved)
 }
 
-struct Reader {
+struct BodyReader {
     body: Body,
 }
 
-impl Reader {
+impl BodyReader {
     /// Reads the Raft message. Also returns any snapshot data that was read with it.
-    async fn head(&mut self, charge: &mut BodyCharge<'_>) -> Result<(raftpb::Message, Bytes), Refused> {
-        let (mut head, mut received) = (Head::default(), 0);
+    async fn read_head(&mut self, charge: &mut BodyCharge<'_>) -> Result<(raftpb::Message, Bytes), SnapshotError> {
+        let (mut head, mut received) = (HeadDecoder::default(), 0);
         loop {
             if let Some(message) = head.read()? {
                 return Ok((message, head.into_rest()));
             }
-            match self.more().await {
+            match self.next_chunk().await {
                 Ok(Some(bytes)) => {
                     received += bytes.len();
-                    if !charge.try_reach(received) {
-                        return Err(Refused::NoMemory);
+                    if !charge.try_grow_to(received) {
+                        return Err(SnapshotError::NoMemory);
                     }
                     head.feed(&bytes);
                 }
-                Ok(None) => return Err(head.ended().into()),
-                Err(_) => return Err(Head::lost().into()),
+                Ok(None) => return Err(head.eof_error().into()),
+                Err(_) => return Err(HeadDecoder::disconnect_error().into()),
             }
         }
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
-    async fn more(&mut self) -> io::Result<Option<Bytes>> {
+    async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            let frame = timeout(times::read(), self.body.frame()).await;
+            let frame = timeout(timeouts::read(), self.body.frame()).await;
             let frame = frame.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             match frame.transpose().map_err(io::Error::other)?.map(http_body::Frame::into_data) {
                 None => return Ok(None),

@@ -38,9 +38,9 @@ pub(super) struct Remote {
     pub(super) posts: Outbox,
     pub(super) snapshots: Snapshots,
     /// Signals a lost message that has not been reported to the engine yet.
-    has_lost: Notify,
-    heard: Mutex<InboundStreams>,
-    pub(super) talk: Arc<PeerTraffic>,
+    message_lost: Notify,
+    inbound: Mutex<InboundStreams>,
+    pub(super) traffic: Arc<PeerTraffic>,
     stop: watch::Sender<bool>,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Remote {
 #[derive(Debug)]
 pub(super) struct Snapshots {
     /// Held while a snapshot is being sent.
-    pub(super) turn: Semaphore,
+    pub(super) in_flight: Semaphore,
     format: Mutex<Format>,
 }
 
@@ -73,7 +73,7 @@ struct Route {
 #[derive(Debug)]
 struct Urls {
     urls: Vec<Url>,
-    picked: usize,
+    current: usize,
 }
 
 /// The number of open streams from the peer, and since when at least one has been open.
@@ -88,43 +88,43 @@ pub(super) struct InboundStream<'a>(&'a Remote);
 
 impl Drop for InboundStream<'_> {
     fn drop(&mut self) {
-        let mut heard = self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.open -= 1;
-        if heard.open == 0 {
-            heard.since = None;
-            self.0.talk.on_active(false);
+        let mut inbound = self.0.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+        inbound.open -= 1;
+        if inbound.open == 0 {
+            inbound.since = None;
+            self.0.traffic.on_active(false);
         }
     }
 }
 
 impl Remote {
     /// Starts the tasks for a peer. An unknown peer gets only the POST pipeline.
-    pub(super) fn start(id: MemberId, urls: &[String], shared: &Arc<Shared>, is_stranger: bool) -> Arc<Self> {
+    pub(super) fn start(id: MemberId, urls: &[String], shared: &Arc<Shared>, is_unknown: bool) -> Arc<Self> {
         let memory = shared.inbox.memory();
         let remote = Arc::new(Self {
             id,
             shared: Arc::clone(shared),
-            dialer: if is_stranger { &shared.dialer_for_strangers } else { &shared.dialer }.clone(),
-            route: Route { urls: Mutex::new(Urls { urls: parse(urls), picked: 0 }), backoff: Backoff::default() },
+            dialer: if is_unknown { &shared.unknown_peer_dialer } else { &shared.dialer }.clone(),
+            route: Route { urls: Mutex::new(Urls { urls: parse_urls(urls), current: 0 }), backoff: Backoff::default() },
             appends: StreamWriter::new(Kind::Appends, memory),
             messages: StreamWriter::new(Kind::Messages, memory),
             posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::ByteLimits::of(memory).outbox, memory),
-            snapshots: Snapshots { turn: Semaphore::new(1), format: Mutex::new(Format::Bbolt) },
-            has_lost: Notify::new(),
-            heard: Mutex::default(),
-            talk: if is_stranger { Arc::default() } else { shared.counts.of(id) },
+            snapshots: Snapshots { in_flight: Semaphore::new(1), format: Mutex::new(Format::Bbolt) },
+            message_lost: Notify::new(),
+            inbound: Mutex::default(),
+            traffic: if is_unknown { Arc::default() } else { shared.counts.for_peer(id) },
             stop: watch::Sender::new(false),
         });
-        if !is_stranger {
+        if !is_unknown {
             for kind in Kind::ALL {
-                shared.streams.spawn(stream_reader::hear(Arc::clone(&remote), kind, remote.stop.subscribe()));
+                shared.streams.spawn(stream_reader::run(Arc::clone(&remote), kind, remote.stop.subscribe()));
             }
             tokio::spawn(probe::probe(Arc::clone(&remote), remote.stop.subscribe()));
         }
         for _ in 0..limits::PIPELINE_WORKERS {
-            tokio::spawn(pipeline::work(Arc::clone(&remote), remote.stop.subscribe()));
+            tokio::spawn(pipeline::run_worker(Arc::clone(&remote), remote.stop.subscribe()));
         }
-        tokio::spawn(report(Arc::clone(&remote), remote.stop.subscribe()));
+        tokio::spawn(report_unreachable(Arc::clone(&remote), remote.stop.subscribe()));
         remote
     }
 
@@ -137,7 +137,7 @@ impl Remote {
         self.shared.directory.member()
     }
 
-    pub(super) const fn link(&self, kind: Kind) -> &StreamWriter {
+    pub(super) const fn writer(&self, kind: Kind) -> &StreamWriter {
         match kind {
             Kind::Appends => &self.appends,
             Kind::Messages => &self.messages,
@@ -150,16 +150,16 @@ impl Remote {
     }
 
     /// Subscribes to the stop signal.
-    pub(super) fn stopping(&self) -> watch::Receiver<bool> {
+    pub(super) fn subscribe_stop(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
     }
 
     /// Replaces the peer's URLs.
-    pub(super) fn move_to(&self, urls: &[String]) {
-        let parsed = parse(urls);
-        let mut present = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
-        if present.urls != parsed {
-            *present = Urls { urls: parsed, picked: 0 };
+    pub(super) fn set_urls(&self, urls: &[String]) {
+        let parsed = parse_urls(urls);
+        let mut current = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.urls != parsed {
+            *current = Urls { urls: parsed, current: 0 };
             self.backoff().reset();
         }
     }
@@ -167,7 +167,7 @@ impl Remote {
     /// The URL to dial next.
     pub(super) fn url(&self) -> Option<Url> {
         let urls = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
-        urls.urls.get(urls.picked).cloned()
+        urls.urls.get(urls.current).cloned()
     }
 
     pub(super) const fn backoff(&self) -> &Backoff {
@@ -180,64 +180,64 @@ impl Remote {
             self.backoff().on_rejected();
         }
         let mut urls = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
-        if urls.urls.get(urls.picked) == Some(url) {
-            urls.picked = (urls.picked + 1) % urls.urls.len();
+        if urls.urls.get(urls.current) == Some(url) {
+            urls.current = (urls.current + 1) % urls.urls.len();
         }
     }
 
     /// Queues a message on the first available path.
     pub(super) fn send(&self, message: Message) {
-        let pushed = if self.appends.is_open() && matches!(message, Message::Append { .. }) {
+        let result = if self.appends.is_open() && matches!(message, Message::Append { .. }) {
             self.appends.push(message)
         } else if self.messages.is_open() {
             self.messages.push(message)
         } else {
             self.posts.push(message)
         };
-        if pushed.is_err() {
+        if result.is_err() {
             self.report_lost();
         }
     }
 
     /// Attaches a stream that the peer has opened, and returns the response body that carries it.
-    pub(super) fn speak(self: &Arc<Self>, kind: Kind) -> StreamBody {
+    pub(super) fn attach_stream(self: &Arc<Self>, kind: Kind) -> StreamBody {
         self.backoff().reset();
-        let (opened, spoken) = self.link(kind).open();
+        let (opened, body) = self.writer(kind).open();
         tracing::info!("remote-peer-id" = %self.id, stream = kind.path(), "established TCP streaming connection with remote peer");
         self.shared.streams.spawn(stream_writer::write(Arc::clone(self), kind, opened, self.stop.subscribe()));
-        spoken
+        body
     }
 
     /// Records a lost message, to be reported to the engine.
     pub(super) fn report_lost(&self) {
-        add(&self.talk.sent_failures, 1);
+        add(&self.traffic.sent_failures, 1);
         // Several losses coalesce into one report.
-        self.has_lost.notify_one();
+        self.message_lost.notify_one();
     }
 
     /// Registers an open stream from the peer.
-    pub(super) fn heard(&self) -> InboundStream<'_> {
-        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.open += 1;
-        if heard.open == 1 {
-            self.talk.on_active(true);
+    pub(super) fn track_inbound_stream(&self) -> InboundStream<'_> {
+        let mut inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+        inbound.open += 1;
+        if inbound.open == 1 {
+            self.traffic.on_active(true);
         }
-        heard.since.get_or_insert_with(Instant::now);
+        inbound.since.get_or_insert_with(Instant::now);
         InboundStream(self)
     }
 
     pub(super) fn active_since(&self) -> Option<Instant> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).since
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).since
     }
 }
 
 /// Reports the peer as unreachable after lost messages. Losses coalesce while the engine's inbox is full.
-async fn report(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
+async fn report_unreachable(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = remote.has_lost.notified() => {}
+            () = remote.message_lost.notified() => {}
         }
         if remote.shared.inbox.deliver(Incoming::Unreachable { member: remote.id }).await.is_err() {
             return;
@@ -245,10 +245,10 @@ async fn report(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-fn parse(urls: &[String]) -> Vec<Url> {
+fn parse_urls(urls: &[String]) -> Vec<Url> {
     let parsed = urls.iter().filter_map(|text| {
         let url = Url::parse(text);
-        url.inspect_err(|error| tracing::warn!(%error, "a member's URL cannot be used")).ok()
+        url.inspect_err(|error| tracing::warn!(%error, "ignored invalid peer URL")).ok()
     });
     parsed.collect()
 }

@@ -16,12 +16,12 @@ use tokio::time::timeout;
 use tower_service::Service as _;
 
 use super::client::BUFFER_BYTES;
-use super::routes::Cut;
+use super::routes::AbortConnection;
 use super::streams_task::StreamsTask;
-use super::times;
+use super::timeouts;
 use super::write_timeout::WriteTimeout;
 use crate::http::paths::{self, Port};
-use crate::transport::connection_limit::{Listener, Place};
+use crate::transport::connection_limit::{ConnectionSlot, Listener};
 use crate::transport::sockets::Accepted;
 
 /// Serves a listener until `closed` resolves, then drains its connections.
@@ -29,73 +29,78 @@ pub(crate) async fn serve<F>(listener: Listener, router: Router, closed: impl Fn
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let one = |socket, place| one((socket, place), router.clone(), closed());
-    let mut connections = listener.serve(closed(), one).await;
-    let _ = timeout(times::LAST_FLUSH, async { while connections.join_next().await.is_some() {} }).await;
+    let handle_connection = |socket, permit| serve_connection((socket, permit), router.clone(), closed());
+    let mut connections = listener.serve(closed(), handle_connection).await;
+    let _ = timeout(timeouts::FINAL_FLUSH, async { while connections.join_next().await.is_some() {} }).await;
 }
 
 /// Serves a connection on this task, and moves it to the streams task if it turns out to carry a stream.
-async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl Future<Output = ()> + Send + 'static) {
-    let (moves, mut moved) = mpsc::channel(1);
-    let mut talking = Box::pin(talk(accepted, (router, moves), closed));
+async fn serve_connection(
+    (accepted, _permit): (Accepted, ConnectionSlot),
+    router: Router,
+    closed: impl Future<Output = ()> + Send + 'static,
+) {
+    let (move_sender, mut move_receiver) = mpsc::channel(1);
+    let mut connection = Box::pin(run_http(accepted, (router, move_sender), closed));
     tokio::select! {
         biased;
-        () = &mut talking => {}
-        Some(streams) = moved.recv() => streams.run(talking).await,
+        () = &mut connection => {}
+        Some(streams) = move_receiver.recv() => streams.run(connection).await,
     }
 }
 
-async fn talk(
+async fn run_http(
     accepted: Accepted,
-    (router, moves): (Router, mpsc::Sender<StreamsTask>),
+    (router, move_sender): (Router, mpsc::Sender<StreamsTask>),
     closed: impl Future<Output = ()>,
 ) {
     let mut closed = pin!(closed);
-    let opened = tokio::select! {
+    let handshake = tokio::select! {
         biased;
         () = &mut closed => return,
-        opened = accepted.open() => opened,
+        handshake = accepted.open() => handshake,
     };
-    let Some(socket) = opened else { return };
-    let service = service_fn(move |request: Request<Incoming>| answer(router.clone(), request, moves.clone()));
+    let Some(socket) = handshake else { return };
+    let service =
+        service_fn(move |request: Request<Incoming>| handle_request(router.clone(), request, move_sender.clone()));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(times::read())
+        .header_read_timeout(timeouts::read())
         .title_case_headers(true)
         .max_buf_size(BUFFER_BYTES)
-        .serve_connection(TokioIo::new(WriteTimeout::new(socket, times::write())), service);
+        .serve_connection(TokioIo::new(WriteTimeout::new(socket, timeouts::write())), service);
     tokio::pin!(connection);
     tokio::select! {
-        ended = connection.as_mut() => {
-            if let Err(error) = ended {
-                tracing::debug!(%error, "a member's connection ended");
+        result = connection.as_mut() => {
+            if let Err(error) = result {
+                tracing::debug!(%error, "peer connection closed with an error");
             }
             return;
         }
         () = closed => connection.as_mut().graceful_shutdown(),
     }
-    let _ = timeout(times::LAST_FLUSH, connection).await;
+    let _ = timeout(timeouts::FINAL_FLUSH, connection).await;
 }
 
 /// Handles one request. An error closes the connection.
-async fn answer(
+async fn handle_request(
     mut router: Router,
     request: Request<Incoming>,
-    moves: mpsc::Sender<StreamsTask>,
+    move_sender: mpsc::Sender<StreamsTask>,
 ) -> io::Result<Response<Body>> {
-    if let Some(answer) = paths::answer(&request, Port::Peer) {
-        return Ok(answer);
+    if let Some(response) = paths::early_response(&request, Port::Peer) {
+        return Ok(response);
     }
     let mut response = match router.call(request.map(Body::new)).await {
         Ok(response) => response,
         Err(never) => match never {},
     };
-    if response.extensions().get::<Cut>().is_some() {
+    if response.extensions().get::<AbortConnection>().is_some() {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
     if let Some(streams) = response.extensions_mut().remove() {
         // The connection may already have moved for an earlier stream.
-        let _ = moves.try_send(streams);
+        let _ = move_sender.try_send(streams);
     }
     Ok(response)
 }

@@ -11,8 +11,8 @@ use axum::http::{Request, Response, StatusCode};
 use tokio::sync::watch;
 use tower_service::Service as _;
 
-use super::members_api::HASHES;
-use super::routes::cut;
+use super::members_api::HASH_KV_PATH;
+use super::routes::abort_connection;
 use crate::http::text;
 
 /// How far startup has progressed.
@@ -20,11 +20,11 @@ use crate::http::text;
 enum Stage {
     /// Inspecting the data directory.
     #[default]
-    Looking,
+    Inspecting,
     /// The member has never run.
     New,
     /// Running the initial corruption check. Peers may be running theirs at the same time, so hash requests are served.
-    Comparing(Router),
+    CheckingCorruption(Router),
     /// All requests are served.
     Up(Router),
 }
@@ -38,7 +38,7 @@ pub(crate) struct Starting {
 impl Starting {
     /// The router for the peer port, during and after startup.
     pub(crate) fn router(&self) -> Router {
-        Router::new().fallback(answer).with_state(self.stage.subscribe())
+        Router::new().fallback(handle_request).with_state(self.stage.subscribe())
     }
 
     /// Records that the member has never run.
@@ -47,34 +47,34 @@ impl Starting {
     }
 
     /// Starts serving hash requests. The member has loaded its data and is waiting for its peers' hashes.
-    pub(crate) fn can_be_compared(&self, router: Router) {
-        self.stage.send_replace(Stage::Comparing(router));
+    pub(crate) fn serve_hashes(&self, router: Router) {
+        self.stage.send_replace(Stage::CheckingCorruption(router));
     }
 
     /// Starts serving all requests.
-    pub(crate) fn finished(self, router: Router) {
+    pub(crate) fn finish(self, router: Router) {
         self.stage.send_replace(Stage::Up(router));
     }
 }
 
-async fn answer(State(mut stage): State<watch::Receiver<Stage>>, request: Request<Body>) -> Response<Body> {
-    let asks_for_members = request.uri().path() == "/members";
-    let asks_for_hash = request.uri().path() == HASHES;
+async fn handle_request(State(mut stage): State<watch::Receiver<Stage>>, request: Request<Body>) -> Response<Body> {
+    let is_members_request = request.uri().path() == "/members";
+    let is_hash_request = request.uri().path() == HASH_KV_PATH;
     let reached = stage.wait_for(|stage| match stage {
-        Stage::Looking => false,
-        Stage::New => asks_for_members,
-        Stage::Comparing(_) => asks_for_hash,
+        Stage::Inspecting => false,
+        Stage::New => is_members_request,
+        Stage::CheckingCorruption(_) => is_hash_request,
         Stage::Up(_) => true,
     });
     let reached = reached.await.map(|stage| Stage::clone(&stage));
     match reached {
-        Ok(Stage::Comparing(mut router) | Stage::Up(mut router)) => match router.call(request).await {
+        Ok(Stage::CheckingCorruption(mut router) | Stage::Up(mut router)) => match router.call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         },
         // An error rather than an empty list, so that an etcd peer tries the next member.
-        Ok(_) => text(StatusCode::SERVICE_UNAVAILABLE, "this member starts for the first time\n".to_owned()),
-        Err(_) => cut(),
+        Ok(_) => text(StatusCode::SERVICE_UNAVAILABLE, "this member is starting for the first time\n".to_owned()),
+        Err(_) => abort_connection(),
     }
 }
 
@@ -83,40 +83,40 @@ mod tests {
     use tokio::task::{JoinHandle, yield_now};
     use tower::ServiceExt as _;
 
-    use super::super::routes::Cut;
+    use super::super::routes::AbortConnection;
     use super::*;
 
-    async fn ask(starting: &Starting, path: &str) -> JoinHandle<Response<Body>> {
+    async fn spawn_request(starting: &Starting, path: &str) -> JoinHandle<Response<Body>> {
         let (router, request) = (starting.router(), Request::get(path).body(Body::empty()).unwrap());
-        let asking = tokio::spawn(async move { router.oneshot(request).await.unwrap() });
+        let task = tokio::spawn(async move { router.oneshot(request).await.unwrap() });
         yield_now().await;
-        asking
+        task
     }
 
     #[tokio::test]
-    async fn only_who_asks_a_new_member_for_members_is_answered_before_it_is_up() {
+    async fn requests_wait_for_the_startup_stage_that_can_serve_them() {
         let starting = Starting::default();
-        let members = ask(&starting, "/members").await;
-        assert!(!members.is_finished(), "it may know them");
+        let members = spawn_request(&starting, "/members").await;
+        assert!(!members.is_finished(), "the member may still have a membership");
         starting.never_ran();
         assert_eq!(members.await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
-        let stream = ask(&starting, "/raft/stream/message/1").await;
-        assert!(!stream.is_finished(), "it will be there soon");
-        let hash = ask(&starting, "/members/hashkv").await;
-        assert!(!hash.is_finished(), "it has no data yet");
-        starting.can_be_compared(Router::new().fallback(async || StatusCode::NO_CONTENT));
+        let stream = spawn_request(&starting, "/raft/stream/message/1").await;
+        assert!(!stream.is_finished(), "streams wait until the member is up");
+        let hash = spawn_request(&starting, "/members/hashkv").await;
+        assert!(!hash.is_finished(), "the data is not loaded yet");
+        starting.serve_hashes(Router::new().fallback(async || StatusCode::NO_CONTENT));
         assert_eq!(hash.await.unwrap().status(), StatusCode::NO_CONTENT);
         yield_now().await;
-        assert!(!stream.is_finished(), "everything else waits on");
-        starting.finished(Router::new().fallback(async || StatusCode::IM_A_TEAPOT));
+        assert!(!stream.is_finished(), "other requests keep waiting");
+        starting.finish(Router::new().fallback(async || StatusCode::IM_A_TEAPOT));
         assert_eq!(stream.await.unwrap().status(), StatusCode::IM_A_TEAPOT);
     }
 
     #[tokio::test]
-    async fn nobody_waits_for_a_member_that_does_not_start() {
+    async fn failed_start_aborts_waiting_requests() {
         let starting = Starting::default();
-        let members = ask(&starting, "/members").await;
+        let members = spawn_request(&starting, "/members").await;
         drop(starting);
-        assert!(members.await.unwrap().extensions().get::<Cut>().is_some());
+        assert!(members.await.unwrap().extensions().get::<AbortConnection>().is_some());
     }
 }

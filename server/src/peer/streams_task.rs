@@ -19,40 +19,40 @@ pub(super) struct StreamsTask(mpsc::Sender<BoxFuture<'static, ()>>);
 
 impl StreamsTask {
     pub(super) fn start() -> Self {
-        let (sender, mut arriving) = mpsc::channel(1);
-        let mut parts = FuturesUnordered::new();
-        let running = poll_fn(move |context| {
+        let (sender, mut receiver) = mpsc::channel(1);
+        let mut futures = FuturesUnordered::new();
+        let task = poll_fn(move |context| {
             let is_closed = loop {
-                match arriving.poll_recv(context) {
-                    Poll::Ready(Some(part)) => parts.push(part),
-                    waited => break waited.is_ready(),
+                match receiver.poll_recv(context) {
+                    Poll::Ready(Some(future)) => futures.push(future),
+                    poll => break poll.is_ready(),
                 }
             };
-            while parts.poll_next_unpin(context) == Poll::Ready(Some(())) {}
-            if is_closed && parts.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            while futures.poll_next_unpin(context) == Poll::Ready(Some(())) {}
+            if is_closed && futures.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         });
-        tokio::spawn(on_one_worker(running, None));
+        tokio::spawn(on_one_worker(task, None));
         Self(sender)
     }
 
     /// Runs `future` on the task until it completes or the returned future is dropped.
-    pub(super) async fn run(self, part: impl Future<Output = ()> + Send + 'static) {
-        let (mut running, ended) = oneshot::channel::<()>();
-        let part = async move {
+    pub(super) async fn run(self, future: impl Future<Output = ()> + Send + 'static) {
+        let (mut done_sender, done_receiver) = oneshot::channel::<()>();
+        let future = async move {
             tokio::select! {
                 biased;
-                () = running.closed() => {}
-                () = part => {}
+                () = done_sender.closed() => {}
+                () = future => {}
             }
         };
         // Fails only when the runtime is shutting down.
-        let _ = self.0.send(Box::pin(part)).await;
-        let _ = ended.await;
+        let _ = self.0.send(Box::pin(future)).await;
+        let _ = done_receiver.await;
     }
 
     /// Runs `future` to completion on the task.
-    pub(super) fn spawn(&self, part: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.clone().run(part));
+    pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.clone().run(future));
     }
 }
 
@@ -63,15 +63,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn parts_share_a_task_and_one_that_is_given_up_ends() {
-        let (task, (tell, mut told)) = (StreamsTask::start(), mpsc::channel(2));
-        let part = |tell: mpsc::Sender<_>| async move {
-            tell.send(tokio::task::id()).await.unwrap();
+    async fn futures_share_one_task_and_are_cancelled_with_their_caller() {
+        let (task, (sender, mut receiver)) = (StreamsTask::start(), mpsc::channel(2));
+        let make_future = |sender: mpsc::Sender<_>| async move {
+            sender.send(tokio::task::id()).await.unwrap();
             std::future::pending().await
         };
-        let callers = [tell.clone(), tell].map(|tell| tokio::spawn(task.clone().run(part(tell))));
-        assert_eq!(told.recv().await.unwrap(), told.recv().await.unwrap());
+        let callers = [sender.clone(), sender].map(|sender| tokio::spawn(task.clone().run(make_future(sender))));
+        assert_eq!(receiver.recv().await.unwrap(), receiver.recv().await.unwrap());
         callers.iter().for_each(tokio::task::JoinHandle::abort);
-        assert_eq!(tokio::time::timeout(Duration::from_secs(20), told.recv()).await, Ok(None));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(20), receiver.recv()).await, Ok(None));
     }
 }

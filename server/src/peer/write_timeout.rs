@@ -13,52 +13,56 @@ use crate::transport::sockets::Connection;
 
 pub(super) struct WriteTimeout {
     socket: Connection,
-    patience: Duration,
+    timeout: Duration,
     /// The deadline of the pending write.
-    due: Pin<Box<Sleep>>,
+    deadline: Pin<Box<Sleep>>,
     is_waiting: bool,
 }
 
 impl WriteTimeout {
     /// Wraps a socket whose writes may stall for at most `timeout`.
-    pub(super) fn new(socket: Connection, patience: Duration) -> Self {
-        Self { socket, patience, due: Box::pin(tokio::time::sleep(patience)), is_waiting: false }
+    pub(super) fn new(socket: Connection, timeout: Duration) -> Self {
+        Self { socket, timeout, deadline: Box::pin(tokio::time::sleep(timeout)), is_waiting: false }
     }
 
     /// Returns the result of a write, or a timeout error if it has been pending for too long.
-    fn watch<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if written.is_ready() {
+    fn check_deadline<T>(&mut self, context: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_ready() {
             self.is_waiting = false;
-            return written;
+            return poll;
         }
         if !self.is_waiting {
             self.is_waiting = true;
-            self.due.as_mut().reset(Instant::now() + self.patience);
+            self.deadline.as_mut().reset(Instant::now() + self.timeout);
         }
-        ready!(self.due.as_mut().poll(context));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the other side does not read")))
+        ready!(self.deadline.as_mut().poll(context));
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "write timed out: peer is not reading")))
     }
 }
 
 impl AsyncRead for WriteTimeout {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_read(context, to)
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for WriteTimeout {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        self.watch(context, written)
+        let poll = Pin::new(&mut self.socket).poll_write(context, bytes);
+        self.check_deadline(context, poll)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.socket).poll_write_vectored(context, parts);
-        self.watch(context, written)
+        let poll = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
+        self.check_deadline(context, poll)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -69,7 +73,7 @@ impl AsyncWrite for WriteTimeout {
         match Pin::new(&mut self.socket).poll_flush(context) {
             // A successful flush does not reset the deadline. Only a write that makes progress does.
             Poll::Ready(flushed) => Poll::Ready(flushed),
-            Poll::Pending => self.watch(context, Poll::Pending),
+            Poll::Pending => self.check_deadline(context, Poll::Pending),
         }
     }
 
@@ -86,37 +90,37 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(300);
+    const TIMEOUT: Duration = Duration::from_millis(300);
 
-    async fn both() -> (WriteTimeout, TcpStream) {
+    async fn socket_pair() -> (WriteTimeout, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        (WriteTimeout::new(socket.into(), PATIENCE), listener.accept().await.unwrap().0)
+        (WriteTimeout::new(socket.into(), TIMEOUT), listener.accept().await.unwrap().0)
     }
 
     #[tokio::test]
-    async fn who_does_not_read_is_given_up() {
-        let (mut paced, _silent) = both().await;
-        let flood = async { while paced.write_all(&[0; 1 << 20]).await.is_ok() {} };
-        timeout(PATIENCE * 20, flood).await.expect("it ends");
+    async fn write_times_out_if_peer_does_not_read() {
+        let (mut writer, _silent) = socket_pair().await;
+        let flood = async { while writer.write_all(&[0; 1 << 20]).await.is_ok() {} };
+        timeout(TIMEOUT * 20, flood).await.expect("the write fails");
     }
 
     #[tokio::test]
-    async fn who_reads_slowly_is_not() {
-        let (mut paced, mut slow) = both().await;
-        let reading = tokio::spawn(async move {
+    async fn slow_reader_does_not_cause_a_timeout() {
+        let (mut writer, mut slow) = socket_pair().await;
+        let reader = tokio::spawn(async move {
             let (mut buffer, mut read) = (vec![0; 4 << 20], 0);
             while read < 24 << 20 {
                 read += slow.read(&mut buffer).await.unwrap();
-                sleep(PATIENCE / 30).await;
+                sleep(TIMEOUT / 30).await;
             }
         });
-        let began = Instant::now();
-        paced.write_all(&vec![0; 24 << 20]).await.unwrap();
-        reading.await.unwrap();
+        let started = Instant::now();
+        writer.write_all(&vec![0; 24 << 20]).await.unwrap();
+        reader.await.unwrap();
         // Idle time between writes does not count.
-        sleep(PATIENCE * 2).await;
-        paced.write_all(b"x").await.unwrap();
-        assert!(PATIENCE < began.elapsed());
+        sleep(TIMEOUT * 2).await;
+        writer.write_all(b"x").await.unwrap();
+        assert!(TIMEOUT < started.elapsed());
     }
 }

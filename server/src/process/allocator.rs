@@ -10,13 +10,13 @@ use std::time::Duration;
 use libmimalloc_sys::mi_option_t;
 
 use super::priority;
-use super::worker_threads::run_alone;
+use super::worker_threads::spawn_with_runtime;
 
 /// mimalloc's ID for the purge delay option: the milliseconds after which any thread that frees memory returns all
 /// unused memory to the OS.
 const PURGE_DELAY: mi_option_t = 15;
 /// Interval of the background thread that purges instead.
-const GIVE_BACK_INTERVAL: Duration = Duration::from_secs(2);
+const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Other threads purge only if the background thread has not run for this long.
 const PURGE_DELAY_MILLIS: c_long = 10_000;
 
@@ -28,22 +28,22 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The kernel zeroes a whole huge page on first touch. On a virtual machine that takes milliseconds, and also stalls
 /// everything that waits for the faulting thread. A member whose memory grows, for a large response or for the Raft log
 /// of a lagging follower, would stall repeatedly.
-pub(crate) fn refuse_huge_pages() {
+pub(crate) fn disable_huge_pages() {
     // Fails only on a kernel without them.
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
 /// Returns the allocator's unused memory, from this thread's cache and the shared pool, to the OS. Worthwhile after
 /// loading the store, which uses large temporary buffers for sorting.
-#[expect(unsafe_code, reason = "a call into the allocator that takes no pointer and has no condition")]
-pub(crate) fn give_back() {
+#[expect(unsafe_code, reason = "allocator FFI call without pointers or preconditions")]
+pub(crate) fn purge() {
     // SAFETY: `mi_collect` may be called from any thread at any time.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-/// Leaves purging to [`keep_giving_back`]. Must be called first in `main`, before any other thread exists.
-#[expect(unsafe_code, reason = "a call into the allocator that takes no pointer")]
-pub(crate) fn delay_giving_back() {
+/// Leaves purging to [`spawn_purge_thread`]. Must be called first in `main`, before any other thread exists.
+#[expect(unsafe_code, reason = "allocator FFI call without pointers")]
+pub(crate) fn defer_purging() {
     // SAFETY: the option ID is valid, and no other thread exists yet that could read the option.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MILLIS) }
 }
@@ -51,15 +51,15 @@ pub(crate) fn delay_giving_back() {
 /// Starts a thread that periodically returns unused memory to the OS. After a large response, that takes tens of
 /// milliseconds, which the allocator would otherwise spend on a thread that serves requests. The allocator would also
 /// never purge while the member is idle.
-pub(crate) fn keep_giving_back() -> io::Result<()> {
+pub(crate) fn spawn_purge_thread() -> io::Result<()> {
     let work = async {
-        priority::give_way();
+        priority::lower();
         loop {
-            tokio::time::sleep(GIVE_BACK_INTERVAL).await;
-            give_back();
+            tokio::time::sleep(PURGE_INTERVAL).await;
+            purge();
         }
     };
-    run_alone("detcd-memory", work).map(drop)
+    spawn_with_runtime("detcd-memory", work).map(drop)
 }
 
 #[cfg(test)]
@@ -68,8 +68,8 @@ mod tests {
 
     /// The bindings have no constant for this option. It is the only one that defaults to one second.
     #[test]
-    #[expect(unsafe_code, reason = "a call into the allocator that takes no pointer")]
-    fn the_delay_has_its_number() {
+    #[expect(unsafe_code, reason = "allocator FFI call without pointers")]
+    fn purge_delay_option_id_is_correct() {
         // SAFETY: `mi_option_get` only reads, and validates the option ID.
         assert_eq!(unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }, 1_000);
     }

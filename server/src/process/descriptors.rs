@@ -5,10 +5,10 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 /// Raises the soft limit to the hard limit, as the Go runtime does. The soft default exists only for programs that
 /// cannot handle more descriptors.
 pub(crate) fn raise_limit() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+    let result = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(soft, hard)| if soft < hard { setrlimit(Resource::RLIMIT_NOFILE, hard, hard) } else { Ok(()) });
-    if let Err(error) = raised {
-        tracing::warn!(%error, limit = limit(), "cannot raise the limit of open files");
+    if let Err(error) = result {
+        tracing::warn!(%error, limit = limit(), "failed to raise the open file limit");
     }
 }
 

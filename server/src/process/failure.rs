@@ -2,12 +2,12 @@
 
 use detcd_io::boot::execute::BootError;
 use detcd_io::fault::Fault;
-use detcd_server::corruption::at_start::Inconsistent;
-use detcd_server::life;
+use detcd_server::corruption::initial::Inconsistent;
+use detcd_server::lifecycle;
 use detcd_server::log::{Line, Severity};
 
 use crate::discovery::DiscoveryError;
-use crate::transport::tls::Unusable;
+use crate::transport::tls::TlsFileError;
 
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -18,7 +18,7 @@ pub(crate) enum Failure {
     /// A port could not be bound.
     Listener { network: &'static str, address: String, cause: String },
     /// A certificate, key or CRL is unusable.
-    Tls(Unusable),
+    Tls(TlsFileError),
     /// A fatal local error, such as a disk failure.
     Fault(Fault),
     /// The process could not be set up.
@@ -27,12 +27,12 @@ pub(crate) enum Failure {
     Inconsistent(Inconsistent),
 }
 
-impl From<life::Failure> for Failure {
-    fn from(failure: life::Failure) -> Self {
+impl From<lifecycle::Failure> for Failure {
+    fn from(failure: lifecycle::Failure) -> Self {
         match failure {
-            life::Failure::Fault(fault) => Self::Fault(fault),
-            life::Failure::Process(error) => Self::Process(error),
-            life::Failure::Inconsistent(why) => Self::Inconsistent(why),
+            lifecycle::Failure::Fault(fault) => Self::Fault(fault),
+            lifecycle::Failure::Process(error) => Self::Process(error),
+            lifecycle::Failure::Inconsistent(error) => Self::Inconsistent(error),
         }
     }
 }
@@ -59,14 +59,14 @@ impl Failure {
                 with_hint(line, &error.hint)
             }
             Self::Fault(fault) => {
-                let line = Line::new(Severity::Fatal, "the member stops: the machine failed");
+                let line = Line::new(Severity::Fatal, "stopping after a fatal local error");
                 with_hint(line.with("error", fault.to_string()), fault.hint())
             }
-            Self::Inconsistent(why) => {
-                let line = Line::new(Severity::Fatal, "discovery failed").with("error", why.to_string());
-                with_hint(line, why.hint())
+            Self::Inconsistent(error) => {
+                let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
+                with_hint(line, error.hint())
             }
-            Self::Process(error) => Line::new(Severity::Fatal, "cannot start").with("error", error.to_string()),
+            Self::Process(error) => Line::new(Severity::Fatal, "failed to start").with("error", error.to_string()),
         }
     }
 }
@@ -75,16 +75,16 @@ impl Failure {
 fn listener_hint(network: &str, cause: &str) -> &'static str {
     match cause {
         "address already in use" if network == "unix" => {
-            "another process listens at this path (ss -lxp tells which), or something else lies there than a socket: name another path"
+            "another process listens on this path (see ss -lxp), or the path is not a socket: choose another path"
         }
-        _ if network == "unix" => "this user must be able to make a file there, with a path of at most 107 bytes",
+        _ if network == "unix" => {
+            "this user must be able to create the socket file, and its path is limited to 107 bytes"
+        }
         "address already in use" => {
-            "another process has this port (ss -tanp tells which): end it, or choose other ports in the --listen-…-urls, and the same in the URLs that are advertised"
+            "another process uses this port (see ss -tanp): stop it, or change the port in --listen-…-urls and in the advertised URLs"
         }
-        "cannot assign requested address" => {
-            "no interface of this machine has that address: compare it with ip address"
-        }
-        "permission denied" => "this user may not listen on ports below 1024: choose a higher one",
+        "cannot assign requested address" => "no local interface has this address: check with ip address",
+        "permission denied" => "this user cannot bind ports below 1024: choose a higher port",
         _ => "",
     }
 }

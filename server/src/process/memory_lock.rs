@@ -9,8 +9,8 @@ use nix::sys::mman::{MlockAllFlags, mlockall};
 /// Locks current and future mappings.
 pub(crate) fn lock_memory() -> Result<(), Errno> {
     #[cfg(target_os = "linux")]
-    let once_touched = MlockAllFlags::from_bits_retain(nix::libc::MCL_ONFAULT);
+    let on_fault = MlockAllFlags::from_bits_retain(nix::libc::MCL_ONFAULT);
     #[cfg(not(target_os = "linux"))]
-    let once_touched = MlockAllFlags::empty();
-    mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | once_touched)
+    let on_fault = MlockAllFlags::empty();
+    mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | on_fault)
 }

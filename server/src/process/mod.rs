@@ -3,8 +3,8 @@
 pub(crate) mod allocator;
 pub(crate) mod descriptors;
 pub(crate) mod failure;
-mod look_timer;
 pub(crate) mod memory_lock;
+mod monitor_timer;
 pub(crate) mod one_worker;
 pub(crate) mod priority;
 pub(crate) mod revision_times;

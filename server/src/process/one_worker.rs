@@ -21,17 +21,17 @@ use tokio::io::unix::AsyncFd;
 use super::worker_threads::{Activity, is_worker};
 
 /// Maximum number of consecutive polls before yielding to other tasks.
-const ROUNDS_MAX: usize = 4;
+const POLLS_MAX: usize = 4;
 
 /// An eventfd through which outside threads wake a task while all workers are parked.
-pub(crate) struct Bell {
+pub(crate) struct EventFdWaker {
     event: AsyncFd<EventFd>,
     workers: Arc<Activity>,
 }
 
-impl Bell {
+impl EventFdWaker {
     /// Registers with the current runtime, whose workers `workers` tracks.
-    #[expect(unsafe_code, reason = "tokio has no other way to listen to a descriptor")]
+    #[expect(unsafe_code, reason = "tokio has no safe way to register a descriptor")]
     pub(crate) fn new(workers: Arc<Activity>) -> io::Result<Self> {
         let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
         // SAFETY: `EventFd` owns its descriptor, and keeps it open until it is dropped.
@@ -41,14 +41,14 @@ impl Bell {
 
     /// Returns whether the eventfd was signalled. It is not used while a worker is busy, since that worker would notice
     /// it late.
-    fn ring(&self) -> bool {
-        !is_worker() && !self.workers.is_any_at_work() && self.event.get_ref().write(1).is_ok()
+    fn try_wake(&self) -> bool {
+        !is_worker() && !self.workers.is_any_busy() && self.event.get_ref().write(1).is_ok()
     }
 
     /// Registers the task for the next signal. Each write is a separate readiness event, so the counter is never read.
-    fn listen(&self, context: &mut Context<'_>) {
-        while let Poll::Ready(Ok(mut rung)) = self.event.poll_read_ready(context) {
-            rung.clear_ready();
+    fn register(&self, context: &mut Context<'_>) {
+        while let Poll::Ready(Ok(mut guard)) = self.event.poll_read_ready(context) {
+            guard.clear_ready();
         }
     }
 }
@@ -58,7 +58,7 @@ struct Task {
     waker: AtomicWaker,
     is_polled: AtomicBool,
     is_woken: AtomicBool,
-    bell: Option<Bell>,
+    event_waker: Option<EventFdWaker>,
 }
 
 impl Wake for Task {
@@ -68,29 +68,29 @@ impl Wake for Task {
 
     fn wake_by_ref(self: &Arc<Self>) {
         // The poller rechecks `is_woken` after it clears `is_polled`, so no wakeup is lost.
-        let is_seen = self.is_woken.swap(true, SeqCst) || self.is_polled.load(SeqCst);
-        if !is_seen && !self.bell.as_ref().is_some_and(Bell::ring) {
+        let will_be_polled = self.is_woken.swap(true, SeqCst) || self.is_polled.load(SeqCst);
+        if !will_be_polled && !self.event_waker.as_ref().is_some_and(EventFdWaker::try_wake) {
             self.waker.wake();
         }
     }
 }
 
-/// Runs `work` as described in the module documentation. Pass `bell` if threads outside the runtime wake it.
-pub(crate) async fn on_one_worker<T>(work: impl Future<Output = T>, bell: Option<Bell>) -> T {
-    let task = Arc::new(Task { bell, ..Task::default() });
-    let (waker, mut work) = (Waker::from(Arc::clone(&task)), pin!(work));
+/// Runs `future` as described in the module documentation. Pass `event_waker` if threads outside the runtime wake it.
+pub(crate) async fn on_one_worker<T>(future: impl Future<Output = T>, event_waker: Option<EventFdWaker>) -> T {
+    let task = Arc::new(Task { event_waker, ..Task::default() });
+    let (waker, mut future) = (Waker::from(Arc::clone(&task)), pin!(future));
     poll_fn(|context| {
         task.waker.register(context.waker());
-        if let Some(bell) = &task.bell {
-            bell.listen(context);
+        if let Some(event_waker) = &task.event_waker {
+            event_waker.register(context);
         }
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..POLLS_MAX {
             task.is_polled.store(true, SeqCst);
             task.is_woken.store(false, SeqCst);
-            let polled = work.as_mut().poll(&mut Context::from_waker(&waker));
+            let poll = future.as_mut().poll(&mut Context::from_waker(&waker));
             task.is_polled.store(false, SeqCst);
-            if polled.is_ready() || !task.is_woken.load(SeqCst) {
-                return polled;
+            if poll.is_ready() || !task.is_woken.load(SeqCst) {
+                return poll;
             }
         }
         context.waker().wake_by_ref();
@@ -109,34 +109,35 @@ mod tests {
     use crate::process::worker_threads::Workers;
 
     #[test]
-    fn no_wake_from_outside_is_lost_whether_workers_rest_or_not() {
+    fn external_wakeups_are_not_lost_with_parked_or_busy_workers() {
         let workers = Workers::start().unwrap();
-        let bell = workers.block_on(async { Bell::new(workers.activity()) }).unwrap();
-        let ((ask, mut asked), (answer, answered)) = (mpsc::channel(1), std::sync::mpsc::channel());
+        let event_waker = workers.block_on(async { EventFdWaker::new(workers.activity()) }).unwrap();
+        let ((request_sender, mut requests), (response_sender, responses)) =
+            (mpsc::channel(1), std::sync::mpsc::channel());
         let echo = async move {
-            while let Some(number) = asked.recv().await {
-                answer.send(number).unwrap();
+            while let Some(number) = requests.recv().await {
+                response_sender.send(number).unwrap();
             }
         };
-        workers.spawn(on_one_worker(echo, Some(bell)));
+        workers.spawn(on_one_worker(echo, Some(event_waker)));
         for number in 0..5_000_u64 {
             if number % 50 == 0 {
                 std::thread::sleep(Duration::from_millis(1));
             }
-            ask.blocking_send(number).unwrap();
-            assert_eq!(answered.recv_timeout(Duration::from_secs(20)), Ok(number));
+            request_sender.blocking_send(number).unwrap();
+            assert_eq!(responses.recv_timeout(Duration::from_secs(20)), Ok(number));
         }
     }
 
     #[test]
-    fn work_that_wakes_itself_goes_on_at_once_but_not_for_ever() {
+    fn self_waking_future_is_repolled_a_bounded_number_of_times() {
         let mut polls = 0;
-        let restless = poll_fn(|context| {
+        let self_waking = poll_fn(|context| {
             polls += 1;
             context.waker().wake_by_ref();
             Poll::<()>::Pending
         });
-        assert!(pin!(on_one_worker(restless, None)).poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        assert_eq!(polls, ROUNDS_MAX);
+        assert!(pin!(on_one_worker(self_waking, None)).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert_eq!(polls, POLLS_MAX);
     }
 }

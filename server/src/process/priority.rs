@@ -4,11 +4,11 @@
 const NICENESS: i32 = 10;
 
 /// Lowers the calling thread's priority.
-pub(crate) fn give_way() {
+pub(crate) fn lower() {
     // On Linux, `setpriority` applies to the calling thread only. If it is not permitted, the thread keeps its
     // priority.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-        tracing::debug!(%error, "a thread keeps its priority");
+        tracing::debug!(%error, "failed to lower thread priority");
     }
 }
 
@@ -17,21 +17,21 @@ pub(crate) fn give_way() {
 pub(crate) fn when_idle<T: Send>(compute: impl Fn() -> T + Sync) -> T {
     std::thread::scope(|scope| {
         let idle = std::thread::Builder::new().spawn_scoped(scope, || {
-            run_only_when_idle();
+            set_idle_policy();
             compute()
         });
-        idle.map_or_else(|_| compute(), |idle| idle.join().expect("a panic ends the process"))
+        idle.map_or_else(|_| compute(), |idle| idle.join().expect("a panic aborts the process"))
     })
 }
 
 /// Moves the calling thread to `SCHED_IDLE`. Unlike a niced thread, it is preempted as soon as another thread wakes.
 #[expect(unsafe_code, reason = "neither nix nor rustix has this call")]
-fn run_only_when_idle() {
+fn set_idle_policy() {
     use nix::libc;
     // SAFETY: `sched_param` holds only integers, which this policy requires to be zero, and it is read only during the
     // call.
     let errno = unsafe { libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &std::mem::zeroed()) };
     if errno != 0 {
-        tracing::debug!(errno, "a thread keeps its priority");
+        tracing::debug!(errno, "failed to lower thread priority");
     }
 }

@@ -9,31 +9,31 @@ use detcd_io::store::backend::Backend;
 use detcd_server::context::ServerContext;
 use tokio::time::sleep;
 
-const PAUSE: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the member stops. Blocks its thread. Write failures are not fatal.
-pub(crate) async fn note<B: Backend>(member: ServerContext<B>, directory: PathBuf) {
-    let (mut noted, mut has_failed, mut is_over) = (0, false, false);
-    while !is_over {
+pub(crate) async fn record<B: Backend>(member: ServerContext<B>, directory: PathBuf) {
+    let (mut recorded, mut has_failed, mut is_stopped) = (0, false, false);
+    while !is_stopped {
         let changed = async {
-            sleep(PAUSE).await;
-            member.store().wait_for_other_than(noted).await;
+            sleep(INTERVAL).await;
+            member.store().wait_for_revision_change(recorded).await;
         };
-        is_over = tokio::select! {
+        is_stopped = tokio::select! {
             biased;
             () = member.driver().stopped() => true,
             () = changed => false,
         };
         // Read the revision before the clock, so that it includes nothing written after the recorded time.
         let revision = member.store().current();
-        if revision == noted {
+        if revision == recorded {
             continue;
         }
         match revision_times::append(&directory, RevisionTime { millis: wall_millis(), revision }) {
-            Ok(()) => (noted, has_failed) = (revision, false),
+            Ok(()) => (recorded, has_failed) = (revision, false),
             Err(_) if has_failed => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot note the times of revisions; a restore to this time will go further back");
+                tracing::warn!(%error, "failed to record revision time; a restore to this time will use an older revision");
                 has_failed = true;
             }
         }

@@ -1,4 +1,4 @@
-//! Runs a member as a process: binds the ports, boots, and gives [`live`] its threads, sockets and signals.
+//! Runs a member as a process: binds the ports, boots, and gives [`run_member`] its threads, sockets and signals.
 //!
 //! Ports are bound before the data directory is touched. Clients are served only after the member has published its
 //! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use detcd_core::ids::MemberId;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_core::raft;
-use detcd_io::boot::execute::{BootError, Booted, Start, boot};
+use detcd_io::boot::execute::{BootConfig, BootError, Booted, boot};
 use detcd_io::boot::inspect::inspect;
 use detcd_io::boot::machine::{Machine, go_arch};
-use detcd_io::boot::options::{StartOptions, cluster_of_one};
-use detcd_io::boot::plan::{Plan, Planned, StartWarning, plan};
+use detcd_io::boot::options::{StartOptions, single_member_cluster};
+use detcd_io::boot::plan::{Plan, StartPlan, StartWarning, plan};
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::start_counters::{self, StartCounters};
 use detcd_io::boot::url;
@@ -27,17 +27,17 @@ use detcd_io::entropy::Entropy;
 use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::peer::limits::ByteLimits;
 use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
-use detcd_io::peer::{Directory, Peer, Transport as _, inbox_within};
+use detcd_io::peer::{Directory, Peer, Transport as _, inbox_with_budget};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
 use detcd_server::auth::passwords::{Lane, Verify, verify};
-use detcd_server::compose::{Surroundings, assemble, lease_rules};
+use detcd_server::compose::{Dependencies, assemble, lease_settings};
 use detcd_server::config::Config;
 use detcd_server::config::discovery::{Discovery, Timeouts};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::diagnostics::ProcessInfo;
-use detcd_server::life::{Ended, Host, live};
+use detcd_server::lifecycle::{ExitReason, Host, run_member};
 use detcd_server::log::{Line, Log, Severity};
 use detcd_server::tls;
 use nix::libc::c_int;
@@ -46,32 +46,32 @@ use tokio::sync::watch;
 use crate::discovery::{DiscoveryError, discover};
 use crate::metrics::{Metrics, Sources};
 use crate::peer::counters::PeerCounters;
-use crate::peer::discovery::others;
+use crate::peer::discovery::fetch_running_cluster;
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::starting::Starting;
 use crate::peer::{Membership, Network};
 use crate::process::allocator;
 use crate::process::descriptors;
 use crate::process::failure::Failure;
-use crate::process::one_worker::{Bell, on_one_worker};
+use crate::process::one_worker::{EventFdWaker, on_one_worker};
 use crate::process::priority;
 use crate::process::revision_times;
-use crate::process::signals::Told;
+use crate::process::signals::ShutdownSignal;
 use crate::process::snap_note;
 use crate::process::start_lines;
 use crate::process::systemd::{ServiceManager, Stage};
-use crate::process::worker_threads::{Activity, Workers, run_alone, run_without_timers};
+use crate::process::worker_threads::{Activity, Workers, spawn_with_runtime, spawn_without_runtime};
 use crate::traces::Tracer;
 use crate::transport::channel::channel;
-use crate::transport::connection_limit::{Listener, Places};
+use crate::transport::connection_limit::{ConnectionSlots, Listener};
 use crate::transport::dialer::Dialer;
-use crate::transport::listeners::{self, Bound, ClientListener, Serving};
-use crate::transport::resolver::Names;
+use crate::transport::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
+use crate::transport::resolver::Resolver;
 
 /// Timeout for resolving the host names in this member's URLs, as in etcd.
-const NAMES_WITHIN: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for exporting the remaining spans at shutdown.
-const LAST_SPANS: Duration = Duration::from_secs(1);
+const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The startup counters, stored next to the data directory. Writing them is best effort and never fails a start.
 struct Counters {
@@ -81,17 +81,17 @@ struct Counters {
 
 impl Counters {
     fn load(config: &Config) -> Self {
-        let path = start_counters::path_beside(&config.data.places.data_dir);
+        let path = start_counters::journal_path(&config.data.paths.data_dir);
         let journal = path.as_deref().map(start_counters::load).unwrap_or_default();
         Self { path, journal }
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut StartCounters)) {
-        change(&mut self.journal);
+    fn update(&mut self, update: impl FnOnce(&mut StartCounters)) {
+        update(&mut self.journal);
         if let Some(path) = &self.path
             && let Err(error) = start_counters::save(path, &self.journal)
         {
-            tracing::warn!(%error, path = %path.display(), "cannot keep the counters of starts; the member runs without them");
+            tracing::warn!(%error, path = %path.display(), "failed to save startup counters");
         }
     }
 }
@@ -99,132 +99,136 @@ impl Counters {
 /// Process-wide state that the member borrows.
 #[derive(Clone, Copy)]
 struct Shared<'a> {
-    told: &'a Told,
+    shutdown: &'a ShutdownSignal,
     info: &'a ProcessInfo,
     manager: &'a ServiceManager,
     workers: &'a Arc<Activity>,
 }
 
 /// Runs a member until a signal or a failure stops it.
-pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
-    allocator::refuse_huge_pages();
-    allocator::keep_giving_back().map_err(Failure::Process)?;
+pub(crate) fn run(
+    config: &Config,
+    shutdown: &ShutdownSignal,
+    info: &ProcessInfo,
+) -> Result<ExitReason<c_int>, Failure> {
+    allocator::disable_huge_pages();
+    allocator::spawn_purge_thread().map_err(Failure::Process)?;
     descriptors::raise_limit();
-    let manager = &ServiceManager::find().map_err(Failure::Process)?;
-    let began = Instant::now();
+    let manager = &ServiceManager::from_env().map_err(Failure::Process)?;
+    let started = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
-    let shared = Shared { told, info, manager, workers: &runtime.activity() };
+    let shared = Shared { shutdown, info, manager, workers: &runtime.activity() };
     let mut counters = Counters::load(config);
     let mut ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
-        counters.change(StartCounters::on_listener_failure);
+        counters.update(StartCounters::on_listener_failure);
     })?;
-    let asked = runtime.block_on(looked_up(config, &mut ports)).map_err(|error| {
-        counters.change(|journal| {
+    let options = runtime.block_on(resolve_start_options(config, &mut ports)).map_err(|error| {
+        counters.update(|journal| {
             journal.on_bootstrap_error(error.reason());
             journal.discovery_token_reuses =
                 journal.discovery_token_reuses.saturating_add(error.is_token_reuse().into());
         });
         Failure::Discovery(error)
     })?;
-    manager.enter(Stage::Starting("loading the store and the log"));
-    let booted = runtime.block_on(start(config, asked)).map_err(|error| {
-        counters.change(|journal| journal.on_bootstrap_error(error.reason()));
+    manager.enter(Stage::Starting("loading the store and the WAL"));
+    let booted = runtime.block_on(start(config, options)).map_err(|error| {
+        counters.update(|journal| journal.on_bootstrap_error(error.reason()));
         info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
     })?;
-    if booted.notices.iter().any(|notice| matches!(notice, StartWarning::UnsupportedArch { .. })) {
-        counters.change(StartCounters::on_unsupported_arch);
+    if booted.warnings.iter().any(|notice| matches!(notice, StartWarning::UnsupportedArch { .. })) {
+        counters.update(StartCounters::on_unsupported_arch);
     }
-    tell_notices(&booted, &info.log);
-    check_mode(&config.data.places.data_dir);
-    snap_note::write(&config.data.places.snap());
-    allocator::give_back();
-    manager.enter(Stage::Starting("waiting for more than half of the voters"));
-    let _living = told.living();
-    let (ended, threads) = runtime.block_on(live_on(config, shared, booted, ports, (counters, began)))?;
+    log_notices(&booted, &info.log);
+    check_mode(&config.data.paths.data_dir);
+    snap_note::write(&config.data.paths.snap());
+    allocator::purge();
+    manager.enter(Stage::Starting("waiting for quorum"));
+    let _running = shutdown.mark_running();
+    let (exit_reason, threads) =
+        runtime.block_on(assemble_and_run(config, shared, booted, ports, (counters, started)))?;
     // Dropping the services drops the last copier handles. The copier then exits, and it is the last user of the store.
     drop(runtime);
     for thread in threads {
         let _ = thread.join();
     }
-    Ok(ended)
+    Ok(exit_reason)
 }
 
 /// The member's listeners. Peers are served immediately, and clients once the member has published its attributes.
 struct Ports {
     clients: Vec<ClientListener>,
     monitors: Vec<Listener>,
-    peers: Serving,
+    peers: ListenerTasks,
     starting: Starting,
     closing_peers: watch::Sender<bool>,
-    places: Vec<Arc<Places>>,
+    places: Vec<Arc<ConnectionSlots>>,
     /// Dials peers.
     dialer: Dialer,
 }
 
 impl Ports {
     async fn open(config: &Config) -> Result<Self, Failure> {
-        let Bound { clients, monitors, peers, places, peer_tls } = listeners::bind(config).await?;
+        let BoundListeners { clients, metrics, peers, slots, peer_tls } = listeners::bind(config).await?;
         let dialer = Dialer::new(peer_tls, config.sockets.local_address);
         let (closing_peers, closed) = watch::channel(false);
         let starting = Starting::default();
         let peers = listeners::serve_peers(peers, &starting.router(), &closed);
-        Ok(Self { clients, monitors, peers, starting, closing_peers, places, dialer })
+        Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer })
     }
 }
 
-async fn start(config: &Config, asked: StartOptions) -> Result<Booted<RealDisk, Lmdb>, BootError> {
-    let start = Start {
-        places: config.data.places.clone(),
-        asked,
+async fn start(config: &Config, options: StartOptions) -> Result<Booted<RealDisk, Lmdb>, BootError> {
+    let start = BootConfig {
+        paths: config.data.paths.clone(),
+        options,
         machine: machine(),
         segment_bytes: SEGMENT_BYTES,
         raft: raft_config(config),
-        leases: lease_rules(config),
-        gathered_rows_max: IndexLoader::ROWS_MAX,
+        leases: lease_settings(config),
+        index_batch_rows_max: IndexLoader::ROWS_MAX,
     };
     let disk = RealDisk { skips_fsync: config.data.unsafe_no_fsync };
     if disk.skips_fsync {
-        tracing::warn!(
-            "--unsafe-no-fsync is set: nothing is flushed to the disk, and a crash of the machine loses or damages data"
-        );
+        tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
     }
     boot(&disk, &start, |directory| async move { Lmdb::open_on(disk, &directory) }).await
 }
 
 /// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
 /// cluster.
-async fn looked_up(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
-    let (mut asked, machine) = (config.asked.clone(), machine());
-    let found = inspect(&RealDisk::default(), &config.data.places).await;
-    if let Ok(Planned { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&found, &asked, &machine) {
-        return Ok(asked);
+async fn resolve_start_options(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
+    let (mut options, machine) = (config.start_options.clone(), machine());
+    let data_dir_state = inspect(&RealDisk::default(), &config.data.paths).await;
+    if let Ok(StartPlan { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&data_dir_state, &options, &machine) {
+        return Ok(options);
     }
     if let Some(discovery) = &config.urls.discovery {
         // A member that could not even start alone must not take an initial member's slot in discovery.
-        asked.initial_cluster = cluster_of_one(&asked.name, &asked.advertise_peer_urls);
-        if !matches!(plan(&found, &asked, &machine), Ok(_) | Err(StartRefusal::NobodyToJoin)) {
+        options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
+        if !matches!(plan(&data_dir_state, &options, &machine), Ok(_) | Err(StartRefusal::NoPeersToJoin)) {
             // Boot reports the reason. If the obstacle is gone by then, it must not bootstrap a single-member cluster.
-            asked.initial_cluster.clear();
-            return Ok(asked);
+            options.initial_cluster.clear();
+            return Ok(options);
         }
         ports.starting.never_ran();
-        discover(discovery, &mut asked).await?;
+        discover(discovery, &mut options).await?;
         // An attacker who forges an SRV record can get a public certificate for some host, but not for this domain.
-        if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted) {
+        if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted_ca) {
             ports.dialer.expect_domain(domain);
         }
     }
-    asked.resolved = Names::default().find_all(asked.to_resolve(), NAMES_WITHIN).await;
+    options.resolved = Resolver::default().resolve_all(options.hosts_to_resolve(), RESOLVE_TIMEOUT).await;
     // Skip querying the peers if the start would be refused regardless of their responses.
-    if let Ok(Planned { plan: Plan::Create(_), .. }) | Err(StartRefusal::NobodyToJoin) = plan(&found, &asked, &machine)
+    if let Ok(StartPlan { plan: Plan::Create(_), .. }) | Err(StartRefusal::NoPeersToJoin) =
+        plan(&data_dir_state, &options, &machine)
     {
         ports.starting.never_ran();
-        asked.others = others(&asked, &ports.dialer).await;
+        options.running_cluster = fetch_running_cluster(&options, &ports.dialer).await;
     }
-    match (&config.urls.discovery, plan(&found, &asked, &machine)) {
+    match (&config.urls.discovery, plan(&data_dir_state, &options, &machine)) {
         (Some(Discovery::Service(_)), Err(StartRefusal::AlreadyBootstrapped { .. })) => Err(DiscoveryError::TokenUsed),
-        _ => Ok(asked),
+        _ => Ok(options),
     }
 }
 
@@ -244,8 +248,8 @@ fn raft_config(config: &Config) -> raft::Config {
     raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
 }
 
-fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
-    for notice in &booted.notices {
+fn log_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
+    for notice in &booted.warnings {
         let line = Line::new(Severity::Warn, notice.message());
         log.write(&match notice.field() {
             Some((name, value)) => line.with(name, value),
@@ -256,51 +260,52 @@ fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
 
 /// Warns, as etcd does, if other users can access the data directory.
 fn check_mode(directory: &Path) {
-    let mode = directory.metadata().map_or(0, |found| found.mode() & 0o777);
+    let mode = directory.metadata().map_or(0, |metadata| metadata.mode() & 0o777);
     if mode & 0o077 != 0 {
-        let error = format!("directory {directory:?} has the mode {mode:o}, so other users can get into it");
-        tracing::warn!(error, hint = "chmod 700 it", "check file permission");
+        let error = format!("directory {directory:?} has mode {mode:o}, which allows access by other users");
+        tracing::warn!(error, hint = "run chmod 700 on it", "check file permission");
     }
 }
 
 /// Assembles the member and runs it. Also returns the threads that remain to be joined.
-async fn live_on(
+async fn assemble_and_run(
     config: &Config,
     shared: Shared<'_>,
     booted: Booted<RealDisk, Lmdb>,
     ports: Ports,
-    (counters, began): (Counters, Instant),
-) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
-    let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
+    (counters, started): (Counters, Instant),
+) -> Result<(ExitReason<c_int>, Vec<JoinHandle<()>>), Failure> {
+    let Ports { clients, monitors, peers, starting, closing_peers, places: connection_limits, dialer } = ports;
     start_lines::starting(config, booted.metadata);
     let memory = MemoryBudget::new(config.limits.memory);
-    let (network, receiver, line) = network(config, &booted, &dialer, memory.clone());
-    let surroundings = Surroundings {
+    let (network, receiver, driver_peers) = build_network(config, &booted, &dialer, memory.clone());
+    let surroundings = Dependencies {
         entropy: entropy()?,
         wall_millis: wall_millis(),
-        peers: line,
+        peers: driver_peers,
         forward: Arc::new(HttpMemberClient::new(dialer)),
         memory,
     };
     let parts = assemble(booted, config, surroundings);
     let (tracer, exporter) = tracer(config, closing_peers.subscribe())?.unzip();
-    let sources = Sources { written: parts.written.clone(), peers: Arc::clone(network.counts()), places, tracer };
+    let sources =
+        Sources { disk: parts.disk_stats.clone(), peers: Arc::clone(network.counts()), connection_limits, tracer };
     let metrics = Metrics::new(&parts.member, &counters.journal, sources, config);
-    let (router, following) = (listeners::peer_router(parts.member.clone(), network.clone()), network.clone());
-    if config.features.compares_at_start {
-        starting.can_be_compared(router.clone());
+    let (router, transport) = (listeners::peer_router(parts.member.clone(), network.clone()), network.clone());
+    if config.features.initial_corrupt_check {
+        starting.serve_hashes(router.clone());
     }
     tokio::spawn(async move {
-        following.is_told().await;
-        starting.finished(router);
+        transport.wait_for_peer_list().await;
+        starting.finish(router);
     });
     // Serve monitoring immediately, since it is used to see whether the member comes up.
-    let monitors = listeners::serve_monitors(monitors, &parts.member, &metrics, config, &closing_peers.subscribe());
+    let monitors = listeners::serve_metrics(monitors, &parts.member, &metrics, config, &closing_peers.subscribe());
     let mut process = Process {
         config,
         shared,
         counters,
-        began,
+        started,
         metrics,
         threads: Vec::new(),
         clients: Clients::Bound(clients, shared.info.clone()),
@@ -310,15 +315,15 @@ async fn live_on(
         closing_peers,
         network,
     };
-    process.hash_passwords(&parts.member).map_err(Failure::Process)?;
-    let noting = revision_times::note(parts.member.clone(), config.data.places.member());
-    process.run_blocking("detcd-times", noting).map_err(Failure::Process)?;
-    let ended = live(parts, receiver, config, &mut process).await?;
+    process.spawn_password_threads(&parts.member).map_err(Failure::Process)?;
+    let record_times = revision_times::record(parts.member.clone(), config.data.paths.member());
+    process.run_blocking("detcd-times", record_times).map_err(Failure::Process)?;
+    let exit_reason = run_member(parts, receiver, config, &mut process).await?;
     if let Some(exporter) = exporter {
         // An unreachable collector must not delay shutdown.
-        let _ = tokio::time::timeout(LAST_SPANS, exporter).await;
+        let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, exporter).await;
     }
-    Ok((ended, process.threads))
+    Ok((exit_reason, process.threads))
 }
 
 fn entropy() -> Result<Entropy, Failure> {
@@ -331,11 +336,11 @@ fn entropy() -> Result<Entropy, Failure> {
 type Tracing = (Arc<Tracer>, tokio::task::JoinHandle<()>);
 
 fn tracer(config: &Config, closed: watch::Receiver<bool>) -> Result<Option<Tracing>, Failure> {
-    let Some(asked) = &config.features.tracing else { return Ok(None) };
-    let tls = asked.collector.scheme().is_secure().then(|| tls::client::config(None, None, false));
-    let collector = channel(&asked.collector, tls.transpose().map_err(Failure::Tls)?, Timeouts::default());
-    let (tracer, exporting) = Tracer::new(asked, collector, entropy()?, closed);
-    Ok(Some((tracer, tokio::spawn(exporting))))
+    let Some(tracing_config) = &config.features.tracing else { return Ok(None) };
+    let tls = tracing_config.collector.scheme().is_secure().then(|| tls::client::config(None, None, false));
+    let collector = channel(&tracing_config.collector, tls.transpose().map_err(Failure::Tls)?, Timeouts::default());
+    let (tracer, exporter) = Tracer::new(tracing_config, collector, entropy()?, closed);
+    Ok(Some((tracer, tokio::spawn(exporter))))
 }
 
 /// The real process as the member's host.
@@ -343,13 +348,13 @@ struct Process<'a> {
     config: &'a Config,
     shared: Shared<'a>,
     counters: Counters,
-    began: Instant,
+    started: Instant,
     metrics: Metrics,
     threads: Vec<JoinHandle<()>>,
     clients: Clients,
     closing_clients: watch::Sender<bool>,
-    monitors: Option<Serving>,
-    peers: Option<Serving>,
+    monitors: Option<ListenerTasks>,
+    peers: Option<ListenerTasks>,
     closing_peers: watch::Sender<bool>,
     network: Network,
 }
@@ -357,39 +362,39 @@ struct Process<'a> {
 /// The state of the client listeners.
 enum Clients {
     Bound(Vec<ClientListener>, ProcessInfo),
-    Served(Serving),
+    Served(ListenerTasks),
     Closed,
 }
 
 impl Host<Lmdb> for Process<'_> {
     type Signal = c_int;
 
-    fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
-        self.threads.push(run_alone(name, part)?);
+    fn run_blocking(&mut self, name: &str, worker: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        self.threads.push(spawn_with_runtime(name, worker)?);
         Ok(())
     }
 
-    fn run_log_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
-        self.threads.push(run_without_timers(name, writer)?);
+    fn run_wal_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        self.threads.push(spawn_without_runtime(name, writer)?);
         Ok(())
     }
 
-    fn give_way() {
-        priority::give_way();
+    fn lower_priority() {
+        priority::lower();
     }
 
     fn run_driver<T: Send + 'static>(
         &mut self,
         driver: impl Future<Output = T> + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {
-        let bell = Bell::new(Arc::clone(self.shared.workers)).inspect_err(
-            |error| tracing::warn!(%error, "cannot make an eventfd; single writes cost more processor time"),
+        let event_waker = EventFdWaker::new(Arc::clone(self.shared.workers)).inspect_err(
+            |error| tracing::warn!(%error, "failed to create an eventfd; unbatched writes will use more CPU"),
         );
-        tokio::spawn(on_one_worker(driver, bell.ok()))
+        tokio::spawn(on_one_worker(driver, event_waker.ok()))
     }
 
     async fn signal(&mut self) -> c_int {
-        let signal = self.shared.told.ending().await;
+        let signal = self.shared.shutdown.wait().await;
         self.shared.manager.enter(Stage::Stopping);
         signal
     }
@@ -400,7 +405,7 @@ impl Host<Lmdb> for Process<'_> {
             let serving = listeners::serve_clients(sockets, member, (self.metrics.clone(), info), self.config, &closed);
             self.clients = Clients::Served(serving);
         }
-        self.tell_ready();
+        self.report_ready();
         self.shared.manager.enter(Stage::Serving(member.driver().clone()));
     }
 
@@ -425,28 +430,28 @@ impl Host<Lmdb> for Process<'_> {
 impl Process<'_> {
     /// Starts the password hashing threads: one per two CPUs, plus one for suspected brute-force attempts. All run at a
     /// lower priority than request handling.
-    fn hash_passwords(&mut self, member: &ServerContext<Lmdb>) -> std::io::Result<()> {
+    fn spawn_password_threads(&mut self, member: &ServerContext<Lmdb>) -> std::io::Result<()> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
-        for lane in std::iter::repeat_n(Lane::Usual, threads).chain([Lane::Guesses]) {
+        for lane in std::iter::repeat_n(Lane::Normal, threads).chain([Lane::LowPriority]) {
             let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
-            let working = async move {
-                priority::give_way();
+            let worker = async move {
+                priority::lower();
                 let verify: Verify = match lane {
-                    Lane::Usual => verify,
-                    Lane::Guesses => |password, hash| priority::when_idle(|| verify(password, hash)),
+                    Lane::Normal => verify,
+                    Lane::LowPriority => |password, hash| priority::when_idle(|| verify(password, hash)),
                 };
-                passwords.work(lane, verify, driver.stopped()).await;
+                passwords.run_worker(lane, verify, driver.stopped()).await;
             };
-            self.run_blocking("detcd-password", working)?;
+            self.run_blocking("detcd-password", worker)?;
         }
         // The last thread is not joined: on a busy machine, its idle-priority hash can take many seconds.
         self.threads.pop();
         Ok(())
     }
 
-    fn tell_ready(&mut self) {
-        let seconds = self.began.elapsed().as_secs_f64();
-        self.counters.change(|journal| journal.on_ready(seconds));
+    fn report_ready(&mut self) {
+        let seconds = self.started.elapsed().as_secs_f64();
+        self.counters.update(|journal| journal.on_ready(seconds));
         self.metrics.ready(seconds);
         tracing::info!(urls = url::join(&self.config.urls.listen_client), "ready to serve client requests");
         start_lines::serving(self.config);
@@ -454,21 +459,22 @@ impl Process<'_> {
 }
 
 /// Builds the peer transport, the snapshot receiver, and the driver's connection to the transport.
-fn network(
+fn build_network(
     config: &Config,
     booted: &Booted<RealDisk, Lmdb>,
     dialer: &Dialer,
     memory: MemoryBudget,
 ) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
-    let (inbox, arrivals) = inbox_within(memory);
+    let (inbox, arrivals) = inbox_with_budget(memory);
     let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
-    let (receiver, receiver_handle) = receiver(*booted.wal.disk(), &config.data.places.snap());
+    let (receiver, receiver_handle) = receiver(*booted.wal.disk(), &config.data.paths.snap());
     let store = booted.store.clone();
     let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
     let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
     let counts = Arc::new(PeerCounters::default());
     let network = Network::new(directory.clone(), inbox, receiver_handle, members, (&urls, dialer.clone()), counts);
-    let first = booted.others.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
-    let peers = Peers { transport: Arc::new(network.clone()), arrivals, directory, first };
+    let initial_peers =
+        booted.existing_members.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
+    let peers = Peers { transport: Arc::new(network.clone()), inbox: arrivals, directory, initial_peers };
     (network, receiver, peers)
 }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 /// Signals sent by log rotation, timers and resource limits. They terminate a process by default, but the Go runtime
 /// ignores them, and so etcd does.
-const HARMLESS: [c_int; 9] = [
+const IGNORED: [c_int; 9] = [
     libc::SIGUSR1,
     libc::SIGUSR2,
     libc::SIGALRM,
@@ -29,7 +29,7 @@ const HARMLESS: [c_int; 9] = [
 ];
 
 /// Ignores a signal from now on. Returns whether it was already ignored.
-#[expect(unsafe_code, reason = "nothing safe ignores a signal, and a handler would cut system calls short")]
+#[expect(unsafe_code, reason = "no safe API ignores a signal, and a handler would interrupt system calls")]
 fn ignore(signal: c_int) -> bool {
     // SAFETY: no code runs when an ignored signal arrives.
     unsafe { libc::signal(signal, libc::SIG_IGN) == libc::SIG_IGN }
@@ -37,23 +37,24 @@ fn ignore(signal: c_int) -> bool {
 
 /// Tracks whether a shutdown signal has arrived. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
-    by: watch::Receiver<Option<c_int>>,
-    is_living: Arc<AtomicBool>,
+pub(crate) struct ShutdownSignal {
+    received: watch::Receiver<Option<c_int>>,
+    is_running: Arc<AtomicBool>,
 }
 
 /// While this guard exists, a signal triggers a graceful shutdown instead of an immediate exit.
 #[derive(Debug)]
-pub(crate) struct Living<'a>(&'a Told);
+pub(crate) struct RunningGuard<'a>(&'a ShutdownSignal);
 
-impl Told {
-    /// Starts the signal thread, and ignores the signals that etcd ignores. `end` terminates the process with a signal.
+impl ShutdownSignal {
+    /// Starts the signal thread, and ignores the signals that etcd ignores. `exit` terminates the process with a
+    /// signal.
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub(crate) fn listen(end: fn(c_int)) -> io::Result<Self> {
+    pub(crate) fn listen(exit: fn(c_int)) -> io::Result<Self> {
         // The first real-time signal is left out because it also terminates etcd.
-        for signal in HARMLESS.into_iter().chain(libc::SIGRTMIN() + 1..=libc::SIGRTMAX()) {
+        for signal in IGNORED.into_iter().chain(libc::SIGRTMIN() + 1..=libc::SIGRTMAX()) {
             ignore(signal);
         }
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGQUIT])?;
@@ -61,45 +62,45 @@ impl Told {
         if !ignore(SIGHUP) {
             signals.add_signal(SIGHUP)?;
         }
-        let (tell, by) = watch::channel(None);
-        let told = Self { by, is_living: Arc::default() };
-        let is_living = Arc::clone(&told.is_living);
-        let hear = move || {
+        let (sender, received) = watch::channel(None);
+        let shutdown = Self { received, is_running: Arc::default() };
+        let is_running = Arc::clone(&shutdown.is_running);
+        let handle_signals = move || {
             for signal in signals.forever() {
                 if signal == SIGQUIT {
                     // The sender wants to inspect the process in its current state, so skip the graceful shutdown.
-                    end(signal);
+                    exit(signal);
                 }
-                let is_first = tell.send_if_modified(|told| told.replace(signal).is_none());
+                let is_first = sender.send_if_modified(|current| current.replace(signal).is_none());
                 if is_first {
                     tracing::info!(signal, "received signal; shutting down...");
                 }
-                if !is_living.load(Ordering::SeqCst) {
-                    end(signal);
+                if !is_running.load(Ordering::SeqCst) {
+                    exit(signal);
                 }
             }
         };
-        std::thread::Builder::new().name("detcd-signals".to_owned()).spawn(hear)?;
-        Ok(told)
+        std::thread::Builder::new().name("detcd-signals".to_owned()).spawn(handle_signals)?;
+        Ok(shutdown)
     }
 
     /// Takes signals from the returned sender instead of the system, for a member that shares its process.
     #[cfg(any(test, fuzzing))]
-    pub(crate) fn by_channel() -> (watch::Sender<Option<c_int>>, Self) {
-        let (sender, by) = watch::channel(None);
-        (sender, Self { by, is_living: Arc::default() })
+    pub(crate) fn from_channel() -> (watch::Sender<Option<c_int>>, Self) {
+        let (sender, received) = watch::channel(None);
+        (sender, Self { received, is_running: Arc::default() })
     }
 
     /// Marks the member as running until the guard is dropped.
-    pub(crate) fn living(&self) -> Living<'_> {
-        self.is_living.store(true, Ordering::SeqCst);
-        Living(self)
+    pub(crate) fn mark_running(&self) -> RunningGuard<'_> {
+        self.is_running.store(true, Ordering::SeqCst);
+        RunningGuard(self)
     }
 
     /// Waits for a shutdown signal and returns it.
-    pub(crate) async fn ending(&self) -> c_int {
-        let told = self.by.clone().wait_for(Option::is_some).await.ok().and_then(|by| *by);
-        match told {
+    pub(crate) async fn wait(&self) -> c_int {
+        let received = self.received.clone().wait_for(Option::is_some).await.ok().and_then(|signal| *signal);
+        match received {
             Some(signal) => signal,
             // Not reached in practice: the signal thread never exits.
             None => std::future::pending().await,
@@ -107,8 +108,8 @@ impl Told {
     }
 }
 
-impl Drop for Living<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
-        self.0.is_living.store(false, Ordering::SeqCst);
+        self.0.is_running.store(false, Ordering::SeqCst);
     }
 }

@@ -10,8 +10,8 @@ pub(super) fn starting(config: &Config, metadata: Metadata) {
     let (urls, data) = (&config.urls, &config.data);
     tracing::info!(
         "etcd-version" = VERSION,
-        name = config.asked.name,
-        "data-dir" = %data.places.data_dir.display(),
+        name = config.start_options.name,
+        "data-dir" = %data.paths.data_dir.display(),
         "snapshot-count" = data.snapshot_entries,
         "snapshot-catchup-entries" = data.catch_up_entries,
         "quota-backend-bytes" = config.limits.quota_bytes,

@@ -16,10 +16,10 @@ use detcd_io::handle::DriverHandle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::worker_threads::run_alone;
+use super::worker_threads::spawn_with_runtime;
 
 /// Write timeout for the notification socket.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the start timeout is extended, and by how much. Startup may take any time, but a frozen process still
 /// times out.
 const EXTEND_EVERY: Duration = Duration::from_millis(500);
@@ -40,10 +40,10 @@ pub(crate) struct ServiceManager(watch::Sender<Stage>);
 impl ServiceManager {
     /// Uses the socket in `NOTIFY_SOCKET`. Notifications are sent from a dedicated thread, because loading the store
     /// blocks the thread that starts the member.
-    pub(crate) fn find() -> io::Result<Self> {
-        let (stage, stages) = watch::channel(Stage::Starting("looking for the cluster"));
+    pub(crate) fn from_env() -> io::Result<Self> {
+        let (stage, stages) = watch::channel(Stage::Starting("discovering the cluster"));
         if let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) {
-            run_alone("detcd-systemd", Notifier { socket, watchdog: watchdog() }.follow(stages))?;
+            spawn_with_runtime("detcd-systemd", Notifier { socket, watchdog: watchdog_interval() }.run(stages))?;
         }
         Ok(Self(stage))
     }
@@ -54,10 +54,10 @@ impl ServiceManager {
 }
 
 /// The interval between watchdog pings, if the watchdog is enabled for this process.
-fn watchdog() -> Option<Duration> {
-    let is_own = env::var("WATCHDOG_PID").map_or(true, |pid| pid.parse() == Ok(std::process::id()));
+fn watchdog_interval() -> Option<Duration> {
+    let is_own_pid = env::var("WATCHDOG_PID").map_or(true, |pid| pid.parse() == Ok(std::process::id()));
     let micros: u64 = env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
-    (is_own && micros > 0).then(|| Duration::from_micros(micros) / 4)
+    (is_own_pid && micros > 0).then(|| Duration::from_micros(micros) / 4)
 }
 
 struct Notifier {
@@ -66,16 +66,16 @@ struct Notifier {
 }
 
 impl Notifier {
-    async fn follow(self, mut stages: watch::Receiver<Stage>) {
+    async fn run(self, mut stages: watch::Receiver<Stage>) {
         loop {
             let stage = stages.borrow_and_update().clone();
-            let telling = async {
-                tokio::join!(self.announce(&stage), self.show_life(&stage));
+            let notify = async {
+                tokio::join!(self.announce(&stage), self.ping_watchdog(&stage));
                 std::future::pending().await
             };
             tokio::select! {
                 biased;
-                () = telling => {}
+                () = notify => {}
                 changed = stages.changed() => if changed.is_err() { return },
             }
         }
@@ -85,42 +85,42 @@ impl Notifier {
         match stage {
             Stage::Starting(status) => loop {
                 sleep(EXTEND_EVERY).await;
-                self.mention(&format!("STATUS={status}\nEXTEND_TIMEOUT_USEC={}\n", EXTEND_BY.as_micros()));
+                self.send_quietly(&format!("STATUS={status}\nEXTEND_TIMEOUT_USEC={}\n", EXTEND_BY.as_micros()));
             },
             Stage::Serving(_) => match self.send("READY=1\n") {
-                Ok(()) => self.mention("STATUS=serving clients\n"),
+                Ok(()) => self.send_quietly("STATUS=serving clients\n"),
                 Err(error) => tracing::warn!(%error, "failed to notify systemd for readiness"),
             },
-            Stage::Stopping => self.mention("STOPPING=1\nSTATUS=stopping\n"),
+            Stage::Stopping => self.send_quietly("STOPPING=1\nSTATUS=stopping\n"),
         }
     }
 
     /// Pings the watchdog while the driver responds. A leader is not required, because a restart would not bring one
     /// back.
-    async fn show_life(&self, stage: &Stage) {
-        let Some(pause) = self.watchdog else { return };
+    async fn ping_watchdog(&self, stage: &Stage) {
+        let Some(interval) = self.watchdog else { return };
         loop {
             if let Stage::Serving(driver) = stage
                 && driver.progress(MemberId(0)).await.is_err()
             {
                 return;
             }
-            self.mention("WATCHDOG=1\n");
-            sleep(pause).await;
+            self.send_quietly("WATCHDOG=1\n");
+            sleep(interval).await;
         }
     }
 
     /// Logs failures at debug level, for frequent messages. A bad socket gets a single warning, from the readiness
     /// notification.
-    fn mention(&self, message: &str) {
+    fn send_quietly(&self, message: &str) {
         if let Err(error) = self.send(message) {
-            tracing::debug!(%error, "the service manager was not told");
+            tracing::debug!(%error, "failed to notify the service manager");
         }
     }
 
     fn send(&self, message: &str) -> io::Result<()> {
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         socket.send_to_addr(message.as_bytes(), &address(&self.socket)?).map(drop)
     }
 }

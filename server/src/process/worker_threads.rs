@@ -14,7 +14,7 @@ use std::thread::{self, JoinHandle, available_parallelism};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::look_timer::LookTimer;
+use super::monitor_timer::MonitorTimer;
 
 thread_local! {
     static IS_WORKER: Cell<bool> = const { Cell::new(false) };
@@ -28,34 +28,34 @@ pub(crate) fn is_worker() -> bool {
 /// The runtime and its workers. Dropping it shuts them down.
 pub(crate) struct Workers {
     runtime: Runtime,
-    seen: Arc<Activity>,
+    activity: Arc<Activity>,
 }
 
 /// Tracks whether the workers are parked.
 #[derive(Debug)]
 pub(crate) struct Activity {
-    timer: LookTimer,
+    timer: MonitorTimer,
     count: u64,
     /// How often a worker has parked, to poll I/O or to sleep.
-    rests: AtomicU64,
+    parks: AtomicU64,
     /// How often a worker has unparked.
-    returns: AtomicU64,
-    is_over: AtomicBool,
+    unparks: AtomicU64,
+    is_shut_down: AtomicBool,
 }
 
 impl Activity {
-    pub(crate) fn is_any_at_work(&self) -> bool {
-        self.rests.load(SeqCst) < self.count + self.returns.load(SeqCst)
+    pub(crate) fn is_any_busy(&self) -> bool {
+        self.parks.load(SeqCst) < self.count + self.unparks.load(SeqCst)
     }
 
-    fn on_rest(&self) {
-        self.rests.fetch_add(1, SeqCst);
-        self.timer.clear_unless(|| self.is_any_at_work());
+    fn on_park(&self) {
+        self.parks.fetch_add(1, SeqCst);
+        self.timer.disarm_unless(|| self.is_any_busy());
     }
 
-    fn on_return(&self) {
-        self.returns.fetch_add(1, SeqCst);
-        self.timer.set();
+    fn on_unpark(&self) {
+        self.unparks.fetch_add(1, SeqCst);
+        self.timer.arm();
     }
 }
 
@@ -69,8 +69,8 @@ impl Deref for Workers {
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        self.seen.is_over.store(true, SeqCst);
-        self.seen.timer.keep();
+        self.activity.is_shut_down.store(true, SeqCst);
+        self.activity.timer.keep_armed();
     }
 }
 
@@ -78,51 +78,55 @@ impl Workers {
     /// Starts one worker per CPU, but at least two, even in a container with fewer CPUs.
     pub(crate) fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).max(2);
-        let (rests, returns, is_over) = Default::default();
-        let seen = Arc::new(Activity { timer: LookTimer::new()?, count: count as u64, rests, returns, is_over });
-        let (resting, returning, watched) = (Arc::clone(&seen), Arc::clone(&seen), Arc::clone(&seen));
+        let (parks, unparks, is_shut_down) = Default::default();
+        let activity =
+            Arc::new(Activity { timer: MonitorTimer::new()?, count: count as u64, parks, unparks, is_shut_down });
+        let (for_park, for_unpark, for_monitor) = (Arc::clone(&activity), Arc::clone(&activity), Arc::clone(&activity));
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
             .on_thread_start(|| IS_WORKER.set(true))
-            .on_thread_park(move || resting.on_rest())
-            .on_thread_unpark(move || returning.on_return())
+            .on_thread_park(move || for_park.on_park())
+            .on_thread_unpark(move || for_unpark.on_unpark())
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
-        thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
-        Ok(Self { runtime, seen })
+        thread::Builder::new().name("detcd-look".to_owned()).spawn(move || run_monitor(&handle, &for_monitor))?;
+        Ok(Self { runtime, activity })
     }
 
     pub(crate) fn activity(&self) -> Arc<Activity> {
-        Arc::clone(&self.seen)
+        Arc::clone(&self.activity)
     }
 }
 
 /// Runs a worker on a dedicated thread, with a single-threaded runtime for its channels and timers.
-pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<JoinHandle<()>> {
+pub(crate) fn spawn_with_runtime(
+    name: &str,
+    worker: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.to_owned()).spawn(|| {
         let runtime = Builder::new_current_thread().enable_time().build();
-        runtime.expect("without sockets it needs nothing of the system").block_on(part);
+        runtime.expect("a runtime without I/O needs no OS resources").block_on(worker);
     })
 }
 
 /// Runs a worker that only waits on channels on a dedicated thread. Without a runtime, sleeping and waking are cheaper.
-pub(crate) fn run_without_timers(
+pub(crate) fn spawn_without_runtime(
     name: &str,
-    part: impl Future<Output = ()> + Send + 'static,
+    worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).spawn(|| futures_executor::block_on(part))
+    thread::Builder::new().name(name.to_owned()).spawn(|| futures_executor::block_on(worker))
 }
 
 /// Wakes a worker whenever one has been busy for a while and no other has polled I/O.
-fn watch(workers: &Handle, seen: &Activity) {
-    let mut rests = 0;
-    while !seen.is_over.load(SeqCst) {
-        seen.timer.wait();
-        let before = std::mem::replace(&mut rests, seen.rests.load(SeqCst));
-        if seen.is_any_at_work() {
-            seen.timer.keep();
-            if before == rests {
+fn run_monitor(workers: &Handle, activity: &Activity) {
+    let mut parks = 0;
+    while !activity.is_shut_down.load(SeqCst) {
+        activity.timer.wait();
+        let previous_parks = std::mem::replace(&mut parks, activity.parks.load(SeqCst));
+        if activity.is_any_busy() {
+            activity.timer.keep_armed();
+            if previous_parks == parks {
                 drop(workers.spawn(async {}));
             }
         }
@@ -137,17 +141,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_that_blocks_its_thread_does_not_hide_the_news() {
+    fn blocking_task_does_not_stall_timers() {
         let workers = Workers::start().unwrap();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         // The worker that sees the first timer fire runs this task, and cannot poll for the second timer.
         let blocking = workers.spawn(async move {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            told.recv_timeout(Duration::from_secs(20))
+            receiver.recv_timeout(Duration::from_secs(20))
         });
         workers.spawn(async move {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            tell.send(())
+            sender.send(())
         });
         assert_eq!(workers.block_on(blocking).unwrap(), Ok(()));
     }

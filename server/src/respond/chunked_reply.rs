@@ -25,11 +25,11 @@ use super::reply_budget::ReplyBudget;
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Target chunk size. A chunk ends with the first key-value that reaches it.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// Adjacent chunks below this size are merged, so that they do not become separate frames.
-const SHORT_BYTES: usize = 4096;
+const SMALL_CHUNK_BYTES: usize = 4096;
 /// A response with fewer key and value bytes than this is not chunked.
-pub const LEAST_BYTES: usize = 2 * PIECE_BYTES;
+pub const CHUNKING_THRESHOLD_BYTES: usize = 2 * CHUNK_BYTES;
 
 /// Request extension: the transport can send a [`ChunkedReply`].
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ pub struct ChunkedReply(Arc<Mutex<Unsent>>);
 #[derive(Debug)]
 struct Unsent {
     /// `None` once the chunks were dropped because the client stalled.
-    pieces: Option<VecDeque<Vec<u8>>>,
+    chunks: Option<VecDeque<Vec<u8>>>,
     charge: Option<Charge>,
 }
 
@@ -51,17 +51,17 @@ impl ChunkedReply {
     /// Returns the next chunk of the length-prefixed message.
     #[must_use]
     pub fn next(&self) -> Option<Result<Bytes, Status>> {
-        let Unsent { pieces, charge } = &mut *self.lock();
-        let Some(pieces) = pieces else {
-            let text =
+        let Unsent { chunks, charge } = &mut *self.lock();
+        let Some(chunks) = chunks else {
+            let message =
                 "etcdserver: the response was dropped, because its client stopped reading while memory was short";
-            return Some(Err(Status::resource_exhausted(text)));
+            return Some(Err(Status::resource_exhausted(message)));
         };
-        let piece = pieces.pop_front()?;
+        let chunk = chunks.pop_front()?;
         if let Some(charge) = charge {
-            charge.shrink_to(charge.bytes().saturating_sub(piece.len()));
+            charge.shrink_to(charge.bytes().saturating_sub(chunk.len()));
         }
-        Some(Ok(piece.into()))
+        Some(Ok(chunk.into()))
     }
 
     /// Holds `charge` for the unsent chunks. While `budget` is tight, a client that stops reading loses its response;
@@ -70,11 +70,11 @@ impl ChunkedReply {
         self.lock().charge = charge;
         let unsent = Arc::downgrade(&self.0);
         tokio::spawn(async move {
-            let mut before = None;
+            let mut last_remaining = None;
             while let Some(reply) = unsent.upgrade().map(Self) {
-                let left = reply.lock().pieces.as_ref().map_or(0, VecDeque::len);
-                if before.replace(left) == Some(left) && 0 < left && budget.is_tight() {
-                    *reply.lock() = Unsent { pieces: None, charge: None };
+                let remaining = reply.lock().chunks.as_ref().map_or(0, VecDeque::len);
+                if last_remaining.replace(remaining) == Some(remaining) && 0 < remaining && budget.is_tight() {
+                    *reply.lock() = Unsent { chunks: None, charge: None };
                     return budget.count_refusal();
                 }
                 drop(reply);
@@ -90,20 +90,20 @@ impl ChunkedReply {
 
 /// The kind of a key-value list in a response.
 #[derive(Clone, Copy, Debug)]
-pub enum List {
+pub enum ListKind {
     /// The key-values of a range.
-    Found,
+    Range,
     /// The previous key-value of a put; at most one.
-    Replaced,
+    PutPrev,
     /// The previous key-values of a delete.
-    Deleted,
+    DeletePrev,
 }
 
-impl List {
-    const fn field(self) -> u8 {
+impl ListKind {
+    const fn field_number(self) -> u8 {
         match self {
-            Self::Found | Self::Replaced => 2,
-            Self::Deleted => 3,
+            Self::Range | Self::PutPrev => 2,
+            Self::DeletePrev => 3,
         }
     }
 }
@@ -112,22 +112,22 @@ impl List {
 #[derive(Debug, Default)]
 pub struct EncodedLists {
     /// The encoded part of each list, with the list's index in the response.
-    lists: VecDeque<(usize, Pieces)>,
-    ended: usize,
+    lists: VecDeque<(usize, Chunks)>,
+    current_index: usize,
 }
 
 impl EncodedLists {
     /// Appends key-values to the current list.
-    pub fn extend(&mut self, list: List, kvs: &[KeyValue]) {
+    pub fn extend(&mut self, kind: ListKind, kvs: &[KeyValue]) {
         match self.lists.back_mut() {
-            Some((number, pieces)) if *number == self.ended => pieces.add_kvs(list, kvs),
-            _ => self.lists.push_back((self.ended, Pieces::default().with_kvs(list, kvs))),
+            Some((index, chunks)) if *index == self.current_index => chunks.add_kvs(kind, kvs),
+            _ => self.lists.push_back((self.current_index, Chunks::default().with_kvs(kind, kvs))),
         }
     }
 
     /// Advances to the next list. Every range, put and delete has one list, even if it is empty.
     pub const fn end_list(&mut self) {
-        self.ended += 1;
+        self.current_index += 1;
     }
 
     /// Combines the encoded lists with the rest of the response, leaving `rest` empty. Returns `None` if nothing was
@@ -139,136 +139,138 @@ impl EncodedLists {
         if self.lists.is_empty() {
             return Ok(None);
         }
-        self.ended = 0;
-        let message = std::mem::take(rest).into_pieces(&mut self);
-        assert!(self.lists.is_empty(), "every list has its place in the reply");
+        self.current_index = 0;
+        let message = std::mem::take(rest).into_chunks(&mut self);
+        assert!(self.lists.is_empty(), "every encoded list belongs to the response");
         let too_long = |_| Status::resource_exhausted(format!("grpc: message too large ({} bytes)", message.bytes));
         let length = u32::try_from(message.bytes).map_err(too_long)?;
         // The leading zero byte is gRPC's compression flag.
-        let whole = Pieces::from([&[0][..], &length.to_be_bytes()].concat()).then(message);
-        Ok(Some(ChunkedReply(Arc::new(Mutex::new(Unsent { pieces: Some(whole.encoded), charge: None })))))
+        let framed = Chunks::from([&[0][..], &length.to_be_bytes()].concat()).concat(message);
+        Ok(Some(ChunkedReply(Arc::new(Mutex::new(Unsent { chunks: Some(framed.encoded), charge: None })))))
     }
 
     /// Returns the next list in full: its already encoded part, followed by `rest`.
-    fn take(&mut self, list: List, rest: &[KeyValue]) -> Pieces {
-        let begun = self.lists.pop_front_if(|(number, _)| *number == self.ended);
+    fn take_list(&mut self, kind: ListKind, rest: &[KeyValue]) -> Chunks {
+        let encoded = self.lists.pop_front_if(|(index, _)| *index == self.current_index);
         self.end_list();
-        begun.map(|(_, pieces)| pieces).unwrap_or_default().with_kvs(list, rest)
+        encoded.map(|(_, chunks)| chunks).unwrap_or_default().with_kvs(kind, rest)
     }
 }
 
 /// A response that contains key-value lists.
 pub trait HasLists: Default {
     /// Encodes the response, starting each of its lists with the corresponding part from `lists`.
-    fn into_pieces(self, lists: &mut EncodedLists) -> Pieces;
+    fn into_chunks(self, lists: &mut EncodedLists) -> Chunks;
 }
 
 impl HasLists for RangeResponse {
-    fn into_pieces(self, lists: &mut EncodedLists) -> Pieces {
+    fn into_chunks(self, lists: &mut EncodedLists) -> Chunks {
         let Self { header, kvs, more, count } = self;
         let (head, tail) = (Self { header, ..Self::default() }, Self { more, count, ..Self::default() });
-        Pieces::of(&head).then(lists.take(List::Found, &kvs)).then(Pieces::of(&tail))
+        Chunks::encode(&head).concat(lists.take_list(ListKind::Range, &kvs)).concat(Chunks::encode(&tail))
     }
 }
 
 impl HasLists for PutResponse {
-    fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
+    fn into_chunks(mut self, lists: &mut EncodedLists) -> Chunks {
         let kv = self.prev_kv.take();
-        Pieces::of(&self).then(lists.take(List::Replaced, kv.as_slice()))
+        Chunks::encode(&self).concat(lists.take_list(ListKind::PutPrev, kv.as_slice()))
     }
 }
 
 impl HasLists for DeleteRangeResponse {
-    fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
+    fn into_chunks(mut self, lists: &mut EncodedLists) -> Chunks {
         let kvs = std::mem::take(&mut self.prev_kvs);
-        Pieces::of(&self).then(lists.take(List::Deleted, &kvs))
+        Chunks::encode(&self).concat(lists.take_list(ListKind::DeletePrev, &kvs))
     }
 }
 
 impl HasLists for TxnResponse {
-    fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
+    fn into_chunks(mut self, lists: &mut EncodedLists) -> Chunks {
         const RESPONSES: u8 = 3;
         let responses = std::mem::take(&mut self.responses);
-        responses.into_iter().fold(Pieces::of(&self), |all, op| all.then(op.into_pieces(lists).in_field(RESPONSES)))
+        responses
+            .into_iter()
+            .fold(Chunks::encode(&self), |all, op| all.concat(op.into_chunks(lists).into_field(RESPONSES)))
     }
 }
 
 impl HasLists for ResponseOp {
-    fn into_pieces(self, lists: &mut EncodedLists) -> Pieces {
+    fn into_chunks(self, lists: &mut EncodedLists) -> Chunks {
         const RANGE: u8 = 1;
         const PUT: u8 = 2;
         const DELETE_RANGE: u8 = 3;
         const TXN: u8 = 4;
         match self.response {
-            Some(Response::ResponseRange(range)) => range.into_pieces(lists).in_field(RANGE),
-            Some(Response::ResponseDeleteRange(delete)) => delete.into_pieces(lists).in_field(DELETE_RANGE),
-            Some(Response::ResponseTxn(txn)) => txn.into_pieces(lists).in_field(TXN),
-            Some(Response::ResponsePut(put)) => put.into_pieces(lists).in_field(PUT),
-            None => Pieces::default(),
+            Some(Response::ResponseRange(range)) => range.into_chunks(lists).into_field(RANGE),
+            Some(Response::ResponseDeleteRange(delete)) => delete.into_chunks(lists).into_field(DELETE_RANGE),
+            Some(Response::ResponseTxn(txn)) => txn.into_chunks(lists).into_field(TXN),
+            Some(Response::ResponsePut(put)) => put.into_chunks(lists).into_field(PUT),
+            None => Chunks::default(),
         }
     }
 }
 
 /// Consecutive chunks of an encoded message.
 #[derive(Debug, Default)]
-pub struct Pieces {
+pub struct Chunks {
     encoded: VecDeque<Vec<u8>>,
     bytes: usize,
 }
 
-impl From<Vec<u8>> for Pieces {
-    fn from(piece: Vec<u8>) -> Self {
-        let mut pieces = Self::default();
-        pieces.push(piece);
-        pieces
+impl From<Vec<u8>> for Chunks {
+    fn from(chunk: Vec<u8>) -> Self {
+        let mut chunks = Self::default();
+        chunks.push(chunk);
+        chunks
     }
 }
 
-impl Pieces {
-    fn of(message: &impl Message) -> Self {
+impl Chunks {
+    fn encode(message: &impl Message) -> Self {
         message.encode_to_vec().into()
     }
 
-    fn then(mut self, later: Self) -> Self {
-        later.encoded.into_iter().for_each(|piece| self.push(piece));
+    fn concat(mut self, other: Self) -> Self {
+        other.encoded.into_iter().for_each(|chunk| self.push(chunk));
         self
     }
 
     /// Wraps the chunks as a length-delimited field of an enclosing message.
-    fn in_field(self, number: u8) -> Self {
+    fn into_field(self, number: u8) -> Self {
         let mut head = vec![field_key(number)];
-        prost::encode_length_delimiter(self.bytes, &mut head).expect("a vector grows");
-        Self::from(head).then(self)
+        prost::encode_length_delimiter(self.bytes, &mut head).expect("encoding into a Vec cannot fail");
+        Self::from(head).concat(self)
     }
 
-    fn with_kvs(mut self, list: List, kvs: &[KeyValue]) -> Self {
-        self.add_kvs(list, kvs);
+    fn with_kvs(mut self, kind: ListKind, kvs: &[KeyValue]) -> Self {
+        self.add_kvs(kind, kvs);
         self
     }
 
-    fn add_kvs(&mut self, list: List, mut kvs: &[KeyValue]) {
+    fn add_kvs(&mut self, kind: ListKind, mut kvs: &[KeyValue]) {
         while !kvs.is_empty() {
             let (mut count, mut bytes) = (0, 0);
-            while count < kvs.len() && bytes < PIECE_BYTES {
+            while count < kvs.len() && bytes < CHUNK_BYTES {
                 let length = kvs[count].encoded_len();
                 (count, bytes) = (count + 1, bytes + 1 + prost::length_delimiter_len(length) + length);
             }
-            let mut piece = Vec::with_capacity(bytes);
+            let mut chunk = Vec::with_capacity(bytes);
             for kv in &kvs[..count] {
-                piece.push(field_key(list.field()));
-                kv.encode_length_delimited(&mut piece).expect("a vector grows");
+                chunk.push(field_key(kind.field_number()));
+                kv.encode_length_delimited(&mut chunk).expect("encoding into a Vec cannot fail");
             }
-            self.push(piece);
+            self.push(chunk);
             kvs = &kvs[count..];
         }
     }
 
-    fn push(&mut self, piece: Vec<u8>) {
-        self.bytes += piece.len();
+    fn push(&mut self, chunk: Vec<u8>) {
+        self.bytes += chunk.len();
         match self.encoded.back_mut() {
-            _ if piece.is_empty() => {}
-            Some(last) if piece.len() < SHORT_BYTES && last.len() < SHORT_BYTES => last.extend(piece),
-            _ => self.encoded.push_back(piece),
+            _ if chunk.is_empty() => {}
+            Some(last) if chunk.len() < SMALL_CHUNK_BYTES && last.len() < SMALL_CHUNK_BYTES => last.extend(chunk),
+            _ => self.encoded.push_back(chunk),
         }
     }
 }
@@ -289,10 +291,10 @@ mod tests {
 
     use super::*;
 
-    const VALUE_BYTES_MAX: usize = 2 * PIECE_BYTES;
+    const VALUE_BYTES_MAX: usize = 2 * CHUNK_BYTES;
 
     fn kvs() -> impl Strategy<Value = Vec<KeyValue>> {
-        let sizes = prop_oneof![8 => 0..2_000_usize, 1 => Just(PIECE_BYTES), 1 => 0..VALUE_BYTES_MAX];
+        let sizes = prop_oneof![8 => 0..2_000_usize, 1 => Just(CHUNK_BYTES), 1 => 0..VALUE_BYTES_MAX];
         let kv = (sizes, any::<i64>(), 0..3_i64).prop_map(|(size, revision, lease)| KeyValue {
             key: Bytes::from(size.to_string()),
             value: Bytes::from(vec![b'v'; size]),
@@ -334,22 +336,26 @@ mod tests {
     }
 
     /// Encodes two leading batches of `kvs` ahead. Their sizes are popped from `counts`.
-    fn begin(list: List, kvs: &mut Vec<KeyValue>, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
+    fn encode_list_ahead(kind: ListKind, kvs: &mut Vec<KeyValue>, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
         for count in [counts.pop(), counts.pop()].into_iter().flatten().filter(|count| 0 < *count) {
-            lists.extend(list, &kvs.drain(..count.min(kvs.len())).collect::<Vec<_>>());
+            lists.extend(kind, &kvs.drain(..count.min(kvs.len())).collect::<Vec<_>>());
         }
         lists.end_list();
     }
 
-    fn begin_all(txn: &mut TxnResponse, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
+    fn encode_txn_ahead(txn: &mut TxnResponse, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
         for op in &mut txn.responses {
             match &mut op.response {
-                Some(Response::ResponseRange(range)) => begin(List::Found, &mut range.kvs, counts, lists),
-                Some(Response::ResponseDeleteRange(taken)) => begin(List::Deleted, &mut taken.prev_kvs, counts, lists),
-                Some(Response::ResponseTxn(inner)) => begin_all(inner, counts, lists),
+                Some(Response::ResponseRange(range)) => {
+                    encode_list_ahead(ListKind::Range, &mut range.kvs, counts, lists)
+                }
+                Some(Response::ResponseDeleteRange(delete)) => {
+                    encode_list_ahead(ListKind::DeletePrev, &mut delete.prev_kvs, counts, lists)
+                }
+                Some(Response::ResponseTxn(inner)) => encode_txn_ahead(inner, counts, lists),
                 Some(Response::ResponsePut(put)) => {
                     let mut kvs = Vec::from_iter(put.prev_kv.take());
-                    begin(List::Replaced, &mut kvs, counts, lists);
+                    encode_list_ahead(ListKind::PutPrev, &mut kvs, counts, lists);
                     put.prev_kv = kvs.pop();
                 }
                 None => {}
@@ -359,21 +365,23 @@ mod tests {
 
     /// Asserts that the client receives the complete response, whatever `encode_ahead` removes from it. Returns the
     /// number of chunks.
-    fn check<T>(whole: &T, encode_ahead: impl FnOnce(&mut T, &mut EncodedLists)) -> usize
+    fn check<T>(response: &T, encode_ahead: impl FnOnce(&mut T, &mut EncodedLists)) -> usize
     where
         T: HasLists + Message + Clone + Debug + PartialEq,
     {
-        let (mut rest, mut lists) = (whole.clone(), EncodedLists::default());
+        let (mut rest, mut lists) = (response.clone(), EncodedLists::default());
         encode_ahead(&mut rest, &mut lists);
         let Some(reply) = lists.finish(&mut rest).unwrap() else {
-            assert_eq!(&rest, whole);
+            assert_eq!(&rest, response);
             return 0;
         };
-        let pieces: Vec<_> = std::iter::from_fn(|| reply.next()).map(Result::unwrap).collect();
-        assert!(pieces.iter().all(|piece| (1..PIECE_BYTES + VALUE_BYTES_MAX + SHORT_BYTES).contains(&piece.len())));
-        let message = whole.encode_to_vec();
-        assert!(pieces.concat() == [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
-        pieces.len()
+        let chunks: Vec<_> = std::iter::from_fn(|| reply.next()).map(Result::unwrap).collect();
+        assert!(
+            chunks.iter().all(|chunk| (1..CHUNK_BYTES + VALUE_BYTES_MAX + SMALL_CHUNK_BYTES).contains(&chunk.len()))
+        );
+        let message = response.encode_to_vec();
+        assert!(chunks.concat() == [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
+        chunks.len()
     }
 
     fn counts() -> impl Strategy<Value = Vec<usize>> {
@@ -382,35 +390,35 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_are_a_range(whole in range(), mut counts in counts()) {
-            check(&whole, |rest, lists| begin(List::Found, &mut rest.kvs, &mut counts, lists));
+        fn chunks_match_encoded_range_response(response in range(), mut counts in counts()) {
+            check(&response, |rest, lists| encode_list_ahead(ListKind::Range, &mut rest.kvs, &mut counts, lists));
         }
 
         #[test]
-        fn pieces_are_a_delete(whole in delete(), mut counts in counts()) {
-            check(&whole, |rest, lists| begin(List::Deleted, &mut rest.prev_kvs, &mut counts, lists));
+        fn chunks_match_encoded_delete_response(response in delete(), mut counts in counts()) {
+            check(&response, |rest, lists| encode_list_ahead(ListKind::DeletePrev, &mut rest.prev_kvs, &mut counts, lists));
         }
 
         #[test]
-        fn pieces_are_a_transaction(whole in txn(), mut counts in counts()) {
-            check(&whole, |rest, lists| begin_all(rest, &mut counts, lists));
+        fn chunks_match_encoded_txn_response(response in txn(), mut counts in counts()) {
+            check(&response, |rest, lists| encode_txn_ahead(rest, &mut counts, lists));
         }
     }
 
     #[test]
-    fn short_answers_share_a_piece() {
-        let found = RangeResponse { kvs: vec![KeyValue::default()], count: 1, ..RangeResponse::default() };
-        let responses = vec![ResponseOp { response: Some(Response::ResponseRange(found)) }; 100];
-        let whole = TxnResponse { responses, ..TxnResponse::default() };
-        assert_eq!(check(&whole, |rest, lists| begin_all(rest, &mut vec![1; 200], lists)), 1);
+    fn small_responses_are_merged_into_one_chunk() {
+        let range_response = RangeResponse { kvs: vec![KeyValue::default()], count: 1, ..RangeResponse::default() };
+        let responses = vec![ResponseOp { response: Some(Response::ResponseRange(range_response)) }; 100];
+        let response = TxnResponse { responses, ..TxnResponse::default() };
+        assert_eq!(check(&response, |rest, lists| encode_txn_ahead(rest, &mut vec![1; 200], lists)), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_client_loses_its_response_only_while_memory_is_short() {
+    async fn stalled_response_is_dropped_only_under_memory_pressure() {
         for (charged, is_dropped) in [(300_000, false), (600_000, true)] {
             let memory = MemoryBudget::new(Shares::default().with(Consumer::Responses, 1_000_000));
             let mut lists = EncodedLists::default();
-            lists.extend(List::Found, &[KeyValue::default()]);
+            lists.extend(ListKind::Range, &[KeyValue::default()]);
             let reply = lists.finish(&mut RangeResponse::default()).unwrap().unwrap();
             reply.hold(
                 memory.try_charge(Consumer::Responses, charged),
@@ -423,12 +431,12 @@ mod tests {
     }
 
     #[test]
-    fn what_no_message_can_hold_is_refused() {
+    fn response_over_grpc_size_limit_is_rejected() {
         // Zeroed pages that are never touched use no memory.
-        let pieces = Pieces::from(vec![0; 1 << 30]);
-        let pieces = (0..3).fold(pieces, |pieces, _| pieces.then(vec![0; 1 << 30].into()));
-        let lists = EncodedLists { lists: [(0, pieces)].into(), ended: 1 };
-        let refused = lists.finish(&mut RangeResponse::default()).unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+        let chunks = Chunks::from(vec![0; 1 << 30]);
+        let chunks = (0..3).fold(chunks, |chunks, _| chunks.concat(vec![0; 1 << 30].into()));
+        let lists = EncodedLists { lists: [(0, chunks)].into(), current_index: 1 };
+        let status = lists.finish(&mut RangeResponse::default()).unwrap_err();
+        assert_eq!(status.code(), tonic::Code::ResourceExhausted);
     }
 }

@@ -73,7 +73,7 @@ impl ReplyBudget {
 
     /// Returns a permit for a new response, with nothing charged yet.
     #[must_use]
-    pub const fn enter(&self) -> ReplyPermit<'_> {
+    pub const fn permit(&self) -> ReplyPermit<'_> {
         ReplyPermit { budget: self, charge: None, growing: None }
     }
 
@@ -82,8 +82,8 @@ impl ReplyBudget {
     /// # Errors
     /// As [`ReplyPermit::grow_to`].
     pub async fn respond<T: prost::Message>(&self, message: T) -> Result<Response<T>, Status> {
-        let mut permit = self.enter();
-        permit.grow_to(message.encoded_len()).await.map_err(|why| self.refuse(why, None))?;
+        let mut permit = self.permit();
+        permit.grow_to(message.encoded_len()).await.map_err(|reason| self.refuse(reason, None))?;
         let mut response = Response::new(message);
         if let Some(charge) = permit.into_charge() {
             response.extensions_mut().insert(SharedPermit::new(charge.into()));
@@ -98,9 +98,9 @@ impl ReplyBudget {
 
     /// Counts a refusal and returns its status. `applied` is the revision of a write that has taken effect.
     #[must_use]
-    pub fn refuse(&self, why: BudgetExhausted, applied: Option<i64>) -> Status {
+    pub fn refuse(&self, reason: BudgetExhausted, applied: Option<i64>) -> Status {
         let busy = overload::over_budget(&self.memory, Consumer::Responses);
-        match (why, applied) {
+        match (reason, applied) {
             // Neither `too many requests` nor ResourceExhausted: clients assume after both that nothing was written.
             (_, Some(revision)) => Status::unknown(format!(
                 "etcdserver: the request was applied at revision {revision}, but its response does not fit into the \
@@ -142,24 +142,24 @@ impl ReplyPermit<'_> {
         if limit < bytes {
             return Err(BudgetExhausted::TooLarge(limit));
         }
-        let (more, is_small) = (bytes - charge.bytes(), bytes <= SMALL_BYTES_MAX);
+        let (additional, is_small) = (bytes - charge.bytes(), bytes <= SMALL_BYTES_MAX);
         let priority = if is_small { Priority::High } else { Priority::Low };
-        let mut is_alone = is_small || growing.is_some() || budget.held_bytes() + more <= limit / 4;
-        if !is_alone {
+        let mut may_grow = is_small || growing.is_some() || budget.held_bytes() + additional <= limit / 4;
+        if !may_grow {
             *growing = Arc::clone(&budget.growing).try_acquire_owned().ok();
-            is_alone = growing.is_some();
+            may_grow = growing.is_some();
         }
-        if is_alone && charge.try_grow(more, priority) {
+        if may_grow && charge.try_grow(additional, priority) {
             return Ok(());
         }
         // The response that holds `growing` may always wait, because all others are waiting for it.
-        let uncharged = if growing.is_some() { 0 } else { u32::try_from(more >> 10).unwrap_or(u32::MAX) };
+        let uncharged = if growing.is_some() { 0 } else { u32::try_from(additional >> 10).unwrap_or(u32::MAX) };
         let _waiting = budget.waiting.try_acquire_many(uncharged).map_err(|_| BudgetExhausted::Busy)?;
         let wait = async {
-            if !is_alone {
+            if !may_grow {
                 *growing = Arc::clone(&budget.growing).acquire_owned().await.ok();
             }
-            charge.grow(more, priority).await;
+            charge.grow(additional, priority).await;
         };
         // Boxed, so that the rare case does not make every read's future larger.
         Box::pin(tokio::time::timeout(budget.timeout, wait)).await.map_err(|_| BudgetExhausted::Busy)
@@ -184,25 +184,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_responses_time_out_while_small_ones_still_pass() {
         let budget = budget();
-        let mut first = budget.enter();
+        let mut first = budget.permit();
         assert_eq!(first.grow_to(7 * MIB).await, Ok(()));
         let first = first.into_charge();
-        assert_eq!(budget.enter().grow_to(MIB).await, Err(BudgetExhausted::Busy));
-        assert_eq!(budget.enter().grow_to(SMALL_BYTES_MAX).await, Ok(()));
+        assert_eq!(budget.permit().grow_to(MIB).await, Err(BudgetExhausted::Busy));
+        assert_eq!(budget.permit().grow_to(SMALL_BYTES_MAX).await, Ok(()));
         drop(first);
-        assert_eq!(budget.enter().grow_to(MIB).await, Ok(()));
+        assert_eq!(budget.permit().grow_to(MIB).await, Ok(()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_response_larger_than_the_share_is_refused() {
-        assert_eq!(budget().enter().grow_to(7 * MIB + 1).await, Err(BudgetExhausted::TooLarge(7 * MIB)));
+    async fn response_larger_than_the_share_is_rejected() {
+        assert_eq!(budget().permit().grow_to(7 * MIB + 1).await, Err(BudgetExhausted::TooLarge(7 * MIB)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn responses_that_do_not_fit_together_finish_one_after_the_other() {
         let budget = budget();
         let build = async || {
-            let mut permit = budget.enter();
+            let mut permit = budget.permit();
             for step in 1..=20 {
                 permit.grow_to(step * MIB / 4).await?;
                 tokio::task::yield_now().await;

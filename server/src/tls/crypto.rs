@@ -49,39 +49,39 @@ pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
 
 /// Builds the crypto provider with the configured cipher suites.
 pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
-    let is_asked = |suite: &&SupportedCipherSuite| match (&protocol.cipher_suites, suite.tls13()) {
-        (Some(asked), None) => asked.iter().any(|name| Some(*name) == suite.suite().as_str()),
+    let is_enabled = |suite: &&SupportedCipherSuite| match (&protocol.cipher_suites, suite.tls13()) {
+        (Some(configured), None) => configured.iter().any(|name| Some(*name) == suite.suite().as_str()),
         (None, _) | (_, Some(_)) => true,
     };
     Arc::new(CryptoProvider {
-        cipher_suites: CIPHER_SUITES.iter().filter(is_asked).copied().collect(),
+        cipher_suites: CIPHER_SUITES.iter().filter(is_enabled).copied().collect(),
         kx_groups: vec![&X25519MlKem768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1],
         // Unused: `Verifier` checks all signatures.
         signature_verification_algorithms: WebPkiSupportedAlgorithms { all: &[], mapping: &[] },
-        secure_random: &System,
-        key_provider: &System,
+        secure_random: &SystemProvider,
+        key_provider: &SystemProvider,
     })
 }
 
 /// The enabled TLS versions.
 pub fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     // An empty cipher suite list disables TLS 1.2.
-    let has_suites = protocol.cipher_suites.as_ref().is_none_or(|asked| !asked.is_empty());
+    let has_suites = protocol.cipher_suites.as_ref().is_none_or(|configured| !configured.is_empty());
     let tls12 = (protocol.has_tls12 && has_suites).then_some(&version::TLS12);
     protocol.has_tls13.then_some(&version::TLS13).into_iter().chain(tls12).collect()
 }
 
 /// Provides OS randomness and loads every supported key type.
 #[derive(Debug)]
-struct System;
+struct SystemProvider;
 
-impl SecureRandom for System {
+impl SecureRandom for SystemProvider {
     fn fill(&self, buffer: &mut [u8]) -> Result<(), GetRandomFailed> {
         getrandom::fill(buffer).map_err(|_| GetRandomFailed)
     }
 }
 
-impl KeyProvider for System {
+impl KeyProvider for SystemProvider {
     fn load_private_key(&self, key: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, Error> {
         signing_key(&key)
     }
@@ -89,7 +89,7 @@ impl KeyProvider for System {
 
 /// Loads a signing key of any supported type.
 pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
-    sign::any_supported_type(key).or_else(|error| P521Key::read(key).or_else(|| RsaKey::read(key)).ok_or(error))
+    sign::any_supported_type(key).or_else(|error| P521Key::load(key).or_else(|| RsaKey::load(key)).ok_or(error))
 }
 
 /// An ECDSA key on P-521.
@@ -97,7 +97,7 @@ pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>
 struct P521Key(Arc<p521::ecdsa::SigningKey>);
 
 impl P521Key {
-    fn read(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    fn load(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
         use p521::pkcs8::DecodePrivateKey as _;
         let secret = match key {
             PrivateKeyDer::Pkcs8(der) => p521::SecretKey::from_pkcs8_der(der.secret_pkcs8_der()).ok(),
@@ -149,7 +149,7 @@ struct RsaKey {
 }
 
 impl RsaKey {
-    fn read(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    fn load(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
         use rsa::pkcs8::DecodePrivateKey as _;
         let key = match key {
             PrivateKeyDer::Pkcs8(der) => rsa::PrivateKey::from_pkcs8_der(der.secret_pkcs8_der()).ok(),

@@ -9,10 +9,12 @@ use x509_parser::time::ASN1Time;
 /// Formats an I/O error, which may wrap a TLS error.
 pub fn describe(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(error)) => format!("invalid peer certificate: {}", certificate(error)),
-        Some(Error::AlertReceived(description)) => match alert_in_go(*description) {
-            Some(name) => format!("remote error: tls: {name} ({})", alert(*description)),
-            None => format!("received fatal alert: {}", alert(*description)),
+        Some(Error::InvalidCertificate(error)) => {
+            format!("invalid peer certificate: {}", describe_certificate_error(error))
+        }
+        Some(Error::AlertReceived(description)) => match go_alert_message(*description) {
+            Some(name) => format!("remote error: tls: {name} ({})", describe_alert(*description)),
+            None => format!("received fatal alert: {}", describe_alert(*description)),
         },
         _ => error.to_string(),
     }
@@ -20,10 +22,10 @@ pub fn describe(error: &io::Error) -> String {
 
 /// Go's message for a failed server-side handshake. Scripts and alerts match on these.
 #[must_use]
-pub fn as_in_go(error: &io::Error) -> Option<String> {
+pub fn go_message(error: &io::Error) -> Option<String> {
     let unverified = "tls: failed to verify certificate: x509:";
     Some(match error.get_ref()?.downcast_ref::<Error>()? {
-        Error::AlertReceived(description) => format!("remote error: tls: {}", alert_in_go(*description)?),
+        Error::AlertReceived(description) => format!("remote error: tls: {}", go_alert_message(*description)?),
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             format!("{unverified} certificate signed by unknown authority")
@@ -40,7 +42,7 @@ pub fn as_in_go(error: &io::Error) -> Option<String> {
     })
 }
 
-const fn alert_in_go(description: AlertDescription) -> Option<&'static str> {
+const fn go_alert_message(description: AlertDescription) -> Option<&'static str> {
     Some(match description {
         AlertDescription::BadCertificate => "bad certificate",
         AlertDescription::UnsupportedCertificate => "unsupported certificate",
@@ -57,11 +59,11 @@ const fn alert_in_go(description: AlertDescription) -> Option<&'static str> {
 }
 
 /// Replaces an error's message with its description, keeping its kind.
-pub fn described(error: io::Error) -> io::Error {
+pub fn with_description(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), describe(&error))
 }
 
-fn certificate(error: &CertificateError) -> String {
+fn describe_certificate_error(error: &CertificateError) -> String {
     let date = |time: &UnixTime| {
         let date = i64::try_from(time.as_secs()).ok().and_then(|seconds| ASN1Time::from_timestamp(seconds).ok());
         date.map(|date| date.to_string()).unwrap_or_default()
@@ -70,26 +72,26 @@ fn certificate(error: &CertificateError) -> String {
         CertificateError::Other(other) => other.0.to_string(),
         CertificateError::NotValidForNameContext { presented, .. } => presented.concat(),
         CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
-        CertificateError::Revoked => "a certificate of the chain is revoked".to_owned(),
+        CertificateError::Revoked => "a certificate in the chain is revoked".to_owned(),
         CertificateError::ExpiredContext { not_after, .. } => {
-            format!("a certificate of the chain expired on {}", date(not_after))
+            format!("a certificate in the chain expired on {}", date(not_after))
         }
         CertificateError::NotValidYetContext { not_before, .. } => {
-            format!("a certificate of the chain is not valid before {}", date(not_before))
+            format!("a certificate in the chain is not valid before {}", date(not_before))
         }
         other => other.to_string(),
     }
 }
 
-fn alert(description: AlertDescription) -> String {
+fn describe_alert(description: AlertDescription) -> String {
     let text = match description {
-        AlertDescription::UnknownCA => "the other side does not trust the CA of our certificate",
-        AlertDescription::CertificateExpired => "the other side finds our certificate expired or not yet valid",
-        AlertDescription::CertificateRevoked => "the other side finds our certificate revoked",
-        AlertDescription::CertificateRequired => "the other side requires a client certificate",
+        AlertDescription::UnknownCA => "the peer does not trust the CA of our certificate",
+        AlertDescription::CertificateExpired => "the peer rejected our certificate as expired or not yet valid",
+        AlertDescription::CertificateRevoked => "the peer rejected our certificate as revoked",
+        AlertDescription::CertificateRequired => "the peer requires a client certificate",
         AlertDescription::BadCertificate
         | AlertDescription::CertificateUnknown
-        | AlertDescription::UnsupportedCertificate => "the other side rejected our certificate; its log says why",
+        | AlertDescription::UnsupportedCertificate => "the peer rejected our certificate; check its log",
         other => return format!("{other:?}"),
     };
     text.to_owned()

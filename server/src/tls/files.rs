@@ -24,22 +24,22 @@ use crate::config::tls::KeyFiles;
 /// A TLS file that cannot be used.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{}: {cause}", path.display())]
-pub struct Unusable {
+pub struct TlsFileError {
     path: PathBuf,
     cause: String,
     /// The suggested remedy.
     pub hint: String,
 }
 
-impl Unusable {
+impl TlsFileError {
     pub fn new(path: &Path, cause: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { path: path.to_owned(), cause: cause.into(), hint: hint.into() }
     }
 
-    pub fn system(path: &Path, error: &io::Error) -> Self {
+    pub fn from_io(path: &Path, error: &io::Error) -> Self {
         let hint = match error.kind() {
-            io::ErrorKind::NotFound => "check the path; a relative one begins where the process was started",
-            io::ErrorKind::PermissionDenied => "let the user of this process read it (chown, chmod)",
+            io::ErrorKind::NotFound => "check the path; a relative path is resolved against the working directory",
+            io::ErrorKind::PermissionDenied => "make it readable by the user running this process (chown, chmod)",
             _ => "check the path and its disk",
         };
         let text = error.to_string();
@@ -50,27 +50,27 @@ impl Unusable {
 
 /// The expiry time of a certificate.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct CertificateEnd {
+pub struct CertificateExpiry {
     pub file: String,
     pub subject: String,
     pub serial: String,
     /// Unix time in seconds.
-    pub at: i64,
+    pub expires_at: i64,
 }
 
 /// A certificate chain with its key and expiry times.
 #[derive(Debug)]
 pub struct Identity {
     pub certified: Arc<CertifiedKey>,
-    pub ends: Vec<CertificateEnd>,
+    pub expiries: Vec<CertificateExpiry>,
 }
 
 /// Reads a file as text, handling byte order marks, UTF-16 and line endings. Comments may be in any encoding.
-fn text(path: &Path) -> Result<String, Unusable> {
-    let bytes = fs::read(path).map_err(|error| Unusable::system(path, &error))?;
+fn read_text(path: &Path) -> Result<String, TlsFileError> {
+    let bytes = fs::read(path).map_err(|error| TlsFileError::from_io(path, &error))?;
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = rest.as_chunks::<2>().0.iter().copied().map(unit);
-        char::decode_utf16(units).map(|letter| letter.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+        char::decode_utf16(units).map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
     };
     let text: String = match bytes.as_slice() {
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -83,146 +83,151 @@ fn text(path: &Path) -> Result<String, Unusable> {
 }
 
 /// Extracts the PEM blocks with one of the given labels, without any surrounding text.
-fn only(text: &str, names: &[&str]) -> String {
-    let (mut kept, mut is_inside) = (String::new(), false);
+fn filter_blocks(text: &str, labels: &[&str]) -> String {
+    let (mut filtered, mut is_inside) = (String::new(), false);
     for line in text.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix("-----BEGIN ") {
-            is_inside = names.iter().any(|wanted| name.strip_suffix("-----") == Some(wanted));
+        if let Some(label) = line.strip_prefix("-----BEGIN ") {
+            is_inside = labels.iter().any(|expected| label.strip_suffix("-----") == Some(expected));
         }
         if is_inside {
-            kept.push_str(line);
-            kept.push('\n');
+            filtered.push_str(line);
+            filtered.push('\n');
         }
         is_inside &= !line.starts_with("-----END ");
     }
-    kept
+    filtered
 }
 
 /// Decodes the PEM blocks with one of the given labels.
-fn blocks(path: &Path, text: &str, names: &[&str]) -> Result<Vec<(SectionKind, Vec<u8>)>, Unusable> {
-    let kept = only(text, names);
-    let read: Result<Vec<_>, pem::Error> = <(SectionKind, Vec<u8>)>::pem_slice_iter(kept.as_bytes()).collect();
-    read.map_err(|error| {
+fn decode_blocks(path: &Path, text: &str, labels: &[&str]) -> Result<Vec<(SectionKind, Vec<u8>)>, TlsFileError> {
+    let filtered = filter_blocks(text, labels);
+    let result: Result<Vec<_>, pem::Error> = <(SectionKind, Vec<u8>)>::pem_slice_iter(filtered.as_bytes()).collect();
+    result.map_err(|error| {
         let cause = match error {
-            pem::Error::MissingSectionEnd { .. } => "its last block has no end".to_owned(),
-            pem::Error::Base64Decode(_) => "one of its blocks is damaged".to_owned(),
-            error => format!("it cannot be read: {error}"),
+            pem::Error::MissingSectionEnd { .. } => "the last PEM block has no END line".to_owned(),
+            pem::Error::Base64Decode(_) => "a PEM block is corrupt".to_owned(),
+            error => format!("invalid PEM: {error}"),
         };
-        Unusable::new(path, cause, "copy the file anew from where it was made")
+        TlsFileError::new(path, cause, "copy the file again from its source")
     })
 }
 
 /// The error for a file that lacks the expected PEM block.
-fn missing(path: &Path, text: &str, wanted: &str) -> Unusable {
-    let cause = format!("there is no {wanted} in it");
-    let shown = path.display();
+fn missing_block_error(path: &Path, text: &str, expected: &str) -> TlsFileError {
+    let cause = format!("the file contains no {expected}");
+    let display_path = path.display();
     let hint = if text.contains("-----BEGIN ") {
-        let names = text.lines().filter_map(|line| line.trim().strip_prefix("-----BEGIN ")?.strip_suffix("-----"));
+        let labels = text.lines().filter_map(|line| line.trim().strip_prefix("-----BEGIN ")?.strip_suffix("-----"));
         // Only labels may reach the log: the file may contain a key.
-        let is_name =
-            |name: &&str| name.len() < 40 && name.chars().all(|letter| letter.is_ascii_uppercase() || letter == ' ');
-        let found: BTreeSet<&str> = names.filter(is_name).collect();
+        let is_label = |name: &&str| {
+            name.len() < 40 && name.chars().all(|character| character.is_ascii_uppercase() || character == ' ')
+        };
+        let found: BTreeSet<&str> = labels.filter(is_label).collect();
         let found = found.into_iter().collect::<Vec<_>>().join(", ");
-        format!("it holds {found}: are two files mixed up?")
+        format!("found {found} instead: are two files swapped?")
     } else if text.starts_with('0') {
         format!(
-            "it is not a PEM file; openssl x509 -inform der -in {shown}, or openssl pkcs12 -nodes -in {shown}, makes one"
+            "convert it to PEM: openssl x509 -inform der -in {display_path}, or openssl pkcs12 -nodes -in {display_path}"
         )
     } else {
-        "give a PEM file, with -----BEGIN lines".to_owned()
+        "provide a PEM file, with -----BEGIN lines".to_owned()
     };
-    Unusable::new(path, cause, hint)
+    TlsFileError::new(path, cause, hint)
 }
 
 /// Loads all certificates in a file. Fails if there are none.
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Unusable> {
-    let text = text(path)?;
-    let blocks = blocks(path, &text, &["CERTIFICATE"])?;
+pub(super) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
+    let text = read_text(path)?;
+    let blocks = decode_blocks(path, &text, &["CERTIFICATE"])?;
     let certificates: Vec<_> = blocks.into_iter().map(|(_, der)| CertificateDer::from(der)).collect();
     if certificates.is_empty() {
-        return Err(missing(path, &text, "certificate"));
+        return Err(missing_block_error(path, &text, "certificate"));
     }
     for certificate in &certificates {
         if let Err(error) = Certificate::parse(certificate)
-            && parsed(certificate).is_none()
+            && parse_lenient(certificate).is_none()
         {
-            let hint = "copy the file anew from where it was made";
-            return Err(Unusable::new(path, format!("one of its certificates is damaged: {error}"), hint));
+            let hint = "copy the file again from its source";
+            return Err(TlsFileError::new(path, format!("a certificate is corrupt: {error}"), hint));
         }
     }
     Ok(certificates)
 }
 
 /// Parses a trusted certificate, or our own, from the file at `path`. etcd also refuses to start if this fails.
-pub(super) fn parse(path: &Path, certificate: &CertificateDer<'_>) -> Result<Certificate, Unusable> {
+pub(super) fn parse(path: &Path, certificate: &CertificateDer<'_>) -> Result<Certificate, TlsFileError> {
     Certificate::parse(certificate).map_err(|error| {
-        let subject = parsed(certificate).map(|parsed| parsed.subject().to_string()).unwrap_or_default();
-        Unusable::new(path, format!("cannot parse the certificate {subject:?}: {error}"), "reissue or remove it")
+        let subject = parse_lenient(certificate).map(|parsed| parsed.subject().to_string()).unwrap_or_default();
+        TlsFileError::new(path, format!("cannot parse the certificate {subject:?}: {error}"), "reissue or remove it")
     })
 }
 
 /// A lenient parse for display and for ordering our own chain. Verification never depends on it.
-pub fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+pub fn parse_lenient<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }
 
 /// The expiry time of each certificate in a file.
-pub(super) fn ends(path: &Path, certificates: &[CertificateDer<'_>]) -> Vec<CertificateEnd> {
-    let end = |certificate| {
-        let parsed = parsed(certificate)?;
-        Some(CertificateEnd {
+pub(super) fn expiries(path: &Path, certificates: &[CertificateDer<'_>]) -> Vec<CertificateExpiry> {
+    let expiry = |certificate| {
+        let parsed = parse_lenient(certificate)?;
+        Some(CertificateExpiry {
             file: path.display().to_string(),
             subject: parsed.subject().to_string(),
             serial: parsed.raw_serial_as_string(),
-            at: parsed.validity().not_after.timestamp(),
+            expires_at: parsed.validity().not_after.timestamp(),
         })
     };
-    certificates.iter().filter_map(end).collect()
+    certificates.iter().filter_map(expiry).collect()
 }
 
 /// Loads the first private key in a file.
-fn key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
-    let text = text(path)?;
+fn load_key(path: &Path) -> Result<Arc<dyn SigningKey>, TlsFileError> {
+    let text = read_text(path)?;
     if text.lines().any(|line| line.contains("ENCRYPTED") && (line.contains("BEGIN") || line.contains("Proc-Type"))) {
-        let shown = path.display();
-        let hint = format!("take its password off: openssl pkey -in {shown} -out NEW, readable by this process alone");
-        return Err(Unusable::new(path, "the key is encrypted, and there is nobody to ask for its password", hint));
+        let display_path = path.display();
+        let hint = format!("decrypt it (openssl pkey -in {display_path} -out NEW) and restrict access to NEW");
+        return Err(TlsFileError::new(path, "the key is encrypted, and passphrases are not supported", hint));
     }
-    let blocks = blocks(path, &text, &["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"])?;
-    let (kind, der) = blocks.into_iter().next().ok_or_else(|| missing(path, &text, "private key"))?;
-    let key = PrivateKeyDer::from_pem(kind, der).expect("only keys were kept");
+    let blocks = decode_blocks(path, &text, &["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"])?;
+    let (kind, der) = blocks.into_iter().next().ok_or_else(|| missing_block_error(path, &text, "private key"))?;
+    let key = PrivateKeyDer::from_pem(kind, der).expect("only key blocks were decoded");
     crypto::signing_key(&key).map_err(|error| {
-        let hint = "keys are RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
-        Unusable::new(path, format!("its key cannot be used: {error}"), hint)
+        let hint = "supported keys are RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
+        TlsFileError::new(path, format!("failed to load the key: {error}"), hint)
     })
 }
 
 /// Loads a certificate chain and its key, which may be in the same file.
-pub fn identity(files: &KeyFiles) -> Result<Identity, Unusable> {
-    let chain = certificates(&files.certificate)?;
-    let key = key(&files.key)?;
-    let public = key.public_key();
-    let is_own = |certificate: &CertificateDer<'_>| {
-        let lenient = || parsed(certificate).map(|parsed| parsed.public_key().raw.to_vec());
+pub fn load_identity(files: &KeyFiles) -> Result<Identity, TlsFileError> {
+    let chain = load_certificates(&files.certificate)?;
+    let key = load_key(&files.key)?;
+    let public_key = key.public_key();
+    let matches_key = |certificate: &CertificateDer<'_>| {
+        let lenient = || parse_lenient(certificate).map(|parsed| parsed.public_key().raw.to_vec());
         let key_info = Certificate::parse(certificate).map(|parsed| parsed.key_info).ok().or_else(lenient);
-        key_info.is_some_and(|key_info| public.as_deref() == Some(&key_info))
+        key_info.is_some_and(|key_info| public_key.as_deref() == Some(&key_info))
     };
-    let Some(own) = chain.iter().position(is_own) else {
-        let cause = format!("this key belongs to another certificate than what is in {}", files.certificate.display());
-        return Err(Unusable::new(&files.key, cause, "give the key with which the certificate was requested"));
+    let Some(leaf_index) = chain.iter().position(matches_key) else {
+        let cause = format!("the key does not match any certificate in {}", files.certificate.display());
+        return Err(TlsFileError::new(&files.key, cause, "use the key that the certificate was issued for"));
     };
-    let chain = in_order(chain, own);
+    let chain = order_chain(chain, leaf_index);
     parse(&files.certificate, &chain[0])?;
-    let ends = ends(&files.certificate, &chain);
-    Ok(Identity { certified: Arc::new(CertifiedKey::new(chain, key)), ends })
+    let expiries = expiries(&files.certificate, &chain);
+    Ok(Identity { certified: Arc::new(CertifiedKey::new(chain, key)), expiries })
 }
 
 /// Fails if the certificate that belongs to the key has expired, or if the files are unusable.
-pub fn check_expiry(files: &KeyFiles) -> Result<(), Unusable> {
-    let identity = identity(files)?;
-    let end = identity.certified.cert.first().and_then(parsed).map(|own| own.validity().not_after);
-    let Some(end) = end.filter(|end| *end < now()) else { return Ok(()) };
-    Err(Unusable::new(&files.certificate, format!("the certificate expired on {end}"), "have its CA renew it"))
+pub fn check_expiry(files: &KeyFiles) -> Result<(), TlsFileError> {
+    let identity = load_identity(files)?;
+    let not_after = identity.certified.cert.first().and_then(parse_lenient).map(|leaf| leaf.validity().not_after);
+    let Some(not_after) = not_after.filter(|not_after| *not_after < now()) else { return Ok(()) };
+    Err(TlsFileError::new(
+        &files.certificate,
+        format!("the certificate expired on {not_after}"),
+        "have its CA renew it",
+    ))
 }
 
 fn now() -> ASN1Time {
@@ -231,12 +236,13 @@ fn now() -> ASN1Time {
 }
 
 /// Orders a chain as TLS peers expect: the leaf at `leaf_index` first, and each certificate followed by its issuer.
-fn in_order(mut rest: Vec<CertificateDer<'static>>, own: usize) -> Vec<CertificateDer<'static>> {
-    let mut chain = vec![rest.remove(own)];
+fn order_chain(mut rest: Vec<CertificateDer<'static>>, leaf_index: usize) -> Vec<CertificateDer<'static>> {
+    let mut chain = vec![rest.remove(leaf_index)];
     loop {
-        let last = chain.last().and_then(parsed);
+        let last = chain.last().and_then(parse_lenient);
         let issuer = last.map(|last| last.issuer().as_raw().to_vec());
-        let is_issuer = |certificate| parsed(certificate).map(|parsed| parsed.subject().as_raw().to_vec()) == issuer;
+        let is_issuer =
+            |certificate| parse_lenient(certificate).map(|parsed| parsed.subject().as_raw().to_vec()) == issuer;
         let Some(next) = rest.iter().position(is_issuer) else { break };
         chain.push(rest.remove(next));
     }
@@ -246,27 +252,27 @@ fn in_order(mut rest: Vec<CertificateDer<'static>>, own: usize) -> Vec<Certifica
 }
 
 /// Strips the leading zeros of a serial number, which only encode its sign.
-fn serial(bytes: &[u8]) -> Vec<u8> {
+fn normalize_serial(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
 /// Loads the serial numbers of a CRL file: DER, the only format that etcd accepts, or any number of PEM blocks.
-pub(super) fn revoked(path: &Path) -> Result<BTreeSet<Vec<u8>>, Unusable> {
-    let bytes = fs::read(path).map_err(|error| Unusable::system(path, &error))?;
+pub(super) fn load_revoked_serials(path: &Path) -> Result<BTreeSet<Vec<u8>>, TlsFileError> {
+    let bytes = fs::read(path).map_err(|error| TlsFileError::from_io(path, &error))?;
     let mut lists = vec![bytes];
     if CertificateRevocationList::from_der(&lists[0]).is_err() {
-        let text = text(path)?;
-        lists = blocks(path, &text, &["X509 CRL"])?.into_iter().map(|(_, der)| der).collect();
+        let text = read_text(path)?;
+        lists = decode_blocks(path, &text, &["X509 CRL"])?.into_iter().map(|(_, der)| der).collect();
         if lists.is_empty() {
-            return Err(missing(path, &text, "revocation list"));
+            return Err(missing_block_error(path, &text, "revocation list"));
         }
     }
     let mut serials = BTreeSet::new();
     for list in &lists {
         let (_, list) = CertificateRevocationList::from_der(list).map_err(|error| {
-            Unusable::new(path, format!("the revocation list is damaged: {error}"), "have its authority make it anew")
+            TlsFileError::new(path, format!("the revocation list is corrupt: {error}"), "have its CA reissue it")
         })?;
-        serials.extend(list.iter_revoked_certificates().map(|revoked| serial(revoked.raw_serial())));
+        serials.extend(list.iter_revoked_certificates().map(|revoked| normalize_serial(revoked.raw_serial())));
     }
     Ok(serials)
 }

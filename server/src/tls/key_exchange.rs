@@ -15,7 +15,7 @@ const INVALID_SHARE: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeySha
 pub(super) struct X25519MlKem768;
 
 /// Client-side state between the ClientHello and the ServerHello.
-struct Started {
+struct PendingExchange {
     ml_kem: DecapsulationKey768,
     x25519: Box<dyn ActiveKeyExchange>,
     share: Vec<u8>,
@@ -26,7 +26,7 @@ impl SupportedKxGroup for X25519MlKem768 {
         let (ml_kem, public) = MlKem768::generate_keypair();
         let x25519 = X25519.start()?;
         let share = [public.to_bytes().as_slice(), x25519.pub_key()].concat();
-        Ok(Box::new(Started { ml_kem, x25519, share }))
+        Ok(Box::new(PendingExchange { ml_kem, x25519, share }))
     }
 
     fn start_and_complete(&self, client_share: &[u8]) -> Result<CompletedKeyExchange, Error> {
@@ -54,7 +54,7 @@ impl SupportedKxGroup for X25519MlKem768 {
     }
 }
 
-impl ActiveKeyExchange for Started {
+impl ActiveKeyExchange for PendingExchange {
     fn complete(self: Box<Self>, server_share: &[u8]) -> Result<SharedSecret, Error> {
         let (ciphertext, x25519) = server_share.split_last_chunk::<32>().ok_or(INVALID_SHARE)?;
         let secret = self.ml_kem.decapsulate_slice(ciphertext).map_err(|_| INVALID_SHARE)?;

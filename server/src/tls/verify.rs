@@ -17,7 +17,7 @@ use rustls::{
 };
 
 use super::crypto::SCHEMES;
-use super::files::{CertificateEnd, Unusable, certificates, ends, parse, revoked};
+use super::files::{CertificateExpiry, TlsFileError, expiries, load_certificates, load_revoked_serials, parse};
 use super::x509::certificate::Certificate;
 use super::x509::chain::{self, ChainError, SignatureError, Usage};
 use super::x509::signature::{Algorithm, Curve, Hash, PublicKey};
@@ -27,10 +27,10 @@ use crate::config::tls::{Allowed, PortTls};
 #[derive(Debug)]
 pub struct Verifier {
     /// Skips verification, which auto-generated certificates require.
-    takes_any: bool,
+    skip_verification: bool,
     roots: Vec<Certificate>,
     /// The subjects of `roots`, sent as hints for the client's choice of certificate.
-    names: Vec<DistinguishedName>,
+    root_subjects: Vec<DistinguishedName>,
     allowed: Allowed,
     revoked: BTreeSet<Vec<u8>>,
 }
@@ -56,14 +56,14 @@ impl From<NotAllowed> for Error {
 /// A valid server certificate for other hosts.
 #[derive(Debug, thiserror::Error)]
 struct WrongHost {
-    wanted: String,
+    expected: String,
     hosts: String,
 }
 
 impl fmt::Display for WrongHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hosts = if self.hosts.is_empty() { "no host (it has no subject alternative names)" } else { &self.hosts };
-        write!(f, "certificate is valid for {hosts}, not {}", self.wanted)
+        write!(f, "certificate is valid for {hosts}, not {}", self.expected)
     }
 }
 
@@ -74,22 +74,22 @@ struct HandshakeSignature(SignatureError);
 
 impl Verifier {
     /// Accepts any well-formed certificate.
-    pub fn of_anybody() -> Self {
+    pub fn accept_any() -> Self {
         Self {
-            takes_any: true,
+            skip_verification: true,
             roots: Vec::new(),
-            names: Vec::new(),
-            allowed: Allowed::Everybody,
+            root_subjects: Vec::new(),
+            allowed: Allowed::Any,
             revoked: BTreeSet::new(),
         }
     }
 
     /// Builds the verifier for a port's TLS config. Also returns the expiry times of the trusted certificates.
-    pub fn new(asked: &PortTls) -> Result<(Self, Vec<CertificateEnd>), Unusable> {
-        let (roots, ends): (Vec<_>, _) = match &asked.trusted {
+    pub fn new(config: &PortTls) -> Result<(Self, Vec<CertificateExpiry>), TlsFileError> {
+        let (roots, expiries): (Vec<_>, _) = match &config.trusted_ca {
             Some(path) => {
-                let trusted = certificates(path)?;
-                (trusted.iter().map(|der| parse(path, der)).collect::<Result<_, _>>()?, ends(path, &trusted))
+                let trusted = load_certificates(path)?;
+                (trusted.iter().map(|der| parse(path, der)).collect::<Result<_, _>>()?, expiries(path, &trusted))
             }
             None => {
                 let system = rustls_native_certs::load_native_certs().certs;
@@ -97,57 +97,58 @@ impl Verifier {
             }
         };
         let verifier = Self {
-            takes_any: false,
-            names: roots.iter().map(|root| root.subject.der.clone().into()).collect(),
+            skip_verification: false,
+            root_subjects: roots.iter().map(|root| root.subject.der.clone().into()).collect(),
             roots,
-            allowed: asked.allowed.clone(),
-            revoked: asked.revoked.as_deref().map(revoked).transpose()?.unwrap_or_default(),
+            allowed: config.allowed.clone(),
+            revoked: config.crl_file.as_deref().map(load_revoked_serials).transpose()?.unwrap_or_default(),
         };
-        Ok((verifier, ends))
+        Ok((verifier, expiries))
     }
 
     /// Returns the parsed leaf.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: Usage,
     ) -> Result<Certificate, Error> {
-        let parse = |der: &CertificateDer<'_>| chain::parse_presented(der).map_err(other);
-        let (leaf, others) = (parse(leaf)?, others.iter().map(parse).collect::<Result<Vec<_>, _>>()?);
-        if self.takes_any {
+        let parse = |der: &CertificateDer<'_>| chain::parse_presented(der).map_err(other_error);
+        let (leaf, intermediates) = (parse(leaf)?, intermediates.iter().map(parse).collect::<Result<Vec<_>, _>>()?);
+        if self.skip_verification {
             return Ok(leaf);
         }
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        chain::verify(&leaf, &others, &self.roots, usage, seconds).map_err(|error| refusal(error, now))?;
-        if std::iter::once(&leaf).chain(&others).any(|certificate| self.revoked.contains(&certificate.serial)) {
+        chain::verify(&leaf, &intermediates, &self.roots, usage, seconds)
+            .map_err(|error| to_rustls_error(error, now))?;
+        if std::iter::once(&leaf).chain(&intermediates).any(|certificate| self.revoked.contains(&certificate.serial)) {
             return Err(CertificateError::Revoked.into());
         }
         match &self.allowed {
-            Allowed::Names(names) if !names.contains(&leaf.subject.common_name) => {
+            Allowed::CommonNames(names) if !names.contains(&leaf.subject.common_name) => {
                 Err(NotAllowed::CommonName(leaf.subject.common_name).into())
             }
             Allowed::Hosts(hosts) if !hosts.iter().any(|host| leaf.is_valid_for(host)) => {
                 Err(NotAllowed::Hosts(leaf.hosts()).into())
             }
-            Allowed::Everybody | Allowed::Names(_) | Allowed::Hosts(_) => Ok(leaf),
+            Allowed::Any | Allowed::CommonNames(_) | Allowed::Hosts(_) => Ok(leaf),
         }
     }
 }
 
 /// Converts a chain error, using rustls's own variant where that sends the peer a more specific alert.
-fn refusal(error: ChainError, time: UnixTime) -> Error {
+fn to_rustls_error(error: ChainError, time: UnixTime) -> Error {
     let unix = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)));
     match error {
         ChainError::UnknownAuthority => CertificateError::UnknownIssuer.into(),
         ChainError::Expired(end) => CertificateError::ExpiredContext { time, not_after: unix(end) }.into(),
         ChainError::NotYetValid(start) => CertificateError::NotValidYetContext { time, not_before: unix(start) }.into(),
-        error => other(error),
+        error => other_error(error),
     }
 }
 
-fn other(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn other_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
@@ -158,7 +159,7 @@ fn verify_handshake(
     signed: &DigitallySignedStruct,
     version: ProtocolVersion,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = chain::parse_presented(certificate).map_err(other)?.key;
+    let key = chain::parse_presented(certificate).map_err(other_error)?.key;
     // TLS 1.3 forbids PKCS #1 v1.5, and ties each ECDSA hash to one curve.
     let fits_tls13 = |algorithm: Algorithm| match (algorithm, &key) {
         (Algorithm::RsaPkcs1(_), _) => false,
@@ -171,22 +172,22 @@ fn verify_handshake(
     let algorithm = SCHEMES.iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| *algorithm);
     let algorithm = algorithm.filter(|algorithm| version == ProtocolVersion::TLSv1_2 || fits_tls13(*algorithm));
     let algorithm = algorithm.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-    key.verify(algorithm, message, signed.signature()).map_err(|error| other(HandshakeSignature(error)))?;
+    key.verify(algorithm, message, signed.signature()).map_err(|error| other_error(HandshakeSignature(error)))?;
     Ok(HandshakeSignatureValid::assertion())
 }
 
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.names
+        &self.root_subjects
     }
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(shown, others, now, Usage::Client).map(|_| ClientCertVerified::assertion())
+        self.verify(end_entity, intermediates, now, Usage::Client).map(|_| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -215,15 +216,15 @@ impl ClientCertVerifier for Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let leaf = self.verify(shown, others, now, Usage::Server)?;
-        if !self.takes_any && !leaf.is_valid_for(&name.to_str()) {
-            return Err(other(WrongHost { wanted: name.to_str().into_owned(), hosts: leaf.hosts() }));
+        let leaf = self.verify(end_entity, intermediates, now, Usage::Server)?;
+        if !self.skip_verification && !leaf.is_valid_for(&name.to_str()) {
+            return Err(other_error(WrongHost { expected: name.to_str().into_owned(), hosts: leaf.hosts() }));
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -134,14 +134,14 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     if flags & PRIORITY != 0 {
         start += PRIORITY_BYTES;
     }
-    let (place, value) = Block { bytes: &frame[..end], position: start }.authority()?;
+    let (range, value) = Block { bytes: &frame[..end], position: start }.authority()?;
     if value.is_empty() || Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
     // No character has a shorter Huffman code than `a`, so the frame never grows.
     let mut encoded = Vec::new();
     httlib_huffman::encode(&vec![b'a'; value.len()], &mut encoded).ok()?;
-    let mut replaced = [&frame[..place.start], &huffman_length(encoded.len()), &encoded, &frame[place.end..]].concat();
+    let mut replaced = [&frame[..range.start], &huffman_length(encoded.len()), &encoded, &frame[range.end..]].concat();
     let length = u32::try_from(replaced.len() - FRAME_HEAD_BYTES).ok()?;
     replaced[..3].copy_from_slice(&length.to_be_bytes()[1..]);
     Some(replaced)
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_valid_authority_is_kept() {
+    async fn valid_authority_is_unchanged() {
         assert_eq!(authorities(&[(0, [POST, &[0x41], &string("etcd:2379", true)].concat())]).await, ["etcd:2379"]);
     }
 

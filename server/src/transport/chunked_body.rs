@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderValue, Response};
-use detcd_io::turn;
+use detcd_io::coop;
 use detcd_server::respond::chunked_reply::ChunkedReply;
 use detcd_server::respond::encoded::{EncodedFrames, EncodedStream};
 use http_body::Frame;
@@ -15,17 +15,17 @@ use tonic::Status;
 const SMALL_BYTES_MAX: usize = 4096;
 
 /// Replaces a response's body with the chunks or frames in its extensions, if it has any.
-pub(crate) fn in_pieces(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn with_encoded_body(mut response: Response<Body>) -> Response<Body> {
     if let Some(frames) = response.extensions_mut().remove::<EncodedStream>().and_then(|stream| stream.take()) {
         return response.map(|_| Body::new(StreamedBody(Some(frames))));
     }
-    let Some(pieces) = response.extensions_mut().remove::<ChunkedReply>() else { return response };
-    response.map(|_| body_of(std::iter::from_fn(move || pieces.next())))
+    let Some(chunks) = response.extensions_mut().remove::<ChunkedReply>() else { return response };
+    response.map(|_| from_chunks(std::iter::from_fn(move || chunks.next())))
 }
 
 /// A body that sends `chunks`, followed by an OK status.
-pub(super) fn body_of(pieces: impl Iterator<Item = Result<Bytes, Status>> + Send + Unpin + 'static) -> Body {
-    Body::new(ChunkedBody { pieces, rests: false, has_ended: false })
+pub(super) fn from_chunks(chunks: impl Iterator<Item = Result<Bytes, Status>> + Send + Unpin + 'static) -> Body {
+    Body::new(ChunkedBody { chunks, must_yield: false, has_ended: false })
 }
 
 /// Sends the frames of a stream, followed by its status. Holds `None` afterwards.
@@ -53,9 +53,9 @@ impl HttpBody for StreamedBody {
 }
 
 struct ChunkedBody<I> {
-    pieces: I,
+    chunks: I,
     /// Whether to yield before the next chunk.
-    rests: bool,
+    must_yield: bool,
     has_ended: bool,
 }
 
@@ -64,20 +64,20 @@ impl<I: Iterator<Item = Result<Bytes, Status>> + Unpin> HttpBody for ChunkedBody
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if std::mem::take(&mut self.rests) {
-            turn::yield_processor();
+        if std::mem::take(&mut self.must_yield) {
+            coop::yield_cpu();
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(piece) = self.pieces.next().transpose()? {
-            self.rests = SMALL_BYTES_MAX < piece.len();
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        if let Some(chunk) = self.chunks.next().transpose()? {
+            self.must_yield = SMALL_BYTES_MAX < chunk.len();
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
         if std::mem::replace(&mut self.has_ended, true) {
             return Poll::Ready(None);
         }
-        let fine = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-        Poll::Ready(Some(Ok(Frame::trailers(fine))))
+        let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -89,44 +89,45 @@ impl<I: Iterator<Item = Result<Bytes, Status>> + Unpin> HttpBody for ChunkedBody
 mod tests {
     use detcd_proto::etcdserverpb::RangeResponse;
     use detcd_proto::mvccpb::KeyValue;
-    use detcd_server::respond::chunked_reply::{EncodedLists, List};
+    use detcd_server::respond::chunked_reply::{EncodedLists, ListKind};
     use http_body_util::BodyExt as _;
 
     use super::*;
 
     #[tokio::test]
-    async fn a_body_is_the_pieces_and_then_the_status() {
-        let pair = KeyValue { value: vec![b'v'; 50_000].into(), ..KeyValue::default() };
+    async fn body_sends_chunks_then_ok_status() {
+        let kv = KeyValue { value: vec![b'v'; 50_000].into(), ..KeyValue::default() };
         let mut lists = EncodedLists::default();
-        lists.extend(List::Found, &vec![pair; 9]);
-        let pieces = lists.finish(&mut RangeResponse::default()).expect("it fits").expect("it has pieces");
+        lists.extend(ListKind::Range, &vec![kv; 9]);
+        let chunks =
+            lists.finish(&mut RangeResponse::default()).expect("the reply fits").expect("the reply is chunked");
         let mut response = Response::new(Body::from("what stands for it"));
-        response.extensions_mut().insert(pieces);
-        let mut body = in_pieces(response).into_body();
-        let (mut pieces, mut bytes) = (0, 0);
+        response.extensions_mut().insert(chunks);
+        let mut body = with_encoded_body(response).into_body();
+        let (mut chunk_count, mut bytes) = (0, 0);
         let trailers = loop {
-            match body.frame().await.expect("no end before the status").expect("nothing fails").into_data() {
-                Ok(data) => (pieces, bytes) = (pieces + 1, bytes + data.len()),
-                Err(frame) => break frame.into_trailers().expect("all else is the status"),
+            match body.frame().await.expect("the status precedes the end").expect("no error").into_data() {
+                Ok(data) => (chunk_count, bytes) = (chunk_count + 1, bytes + data.len()),
+                Err(frame) => break frame.into_trailers().expect("a non-data frame is the trailers"),
             }
         };
         assert_eq!(trailers.get("grpc-status").map(HeaderValue::as_bytes), Some(&b"0"[..]));
-        assert!(6 == pieces && 9 * 50_000 < bytes, "{pieces} pieces of {bytes} bytes");
+        assert!(6 == chunk_count && 9 * 50_000 < bytes, "{chunk_count} chunks of {bytes} bytes");
         assert!(body.frame().await.is_none());
     }
 
     #[test]
-    fn others_have_their_turn_after_a_large_piece_only() {
+    fn body_yields_only_after_a_large_chunk() {
         let mut body =
-            body_of([SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1].map(|bytes| Ok(vec![0; bytes].into())).into_iter());
+            from_chunks([SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1].map(|bytes| Ok(vec![0; bytes].into())).into_iter());
         let mut context = Context::from_waker(std::task::Waker::noop());
         let is_ready = [(); 4].map(|()| Pin::new(&mut body).poll_frame(&mut context).is_ready());
         assert_eq!(is_ready, [true, true, false, true]);
     }
 
     #[tokio::test]
-    async fn any_other_response_stays_what_it_is() {
-        let body = in_pieces(Response::new(Body::from("small"))).into_body();
+    async fn response_without_chunks_is_unchanged() {
+        let body = with_encoded_body(Response::new(Body::from("small"))).into_body();
         assert_eq!(body.collect().await.expect("a body").to_bytes(), "small");
     }
 }

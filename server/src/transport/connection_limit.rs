@@ -16,31 +16,31 @@ use crate::transport::sockets::{Accepted, Acceptor};
 use crate::transport::tls::PortTls;
 
 /// The minimum time between two warnings for one port.
-const COMPLAINT: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failed accept, which is usually caused by running out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The slot of one connection. Released on drop.
-pub(crate) type Place = OwnedSemaphorePermit;
+pub(crate) type ConnectionSlot = OwnedSemaphorePermit;
 
 /// State shared by the listeners of one port: connection slots and TLS.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct ConnectionSlots {
     /// The port's role: `client`, `peer` or `metrics`.
     pub(crate) port: &'static str,
     /// Used for those of the port's URLs that serve TLS.
     pub(crate) tls: Arc<PortTls>,
     free: Arc<Semaphore>,
-    all: usize,
+    limit: usize,
     delayed: AtomicU64,
-    complained: Mutex<Option<Instant>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
-impl Places {
-    pub(crate) fn new(port: &'static str, all: u64, tls: Arc<PortTls>) -> Arc<Self> {
-        let all = usize::try_from(all).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        let free = Arc::new(Semaphore::new(all));
-        Arc::new(Self { port, tls, free, all, delayed: AtomicU64::new(0), complained: Mutex::default() })
+impl ConnectionSlots {
+    pub(crate) fn new(port: &'static str, limit: u64, tls: Arc<PortTls>) -> Arc<Self> {
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+        let free = Arc::new(Semaphore::new(limit));
+        Arc::new(Self { port, tls, free, limit, delayed: AtomicU64::new(0), last_warning: Mutex::default() })
     }
 
     /// The number of connections that had to wait for a slot.
@@ -48,22 +48,22 @@ impl Places {
         self.delayed.load(Ordering::Relaxed)
     }
 
-    async fn take(&self) -> Place {
+    async fn acquire(&self) -> ConnectionSlot {
         let free = || Arc::clone(&self.free);
-        if let Ok(place) = free().try_acquire_owned() {
-            return place;
+        if let Ok(slot) = free().try_acquire_owned() {
+            return slot;
         }
         add(&self.delayed, 1);
-        if self.may_complain() {
-            let hint = "raise the limit of open files (ulimit -n, LimitNOFILE=)";
-            tracing::warn!(port = self.port, open = self.all, hint, "too many connections: others have to wait");
+        if self.should_warn() {
+            let hint = "raise the open file limit (ulimit -n, LimitNOFILE=)";
+            tracing::warn!(port = self.port, open = self.limit, hint, "too many connections; delaying new ones");
         }
-        free().acquire_owned().await.expect("it is never closed")
+        free().acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    fn may_complain(&self) -> bool {
-        let mut last = self.complained.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = last.is_none_or(|last| COMPLAINT <= last.elapsed());
+    fn should_warn(&self) -> bool {
+        let mut last = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = last.is_none_or(|last| WARNING_INTERVAL <= last.elapsed());
         if is_due {
             *last = Some(Instant::now());
         }
@@ -75,69 +75,69 @@ impl Places {
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) socket: Acceptor,
-    pub(crate) places: Arc<Places>,
+    pub(crate) slots: Arc<ConnectionSlots>,
 }
 
 impl Listener {
-    /// Spawns `one` for each connection until `closing` completes. Then stops listening, and returns the connections
-    /// that are still open.
+    /// Spawns `handler` for each connection until `shutdown` completes. Then stops listening, and returns the
+    /// connections that are still open.
     pub(crate) async fn serve<F>(
         self,
-        closing: impl Future<Output = ()>,
-        one: impl Fn(Accepted, Place) -> F,
+        shutdown: impl Future<Output = ()>,
+        handler: impl Fn(Accepted, ConnectionSlot) -> F,
     ) -> JoinSet<()>
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let mut connections = JoinSet::new();
-        let mut closing = pin!(closing);
+        let mut shutdown = pin!(shutdown);
         // Kept across iterations, because it may hold a connection that is waiting for a slot.
-        let mut next = pin!(self.next());
+        let mut next = pin!(self.accept());
         loop {
             tokio::select! {
                 biased;
-                () = &mut closing => return connections,
+                () = &mut shutdown => return connections,
                 Some(_) = connections.join_next() => {}
-                (socket, place) = &mut next => {
-                    connections.spawn(one(socket, place));
-                    next.set(self.next());
+                (socket, slot) = &mut next => {
+                    connections.spawn(handler(socket, slot));
+                    next.set(self.accept());
                 }
             }
         }
     }
 
     /// Accepts the next connection and waits, without a timeout, for a free slot.
-    async fn next(&self) -> (Accepted, Place) {
+    async fn accept(&self) -> (Accepted, ConnectionSlot) {
         let socket = loop {
             match self.socket.accept().await {
                 Ok(socket) => break socket,
                 // The client has already disconnected.
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    if self.places.may_complain() {
-                        tracing::warn!(port = self.places.port, %error, "cannot take a connection");
+                    if self.slots.should_warn() {
+                        tracing::warn!(port = self.slots.port, %error, "failed to accept a connection");
                     }
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         };
-        (socket, self.places.take().await)
+        (socket, self.slots.acquire().await)
     }
 }
 
 #[cfg(test)]
-impl Places {
+impl ConnectionSlots {
     /// Without TLS.
-    fn of(all: u64) -> Arc<Self> {
-        Self::new("tests", all, PortTls::new("tests", &Default::default(), &Default::default(), &[]).unwrap())
+    fn for_test(limit: u64) -> Arc<Self> {
+        Self::new("tests", limit, PortTls::new("tests", &Default::default(), &Default::default(), &[]).unwrap())
     }
 }
 
 #[cfg(test)]
 impl Listener {
     /// Has more slots than any test needs.
-    pub(crate) fn of(socket: tokio::net::TcpListener) -> Self {
-        Self { socket: socket.into(), places: Places::of(1 << 20) }
+    pub(crate) fn for_test(socket: tokio::net::TcpListener) -> Self {
+        Self { socket: socket.into(), slots: ConnectionSlots::for_test(1 << 20) }
     }
 }
 
@@ -150,22 +150,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_finds_no_place_waits_until_another_one_leaves() {
+    async fn connection_over_the_limit_waits_for_a_free_slot() {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        let places = Places::of(2);
-        let listener = Listener { socket: socket.into(), places: Arc::clone(&places) };
-        let (close, closing) = oneshot::channel::<()>();
-        let echo = |accepted: Accepted, place: Place| async move {
+        let slots = ConnectionSlots::for_test(2);
+        let listener = Listener { socket: socket.into(), slots: Arc::clone(&slots) };
+        let (close, shutdown) = oneshot::channel::<()>();
+        let echo = |accepted: Accepted, slot: ConnectionSlot| async move {
             let mut socket = accepted.open().await.unwrap();
             let mut byte = [0];
             while socket.read_exact(&mut byte).await.is_ok() {
                 socket.write_all(&byte).await.unwrap();
             }
-            drop(place);
+            drop(slot);
         };
-        let serving = tokio::spawn(listener.serve(async { drop(closing.await) }, echo));
-        let answered = async |socket: &mut TcpStream| {
+        let server = tokio::spawn(listener.serve(async { drop(shutdown.await) }, echo));
+        let round_trip = async |socket: &mut TcpStream| {
             let mut byte = [7];
             socket.write_all(&byte).await.unwrap();
             socket.read_exact(&mut byte).await.unwrap();
@@ -174,21 +174,21 @@ mod tests {
         for _ in 0..4 {
             open.push(TcpStream::connect(address).await.unwrap());
         }
-        answered(&mut open[0]).await;
-        answered(&mut open[1]).await;
-        while places.delayed() == 0 {
+        round_trip(&mut open[0]).await;
+        round_trip(&mut open[1]).await;
+        while slots.delayed() == 0 {
             tokio::task::yield_now().await;
         }
         // Each closed connection frees a slot for the next one in the queue.
         open.remove(0);
-        answered(&mut open[1]).await;
+        round_trip(&mut open[1]).await;
         open.remove(0);
-        answered(&mut open[1]).await;
-        assert_eq!(places.delayed(), 2, "those who had a place at once are not counted");
+        round_trip(&mut open[1]).await;
+        assert_eq!(slots.delayed(), 2, "connections that got a slot immediately are not counted");
         close.send(()).unwrap();
-        let mut left = serving.await.unwrap();
-        assert!(TcpStream::connect(address).await.is_err(), "nobody listens");
+        let mut remaining = server.await.unwrap();
+        assert!(TcpStream::connect(address).await.is_err(), "the listener is closed");
         drop(open);
-        while left.join_next().await.is_some() {}
+        while remaining.join_next().await.is_some() {}
     }
 }

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tower_service::Service as _;
 
 use crate::transport::authority::AnyAuthority;
-use crate::transport::connection_limit::{Listener, Place};
+use crate::transport::connection_limit::{ConnectionSlot, Listener};
 use crate::transport::grpc::{GrpcServices, is_grpc};
 use crate::transport::http1_head::{HeadMeter, MeteredHeads};
 use crate::transport::sockets::Accepted;
@@ -34,11 +34,11 @@ use crate::transport::unread_body;
 use crate::transport::write_buffer::BufferedSocket;
 
 /// Timeout for the headers of an HTTP/1 request, including the wait for the next request on a connection, as in etcd.
-const HEAD_PATIENCE: Duration = Duration::from_secs(5 * 60);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The most streams per connection that were reset before the server accepted them. With hyper's default of 20, a
 /// client that cancels a few dozen requests at once loses the connection and all its other streams. etcd has no such
 /// limit.
-const GIVEN_UP_MAX: usize = 4_096;
+const PENDING_RESET_STREAMS_MAX: usize = 4_096;
 /// The flow-control window of a stream: request bytes that were sent but not yet read.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// The flow-control window of a connection. etcd has no limit beyond the stream windows.
@@ -50,11 +50,11 @@ const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
 /// Request extension: the request arrived over TLS.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Secured;
+pub(crate) struct OverTls;
 
 /// The protocols served on an address.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Speaks {
+pub(crate) enum Protocols {
     /// gRPC and HTTP.
     Both,
     /// gRPC only. As in etcd, a client that starts with HTTP/1 is disconnected.
@@ -65,19 +65,19 @@ pub(crate) enum Speaks {
 
 /// Settings that apply to each connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rules {
-    pub(crate) speaks: Speaks,
+pub(crate) struct ConnectionConfig {
+    pub(crate) protocols: Protocols,
     /// The limit on concurrent streams.
     pub(crate) streams_max: u32,
     /// When an idle client is pinged, and when it is disconnected.
     pub(crate) keepalive: Keepalive,
     /// Whether a client is authenticated as the user that its certificate names.
-    pub(crate) certificates_name_users: bool,
+    pub(crate) client_cert_auth: bool,
 }
 
 /// The request handlers of an address.
 #[derive(Clone)]
-pub(crate) struct Answering {
+pub(crate) struct Handlers {
     /// Handles gRPC requests, if gRPC is served.
     pub(crate) grpc: Option<Arc<GrpcServices>>,
     /// Handles all other requests.
@@ -86,7 +86,7 @@ pub(crate) struct Answering {
     pub(crate) memory: MemoryBudget,
 }
 
-impl Answering {
+impl Handlers {
     #[cfg(test)]
     pub(crate) fn http_only(http: Router) -> Self {
         Self { grpc: None, http, memory: MemoryBudget::new(detcd_core::memory::Shares::default()) }
@@ -96,30 +96,38 @@ impl Answering {
         match self.grpc.as_ref().filter(|_| is_grpc(&request)) {
             Some(grpc) => {
                 let grpc = Arc::clone(grpc);
-                Either::Left(async move { Ok(grpc.answer(request).await) })
+                Either::Left(async move { Ok(grpc.handle(request).await) })
             }
             None => {
                 let mut http = self.http.clone();
                 // Boxed, so that gRPC requests do not pay for a larger future.
-                Either::Right(Box::pin(unread_body::answer(request, move |request| http.call(request))).map_ok(dated))
+                Either::Right(
+                    Box::pin(unread_body::handle_and_drain(request, move |request| http.call(request)))
+                        .map_ok(with_date),
+                )
             }
         }
     }
 }
 
 /// Adds a `Date` header. etcd's HTTP responses have one, and its gRPC responses do not.
-fn dated(mut response: Response<Body>) -> Response<Body> {
-    let now = || HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("letters and digits");
+fn with_date(mut response: Response<Body>) -> Response<Body> {
+    let now = || HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("an HTTP date is ASCII");
     response.headers_mut().entry(DATE).or_insert_with(now);
     response
 }
 
 /// Serves a listener until shutdown is signalled, then waits for its connections to drain.
-pub(crate) async fn serve(listener: Listener, answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
-    let answering = Answering { http: answering.http.with_state(()), ..answering };
-    let until = until_closed(closed.clone());
-    let one = |socket, place| one((socket, place), answering.clone(), rules, closed.clone());
-    let mut connections = listener.serve(until, one).await;
+pub(crate) async fn serve(
+    listener: Listener,
+    handlers: Handlers,
+    config: ConnectionConfig,
+    closed: watch::Receiver<bool>,
+) {
+    let handlers = Handlers { http: handlers.http.with_state(()), ..handlers };
+    let shutdown = until_closed(closed.clone());
+    let handler = |socket, slot| serve_connection((socket, slot), handlers.clone(), config, closed.clone());
+    let mut connections = listener.serve(shutdown, handler).await;
     while connections.join_next().await.is_some() {}
 }
 
@@ -129,68 +137,74 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
     let _ = closed.wait_for(|closed| *closed).await;
 }
 
-async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
-    let mut closing = pin!(until_closed(closed));
-    let from = accepted.from;
+async fn serve_connection(
+    (accepted, _slot): (Accepted, ConnectionSlot),
+    handlers: Handlers,
+    config: ConnectionConfig,
+    closed: watch::Receiver<bool>,
+) {
+    let mut shutdown = pin!(until_closed(closed));
+    let remote_address = accepted.remote_address;
     let opened = tokio::select! {
         biased;
-        () = &mut closing => return,
+        () = &mut shutdown => return,
         opened = accepted.open() => opened,
     };
     let Some(socket) = opened else { return };
-    let is_secured = socket.is_secured();
-    let named = socket.common_name().filter(|_| rules.certificates_name_users);
-    let certificate = named.map(|name| ClientCertificate { common_name: name.into() });
-    let (begun, output) = (StartedStreams::default(), BufferedSocket::new(socket, rules.keepalive.client_interval));
-    let mut builder = auto::Builder::new(begun.clone());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE);
+    let is_tls = socket.is_tls();
+    let common_name = socket.common_name().filter(|_| config.client_cert_auth);
+    let certificate = common_name.map(|name| ClientCertificate { common_name: name.into() });
+    let (new_streams, output) =
+        (StartedStreams::default(), BufferedSocket::new(socket, config.keepalive.client_interval));
+    let mut builder = auto::Builder::new(new_streams.clone());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     builder
         .http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .max_concurrent_streams(rules.streams_max)
-        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
+        .max_concurrent_streams(config.streams_max)
+        .max_pending_accept_reset_streams(PENDING_RESET_STREAMS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .keep_alive_interval(Some(rules.keepalive.interval))
-        .keep_alive_timeout(rules.keepalive.timeout);
-    let builder = match rules.speaks {
-        Speaks::Grpc => builder.http2_only(),
-        Speaks::Http if !is_secured => builder.http1_only(),
-        Speaks::Both | Speaks::Http => builder,
+        .keep_alive_interval(Some(config.keepalive.interval))
+        .keep_alive_timeout(config.keepalive.timeout);
+    let builder = match config.protocols {
+        Protocols::Grpc => builder.http2_only(),
+        Protocols::Http if !is_tls => builder.http1_only(),
+        Protocols::Both | Protocols::Http => builder,
     };
     let takeover = Takeover::default();
-    let (offered, counted) = (takeover.clone(), output.clone());
-    let heads = Arc::<HeadMeter>::default();
-    let input = MeteredHeads::new(output.clone(), Arc::clone(&heads), answering.memory.clone());
+    let (request_takeover, stream_counter) = (takeover.clone(), output.clone());
+    let header_meter = Arc::<HeadMeter>::default();
+    let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone());
     let service = service_fn(move |request: Request<Incoming>| {
         let is_http1 = request.version() < Version::HTTP_2;
-        let mut request = request.map(|body| if is_http1 { heads.on_request(body) } else { Body::new(body) });
+        let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });
         if is_http1 {
-            request.extensions_mut().insert(offered.clone());
-        } else if BUSY_CONNECTION_STREAMS <= counted.add_stream() {
+            request.extensions_mut().insert(request_takeover.clone());
+        } else if BUSY_CONNECTION_STREAMS <= stream_counter.add_stream() {
             request.extensions_mut().insert(BusyConnection);
         }
-        request.extensions_mut().insert(from);
-        if is_secured {
-            request.extensions_mut().insert(Secured);
+        request.extensions_mut().insert(remote_address);
+        if is_tls {
+            request.extensions_mut().insert(OverTls);
         }
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        answering.call(request)
+        handlers.call(request)
     });
     let connection = pin!(
         builder.serve_connection(TokioIo::new(tokio::io::join(AnyAuthority::new(input), output.clone())), service)
     );
-    if let Err(error) = ConnectionTask::new(connection, (begun, output.clone()), closing).await {
-        tracing::debug!(%error, "a client's connection ended");
-    } else if output.let_flush().await.is_ok()
-        && let Some(talk) = takeover.take()
+    if let Err(error) = ConnectionTask::new(connection, (new_streams, output.clone()), shutdown).await {
+        tracing::debug!(%error, "client connection failed");
+    } else if output.enable_flush().await.is_ok()
+        && let Some(upgrade_handler) = takeover.take()
     {
-        talk(output.clone()).await;
+        upgrade_handler(output.clone()).await;
     }
-    output.see_off().await;
+    output.linger().await;
 }
 
 impl<I, S, B> Graceful for auto::Connection<'_, I, S, StartedStreams>
@@ -225,31 +239,32 @@ mod tests {
     /// `GET http://a/` by HPACK's static table.
     const GET: &[u8] = &[0x82, 0x86, 0x84, 0x41, 1, b'a'];
 
-    fn frame(into: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        into.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
-        into.extend_from_slice(&[kind, flags]);
-        into.extend_from_slice(&stream.to_be_bytes());
-        into.extend_from_slice(payload);
+    fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        out.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
+        out.extend_from_slice(&[kind, flags]);
+        out.extend_from_slice(&stream.to_be_bytes());
+        out.extend_from_slice(payload);
     }
 
-    /// Sends `given_up` requests that are reset immediately, then a normal one. Returns the type of the frame that the
-    /// server responds with.
-    async fn answer_after(given_up: u32) -> u8 {
+    /// Sends `reset_count` requests that are reset immediately, then a normal one. Returns the type of the frame that
+    /// the server responds with.
+    async fn response_after_resets(reset_count: u32) -> u8 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (_close, closed) = watch::channel(false);
-        let answering = Answering::http_only(Router::new().route("/", any(async || "here")));
-        let time = Duration::from_secs(100);
-        let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
-        let rules = Rules { speaks: Speaks::Both, streams_max: u32::MAX, keepalive, certificates_name_users: false };
-        tokio::spawn(serve(Listener::of(listener), answering, rules, closed));
+        let handlers = Handlers::http_only(Router::new().route("/", any(async || "here")));
+        let interval = Duration::from_secs(100);
+        let keepalive = Keepalive { interval: interval, timeout: interval, client_interval: interval };
+        let config =
+            ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
+        tokio::spawn(serve(Listener::for_test(listener), handlers, config, closed));
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
-        for stream in 0..given_up {
+        for stream in 0..reset_count {
             frame(&mut bytes, HEADERS, END_HEADERS, 2 * stream + 1, GET);
             frame(&mut bytes, RST_STREAM, 0, 2 * stream + 1, &CANCEL);
         }
-        let last = 2 * given_up + 1;
+        let last = 2 * reset_count + 1;
         frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, last, GET);
         socket.write_all(&bytes).await.unwrap();
         loop {
@@ -265,35 +280,36 @@ mod tests {
 
     /// The last frame that such a client receives is a GOAWAY with the reason.
     #[tokio::test]
-    async fn who_pings_too_often_is_told_why_it_has_to_go() {
+    async fn excessive_pings_get_goaway_too_many_pings() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (_close, closed) = watch::channel(false);
-        let time = Duration::from_secs(100);
-        let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
-        let rules = Rules { speaks: Speaks::Both, streams_max: u32::MAX, keepalive, certificates_name_users: false };
-        tokio::spawn(serve(Listener::of(listener), Answering::http_only(Router::new()), rules, closed));
+        let interval = Duration::from_secs(100);
+        let keepalive = Keepalive { interval: interval, timeout: interval, client_interval: interval };
+        let config =
+            ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
+        tokio::spawn(serve(Listener::for_test(listener), Handlers::http_only(Router::new()), config, closed));
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
         (0..4).for_each(|_| frame(&mut bytes, 6, 0, 0, &[7; 8]));
         socket.write_all(&bytes).await.unwrap();
-        let mut answer = Vec::new();
-        let reading = tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut answer));
-        reading.await.expect("the connection ends").unwrap();
-        assert!(answer.ends_with(b"\0\0\0\x0btoo_many_pings"), "{}", answer.escape_ascii());
+        let mut received = Vec::new();
+        let reading = tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut received));
+        reading.await.expect("the server closes the connection").unwrap();
+        assert!(received.ends_with(b"\0\0\0\x0btoo_many_pings"), "{}", received.escape_ascii());
     }
 
     #[tokio::test]
-    async fn a_client_may_give_up_many_requests_at_once() {
-        assert_eq!(answer_after(0).await, HEADERS);
-        assert_eq!(answer_after(1_000).await, HEADERS);
-        assert_eq!(answer_after(10_000).await, GOAWAY, "but not any number");
+    async fn client_may_reset_many_streams_at_once() {
+        assert_eq!(response_after_resets(0).await, HEADERS);
+        assert_eq!(response_after_resets(1_000).await, HEADERS);
+        assert_eq!(response_after_resets(10_000).await, GOAWAY, "pending resets are limited");
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_not_of_grpc_has_a_date_by_http2_too() {
+    async fn non_grpc_http2_response_has_a_date_header() {
         let request = Request::builder().version(Version::HTTP_2).body(Body::empty()).unwrap();
-        let response = Answering::http_only(Router::new()).call(request).await.unwrap();
+        let response = Handlers::http_only(Router::new()).call(request).await.unwrap();
         assert!(httpdate::parse_http_date(response.headers()[DATE].to_str().unwrap()).is_ok());
     }
 }

@@ -11,16 +11,16 @@ pub(crate) const HEADER: &str = "grpc-timeout";
 const DIGITS_MAX: usize = 8;
 
 /// Runs the handler within the client's timeout, or responds with `DeadlineExceeded`.
-pub(crate) async fn within(
-    patience: Option<HeaderValue>,
-    answering: impl Future<Output = Response<Body>>,
+pub(crate) async fn with_deadline(
+    header: Option<HeaderValue>,
+    handler: impl Future<Output = Response<Body>>,
 ) -> Response<Body> {
-    let Some(patience) = patience else { return answering.await };
-    let Some(patience) = patience.to_str().ok().and_then(parse) else {
-        let text = format!("malformed grpc-timeout: {}", String::from_utf8_lossy(patience.as_bytes()));
+    let Some(header) = header else { return handler.await };
+    let Some(timeout) = header.to_str().ok().and_then(parse) else {
+        let text = format!("malformed grpc-timeout: {}", String::from_utf8_lossy(header.as_bytes()));
         return tonic::Status::internal(text).into_http();
     };
-    match tokio::time::timeout(patience, answering).await {
+    match tokio::time::timeout(timeout, handler).await {
         Ok(response) => response,
         Err(_) => tonic::Status::deadline_exceeded("context deadline exceeded").into_http(),
     }
@@ -49,24 +49,24 @@ mod tests {
     use super::*;
 
     /// The `grpc-status` of a handler that takes two seconds, for the given `grpc-timeout` value.
-    async fn status(patience: &str) -> Option<String> {
+    async fn status(timeout: &str) -> Option<String> {
         let slow = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             Response::default()
         };
-        let response = within(Some(HeaderValue::from_bytes(patience.as_bytes()).unwrap()), slow).await;
+        let response = with_deadline(Some(HeaderValue::from_bytes(timeout.as_bytes()).unwrap()), slow).await;
         response.headers().get("grpc-status").map(|code| code.to_str().unwrap().to_owned())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_too_long_is_told() {
+    async fn exceeded_or_malformed_timeout_returns_an_error() {
         assert_eq!(status("1999m").await.as_deref(), Some("4"));
         assert_eq!(status("2001m").await, None);
         assert_eq!(status("soon").await.as_deref(), Some("13"));
     }
 
     #[test]
-    fn eight_digits_and_a_unit() {
+    fn timeout_is_up_to_eight_digits_and_a_unit() {
         assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
         assert_eq!(parse("3M"), Some(Duration::from_secs(180)));
         assert_eq!(parse("20S"), Some(Duration::from_secs(20)));

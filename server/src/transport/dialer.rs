@@ -7,31 +7,31 @@ use std::time::Duration;
 
 use detcd_io::boot::url::{Scheme, Url, socket_path};
 
-use super::resolver::Names;
+use super::resolver::Resolver;
 use super::sockets::{self, Connection};
 use super::tls::PortTls;
 
 /// Opens peer connections. Clones share in-flight DNS lookups.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
-    names: Names,
+    resolver: Resolver,
     tls: Arc<PortTls>,
     /// The source address; `None` lets the OS choose.
-    from: Option<IpAddr>,
+    local_address: Option<IpAddr>,
     /// The name that certificates must match instead of the URL's host.
     domain: Option<Arc<str>>,
 }
 
 impl Dialer {
     /// `tls` is used for members with `https` URLs.
-    pub(crate) fn new(tls: Arc<PortTls>, from: Option<IpAddr>) -> Self {
-        Self { names: Names::default(), tls, from, domain: None }
+    pub(crate) fn new(tls: Arc<PortTls>, local_address: Option<IpAddr>) -> Self {
+        Self { resolver: Resolver::default(), tls, local_address, domain: None }
     }
 
     /// Returns a dialer with its own resolver for unknown peers. They can supply arbitrary host names, which must not
     /// block other lookups.
-    pub(crate) fn for_strangers(&self) -> Self {
-        Self { names: Names::default(), ..self.clone() }
+    pub(crate) fn for_unknown_peers(&self) -> Self {
+        Self { resolver: Resolver::default(), ..self.clone() }
     }
 
     /// Requires members to present a certificate for this domain.
@@ -39,26 +39,26 @@ impl Dialer {
         self.domain = Some(domain.trim_end_matches('.').into());
     }
 
-    /// Connects to the member at `url`. Name resolution and connecting may each take up to `patience`.
-    pub(crate) async fn dial(&self, url: &Url, patience: Duration) -> io::Result<Connection> {
-        let connection = connect(&self.names, url, self.from, patience).await?;
+    /// Connects to the member at `url`. Name resolution and connecting may each take up to `timeout`.
+    pub(crate) async fn dial(&self, url: &Url, timeout: Duration) -> io::Result<Connection> {
+        let connection = connect(&self.resolver, url, self.local_address, timeout).await?;
         let name = self.domain.as_deref().unwrap_or_else(|| host(url));
-        if url.scheme().is_secure() { connection.secured(&self.tls, name).await } else { Ok(connection) }
+        if url.scheme().is_secure() { connection.into_tls(&self.tls, name).await } else { Ok(connection) }
     }
 }
 
 /// Opens a connection without a TLS handshake.
 pub(super) async fn connect(
-    names: &Names,
+    resolver: &Resolver,
     url: &Url,
-    from: Option<IpAddr>,
-    patience: Duration,
+    local_address: Option<IpAddr>,
+    timeout: Duration,
 ) -> io::Result<Connection> {
     match url.scheme() {
         Scheme::Http | Scheme::Https => {
-            sockets::connect(&names.find(url.authority(), patience).await?, from, patience).await
+            sockets::connect(&resolver.resolve(url.authority(), timeout).await?, local_address, timeout).await
         }
-        Scheme::Unix | Scheme::Unixs => sockets::connect_to_path(&socket_path(url.authority()), patience).await,
+        Scheme::Unix | Scheme::Unixs => sockets::connect_unix(&socket_path(url.authority()), timeout).await,
     }
 }
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use axum::Router;
-use detcd_io::boot::machine::Connections;
+use detcd_io::boot::machine::ConnectionLimits;
 use detcd_io::boot::url::{Url, socket_path};
 use detcd_io::store::backend::Backend;
 use detcd_proto::detcdpb::diagnostics_server::DiagnosticsServer;
@@ -20,7 +20,7 @@ use detcd_proto::etcdserverpb::watch_server::WatchServer;
 use detcd_proto::grpc_health_v1::health_server::HealthServer;
 use detcd_proto::v3electionpb::election_server::ElectionServer;
 use detcd_proto::v3lockpb::lock_server::LockServer;
-use detcd_server::config::tls::PortTls as AskedTls;
+use detcd_server::config::tls::PortTls as PortTlsConfig;
 use detcd_server::config::{Config, Sockets, Tls};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::auth::AuthService;
@@ -43,8 +43,8 @@ use crate::metrics::Metrics;
 use crate::peer::{self, Network};
 use crate::process::descriptors;
 use crate::process::failure::Failure;
-use crate::transport::connection_limit::{Listener, Places};
-use crate::transport::connections::{self, Answering, Speaks};
+use crate::transport::connection_limit::{ConnectionSlots, Listener};
+use crate::transport::connections::{self, Handlers, Protocols};
 use crate::transport::grpc::GrpcServices;
 use crate::transport::sockets::{self, Acceptor};
 use crate::transport::tls::PortTls;
@@ -53,72 +53,73 @@ use crate::transport::tls::PortTls;
 const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// Sockets that are bound but not yet served.
-pub(crate) struct Bound {
+pub(crate) struct BoundListeners {
     pub(crate) clients: Vec<ClientListener>,
     /// Listeners that serve only metrics and health checks.
-    pub(crate) monitors: Vec<Listener>,
+    pub(crate) metrics: Vec<Listener>,
     pub(crate) peers: Vec<Listener>,
     /// The connection slots of the client port, the peer port and, if configured, the metrics port.
-    pub(crate) places: Vec<Arc<Places>>,
+    pub(crate) slots: Vec<Arc<ConnectionSlots>>,
     pub(crate) peer_tls: Arc<PortTls>,
 }
 
 /// A client listener and the protocols that it serves.
-pub(crate) type ClientListener = (Speaks, Listener);
+pub(crate) type ClientListener = (Protocols, Listener);
 
 /// The ALPN protocols offered to clients.
 const CLIENT_ALPN: &[&[u8]] = &[b"h2", b"http/1.1"];
 
 /// Binds all configured addresses.
-pub(crate) async fn bind(config: &Config) -> Result<Bound, Failure> {
+pub(crate) async fn bind(config: &Config) -> Result<BoundListeners, Failure> {
     let (urls, options) = (&config.urls, &config.sockets);
-    let mut connections = Connections::within(descriptors::limit());
+    let mut connections = ConnectionLimits::for_fd_limit(descriptors::limit());
     let Tls { client, peer, protocol } = &options.tls;
     // etcd peers use HTTP/1.1 and do not advertise it through ALPN.
     let peer_tls = PortTls::new("peer", peer, protocol, &[]).map_err(Failure::Tls)?;
-    peer_tls.check_calls().map_err(Failure::Tls)?;
+    peer_tls.check_client_config().map_err(Failure::Tls)?;
     let client_tls = PortTls::new("client", client, protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
-    let (monitors, monitor_places) = bind_monitors(config, &mut connections)?;
-    let client_places = Places::new("client", connections.clients, client_tls);
-    let peer_places = Places::new("peer", connections.peers, Arc::clone(&peer_tls));
-    let peers = bind_all(&urls.listen_peer, options, &peer_places)?;
-    let clients = bind_clients(config, &client_places)?;
-    let places = [client_places, peer_places].into_iter().chain(monitor_places).collect();
-    Ok(Bound { clients, monitors, peers, places, peer_tls })
+    let (metrics, metrics_slots) = bind_metrics(config, &mut connections)?;
+    let client_slots = ConnectionSlots::new("client", connections.clients, client_tls);
+    let peer_slots = ConnectionSlots::new("peer", connections.peers, Arc::clone(&peer_tls));
+    let peers = bind_all(&urls.listen_peer, options, &peer_slots)?;
+    let clients = bind_clients(config, &client_slots)?;
+    let slots = [client_slots, peer_slots].into_iter().chain(metrics_slots).collect();
+    Ok(BoundListeners { clients, metrics, peers, slots, peer_tls })
 }
 
 /// Binds the metrics port, if configured. It has its own connection slots and uses the client port's certificate.
-fn bind_monitors(
+fn bind_metrics(
     config: &Config,
-    connections: &mut Connections,
-) -> Result<(Vec<Listener>, Option<Arc<Places>>), Failure> {
+    connections: &mut ConnectionLimits,
+) -> Result<(Vec<Listener>, Option<Arc<ConnectionSlots>>), Failure> {
     let (urls, tls) = (&config.urls.listen_metrics, &config.sockets.tls);
     if urls.is_empty() {
         return Ok((Vec::new(), None));
     }
-    let asked = if urls.iter().any(|url| url.scheme().is_secure()) { tls.client.clone() } else { AskedTls::default() };
-    let tls = PortTls::new("metrics", &asked, &tls.protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
-    let places = Places::new("metrics", connections.set_apart_monitors(), tls);
-    Ok((bind_all(urls, &config.sockets, &places)?, Some(places)))
+    let tls_config =
+        if urls.iter().any(|url| url.scheme().is_secure()) { tls.client.clone() } else { PortTlsConfig::default() };
+    let tls = PortTls::new("metrics", &tls_config, &tls.protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
+    let slots = ConnectionSlots::new("metrics", connections.reserve_for_monitoring(), tls);
+    Ok((bind_all(urls, &config.sockets, &slots)?, Some(slots)))
 }
 
-fn bind_clients(config: &Config, places: &Arc<Places>) -> Result<Vec<ClientListener>, Failure> {
+fn bind_clients(config: &Config, slots: &Arc<ConnectionSlots>) -> Result<Vec<ClientListener>, Failure> {
     let (urls, options) = (&config.urls, &config.sockets);
-    let http = bind_all(&urls.listen_client_http, options, places)?;
+    let http = bind_all(&urls.listen_client_http, options, slots)?;
     // Once HTTP has its own address, the other client addresses serve only gRPC.
-    let speaks = if http.is_empty() { Speaks::Both } else { Speaks::Grpc };
-    let clients = bind_all(&urls.listen_client, options, places)?.into_iter().map(|listener| (speaks, listener));
-    Ok(clients.chain(http.into_iter().map(|listener| (Speaks::Http, listener))).collect())
+    let protocols = if http.is_empty() { Protocols::Both } else { Protocols::Grpc };
+    let clients = bind_all(&urls.listen_client, options, slots)?.into_iter().map(|listener| (protocols, listener));
+    Ok(clients.chain(http.into_iter().map(|listener| (Protocols::Http, listener))).collect())
 }
 
-fn bind_all(urls: &[Url], options: &Sockets, places: &Arc<Places>) -> Result<Vec<Listener>, Failure> {
+fn bind_all(urls: &[Url], options: &Sockets, slots: &Arc<ConnectionSlots>) -> Result<Vec<Listener>, Failure> {
     let mut listeners = Vec::new();
     for url in urls {
         let network = if url.scheme().is_local() { "unix" } else { "tcp" };
         let failure = |cause: String| Failure::Listener { network, address: url.authority().to_owned(), cause };
         let is_secure = url.scheme().is_secure();
         let is_shared = !url.scheme().is_local()
-            && places.port == "client"
+            && slots.port == "client"
             && urls.iter().any(|other| {
                 !other.scheme().is_local()
                     && other.authority() == url.authority()
@@ -128,23 +129,23 @@ fn bind_all(urls: &[Url], options: &Sockets, places: &Arc<Places>) -> Result<Vec
             continue;
         }
         let listener = |socket: Acceptor| {
-            let socket = if is_secure { socket.secured(&places.tls) } else { socket };
+            let socket = if is_secure { socket.with_tls(&slots.tls) } else { socket };
             let socket = if is_shared { socket.with_plaintext() } else { socket };
-            Listener { socket, places: Arc::clone(places) }
+            Listener { socket, slots: Arc::clone(slots) }
         };
         if url.scheme().is_local() {
             let socket =
-                sockets::listen_at_path(&socket_path(url.authority())).map_err(|error| failure(cause(&error)))?;
+                sockets::listen_unix(&socket_path(url.authority())).map_err(|error| failure(go_error_text(&error)))?;
             listeners.push(listener(socket));
             continue;
         }
         let (address, other) = addresses(url).ok_or_else(|| failure("invalid port".to_owned()))?;
-        let socket = sockets::listen(address, options).map_err(|error| failure(cause(&error)))?;
+        let socket = sockets::listen(address, options).map_err(|error| failure(go_error_text(&error)))?;
         listeners.push(listener(socket));
         match other.map(|other| sockets::listen(other, options)) {
             Some(Ok(socket)) => listeners.push(listener(socket)),
-            Some(Err(error)) if !sockets::has_no_ipv6(&error) => {
-                let (url, error) = (url.as_str(), cause(&error));
+            Some(Err(error)) if !sockets::is_ipv6_unavailable(&error) => {
+                let (url, error) = (url.as_str(), go_error_text(&error));
                 tracing::warn!(url, error, "localhost is served on IPv4 only");
             }
             Some(Err(_)) | None => {}
@@ -165,17 +166,17 @@ fn addresses(url: &Url) -> Option<(SocketAddr, Option<SocketAddr>)> {
 }
 
 /// Formats an error as Go does: `address already in use`, `permission denied`.
-fn cause(error: &std::io::Error) -> String {
+fn go_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }
 
 /// Listeners that are being served.
-pub(crate) struct Serving {
+pub(crate) struct ListenerTasks {
     tasks: JoinSet<()>,
 }
 
-impl Serving {
+impl ListenerTasks {
     /// Waits until all listeners have drained.
     pub(crate) async fn finished(mut self) {
         while self.tasks.join_next().await.is_some() {}
@@ -189,75 +190,75 @@ pub(crate) fn serve_clients<B: Backend>(
     (metrics, info): (Metrics, ProcessInfo),
     config: &Config,
     closed: &watch::Receiver<bool>,
-) -> Serving {
+) -> ListenerTasks {
     let request_bytes = usize::try_from(config.limits.request_bytes_max).unwrap_or(usize::MAX);
     let receive_max = request_bytes.saturating_add(GRPC_OVERHEAD_BYTES);
-    let send_max = usize::try_from(i32::MAX).expect("31 bits fit");
+    let send_max = usize::try_from(i32::MAX).expect("i32::MAX fits in usize");
     let kv = KvServer::new(KvService::new(member.clone()));
     let maintenance = MaintenanceServer::new(MaintenanceService::new(member.clone()));
     let watch = WatchServer::new(WatchService::new(member.clone()));
     let grpc = GrpcServices::new(Arc::clone(metrics.rpcs()), receive_max)
         .with_limits(member.driver().memory().clone(), member.limits().txn_ops_max)
-        .with(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
-        .with_shortcut(Box::new(KvService::new(member.clone())))
-        .with(AuthServer::new(AuthService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with(ClusterServer::new(ClusterService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with(watch.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
-        .with(LeaseServer::new(LeaseService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with(maintenance.max_decoding_message_size(receive_max))
-        .with(LockServer::new(LockService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with(ElectionServer::new(ElectionService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with(HealthServer::new(HealthService::new(member.clone())))
-        .with(
+        .with_service(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
+        .with_fast_path(Box::new(KvService::new(member.clone())))
+        .with_service(AuthServer::new(AuthService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(ClusterServer::new(ClusterService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(watch.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
+        .with_service(LeaseServer::new(LeaseService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(maintenance.max_decoding_message_size(receive_max))
+        .with_service(LockServer::new(LockService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(ElectionServer::new(ElectionService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(HealthServer::new(HealthService::new(member.clone())))
+        .with_service(
             DiagnosticsServer::new(DiagnosticsService::new(member.clone(), info))
                 .max_decoding_message_size(receive_max),
         );
     let (grpc, mut tasks) = (Arc::new(grpc), JoinSet::new());
-    let access = Arc::new(Access::new(config.limits.browsers.clone()));
+    let access = Arc::new(Access::new(config.limits.http_access.clone()));
     let json = || {
         let member = member.clone();
         gateway::router(Arc::clone(&grpc), Box::new(move || member.store().is_auth_enabled()))
     };
     let json = if config.limits.json_gateway { json() } else { Router::new() };
-    let optional = if config.features.has_profiler_paths { json.merge(http::profiler_router()) } else { json };
-    for (speaks, listener) in listeners {
-        let grpc = (speaks != Speaks::Http).then(|| Arc::clone(&grpc));
-        let http = match speaks {
-            Speaks::Grpc => http::no_router(),
-            Speaks::Both | Speaks::Http => {
-                let paths = (Arc::clone(&access), optional.clone());
+    let optional_routes = if config.features.pprof_enabled { json.merge(http::profiler_router()) } else { json };
+    for (protocols, listener) in listeners {
+        let grpc = (protocols != Protocols::Http).then(|| Arc::clone(&grpc));
+        let http = match protocols {
+            Protocols::Grpc => http::grpc_only_router(),
+            Protocols::Both | Protocols::Http => {
+                let paths = (Arc::clone(&access), optional_routes.clone());
                 http::client_router(member.clone(), metrics.clone(), paths, grpc.clone())
             }
         };
-        let answering = Answering { grpc, http, memory: member.driver().memory().clone() };
-        tasks.spawn(connections::serve(listener, answering, rules(speaks, config), closed.clone()));
+        let handlers = Handlers { grpc, http, memory: member.driver().memory().clone() };
+        tasks.spawn(connections::serve(listener, handlers, connection_config(protocols, config), closed.clone()));
     }
-    Serving { tasks }
+    ListenerTasks { tasks }
 }
 
 /// Serves metrics and health checks.
-pub(crate) fn serve_monitors<B: Backend>(
+pub(crate) fn serve_metrics<B: Backend>(
     listeners: Vec<Listener>,
     member: &ServerContext<B>,
     metrics: &Metrics,
     config: &Config,
     closed: &watch::Receiver<bool>,
-) -> Serving {
+) -> ListenerTasks {
     let mut tasks = JoinSet::new();
     for listener in listeners {
         let http = http::metrics_router(member.clone(), metrics.clone());
-        let answering = Answering { grpc: None, http, memory: member.driver().memory().clone() };
-        tasks.spawn(connections::serve(listener, answering, rules(Speaks::Http, config), closed.clone()));
+        let handlers = Handlers { grpc: None, http, memory: member.driver().memory().clone() };
+        tasks.spawn(connections::serve(listener, handlers, connection_config(Protocols::Http, config), closed.clone()));
     }
-    Serving { tasks }
+    ListenerTasks { tasks }
 }
 
-const fn rules(speaks: Speaks, config: &Config) -> connections::Rules {
-    connections::Rules {
-        speaks,
+const fn connection_config(protocols: Protocols, config: &Config) -> connections::ConnectionConfig {
+    connections::ConnectionConfig {
+        protocols,
         streams_max: config.limits.streams_max,
         keepalive: config.limits.keepalive,
-        certificates_name_users: config.sockets.tls.client.names_users,
+        client_cert_auth: config.sockets.tls.client.cert_auth,
     }
 }
 
@@ -267,11 +268,11 @@ pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>, network: Network
 }
 
 /// Serves the peer listeners.
-pub(crate) fn serve_peers(listeners: Vec<Listener>, router: &Router, closed: &watch::Receiver<bool>) -> Serving {
+pub(crate) fn serve_peers(listeners: Vec<Listener>, router: &Router, closed: &watch::Receiver<bool>) -> ListenerTasks {
     let mut tasks = JoinSet::new();
     for listener in listeners {
         let closed = closed.clone();
         tasks.spawn(peer::serve::serve(listener, router.clone(), move || connections::until_closed(closed.clone())));
     }
-    Serving { tasks }
+    ListenerTasks { tasks }
 }

@@ -11,40 +11,40 @@ use tokio::net::UnixListener;
 
 /// A Unix socket listener. Removes its socket file on drop.
 #[derive(Debug)]
-pub(crate) struct LocalListener {
+pub(crate) struct UnixSocketListener {
     pub(crate) socket: UnixListener,
     path: PathBuf,
 }
 
-impl Drop for LocalListener {
+impl Drop for UnixSocketListener {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::debug!(path = %self.path.display(), %error, "the socket was gone already");
+            tracing::debug!(path = %self.path.display(), %error, "failed to remove the socket file");
         }
     }
 }
 
 /// Listens at `path`, replacing a stale socket file.
-pub(crate) fn listen(path: &Path) -> io::Result<LocalListener> {
-    if is_left_over(path)? {
+pub(crate) fn listen(path: &Path) -> io::Result<UnixSocketListener> {
+    if is_stale_socket(path)? {
         std::fs::remove_file(path)?;
     }
-    Ok(LocalListener { socket: UnixListener::bind(path)?, path: path.to_owned() })
+    Ok(UnixSocketListener { socket: UnixListener::bind(path)?, path: path.to_owned() })
 }
 
 /// Whether `path` is a socket that no process listens on.
-fn is_left_over(path: &Path) -> io::Result<bool> {
+fn is_stale_socket(path: &Path) -> io::Result<bool> {
     match std::fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => return Ok(false),
+        Ok(metadata) if !metadata.file_type().is_socket() => return Ok(false),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(error),
     }
-    let caller = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // A busy listener must count as alive instead of blocking the probe.
-    caller.set_nonblocking(true)?;
-    let called = caller.connect(&SockAddr::unix(path)?);
-    Ok(called.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
+    probe.set_nonblocking(true)?;
+    let result = probe.connect(&SockAddr::unix(path)?);
+    Ok(result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
 }
 
 #[cfg(test)]
@@ -52,15 +52,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_socket_that_was_left_is_replaced() {
+    async fn only_a_stale_socket_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         let first = listen(&path).unwrap();
         assert_eq!(listen(&path).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop(first);
-        assert!(!path.exists(), "who ends takes it away");
+        assert!(!path.exists(), "dropping the listener removes the socket file");
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-        assert!(path.exists(), "who is killed leaves it");
+        assert!(path.exists(), "a killed process leaves a stale socket file");
         drop(listen(&path).unwrap());
         std::fs::write(&path, "a file").unwrap();
         assert_eq!(listen(&path).unwrap_err().kind(), io::ErrorKind::AddrInUse);

@@ -14,23 +14,23 @@ const GOAWAY: u8 = 7;
 const ACK: u8 = 1;
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// The GOAWAY debug data that makes gRPC clients ping less often.
-const TOO_MANY: &[u8] = b"too_many_pings";
+const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
 /// The minimum ping interval for a client without open streams.
-const IDLE: Duration = Duration::from_secs(2 * 60 * 60);
+const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);
 /// The number of early pings that are tolerated before the client is disconnected.
 const STRIKES_MAX: u8 = 2;
 
 /// Enforces the ping policy on one connection.
 #[derive(Debug)]
-pub(super) struct Pings {
-    least: Duration,
+pub(super) struct PingEnforcer {
+    min_interval: Duration,
     /// The preface bytes received so far; `None` if the connection is not HTTP/2.
     preface: Option<usize>,
-    received: Frames,
-    sent: Frames,
+    received: FrameTracker,
+    sent: FrameTracker,
     last_stream: u32,
-    last_at: Option<Instant>,
+    last_ping: Option<Instant>,
     strikes: u8,
     /// Whether headers or data were sent to the client since its last ping.
     was_served: bool,
@@ -38,47 +38,47 @@ pub(super) struct Pings {
 
 /// Tracks the frame boundaries in one direction.
 #[derive(Debug, Default)]
-struct Frames {
-    head: [u8; 9],
-    seen: usize,
-    payload_left: usize,
+struct FrameTracker {
+    header: [u8; 9],
+    header_len: usize,
+    payload_remaining: usize,
 }
 
-impl Frames {
-    /// Calls `each` with the type, flags and stream ID of every frame whose header is completed by these bytes.
-    fn follow(&mut self, mut bytes: &[u8], mut each: impl FnMut(u8, u8, u32)) {
+impl FrameTracker {
+    /// Calls `on_frame` with the type, flags and stream ID of every frame whose header is completed by these bytes.
+    fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(u8, u8, u32)) {
         while !bytes.is_empty() {
-            let payload = self.payload_left.min(bytes.len());
-            self.payload_left -= payload;
+            let payload = self.payload_remaining.min(bytes.len());
+            self.payload_remaining -= payload;
             bytes = &bytes[payload..];
-            let more = (self.head.len() - self.seen).min(bytes.len());
-            self.head[self.seen..self.seen + more].copy_from_slice(&bytes[..more]);
-            self.seen += more;
-            bytes = &bytes[more..];
-            if self.seen == self.head.len() {
-                let [a, b, c, kind, flags, stream @ ..] = self.head;
-                self.payload_left = u32::from_be_bytes([0, a, b, c]) as usize;
-                self.seen = 0;
-                each(kind, flags, u32::from_be_bytes(stream));
+            let count = (self.header.len() - self.header_len).min(bytes.len());
+            self.header[self.header_len..self.header_len + count].copy_from_slice(&bytes[..count]);
+            self.header_len += count;
+            bytes = &bytes[count..];
+            if self.header_len == self.header.len() {
+                let [a, b, c, kind, flags, stream @ ..] = self.header;
+                self.payload_remaining = u32::from_be_bytes([0, a, b, c]) as usize;
+                self.header_len = 0;
+                on_frame(kind, flags, u32::from_be_bytes(stream));
             }
         }
     }
 
-    const fn is_between(&self) -> bool {
-        self.seen == 0 && self.payload_left == 0
+    const fn is_at_frame_boundary(&self) -> bool {
+        self.header_len == 0 && self.payload_remaining == 0
     }
 }
 
-impl Pings {
-    /// `least` is the minimum ping interval while streams are open.
-    pub(super) fn new(least: Duration) -> Self {
+impl PingEnforcer {
+    /// `min_interval` is the minimum ping interval while streams are open.
+    pub(super) fn new(min_interval: Duration) -> Self {
         Self {
-            least,
+            min_interval,
             preface: Some(0),
-            received: Frames::default(),
-            sent: Frames::default(),
+            received: FrameTracker::default(),
+            sent: FrameTracker::default(),
             last_stream: 0,
-            last_at: None,
+            last_ping: None,
             strikes: 0,
             was_served: false,
         }
@@ -96,7 +96,7 @@ impl Pings {
         }
         self.preface?;
         let (mut pings, mut last_stream) = (0, self.last_stream);
-        self.received.follow(bytes, |kind, flags, stream| match kind {
+        self.received.scan(bytes, |kind, flags, stream| match kind {
             PING if flags & ACK == 0 => pings += 1,
             HEADERS => last_stream = last_stream.max(stream),
             _ => {}
@@ -104,32 +104,32 @@ impl Pings {
         self.last_stream = last_stream;
         (0..pings).for_each(|_| self.on_ping(streams, Instant::now()));
         // A GOAWAY cannot be inserted in the middle of a frame; the next ping tries again.
-        (STRIKES_MAX < self.strikes && self.sent.is_between()).then(|| self.farewell())
+        (STRIKES_MAX < self.strikes && self.sent.is_at_frame_boundary()).then(|| self.goaway_frame())
     }
 
     /// Inspects bytes sent to the client.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
             let was_served = &mut self.was_served;
-            self.sent.follow(bytes, |kind, _, _| *was_served |= matches!(kind, DATA | HEADERS));
+            self.sent.scan(bytes, |kind, _, _| *was_served |= matches!(kind, DATA | HEADERS));
         }
     }
 
     fn on_ping(&mut self, streams: usize, now: Instant) {
-        let last = self.last_at.replace(now);
+        let last = self.last_ping.replace(now);
         if std::mem::take(&mut self.was_served) {
             self.strikes = 0;
             return;
         }
-        let least = if streams == 0 { IDLE } else { self.least };
-        if last.is_some_and(|last| now < last + least) {
+        let min_interval = if streams == 0 { IDLE_PING_INTERVAL_MIN } else { self.min_interval };
+        if last.is_some_and(|last| now < last + min_interval) {
             self.strikes = self.strikes.saturating_add(1);
         }
     }
 
-    fn farewell(&self) -> Bytes {
-        let payload = [&self.last_stream.to_be_bytes()[..], &ENHANCE_YOUR_CALM.to_be_bytes(), TOO_MANY].concat();
-        let length = u8::try_from(payload.len()).expect("it is short");
+    fn goaway_frame(&self) -> Bytes {
+        let payload = [&self.last_stream.to_be_bytes()[..], &ENHANCE_YOUR_CALM.to_be_bytes(), TOO_MANY_PINGS].concat();
+        let length = u8::try_from(payload.len()).expect("the payload is under 256 bytes");
         [&[0, 0, length, GOAWAY, 0, 0, 0, 0, 0][..], &payload].concat().into()
     }
 }
@@ -153,20 +153,20 @@ mod tests {
     }
 
     #[test]
-    fn who_pings_too_often_is_sent_away_whatever_the_pieces() {
+    fn excessive_pings_trigger_goaway_with_any_read_size() {
         let sent = [PREFACE.to_vec(), frame(HEADERS, 4, 5, b"head"), ping(), ping(), ping()].concat();
         for size in [1, 2, 9, 10, 1000] {
-            let mut pings = Pings::new(MINUTE);
-            assert!(sent.chunks(size).all(|part| pings.on_received(part, 1).is_none()), "three are forgiven");
-            let farewell = pings.on_received(&ping(), 1).expect("the fourth is too many");
+            let mut pings = PingEnforcer::new(MINUTE);
+            assert!(sent.chunks(size).all(|part| pings.on_received(part, 1).is_none()), "three pings are allowed");
+            let goaway = pings.on_received(&ping(), 1).expect("the fourth is too many");
             let expected = frame(GOAWAY, 0, 0, b"\0\0\0\x05\0\0\0\x0btoo_many_pings");
-            assert_eq!(farewell, expected);
+            assert_eq!(goaway, expected);
         }
     }
 
     #[test]
-    fn who_is_served_or_patient_stays() {
-        let mut served = Pings::new(MINUTE);
+    fn served_or_slowly_pinging_client_is_not_disconnected() {
+        let mut served = PingEnforcer::new(MINUTE);
         assert!(served.on_received(PREFACE, 1).is_none());
         for _ in 0..10 {
             served.on_sent(&frame(DATA, 0, 1, b"an event"));
@@ -178,27 +178,27 @@ mod tests {
         assert!((0..2).all(|_| served.on_received(&ping(), 1).is_none()));
         assert!(served.on_received(&ping(), 1).is_some());
 
-        let (mut patient, begin) = (Pings::new(MINUTE), Instant::now());
-        (0..10).for_each(|round| patient.on_ping(1, begin + round * MINUTE));
-        assert_eq!(patient.strikes, 0);
-        (10..13).for_each(|round| patient.on_ping(0, begin + round * MINUTE));
-        assert_eq!(patient.strikes, 3, "without a stream it has no reason to");
+        let (mut slow, start) = (PingEnforcer::new(MINUTE), Instant::now());
+        (0..10).for_each(|round| slow.on_ping(1, start + round * MINUTE));
+        assert_eq!(slow.strikes, 0);
+        (10..13).for_each(|round| slow.on_ping(0, start + round * MINUTE));
+        assert_eq!(slow.strikes, 3, "without open streams the idle interval applies");
     }
 
     #[test]
-    fn nothing_is_said_inside_a_frame_or_to_those_who_speak_http1() {
-        let mut pings = Pings::new(MINUTE);
+    fn goaway_is_never_sent_mid_frame_or_over_http1() {
+        let mut pings = PingEnforcer::new(MINUTE);
         assert!(pings.on_received(PREFACE, 1).is_none());
         let data = frame(HEADERS, 0, 1, b"a long answer");
-        let (begin, end) = data.split_at(12);
-        pings.on_sent(begin);
+        let (first_part, last_part) = data.split_at(12);
+        pings.on_sent(first_part);
         pings.was_served = false;
         assert!((0..5).all(|_| pings.on_received(&ping(), 1).is_none()));
-        pings.on_sent(end);
+        pings.on_sent(last_part);
         assert!(pings.on_received(&ping(), 1).is_some());
 
-        let mut plain = Pings::new(MINUTE);
-        assert!(plain.on_received(b"PUT /x HTTP/1.1\r\n\r\n", 1).is_none());
-        assert!((0..5).all(|_| plain.on_received(&ping(), 1).is_none()));
+        let mut http1 = PingEnforcer::new(MINUTE);
+        assert!(http1.on_received(b"PUT /x HTTP/1.1\r\n\r\n", 1).is_none());
+        assert!((0..5).all(|_| http1.on_received(&ping(), 1).is_none()));
     }
 }

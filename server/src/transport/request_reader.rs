@@ -74,7 +74,7 @@ impl MethodKind {
     }
 
     /// Whether the client sends a stream of messages.
-    pub(super) const fn takes_stream(self) -> bool {
+    pub(super) const fn is_client_streaming(self) -> bool {
         matches!(self, Self::Watch | Self::KeepAlive)
     }
 
@@ -124,23 +124,27 @@ impl<'a> RequestReader<'a> {
         let mut has_ended = false;
         while self.unread.is_empty() && !has_ended {
             // A stream may be idle between messages for any length of time.
-            let frame =
-                if self.kind.takes_stream() { Some(self.body.frame().await) } else { self.body.frame().now_or_never() };
+            let frame = if self.kind.is_client_streaming() {
+                Some(self.body.frame().await)
+            } else {
+                self.body.frame().now_or_never()
+            };
             match frame {
                 Some(Some(frame)) => self.unread = data(frame)?,
                 Some(None) => has_ended = true,
                 None => break,
             }
         }
-        let length = self.admission.wanted(&self.unread);
-        let is_whole = length <= self.unread.len() && (self.kind.takes_stream() || self.body.is_end_stream());
-        let (bytes, charge) = match is_whole || has_ended {
+        let length = self.admission.expected_length(&self.unread);
+        let is_complete = length <= self.unread.len() && (self.kind.is_client_streaming() || self.body.is_end_stream());
+        let (bytes, charge) = match is_complete || has_ended {
             true => (self.unread.split_to(length.min(self.unread.len())), None),
             false => Box::pin(self.gather()).await?,
         };
-        let small_max = if self.kind.takes_stream() { STREAM_MESSAGE_BYTES } else { STREAM_WINDOW_BYTES as usize };
+        let small_max =
+            if self.kind.is_client_streaming() { STREAM_MESSAGE_BYTES } else { STREAM_WINDOW_BYTES as usize };
         let priority = if bytes.len() <= small_max { Priority::High } else { Priority::Low };
-        let charge = self.admission.cover(self.kind, charge, &bytes, priority).await?;
+        let charge = self.admission.charge_message(self.kind, charge, &bytes, priority).await?;
         Ok(Received { bytes, charge })
     }
 
@@ -149,19 +153,19 @@ impl<'a> RequestReader<'a> {
         let (mut message, mut charge, mut timer) = (BytesMut::new(), None, None);
         loop {
             while let missing @ 1.. =
-                self.admission.wanted(&message).saturating_sub(message.len()).min(self.unread.len())
+                self.admission.expected_length(&message).saturating_sub(message.len()).min(self.unread.len())
             {
                 message.extend_from_slice(&self.unread.split_to(missing));
             }
-            let is_whole = message.len() == self.admission.wanted(&message);
-            if is_whole && (self.kind.takes_stream() || self.admission.is_oversized(&message)) {
+            let is_complete = message.len() == self.admission.expected_length(&message);
+            if is_complete && (self.kind.is_client_streaming() || self.admission.is_oversized(&message)) {
                 break;
             }
             let frame = match self.body.frame().now_or_never() {
                 Some(frame) => frame,
                 None => {
-                    charge = Some(self.admission.cover(self.kind, charge, &message, Priority::Low).await?);
-                    message.reserve(self.admission.wanted(&message) - message.len());
+                    charge = Some(self.admission.charge_message(self.kind, charge, &message, Priority::Low).await?);
+                    message.reserve(self.admission.expected_length(&message) - message.len());
                     let timer = timer.get_or_insert_with(UploadTimer::start);
                     let body = &mut *self.body;
                     poll_fn(|context| match Pin::new(&mut *body).poll_frame(context) {
@@ -179,52 +183,52 @@ impl<'a> RequestReader<'a> {
 }
 
 impl Admission {
-    fn is_oversized(&self, begun: &[u8]) -> bool {
-        declared_length(begun).is_some_and(|length| self.receive_max < length)
+    fn is_oversized(&self, partial: &[u8]) -> bool {
+        declared_length(partial).is_some_and(|length| self.receive_max < length)
     }
 
-    /// The length, including the prefix, of the message that starts with `begun`. For an oversized message, only the
+    /// The length, including the prefix, of the message that starts with `partial`. For an oversized message, only the
     /// prefix is needed.
-    fn wanted(&self, begun: &[u8]) -> usize {
-        PREFIX_BYTES + declared_length(begun).filter(|_| !self.is_oversized(begun)).unwrap_or(0)
+    fn expected_length(&self, partial: &[u8]) -> usize {
+        PREFIX_BYTES + declared_length(partial).filter(|_| !self.is_oversized(partial)).unwrap_or(0)
     }
 
-    /// Grows `charge` to the cost of the message that starts with `begun`.
-    async fn cover(
+    /// Grows `charge` to the cost of the message that starts with `partial`.
+    async fn charge_message(
         &self,
         kind: MethodKind,
         charge: Option<Charge>,
-        begun: &[u8],
+        partial: &[u8],
         priority: Priority,
     ) -> Result<Charge, Status> {
         let Self { memory, receive_max, .. } = self;
-        let length = self.wanted(begun);
+        let length = self.expected_length(partial);
         let consumer = kind.consumer(length);
         // Until its prefix is complete, a message may have been misclassified as a probe.
         let charge = charge.filter(|charge| kind.cost(PREFIX_BYTES) < charge.bytes());
         let mut charge = charge.unwrap_or_else(|| memory.open(consumer));
-        let is_compressed = begun.first_chunk::<PREFIX_BYTES>().is_some_and(|prefix| prefix[0] != 0);
+        let is_compressed = partial.first_chunk::<PREFIX_BYTES>().is_some_and(|prefix| prefix[0] != 0);
         let length = if is_compressed { length.saturating_mul(GZIP_RATIO_MAX).min(*receive_max) } else { length };
         // The largest request must be admissible alongside some small ones.
         let cost = kind.cost(length).min(memory.limit(consumer) / 4 * 3);
-        let more = cost.saturating_sub(charge.bytes());
-        if !charge.try_grow(more, priority) {
-            Box::pin(self.wait(consumer, &mut charge, more, priority)).await?;
+        let additional = cost.saturating_sub(charge.bytes());
+        if !charge.try_grow(additional, priority) {
+            Box::pin(self.wait_for_memory(consumer, &mut charge, additional, priority)).await?;
         }
         Ok(charge)
     }
 
-    async fn wait(
+    async fn wait_for_memory(
         &self,
         consumer: Consumer,
         charge: &mut Charge,
-        more: usize,
+        additional: usize,
         priority: Priority,
     ) -> Result<(), Status> {
         // A waiting request holds up to a stream's window.
         let waiters_max = self.memory.limit(consumer) / 2 / STREAM_WINDOW_BYTES as usize;
         if self.memory.waiters(consumer) < waiters_max
-            && tokio::time::timeout(ADMISSION_TIMEOUT, charge.grow(more, priority)).await.is_ok()
+            && tokio::time::timeout(ADMISSION_TIMEOUT, charge.grow(additional, priority)).await.is_ok()
         {
             return Ok(());
         }
@@ -238,16 +242,17 @@ impl Admission {
         if !is_cheap && self.txn_ops_max < shape.longest_path {
             return Err(status::status(status::rejected(Rejected::TooManyOps)));
         }
-        let (more, priority) = (shape.total * OPERATION_BYTES, if is_cheap { Priority::High } else { Priority::Low });
-        if txn.charge.limit(priority) < txn.charge.bytes() + more {
+        let (additional, priority) =
+            (shape.total * OPERATION_BYTES, if is_cheap { Priority::High } else { Priority::Low });
+        if txn.charge.limit(priority) < txn.charge.bytes() + additional {
             self.memory.count_refusal(Consumer::Requests);
             return Err(Status::resource_exhausted(format!(
                 "etcdserver: a transaction of {} operations exceeds the member's --memory-budget; split it",
                 shape.total
             )));
         }
-        if !txn.charge.try_grow(more, priority) {
-            Box::pin(self.wait(Consumer::Requests, &mut txn.charge, more, priority)).await?;
+        if !txn.charge.try_grow(additional, priority) {
+            Box::pin(self.wait_for_memory(Consumer::Requests, &mut txn.charge, additional, priority)).await?;
         }
         Ok(())
     }
@@ -272,8 +277,8 @@ fn data(frame: Result<Frame<Bytes>, axum::Error>) -> Result<Bytes, Status> {
     Ok(frame.map_err(|error| Status::from_error(error.into()))?.into_data().unwrap_or_default())
 }
 
-fn declared_length(begun: &[u8]) -> Option<usize> {
-    let [_, length @ ..] = *begun.first_chunk::<PREFIX_BYTES>()?;
+fn declared_length(partial: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = *partial.first_chunk::<PREFIX_BYTES>()?;
     Some(u32::from_be_bytes(length) as usize)
 }
 
@@ -308,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_the_same_however_they_are_cut() {
+    async fn messages_are_reassembled_from_any_frame_size() {
         let (admission, sent) = (admission(), [message(3), message(0), message(700), vec![0, 0]].concat());
         for size in [1, 4, 9, 10_000] {
             let body = || Body::from_stream(frames(&sent, size));
@@ -330,7 +335,7 @@ mod tests {
         let (mut stalled, complete) =
             tokio::join!(futures_util::future::join_all([(); 5].map(|()| stalled())), complete);
         assert_eq!(complete, Ok(100_005));
-        assert_eq!(stalled.split_off(3), vec![Err(Code::Unknown); 2], "no space for them");
+        assert_eq!(stalled.split_off(3), vec![Err(Code::Unknown); 2], "over the memory budget");
         assert_eq!(stalled, vec![Err(Code::DeadlineExceeded); 3]);
         assert_eq!(admission.memory.used(Consumer::Requests), 0);
     }

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsStream;
 
-use super::local::{self, LocalListener};
+use super::local::{self, UnixSocketListener};
 use super::tls::{self, PortTls};
 
 /// Probes an idle connection, and closes it after nine unacknowledged probes. Otherwise the connection of a vanished
@@ -33,7 +33,7 @@ const BACKLOG: i32 = i32::MAX;
 pub(crate) enum Connection {
     Tcp(TcpStream),
     /// A Unix domain socket.
-    Local(UnixStream),
+    Unix(UnixStream),
     /// TLS over one of the other variants, after the handshake.
     Tls(Box<TlsStream<Self>>),
 }
@@ -46,7 +46,7 @@ impl From<TcpStream> for Connection {
     /// Sets `TCP_NODELAY`: a response that waits for the peer's delayed ACK would take 40 ms longer.
     fn from(socket: TcpStream) -> Self {
         if let Err(error) = socket.set_nodelay(true) {
-            tracing::debug!(%error, "cannot turn off the delay of small packets");
+            tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         Self::Tcp(socket)
     }
@@ -54,21 +54,21 @@ impl From<TcpStream> for Connection {
 
 impl Connection {
     /// Performs the client-side TLS handshake with the member at `host`, unless the connection already uses TLS.
-    pub(crate) async fn secured(self, tls: &PortTls, host: &str) -> io::Result<Self> {
+    pub(crate) async fn into_tls(self, tls: &PortTls, host: &str) -> io::Result<Self> {
         match self {
-            secured @ Self::Tls(_) => Ok(secured),
-            plain => Ok(Self::Tls(Box::new(tls.call(plain, host).await?))),
+            connection @ Self::Tls(_) => Ok(connection),
+            plain => Ok(Self::Tls(Box::new(tls.connect(plain, host).await?))),
         }
     }
 
-    pub(crate) const fn is_secured(&self) -> bool {
+    pub(crate) const fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
     /// The common name in the peer's certificate; `None` without a certificate.
     pub(crate) fn common_name(&self) -> Option<String> {
         match self {
-            Self::Tcp(_) | Self::Local(_) => None,
+            Self::Tcp(_) | Self::Unix(_) => None,
             Self::Tls(stream) => tls::common_name(stream),
         }
     }
@@ -76,15 +76,15 @@ impl Connection {
     fn duplex(self: Pin<&mut Self>) -> Pin<&mut dyn Duplex> {
         match self.get_mut() {
             Self::Tcp(socket) => Pin::new(socket),
-            Self::Local(socket) => Pin::new(socket),
+            Self::Unix(socket) => Pin::new(socket),
             Self::Tls(stream) => Pin::new(&mut **stream),
         }
     }
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.duplex().poll_read(context, into)
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.duplex().poll_read(context, buffer)
     }
 }
 
@@ -118,7 +118,7 @@ impl AsyncWrite for Connection {
 /// A listening socket.
 #[derive(Debug)]
 pub(crate) struct Acceptor {
-    socket: Listening,
+    socket: ListenSocket,
     /// Set if clients must use TLS.
     tls: Option<Arc<PortTls>>,
     /// Whether the address is listed as both `http` and `https`.
@@ -126,16 +126,16 @@ pub(crate) struct Acceptor {
 }
 
 #[derive(Debug)]
-enum Listening {
+enum ListenSocket {
     Tcp(TcpListener),
-    Local(LocalListener),
+    Unix(UnixSocketListener),
 }
 
 /// An accepted connection, before any TLS handshake.
 #[derive(Debug)]
 pub(crate) struct Accepted {
     socket: Connection,
-    pub(crate) from: SocketAddr,
+    pub(crate) remote_address: SocketAddr,
     tls: Option<Arc<PortTls>>,
     allows_plaintext: bool,
 }
@@ -146,11 +146,11 @@ const TLS_HANDSHAKE: u8 = 0x16;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The address reported for Unix socket clients, which are always local.
-const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const UNIX_CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 impl Acceptor {
     /// Requires TLS on accepted connections.
-    pub(crate) fn secured(self, tls: &Arc<PortTls>) -> Self {
+    pub(crate) fn with_tls(self, tls: &Arc<PortTls>) -> Self {
         Self { tls: Some(Arc::clone(tls)), ..self }
     }
 
@@ -160,11 +160,11 @@ impl Acceptor {
     }
 
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
-        let (socket, from) = match &self.socket {
-            Listening::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
-            Listening::Local(listener) => (Connection::Local(listener.socket.accept().await?.0), HERE),
+        let (socket, remote_address) = match &self.socket {
+            ListenSocket::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
+            ListenSocket::Unix(listener) => (Connection::Unix(listener.socket.accept().await?.0), UNIX_CLIENT_ADDRESS),
         };
-        Ok(Accepted { socket, from, tls: self.tls.clone(), allows_plaintext: self.allows_plaintext })
+        Ok(Accepted { socket, remote_address, tls: self.tls.clone(), allows_plaintext: self.allows_plaintext })
     }
 }
 
@@ -179,15 +179,15 @@ impl Accepted {
             }
         }
         match self.tls {
-            Some(tls) => Some(Connection::Tls(Box::new(tls.accept(self.socket, self.from).await?))),
+            Some(tls) => Some(Connection::Tls(Box::new(tls.accept(self.socket, self.remote_address).await?))),
             None => Some(self.socket),
         }
     }
 }
 
 /// Listens on a Unix socket.
-pub(crate) fn listen_at_path(path: &Path) -> io::Result<Acceptor> {
-    Ok(Acceptor { socket: Listening::Local(local::listen(path)?), tls: None, allows_plaintext: false })
+pub(crate) fn listen_unix(path: &Path) -> io::Result<Acceptor> {
+    Ok(Acceptor { socket: ListenSocket::Unix(local::listen(path)?), tls: None, allows_plaintext: false })
 }
 
 /// Listens on a TCP address. A wildcard address, `0.0.0.0` or `[::]`, accepts both IPv4 and IPv6.
@@ -196,13 +196,13 @@ pub(crate) fn listen(address: SocketAddr, options: &Sockets) -> io::Result<Accep
         return listen_at(address, options);
     }
     match listen_at((Ipv6Addr::UNSPECIFIED, address.port()).into(), options) {
-        Err(error) if has_no_ipv6(&error) => listen_at((Ipv4Addr::UNSPECIFIED, address.port()).into(), options),
-        listening => listening,
+        Err(error) if is_ipv6_unavailable(&error) => listen_at((Ipv4Addr::UNSPECIFIED, address.port()).into(), options),
+        result => result,
     }
 }
 
 /// Whether the error means that this host has no IPv6.
-pub(crate) fn has_no_ipv6(error: &io::Error) -> bool {
+pub(crate) fn is_ipv6_unavailable(error: &io::Error) -> bool {
     let code = error.raw_os_error().map(Errno::from_raw);
     matches!(code, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
 }
@@ -227,42 +227,42 @@ fn listen_at(address: SocketAddr, options: &Sockets) -> io::Result<Acceptor> {
 /// so that an unresponsive one cannot use it all up.
 pub(crate) async fn connect(
     addresses: &[SocketAddr],
-    from: Option<IpAddr>,
-    patience: Duration,
+    local_address: Option<IpAddr>,
+    timeout: Duration,
 ) -> io::Result<Connection> {
-    let end = Instant::now() + patience;
-    let mut last = io::Error::new(io::ErrorKind::AddrNotAvailable, "the name has no address");
-    for (address, left) in addresses.iter().zip((1..=addresses.len()).rev()) {
+    let deadline = Instant::now() + timeout;
+    let mut last_error = io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no addresses");
+    for (address, remaining) in addresses.iter().zip((1..=addresses.len()).rev()) {
         let now = Instant::now();
-        let part = end.saturating_duration_since(now) / u32::try_from(left).unwrap_or(u32::MAX);
-        match timeout_at(now + part, connect_from(from, *address)).await {
+        let share = deadline.saturating_duration_since(now) / u32::try_from(remaining).unwrap_or(u32::MAX);
+        match timeout_at(now + share, connect_from(local_address, *address)).await {
             Ok(Ok(socket)) => {
                 SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE)?;
                 return Ok(socket.into());
             }
-            Ok(Err(error)) => last = error,
-            Err(_) => last = io::Error::new(io::ErrorKind::TimedOut, "it did not connect in time"),
+            Ok(Err(error)) => last_error = error,
+            Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, "connect timed out"),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Connects to a Unix socket.
-pub(crate) async fn connect_to_path(path: &Path, patience: Duration) -> io::Result<Connection> {
-    let connecting = tokio::time::timeout(patience, UnixStream::connect(path));
-    Ok(Connection::Local(connecting.await.map_err(|_| io::ErrorKind::TimedOut)??))
+pub(crate) async fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Connection> {
+    let connecting = tokio::time::timeout(timeout, UnixStream::connect(path));
+    Ok(Connection::Unix(connecting.await.map_err(|_| io::ErrorKind::TimedOut)??))
 }
 
-async fn connect_from(from: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
-    let Some(from) = from else { return TcpStream::connect(address).await };
+async fn connect_from(local_address: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let Some(local_address) = local_address else { return TcpStream::connect(address).await };
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind((from, 0).into())?;
+    socket.bind((local_address, 0).into())?;
     socket.connect(address).await
 }
 
 impl From<TcpListener> for Acceptor {
     fn from(socket: TcpListener) -> Self {
-        Self { socket: Listening::Tcp(socket), tls: None, allows_plaintext: false }
+        Self { socket: ListenSocket::Tcp(socket), tls: None, allows_plaintext: false }
     }
 }
 
@@ -273,40 +273,40 @@ mod tests {
     impl Acceptor {
         fn address(&self) -> SocketAddr {
             match &self.socket {
-                Listening::Tcp(socket) => socket.local_addr().unwrap(),
-                Listening::Local(_) => panic!("it has a path"),
+                ListenSocket::Tcp(socket) => socket.local_addr().unwrap(),
+                ListenSocket::Unix(_) => panic!("not a TCP listener"),
             }
         }
     }
 
     /// The local and remote addresses of a connection.
-    fn ends(connection: Connection) -> [SocketAddr; 2] {
+    fn addresses_of(connection: Connection) -> [SocketAddr; 2] {
         let Connection::Tcp(socket) = connection else { panic!("{connection:?}") };
         [socket.local_addr().unwrap(), socket.peer_addr().unwrap()]
     }
 
     #[tokio::test]
-    async fn an_address_that_refuses_does_not_hide_the_next() {
+    async fn connect_falls_back_to_the_next_address() {
         let listener = listen("127.0.0.1:0".parse().unwrap(), &Sockets::default()).unwrap();
-        let here = listener.address();
-        let gone = listen("127.0.0.1:0".parse().unwrap(), &Sockets::default()).unwrap().address();
-        let patience = Duration::from_secs(20);
-        let socket = connect(&[gone, here], None, patience).await.unwrap();
-        assert_eq!(ends(socket)[1], here);
-        assert_eq!(connect(&[gone], None, patience).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-        assert_eq!(connect(&[], None, patience).await.unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
-        let from = IpAddr::from([127, 0, 0, 7]);
-        let socket = connect(&[here], Some(from), patience).await.unwrap();
-        assert_eq!(ends(socket)[0].ip(), from);
+        let listening = listener.address();
+        let closed = listen("127.0.0.1:0".parse().unwrap(), &Sockets::default()).unwrap().address();
+        let timeout = Duration::from_secs(20);
+        let socket = connect(&[closed, listening], None, timeout).await.unwrap();
+        assert_eq!(addresses_of(socket)[1], listening);
+        assert_eq!(connect(&[closed], None, timeout).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(connect(&[], None, timeout).await.unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
+        let local_address = IpAddr::from([127, 0, 0, 7]);
+        let socket = connect(&[listening], Some(local_address), timeout).await.unwrap();
+        assert_eq!(addresses_of(socket)[0].ip(), local_address);
     }
 
     #[tokio::test]
-    async fn a_port_is_shared_only_by_those_who_ask_for_it() {
+    async fn port_is_shared_only_with_reuse_port() {
         let shared = Sockets { reuse_port: true, ..Sockets::default() };
         let first = listen("127.0.0.1:0".parse().unwrap(), &shared).unwrap();
         let address = first.address();
-        let refused = listen(address, &Sockets::default()).unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);
+        let error = listen(address, &Sockets::default()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         listen(address, &shared).unwrap();
     }
 }

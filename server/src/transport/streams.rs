@@ -21,11 +21,11 @@ use crate::transport::write_buffer::BufferedSocket;
 /// The most rounds over the parts in one poll, before the task yields to the runtime.
 const ROUNDS_MAX: usize = 8;
 
-type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
+type StreamFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A hyper executor that collects the streams which a connection starts.
 #[derive(Clone, Default)]
-pub(crate) struct StartedStreams(Arc<Mutex<Vec<Running>>>);
+pub(crate) struct StartedStreams(Arc<Mutex<Vec<StreamFuture>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StartedStreams {
     fn execute(&self, stream: F) {
@@ -37,20 +37,20 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StartedStreams {
 #[derive(Default)]
 struct Task {
     waker: AtomicWaker,
-    is_looking: AtomicBool,
+    is_polling: AtomicBool,
 }
 
 /// Records that a part needs to be polled.
 struct PartWaker {
-    is_rung: AtomicBool,
+    is_woken: AtomicBool,
     task: Arc<Task>,
 }
 
 impl PartWaker {
     /// Returns a flag that starts out woken, and the waker that sets it.
-    fn rung(task: &Arc<Task>) -> (Arc<Self>, Waker) {
-        let bell = Arc::new(Self { is_rung: AtomicBool::new(true), task: Arc::clone(task) });
-        (Arc::clone(&bell), Waker::from(bell))
+    fn new_woken(task: &Arc<Task>) -> (Arc<Self>, Waker) {
+        let flag = Arc::new(Self { is_woken: AtomicBool::new(true), task: Arc::clone(task) });
+        (Arc::clone(&flag), Waker::from(flag))
     }
 }
 
@@ -60,8 +60,8 @@ impl Wake for PartWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // No wakeup is lost: the task checks the flags once more after it clears `is_looking`.
-        if !self.is_rung.swap(true, SeqCst) && !self.task.is_looking.load(SeqCst) {
+        // No wakeup is lost: the task checks the flags once more after it clears `is_polling`.
+        if !self.is_woken.swap(true, SeqCst) && !self.task.is_polling.load(SeqCst) {
             self.task.waker.wake();
         }
     }
@@ -69,24 +69,24 @@ impl Wake for PartWaker {
 
 /// A future with its own waker.
 struct Part<T> {
-    of: T,
-    bell: Arc<PartWaker>,
+    inner: T,
+    flag: Arc<PartWaker>,
     waker: Waker,
 }
 
 impl<T> Part<T> {
-    fn new(of: T, task: &Arc<Task>) -> Self {
-        let (bell, waker) = PartWaker::rung(task);
-        Self { of, bell, waker }
+    fn new(inner: T, task: &Arc<Task>) -> Self {
+        let (flag, waker) = PartWaker::new_woken(task);
+        Self { inner, flag, waker }
     }
 
-    fn is_rung(&self) -> bool {
-        self.bell.is_rung.load(SeqCst)
+    fn is_woken(&self) -> bool {
+        self.flag.is_woken.load(SeqCst)
     }
 
     /// If the part was woken, clears the flag and returns the part with the context to poll it in.
-    fn answer(&mut self) -> Option<(&mut T, Context<'_>)> {
-        self.bell.is_rung.swap(false, SeqCst).then(|| (&mut self.of, Context::from_waker(&self.waker)))
+    fn take_wakeup(&mut self) -> Option<(&mut T, Context<'_>)> {
+        self.flag.is_woken.swap(false, SeqCst).then(|| (&mut self.inner, Context::from_waker(&self.waker)))
     }
 }
 
@@ -99,55 +99,55 @@ pub(crate) trait Graceful: Future {
 /// A connection with its streams and its shutdown signal.
 pub(crate) struct ConnectionTask<'a, C, U> {
     connection: Part<Pin<&'a mut C>>,
-    closing: Part<Option<Pin<&'a mut U>>>,
-    streams: Part<FuturesUnordered<Running>>,
-    begun: StartedStreams,
+    shutdown: Part<Option<Pin<&'a mut U>>>,
+    streams: Part<FuturesUnordered<StreamFuture>>,
+    new_streams: StartedStreams,
     output: BufferedSocket,
     task: Arc<Task>,
 }
 
 impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
-    /// Runs `connection`, which spawns its streams into `begun` and writes to `output`. Shuts it down gracefully when
-    /// `closing` completes.
+    /// Runs `connection`, which spawns its streams into `new_streams` and writes to `output`. Shuts it down gracefully
+    /// when `shutdown` completes.
     pub(crate) fn new(
         connection: Pin<&'a mut C>,
-        (begun, output): (StartedStreams, BufferedSocket),
-        closing: Pin<&'a mut U>,
+        (new_streams, output): (StartedStreams, BufferedSocket),
+        shutdown: Pin<&'a mut U>,
     ) -> Self {
         let task = Arc::new(Task::default());
         Self {
             connection: Part::new(connection, &task),
-            closing: Part::new(Some(closing), &task),
+            shutdown: Part::new(Some(shutdown), &task),
             streams: Part::new(FuturesUnordered::new(), &task),
-            begun,
+            new_streams,
             output,
             task,
         }
     }
 
     /// Polls every part that was woken.
-    fn round(&mut self) -> Poll<C::Output> {
-        if let Some((streams, mut context)) = self.streams.answer() {
+    fn poll_parts(&mut self) -> Poll<C::Output> {
+        if let Some((streams, mut context)) = self.streams.take_wakeup() {
             while let Poll::Ready(Some(())) = Pin::new(&mut *streams).poll_next(&mut context) {}
         }
-        if let Some((closing, mut context)) = self.closing.answer()
-            && closing.as_mut().is_some_and(|closing| closing.as_mut().poll(&mut context).is_ready())
+        if let Some((shutdown, mut context)) = self.shutdown.take_wakeup()
+            && shutdown.as_mut().is_some_and(|shutdown| shutdown.as_mut().poll(&mut context).is_ready())
         {
-            *closing = None;
-            self.connection.of.as_mut().close();
+            *shutdown = None;
+            self.connection.inner.as_mut().close();
             self.connection.waker.wake_by_ref();
         }
-        if let Some((connection, mut context)) = self.connection.answer()
-            && let Poll::Ready(ended) = connection.as_mut().poll(&mut context)
+        if let Some((connection, mut context)) = self.connection.take_wakeup()
+            && let Poll::Ready(result) = connection.as_mut().poll(&mut context)
         {
-            return Poll::Ready(ended);
+            return Poll::Ready(result);
         }
-        let mut begun = self.begun.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !begun.is_empty() {
-            self.streams.of.extend(begun.drain(..));
+        let mut new_streams = self.new_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if !new_streams.is_empty() {
+            self.streams.inner.extend(new_streams.drain(..));
             self.streams.waker.wake_by_ref();
         }
-        self.output.set_streams(self.streams.of.len());
+        self.output.set_streams(self.streams.inner.len());
         Poll::Pending
     }
 
@@ -157,16 +157,16 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
         let _ = self.output.poll_send(&mut Context::from_waker(&self.connection.waker));
     }
 
-    fn is_rung(&self) -> bool {
-        self.connection.is_rung() || self.streams.is_rung() || self.closing.is_rung()
+    fn is_woken(&self) -> bool {
+        self.connection.is_woken() || self.streams.is_woken() || self.shutdown.is_woken()
     }
 }
 
 impl<C, U> Drop for ConnectionTask<'_, C, U> {
-    /// Drops the streams that started in the connection's last poll. Each holds a clone of `begun`, so they would leak,
-    /// and with them the services, which a graceful shutdown waits for.
+    /// Drops the streams that started in the connection's last poll. Each holds a clone of `new_streams`, so they would
+    /// leak, and with them the services, which a graceful shutdown waits for.
     fn drop(&mut self) {
-        let streams = std::mem::take(&mut *self.begun.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let streams = std::mem::take(&mut *self.new_streams.0.lock().unwrap_or_else(PoisonError::into_inner));
         drop(streams);
     }
 }
@@ -177,14 +177,14 @@ impl<C: Graceful, U: Future<Output = ()>> Future for ConnectionTask<'_, C, U> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<C::Output> {
         self.task.waker.register(context.waker());
         for _ in 0..ROUNDS_MAX {
-            self.task.is_looking.store(true, SeqCst);
-            if let Poll::Ready(ended) = self.round() {
-                return Poll::Ready(ended);
+            self.task.is_polling.store(true, SeqCst);
+            if let Poll::Ready(result) = self.poll_parts() {
+                return Poll::Ready(result);
             }
-            if !self.is_rung() {
+            if !self.is_woken() {
                 self.send();
-                self.task.is_looking.store(false, SeqCst);
-                if !self.is_rung() {
+                self.task.is_polling.store(false, SeqCst);
+                if !self.is_woken() {
                     return Poll::Pending;
                 }
             }
@@ -193,7 +193,7 @@ impl<C: Graceful, U: Future<Output = ()>> Future for ConnectionTask<'_, C, U> {
             }
         }
         self.send();
-        self.task.is_looking.store(false, SeqCst);
+        self.task.is_polling.store(false, SeqCst);
         context.waker().wake_by_ref();
         Poll::Pending
     }
@@ -213,9 +213,9 @@ mod tests {
 
     /// A mock that starts its streams on the first poll, and completes once it is closed.
     struct Connection {
-        begun: StartedStreams,
-        streams: Vec<Running>,
-        polled: Arc<AtomicUsize>,
+        new_streams: StartedStreams,
+        streams: Vec<StreamFuture>,
+        poll_count: Arc<AtomicUsize>,
         is_closed: bool,
     }
 
@@ -223,9 +223,9 @@ mod tests {
         type Output = &'static str;
 
         fn poll(mut self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<&'static str> {
-            self.polled.fetch_add(1, SeqCst);
+            self.poll_count.fetch_add(1, SeqCst);
             for stream in std::mem::take(&mut self.streams) {
-                self.begun.execute(stream);
+                self.new_streams.execute(stream);
             }
             if self.is_closed { Poll::Ready("closed") } else { Poll::Pending }
         }
@@ -237,23 +237,26 @@ mod tests {
         }
     }
 
-    /// Runs the streams until `until` fires. Returns how often the connection was polled.
-    async fn run(streams: Vec<Running>, until: oneshot::Receiver<()>) -> usize {
+    /// Runs the streams until `stop_receiver` fires. Returns how often the connection was polled.
+    async fn run(streams: Vec<StreamFuture>, stop_receiver: oneshot::Receiver<()>) -> usize {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (begun, polled) = (StartedStreams::default(), Arc::new(AtomicUsize::new(0)));
-        let (of, counted) = (begun.clone(), Arc::clone(&polled));
-        let connection = pin!(Connection { begun: of, streams, polled: counted, is_closed: false });
-        let closing = pin!(async move { until.await.unwrap() });
-        let together =
-            ConnectionTask::new(connection, (begun, BufferedSocket::new(socket.into(), Duration::ZERO)), closing);
-        assert_eq!(together.await, "closed");
-        polled.load(SeqCst)
+        let (new_streams, poll_count) = (StartedStreams::default(), Arc::new(AtomicUsize::new(0)));
+        let (executor, counter) = (new_streams.clone(), Arc::clone(&poll_count));
+        let connection = pin!(Connection { new_streams: executor, streams, poll_count: counter, is_closed: false });
+        let shutdown = pin!(async move { stop_receiver.await.unwrap() });
+        let task = ConnectionTask::new(
+            connection,
+            (new_streams, BufferedSocket::new(socket.into(), Duration::ZERO)),
+            shutdown,
+        );
+        assert_eq!(task.await, "closed");
+        poll_count.load(SeqCst)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn streams_hear_of_each_other_and_of_other_tasks() {
-        let (done, until) = oneshot::channel();
+    async fn streams_are_woken_by_each_other_and_by_other_tasks() {
+        let (done, stop_receiver) = oneshot::channel();
         let (to_second, from_first) = oneshot::channel();
         let (to_task, from_second) = oneshot::channel();
         let (to_first, from_task) = oneshot::channel();
@@ -264,13 +267,13 @@ mod tests {
             done.send(()).unwrap();
         });
         let second = Box::pin(async move { to_task.send(from_first.await.unwrap()).unwrap() });
-        assert!(run(vec![first, second], until).await <= 3, "the connection itself has nothing to do");
+        assert!(run(vec![first, second], stop_receiver).await <= 3, "stream wakeups do not poll the connection");
     }
 
     #[tokio::test]
-    async fn a_stream_that_always_has_something_to_do_lets_others_have_their_turn() {
-        let (done, until) = oneshot::channel();
-        let restless = Box::pin(poll_fn(|context| {
+    async fn busy_stream_does_not_starve_other_tasks() {
+        let (done, stop_receiver) = oneshot::channel();
+        let busy = Box::pin(poll_fn(|context| {
             context.waker().wake_by_ref();
             Poll::Pending
         }));
@@ -278,7 +281,7 @@ mod tests {
             tokio::task::yield_now().await;
             done.send(()).unwrap();
         });
-        run(vec![restless], until).await;
+        run(vec![busy], stop_receiver).await;
         other.await.unwrap();
     }
 }

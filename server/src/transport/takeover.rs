@@ -7,25 +7,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::transport::write_buffer::BufferedSocket;
 
-type Talk = Box<dyn FnOnce(BufferedSocket) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
+type UpgradeHandler = Box<dyn FnOnce(BufferedSocket) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
 /// HTTP/1 request extension in which a handler registers the protocol that follows.
 #[derive(Clone, Default)]
-pub(crate) struct Takeover(Arc<Mutex<Option<Talk>>>);
+pub(crate) struct Takeover(Arc<Mutex<Option<UpgradeHandler>>>);
 
 impl Takeover {
     /// Registers the handler that gets the socket once the response is sent and HTTP has finished. Clients send nothing
     /// before they receive that response.
-    pub(crate) fn leave<F: Future<Output = ()> + Send + 'static>(
+    pub(crate) fn register<F: Future<Output = ()> + Send + 'static>(
         &self,
-        talk: impl FnOnce(BufferedSocket) -> F + Send + 'static,
+        handler: impl FnOnce(BufferedSocket) -> F + Send + 'static,
     ) {
-        let talk: Talk = Box::new(|socket| Box::pin(talk(socket)));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(talk);
+        let handler: UpgradeHandler = Box::new(|socket| Box::pin(handler(socket)));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(handler);
     }
 
     /// Takes the registered handler, if any.
-    pub(crate) fn take(&self) -> Option<Talk> {
+    pub(crate) fn take(&self) -> Option<UpgradeHandler> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }

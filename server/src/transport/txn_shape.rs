@@ -85,7 +85,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_shape_agrees_with_the_decoded_transaction(txn in txn_of(
+        fn shape_matches_the_decoded_transaction(txn in txn_of(
             Just(Request::RequestRange(RangeRequest { key: "k".into(), limit: 1, ..RangeRequest::default() }))
                 .prop_recursive(3, 20, 3, |op| txn_of(op).prop_map(Request::RequestTxn)).boxed()
         ), ops_max in 0..9_usize) {

@@ -13,12 +13,12 @@ use http_body_util::BodyExt as _;
 
 /// The most bytes that are drained, as in Go.
 const UNREAD_BYTES_MAX: usize = 256 << 10;
-const PATIENCE: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request body that is shared with the handler, so that it can be drained after the handler drops it.
-struct Lent(Arc<Mutex<Body>>);
+struct SharedBody(Arc<Mutex<Body>>);
 
-impl HttpBody for Lent {
+impl HttpBody for SharedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -36,27 +36,30 @@ impl HttpBody for Lent {
 }
 
 /// Runs the handler, and returns its response once the rest of the body has been drained or a drain limit is reached.
-pub(crate) async fn answer<F: Future>(request: Request<Body>, answer: impl FnOnce(Request<Body>) -> F) -> F::Output {
+pub(crate) async fn handle_and_drain<F: Future>(
+    request: Request<Body>,
+    handle_and_drain: impl FnOnce(Request<Body>) -> F,
+) -> F::Output {
     if request.body().is_end_stream() {
-        return answer(request).await;
+        return handle_and_drain(request).await;
     }
     let (head, body) = request.into_parts();
     let body = Arc::new(Mutex::new(body));
-    let answered = answer(Request::from_parts(head, Body::new(Lent(Arc::clone(&body))))).await;
+    let response = handle_and_drain(Request::from_parts(head, Body::new(SharedBody(Arc::clone(&body))))).await;
     // A handler that streams its response while reading still holds the body.
     if let Some(body) = Arc::into_inner(body) {
         let body = body.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let _ = tokio::time::timeout(PATIENCE, take(body)).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain(body)).await;
     }
-    answered
+    response
 }
 
 /// Discards the rest of a body, up to the size limit.
-pub(crate) async fn take(mut body: Body) {
-    let mut left = UNREAD_BYTES_MAX;
+pub(crate) async fn drain(mut body: Body) {
+    let mut remaining = UNREAD_BYTES_MAX;
     while let Some(Ok(frame)) = body.frame().await {
-        match left.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
-            Some(less) => left = less,
+        match remaining.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
+            Some(rest) => remaining = rest,
             None => return,
         }
     }
@@ -71,39 +74,39 @@ mod tests {
 
     use super::*;
 
-    const PIECE: &[u8] = &[b'x'; 1 << 10];
+    const CHUNK: &[u8] = &[b'x'; 1 << 10];
 
-    /// Returns how many of the body's `pieces` were consumed by the time of the response, if the handler reads the
+    /// Returns how many of the body's `chunks` were consumed by the time of the response, if the handler reads the
     /// first `read`.
-    async fn taken(pieces: usize, read: usize) -> usize {
-        let taken = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&taken);
-        let body = Body::from_stream(stream::iter((0..pieces).map(move |_| {
-            counted.fetch_add(1, Ordering::Relaxed);
-            Ok::<_, Infallible>(PIECE)
+    async fn consumed_chunks(chunks: usize, read: usize) -> usize {
+        let consumed = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&consumed);
+        let body = Body::from_stream(stream::iter((0..chunks).map(move |_| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            Ok::<_, Infallible>(CHUNK)
         })));
-        let answered = answer(Request::new(body), async |request| {
+        let response = handle_and_drain(Request::new(body), async |request| {
             let mut body = request.into_body();
             for _ in 0..read {
-                assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), PIECE);
+                assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), CHUNK);
             }
             "answered"
         });
-        assert_eq!(answered.await, "answered");
-        taken.load(Ordering::Relaxed)
+        assert_eq!(response.await, "answered");
+        consumed.load(Ordering::Relaxed)
     }
 
     #[tokio::test]
-    async fn what_nobody_reads_is_taken_up_to_a_bound() {
-        assert_eq!(taken(9, 0).await, 9);
-        assert_eq!(taken(9, 4).await, 9);
-        assert_eq!(taken(usize::MAX, 3).await, 3 + UNREAD_BYTES_MAX / PIECE.len() + 1);
+    async fn unread_body_is_drained_up_to_the_limit() {
+        assert_eq!(consumed_chunks(9, 0).await, 9);
+        assert_eq!(consumed_chunks(9, 4).await, 9);
+        assert_eq!(consumed_chunks(usize::MAX, 3).await, 3 + UNREAD_BYTES_MAX / CHUNK.len() + 1);
     }
 
     #[tokio::test]
-    async fn whoever_answers_while_it_reads_keeps_the_body() {
-        let endless = Body::from_stream(stream::repeat_with(|| Ok::<_, Infallible>(PIECE)));
-        let mut body = answer(Request::new(endless), async |request| request.into_body()).await;
-        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), PIECE);
+    async fn streaming_handler_keeps_the_body() {
+        let endless = Body::from_stream(stream::repeat_with(|| Ok::<_, Infallible>(CHUNK)));
+        let mut body = handle_and_drain(Request::new(endless), async |request| request.into_body()).await;
+        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), CHUNK);
     }
 }

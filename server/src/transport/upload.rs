@@ -18,20 +18,20 @@ pub(crate) const REQUEST_BYTES: usize = 2 << 10;
 
 /// The timeout of one incomplete message.
 pub(crate) struct UploadTimer {
-    began: Instant,
+    started: Instant,
     received: usize,
     timer: Pin<Box<Sleep>>,
 }
 
 impl UploadTimer {
     pub(crate) fn start() -> Self {
-        Self { began: Instant::now(), received: 0, timer: Box::pin(tokio::time::sleep(STALL_TIMEOUT)) }
+        Self { started: Instant::now(), received: 0, timer: Box::pin(tokio::time::sleep(STALL_TIMEOUT)) }
     }
 
     /// Ready when the message, of which `received` bytes have arrived, has timed out.
     pub(crate) fn poll(&mut self, received: usize, context: &mut Context<'_>) -> Poll<Status> {
         if std::mem::replace(&mut self.received, received) < received {
-            let earned = self.began + Duration::from_secs(received as u64 / BYTES_PER_SECOND_MIN);
+            let earned = self.started + Duration::from_secs(received as u64 / BYTES_PER_SECOND_MIN);
             self.timer.as_mut().reset(earned.min(Instant::now()) + STALL_TIMEOUT);
         }
         let text = "etcdserver: timed out receiving the request; it stalled for 15s or was slower than 4 KiB/s";
@@ -55,8 +55,8 @@ impl Upload {
         let (timer, charge) =
             self.current.get_or_insert_with(|| (UploadTimer::start(), self.memory.open(Consumer::Requests)));
         // The buffer doubles when it grows.
-        let wanted = (REQUEST_BYTES + 2 * received).min(charge.limit(Priority::Low) / 2);
-        if !charge.try_grow(wanted.saturating_sub(charge.bytes()), Priority::Low) {
+        let target_bytes = (REQUEST_BYTES + 2 * received).min(charge.limit(Priority::Low) / 2);
+        if !charge.try_grow(target_bytes.saturating_sub(charge.bytes()), Priority::Low) {
             return Poll::Ready(overload::over_budget(&self.memory, Consumer::Requests));
         }
         timer.poll(received, context)

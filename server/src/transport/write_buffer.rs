@@ -15,13 +15,13 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::transport::pings::Pings;
+use crate::transport::pings::PingEnforcer;
 use crate::transport::sockets::Connection;
 
-const GATHERED_MAX: usize = 64 * 1024;
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// How long to wait for a client to disconnect after a GOAWAY.
-const FAREWELL: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A socket whose writes are buffered until [`BufferedSocket::poll_send`].
 #[derive(Clone)]
@@ -33,19 +33,19 @@ pub(crate) struct BufferedSocket {
 
 struct Shared {
     socket: Connection,
-    waiting: BytesMut,
-    pings: Pings,
+    buffer: BytesMut,
+    pings: PingEnforcer,
     /// Whether the client was sent a GOAWAY for pinging too often.
-    is_leaving: bool,
+    goaway_sent: bool,
     /// Whether a flush sends the buffer. Otherwise it is a no-op.
-    flushes: bool,
+    flush_enabled: bool,
 }
 
 impl BufferedSocket {
-    /// `least` is the minimum ping interval for a client with open streams.
-    pub(crate) fn new(socket: Connection, least: Duration) -> Self {
-        let pings = Pings::new(least);
-        let shared = Shared { socket, waiting: BytesMut::new(), pings, is_leaving: false, flushes: false };
+    /// `min_ping_interval` is the minimum ping interval for a client with open streams.
+    pub(crate) fn new(socket: Connection, min_ping_interval: Duration) -> Self {
+        let pings = PingEnforcer::new(min_ping_interval);
+        let shared = Shared { socket, buffer: BytesMut::new(), pings, goaway_sent: false, flush_enabled: false };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
     }
 
@@ -61,17 +61,17 @@ impl BufferedSocket {
 
     /// After a GOAWAY, drains the input so that the client can read the reason. Closing a socket with unread input
     /// resets the connection, which discards the last data sent.
-    pub(crate) async fn see_off(self) {
-        if !self.lock().is_leaving {
+    pub(crate) async fn linger(self) {
+        if !self.lock().goaway_sent {
             return;
         }
         let mut bytes = [0; 1024];
-        let mut is_there = |context: &mut Context<'_>| {
-            let mut into = ReadBuf::new(&mut bytes);
-            let read = ready!(Pin::new(&mut self.lock().socket).poll_read(context, &mut into));
-            Poll::Ready(read.is_ok() && !into.filled().is_empty())
+        let mut poll_open = |context: &mut Context<'_>| {
+            let mut read_buf = ReadBuf::new(&mut bytes);
+            let read = ready!(Pin::new(&mut self.lock().socket).poll_read(context, &mut read_buf));
+            Poll::Ready(read.is_ok() && !read_buf.filled().is_empty())
         };
-        let _ = tokio::time::timeout(FAREWELL, async { while poll_fn(&mut is_there).await {} }).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, async { while poll_fn(&mut poll_open).await {} }).await;
     }
 
     /// Sends the buffered bytes. Ready once the buffer is empty.
@@ -87,8 +87,8 @@ impl BufferedSocket {
     ///
     /// # Errors
     /// The peer has disconnected.
-    pub(crate) async fn let_flush(&self) -> io::Result<()> {
-        self.lock().flushes = true;
+    pub(crate) async fn enable_flush(&self) -> io::Result<()> {
+        self.lock().flush_enabled = true;
         poll_fn(|context| self.poll_send(context)).await
     }
 
@@ -99,36 +99,36 @@ impl BufferedSocket {
 
 impl Shared {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.waiting.is_empty() {
-            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.waiting)) {
+        while !self.buffer.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.buffer)) {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Ok(sent) => self.waiting.advance(sent),
+                Ok(sent) => self.buffer.advance(sent),
                 Err(error) => return Poll::Ready(Err(error)),
             }
         }
         // An idle connection holds no buffer.
-        self.waiting = BytesMut::new();
+        self.buffer = BytesMut::new();
         // With TLS, the last records may still be buffered.
         Pin::new(&mut self.socket).poll_flush(context)
     }
 }
 
 impl AsyncRead for BufferedSocket {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, read_buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.lock();
-        if !shared.is_leaving {
-            let before = into.filled().len();
-            ready!(Pin::new(&mut shared.socket).poll_read(context, into))?;
+        if !shared.goaway_sent {
+            let before = read_buf.filled().len();
+            ready!(Pin::new(&mut shared.socket).poll_read(context, read_buf))?;
             let streams = self.streams.load(Ordering::Relaxed);
-            let Some(farewell) = shared.pings.on_received(&into.filled()[before..], streams) else {
+            let Some(goaway) = shared.pings.on_received(&read_buf.filled()[before..], streams) else {
                 return Poll::Ready(Ok(()));
             };
-            into.set_filled(before);
-            shared.waiting.extend_from_slice(&farewell);
-            shared.is_leaving = true;
+            read_buf.set_filled(before);
+            shared.buffer.extend_from_slice(&goaway);
+            shared.goaway_sent = true;
         }
         ready!(shared.poll_send(context))?;
-        Poll::Ready(Err(io::Error::other("the client pings too often")))
+        Poll::Ready(Err(io::Error::other("the client sent too many pings")))
     }
 }
 
@@ -144,22 +144,22 @@ impl AsyncWrite for BufferedSocket {
     ) -> Poll<io::Result<usize>> {
         let mut shared = self.lock();
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
-        if GATHERED_MAX < shared.waiting.len() + bytes {
+        if BUFFER_BYTES_MAX < shared.buffer.len() + bytes {
             ready!(shared.poll_send(context))?;
         }
-        if GATHERED_MAX < bytes {
+        if BUFFER_BYTES_MAX < bytes {
             let written = ready!(Pin::new(&mut shared.socket).poll_write_vectored(context, slices))?;
-            let mut left = written;
+            let mut remaining = written;
             for slice in slices {
-                let part = left.min(slice.len());
+                let part = remaining.min(slice.len());
                 shared.pings.on_sent(&slice[..part]);
-                left -= part;
+                remaining -= part;
             }
             return Poll::Ready(Ok(written));
         }
         for slice in slices {
             shared.pings.on_sent(slice);
-            shared.waiting.extend_from_slice(slice);
+            shared.buffer.extend_from_slice(slice);
         }
         Poll::Ready(Ok(bytes))
     }
@@ -171,7 +171,7 @@ impl AsyncWrite for BufferedSocket {
     /// A no-op while HTTP is running: the buffer is sent at the end of the connection's poll.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.lock();
-        if shared.flushes { shared.poll_send(context) } else { Poll::Ready(Ok(())) }
+        if shared.flush_enabled { shared.poll_send(context) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -192,74 +192,74 @@ mod tests {
 
     async fn pair() -> (BufferedSocket, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let far = TcpStream::connect(listener.local_addr().unwrap());
-        let (near, far) = tokio::join!(listener.accept(), far);
-        (BufferedSocket::new(near.unwrap().0.into(), Duration::ZERO), far.unwrap())
+        let peer = TcpStream::connect(listener.local_addr().unwrap());
+        let (socket, peer) = tokio::join!(listener.accept(), peer);
+        (BufferedSocket::new(socket.unwrap().0.into(), Duration::ZERO), peer.unwrap())
     }
 
-    async fn send(gathered: &BufferedSocket) {
-        poll_fn(|context| gathered.poll_send(context)).await.unwrap();
+    async fn send(socket: &BufferedSocket) {
+        poll_fn(|context| socket.poll_send(context)).await.unwrap();
     }
 
     #[tokio::test]
-    async fn what_is_written_waits_until_it_is_sent_and_then_goes_at_once() {
-        let (mut near, far) = pair().await;
-        let mut far = far.into_std().unwrap();
-        near.write_all(b"one, ").await.unwrap();
-        near.flush().await.unwrap();
-        assert_eq!(near.write_vectored(&[IoSlice::new(b"two"), IoSlice::new(b"!")]).await.unwrap(), 4);
+    async fn writes_are_buffered_and_sent_together() {
+        let (mut socket, peer) = pair().await;
+        let mut peer = peer.into_std().unwrap();
+        socket.write_all(b"one, ").await.unwrap();
+        socket.flush().await.unwrap();
+        assert_eq!(socket.write_vectored(&[IoSlice::new(b"two"), IoSlice::new(b"!")]).await.unwrap(), 4);
         let mut buffer = [0; 64];
-        assert_eq!(far.read(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
-        send(&near).await;
-        assert_eq!(near.lock().waiting.capacity(), 0, "an idle connection holds no buffer");
-        far.set_nonblocking(false).unwrap();
-        assert_eq!(far.read(&mut buffer).unwrap(), 9);
+        assert_eq!(peer.read(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        send(&socket).await;
+        assert_eq!(socket.lock().buffer.capacity(), 0, "an idle connection holds no buffer");
+        peer.set_nonblocking(false).unwrap();
+        assert_eq!(peer.read(&mut buffer).unwrap(), 9);
         assert_eq!(&buffer[..9], b"one, two!");
-        near.write_all(b"the last, ").await.unwrap();
-        near.let_flush().await.unwrap();
-        near.write_all(b"and more").await.unwrap();
-        near.flush().await.unwrap();
-        far.read_exact(&mut buffer[..18]).unwrap();
+        socket.write_all(b"the last, ").await.unwrap();
+        socket.enable_flush().await.unwrap();
+        socket.write_all(b"and more").await.unwrap();
+        socket.flush().await.unwrap();
+        peer.read_exact(&mut buffer[..18]).unwrap();
         assert_eq!(&buffer[..18], b"the last, and more");
     }
 
     #[tokio::test]
-    async fn nothing_is_lost_or_turned_round_however_large_the_writes_are() {
-        let (mut near, mut far) = pair().await;
-        let sizes = [1, 300, GATHERED_MAX, 20_000, GATHERED_MAX + 1, 5, 1 << 20, 40_000, 40_000];
-        let sent: Vec<u8> = (0..sizes.iter().sum()).map(|at: usize| (at % 251) as u8).collect();
+    async fn writes_of_any_size_arrive_complete_and_in_order() {
+        let (mut socket, mut peer) = pair().await;
+        let sizes = [1, 300, BUFFER_BYTES_MAX, 20_000, BUFFER_BYTES_MAX + 1, 5, 1 << 20, 40_000, 40_000];
+        let sent: Vec<u8> = (0..sizes.iter().sum()).map(|index: usize| (index % 251) as u8).collect();
         let expected = sent.clone();
         let writing = async move {
             let mut rest = &sent[..];
             for size in sizes {
-                let (part, others) = rest.split_at(size);
-                near.write_all(part).await.unwrap();
-                assert!(near.lock().waiting.len() <= GATHERED_MAX);
-                rest = others;
+                let (part, tail) = rest.split_at(size);
+                socket.write_all(part).await.unwrap();
+                assert!(socket.lock().buffer.len() <= BUFFER_BYTES_MAX);
+                rest = tail;
             }
-            near.shutdown().await.unwrap();
+            socket.shutdown().await.unwrap();
         };
         let mut received = Vec::new();
-        let (read, ()) = tokio::join!(far.read_to_end(&mut received), writing);
+        let (read, ()) = tokio::join!(peer.read_to_end(&mut received), writing);
         read.unwrap();
         assert!(received == expected, "{} bytes of {}", received.len(), expected.len());
     }
 
     #[tokio::test]
-    async fn a_reader_that_stands_still_holds_the_writer_up() {
-        let (near, far) = pair().await;
-        let part = vec![7; GATHERED_MAX];
+    async fn stalled_reader_applies_backpressure() {
+        let (socket, peer) = pair().await;
+        let part = vec![7; BUFFER_BYTES_MAX];
         let mut written = 0;
         poll_fn(|context| {
-            while Pin::new(&mut near.clone()).poll_write(context, &part).is_ready() {
+            while Pin::new(&mut socket.clone()).poll_write(context, &part).is_ready() {
                 written += part.len();
-                assert!(written < 1 << 30, "somebody takes everything");
+                assert!(written < 1 << 30, "writes never blocked");
             }
             Poll::Ready(())
         })
         .await;
-        assert!(near.lock().waiting.len() <= GATHERED_MAX);
-        drop(far);
-        assert!(poll_fn(|context| near.poll_send(context)).await.is_err(), "the other side is gone");
+        assert!(socket.lock().buffer.len() <= BUFFER_BYTES_MAX);
+        drop(peer);
+        assert!(poll_fn(|context| socket.poll_send(context)).await.is_err(), "the peer has disconnected");
     }
 }

@@ -32,7 +32,7 @@ const FRAGMENT_FLAG_BYTES: usize = 2;
 
 /// The outcome of one write step.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Written {
+pub(super) enum WriteStatus {
     /// Call it again.
     More,
     /// All events are written.
@@ -56,7 +56,7 @@ pub(super) struct EventWriter {
     /// The size at which responses are fragmented, if the watcher requested fragmentation.
     fragment_bytes: Option<usize>,
     /// The length of the event that did not fit into the last fragment.
-    cut_at: Option<usize>,
+    deferred_event_length: Option<usize>,
     stage: Stage,
 }
 
@@ -94,12 +94,12 @@ impl PreviousValues {
     }
 
     /// Caches the value for the `nth` event if all earlier ones are cached and the budget has space.
-    fn offer(&mut self, nth: usize, value: Option<KeyValue>) {
+    fn try_cache(&mut self, nth: usize, value: Option<KeyValue>) {
         let bytes = cached_bytes(&value);
         // Only the first value has high priority: a large revision must not take the share from other watchers.
         let priority = if nth == 0 { Priority::High } else { Priority::Low };
-        let is_modest = nth == 0 || self.charge.bytes() + bytes <= self.charge.limit(priority) / 8;
-        if self.cached.len() == nth && is_modest && self.charge.try_grow(bytes, priority) {
+        let is_within_limit = nth == 0 || self.charge.bytes() + bytes <= self.charge.limit(priority) / 8;
+        if self.cached.len() == nth && is_within_limit && self.charge.try_grow(bytes, priority) {
             self.cached.push_back(value);
         }
     }
@@ -122,7 +122,14 @@ impl EventWriter {
         previous: Option<PreviousValues>,
         fragment_bytes: Option<usize>,
     ) -> Self {
-        Self { response, stage: Stage::measuring(&events), events, previous, fragment_bytes, cut_at: None }
+        Self {
+            response,
+            stage: Stage::measuring(&events),
+            events,
+            previous,
+            fragment_bytes,
+            deferred_event_length: None,
+        }
     }
 
     /// The watcher's ID.
@@ -136,9 +143,9 @@ impl EventWriter {
         reader: &EventReader<'_, B>,
         out: &mut Vec<u8>,
         frame_bytes: usize,
-    ) -> Result<Written, Fault> {
-        if let Some(written) = self.measure(reader, out)? {
-            return Ok(written);
+    ) -> Result<WriteStatus, Fault> {
+        if let Some(status) = self.measure(reader, out)? {
+            return Ok(status);
         }
         let Stage::Writing(open) = &mut self.stage else { unreachable!("the measurement is complete") };
         let mut is_changed = false;
@@ -164,18 +171,18 @@ impl EventWriter {
             Ok(Visit::Consumed)
         })?;
         Ok(match open {
-            _ if is_changed || walk == Walk::Compacted => Written::Interrupted,
-            OpenMessage { events_left: 1.., .. } => Written::More,
-            OpenMessage { bytes_left: 1.., .. } => Written::Interrupted,
+            _ if is_changed || walk == Walk::Compacted => WriteStatus::Interrupted,
+            OpenMessage { events_left: 1.., .. } => WriteStatus::More,
+            OpenMessage { bytes_left: 1.., .. } => WriteStatus::Interrupted,
             _ if self.response.fragment => {
                 if let Some(previous) = &mut self.previous {
                     // The remaining values belong to events that did not fit into this fragment.
                     previous.charge.shrink_to(previous.cached.iter().map(cached_bytes).sum());
                 }
                 self.stage = Stage::measuring(&self.events);
-                Written::More
+                WriteStatus::More
             }
-            _ => Written::Done,
+            _ => WriteStatus::Done,
         })
     }
 
@@ -185,7 +192,7 @@ impl EventWriter {
         &mut self,
         reader: &EventReader<'_, B>,
         out: &mut Vec<u8>,
-    ) -> Result<Option<Written>, Fault> {
+    ) -> Result<Option<WriteStatus>, Fault> {
         let Stage::Measuring(Measurement { ahead, events, bytes, sizes }) = &mut self.stage else { return Ok(None) };
         let head = self.response.encoded_len();
         let (limit, step_end) = (self.fragment_bytes.unwrap_or(usize::MAX), bytes.saturating_add(reader.step.bytes));
@@ -197,27 +204,27 @@ impl EventWriter {
             }
             let prev = previous_value(self.previous.as_ref(), *events, change, reader)?;
             let length = field_length(&event(change, prev.clone()));
-            is_changed |= self.cut_at.take().is_some_and(|measured| measured != length);
+            is_changed |= self.deferred_event_length.take().is_some_and(|measured| measured != length);
             if let Some(previous) = &mut self.previous {
-                previous.offer(*events, prev);
+                previous.try_cache(*events, prev);
             }
             sizes.extend(self.fragment_bytes.map(|_| length));
             (*events, *bytes) = (*events + 1, *bytes + length);
             Ok(Visit::Consumed)
         })?;
         match walk {
-            Walk::Compacted => return Ok(Some(Written::Compacted)),
-            _ if is_changed => return Ok(Some(Written::Interrupted)),
-            _ if MESSAGE_BYTES_MAX - FRAGMENT_FLAG_BYTES < head + *bytes => return Ok(Some(Written::TooLarge)),
-            Walk::More if !is_full => return Ok(Some(Written::More)),
+            Walk::Compacted => return Ok(Some(WriteStatus::Compacted)),
+            _ if is_changed => return Ok(Some(WriteStatus::Interrupted)),
+            _ if MESSAGE_BYTES_MAX - FRAGMENT_FLAG_BYTES < head + *bytes => return Ok(Some(WriteStatus::TooLarge)),
+            Walk::More if !is_full => return Ok(Some(WriteStatus::More)),
             Walk::More | Walk::Done => {}
         }
         let mut open = OpenMessage { events_left: *events, bytes_left: *bytes, partial: None };
         if self.fragment_bytes.is_some() {
             let flagged = if self.response.fragment { head } else { head + FRAGMENT_FLAG_BYTES };
-            open.events_left = fragment::pieces(sizes, head, flagged, limit)[0];
+            open.events_left = fragment::fragment_counts(sizes, head, flagged, limit)[0];
             open.bytes_left = sizes[..open.events_left].iter().sum();
-            self.cut_at = sizes.get(open.events_left).copied();
+            self.deferred_event_length = sizes.get(open.events_left).copied();
             self.response.fragment = is_full || open.events_left < *events;
         }
         write_head(&self.response, open.bytes_left, out);
@@ -246,7 +253,7 @@ fn previous_value<B: Backend>(
     match previous.map(|previous| previous.cached.get(nth)) {
         None => Ok(None),
         Some(Some(cached)) => Ok(cached.clone()),
-        Some(None) => reader.store.before(change),
+        Some(None) => reader.store.previous_value(change),
     }
 }
 
@@ -268,7 +275,7 @@ fn field_length(event: &Event) -> usize {
 fn write_part(event: Event, part: std::ops::Range<usize>, length: usize, out: &mut Vec<u8>) {
     let field_head = |key: u8, length: usize, out: &mut Vec<u8>| {
         out.push(key);
-        prost::encode_length_delimiter(length, out).expect("a vector grows");
+        prost::encode_length_delimiter(length, out).expect("encoding into a Vec cannot fail");
     };
     if part.len() == length {
         field_head(EVENTS_KEY, event.encoded_len(), out);
@@ -318,7 +325,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_parts_of_an_event_are_its_encoding(
+        fn event_parts_concatenate_to_its_encoding(
             kind in 0..2, kv in kv(), prev_kv in proptest::option::of(kv()), frame in 1..700_usize,
         ) {
             let event = Event { r#type: kind, kv: Some(kv), prev_kv };

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use super::event_writer::{EventWriter, PreviousValues, Written, write_head};
+use super::event_writer::{EventWriter, PreviousValues, WriteStatus, write_head};
 use super::outbox::{Message, Outbox, Registration};
 use super::queued::EventReader;
 use crate::context::ServerContext;
@@ -32,7 +32,7 @@ pub(crate) struct Frames<B: Backend> {
     member: ServerContext<B>,
     outbox: Arc<Outbox>,
     /// The task that reads the stream's requests.
-    reading: JoinHandle<()>,
+    request_task: JoinHandle<()>,
     watchers: BTreeMap<i64, Watcher>,
     writer: Option<EventWriter>,
     /// Ends the stream after the frame that was being filled when the error occurred.
@@ -48,8 +48,8 @@ struct Watcher {
 }
 
 impl<B: Backend> Frames<B> {
-    pub(crate) const fn new(member: ServerContext<B>, outbox: Arc<Outbox>, reading: JoinHandle<()>) -> Self {
-        Self { member, outbox, reading, watchers: BTreeMap::new(), writer: None, failure: None, must_yield: false }
+    pub(crate) const fn new(member: ServerContext<B>, outbox: Arc<Outbox>, request_task: JoinHandle<()>) -> Self {
+        Self { member, outbox, request_task, watchers: BTreeMap::new(), writer: None, failure: None, must_yield: false }
     }
 
     /// Appends to `out` until the frame is full, a step is used up, or the outbox is empty.
@@ -58,7 +58,7 @@ impl<B: Backend> Frames<B> {
         while out.len() < limits.frame_bytes() {
             if self.writer.is_none() {
                 let message = ready!(self.outbox.poll_next(context))?;
-                if let Some(response) = self.take(message) {
+                if let Some(response) = self.handle_message(message) {
                     write_head(&response, 0, out);
                 }
             }
@@ -67,18 +67,18 @@ impl<B: Backend> Frames<B> {
             let Registration { span, filter, .. } = &*self.watchers[&id].registration;
             let reader = EventReader { store: self.member.store(), span, filter: *filter, step: limits.stream_step() };
             match writer.write(&reader, out, limits.frame_bytes()).map_err(|fault| self.member.fail(fault))? {
-                Written::More => break,
-                Written::Done => {}
-                Written::Compacted => {
+                WriteStatus::More => break,
+                WriteStatus::Done => {}
+                WriteStatus::Compacted => {
                     let compact_revision = self.member.store().compacted();
                     write_head(&WatchResponse { compact_revision, ..self.cancel(id, 0) }, 0, out);
                 }
-                Written::TooLarge => {
+                WriteStatus::TooLarge => {
                     self.member.driver().memory().count_refusal(Consumer::WatchEvents);
                     let cancelled = self.cancel(id, self.member.store().current());
                     write_head(&WatchResponse { cancel_reason: TOO_LARGE.to_owned(), ..cancelled }, 0, out);
                 }
-                Written::Interrupted => return Poll::Ready(Err(Status::unavailable(INTERRUPTED))),
+                WriteStatus::Interrupted => return Poll::Ready(Err(Status::unavailable(INTERRUPTED))),
             }
             self.writer = None;
         }
@@ -87,16 +87,18 @@ impl<B: Backend> Frames<B> {
     }
 
     /// Returns the response for a message. `None` if it has none, or if its events were handed to the writer.
-    fn take(&mut self, message: Message) -> Option<WatchResponse> {
+    fn handle_message(&mut self, message: Message) -> Option<WatchResponse> {
         match message {
             Message::Created { id, revision, registration } => {
                 self.watchers.insert(id, Watcher { registration, is_cancelled: false });
                 Some(WatchResponse { created: true, ..self.response(id, revision) })
             }
-            Message::Refused { why, revision } => Some(self.refuse(status::watch_refused(why), revision)),
+            Message::Refused { reason, revision } => {
+                Some(self.rejection(status::watch_cancel_reason(reason), revision))
+            }
             Message::OverBudget { revision } => {
                 self.member.driver().memory().count_refusal(Consumer::Watchers);
-                Some(self.refuse(OVER_BUDGET.to_owned(), revision))
+                Some(self.rejection(OVER_BUDGET.to_owned(), revision))
             }
             Message::Cancelled { id, revision } => {
                 self.watchers.remove(&id);
@@ -122,7 +124,7 @@ impl<B: Backend> Frames<B> {
         }
     }
 
-    fn refuse(&self, cancel_reason: String, revision: i64) -> WatchResponse {
+    fn rejection(&self, cancel_reason: String, revision: i64) -> WatchResponse {
         WatchResponse { created: true, canceled: true, cancel_reason, ..self.response(NO_ID, revision) }
     }
 
@@ -165,7 +167,7 @@ impl<B: Backend> Stream for Frames<B> {
 
 impl<B: Backend> Drop for Frames<B> {
     fn drop(&mut self) {
-        self.reading.abort();
+        self.request_task.abort();
         self.outbox.close();
     }
 }

@@ -6,9 +6,9 @@
 use std::future::poll_fn;
 
 use detcd_core::watch::{Change, Create};
+use detcd_io::coop;
 use detcd_io::memory::Consumer;
 use detcd_io::store::backend::Backend;
-use detcd_io::turn;
 use tonic::Status;
 
 use super::handle::{FanoutStopped, WatchStreamHandle};
@@ -28,7 +28,7 @@ pub(crate) struct LocalWatcher<'a, B> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Creates a watcher. With `wants_leader`, it fails after a prolonged period without a leader.
+    /// Creates a watcher. With `require_leader`, it fails after a prolonged period without a leader.
     ///
     /// # Errors
     /// The member is stopping.
@@ -36,12 +36,12 @@ impl<B: Backend> ServerContext<B> {
         &self,
         caller: &Caller,
         create: Create,
-        wants_leader: bool,
+        require_leader: bool,
     ) -> Result<LocalWatcher<'_, B>, Status> {
-        let judged = self.judge_watch(caller, create).await;
-        let stream = self.fanout().open(wants_leader).await?;
+        let authorized = self.check_watch_permission(caller, create).await;
+        let stream = self.fanout().open(require_leader).await?;
         let watcher = LocalWatcher { member: self, stream, registration: None, unread: None };
-        watcher.stream.create(judged).await.map_err(|FanoutStopped| Refused::Stopped)?;
+        watcher.stream.create(authorized).await.map_err(|FanoutStopped| Refused::Stopped)?;
         Ok(watcher)
     }
 }
@@ -70,17 +70,17 @@ impl<B: Backend> LocalWatcher<'_, B> {
                 if !changes.is_empty() {
                     return Ok(Some((revision, changes)));
                 }
-                turn::end().await;
+                coop::yield_now().await;
                 continue;
             }
             match poll_fn(|context| self.stream.outbox.poll_next(context)).await? {
                 Message::Events { revision, events, .. } => self.unread = Some((revision, events)),
                 Message::Compacted { .. } => return Ok(None),
-                Message::Refused { why: WatchRefusal::Denied(why), .. } => {
-                    return Err(status::status(status::rejected(why)));
+                Message::Refused { reason: WatchRefusal::Denied(reason), .. } => {
+                    return Err(status::status(status::rejected(reason)));
                 }
-                Message::Refused { why: WatchRefusal::Invalid(why), .. } => {
-                    unreachable!("a service asks for watchers that can be: {why:?}")
+                Message::Refused { reason: WatchRefusal::Invalid(reason), .. } => {
+                    unreachable!("services only create valid watchers: {reason:?}")
                 }
                 Message::OverBudget { .. } => {
                     return Err(overload::over_budget(self.member.driver().memory(), Consumer::Watchers));

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use detcd_core::ids::Revision;
 use detcd_core::watch::{Create, Delivery, LargeRevision, SendResult, StreamId, WatcherId, Watchers};
-use detcd_io::clock::{Alarm, Instant};
+use detcd_io::clock::{DeadlineTimer, Instant};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
@@ -42,19 +42,19 @@ use detcd_io::store::recent_revisions::RevisionsSince;
 use tokio::sync::mpsc;
 
 use self::handle::{FanoutHandle, FanoutRequest, StreamCommand};
-use self::outbox::{Credit, Line, Message, Outbox, OutboxSize, Registration, WatchRefusal};
+use self::outbox::{Credit, FanoutShared, Message, Outbox, OutboxSize, Registration, WatchRefusal};
 use self::pacing::CatchUpPacing;
-use self::queued::Sharing;
+use self::queued::SharedCharges;
 use crate::status::Refused;
 
 /// Consecutive failed leader checks after which streams that require a leader are closed. Same as etcd.
 const LEADERLESS_MAX: u32 = 3;
 
 /// Divisor for the chunk size of unsynced watchers while queued events use up the memory budget.
-const CROWDED_PART: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES;
+const LOW_MEMORY_CHUNK_DIVISOR: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES;
 
 /// How many revisions are fetched from the store's recent-revision buffer at once.
-const LOOK: usize = 16;
+const REVISIONS_PER_FETCH: usize = 16;
 
 /// A revision with more rows than this many chunks is not held in memory.
 const LARGE_REVISION_CHUNKS: usize = 4;
@@ -71,7 +71,7 @@ pub struct Settings {
     /// The interval between progress notifications for watchers that request them. Each stream adds up to 10% jitter.
     pub progress_interval: Duration,
     /// The interval between leader checks.
-    pub election: Duration,
+    pub leader_check_interval: Duration,
     pub limits: Limits,
 }
 
@@ -125,14 +125,14 @@ pub struct Fanout<B> {
     store: Store<B>,
     driver: DriverHandle,
     watchers: Watchers,
-    streams: BTreeMap<StreamId, Client>,
+    streams: BTreeMap<StreamId, StreamState>,
     /// The due times of periodic progress notifications, by stream.
     ticks: BTreeSet<(Instant, StreamId)>,
     leader: LeaderCheck,
-    asks: mpsc::Receiver<FanoutRequest>,
-    line: Arc<Line>,
+    requests: mpsc::Receiver<FanoutRequest>,
+    shared: Arc<FanoutShared>,
     steps: Steps<B>,
-    dice: Entropy,
+    rng: Entropy,
     settings: Settings,
     faults: mpsc::Sender<Fault>,
 }
@@ -140,31 +140,31 @@ pub struct Fanout<B> {
 /// Incremental work in progress, and when its next step is due.
 struct Steps<B> {
     /// When synced watchers are next sent new revisions.
-    news_due: Instant,
+    sync_due: Instant,
     /// The chunk being read for unsynced watchers, and its size limit.
     reading: Option<(HistoryRead<B>, ChunkSize)>,
     /// The large revision that is being scanned instead, and its next row.
     scanning: Option<(LargeRevision, Revision)>,
-    pace: CatchUpPacing,
+    pacing: CatchUpPacing,
     /// Pending progress requests, each with the store revision at the time of the request. That revision must be
     /// delivered first.
-    asked: VecDeque<(i64, StreamId)>,
-    alarm: Alarm,
+    progress_requests: VecDeque<(i64, StreamId)>,
+    timer: DeadlineTimer,
 }
 
 /// The fan-out's state for one stream.
-struct Client {
+struct StreamState {
     outbox: Arc<Outbox>,
-    wants_leader: bool,
+    require_leader: bool,
     /// The origin and period of the stream's progress ticks.
     opened: Instant,
     interval: Duration,
     next_tick: Option<Instant>,
     /// The last watcher that was sent a progress notification.
-    reported: i64,
+    last_notified: i64,
     /// A pending progress request, and the stream's later commands, which wait so that responses stay in request order.
     /// Bounded by the stream's credits.
-    waiting: VecDeque<StreamCommand>,
+    deferred: VecDeque<StreamCommand>,
 }
 
 /// The periodic leader check. Active while any stream requires a leader.
@@ -180,13 +180,13 @@ impl<B: Backend> Fanout<B> {
     pub fn new(
         store: Store<B>,
         driver: DriverHandle,
-        dice: Entropy,
+        rng: Entropy,
         settings: Settings,
         faults: mpsc::Sender<Fault>,
     ) -> (Self, FanoutHandle) {
-        let (sender, asks) = mpsc::channel(limits::WATCH_ASKS_MAX);
-        let line = Arc::new(Line::default());
-        let handle = FanoutHandle::new(sender, Arc::clone(&line), settings.limits, driver.memory().clone());
+        let (sender, requests) = mpsc::channel(limits::WATCH_REQUESTS_MAX);
+        let shared = Arc::new(FanoutShared::default());
+        let handle = FanoutHandle::new(sender, Arc::clone(&shared), settings.limits, driver.memory().clone());
         let fanout = Self {
             watchers: Watchers::new(store.current()),
             store,
@@ -194,17 +194,17 @@ impl<B: Backend> Fanout<B> {
             streams: BTreeMap::new(),
             ticks: BTreeSet::new(),
             leader: LeaderCheck::default(),
-            asks,
-            line,
+            requests,
+            shared,
             steps: Steps {
-                news_due: Instant::now(),
+                sync_due: Instant::now(),
                 reading: None,
                 scanning: None,
-                pace: CatchUpPacing::default(),
-                asked: VecDeque::new(),
-                alarm: Alarm::default(),
+                pacing: CatchUpPacing::default(),
+                progress_requests: VecDeque::new(),
+                timer: DeadlineTimer::default(),
             },
-            dice,
+            rng,
             settings,
             faults,
         };
@@ -214,8 +214,8 @@ impl<B: Backend> Fanout<B> {
     /// Runs until all handles are dropped or a fatal local error occurs.
     pub async fn run(mut self) {
         loop {
-            let Some(ask) = self.wait().await else { return };
-            if let Err(fault) = self.turn(ask) {
+            let Some(request) = self.wait().await else { return };
+            if let Err(fault) = self.step(request) {
                 // If the queue is full, another fault is already stopping the member.
                 let _ = self.faults.try_send(fault);
                 return;
@@ -225,110 +225,114 @@ impl<B: Backend> Fanout<B> {
 
     /// Waits for work: a request, or anything else (`Some(None)`). Returns `None` once all handles are dropped.
     async fn wait(&mut self) -> Option<Option<FanoutRequest>> {
-        let lags = self.steps.reading.is_some() || self.steps.scanning.is_some() || self.watchers.wanted().is_some();
-        let follows = self.watchers.position() < self.known();
-        let is_due = |now| follows && self.steps.news_due <= now || lags && self.steps.pace.is_due(now);
-        if (follows || lags) && is_due(Instant::now()) {
+        let needs_catch_up = self.steps.reading.is_some()
+            || self.steps.scanning.is_some()
+            || self.watchers.next_catch_up_revision().is_some();
+        let has_new_revisions = self.watchers.position() < self.target_revision();
+        let is_due =
+            |now| has_new_revisions && self.steps.sync_due <= now || needs_catch_up && self.steps.pacing.is_due(now);
+        if (has_new_revisions || needs_catch_up) && is_due(Instant::now()) {
             // Yield between steps.
             tokio::task::yield_now().await;
             return Some(None);
         }
         let tick = self.ticks.first().map(|(due, _)| *due);
-        let (news, chunk) = (follows.then_some(self.steps.news_due), lags.then_some(self.steps.pace.due));
-        let deadline = [tick, self.leader.due, news, chunk].into_iter().flatten().min();
+        let (sync_due, catch_up_due) =
+            (has_new_revisions.then_some(self.steps.sync_due), needs_catch_up.then_some(self.steps.pacing.due));
+        let deadline = [tick, self.leader.due, sync_due, catch_up_due].into_iter().flatten().min();
         tokio::select! {
             biased;
-            ask = self.asks.recv() => ask.map(Some),
-            () = self.line.wait() => Some(None),
-            () = self.store.wait_for_news(), if !follows && !self.streams.is_empty() => Some(None),
-            () = self.steps.alarm.until(deadline) => Some(None),
+            request = self.requests.recv() => request.map(Some),
+            () = self.shared.wait() => Some(None),
+            () = self.store.wait_for_revisions(), if !has_new_revisions && !self.streams.is_empty() => Some(None),
+            () = self.steps.timer.until(deadline) => Some(None),
         }
     }
 
     /// The revision up to which events should be delivered.
-    fn known(&self) -> i64 {
+    fn target_revision(&self) -> i64 {
         if self.streams.is_empty() { self.watchers.position() } else { self.store.current() }
     }
 
     /// Performs one bounded batch of each kind of work that is ready.
-    fn turn(&mut self, first: Option<FanoutRequest>) -> Result<(), Fault> {
-        self.take_turns();
-        let mut ask = first;
-        for _ in 0..limits::WATCH_ASKS_MAX {
-            let Some(next) = ask.take().or_else(|| self.asks.try_recv().ok()) else { break };
-            self.on_ask(next);
+    fn step(&mut self, first: Option<FanoutRequest>) -> Result<(), Fault> {
+        self.handle_notifications();
+        let mut request = first;
+        for _ in 0..limits::WATCH_REQUESTS_MAX {
+            let Some(next) = request.take().or_else(|| self.requests.try_recv().ok()) else { break };
+            self.on_request(next);
         }
         let mut now = Instant::now();
         self.advance(now);
-        self.report_asked();
+        self.serve_progress_requests();
         // A scan is not paced, because all of the member's watchers may be waiting behind it.
         if let Some((scan, next)) = self.steps.scanning.take() {
             self.scan(scan, next)?;
-        } else if self.steps.pace.is_due(now) {
-            let began = Instant::now();
+        } else if self.steps.pacing.is_due(now) {
+            let started = Instant::now();
             self.catch_up()?;
             now = Instant::now();
-            self.steps.pace.rest(began, now, self.store.current());
+            self.steps.pacing.schedule_next(started, now, self.store.current());
         }
         self.tick(now);
-        self.look_for_leader(now);
-        self.line.wake_readers();
-        self.tell();
+        self.check_leader(now);
+        self.shared.wake_readers();
+        self.update_metrics();
         Ok(())
     }
 
     /// Handles the streams that have closed or drained.
-    fn take_turns(&mut self) {
-        let turns = self.line.take();
-        for stream in turns.closed {
+    fn handle_notifications(&mut self) {
+        let notifications = self.shared.take();
+        for stream in notifications.closed {
             self.close(stream);
         }
-        for stream in turns.drained {
-            self.watchers.drained(stream);
+        for stream in notifications.drained {
+            self.watchers.on_drained(stream);
         }
     }
 
-    fn on_ask(&mut self, ask: FanoutRequest) {
-        let (stream, wish) = match ask {
-            FanoutRequest::Stream { stream, wish } => (stream, wish),
-            FanoutRequest::Ranges { after, answer } => {
+    fn on_request(&mut self, request: FanoutRequest) {
+        let (stream, command) = match request {
+            FanoutRequest::Stream { stream, command } => (stream, command),
+            FanoutRequest::Ranges { after, reply } => {
                 // The requester may be gone.
-                let _ = answer.send(self.watchers.ranges_after(after).take(RANGES_PER_PAGE).collect());
+                let _ = reply.send(self.watchers.ranges_after(after).take(RANGES_PER_PAGE).collect());
                 return;
             }
         };
-        if let StreamCommand::Open { outbox, wants_leader } = wish {
-            self.open(stream, outbox, wants_leader);
+        if let StreamCommand::Open { outbox, require_leader } = command {
+            self.open(stream, outbox, require_leader);
             return;
         }
         let (position, current) = (self.watchers.position(), self.store.current());
         // A closed stream needs no response.
-        let Some(client) = self.streams.get_mut(&stream) else { return };
-        let is_report = matches!(wish, StreamCommand::Progress(_));
-        if !client.waiting.is_empty() || is_report && position < current {
-            client.waiting.push_back(wish);
-            if is_report {
-                self.steps.asked.push_back((current, stream));
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        let is_progress = matches!(command, StreamCommand::Progress(_));
+        if !state.deferred.is_empty() || is_progress && position < current {
+            state.deferred.push_back(command);
+            if is_progress {
+                self.steps.progress_requests.push_back((current, stream));
             }
             return;
         }
-        self.grant(stream, wish);
+        self.execute(stream, command);
     }
 
     /// Executes a stream's command. Before a progress request gets here, all revisions written before it have been
     /// offered. No progress is reported while one of the stream's watchers is unsynced or starts at a future revision.
-    fn grant(&mut self, stream: StreamId, wish: StreamCommand) {
-        let Some(client) = self.streams.get(&stream) else { return };
-        let outbox = Arc::clone(&client.outbox);
-        match wish {
-            StreamCommand::Open { .. } => unreachable!("it was looked at first"),
+    fn execute(&mut self, stream: StreamId, command: StreamCommand) {
+        let Some(state) = self.streams.get(&stream) else { return };
+        let outbox = Arc::clone(&state.outbox);
+        match command {
+            StreamCommand::Open { .. } => unreachable!("Open is handled before other commands"),
             StreamCommand::Create(create, credit) => {
                 self.create(stream, create.into_inner().map_err(WatchRefusal::Denied), &outbox, credit);
             }
             StreamCommand::Cancel(id, credit) => {
                 if self.watchers.cancel(WatcherId { stream, id }) {
-                    self.tell();
-                    outbox.answer(Message::Cancelled { id, revision: self.store.current() }, credit);
+                    self.update_metrics();
+                    outbox.respond(Message::Cancelled { id, revision: self.store.current() }, credit);
                 }
             }
             StreamCommand::Progress(credit) => {
@@ -346,69 +350,73 @@ impl<B: Backend> Fanout<B> {
         let revision = self.store.current();
         let key_bytes = create.as_ref().map_or(0, |create| create.key.len() + create.range_end.len());
         let Some(charge) = self.driver.memory().try_charge(Consumer::Watchers, WATCHER_BYTES + key_bytes) else {
-            return outbox.answer(Message::OverBudget { revision }, credit);
+            return outbox.respond(Message::OverBudget { revision }, credit);
         };
         let created = create.and_then(|create| {
-            let registration = Registration { span: create.span(), filter: create.interest.filter, _charge: charge };
+            let registration =
+                Registration { span: create.key_range(), filter: create.options.filter, _charge: charge };
             let created = self.watchers.create(stream, create, revision, compacted).map_err(WatchRefusal::Invalid)?;
             Ok((created, Box::new(registration)))
         });
         // Before the response, because its client may read the metrics next.
-        self.tell();
+        self.update_metrics();
         match created {
             Ok((created, registration)) => {
-                outbox.answer(Message::Created { id: created.id, revision, registration }, credit);
+                outbox.respond(Message::Created { id: created.id, revision, registration }, credit);
                 if let Some(compacted) = created.compacted {
                     outbox.add_compacted(created.id, compacted);
                 }
                 self.schedule(stream, Instant::now());
             }
-            Err(why) => outbox.answer(Message::Refused { why, revision }, credit),
+            Err(reason) => outbox.respond(Message::Refused { reason, revision }, credit),
         }
     }
 
-    fn open(&mut self, stream: StreamId, outbox: Arc<Outbox>, wants_leader: bool) {
+    fn open(&mut self, stream: StreamId, outbox: Arc<Outbox>, require_leader: bool) {
         if self.streams.is_empty() {
-            self.watchers = Watchers::new(self.store.keep_news(self.settings.limits.recent_bytes));
+            self.watchers = Watchers::new(self.store.enable_recent_revisions(self.settings.limits.recent_bytes));
         }
         self.watchers.open(stream);
         let nanos = u64::try_from(self.settings.progress_interval.as_nanos()).unwrap_or(u64::MAX);
-        let interval = Duration::from_nanos(nanos.saturating_add(self.dice.draw(0, nanos / 10)));
+        let interval = Duration::from_nanos(nanos.saturating_add(self.rng.draw(0, nanos / 10)));
         let opened = Instant::now();
-        if wants_leader && self.leader.due.is_none() {
-            self.leader.due = Some(opened + self.settings.election);
+        if require_leader && self.leader.due.is_none() {
+            self.leader.due = Some(opened + self.settings.leader_check_interval);
         }
-        let (next_tick, reported, waiting) = (None, i64::MIN, VecDeque::new());
-        self.streams.insert(stream, Client { outbox, wants_leader, opened, interval, next_tick, reported, waiting });
+        let (next_tick, last_notified, deferred) = (None, i64::MIN, VecDeque::new());
+        self.streams.insert(
+            stream,
+            StreamState { outbox, require_leader, opened, interval, next_tick, last_notified, deferred },
+        );
     }
 
     fn close(&mut self, stream: StreamId) {
-        let Some(client) = self.streams.remove(&stream) else { return };
+        let Some(state) = self.streams.remove(&stream) else { return };
         self.watchers.close(stream);
-        if let Some(tick) = client.next_tick {
+        if let Some(tick) = state.next_tick {
             self.ticks.remove(&(tick, stream));
         }
         if self.streams.is_empty() {
-            self.store.forget_news();
+            self.store.disable_recent_revisions();
             (self.steps.reading, self.steps.scanning) = (None, None);
-            self.steps.asked.clear();
+            self.steps.progress_requests.clear();
             self.leader = LeaderCheck::default();
         }
     }
 
     /// Sends new revisions to synced watchers, if that is due.
     fn advance(&mut self, now: Instant) {
-        if now < self.steps.news_due {
+        if now < self.steps.sync_due {
             return;
         }
         if mutated!(FollowersWait) && self.watchers.slow() > 0 {
-            self.steps.news_due = now + Duration::from_millis(1);
+            self.steps.sync_due = now + Duration::from_millis(1);
             return;
         }
-        let upto = self.known().min(self.watchers.position() + limits::WATCH_REVISIONS_PER_TURN as i64);
+        let upto = self.target_revision().min(self.watchers.position() + limits::WATCH_REVISIONS_PER_STEP as i64);
         let from = self.watchers.position();
         let offers = self.advance_to(upto);
-        self.steps.news_due = now + pacing::rest_after(offers, self.watchers.position() - from);
+        self.steps.sync_due = now + pacing::pause_after(offers, self.watchers.position() - from);
     }
 
     /// Sends synced watchers all revisions up to `upto`, or as many whole revisions as fit into one batch. Returns the
@@ -420,13 +428,13 @@ impl<B: Backend> Fanout<B> {
             offer(delivery)
         };
         while self.watchers.position() < upto {
-            let wanted = usize::try_from(upto - self.watchers.position()).unwrap_or(usize::MAX);
-            match self.store.news(self.watchers.position(), wanted.min(LOOK)) {
-                RevisionsSince::Lost { current } => self.watchers.fell_behind(current),
+            let remaining = usize::try_from(upto - self.watchers.position()).unwrap_or(usize::MAX);
+            match self.store.revisions_since(self.watchers.position(), remaining.min(REVISIONS_PER_FETCH)) {
+                RevisionsSince::Evicted { current } => self.watchers.on_fell_behind(current),
                 RevisionsSince::Next(next) => {
-                    for happened in next {
-                        self.watchers.on_revision(&happened, &mut offer);
-                        if limits::WATCH_OFFERS_PER_TURN <= offers.get() {
+                    for revision in next {
+                        self.watchers.on_revision(&revision, &mut offer);
+                        if limits::WATCH_DELIVERIES_PER_STEP <= offers.get() {
                             return offers.get();
                         }
                     }
@@ -438,20 +446,20 @@ impl<B: Backend> Fanout<B> {
 
     /// Executes the progress requests whose revisions have now been offered, each followed by the stream's deferred
     /// commands up to its next progress request.
-    fn report_asked(&mut self) {
+    fn serve_progress_requests(&mut self) {
         let position = self.watchers.position();
-        while let Some((_, stream)) = self.steps.asked.pop_front_if(|(behind, _)| *behind <= position) {
+        while let Some((_, stream)) = self.steps.progress_requests.pop_front_if(|(revision, _)| *revision <= position) {
             let mut is_first = true;
-            while let Some(wish) = self.next_waiting(stream, is_first) {
-                self.grant(stream, wish);
+            while let Some(command) = self.next_deferred(stream, is_first) {
+                self.execute(stream, command);
                 is_first = false;
             }
         }
     }
 
-    fn next_waiting(&mut self, stream: StreamId, is_first: bool) -> Option<StreamCommand> {
-        let waiting = &mut self.streams.get_mut(&stream)?.waiting;
-        waiting.pop_front_if(|wish| is_first || !matches!(wish, StreamCommand::Progress(_)))
+    fn next_deferred(&mut self, stream: StreamId, is_first: bool) -> Option<StreamCommand> {
+        let deferred = &mut self.streams.get_mut(&stream)?.deferred;
+        deferred.pop_front_if(|command| is_first || !matches!(command, StreamCommand::Progress(_)))
     }
 
     /// Performs one catch-up step for unsynced watchers.
@@ -462,7 +470,7 @@ impl<B: Backend> Fanout<B> {
             Some((reading, size)) if size.bytes <= allowed.bytes => (reading, size),
             // Also restarts a read that has become too large because more watchers are now unsynced.
             _ => {
-                let Some(from) = self.watchers.wanted() else { return Ok(()) };
+                let Some(from) = self.watchers.next_catch_up_revision() else { return Ok(()) };
                 let chunk = self.settings.limits.chunk;
                 let revision_max = ChunkSize { rows: chunk.rows.saturating_mul(LARGE_REVISION_CHUNKS), ..chunk };
                 let reading = HistoryRead::new(&self.store, from, self.watchers.position(), allowed);
@@ -505,20 +513,23 @@ impl<B: Backend> Fanout<B> {
         }
         let (chunk, memory) = (self.settings.limits.chunk, self.driver.memory());
         let free = memory.limit(Consumer::WatchEvents).saturating_sub(memory.used(Consumer::WatchEvents));
-        let is_crowded = free < chunk.bytes.saturating_mul(self.watchers.slow());
-        ChunkSize { bytes: if is_crowded { chunk.bytes / CROWDED_PART } else { chunk.bytes }, ..chunk }
+        let is_low_on_memory = free < chunk.bytes.saturating_mul(self.watchers.slow());
+        ChunkSize {
+            bytes: if is_low_on_memory { chunk.bytes / LOW_MEMORY_CHUNK_DIVISOR } else { chunk.bytes },
+            ..chunk
+        }
     }
 
     /// Schedules a stream's next tick, if any of its watchers requested progress notifications.
     fn schedule(&mut self, stream: StreamId, now: Instant) {
-        let Some(client) = self.streams.get_mut(&stream) else { return };
-        if client.next_tick.is_some() || !self.watchers.reports(stream) {
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        if state.next_tick.is_some() || !self.watchers.has_progress_watchers(stream) {
             return;
         }
-        let gone = now.duration_since(client.opened).as_nanos() / client.interval.as_nanos().max(1);
-        let gone = u32::try_from(gone).unwrap_or(u32::MAX - 1);
-        let due = client.opened + client.interval * (gone + 1);
-        client.next_tick = Some(due);
+        let elapsed_ticks = now.duration_since(state.opened).as_nanos() / state.interval.as_nanos().max(1);
+        let elapsed_ticks = u32::try_from(elapsed_ticks).unwrap_or(u32::MAX - 1);
+        let due = state.opened + state.interval * (elapsed_ticks + 1);
+        state.next_tick = Some(due);
         self.ticks.insert((due, stream));
     }
 
@@ -526,43 +537,43 @@ impl<B: Backend> Fanout<B> {
     fn tick(&mut self, now: Instant) {
         while let Some((due, stream)) = self.ticks.first().copied().filter(|(due, _)| *due <= now) {
             self.ticks.remove(&(due, stream));
-            let Some(client) = self.streams.get_mut(&stream) else { continue };
-            client.next_tick = None;
+            let Some(state) = self.streams.get_mut(&stream) else { continue };
+            state.next_tick = None;
             let (reports, revision) = (self.watchers.tick(stream), self.watchers.position());
             // If the outbox cannot take all of them, the next tick starts with the watchers that were skipped.
-            let (early, late) = reports.split_at(reports.partition_point(|watcher| watcher.id <= client.reported));
+            let (early, late) = reports.split_at(reports.partition_point(|watcher| watcher.id <= state.last_notified));
             for watcher in late.iter().chain(early) {
-                if client.outbox.offer_progress(watcher.id, revision) == SendResult::Full {
+                if state.outbox.offer_progress(watcher.id, revision) == SendResult::Full {
                     break;
                 }
-                client.reported = watcher.id;
+                state.last_notified = watcher.id;
             }
             self.schedule(stream, now);
         }
     }
 
     /// Closes the streams that require a leader after a prolonged period without one.
-    fn look_for_leader(&mut self, now: Instant) {
+    fn check_leader(&mut self, now: Instant) {
         if self.leader.due.is_none_or(|due| now < due) {
             return;
         }
         let has_leader = self.driver.gauges().leader().is_some();
         self.leader.failed = if has_leader { 0 } else { self.leader.failed + 1 };
-        let mut wanting: Vec<StreamId> = Vec::new();
-        for (stream, client) in self.streams.iter().filter(|(_, client)| client.wants_leader) {
-            wanting.push(*stream);
+        let mut requiring_leader: Vec<StreamId> = Vec::new();
+        for (stream, state) in self.streams.iter().filter(|(_, state)| state.require_leader) {
+            requiring_leader.push(*stream);
             if self.leader.failed >= LEADERLESS_MAX {
-                client.outbox.end(Refused::NoLeader.into());
+                state.outbox.end(Refused::NoLeader.into());
             }
         }
-        self.leader.due = (!wanting.is_empty()).then_some(now + self.settings.election);
+        self.leader.due = (!requiring_leader.is_empty()).then_some(now + self.settings.leader_check_interval);
         if self.leader.failed >= LEADERLESS_MAX {
-            wanting.into_iter().for_each(|stream| self.close(stream));
+            requiring_leader.into_iter().for_each(|stream| self.close(stream));
         }
     }
 
-    fn tell(&self) {
-        let counts = &self.line.counts;
+    fn update_metrics(&self) {
+        let counts = &self.shared.counts;
         counts.streams.store(self.streams.len() as u64, Ordering::Relaxed);
         counts.watchers.store(self.watchers.len() as u64, Ordering::Relaxed);
         counts.slow_watchers.store(self.watchers.slow() as u64, Ordering::Relaxed);
@@ -572,12 +583,12 @@ impl<B: Backend> Fanout<B> {
 /// Returns a closure that puts a delivery into its stream's outbox. Deliveries for closed streams are accepted and
 /// dropped.
 fn offer<'a>(
-    streams: &'a BTreeMap<StreamId, Client>,
+    streams: &'a BTreeMap<StreamId, StreamState>,
     memory: &'a MemoryBudget,
 ) -> impl FnMut(Delivery) -> SendResult + 'a {
-    let mut sharing = Sharing::new(memory);
+    let mut sharing = SharedCharges::new(memory);
     move |delivery| match streams.get(&delivery.to.stream) {
-        Some(client) => client.outbox.offer(delivery, &mut sharing),
-        None => SendResult::Yes,
+        Some(state) => state.outbox.offer(delivery, &mut sharing),
+        None => SendResult::Accepted,
     }
 }

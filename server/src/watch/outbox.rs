@@ -19,7 +19,7 @@ use detcd_io::memory::{Charge, Priority};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::Status;
 
-use super::queued::{QueuedEvents, Sharing};
+use super::queued::{QueuedEvents, SharedCharges};
 
 /// Queue slots that are covered by the stream's own charge.
 const FREE_SLOTS: usize = 16;
@@ -33,7 +33,7 @@ pub(crate) enum Message {
     /// A watcher was created.
     Created { id: i64, revision: i64, registration: Box<Registration> },
     /// A watcher was not created.
-    Refused { why: WatchRefusal, revision: i64 },
+    Refused { reason: WatchRefusal, revision: i64 },
     /// A watcher was not created, because the memory budget has no space for it.
     OverBudget { revision: i64 },
     /// A watcher was cancelled by its client.
@@ -75,17 +75,17 @@ pub struct OutboxSize {
 
 /// State shared by the fan-out and all outboxes: notifications, wakers and metrics.
 #[derive(Debug, Default)]
-pub struct Line {
-    turns: Mutex<Turns>,
-    bell: Notify,
+pub struct FanoutShared {
+    notifications: Mutex<StreamNotifications>,
+    notify: Notify,
     /// Readers that have new events and have not been woken yet.
     readers: Mutex<Vec<Waker>>,
-    pub(super) counts: Counts,
+    pub(super) counts: WatchMetrics,
 }
 
 /// Streams whose state has changed.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct StreamNotifications {
     /// Streams that were full and have capacity again.
     pub(super) drained: Vec<StreamId>,
     /// Streams whose reader is gone.
@@ -94,7 +94,7 @@ pub(super) struct Turns {
 
 /// Watch metrics.
 #[derive(Debug, Default)]
-pub struct Counts {
+pub struct WatchMetrics {
     /// Open streams.
     pub streams: AtomicU64,
     pub watchers: AtomicU64,
@@ -105,40 +105,40 @@ pub struct Counts {
     /// Events queued for clients.
     pub pending_events: AtomicU64,
     /// Peak event bytes in one outbox since startup, ignoring outboxes that held a single message.
-    pub fullest_bytes: AtomicU64,
+    pub peak_bytes: AtomicU64,
     /// Peak messages in one outbox since startup, not counting responses to requests.
-    pub fullest_messages: AtomicU64,
+    pub peak_messages: AtomicU64,
     /// Streams that ended because their requests could not be read, since start.
     pub receive_failures: AtomicU64,
 }
 
-impl Line {
+impl FanoutShared {
     /// Takes the pending stream notifications.
-    pub(super) fn take(&self) -> Turns {
-        std::mem::take(&mut *self.turns.lock().expect("a panic ends the process"))
+    pub(super) fn take(&self) -> StreamNotifications {
+        std::mem::take(&mut *self.notifications.lock().expect("a panic aborts the process"))
     }
 
     /// Waits for a stream notification.
     pub(super) async fn wait(&self) {
-        self.bell.notified().await;
+        self.notify.notified().await;
     }
 
     /// Wakes the readers that have new events. Called after all offers of a step, so that a connection can send the
     /// events of all its streams in one write.
     pub(super) fn wake_readers(&self) {
-        let readers = std::mem::take(&mut *self.readers.lock().expect("a panic ends the process"));
+        let readers = std::mem::take(&mut *self.readers.lock().expect("a panic aborts the process"));
         readers.into_iter().for_each(Waker::wake);
     }
 
     fn wake_later(&self, reader: Option<Waker>) {
         if let Some(reader) = reader {
-            self.readers.lock().expect("a panic ends the process").push(reader);
+            self.readers.lock().expect("a panic aborts the process").push(reader);
         }
     }
 
-    fn tell(&self, tell: impl FnOnce(&mut Turns)) {
-        tell(&mut self.turns.lock().expect("a panic ends the process"));
-        self.bell.notify_one();
+    fn notify_fanout(&self, notify_fanout: impl FnOnce(&mut StreamNotifications)) {
+        notify_fanout(&mut self.notifications.lock().expect("a panic aborts the process"));
+        self.notify.notify_one();
     }
 }
 
@@ -147,7 +147,7 @@ impl Line {
 pub(crate) struct Outbox {
     id: StreamId,
     size: OutboxSize,
-    line: Arc<Line>,
+    shared: Arc<FanoutShared>,
     state: Mutex<State>,
     _charge: Charge,
 }
@@ -178,49 +178,55 @@ struct Queued {
 
 impl Outbox {
     /// An empty outbox. `charge` covers the stream; `slots` is grown with its queue.
-    pub(super) fn new(id: StreamId, size: OutboxSize, line: Arc<Line>, charge: Charge, slots: Charge) -> Self {
+    pub(super) fn new(
+        id: StreamId,
+        size: OutboxSize,
+        shared: Arc<FanoutShared>,
+        charge: Charge,
+        slots: Charge,
+    ) -> Self {
         let (queue, end, reader) = (VecDeque::new(), None, None);
         let state = State { queue, bytes: 0, slots, messages: 0, is_starved: false, end, is_closed: false, reader };
-        Self { id, size, line, state: Mutex::new(state), _charge: charge }
+        Self { id, size, shared, state: Mutex::new(state), _charge: charge }
     }
 
-    /// Offers events or a compaction notice. The reader is woken later by [`Line::wake_readers`].
-    pub(super) fn offer(&self, delivery: Delivery, sharing: &mut Sharing<'_>) -> SendResult {
+    /// Offers events or a compaction notice. The reader is woken later by [`FanoutShared::wake_readers`].
+    pub(super) fn offer(&self, delivery: Delivery, charges: &mut SharedCharges<'_>) -> SendResult {
         let (bytes, events) = cost(&delivery);
         let mut state = self.lock();
         if state.is_closed {
-            return SendResult::Yes;
+            return SendResult::Accepted;
         }
         if 0 < state.messages && (self.size.bytes < state.bytes + bytes || !self.reserve_slot(&mut state)) {
             state.is_starved = true;
             return SendResult::Full;
         }
-        self.line.counts.pending_events.fetch_add(events, Ordering::Relaxed);
+        self.shared.counts.pending_events.fetch_add(events, Ordering::Relaxed);
         state.bytes += bytes;
         if 0 < state.messages {
-            self.line.counts.fullest_bytes.fetch_max(state.bytes as u64, Ordering::Relaxed);
+            self.shared.counts.peak_bytes.fetch_max(state.bytes as u64, Ordering::Relaxed);
         }
         let id = delivery.to.id;
-        let message = match delivery.what {
-            Payload::Events { revision, events, interest } => {
-                Message::Events { id, revision, events: sharing.queue(events), interest }
+        let message = match delivery.payload {
+            Payload::Events { revision, events, options } => {
+                Message::Events { id, revision, events: charges.queue(events), interest: options }
             }
-            Payload::Stored { revision, events, interest } => {
-                Message::Events { id, revision, events: QueuedEvents::Stored(events), interest }
+            Payload::Stored { revision, events, options } => {
+                Message::Events { id, revision, events: QueuedEvents::Stored(events), interest: options }
             }
             Payload::Compacted { compacted } => Message::Compacted { id, compacted },
         };
         self.queue(&mut state, Queued { message, credit: None, cost: (bytes, events) });
-        self.line.wake_later(state.reader.take());
-        SendResult::Yes
+        self.shared.wake_later(state.reader.take());
+        SendResult::Accepted
     }
 
     /// Whether the outbox's size and the memory budget allow another message.
     fn reserve_slot(&self, state: &mut State) -> bool {
         // A queue doubles when it grows.
-        let wanted = 2 * (state.messages + 1).saturating_sub(FREE_SLOTS) * size_of::<Queued>();
-        let more = wanted.saturating_sub(state.slots.bytes());
-        state.messages < self.size.messages && (more == 0 || state.slots.try_grow(more, Priority::Low))
+        let target_bytes = 2 * (state.messages + 1).saturating_sub(FREE_SLOTS) * size_of::<Queued>();
+        let additional = target_bytes.saturating_sub(state.slots.bytes());
+        state.messages < self.size.messages && (additional == 0 || state.slots.try_grow(additional, Priority::Low))
     }
 
     /// Queues a progress notification if there is capacity. These are best-effort.
@@ -230,11 +236,11 @@ impl Outbox {
             return SendResult::Full;
         }
         self.push(state, Message::Progress { id, revision }, None);
-        SendResult::Yes
+        SendResult::Accepted
     }
 
     /// Queues the response to a request, regardless of capacity.
-    pub(super) fn answer(&self, message: Message, credit: Credit) {
+    pub(super) fn respond(&self, message: Message, credit: Credit) {
         self.push(self.lock(), message, Some(credit));
     }
 
@@ -269,13 +275,13 @@ impl Outbox {
         }
         if 0 < events {
             state.bytes -= bytes;
-            self.line.counts.pending_events.fetch_sub(events, Ordering::Relaxed);
-            self.line.counts.events.fetch_add(events, Ordering::Relaxed);
+            self.shared.counts.pending_events.fetch_sub(events, Ordering::Relaxed);
+            self.shared.counts.events.fetch_add(events, Ordering::Relaxed);
         }
-        let has_room = state.bytes <= self.size.bytes / 2 && state.messages <= self.size.messages / 2;
-        if has_room && std::mem::take(&mut state.is_starved) {
+        let has_capacity = state.bytes <= self.size.bytes / 2 && state.messages <= self.size.messages / 2;
+        if has_capacity && std::mem::take(&mut state.is_starved) {
             drop(state);
-            self.line.tell(|turns| turns.drained.push(self.id));
+            self.shared.notify_fanout(|notifications| notifications.drained.push(self.id));
         }
         Poll::Ready(Ok(message))
     }
@@ -287,12 +293,12 @@ impl Outbox {
         let queue = std::mem::take(&mut state.queue);
         state.slots.shrink_to(0);
         drop(state);
-        self.line.counts.pending_events.fetch_sub(queue.iter().map(|queued| queued.cost.1).sum(), Ordering::Relaxed);
-        self.line.tell(|turns| turns.closed.push(self.id));
+        self.shared.counts.pending_events.fetch_sub(queue.iter().map(|queued| queued.cost.1).sum(), Ordering::Relaxed);
+        self.shared.notify_fanout(|notifications| notifications.closed.push(self.id));
     }
 
     pub(crate) fn count_receive_failure(&self) {
-        self.line.counts.receive_failures.fetch_add(1, Ordering::Relaxed);
+        self.shared.counts.receive_failures.fetch_add(1, Ordering::Relaxed);
     }
 
     fn push(&self, mut state: MutexGuard<'_, State>, message: Message, credit: Option<Credit>) {
@@ -303,13 +309,13 @@ impl Outbox {
     fn queue(&self, state: &mut State, queued: Queued) {
         if queued.credit.is_none() {
             state.messages += 1;
-            self.line.counts.fullest_messages.fetch_max(state.messages as u64, Ordering::Relaxed);
+            self.shared.counts.peak_messages.fetch_max(state.messages as u64, Ordering::Relaxed);
         }
         state.queue.push_back(queued);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("a panic ends the process")
+        self.state.lock().expect("a panic aborts the process")
     }
 }
 
@@ -323,7 +329,7 @@ fn wake(mut state: MutexGuard<'_, State>) {
 
 /// The size in bytes and the number of a delivery's events.
 fn cost(delivery: &Delivery) -> (usize, u64) {
-    match &delivery.what {
+    match &delivery.payload {
         Payload::Events { events, .. } => (events.cost_bytes(), events.len() as u64),
         Payload::Stored { events, .. } => (0, events.count as u64),
         Payload::Compacted { .. } => (0, 0),
@@ -342,10 +348,10 @@ mod tests {
 
     fn delivery(bytes: usize) -> Delivery {
         let kv = KeyValue { value: Bytes::from(vec![b'v'; bytes]), modified: 2, ..KeyValue::default() };
-        let change = Change { kind: EventKind::Put, kv, before: PreviousValue::Nothing };
+        let change = Change { kind: EventKind::Put, kv, previous: PreviousValue::Nothing };
         let events = Arc::new([change].into_iter().collect());
         let to = WatcherId { stream: StreamId(1), id: 0 };
-        Delivery { to, what: Payload::Events { revision: 2, events, interest: WatchOptions::default() } }
+        Delivery { to, payload: Payload::Events { revision: 2, events, options: WatchOptions::default() } }
     }
 
     fn outbox(bytes: usize, messages: usize) -> Outbox {
@@ -354,20 +360,20 @@ mod tests {
     }
 
     fn offer(outbox: &Outbox, bytes: usize) -> SendResult {
-        outbox.offer(delivery(bytes), &mut Sharing::new(&MemoryBudget::default()))
+        outbox.offer(delivery(bytes), &mut SharedCharges::new(&MemoryBudget::default()))
     }
 
     #[test]
-    fn shared_events_are_charged_once_and_beyond_the_share_they_stay_in_the_store() {
+    fn shared_events_are_charged_once_and_stay_in_the_store_when_over_budget() {
         let budget = MemoryBudget::new(Shares::default().with(Consumer::WatchEvents, 8_000));
         let (outboxes, first) = ([outbox(1 << 20, 4), outbox(1 << 20, 4)], delivery(5_000));
-        let mut sharing = Sharing::new(&budget);
+        let mut charges = SharedCharges::new(&budget);
         for (outbox, delivery) in
             outboxes.iter().flat_map(|outbox| [(outbox, first.clone()), (outbox, delivery(5_000))])
         {
-            assert_eq!(outbox.offer(delivery, &mut sharing), SendResult::Yes);
+            assert_eq!(outbox.offer(delivery, &mut charges), SendResult::Accepted);
         }
-        drop(sharing);
+        drop(charges);
         for outbox in &outboxes {
             assert_eq!(budget.used(Consumer::WatchEvents), cost(&first).0);
             assert!(matches!(pop(outbox), Some(Message::Events { events: QueuedEvents::InMemory(..), .. })));
@@ -384,63 +390,63 @@ mod tests {
     }
 
     fn pending(outbox: &Outbox) -> u64 {
-        outbox.line.counts.pending_events.load(Ordering::Relaxed)
+        outbox.shared.counts.pending_events.load(Ordering::Relaxed)
     }
 
-    fn fullest(outbox: &Outbox) -> (u64, u64) {
-        let counts = &outbox.line.counts;
-        (counts.fullest_bytes.load(Ordering::Relaxed), counts.fullest_messages.load(Ordering::Relaxed))
+    fn peaks(outbox: &Outbox) -> (u64, u64) {
+        let counts = &outbox.shared.counts;
+        (counts.peak_bytes.load(Ordering::Relaxed), counts.peak_messages.load(Ordering::Relaxed))
     }
 
     #[test]
-    fn a_full_outbox_refuses_and_tells_once_when_it_has_room() {
+    fn full_outbox_rejects_offers_and_notifies_once_when_drained() {
         let outbox = outbox(1 << 20, 4);
         for _ in 0..4 {
-            assert_eq!(offer(&outbox, 1), SendResult::Yes);
+            assert_eq!(offer(&outbox, 1), SendResult::Accepted);
         }
         assert_eq!((offer(&outbox, 1), pending(&outbox)), (SendResult::Full, 4));
         assert!(pop(&outbox).is_some());
-        assert!(outbox.line.take().drained.is_empty(), "one place is not half of it");
+        assert!(outbox.shared.take().drained.is_empty(), "the outbox is still more than half full");
         assert!(pop(&outbox).is_some());
-        assert_eq!(outbox.line.take().drained, [StreamId(1)]);
+        assert_eq!(outbox.shared.take().drained, [StreamId(1)]);
         assert!(pop(&outbox).is_some() && pop(&outbox).is_some() && pop(&outbox).is_none());
-        assert!(outbox.line.take().drained.is_empty(), "nobody was refused since");
+        assert!(outbox.shared.take().drained.is_empty(), "no offer was rejected since");
         assert_eq!(pending(&outbox), 0);
-        assert_eq!(fullest(&outbox).1, 4);
+        assert_eq!(peaks(&outbox).1, 4);
     }
 
     #[test]
-    fn one_message_may_be_larger_than_all_room() {
+    fn single_message_may_exceed_the_byte_limit() {
         let outbox = outbox(100, 9);
-        assert_eq!(offer(&outbox, 5_000), SendResult::Yes);
+        assert_eq!(offer(&outbox, 5_000), SendResult::Accepted);
         assert_eq!(offer(&outbox, 0), SendResult::Full);
-        assert_eq!(fullest(&outbox), (0, 1), "one message alone does not count");
+        assert_eq!(peaks(&outbox), (0, 1), "a single message does not count towards peak bytes");
         assert!(pop(&outbox).is_some());
-        assert_eq!(outbox.line.take().drained, [StreamId(1)]);
-        assert_eq!(offer(&outbox, 0), SendResult::Yes);
+        assert_eq!(outbox.shared.take().drained, [StreamId(1)]);
+        assert_eq!(offer(&outbox, 0), SendResult::Accepted);
     }
 
     #[test]
-    fn answers_find_room_and_give_their_credit_back_when_they_leave() {
+    fn responses_always_fit_and_release_their_credit_when_dequeued() {
         let (outbox, credits) = (outbox(0, 1), Arc::new(Semaphore::new(1)));
-        assert_eq!(offer(&outbox, 1), SendResult::Yes);
+        assert_eq!(offer(&outbox, 1), SendResult::Accepted);
         outbox.offer_progress(-1, 2);
         let credit = Arc::clone(&credits).try_acquire_owned().unwrap();
-        outbox.answer(Message::Cancelled { id: 0, revision: 2 }, credit);
+        outbox.respond(Message::Cancelled { id: 0, revision: 2 }, credit);
         assert!(matches!(pop(&outbox), Some(Message::Events { .. })));
         assert_eq!(credits.available_permits(), 0);
-        assert!(matches!(pop(&outbox), Some(Message::Cancelled { .. })), "progress found no room");
+        assert!(matches!(pop(&outbox), Some(Message::Cancelled { .. })), "the progress notification was dropped");
         assert_eq!(credits.available_permits(), 1);
     }
 
     #[test]
-    fn what_nobody_reads_any_more_is_not_pending() {
+    fn closed_outbox_has_no_pending_events() {
         let outbox = outbox(1 << 20, 4);
-        assert_eq!(offer(&outbox, 1), SendResult::Yes);
+        assert_eq!(offer(&outbox, 1), SendResult::Accepted);
         outbox.end(Status::unavailable("over"));
         outbox.close();
-        assert_eq!((offer(&outbox, 1), pending(&outbox)), (SendResult::Yes, 0));
-        assert_eq!(outbox.line.take().closed, [StreamId(1)]);
+        assert_eq!((offer(&outbox, 1), pending(&outbox)), (SendResult::Accepted, 0));
+        assert_eq!(outbox.shared.take().closed, [StreamId(1)]);
         let end = outbox.poll_next(&Context::from_waker(Waker::noop()));
         assert!(matches!(end, Poll::Ready(Err(status)) if status.message() == "over"));
     }

@@ -8,30 +8,30 @@ use std::time::Duration;
 use detcd_io::clock::Instant;
 
 /// How long after a write the member still counts as having active writers.
-const AT_WORK: Duration = Duration::from_millis(500);
+const BUSY_WINDOW: Duration = Duration::from_millis(500);
 /// The pause while writers are active, as a multiple of the step's duration.
-const FACTOR_AT_WORK: u32 = 12;
+const BUSY_FACTOR: u32 = 12;
 /// The pause without active writers, as a multiple of the step's duration.
-const FACTOR_ALONE: u32 = 1;
+const IDLE_FACTOR: u32 = 1;
 /// The longest pause after a catch-up step.
-const REST_MOST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// There is no pause with up to this many synced watchers per revision.
-const FOLLOWERS_FREE: usize = 32;
+const UNPACED_WATCHERS_MAX: usize = 32;
 /// The pause per offer above that threshold.
-const REST_OF_AN_OFFER: Duration = Duration::from_micros(10);
+const PAUSE_PER_OFFER: Duration = Duration::from_micros(10);
 /// The longest pause after a delivery to synced watchers.
-const REST_OF_OFFERS_MOST: Duration = Duration::from_millis(5);
+const OFFER_PAUSE_MAX: Duration = Duration::from_millis(5);
 
 /// The pause after making `offers` for `revisions` to many synced watchers. It gives their streams time to send,
 /// batches the revisions written meanwhile, and leaves CPU time for writers.
-pub(super) fn rest_after(offers: usize, revisions: i64) -> Duration {
+pub(super) fn pause_after(offers: usize, revisions: i64) -> Duration {
     let revisions = usize::try_from(revisions).unwrap_or(0);
-    if offers <= revisions.saturating_mul(FOLLOWERS_FREE) {
+    if offers <= revisions.saturating_mul(UNPACED_WATCHERS_MAX) {
         return Duration::ZERO;
     }
     let offers = u32::try_from(offers).unwrap_or(u32::MAX);
-    REST_OF_AN_OFFER.saturating_mul(offers).min(REST_OF_OFFERS_MOST)
+    PAUSE_PER_OFFER.saturating_mul(offers).min(OFFER_PAUSE_MAX)
 }
 
 /// Tracks when the next catch-up step is due.
@@ -40,12 +40,12 @@ pub(super) struct CatchUpPacing {
     pub(super) due: Instant,
     /// The store's revision when it was last seen to change, and when that was.
     revision: i64,
-    written: Option<Instant>,
+    last_write: Option<Instant>,
 }
 
 impl Default for CatchUpPacing {
     fn default() -> Self {
-        Self { due: Instant::now(), revision: 0, written: None }
+        Self { due: Instant::now(), revision: 0, last_write: None }
     }
 }
 
@@ -54,14 +54,14 @@ impl CatchUpPacing {
         self.due <= now
     }
 
-    /// Schedules the next step after one that ran from `began` to `now`, with the store at `revision`.
-    pub(super) fn rest(&mut self, began: Instant, now: Instant, revision: i64) {
+    /// Schedules the next step after one that ran from `started` to `now`, with the store at `revision`.
+    pub(super) fn schedule_next(&mut self, started: Instant, now: Instant, revision: i64) {
         if self.revision < revision {
-            (self.revision, self.written) = (revision, Some(now));
+            (self.revision, self.last_write) = (revision, Some(now));
         }
-        let is_at_work = self.written.is_some_and(|at| now.duration_since(at) < AT_WORK);
-        let factor = if is_at_work { FACTOR_AT_WORK } else { FACTOR_ALONE };
-        self.due = now + (now.duration_since(began) * factor).min(REST_MOST);
+        let is_busy = self.last_write.is_some_and(|at| now.duration_since(at) < BUSY_WINDOW);
+        let factor = if is_busy { BUSY_FACTOR } else { IDLE_FACTOR };
+        self.due = now + (now.duration_since(started) * factor).min(PAUSE_MAX);
     }
 }
 
@@ -72,40 +72,40 @@ mod tests {
     const STEP: Duration = Duration::from_millis(1);
 
     #[test]
-    fn rests_are_long_while_somebody_writes_and_short_soon_after() {
-        let begin = Instant::now();
-        let mut pace = CatchUpPacing::default();
-        let mut rest_of = |at: Duration, took: Duration, revision| {
-            let now = begin + at;
-            pace.rest(now - took, now, revision);
-            assert!(!pace.is_due(now));
-            pace.due - now
+    fn pauses_are_long_during_writes_and_short_when_idle() {
+        let start = Instant::now();
+        let mut pacing = CatchUpPacing::default();
+        let mut pause_for = |at: Duration, elapsed: Duration, revision| {
+            let now = start + at;
+            pacing.schedule_next(now - elapsed, now, revision);
+            assert!(!pacing.is_due(now));
+            pacing.due - now
         };
         let second = Duration::from_secs(1);
-        assert_eq!(rest_of(second, STEP, 5), FACTOR_AT_WORK * STEP, "the revision has moved");
-        assert_eq!(rest_of(second + AT_WORK - STEP, STEP, 5), FACTOR_AT_WORK * STEP, "it has moved lately");
-        assert_eq!(rest_of(second + AT_WORK, STEP, 5), FACTOR_ALONE * STEP, "nobody writes any more");
-        assert_eq!(rest_of(2 * second, STEP, 6), FACTOR_AT_WORK * STEP, "and again somebody does");
-        assert_eq!(rest_of(2 * second, 5 * STEP, 6), REST_MOST, "no rest is longer");
+        assert_eq!(pause_for(second, STEP, 5), BUSY_FACTOR * STEP, "the revision advanced");
+        assert_eq!(pause_for(second + BUSY_WINDOW - STEP, STEP, 5), BUSY_FACTOR * STEP, "it advanced recently");
+        assert_eq!(pause_for(second + BUSY_WINDOW, STEP, 5), IDLE_FACTOR * STEP, "writes have stopped");
+        assert_eq!(pause_for(2 * second, STEP, 6), BUSY_FACTOR * STEP, "writes have resumed");
+        assert_eq!(pause_for(2 * second, 5 * STEP, 6), PAUSE_MAX, "the pause is capped");
     }
 
     #[test]
-    fn followers_rest_where_they_are_many_for_each_revision() {
-        assert_eq!(rest_after(0, 0), Duration::ZERO);
-        assert_eq!(rest_after(10 * 200, 200), Duration::ZERO, "ten watchers of much");
-        assert_eq!(rest_after(FOLLOWERS_FREE, 1), Duration::ZERO);
-        assert_eq!(rest_after(FOLLOWERS_FREE + 1, 1), 33 * REST_OF_AN_OFFER);
-        assert_eq!(rest_after(100 * 3, 3), 300 * REST_OF_AN_OFFER);
-        assert_eq!(rest_after(1_000, 1), REST_OF_OFFERS_MOST);
+    fn delivery_pauses_only_with_many_watchers_per_revision() {
+        assert_eq!(pause_after(0, 0), Duration::ZERO);
+        assert_eq!(pause_after(10 * 200, 200), Duration::ZERO, "ten watchers, many revisions");
+        assert_eq!(pause_after(UNPACED_WATCHERS_MAX, 1), Duration::ZERO);
+        assert_eq!(pause_after(UNPACED_WATCHERS_MAX + 1, 1), 33 * PAUSE_PER_OFFER);
+        assert_eq!(pause_after(100 * 3, 3), 300 * PAUSE_PER_OFFER);
+        assert_eq!(pause_after(1_000, 1), OFFER_PAUSE_MAX);
     }
 
     #[test]
-    fn a_pace_is_due_at_once_and_then_when_its_rest_is_over() {
-        let mut pace = CatchUpPacing::default();
-        let now = pace.due;
-        assert!(pace.is_due(now));
-        pace.rest(now, now + STEP, 0);
-        assert!(!pace.is_due(now + STEP));
-        assert!(pace.is_due(now + 2 * STEP));
+    fn catch_up_is_due_immediately_and_then_after_each_pause() {
+        let mut pacing = CatchUpPacing::default();
+        let now = pacing.due;
+        assert!(pacing.is_due(now));
+        pacing.schedule_next(now, now + STEP, 0);
+        assert!(!pacing.is_due(now + STEP));
+        assert!(pacing.is_due(now + 2 * STEP));
     }
 }

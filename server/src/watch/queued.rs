@@ -32,13 +32,13 @@ pub(crate) enum QueuedEvents {
 }
 
 /// Charges each shared event list only once during one step of the fan-out.
-pub(super) struct Sharing<'a> {
+pub(super) struct SharedCharges<'a> {
     budget: &'a MemoryBudget,
     /// Keyed by address, which is unique while the entry keeps the list alive.
     charged: BTreeMap<usize, Arc<ChargedEvents>>,
 }
 
-impl<'a> Sharing<'a> {
+impl<'a> SharedCharges<'a> {
     pub(super) const fn new(budget: &'a MemoryBudget) -> Self {
         Self { budget, charged: BTreeMap::new() }
     }

@@ -20,7 +20,7 @@ pub(crate) struct GatedDisk {
 struct Gate {
     is_closed: AtomicBool,
     permits: Semaphore,
-    begun: AtomicU64,
+    syncs_started: AtomicU64,
     writes: AtomicU64,
     /// The contents of each file at the start of its latest completed sync.
     durable: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
@@ -37,29 +37,29 @@ impl GatedDisk {
         let gate = Gate {
             is_closed: AtomicBool::new(false),
             permits: Semaphore::new(0),
-            begun: AtomicU64::new(0),
+            syncs_started: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             durable: Mutex::default(),
         };
         Self { memory: MemoryDisk::new(), gate: Arc::new(gate) }
     }
 
-    /// Blocks every later data sync until a call to [`Self::let_one_pass`].
-    pub(crate) fn close(&self) {
+    /// Blocks every later data sync until a call to [`Self::release_one_sync`].
+    pub(crate) fn block_syncs(&self) {
         self.gate.is_closed.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn let_one_pass(&self) {
+    pub(crate) fn release_one_sync(&self) {
         self.gate.permits.add_permits(1);
     }
 
     /// The number of data syncs that have started.
-    pub(crate) fn syncs_begun(&self) -> u64 {
-        self.gate.begun.load(Ordering::SeqCst)
+    pub(crate) fn syncs_started(&self) -> u64 {
+        self.gate.syncs_started.load(Ordering::SeqCst)
     }
 
     /// The number of writes and syncs that were issued.
-    pub(crate) fn changes(&self) -> u64 {
+    pub(crate) fn operations(&self) -> u64 {
         self.gate.writes.load(Ordering::SeqCst) + self.memory.syncs()
     }
 
@@ -118,13 +118,13 @@ impl File for GatedFile {
 
     async fn sync_data(&self) -> io::Result<()> {
         let gate = &self.disk.gate;
-        gate.begun.fetch_add(1, Ordering::SeqCst);
-        let seen = self.disk.memory.bytes(&self.path).unwrap_or_default();
+        gate.syncs_started.fetch_add(1, Ordering::SeqCst);
+        let contents = self.disk.memory.bytes(&self.path).unwrap_or_default();
         if gate.is_closed.load(Ordering::SeqCst) {
             gate.permits.acquire().await.unwrap().forget();
         }
         self.file.sync_data().await?;
-        gate.durable.lock().unwrap().insert(self.path.clone(), seen);
+        gate.durable.lock().unwrap().insert(self.path.clone(), contents);
         Ok(())
     }
 

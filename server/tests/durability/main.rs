@@ -20,7 +20,7 @@ use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::overload::BusyConnection;
 use tonic::{Code, Request, Status};
 
-use crate::member::{Life, World, settle};
+use crate::member::{Storage, TestMember, settle};
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -29,66 +29,66 @@ fn value(number: usize) -> String {
 }
 
 fn assert_no_space(result: &Result<(), Status>) {
-    let status = result.as_ref().expect_err("there is no room");
+    let status = result.as_ref().expect_err("the disk is full");
     assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, NO_SPACE));
 }
 
 /// Issues puts until one is rejected.
-async fn put_until_refused(life: &Life) -> Result<(), Status> {
+async fn put_until_refused(node: &TestMember) -> Result<(), Status> {
     for number in 0..200 {
-        life.put(value(number)).await.unwrap()?;
+        node.put(value(number)).await.unwrap()?;
     }
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_put_is_answered_after_the_sync_that_covers_it() {
-    let world = World::new();
-    let life = world.live().await;
+async fn put_is_acknowledged_only_after_its_sync() {
+    let storage = Storage::new();
+    let node = storage.start().await;
     settle().await;
-    world.disk.close();
-    let before = world.disk.syncs_begun();
+    storage.disk.block_syncs();
+    let before = storage.disk.syncs_started();
 
-    let first = life.put(value(0));
+    let first = node.put(value(0));
     settle().await;
-    assert_eq!(world.disk.syncs_begun(), before + 1);
+    assert_eq!(storage.disk.syncs_started(), before + 1);
     assert!(!first.is_finished(), "its sync has not returned");
-    let others: Vec<_> = (1..=50).map(|number| life.put(value(number))).collect();
+    let others: Vec<_> = (1..=50).map(|number| node.put(value(number))).collect();
     settle().await;
-    assert_eq!(world.disk.syncs_begun(), before + 1, "one sync at a time");
+    assert_eq!(storage.disk.syncs_started(), before + 1, "one sync at a time");
 
-    world.disk.let_one_pass();
+    storage.disk.release_one_sync();
     settle().await;
     assert!(first.is_finished());
-    assert!(world.disk.has_durable(value(0).as_bytes()));
+    assert!(storage.disk.has_durable(value(0).as_bytes()));
     assert!(!others.iter().any(|put| put.is_finished()), "they were written after that sync began");
-    assert!(!world.disk.has_durable(value(1).as_bytes()));
+    assert!(!storage.disk.has_durable(value(1).as_bytes()));
 
-    world.disk.let_one_pass();
+    storage.disk.release_one_sync();
     settle().await;
-    assert_eq!(world.disk.syncs_begun(), before + 2, "what waits shares one sync");
+    assert_eq!(storage.disk.syncs_started(), before + 2, "waiting puts share one sync");
     for (number, put) in others.into_iter().enumerate() {
         put.await.unwrap().unwrap();
-        assert!(world.disk.has_durable(value(number + 1).as_bytes()));
+        assert!(storage.disk.has_durable(value(number + 1).as_bytes()));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn proposals_wait_while_a_quarter_of_the_raft_log_share_is_not_durable() {
     const VALUE_BYTES: usize = 1 << 20;
-    let world = World::new();
-    let life = world.live().await;
-    let memory = life.member.driver().memory();
+    let storage = Storage::new();
+    let node = storage.start().await;
+    let memory = node.member.driver().memory();
     let pinned_max = memory.limit(Consumer::RaftLog) / 4;
     settle().await;
-    world.disk.close();
-    let puts: Vec<_> = (0..pinned_max / VALUE_BYTES + 4).map(|_| life.put(vec![7; VALUE_BYTES])).collect();
+    storage.disk.block_syncs();
+    let puts: Vec<_> = (0..pinned_max / VALUE_BYTES + 4).map(|_| node.put(vec![7; VALUE_BYTES])).collect();
     settle().await;
     let used = memory.used(Consumer::RaftLog);
     assert!((pinned_max..pinned_max + VALUE_BYTES + 4096).contains(&used), "{used} bytes");
     for put in puts {
         while !put.is_finished() {
-            world.disk.let_one_pass();
+            storage.disk.release_one_sync();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         put.await.unwrap().unwrap();
@@ -96,94 +96,94 @@ async fn proposals_wait_while_a_quarter_of_the_raft_log_share_is_not_durable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_failed_sync_nothing_is_promised_and_nothing_is_touched() {
-    let world = World::new();
-    let life = world.live().await;
+async fn failed_sync_stops_acknowledgements_and_disk_writes() {
+    let storage = Storage::new();
+    let node = storage.start().await;
     settle().await;
-    world.disk.close();
-    world.disk.memory.fail_syncs(1);
-    let first = life.put(value(0));
+    storage.disk.block_syncs();
+    storage.disk.memory.fail_syncs(1);
+    let first = node.put(value(0));
     settle().await;
-    let second = life.put(value(1));
+    let second = node.put(value(1));
     settle().await;
-    world.disk.let_one_pass();
+    storage.disk.release_one_sync();
     settle().await;
-    let changes = world.disk.changes();
+    let operations = storage.disk.operations();
 
     for put in [first, second] {
-        let status = put.await.unwrap().expect_err("its sync failed, or never came");
+        let status = put.await.unwrap().expect_err("its sync failed or never ran");
         assert_eq!(status.message(), "etcdserver: server stopped");
     }
-    let late = life.put(value(2)).await.unwrap().expect_err("the member has ended");
+    let late = node.put(value(2)).await.unwrap().expect_err("the member has stopped");
     assert_eq!(late.message(), "etcdserver: server stopped");
-    assert_eq!(life.get().await.expect_err("reads end too").message(), "etcdserver: server stopped");
-    assert!(matches!(life.driver.await.unwrap(), Err(Fault::Disk { op: "sync", .. })));
+    assert_eq!(node.get().await.expect_err("reads fail too").message(), "etcdserver: server stopped");
+    assert!(matches!(node.driver.await.unwrap(), Err(Fault::Disk { op: "sync", .. })));
     settle().await;
-    assert_eq!(world.disk.changes(), changes, "a disk that failed is left alone");
+    assert_eq!(storage.disk.operations(), operations, "no I/O after a disk failure");
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_room_for_the_next_log_file_closes_puts_until_there_is() {
-    let world = World::new();
-    let life = world.live().await;
-    life.put(value(0)).await.unwrap().unwrap();
-    world.disk.memory.limit_allocation(Some(0));
-    assert_no_space(&put_until_refused(&life).await);
-    let kept = life.get().await.unwrap();
-    assert!(kept.starts_with(b"<value "), "reads go on");
+async fn full_wal_disk_rejects_puts_until_space_is_freed() {
+    let storage = Storage::new();
+    let node = storage.start().await;
+    node.put(value(0)).await.unwrap().unwrap();
+    storage.disk.memory.limit_allocation(Some(0));
+    assert_no_space(&put_until_refused(&node).await);
+    let last_value = node.get().await.unwrap();
+    assert!(last_value.starts_with(b"<value "), "reads still succeed");
     settle().await;
-    assert_no_space(&life.put("again").await.unwrap());
-    assert_eq!(life.get().await.unwrap(), kept, "what is refused does not happen");
-    assert!(life.member.driver().gauges().no_room());
-    let question = Request::new(pb::AlarmRequest::default());
-    let answer = MaintenanceService::new(life.member.clone()).alarm(question).await.unwrap();
-    assert!(answer.into_inner().alarms.is_empty(), "whoever wants to know what is wrong is told, and this is no alarm");
+    assert_no_space(&node.put("again").await.unwrap());
+    assert_eq!(node.get().await.unwrap(), last_value, "a rejected put has no effect");
+    assert!(node.member.driver().gauges().is_disk_full());
+    let request = Request::new(pb::AlarmRequest::default());
+    let response = MaintenanceService::new(node.member.clone()).alarm(request).await.unwrap();
+    assert!(response.into_inner().alarms.is_empty(), "alarm requests are served, and a full disk raises no alarm");
 
-    world.disk.memory.limit_allocation(None);
+    storage.disk.memory.limit_allocation(None);
     settle().await;
-    assert!(!life.member.driver().gauges().no_room(), "nobody had to ask");
-    life.put("room").await.unwrap().unwrap();
-    assert_eq!(life.get().await.unwrap(), "room");
-    assert!(!life.driver.is_finished());
+    assert!(!node.member.driver().gauges().is_disk_full(), "recovery is automatic");
+    node.put("room").await.unwrap().unwrap();
+    assert_eq!(node.get().await.unwrap(), "room");
+    assert!(!node.driver.is_finished());
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_room_in_the_store_closes_puts_until_there_is() {
-    let world = World::new();
-    let life = world.live().await;
+async fn full_backend_rejects_puts_until_space_is_freed() {
+    let storage = Storage::new();
+    let node = storage.start().await;
     settle().await;
-    world.store.fill(true);
-    life.put("before").await.unwrap().unwrap();
+    storage.store.set_full(true);
+    node.put("before").await.unwrap().unwrap();
     // The put is in the WAL; the backend commit of its batch fails for lack of space.
     settle().await;
-    assert_no_space(&life.put("refused").await.unwrap());
-    assert_eq!(life.get().await.unwrap(), "before", "reads go on");
+    assert_no_space(&node.put("refused").await.unwrap());
+    assert_eq!(node.get().await.unwrap(), "before", "reads still succeed");
 
-    world.store.fill(false);
+    storage.store.set_full(false);
     settle().await;
-    life.put("room").await.unwrap().unwrap();
-    assert_eq!(life.get().await.unwrap(), "room");
+    node.put("room").await.unwrap().unwrap();
+    assert_eq!(node.get().await.unwrap(), "room");
     settle().await;
-    drop(life);
+    drop(node);
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let again = world.live().await;
-    assert_eq!(again.get().await.unwrap(), "room", "the batch that waited was committed");
+    let restarted = storage.start().await;
+    assert_eq!(restarted.get().await.unwrap(), "room", "the pending batch was committed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_is_an_answer() {
-    let world = World::new();
-    let mut life = world.assemble().await;
-    let waiting: Vec<_> = (0..limits::ASKS_MAX).map(|number| life.put(value(number))).collect();
-    let modest = life.put("it waits for room");
+async fn full_queue_rejects_only_busy_connections() {
+    let storage = Storage::new();
+    let mut node = storage.assemble().await;
+    let waiting: Vec<_> = (0..limits::QUEUED_REQUESTS_MAX).map(|number| node.put(value(number))).collect();
+    let queued_put = node.put("it waits for room");
     let mut busy = Request::new(pb::PutRequest { key: "one too many".into(), ..Default::default() });
     busy.extensions_mut().insert(BusyConnection);
     settle().await;
-    let status = KvService::new(life.member.clone()).put(busy).await.expect_err("the queue is full");
+    let status = KvService::new(node.member.clone()).put(busy).await.expect_err("the queue is full");
     assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: too many requests"));
     assert!(!waiting.iter().any(|put| put.is_finished()));
-    life.release();
-    for put in waiting.into_iter().chain([modest]) {
+    node.start_driver();
+    for put in waiting.into_iter().chain([queued_put]) {
         put.await.unwrap().unwrap();
     }
 }

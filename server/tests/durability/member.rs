@@ -10,13 +10,13 @@ use bytes::Bytes;
 use detcd_core::ids::MemberId;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_core::raft;
-use detcd_io::boot::execute::{Start, boot};
+use detcd_io::boot::execute::{BootConfig, boot};
 use detcd_io::boot::machine::Machine;
-use detcd_io::driver::{Ended, Peers};
+use detcd_io::driver::{ExitReason, Peers};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::MemoryBudget;
-use detcd_io::store::backend::{Backend, Committed, RawRow, Size, Slice, Visit};
+use detcd_io::store::backend::{Backend, CommitOutcome, RawRow, ScanRange, Size, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::memory::{MemoryBackend, MemoryFrozen};
@@ -24,7 +24,7 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_server::auth::Caller;
 use detcd_server::cluster::forward::NoMembers;
-use detcd_server::compose::{Assembled, Surroundings, assemble, lease_rules};
+use detcd_server::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_server::config::{self, Config};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::kv::KvService;
@@ -36,30 +36,30 @@ use crate::disk::GatedDisk;
 
 /// An in-memory backend that can simulate a full disk.
 #[derive(Clone, Default)]
-pub(crate) struct FullStore {
+pub(crate) struct FillableBackend {
     memory: MemoryBackend,
     is_full: Arc<AtomicBool>,
 }
 
-impl FullStore {
-    pub(crate) fn fill(&self, is_full: bool) {
+impl FillableBackend {
+    pub(crate) fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::SeqCst);
     }
 }
 
-impl Backend for FullStore {
+impl Backend for FillableBackend {
     type Frozen = MemoryFrozen;
 
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         self.memory.get(bucket, key)
     }
 
-    fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
+    fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         self.memory.scan(slice, visit)
     }
 
-    async fn commit(&self, batch: &Batch) -> Result<Committed, Fault> {
-        if self.is_full.load(Ordering::SeqCst) { Ok(Committed::NoRoom) } else { self.memory.commit(batch).await }
+    async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
+        if self.is_full.load(Ordering::SeqCst) { Ok(CommitOutcome::NoSpace) } else { self.memory.commit(batch).await }
     }
 
     async fn size(&self) -> Result<Size, Fault> {
@@ -70,11 +70,11 @@ impl Backend for FullStore {
         self.memory.freeze()
     }
 
-    async fn load(&self, rows: &[RawRow]) -> Result<Committed, Fault> {
-        if self.is_full.load(Ordering::SeqCst) { Ok(Committed::NoRoom) } else { self.memory.load(rows).await }
+    async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
+        if self.is_full.load(Ordering::SeqCst) { Ok(CommitOutcome::NoSpace) } else { self.memory.load(rows).await }
     }
 
-    async fn beside(&self) -> Result<Self, Fault> {
+    async fn create_sibling(&self) -> Result<Self, Fault> {
         Ok(Self { memory: MemoryBackend::default(), is_full: Arc::clone(&self.is_full) })
     }
 
@@ -95,87 +95,87 @@ impl Backend for FullStore {
 
 /// The state that survives a restart.
 #[derive(Clone)]
-pub(crate) struct World {
+pub(crate) struct Storage {
     pub(crate) disk: GatedDisk,
-    pub(crate) store: FullStore,
+    pub(crate) store: FillableBackend,
 }
 
 /// An assembled member, whose driver may not have started yet.
-pub(crate) struct Life {
-    pub(crate) member: ServerContext<FullStore>,
+pub(crate) struct TestMember {
+    pub(crate) member: ServerContext<FillableBackend>,
     /// Completes when the driver exits.
-    pub(crate) driver: JoinHandle<Result<Ended, Fault>>,
-    release: Option<oneshot::Sender<()>>,
+    pub(crate) driver: JoinHandle<Result<ExitReason, Fault>>,
+    start_sender: Option<oneshot::Sender<()>>,
     _stop: oneshot::Sender<()>,
 }
 
 fn config() -> Config {
-    let words = ["--name=a", "--data-dir=d", "--memory-budget=512MiB"].map(str::to_owned);
-    let outcome = config::read(&words, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
+    let args = ["--name=a", "--data-dir=d", "--memory-budget=512MiB"].map(str::to_owned);
+    let outcome = config::read(&args, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
     match outcome.result.unwrap() {
         config::Request::Start(config) => *config,
         other => panic!("{other:?}"),
     }
 }
 
-impl World {
+impl Storage {
     pub(crate) fn new() -> Self {
-        Self { disk: GatedDisk::new(), store: FullStore::default() }
+        Self { disk: GatedDisk::new(), store: FillableBackend::default() }
     }
 
-    /// Boots and assembles a member whose driver waits for [`Life::release`].
-    pub(crate) async fn assemble(&self) -> Life {
+    /// Boots and assembles a member whose driver waits for [`TestMember::start_driver`].
+    pub(crate) async fn assemble(&self) -> TestMember {
         let config = config();
-        let start = Start {
-            places: config.data.places.clone(),
-            asked: config.asked.clone(),
+        let start = BootConfig {
+            paths: config.data.paths.clone(),
+            options: config.start_options.clone(),
             machine: Machine { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 1024 },
             segment_bytes: 4096,
             raft: raft::Config::new(MemberId(0)),
-            leases: lease_rules(&config),
-            gathered_rows_max: IndexLoader::ROWS_MAX,
+            leases: lease_settings(&config),
+            index_batch_rows_max: IndexLoader::ROWS_MAX,
         };
         // Once the WAL has a snapshot record, the backend file must exist at the next start.
         let open = |directory: std::path::PathBuf| async move {
-            detcd_io::disk::write_whole(&self.disk.memory, &directory, "data.mdb", b"store").await?;
+            detcd_io::disk::write_atomically(&self.disk.memory, &directory, "data.mdb", b"store").await?;
             Ok(self.store.clone())
         };
         let booted = boot(&self.disk, &start, open).await.unwrap();
-        let alone = Peers::alone(booted.metadata.cluster, booted.metadata.member);
+        let peers = Peers::alone(booted.metadata.cluster, booted.metadata.member);
         let memory = MemoryBudget::new(config.limits.memory);
-        let surroundings = Surroundings {
+        let environment = Dependencies {
             entropy: Entropy::seeded(1),
             wall_millis: 0,
-            peers: alone,
+            peers: peers,
             forward: Arc::new(NoMembers),
             memory,
         };
-        let Assembled { driver, writer, committer, snapshot_workers, member, stop, claim, .. } =
-            assemble(booted, &config, surroundings);
-        let (release, released) = oneshot::channel();
+        let Assembled { driver, writer, committer, snapshot_workers, member, stop, data_dir_lock, .. } =
+            assemble(booted, &config, environment);
+        let (release, start_receiver) = oneshot::channel();
         tokio::spawn(writer.run());
         tokio::spawn(committer.run());
         tokio::spawn(snapshot_workers.entry_reader.run());
         let driver = tokio::spawn(async move {
-            let _claim = claim;
-            released.await.unwrap();
+            let _claim = data_dir_lock;
+            start_receiver.await.unwrap();
             driver.run().await
         });
-        Life { member, driver, release: Some(release), _stop: stop }
+        TestMember { member, driver, start_sender: Some(release), _stop: stop }
     }
 
     /// Starts a member and waits until it is the leader.
-    pub(crate) async fn live(&self) -> Life {
-        let mut life = self.assemble().await;
-        life.release();
-        life.member.read_barrier(&Caller::MEMBER).await.unwrap();
-        life
+    pub(crate) async fn start(&self) -> TestMember {
+        let mut node = self.assemble().await;
+        node.start_driver();
+        node.member.read_barrier(&Caller::MEMBER).await.unwrap();
+        node
     }
 }
 
-impl Life {
-    pub(crate) fn release(&mut self) {
-        self.release.take().unwrap().send(()).unwrap();
+impl TestMember {
+    pub(crate) fn start_driver(&mut self) {
+        self.start_sender.take().unwrap().send(()).unwrap();
     }
 
     pub(crate) fn put(&self, value: impl Into<Bytes>) -> JoinHandle<Result<(), Status>> {

@@ -29,7 +29,7 @@ async fn hash(home: &Home, revision: i64) -> (u32, i64, i64) {
 }
 
 #[tokio::test]
-async fn a_compaction_forgets_the_past_and_a_kill_forgets_no_compaction() {
+async fn compaction_removes_history_and_survives_a_kill() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (mut member, mut client) = home.start().await;
@@ -41,18 +41,18 @@ async fn a_compaction_forgets_the_past_and_a_kill_forgets_no_compaction() {
     client.delete_range(pb::DeleteRangeRequest { key: "c".into(), ..Default::default() }).await.unwrap();
     let current = put(&mut client, "a", "last").await;
     let compact = |revision, physical| pb::CompactionRequest { revision, physical };
-    let too_late = "etcdserver: mvcc: required revision has been compacted";
+    let compacted = "etcdserver: mvcc: required revision has been compacted";
     let future = client.compact(compact(current + 1, false)).await.unwrap_err();
     assert_eq!(
         (future.code(), future.message()),
         (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
     );
-    let answer = client.compact(compact(current - 1, true)).await.unwrap().into_inner();
-    assert_eq!(answer.header.unwrap().revision, current);
+    let response = client.compact(compact(current - 1, true)).await.unwrap().into_inner();
+    assert_eq!(response.header.unwrap().revision, current);
     let again = client.compact(compact(current - 1, true)).await.unwrap_err();
-    assert_eq!((again.code(), again.message()), (Code::OutOfRange, too_late));
+    assert_eq!((again.code(), again.message()), (Code::OutOfRange, compacted));
     let past = get(&mut client, "a", current - 2).await.unwrap_err();
-    assert_eq!((past.code(), past.message()), (Code::OutOfRange, too_late));
+    assert_eq!((past.code(), past.message()), (Code::OutOfRange, compacted));
     assert_eq!(get(&mut client, "a", current - 1).await.unwrap().kvs[0].value, "4");
     // The hash computed during the compaction reports the previous compact revision, and there was none.
     assert_eq!(hash(&home, current - 1).await.1, -1);
@@ -61,16 +61,16 @@ async fn a_compaction_forgets_the_past_and_a_kill_forgets_no_compaction() {
     member.signal(Signal::SIGKILL);
     member.wait();
     let (_member, mut client) = home.start().await;
-    assert_eq!(get(&mut client, "a", current - 2).await.unwrap_err().message(), too_late);
+    assert_eq!(get(&mut client, "a", current - 2).await.unwrap_err().message(), compacted);
     assert_eq!(hash(&home, 0).await, now);
-    assert_eq!(hash(&home, current - 1).await.1, current - 1, "a restart has forgotten the compaction's own hash");
+    assert_eq!(hash(&home, current - 1).await.1, current - 1, "a restart drops the cached compaction hash");
     assert_eq!(put(&mut client, "a", "more").await, current + 1);
 }
 
 #[tokio::test]
-async fn history_is_compacted_without_being_asked() {
+async fn auto_compaction_removes_history() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--auto-compaction-retention=300ms"]);
+    let home = Home::new(directory.path()).with_args(&["--auto-compaction-retention=300ms"]);
     let (_member, mut client) = home.start().await;
     let mut is_compacted = false;
     for round in 0..200 {

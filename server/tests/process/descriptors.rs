@@ -15,7 +15,7 @@ use tonic::transport::Endpoint;
 
 use crate::member::{Home, Member};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Raises this process's open file limit to the hard limit, and returns it.
 pub(crate) fn raise_own_limit() -> usize {
@@ -31,46 +31,46 @@ fn metric(home: &Home, name: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn a_low_limit_of_descriptors_is_raised_as_far_as_it_may_be() {
+async fn soft_fd_limit_is_raised_to_hard_limit() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let mut member = Member::run(home.command_after("ulimit -Sn 100; ulimit -Hn 700"));
-    let _client = home.serves(&mut member).await;
+    let mut member = Member::run(home.command_after_shell("ulimit -Sn 100; ulimit -Hn 700"));
+    let _client = home.wait_until_serving(&mut member).await;
     assert_eq!(metric(&home, "os_fd_limit"), 700.0);
 }
 
 /// Opens more connections, on both ports, than the process has file descriptors. Connected clients are still served,
 /// and the member can still create a WAL segment and a snapshot.
 #[tokio::test]
-async fn idle_connections_leave_the_log_and_snapshots_their_files() {
+async fn idle_connections_leave_descriptors_for_wal_and_snapshots() {
     raise_own_limit();
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--snapshot-count=10"]);
-    let mut member = Member::run(home.command_after("ulimit -n 1024"));
-    home.serves(&mut member).await;
+    let home = Home::new(directory.path()).with_args(&["--snapshot-count=10"]);
+    let mut member = Member::run(home.command_after_shell("ulimit -n 1024"));
+    home.wait_until_serving(&mut member).await;
     let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
-    let channel = endpoint.timeout(PATIENCE).connect().await.unwrap();
+    let channel = endpoint.timeout(TIMEOUT).connect().await.unwrap();
     let mut client = pb::kv_client::KvClient::new(channel.clone()).max_encoding_message_size(4 << 20);
     client.range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     let connect = |port| TcpStream::connect(("127.0.0.1", port)).unwrap();
     let mut idle: Vec<TcpStream> = (0..1_100).map(|_| connect(home.client_port)).collect();
     idle.extend((0..200).map(|_| connect(home.peer_port)));
-    let began = Instant::now();
+    let started = Instant::now();
     while !home.log().contains("too many connections") {
-        assert!(began.elapsed() < PATIENCE, "{}", home.log());
+        assert!(started.elapsed() < TIMEOUT, "{}", home.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // A WAL segment is 64 MiB.
-    let log = home.data_dir().join("member/wal");
+    let wal_dir = home.data_dir().join("member/wal");
     for round in 0..50 {
         let put = pb::PutRequest { key: "k".into(), value: vec![round; 1_500_000].into(), ..Default::default() };
         client.put(put).await.unwrap_or_else(|status| panic!("{status}\n{}", home.log()));
     }
-    assert!(std::fs::read_dir(&log).unwrap().count() > 1, "{}", home.log());
+    assert!(std::fs::read_dir(&wal_dir).unwrap().count() > 1, "{}", home.log());
     let mut snapshot = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let mut bytes = 0;
-    while let Some(part) = snapshot.message().await.unwrap() {
-        bytes += part.blob.len();
+    while let Some(chunk) = snapshot.message().await.unwrap() {
+        bytes += chunk.blob.len();
     }
     assert!(1_500_000 < bytes, "{bytes}");
     drop(idle);
@@ -79,9 +79,9 @@ async fn idle_connections_leave_the_log_and_snapshots_their_files() {
 
 /// Simulates a container with fewer than two CPUs. Every request logs a line to a pipe that is not being read.
 #[tokio::test]
-async fn with_one_processor_there_are_two_workers_and_a_stuck_log_holds_up_neither() {
+async fn single_cpu_has_two_workers_and_blocked_log_stalls_neither() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--log-level=warn", "--warning-unary-request-duration=1ns"]);
+    let home = Home::new(directory.path()).with_args(&["--log-level=warn", "--warning-unary-request-duration=1ns"]);
     let log = directory.path().join("pipe");
     nix::unistd::mkfifo(&log, Mode::S_IRWXU).unwrap();
     let open = |options: &mut std::fs::OpenOptions| options.custom_flags(OFlag::O_NONBLOCK.bits()).open(&log).unwrap();
@@ -91,10 +91,10 @@ async fn with_one_processor_there_are_two_workers_and_a_stuck_log_holds_up_neith
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let processors = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap().trim();
     let first = processors.split([',', '-']).next().unwrap();
-    let mut command = home.command_after(&format!("taskset -cp {first} $$ >/dev/null"));
+    let mut command = home.command_after_shell(&format!("taskset -cp {first} $$ >/dev/null"));
     command.stderr(log);
     let mut member = Member::run(command);
-    let mut client = home.serves(&mut member).await;
+    let mut client = home.wait_until_serving(&mut member).await;
     let full = loop {
         if let Err(error) = filler.write(b"\n") {
             break error;
@@ -103,14 +103,14 @@ async fn with_one_processor_there_are_two_workers_and_a_stuck_log_holds_up_neith
     assert_eq!(full.kind(), ErrorKind::WouldBlock);
     for _ in 0..100 {
         let put = client.put(pb::PutRequest { key: "k".into(), ..Default::default() });
-        tokio::time::timeout(PATIENCE, put).await.expect("it is answered").unwrap();
+        tokio::time::timeout(TIMEOUT, put).await.expect("the put timed out").unwrap();
     }
     let threads = std::fs::read_dir(format!("/proc/{}/task", member.id())).unwrap();
     let names = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("comm")).ok());
     assert_eq!(names.filter(|name| name.starts_with("tokio-")).count(), 2);
-    let (mut lines, began) = (Vec::new(), Instant::now());
+    let (mut lines, started) = (Vec::new(), Instant::now());
     while String::from_utf8_lossy(&lines).matches("request stats").count() < 100 {
-        assert!(began.elapsed() < PATIENCE, "lines that waited are lost");
+        assert!(started.elapsed() < TIMEOUT, "queued log lines were lost");
         assert_eq!(reader.read_to_end(&mut lines).unwrap_err().kind(), ErrorKind::WouldBlock);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

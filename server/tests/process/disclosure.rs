@@ -10,11 +10,11 @@ use crate::member::{Home, Member, free_port};
 #[tokio::test]
 async fn debug_vars_redacts_secrets_and_escapes_non_utf8_arguments() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--discovery-user=admin", "--discovery-password", "hunter2"]);
+    let home = Home::new(directory.path()).with_args(&["--discovery-user=admin", "--discovery-password", "hunter2"]);
     let mut command = home.command();
     command.arg("--wal-dir").arg(directory.path().join(OsStr::from_bytes(b"wal\xff")));
     let mut member = Member::run(command);
-    home.serves(&mut member).await;
+    home.wait_until_serving(&mut member).await;
     let page = home.get(home.client_port, "/debug/vars");
     assert!(page.contains(r#""--discovery-password","<redacted>""#) && page.contains("wal%FF"), "{page}");
     assert!(!page.contains("hunter2") && !page.contains("admin"), "{page}");
@@ -23,7 +23,7 @@ async fn debug_vars_redacts_secrets_and_escapes_non_utf8_arguments() {
 #[tokio::test]
 async fn quota_prefixes_are_hidden_while_authentication_is_on() {
     let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
-    let home = Home::new(directory.path()).with(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+    let home = Home::new(directory.path()).with_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
     let (_member, mut kv) = home.start().await;
     let quota = |prefix: &str, keys: u32| {
         let (key, value) = (format!("/_detcd/quota/{prefix}").into(), format!(r#"{{"keys":{keys}}}"#).into());
@@ -35,7 +35,7 @@ async fn quota_prefixes_are_hidden_while_authentication_is_on() {
     {
         kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
     }
-    home.counts("etcd_server_prefix_quota{prefix=\"/acme/a/\",resource=\"keys\"} 3\n").await;
+    home.wait_for_metric("etcd_server_prefix_quota{prefix=\"/acme/a/\",resource=\"keys\"} 3\n").await;
     for (path, body) in [
         ("user/add", r#"{"name":"root","options":{"no_password":true}}"#),
         ("user/grant", r#"{"user":"root","role":"root"}"#),
@@ -51,6 +51,6 @@ async fn quota_prefixes_are_hidden_while_authentication_is_on() {
         assert!(page.starts_with("HTTP/1.1 200") && !page.contains("acme"), "{page}");
     }
     for (id, keys) in [("id:3", 3), ("id:2", 4), ("id:2.2", 2)] {
-        home.counts(&format!("etcd_server_prefix_quota{{prefix=\"{id}\",resource=\"keys\"}} {keys}\n")).await;
+        home.wait_for_metric(&format!("etcd_server_prefix_quota{{prefix=\"{id}\",resource=\"keys\"}} {keys}\n")).await;
     }
 }

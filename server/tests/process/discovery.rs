@@ -7,18 +7,18 @@ use detcd_proto::etcdserverpb::auth_client::AuthClient;
 
 use crate::member::{Home, free_port};
 
-fn founder(directory: &Path, name: &str, endpoints: &str) -> Home {
+fn initial_member(directory: &Path, name: &str, endpoints: &str) -> Home {
     let port = free_port();
-    let mut home = Home::of_cluster(&directory.join(port.to_string()), name, port, free_port());
-    home.discover(&["--discovery-token=t", "--discovery-endpoints", endpoints]);
+    let mut home = Home::cluster_member(&directory.join(port.to_string()), name, port, free_port());
+    home.use_discovery(&["--discovery-token=t", "--discovery-endpoints", endpoints]);
     home
 }
 
-fn size(value: &'static str) -> pb::PutRequest {
+fn size_request(value: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: "/_etcd/registry/t/_config/size".into(), value: value.into(), ..Default::default() }
 }
 
-fn assert_refused(home: &Home, error: &str) {
+fn assert_start_fails(home: &Home, error: &str) {
     assert_eq!(home.spawn().wait().code(), Some(1), "{}", home.log());
     let last: serde_json::Value = serde_json::from_str(home.log().lines().last().unwrap()).unwrap();
     assert!(last["error"].as_str().unwrap().contains(error) && last["hint"].is_string(), "{last}");
@@ -26,56 +26,58 @@ fn assert_refused(home: &Home, error: &str) {
 }
 
 #[tokio::test]
-async fn a_token_founds_one_cluster() {
+async fn discovery_token_bootstraps_exactly_one_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let service = Home::new(directory.path());
     let endpoints = format!("127.0.0.1:{}, HTTP://127.0.0.1:{}/", free_port(), service.client_port);
-    let [a, b, twin, mut late] = ["a", "b", "a", "late"].map(|name| founder(directory.path(), name, &endpoints));
+    let [a, b, same_name, mut late] =
+        ["a", "b", "a", "late"].map(|name| initial_member(directory.path(), name, &endpoints));
     let (registry, mut kv) = service.start().await;
-    assert_refused(&a, "size key not found");
-    kv.put(size("two")).await.unwrap();
-    assert_refused(&a, "size key is bad");
-    kv.put(size("2\r\n")).await.unwrap();
+    assert_start_fails(&a, "size key not found");
+    kv.put(size_request("two")).await.unwrap();
+    assert_start_fails(&a, "size key is bad");
+    kv.put(size_request("2\r\n")).await.unwrap();
 
-    let copy = founder(directory.path(), "copy", &endpoints).with(&["--initial-advertise-peer-urls", &a.peer_url()]);
-    let _copy = copy.spawn();
-    copy.logs("waiting for peers").await;
+    let same_url = initial_member(directory.path(), "copy", &endpoints)
+        .with_args(&["--initial-advertise-peer-urls", &a.peer_url()]);
+    let _same_url = same_url.spawn();
+    same_url.wait_for_log("waiting for peers").await;
     let first = a.spawn();
-    copy.logs("the same peer URL").await;
-    a.logs("waiting for peers").await;
-    assert_refused(&twin, "the same name");
+    same_url.wait_for_log("the same peer URL").await;
+    a.wait_for_log("waiting for peers").await;
+    assert_start_fails(&same_name, "the same name");
     // Bootstrap tolerates a restarted initial member and a discovery service that starts late.
     drop((first, registry));
     let (mut first, mut second) = (a.spawn(), b.spawn());
-    b.logs("retry connecting").await;
+    b.wait_for_log("retry connecting").await;
     let registry = service.start().await;
-    a.serves(&mut first).await.put(size("shared")).await.unwrap();
-    let range = pb::RangeRequest { key: size("").key, ..Default::default() };
-    assert_eq!(b.serves(&mut second).await.range(range).await.unwrap().get_ref().kvs[0].value, "shared");
+    a.wait_until_serving(&mut first).await.put(size_request("shared")).await.unwrap();
+    let range = pb::RangeRequest { key: size_request("").key, ..Default::default() };
+    assert_eq!(b.wait_until_serving(&mut second).await.range(range).await.unwrap().get_ref().kvs[0].value, "shared");
 
-    assert_refused(&late, "cluster is full");
-    late.add(&["--initial-cluster-state=existing"]);
-    assert_refused(&late, "should not be set when joining");
+    assert_start_fails(&late, "cluster is full");
+    late.add_args(&["--initial-cluster-state=existing"]);
+    assert_start_fails(&late, "should not be set when joining");
     drop(second);
-    let kept = b.directory.join("kept");
-    std::fs::rename(b.data_dir(), &kept).unwrap();
-    assert_refused(&b, "token was already used");
+    let backup = b.directory.join("kept");
+    std::fs::rename(b.data_dir(), &backup).unwrap();
+    assert_start_fails(&b, "token was already used");
 
     // A bootstrapped member does not need the discovery service.
     drop(registry);
-    std::fs::rename(kept, b.data_dir()).unwrap();
+    std::fs::rename(backup, b.data_dir()).unwrap();
     let _second = b.start().await;
     assert!(b.get(b.client_port, "/metrics").contains("\netcd_discovery_token_reuse_total 1\n"));
 }
 
 #[tokio::test]
-async fn a_service_may_have_tls_and_users() {
+async fn discovery_service_can_use_tls_and_auth() {
     let directory = tempfile::tempdir().unwrap();
     let (mut service, secure) = (Home::new(directory.path()), format!("127.0.0.1:{}", free_port()));
     let plain = format!("http://127.0.0.1:{}", service.client_port);
-    service.add(&["--auto-tls", "--bcrypt-cost=4", &format!("--listen-client-urls={plain},https://{secure}")]);
+    service.add_args(&["--auto-tls", "--bcrypt-cost=4", &format!("--listen-client-urls={plain},https://{secure}")]);
     let (_registry, mut kv) = service.start().await;
-    kv.put(size("1")).await.unwrap();
+    kv.put(size_request("1")).await.unwrap();
     let (mut auth, root) = (AuthClient::connect(plain).await.unwrap(), || "root".to_owned());
     auth.user_add(pb::AuthUserAddRequest { name: root(), password: "s3cret".into(), ..Default::default() })
         .await
@@ -83,17 +85,18 @@ async fn a_service_may_have_tls_and_users() {
     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
 
-    let stranger = directory.path().join("stranger.pem");
-    std::fs::write(&stranger, rcgen::generate_simple_self_signed(["other".into()]).unwrap().cert.pem()).unwrap();
-    let mut home = founder(directory.path(), "a", &secure).with(&["--discovery-cacert", stranger.to_str().unwrap()]);
-    let distrusting = home.spawn();
-    home.logs("invalid peer certificate").await;
-    drop(distrusting);
-    home.add(&["--discovery-insecure-skip-tls-verify"]);
-    assert_refused(&home, "user name is empty");
-    home.add(&["--discovery-user=root", "--discovery-password=wrong"]);
-    assert_refused(&home, "authentication failed");
-    home.add(&["--discovery-password=s3cret"]);
+    let wrong_ca = directory.path().join("stranger.pem");
+    std::fs::write(&wrong_ca, rcgen::generate_simple_self_signed(["other".into()]).unwrap().cert.pem()).unwrap();
+    let mut home =
+        initial_member(directory.path(), "a", &secure).with_args(&["--discovery-cacert", wrong_ca.to_str().unwrap()]);
+    let process = home.spawn();
+    home.wait_for_log("invalid peer certificate").await;
+    drop(process);
+    home.add_args(&["--discovery-insecure-skip-tls-verify"]);
+    assert_start_fails(&home, "user name is empty");
+    home.add_args(&["--discovery-user=root", "--discovery-password=wrong"]);
+    assert_start_fails(&home, "authentication failed");
+    home.add_args(&["--discovery-password=s3cret"]);
     let _member = home.start().await;
     assert!(!home.log().contains("s3cret"));
 }

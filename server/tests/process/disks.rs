@@ -18,23 +18,23 @@ use tonic::{Code, Status};
 
 use crate::member::{Home, Member};
 
-const LEFT_OUT: &str = "left out: this machine mounts nothing for its users";
+const SKIPPED: &str = "left out: unprivileged mounts are not allowed on this machine";
 
 /// A small tmpfs in a private mount namespace, visible only to processes started in it. Removed on drop.
 struct SmallDisk {
     holder: Child,
-    at: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl SmallDisk {
     /// Returns `None` if the machine does not allow unprivileged mounts.
-    fn mount(at: &Path, mebibytes: u32) -> Option<Self> {
-        fs::create_dir_all(at).unwrap();
+    fn mount(mount_point: &Path, mebibytes: u32) -> Option<Self> {
+        fs::create_dir_all(mount_point).unwrap();
         let script =
             format!("mount -t tmpfs -o size={mebibytes}m tmpfs \"$0\" && touch \"$0/mounted\" && exec sleep 600");
         let mut mount = Command::new("unshare");
-        mount.args(["-rm", "sh", "-c", &script]).arg(at).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut disk = Self { holder: mount.spawn().ok()?, at: at.to_owned() };
+        mount.args(["-rm", "sh", "-c", &script]).arg(mount_point).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut disk = Self { holder: mount.spawn().ok()?, mount_point: mount_point.to_owned() };
         while !disk.path("mounted").exists() {
             if disk.holder.try_wait().unwrap().is_some() {
                 return None;
@@ -47,7 +47,7 @@ impl SmallDisk {
     /// The path of a file on the disk, from outside the namespace.
     fn path(&self, name: &str) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
-        root.join(self.at.strip_prefix("/").unwrap()).join(name)
+        root.join(self.mount_point.strip_prefix("/").unwrap()).join(name)
     }
 
     /// A command that runs inside the namespace.
@@ -59,7 +59,7 @@ impl SmallDisk {
 
     fn remount(&self, options: &str) {
         let mut mount = self.command("mount");
-        assert!(mount.args(["-o", &format!("remount,{options}")]).arg(&self.at).status().unwrap().success());
+        assert!(mount.args(["-o", &format!("remount,{options}")]).arg(&self.mount_point).status().unwrap().success());
     }
 }
 
@@ -71,29 +71,29 @@ impl Drop for SmallDisk {
 }
 
 /// Starts the member through a wrapper command, which gets the member's command line as arguments.
-fn run_by(home: &Home, mut by: Command) -> Member {
-    let own = home.command();
+fn run_wrapped(home: &Home, mut wrapper: Command) -> Member {
+    let command = home.command();
     let log = fs::File::options().append(true).create(true).open(home.directory.join("log")).unwrap();
-    by.arg(own.get_program()).args(own.get_args()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-    Member::run(by)
+    wrapper.arg(command.get_program()).args(command.get_args()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+    Member::run(wrapper)
 }
 
 /// Starts the member after running the shell commands in `limits`.
-fn limited(home: &Home, limits: &str) -> Member {
+fn run_with_limits(home: &Home, limits: &str) -> Member {
     let mut shell = Command::new("bash");
     shell.args(["-c", &format!("{limits}; exec \"$0\" \"$@\"")]);
-    run_by(home, shell)
+    run_wrapped(home, shell)
 }
 
-/// Puts 1 MiB values until one fails, at most `most`. Returns the number acknowledged, and the error.
-async fn fill(client: &mut KvClient<Channel>, most: u32) -> (u32, Option<Status>) {
-    for number in 0..most {
+/// Puts 1 MiB values until one fails, at most `puts_max`. Returns the number acknowledged, and the error.
+async fn fill(client: &mut KvClient<Channel>, puts_max: u32) -> (u32, Option<Status>) {
+    for number in 0..puts_max {
         let (key, value) = (format!("k{number:04}").into(), vec![b'v'; 1 << 20].into());
         if let Err(status) = client.put(pb::PutRequest { key, value, ..Default::default() }).await {
             return (number, Some(status));
         }
     }
-    (most, None)
+    (puts_max, None)
 }
 
 async fn count(client: &mut KvClient<Channel>) -> i64 {
@@ -101,47 +101,44 @@ async fn count(client: &mut KvClient<Channel>) -> i64 {
     client.range(all).await.unwrap().into_inner().count
 }
 
-fn last_word(home: &Home) -> String {
+fn last_fatal_line(home: &Home) -> String {
     home.log().lines().rfind(|line| line.contains("\"level\":\"fatal\"")).unwrap_or_default().to_owned()
 }
 
 /// The store's file hits the size limit, so the OS cuts a write short while the member is running.
 #[tokio::test]
-async fn a_store_that_cannot_grow_stops_the_member_and_the_next_start_is_whole() {
+async fn file_size_limit_stops_member_without_losing_writes() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     // 80 MiB more than the store's reserve. SIGXFSZ is ignored, so that the write fails with an error instead.
-    let mut member = limited(&home, "trap '' XFSZ; ulimit -f $((144 * 1024))");
-    let mut client = home.serves(&mut member).await;
-    let (written, refused) = fill(&mut client, 200).await;
-    assert!(refused.is_some() && 40 < written, "{written}");
+    let mut member = run_with_limits(&home, "trap '' XFSZ; ulimit -f $((144 * 1024))");
+    let mut client = home.wait_until_serving(&mut member).await;
+    let (written, error) = fill(&mut client, 200).await;
+    assert!(error.is_some() && 40 < written, "{written}");
     assert_eq!(member.wait().code(), Some(1), "{}", home.log());
-    let last = last_word(&home);
+    let last = last_fatal_line(&home);
     for part in ["member/lmdb/data.mdb", "File too large", "LimitFSIZE="] {
         assert!(last.contains(part), "{part} in {last}");
     }
     let (_member, mut client) = home.start().await;
-    assert!(i64::from(written) <= count(&mut client).await, "acknowledged, and lost");
+    assert!(i64::from(written) <= count(&mut client).await, "acknowledged writes were lost");
 }
 
 /// With the filler, the disk fits two WAL segments, the store's reserve and little else. Without it, the disk also fits
 /// all the data those segments can hold.
 #[tokio::test]
-async fn a_full_disk_takes_no_writes_until_there_is_room_and_a_start_says_so() {
+async fn full_disk_rejects_writes_until_freed_and_is_reported_at_startup() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let Some(disk) = SmallDisk::mount(&home.data_dir(), 364) else { return println!("{LEFT_OUT}") };
+    let Some(disk) = SmallDisk::mount(&home.data_dir(), 364) else { return println!("{SKIPPED}") };
     let filler = disk.path("filler");
-    let mut member = run_by(&home, disk.command("env"));
-    let mut client = home.serves(&mut member).await;
+    let mut member = run_wrapped(&home, disk.command("env"));
+    let mut client = home.wait_until_serving(&mut member).await;
     fs::write(&filler, vec![1; 150 << 20]).unwrap();
-    let (written, refused) = fill(&mut client, 200).await;
-    let refused = refused.expect("a full disk");
-    assert_eq!(
-        (refused.code(), refused.message()),
-        (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
-    );
-    assert_eq!(i64::from(written), count(&mut client).await, "reads go on");
+    let (written, error) = fill(&mut client, 200).await;
+    let error = error.expect("a full disk");
+    assert_eq!((error.code(), error.message()), (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"));
+    assert_eq!(i64::from(written), count(&mut client).await, "reads still work");
     fs::remove_file(&filler).unwrap();
     let later = pb::PutRequest { key: "later".into(), ..Default::default() };
     for attempt in 0.. {
@@ -157,55 +154,55 @@ async fn a_full_disk_takes_no_writes_until_there_is_room_and_a_start_says_so() {
     let other = Home::new(directory.path());
     fs::remove_dir_all(disk.path("member")).unwrap();
     fs::write(&filler, vec![0; 365 << 20]).expect_err("the filler is larger than the disk");
-    assert_eq!(run_by(&other, disk.command("env")).wait().code(), Some(1), "{}", home.log());
-    let last = last_word(&home);
-    assert!(last.contains("No space left on device") && last.contains("make room on this file system"), "{last}");
+    assert_eq!(run_wrapped(&other, disk.command("env")).wait().code(), Some(1), "{}", home.log());
+    let last = last_fatal_line(&home);
+    assert!(last.contains("No space left on device") && last.contains("free space on this file system"), "{last}");
 }
 
 #[tokio::test]
-async fn a_read_only_disk_is_called_so() {
+async fn read_only_disk_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let Some(disk) = SmallDisk::mount(&home.data_dir(), 200) else { return println!("{LEFT_OUT}") };
-    let mut member = run_by(&home, disk.command("env"));
-    home.serves(&mut member).await;
+    let Some(disk) = SmallDisk::mount(&home.data_dir(), 200) else { return println!("{SKIPPED}") };
+    let mut member = run_wrapped(&home, disk.command("env"));
+    home.wait_until_serving(&mut member).await;
     drop(member);
     disk.remount("ro");
-    assert_eq!(run_by(&home, disk.command("env")).wait().code(), Some(1), "{}", home.log());
-    let last = last_word(&home);
-    for part in [home.data_dir().to_str().unwrap(), "Read-only file system", "nothing is damaged"] {
+    assert_eq!(run_wrapped(&home, disk.command("env")).wait().code(), Some(1), "{}", home.log());
+    let last = last_fatal_line(&home);
+    for part in [home.data_dir().to_str().unwrap(), "Read-only file system", "no data is corrupt"] {
         assert!(last.contains(part), "{part} in {last}");
     }
     disk.remount("rw");
-    let mut member = run_by(&home, disk.command("env"));
-    home.serves(&mut member).await;
+    let mut member = run_wrapped(&home, disk.command("env"));
+    home.wait_until_serving(&mut member).await;
 }
 
 /// The store is memory-mapped, so an address space limit that is too low must be reported as the cause.
 #[tokio::test]
-async fn too_little_address_space_is_called_so() {
+async fn insufficient_address_space_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let mut member = limited(&home, "ulimit -v $((1500 * 1024))");
+    let mut member = run_with_limits(&home, "ulimit -v $((1500 * 1024))");
     assert_eq!(member.wait().code(), Some(1), "{}", home.log());
-    let last = last_word(&home);
+    let last = last_fatal_line(&home);
     assert!(last.contains("data.mdb") && last.contains("ulimit -v"), "{last}");
     let (_member, _client) = home.start().await;
 }
 
 /// The flag is meant for test setups. It is accepted, and shows in the log and the metrics.
 #[tokio::test]
-async fn syncs_are_left_out_on_demand_and_that_shows() {
-    for (args, is_told) in [(&[][..], false), (&["--unsafe-no-fsync"][..], true)] {
+async fn unsafe_no_fsync_is_logged_and_exported_as_metric() {
+    for (args, is_set) in [(&[][..], false), (&["--unsafe-no-fsync"][..], true)] {
         let directory = tempfile::tempdir().unwrap();
-        let home = Home::new(directory.path()).with(args);
+        let home = Home::new(directory.path()).with_args(args);
         let (mut member, mut client) = home.start().await;
-        let metric = format!("\netcd_disk_unsafe_no_fsync {}\n", u8::from(is_told));
+        let metric = format!("\netcd_disk_unsafe_no_fsync {}\n", u8::from(is_set));
         let metrics = home.get(home.client_port, "/metrics");
         assert!(metrics.contains(&metric), "{metrics}");
-        assert_eq!(home.log().contains("--unsafe-no-fsync is set"), is_told, "{}", home.log());
-        let (written, refused) = fill(&mut client, 3).await;
-        assert!(written == 3 && refused.is_none(), "{refused:?}");
+        assert_eq!(home.log().contains("--unsafe-no-fsync is set"), is_set, "{}", home.log());
+        let (written, error) = fill(&mut client, 3).await;
+        assert!(written == 3 && error.is_none(), "{error:?}");
         // Only the process dies and the page cache survives, so nothing is lost.
         member.signal(Signal::SIGKILL);
         member.wait();

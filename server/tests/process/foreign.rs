@@ -9,11 +9,11 @@ use detcd_core::apply::Write as Change;
 use detcd_core::auth::AuthStore;
 use detcd_core::command::{Permission, PermissionKind};
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
-use detcd_core::membership::Member as Founder;
+use detcd_core::membership::Member as ClusterMember;
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
-use detcd_io::codec::conf_change::{Proposed, encode};
+use detcd_io::codec::conf_change::{ProposedChange, encode};
 use detcd_io::disk::RealDisk;
-use detcd_io::store::backend::{Backend as _, Slice, Visit};
+use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_io::store::lmdb::Lmdb;
@@ -26,35 +26,35 @@ use prost_reflect::DescriptorPool;
 use tonic::Code;
 
 use crate::cluster::Cluster;
-use crate::import::home_of;
+use crate::import::from_etcd_golden;
 use crate::member::Home;
 
 const MEMBER: MemberId = MemberId(0x8e9e_05c5_2164_694d);
-const OWN: Metadata = Metadata { member: MEMBER, cluster: 0xcdf8_1819_4e3a_8c32 };
+const METADATA: Metadata = Metadata { member: MEMBER, cluster: 0xcdf8_1819_4e3a_8c32 };
 
 fn entry(index: u64, kind: EntryKind, payload: Bytes) -> Entry {
     Entry { term: Term(1), index: Index(index), kind, payload }
 }
 
 /// The conf change entry that adds an initial member.
-fn founding(index: u64, id: MemberId, url: String) -> Entry {
-    let founder = Founder { id, peer_urls: vec![url], ..Founder::default() };
-    entry(index, EntryKind::ConfChange, encode(Ticket(0), id, &Proposed::AddVoter(&founder)))
+fn bootstrap_entry(index: u64, id: MemberId, url: String) -> Entry {
+    let member = ClusterMember { id, peer_urls: vec![url], ..ClusterMember::default() };
+    entry(index, EntryKind::ConfChange, encode(Ticket(0), id, &ProposedChange::AddVoter(&member)))
 }
 
 /// Writes the WAL of a single member with these payloads, all committed.
-async fn write_log(home: &Home, payloads: Vec<Bytes>) {
+async fn write_wal(home: &Home, payloads: Vec<Bytes>) {
     let others = payloads.into_iter().zip(2..).map(|(payload, index)| entry(index, EntryKind::Normal, payload));
-    let entries = [founding(1, MEMBER, home.peer_url())].into_iter().chain(others).collect();
-    write_entries(&home.data_dir().join("member/wal"), OWN, entries).await;
+    let entries = [bootstrap_entry(1, MEMBER, home.peer_url())].into_iter().chain(others).collect();
+    write_entries(&home.data_dir().join("member/wal"), METADATA, entries).await;
 }
 
 async fn write_entries(directory: &Path, metadata: Metadata, entries: Vec<Entry>) {
     let commit = entries.last().unwrap().index;
     let hard_state = Some(HardState { term: entries.last().unwrap().term, vote: Some(metadata.member), commit });
-    let founding = Write { snapshot: None, entries, hard_state, sync: Sync::Required };
+    let write = Write { snapshot: None, entries, hard_state, sync: Sync::Required };
     std::fs::create_dir_all(directory.parent().unwrap()).unwrap();
-    drop(Wal::create(RealDisk::default(), Options::new(directory), metadata, &founding).await.unwrap());
+    drop(Wal::create(RealDisk::default(), Options::new(directory), metadata, &write).await.unwrap());
 }
 
 /// Encodes an internal request from `username`, as etcd does.
@@ -126,21 +126,21 @@ fn every_kind() -> Vec<(&'static str, pb::InternalRaftRequest)> {
 }
 
 /// A put nested in the maximum number of transactions that etcd allows.
-fn deep(key: &str) -> pb::InternalRaftRequest {
+fn deeply_nested_put(key: &str) -> pb::InternalRaftRequest {
     use pb::request_op::Request::{RequestPut, RequestTxn};
-    let around = |op| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(op) }], ..Default::default() };
-    let txn = (1..128).fold(around(RequestPut(put(key))), |txn, _| around(RequestTxn(txn)));
+    let wrap = |op| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(op) }], ..Default::default() };
+    let txn = (1..128).fold(wrap(RequestPut(put(key))), |txn, _| wrap(RequestTxn(txn)));
     pb::InternalRaftRequest { txn: Some(txn), ..Default::default() }
 }
 
 /// Reads the users and roles from a stopped member's store.
-fn auth_of(home: &Home) -> AuthStore {
+fn read_auth_store(home: &Home) -> AuthStore {
     let (lmdb, mut store) = (Lmdb::open(&home.data_dir().join("member/lmdb")).unwrap(), AuthStore::default());
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
-        let all = Slice { bucket, start: std::ops::Bound::Unbounded, end: std::ops::Bound::Unbounded };
+        let all = ScanRange { bucket, start: std::ops::Bound::Unbounded, end: std::ops::Bound::Unbounded };
         let mut visit = |key: &[u8], value: &[u8]| {
             store.on_write(&Change::Auth(auth::parse(bucket, key, value).unwrap()));
-            Visit::More
+            Visit::Continue
         };
         lmdb.scan(all, &mut visit).unwrap();
     }
@@ -150,17 +150,17 @@ fn auth_of(home: &Home) -> AuthStore {
 /// A detcd member must apply every request that etcd members can write to a shared Raft log. This test fails when the
 /// request message gains a field.
 #[tokio::test]
-async fn a_request_of_every_kind_is_carried_out() {
+async fn every_internal_request_kind_is_applied() {
     let pool = DescriptorPool::decode(detcd_proto::FILE_DESCRIPTOR_SET).unwrap();
     let request_fields = pool.get_message_by_name("etcdserverpb.InternalRaftRequest").unwrap();
     let known: BTreeSet<String> = request_fields.fields().map(|field| field.name().to_owned()).collect();
-    let tried = every_kind().into_iter().map(|(name, _)| name).chain(["header", "ID"]);
-    assert_eq!(tried.map(str::to_owned).collect::<BTreeSet<_>>(), known);
+    let covered = every_kind().into_iter().map(|(name, _)| name).chain(["header", "ID"]);
+    assert_eq!(covered.map(str::to_owned).collect::<BTreeSet<_>>(), known);
 
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let bodies = every_kind().into_iter().map(|(_, body)| body).chain([deep("c")]);
-    write_log(&home, bodies.map(|body| request("", 0, body)).collect()).await;
+    let bodies = every_kind().into_iter().map(|(_, body)| body).chain([deeply_nested_put("c")]);
+    write_wal(&home, bodies.map(|body| request("", 0, body)).collect()).await;
     for _ in 0..2 {
         let (mut member, mut client) = home.start().await;
         let both = pb::RangeRequest { key: "b".into(), range_end: "d".into(), ..Default::default() };
@@ -169,7 +169,7 @@ async fn a_request_of_every_kind_is_carried_out() {
         member.signal(Signal::SIGTERM);
         member.wait();
     }
-    let auth = auth_of(&home);
+    let auth = read_auth_store(&home);
     let names = |names: Vec<&String>| names.into_iter().cloned().collect::<Vec<_>>();
     assert_eq!(names(auth.users().map(|user| &user.name).collect()), ["u"]);
     assert_eq!(names(auth.roles().map(|role| &role.name).collect()), ["r"]);
@@ -183,22 +183,22 @@ async fn a_request_of_every_kind_is_carried_out() {
 
 /// The other members run etcd, where auth was enabled. This member must enforce it too, and end up with the same data.
 #[tokio::test]
-async fn entries_that_authentication_refuses_change_nothing() {
+async fn entries_rejected_by_auth_change_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let root = || "root".to_owned();
-    let of_nobody = requests! {
+    let anonymous = requests! {
         auth_user_add: user("root"),
         auth_user_grant_role: pb::AuthUserGrantRoleRequest { user: root(), role: root() },
         put: put("before"),
         auth_enable: pb::AuthEnableRequest {},
         put: put("nobody"),
     };
-    let mut log: Vec<Bytes> = of_nobody.into_iter().map(|(_, body)| request("", 0, body)).collect();
+    let mut log: Vec<Bytes> = anonymous.into_iter().map(|(_, body)| request("", 0, body)).collect();
     for (revision, key) in [(3, "root"), (2, "late")] {
         log.push(request("root", revision, pb::InternalRaftRequest { put: Some(put(key)), ..Default::default() }));
     }
-    write_log(&home, log.clone()).await;
+    write_wal(&home, log.clone()).await;
     for _ in 0..2 {
         let (mut member, mut client) = home.start().await;
         let range = pb::RangeRequest { key: "before".into(), ..Default::default() };
@@ -206,63 +206,66 @@ async fn entries_that_authentication_refuses_change_nothing() {
         member.signal(Signal::SIGTERM);
         member.wait();
     }
-    assert!(auth_of(&home).is_enabled());
+    assert!(read_auth_store(&home).is_enabled());
 
     // The same history, followed by AuthDisable.
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let disable = pb::InternalRaftRequest { auth_disable: Some(pb::AuthDisableRequest {}), ..Default::default() };
     log.push(request("root", 3, disable));
-    write_log(&home, log).await;
+    write_wal(&home, log).await;
     let (_member, mut client) = home.start().await;
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let kvs = client.range(all).await.unwrap().into_inner().kvs;
     assert_eq!(kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), ["before", "root"]);
 }
 
-async fn applied(store: &Path) -> Index {
+async fn applied_index(store: &Path) -> Index {
     if !store.join("data.mdb").exists() {
         return Index::ZERO;
     }
-    let rules = LeaseSettings::new(Duration::from_millis(100), 10);
-    Store::load(Lmdb::open(store).unwrap(), rules).await.unwrap().applied().index
+    let settings = LeaseSettings::new(Duration::from_millis(100), 10);
+    Store::load(Lmdb::open(store).unwrap(), settings).await.unwrap().applied().index
 }
 
 /// The WAL has lost its tail. New entries would reuse indexes that the store has already applied.
 #[tokio::test]
-async fn a_store_ahead_of_its_log_is_not_forced() {
+async fn force_new_cluster_fails_if_store_is_ahead_of_wal() {
     let directory = tempfile::tempdir().unwrap();
     let mut home = Home::new(directory.path());
-    let (log, store) = (home.data_dir().join("member/wal"), home.data_dir().join("member/lmdb"));
+    let (wal_dir, store) = (home.data_dir().join("member/wal"), home.data_dir().join("member/lmdb"));
     let (second, third) = ("http://127.0.0.1:1".to_owned(), "http://127.0.0.1:2".to_owned());
-    let mut entries =
-        vec![founding(1, MEMBER, home.peer_url()), founding(2, MemberId(2), second), founding(3, MemberId(3), third)];
+    let mut entries = vec![
+        bootstrap_entry(1, MEMBER, home.peer_url()),
+        bootstrap_entry(2, MemberId(2), second),
+        bootstrap_entry(3, MemberId(3), third),
+    ];
     let body = |key: &str| pb::InternalRaftRequest { put: Some(put(key)), ..Default::default() };
     entries.extend((4..=6).map(|index| entry(index, EntryKind::Normal, request("", 0, body(&index.to_string())))));
-    write_entries(&log, OWN, entries.clone()).await;
+    write_entries(&wal_dir, METADATA, entries.clone()).await;
     // Without quorum the member cannot lead, but it applies the committed entries and persists them by shutdown at the
     // latest.
-    let mut lives = 0;
-    while applied(&store).await < Index(6) {
+    let mut starts = 0;
+    while applied_index(&store).await < Index(6) {
         let mut member = home.spawn();
         tokio::time::sleep(Duration::from_millis(300)).await;
         member.signal(Signal::SIGTERM);
         member.wait();
-        lives += 1;
-        assert!(lives < 50, "{}", home.log());
+        starts += 1;
+        assert!(starts < 50, "{}", home.log());
     }
-    std::fs::remove_dir_all(&log).unwrap();
-    write_entries(&log, OWN, entries[..4].to_vec()).await;
-    let names = || std::fs::read_dir(&log).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
-    let before: Vec<_> = names().collect();
-    home.force();
+    std::fs::remove_dir_all(&wal_dir).unwrap();
+    write_entries(&wal_dir, METADATA, entries[..4].to_vec()).await;
+    let segments = || std::fs::read_dir(&wal_dir).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
+    let before: Vec<_> = segments().collect();
+    home.force_new_cluster();
     assert_eq!(home.spawn().wait().code(), Some(1));
     assert!(home.log().contains("the log ends at entry 4, but the store has applied entry 6"), "{}", home.log());
-    assert!(names().eq(before), "the log is left as it was");
+    assert!(segments().eq(before), "the WAL is unchanged");
 }
 
 /// A v2 store request, as etcd 3.5 wrote it.
-fn of_v2_store(path: &str) -> Bytes {
+fn v2_request(path: &str) -> Bytes {
     let field = |tag: u8, text: &str| [&[tag, u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
     let value = r#"{"name":"a","clientURLs":["http://127.0.0.1:1"]}"#;
     [&[8, 7][..], &field(0x12, "PUT"), &field(0x1a, path), &field(0x22, value), &[0x28, 0]].concat().into()
@@ -270,59 +273,59 @@ fn of_v2_store(path: &str) -> Bytes {
 
 /// etcd 3.5 exited without closing its WAL, a later version continued it, and now detcd opens it.
 #[tokio::test]
-async fn what_etcd_3_5_told_its_v2_store_is_passed_over_and_nothing_else_is() {
+async fn only_v2_metadata_requests_from_etcd_3_5_are_skipped() {
     let attributes = format!("/0/members/{MEMBER}/attributes");
-    let log = |last: &str| vec![of_v2_store(&attributes), of_v2_store("/0/version"), of_v2_store(last)];
+    let log = |last: &str| vec![v2_request(&attributes), v2_request("/0/version"), v2_request(last)];
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    write_log(&home, log("/0/version")).await;
+    write_wal(&home, log("/0/version")).await;
     let (_member, _client) = home.start().await;
-    assert_eq!(home.log().matches("dropping a request of the v2 store").count(), 3, "{}", home.log());
+    assert_eq!(home.log().matches("dropping a request for the removed v2 store").count(), 3, "{}", home.log());
 
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    write_log(&home, log("/1/key")).await;
+    write_wal(&home, log("/1/key")).await;
     assert_eq!(home.spawn().wait().code(), Some(1));
-    assert!(home.log().contains("entry 4 of term 1 of the log cannot be read"), "{}", home.log());
+    assert!(home.log().contains("cannot decode Raft log entry 4 of term 1"), "{}", home.log());
 }
 
 /// The same entries in an etcd data directory, which is validated before anything in it is changed.
 #[tokio::test]
-async fn a_directory_of_etcd_with_such_entries_is_imported() {
-    for (path, is_taken) in [("/0/version", true), ("/1/key", false)] {
+async fn import_accepts_only_v2_metadata_requests() {
+    for (path, is_accepted) in [("/0/version", true), ("/1/key", false)] {
         let directory = tempfile::tempdir().unwrap();
-        let home = home_of("young", directory.path());
-        let log = home.data_dir().join("member/wal");
-        let read = wal::read(&RealDisk::default(), &log, LogPosition::ZERO).await.unwrap();
-        let mut entries = read.entries;
+        let home = from_etcd_golden("young", directory.path());
+        let wal_dir = home.data_dir().join("member/wal");
+        let contents = wal::read(&RealDisk::default(), &wal_dir, LogPosition::ZERO).await.unwrap();
+        let mut entries = contents.entries;
         let last = entries.last().unwrap().clone();
-        entries.push(Entry { index: last.index.next(), kind: EntryKind::Normal, payload: of_v2_store(path), ..last });
-        std::fs::remove_dir_all(&log).unwrap();
-        write_entries(&log, read.metadata, entries).await;
-        if is_taken {
+        entries.push(Entry { index: last.index.next(), kind: EntryKind::Normal, payload: v2_request(path), ..last });
+        std::fs::remove_dir_all(&wal_dir).unwrap();
+        write_entries(&wal_dir, contents.metadata, entries).await;
+        if is_accepted {
             let (_member, _client) = home.start().await;
             assert!(home.log().contains("imported the database of etcd"), "{}", home.log());
         } else {
             assert_eq!(home.spawn().wait().code(), Some(1));
             assert!(home.log().contains("not an internal request"), "{}", home.log());
-            assert!(!home.data_dir().join("member/lmdb").exists(), "it is left as it was");
+            assert!(!home.data_dir().join("member/lmdb").exists(), "the directory is unchanged");
         }
     }
 }
 
 /// After a snapshot install, the active alarms are those of the snapshot, not of the previous store.
 #[tokio::test]
-async fn a_store_from_a_leader_brings_its_alarms() {
-    let mut cluster = Cluster::of_with(1, &["--snapshot-count=10", "--snapshot-catchup-entries=1"]).await;
+async fn installed_snapshot_restores_alarms() {
+    let mut cluster = Cluster::start_with_flags(1, &["--snapshot-count=10", "--snapshot-catchup-entries=1"]).await;
     for number in 0..200 {
         cluster.nodes[0].put("k", &number.to_string()).await;
     }
     let alarm = pb::AlarmType::Nospace as i32;
-    let raise = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate as i32, member_id: 7, alarm };
-    cluster.nodes[0].maintenance().alarm(raise).await.unwrap();
+    let activate = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate as i32, member_id: 7, alarm };
+    cluster.nodes[0].maintenance().alarm(activate).await.unwrap();
     cluster.add(0, false).await;
-    cluster.nodes[1].serves().await;
-    cluster.nodes[1].home.logs("applied snapshot").await;
+    cluster.nodes[1].wait_until_serving().await;
+    cluster.nodes[1].home.wait_for_log("applied snapshot").await;
     let errors = cluster.nodes[1].status().await.unwrap().errors;
     assert!(errors.iter().any(|error| error.contains("alarm:NOSPACE")), "{errors:?}");
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };

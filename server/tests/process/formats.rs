@@ -20,9 +20,9 @@ const COMPACTED: i64 = 20;
 
 /// The files of a golden case, and the expected responses.
 fn golden(case: &str) -> (PathBuf, serde_json::Value) {
-    let place = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/detcd").join(case);
-    let expected = serde_json::from_slice(&fs::read(place.join("expect.json")).unwrap()).unwrap();
-    (place.join("member"), expected)
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/detcd").join(case);
+    let expected = serde_json::from_slice(&fs::read(directory.join("expect.json")).unwrap()).unwrap();
+    (directory.join("member"), expected)
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -37,7 +37,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-async fn opens_whole(case: &str) {
+async fn assert_opens_intact(case: &str) {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (files, expected) = golden(case);
@@ -54,11 +54,11 @@ async fn opens_whole(case: &str) {
             (expected["revision"].as_i64().unwrap(), expected["hash"].as_i64().unwrap(), COMPACTED)
         );
 
-        let at = |revision| pb::RangeRequest { key: "key/3".into(), revision, ..Default::default() };
-        let before = kv.range(at(COMPACTED + 10)).await.unwrap().into_inner();
-        assert_eq!(before.kvs[0].value, "value-23", "what was written over is still there");
-        assert_eq!(kv.range(at(0)).await.unwrap().into_inner().kvs[0].value, "again");
-        assert!(kv.range(at(COMPACTED - 1)).await.unwrap_err().message().contains("compacted"));
+        let range_at = |revision| pb::RangeRequest { key: "key/3".into(), revision, ..Default::default() };
+        let before = kv.range(range_at(COMPACTED + 10)).await.unwrap().into_inner();
+        assert_eq!(before.kvs[0].value, "value-23", "overwritten values are still readable");
+        assert_eq!(kv.range(range_at(0)).await.unwrap().into_inner().kvs[0].value, "again");
+        assert!(kv.range(range_at(COMPACTED - 1)).await.unwrap_err().message().contains("compacted"));
 
         let mut leases = LeaseClient::connect(address.clone()).await.unwrap();
         let id = expected["lease"].as_i64().unwrap();
@@ -77,16 +77,16 @@ async fn opens_whole(case: &str) {
 }
 
 #[tokio::test]
-async fn a_directory_of_format_1_opens_whole() {
-    opens_whole("format-1-stopped").await;
+async fn format_1_data_dir_opens_intact() {
+    assert_opens_intact("format-1-stopped").await;
 }
 
 #[tokio::test]
-async fn a_directory_of_format_1_whose_member_was_killed_opens_whole() {
-    opens_whole("format-1-killed").await;
+async fn format_1_data_dir_of_killed_member_opens_intact() {
+    assert_opens_intact("format-1-killed").await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_format_1_opens_whole() {
-    opens_whole("format-1-snapshot").await;
+async fn format_1_snapshot_opens_intact() {
+    assert_opens_intact("format-1-snapshot").await;
 }

@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use crate::member::Home;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn b64(text: &str) -> String {
     STANDARD.encode(text)
@@ -32,62 +32,62 @@ impl Exchange {
     /// Sends the request headers.
     fn begin(home: &Home, path: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(stream, "POST {path} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n{headers}\r\n")
             .unwrap();
         Self { stream: BufReader::new(stream), head: String::new() }
     }
 
     /// Sends one body chunk. An empty chunk ends the body.
-    fn send(&mut self, part: &str) {
-        write!(self.stream.get_mut(), "{:x}\r\n{part}\r\n", part.len()).unwrap();
+    fn send(&mut self, chunk: &str) {
+        write!(self.stream.get_mut(), "{:x}\r\n{chunk}\r\n", chunk.len()).unwrap();
     }
 
     /// Reads the next response chunk, skipping the headers first if needed.
-    fn part(&mut self) -> Vec<u8> {
+    fn next_chunk(&mut self) -> Vec<u8> {
         while !self.head.ends_with("\r\n\r\n") {
             assert!(self.stream.read_line(&mut self.head).unwrap() > 0, "{}", self.head);
         }
         let mut length = String::new();
         self.stream.read_line(&mut length).unwrap();
-        let mut part = vec![0; usize::from_str_radix(length.trim(), 16).unwrap() + 2];
-        self.stream.read_exact(&mut part).unwrap();
-        part.truncate(part.len() - 2);
-        part
+        let mut chunk = vec![0; usize::from_str_radix(length.trim(), 16).unwrap() + 2];
+        self.stream.read_exact(&mut chunk).unwrap();
+        chunk.truncate(chunk.len() - 2);
+        chunk
     }
 
-    fn result(&mut self) -> Value {
-        let part = self.part();
-        assert_eq!(part.last(), Some(&b'\n'), "{}", String::from_utf8_lossy(&part));
-        serde_json::from_slice::<Value>(&part).unwrap()["result"].take()
+    fn next_result(&mut self) -> Value {
+        let chunk = self.next_chunk();
+        assert_eq!(chunk.last(), Some(&b'\n'), "{}", String::from_utf8_lossy(&chunk));
+        serde_json::from_slice::<Value>(&chunk).unwrap()["result"].take()
     }
 }
 
 /// Sends one unary request. Returns the HTTP status and the JSON body.
-fn ask(home: &Home, path: &str, headers: &str, body: &str) -> (u16, Value) {
-    let answer = home.request(home.client_port, &format!("POST {path}"), headers, body.as_bytes());
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+fn post(home: &Home, path: &str, headers: &str, body: &str) -> (u16, Value) {
+    let response = home.request(home.client_port, &format!("POST {path}"), headers, body.as_bytes());
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("content-length: "), "{head}");
     (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
 }
 
 #[tokio::test]
-async fn scripts_put_and_read() {
+async fn gateway_serves_put_range_txn_and_errors() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
     let put = json!({ "key": b64("a"), "value": b64("\u{0}\u{1}é"), "prevKv": true }).to_string();
-    assert_eq!(ask(&home, "/v3/kv/put", "", &put).1["header"]["revision"], "2");
-    let (status, range) = ask(&home, "/v3beta/kv/range", "", &json!({ "key": b64("a") }).to_string());
+    assert_eq!(post(&home, "/v3/kv/put", "", &put).1["header"]["revision"], "2");
+    let (status, range) = post(&home, "/v3beta/kv/range", "", &json!({ "key": b64("a") }).to_string());
     assert_eq!((status, &range["count"], &range["kvs"][0]["value"]), (200, &json!("1"), &json!(b64("\u{0}\u{1}é"))));
-    let same = client.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap().into_inner();
-    assert_eq!(same.kvs[0].value, "\u{0}\u{1}é");
+    let via_grpc = client.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap().into_inner();
+    assert_eq!(via_grpc.kvs[0].value, "\u{0}\u{1}é");
 
     let txn = json!({
         "compare": [{ "key": b64("a"), "result": "GREATER", "target": "MOD", "mod_revision": 1 }],
         "success": [{ "request_put": { "key": b64("b") } }, { "requestRange": { "key": b64("b") } }],
     });
-    let (status, txn) = ask(&home, "/v3/kv/txn", "", &txn.to_string());
+    let (status, txn) = post(&home, "/v3/kv/txn", "", &txn.to_string());
     assert_eq!(
         (status, &txn["succeeded"], &txn["responses"][1]["response_range"]["count"]),
         (200, &json!(true), &json!("1"))
@@ -99,43 +99,44 @@ async fn scripts_put_and_read() {
         ("/v3/kv/nothing", "{}", 404, 5, "Not Found"),
         ("/v3/lease/revoke", "{\"ID\":7}", 404, 5, "etcdserver: requested lease not found"),
     ] {
-        assert_eq!(ask(&home, path, "", body), (status, json!({ "code": code, "message": message })), "{path} {body}");
+        assert_eq!(post(&home, path, "", body), (status, json!({ "code": code, "message": message })), "{path} {body}");
     }
-    let wrong = home.get(home.client_port, "/v3/kv/put");
+    let wrong_method = home.get(home.client_port, "/v3/kv/put");
     assert!(
-        wrong.starts_with("HTTP/1.1 501 ") && wrong.ends_with(r#"{"code":12,"message":"Method Not Allowed"}"#),
-        "{wrong}"
+        wrong_method.starts_with("HTTP/1.1 501 ")
+            && wrong_method.ends_with(r#"{"code":12,"message":"Method Not Allowed"}"#),
+        "{wrong_method}"
     );
     let scrape = home.get(home.client_port, "/metrics");
-    let refused = "grpc_server_handled_total{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
-    assert!(scrape.contains(refused), "{scrape}");
+    let failed_puts = "grpc_server_handled_total{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
+    assert!(scrape.contains(failed_puts), "{scrape}");
 }
 
 #[tokio::test]
-async fn who_has_a_token_is_known_and_who_has_none_is_told() {
+async fn gateway_authenticates_with_token_headers() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--bcrypt-cost=4"]);
+    let home = Home::new(directory.path()).with_args(&["--bcrypt-cost=4"]);
     let (_member, _client) = home.start().await;
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"top"}"#),
         ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
         ("/v3/auth/enable", ""),
     ] {
-        assert_eq!(ask(&home, path, "", body).0, 200, "{path}");
+        assert_eq!(post(&home, path, "", body).0, 200, "{path}");
     }
     let put = json!({ "key": b64("a") }).to_string();
-    assert_eq!(ask(&home, "/v3/kv/put", "", &put).1["message"], "etcdserver: user name is empty");
-    assert_eq!(ask(&home, "/v3/kv/put", "Authorization: wrong\r\n", &put).0, 401);
-    let known = ask(&home, "/v3/auth/authenticate", "", r#"{"name":"root","password":"top"}"#).1;
-    let token = known["token"].as_str().unwrap();
+    assert_eq!(post(&home, "/v3/kv/put", "", &put).1["message"], "etcdserver: user name is empty");
+    assert_eq!(post(&home, "/v3/kv/put", "Authorization: wrong\r\n", &put).0, 401);
+    let login = post(&home, "/v3/auth/authenticate", "", r#"{"name":"root","password":"top"}"#).1;
+    let token = login["token"].as_str().unwrap();
     for header in ["Authorization: ", "Authorization: Bearer ", "Grpc-Metadata-Token: "] {
-        assert_eq!(ask(&home, "/v3/kv/put", &format!("{header}{token}\r\n"), &put).0, 200, "{header}");
+        assert_eq!(post(&home, "/v3/kv/put", &format!("{header}{token}\r\n"), &put).0, 200, "{header}");
     }
 }
 
 /// A response of several megabytes is streamed, so neither side has to buffer the whole JSON.
 #[tokio::test]
-async fn large_answers_come_in_parts() {
+async fn large_responses_are_chunked() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
@@ -148,85 +149,85 @@ async fn large_answers_come_in_parts() {
     exchange.send("");
     let (mut text, mut largest) = (Vec::new(), 0);
     loop {
-        let part = exchange.part();
-        if part.is_empty() {
+        let chunk = exchange.next_chunk();
+        if chunk.is_empty() {
             break;
         }
-        largest = largest.max(part.len());
-        text.extend_from_slice(&part);
+        largest = largest.max(chunk.len());
+        text.extend_from_slice(&chunk);
     }
     assert!(largest < 100_000, "{largest}");
     let range: Value = serde_json::from_slice(&text).unwrap();
     assert_eq!(range["count"], "200");
-    for (number, pair) in range["kvs"].as_array().unwrap().iter().enumerate() {
-        assert_eq!(pair["value"], STANDARD.encode(vec![number as u8; 20_000 + number]));
+    for (number, kv) in range["kvs"].as_array().unwrap().iter().enumerate() {
+        assert_eq!(kv["value"], STANDARD.encode(vec![number as u8; 20_000 + number]));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_go_on_while_either_side_speaks() {
+async fn gateway_streams_are_bidirectional() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
     let mut watch = Exchange::begin(&home, "/v3/watch", "");
     watch.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
-    assert_eq!(watch.result()["created"], true);
+    assert_eq!(watch.next_result()["created"], true);
     client.put(pb::PutRequest { key: "k".into(), value: "1".into(), ..Default::default() }).await.unwrap();
-    assert_eq!(watch.result()["events"][0]["kv"]["value"], b64("1"));
+    assert_eq!(watch.next_result()["events"][0]["kv"]["value"], b64("1"));
     watch.send(&json!({ "create_request": { "key": b64("l"), "watch_id": 7 } }).to_string());
-    assert_eq!(watch.result()["watch_id"], "7");
+    assert_eq!(watch.next_result()["watch_id"], "7");
     watch.send("");
     client.put(pb::PutRequest { key: "l".into(), ..Default::default() }).await.unwrap();
-    assert_eq!(watch.result()["events"][0]["kv"]["key"], b64("l"));
+    assert_eq!(watch.next_result()["events"][0]["kv"]["key"], b64("l"));
 
-    let granted = ask(&home, "/v3/lease/grant", "", r#"{"TTL":100}"#).1;
-    let mut keep = Exchange::begin(&home, "/v3/lease/keepalive", "");
+    let lease = post(&home, "/v3/lease/grant", "", r#"{"TTL":100}"#).1;
+    let mut keep_alive = Exchange::begin(&home, "/v3/lease/keepalive", "");
     for _ in 0..2 {
-        keep.send(&json!({ "ID": granted["ID"] }).to_string());
-        assert_eq!(keep.result()["TTL"], "100");
+        keep_alive.send(&json!({ "ID": lease["ID"] }).to_string());
+        assert_eq!(keep_alive.next_result()["TTL"], "100");
     }
-    keep.send("");
-    assert!(keep.part().is_empty(), "it ends with its requests");
+    keep_alive.send("");
+    assert!(keep_alive.next_chunk().is_empty(), "the response ends when the request body does");
 
-    let mut patient = Exchange::begin(&home, "/v3/watch", "Grpc-Timeout: 300m\r\n");
-    patient.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
-    patient.result();
-    let last: Value = serde_json::from_slice(&patient.part()).unwrap();
+    let mut with_deadline = Exchange::begin(&home, "/v3/watch", "Grpc-Timeout: 300m\r\n");
+    with_deadline.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
+    with_deadline.next_result();
+    let last: Value = serde_json::from_slice(&with_deadline.next_chunk()).unwrap();
     assert_eq!(last["error"], json!({ "code": 4, "message": "context deadline exceeded" }));
 }
 
 /// The number of watchers, according to the metrics.
-fn watchers(home: &Home) -> String {
+fn watcher_count(home: &Home) -> String {
     let scrape = home.get(home.client_port, "/metrics");
     let line = scrape.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "));
     line.expect("a metric").to_owned()
 }
 
 #[tokio::test]
-async fn who_goes_away_watches_no_more() {
+async fn client_disconnect_cancels_its_watcher() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
     let mut watch = Exchange::begin(&home, "/v3/watch", "");
     watch.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
     watch.send("");
-    watch.result();
-    assert_eq!(watchers(&home), "1");
+    watch.next_result();
+    assert_eq!(watcher_count(&home), "1");
     drop(watch);
     let is_gone = (0..1_000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        watchers(&home) == "0"
+        watcher_count(&home) == "0"
     });
     assert!(is_gone);
 }
 
 #[tokio::test]
-async fn pages_watch_over_websocket() {
+async fn watch_works_over_websocket() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
     let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let headers = "Upgrade: websocket\r\nConnection: keep-alive, Upgrade\r\nSec-WebSocket-Version: 13\r\n";
     let key = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     write!(stream, "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\n{headers}{key}\r\n").unwrap();
@@ -244,7 +245,7 @@ async fn pages_watch_over_websocket() {
     let create = json!({ "create_request": { "key": b64("k") } }).to_string();
     socket.send(Message::text(create)).await.unwrap();
     let mut next = async || {
-        let message = tokio::time::timeout(PATIENCE, socket.next()).await.unwrap().unwrap().unwrap();
+        let message = tokio::time::timeout(TIMEOUT, socket.next()).await.unwrap().unwrap().unwrap();
         serde_json::from_str::<Value>(message.to_text().unwrap()).unwrap()["result"].take()
     };
     assert_eq!(next().await["created"], true);
@@ -257,25 +258,25 @@ async fn pages_watch_over_websocket() {
             .unwrap();
         assert_eq!(next().await["events"][0]["kv"]["value"], b64(&value));
     }
-    assert_eq!(watchers(&home), "1");
+    assert_eq!(watcher_count(&home), "1");
     socket.close(None).await.unwrap();
     let is_gone = (0..1_000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        watchers(&home) == "0"
+        watcher_count(&home) == "0"
     });
     assert!(is_gone);
 
-    let refused = home.request(home.client_port, "GET /v3/watch", headers, b"");
-    assert!(refused.starts_with("HTTP/1.1 400 "), "{refused}");
+    let response = home.request(home.client_port, "GET /v3/watch", headers, b"");
+    assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
 }
 
 #[tokio::test]
-async fn a_gateway_that_is_switched_off_is_not_there() {
+async fn disabled_gateway_returns_404() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--enable-grpc-gateway=false"]);
+    let home = Home::new(directory.path()).with_args(&["--enable-grpc-gateway=false"]);
     let (_member, _client) = home.start().await;
     for path in ["/v3/kv/range", "/v3beta/kv/range"] {
-        let answer = home.request(home.client_port, &format!("POST {path}"), "", b"{}");
-        assert!(answer.starts_with("HTTP/1.1 404 ") && answer.ends_with("404 page not found\n"), "{answer}");
+        let response = home.request(home.client_port, &format!("POST {path}"), "", b"{}");
+        assert!(response.starts_with("HTTP/1.1 404 ") && response.ends_with("404 page not found\n"), "{response}");
     }
 }

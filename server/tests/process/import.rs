@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use crate::member::Home;
 
 /// Creates a member whose data directory is a copy of a golden case.
-pub(crate) fn home_of(case: &str, directory: &Path) -> Home {
+pub(crate) fn from_etcd_golden(case: &str, directory: &Path) -> Home {
     let home = Home::new(directory);
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/etcd").join(case).join("member");
     for part in ["wal", "snap"] {
@@ -36,14 +36,14 @@ fn expected(case: &str) -> (i64, u32) {
 
 async fn hash(home: &Home) -> (i64, u32) {
     let mut maintenance = MaintenanceClient::connect(format!("http://127.0.0.1:{}", home.client_port)).await.unwrap();
-    let answer = maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
-    (answer.hash_revision, answer.hash)
+    let response = maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+    (response.hash_revision, response.hash)
 }
 
 #[tokio::test]
-async fn an_import_that_is_killed_again_and_again_comes_to_the_same() {
+async fn import_survives_repeated_kills() {
     let directory = tempfile::tempdir().unwrap();
-    let home = home_of("killed", directory.path());
+    let home = from_etcd_golden("killed", directory.path());
     for round in 0..8 {
         let mut member = home.spawn();
         std::thread::sleep(Duration::from_millis(round * 3));
@@ -58,25 +58,25 @@ async fn an_import_that_is_killed_again_and_again_comes_to_the_same() {
 }
 
 #[tokio::test]
-async fn an_import_is_told_once_and_a_cluster_of_3_6_is_raised() {
+async fn import_is_logged_once_and_upgrades_3_6_cluster() {
     let directory = tempfile::tempdir().unwrap();
-    let home = home_of("cluster-3.6", directory.path());
+    let home = from_etcd_golden("cluster-3.6", directory.path());
     for _ in 0..2 {
         let (mut member, _client) = home.start().await;
         assert_eq!(hash(&home).await, expected("cluster-3.6"));
-        let raised = (0..400).any(|_| {
+        let is_upgraded = (0..400).any(|_| {
             std::thread::sleep(Duration::from_millis(5));
             let version = home.get(home.client_port, "/version");
             version.contains(r#""etcdcluster":"3.7.0""#) && version.contains(r#""storage":"3.7.0""#)
         });
-        assert!(raised, "{}", home.get(home.client_port, "/version"));
+        assert!(is_upgraded, "{}", home.get(home.client_port, "/version"));
         member.signal(Signal::SIGTERM);
         member.wait();
     }
     let lines: Vec<String> =
         home.log().lines().filter(|line| line.contains("imported the database")).map(str::to_owned).collect();
     assert_eq!(lines.len(), 1, "{lines:?}");
-    for fact in [
+    for field in [
         "\"from\":\"",
         "/member/snap/db\"",
         "/member/lmdb\"",
@@ -85,6 +85,6 @@ async fn an_import_is_told_once_and_a_cluster_of_3_6_is_raised() {
         "\"revision\":",
         "\"applied\":",
     ] {
-        assert!(lines[0].contains(fact), "{fact} in {}", lines[0]);
+        assert!(lines[0].contains(field), "{field} in {}", lines[0]);
     }
 }

@@ -39,19 +39,19 @@ fn txn(ops: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
 }
 
 /// The keys returned by each range, put and delete, including nested ones.
-fn lists(txn: pb::TxnResponse) -> Vec<Vec<KeyValue>> {
+fn kv_lists(txn: pb::TxnResponse) -> Vec<Vec<KeyValue>> {
     assert!(txn.succeeded);
-    let of_op = |op: pb::ResponseOp| match op.response.unwrap() {
+    let op_lists = |op: pb::ResponseOp| match op.response.unwrap() {
         Response::ResponseRange(range) => vec![range.kvs],
         Response::ResponseDeleteRange(delete) => vec![delete.prev_kvs],
-        Response::ResponseTxn(inner) => lists(inner),
+        Response::ResponseTxn(inner) => kv_lists(inner),
         Response::ResponsePut(put) => vec![Vec::from_iter(put.prev_kv)],
     };
-    txn.responses.into_iter().flat_map(of_op).collect()
+    txn.responses.into_iter().flat_map(op_lists).collect()
 }
 
 #[tokio::test]
-async fn each_list_of_a_transaction_or_a_delete_has_its_own_keys() {
+async fn each_op_in_large_txn_or_delete_returns_its_own_keys() {
     let directory = tempfile::tempdir().unwrap();
     let (_member, mut client) = Home::new(directory.path()).start().await;
     let mut stored = Vec::new();
@@ -59,41 +59,41 @@ async fn each_list_of_a_transaction_or_a_delete_has_its_own_keys() {
         stored.push(fill(&mut client, prefix, keys, 2_000).await);
     }
     let [a, b, c, d, e, f] = stored.try_into().unwrap();
-    let backwards = pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..range('c') };
+    let descending = pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..range('c') };
     let put = pb::PutRequest { key: "f000".into(), prev_kv: true, ..Default::default() };
     let inner = txn([Request::RequestRange(range('x')), Request::RequestDeleteRange(delete('d'))]);
     let ops = [
         Request::RequestRange(range('a')),
         Request::RequestDeleteRange(delete('b')),
-        Request::RequestRange(backwards),
+        Request::RequestRange(descending),
         Request::RequestPut(put),
         Request::RequestTxn(inner),
         Request::RequestRange(range('a')),
     ];
-    let answered = client.txn(txn(ops)).await.unwrap().into_inner();
-    assert_eq!(answered.header.unwrap().revision, f[0].mod_revision + 1);
-    assert!(lists(answered) == [a.clone(), b, c.into_iter().rev().collect(), f, Vec::new(), d, a]);
+    let response = client.txn(txn(ops)).await.unwrap().into_inner();
+    assert_eq!(response.header.unwrap().revision, f[0].mod_revision + 1);
+    assert!(kv_lists(response) == [a.clone(), b, c.into_iter().rev().collect(), f, Vec::new(), d, a]);
 
     let deleted = client.delete_range(delete('e')).await.unwrap().into_inner();
     assert!(deleted.deleted == 200 && deleted.prev_kvs == e);
 }
 
 #[tokio::test]
-async fn an_idle_member_gives_back_the_memory_of_a_reply() {
+async fn idle_member_releases_memory_of_large_reply() {
     const REPLY_KIB: u64 = 100_000;
     let directory = tempfile::tempdir().unwrap();
     let (member, mut client) = Home::new(directory.path()).start().await;
     fill(&mut client, 'a', 20, 50 << 10).await;
-    let hundred_times = txn(vec![Request::RequestRange(range('a')); 100]);
-    client.max_decoding_message_size(usize::MAX).txn(hundred_times).await.unwrap();
+    let large_txn = txn(vec![Request::RequestRange(range('a')); 100]);
+    client.max_decoding_message_size(usize::MAX).txn(large_txn).await.unwrap();
     let kib = |name: &str| -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
         status.split_whitespace().skip_while(|word| *word != name).nth(1).unwrap().parse().unwrap()
     };
-    let given_back = async {
+    let released = async {
         while kib("VmHWM:") < kib("VmRSS:") + REPLY_KIB / 2 {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), given_back).await.expect("half of it comes back");
+    tokio::time::timeout(Duration::from_secs(30), released).await.expect("half of the memory is released");
 }

@@ -12,20 +12,20 @@ use tonic::transport::Endpoint;
 use crate::member::{Home, free_port};
 
 /// Sends `bytes` to a port and reads the response until the connection closes.
-fn answer_to(port: u16, bytes: &[u8]) -> Vec<u8> {
+fn raw_request(port: u16, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(bytes).unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The read fails if the server resets the connection.
-    let _ = stream.read_to_end(&mut answer);
-    answer
+    let _ = stream.read_to_end(&mut response);
+    response
 }
 
 #[tokio::test]
-async fn http_and_metrics_can_have_ports_of_their_own() {
+async fn http_and_metrics_can_use_separate_ports() {
     let directory = tempfile::tempdir().unwrap();
     let (http, metrics) = (free_port(), free_port());
-    let home = Home::new(directory.path()).with(&[
+    let home = Home::new(directory.path()).with_args(&[
         &format!("--listen-client-http-urls=http://127.0.0.1:{http}"),
         &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
     ]);
@@ -39,26 +39,27 @@ async fn http_and_metrics_can_have_ports_of_their_own() {
     }
     assert_eq!([http, metrics].map(|port| status(port, "OPTIONS /health")), ["200", "405"]);
     assert!(home.get(metrics, "/metrics").contains("\netcd_mvcc_put_total 1\n"));
-    let refused = answer_to(home.client_port, b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    assert!(!refused.starts_with(b"HTTP/"), "{}", refused.escape_ascii());
+    let response =
+        raw_request(home.client_port, b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    assert!(!response.starts_with(b"HTTP/"), "{}", response.escape_ascii());
     for port in [http, metrics] {
-        let refused = answer_to(port, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
-        assert_eq!(refused.escape_ascii().to_string(), "", "gRPC does not belong there");
+        let response = raw_request(port, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
+        assert_eq!(response.escape_ascii().to_string(), "", "this port must not serve gRPC");
     }
 }
 
 /// Monitoring must be able to show why a member is not coming up.
 #[tokio::test]
-async fn the_port_for_metrics_answers_while_a_member_waits_for_others() {
+async fn metrics_port_responds_while_waiting_for_quorum() {
     let directory = tempfile::tempdir().unwrap();
-    let (metrics, gone) = (free_port(), free_port());
+    let (metrics, absent_peer) = (free_port(), free_port());
     let mut home = Home::new(directory.path());
-    home.place(&format!("{},b=http://127.0.0.1:{gone}", home.in_cluster()), "new");
-    home.add(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
+    home.set_initial_cluster(&format!("{},b=http://127.0.0.1:{absent_peer}", home.initial_cluster_entry()), "new");
+    home.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
     let _member = home.spawn();
-    let began = Instant::now();
+    let started = Instant::now();
     while TcpStream::connect(("127.0.0.1", metrics)).is_err() {
-        assert!(began.elapsed() < Duration::from_secs(30), "{}", home.log());
+        assert!(started.elapsed() < Duration::from_secs(30), "{}", home.log());
         std::thread::sleep(Duration::from_millis(5));
     }
     let health = home.get(metrics, "/health");
@@ -68,44 +69,48 @@ async fn the_port_for_metrics_answers_while_a_member_waits_for_others() {
 }
 
 #[tokio::test]
-async fn pages_in_browsers_get_what_they_are_allowed() {
+async fn cors_and_host_whitelist_are_enforced() {
     let directory = tempfile::tempdir().unwrap();
     let metrics = free_port();
-    let home = Home::new(directory.path()).with(&[
+    let home = Home::new(directory.path()).with_args(&[
         "--cors=http://page.example:80",
         "--host-whitelist=localhost",
         &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
     ]);
     let (_member, _client) = home.start().await;
-    let ask = |port, host: &str, origin: &str| {
+    let get_version = |port, host: &str, origin: &str| {
         let request = format!("GET /version HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
-        String::from_utf8(answer_to(port, request.as_bytes())).unwrap().to_lowercase()
+        String::from_utf8(raw_request(port, request.as_bytes())).unwrap().to_lowercase()
     };
-    let page = ask(home.client_port, "localhost:1", "http://page.example:80");
+    let allowed = get_version(home.client_port, "localhost:1", "http://page.example:80");
     assert!(
-        page.starts_with("http/1.1 200 ") && page.contains("access-control-allow-origin: http://page.example:80\r\n"),
-        "{page}"
+        allowed.starts_with("http/1.1 200 ")
+            && allowed.contains("access-control-allow-origin: http://page.example:80\r\n"),
+        "{allowed}"
     );
-    let other = ask(home.client_port, "localhost:1", "http://other.example:80");
+    let other = get_version(home.client_port, "localhost:1", "http://other.example:80");
     assert!(other.starts_with("http/1.1 200 ") && !other.contains("access-control"), "{other}");
-    let rebound = ask(home.client_port, "evil.example", "http://page.example:80");
+    let rebound = get_version(home.client_port, "evil.example", "http://page.example:80");
     assert!(rebound.starts_with("http/1.1 421 ") && rebound.contains("--host-whitelist \"evil.example\""), "{rebound}");
     assert!(!rebound.contains("access-control"), "{rebound}");
-    let watching = ask(metrics, "evil.example", "http://page.example:80");
-    assert!(watching.starts_with("http/1.1 404 ") && !watching.contains("access-control"), "{watching}");
+    let on_metrics_port = get_version(metrics, "evil.example", "http://page.example:80");
+    assert!(
+        on_metrics_port.starts_with("http/1.1 404 ") && !on_metrics_port.contains("access-control"),
+        "{on_metrics_port}"
+    );
 }
 
 /// Two members and a client on one machine, none of which uses a TCP port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_and_members_can_meet_in_the_file_system() {
+async fn clients_and_peers_can_use_unix_sockets() {
     let directory = tempfile::tempdir().unwrap();
     let url = |name: &str| format!("unix://{}", directory.path().join(name).display());
     let cluster = format!("a={},b={}", url("a.peer"), url("b.peer"));
     let mut members = Vec::new();
     for name in ["a", "b"] {
-        let home = Home::of_cluster(&directory.path().join(name), name, free_port(), free_port());
+        let home = Home::cluster_member(&directory.path().join(name), name, free_port(), free_port());
         let (client, peer) = (url(&format!("{name}.client")), url(&format!("{name}.peer")));
-        let home = home.with(&[
+        let home = home.with_args(&[
             &format!("--listen-client-urls={client}"),
             &format!("--advertise-client-urls={client}"),
             &format!("--listen-peer-urls={peer}"),
@@ -115,7 +120,7 @@ async fn clients_and_members_can_meet_in_the_file_system() {
         members.push((home.spawn(), home));
     }
     let path = directory.path().join("b.client");
-    let began = Instant::now();
+    let started = Instant::now();
     let response = loop {
         if let Ok(channel) = Endpoint::from_shared(format!("unix://{}", path.display())).unwrap().connect().await {
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
@@ -123,15 +128,15 @@ async fn clients_and_members_can_meet_in_the_file_system() {
                 break response.into_inner();
             }
         }
-        assert!(began.elapsed() < Duration::from_secs(30), "{}", members[1].1.log());
+        assert!(started.elapsed() < Duration::from_secs(30), "{}", members[1].1.log());
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     assert_eq!(response.header.unwrap().revision, 2);
     let is_healthy = || {
         let Ok(mut stream) = std::os::unix::net::UnixStream::connect(&path) else { return false };
         stream.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).is_ok() && answer.starts_with("HTTP/1.1 200 ")
+        let mut response = String::new();
+        stream.read_to_string(&mut response).is_ok() && response.starts_with("HTTP/1.1 200 ")
     };
     assert!(is_healthy(), "{}", members[1].1.log());
     // A killed member leaves its socket files behind, and must be able to restart despite them.
@@ -140,10 +145,10 @@ async fn clients_and_members_can_meet_in_the_file_system() {
     assert!(path.exists());
     members[1].0 = members[1].1.spawn();
     while !is_healthy() {
-        assert!(began.elapsed() < Duration::from_secs(60), "{}", members[1].1.log());
+        assert!(started.elapsed() < Duration::from_secs(60), "{}", members[1].1.log());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     members[1].0.signal(Signal::SIGTERM);
     members[1].0.wait();
-    assert!(!path.exists(), "who ends takes them away");
+    assert!(!path.exists(), "a graceful shutdown removes the socket files");
 }

@@ -19,7 +19,7 @@ use tonic::{Code, Request, Status};
 use crate::member::Home;
 
 /// A lease TTL that outlasts every test.
-const HOLDER_SECONDS: i64 = 600;
+const LEASE_TTL_SECONDS: i64 = 600;
 
 fn channel(home: &Home) -> Channel {
     Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap().connect_lazy()
@@ -27,7 +27,7 @@ fn channel(home: &Home) -> Channel {
 
 async fn grant(home: &Home, ids: impl IntoIterator<Item = i64>) {
     for id in ids {
-        let request = pb::LeaseGrantRequest { id, ttl: HOLDER_SECONDS };
+        let request = pb::LeaseGrantRequest { id, ttl: LEASE_TTL_SECONDS };
         LeaseClient::new(channel(home)).lease_grant(request).await.unwrap();
     }
 }
@@ -47,12 +47,12 @@ async fn unlock(home: &Home, key: &'static str) {
 
 async fn keys(client: &mut KvClient<Channel>) -> Vec<String> {
     let range = pb::RangeRequest { key: "job/".into(), range_end: "job0".into(), ..Default::default() };
-    let found = client.range(range).await.unwrap().into_inner().kvs;
-    found.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).unwrap()).collect()
+    let kvs = client.range(range).await.unwrap().into_inner().kvs;
+    kvs.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).unwrap()).collect()
 }
 
 /// Waits until exactly these keys exist, in lexical order.
-async fn until_keys(client: &mut KvClient<Channel>, expected: &[&str]) {
+async fn wait_for_keys(client: &mut KvClient<Channel>, expected: &[&str]) {
     for _ in 0..1_000 {
         if keys(client).await == expected {
             return;
@@ -63,44 +63,44 @@ async fn until_keys(client: &mut KvClient<Channel>, expected: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_lock_goes_from_holder_to_holder_in_order_and_past_those_who_left() {
+async fn lock_is_granted_in_order_skipping_cancelled_and_expired_waiters() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
     grant(&home, 10..=14).await;
     let first = lock(&home, 10).await.unwrap().unwrap();
     assert_eq!((&first.key[..], first.header.unwrap().revision), (&b"job/a"[..], 2));
-    let again = lock(&home, 10).await.unwrap().unwrap();
-    assert_eq!((&again.key[..], again.header.unwrap().revision), (&b"job/a"[..], 2), "the holder has it already");
+    let relock = lock(&home, 10).await.unwrap().unwrap();
+    assert_eq!((&relock.key[..], relock.header.unwrap().revision), (&b"job/a"[..], 2), "already held by this lease");
     let second = lock(&home, 11);
-    until_keys(&mut client, &["job/a", "job/b"]).await;
-    let gives_up = lock(&home, 12);
-    until_keys(&mut client, &["job/a", "job/b", "job/c"]).await;
+    wait_for_keys(&mut client, &["job/a", "job/b"]).await;
+    let cancelled = lock(&home, 12);
+    wait_for_keys(&mut client, &["job/a", "job/b", "job/c"]).await;
     let expires = lock(&home, 13);
-    until_keys(&mut client, &["job/a", "job/b", "job/c", "job/d"]).await;
+    wait_for_keys(&mut client, &["job/a", "job/b", "job/c", "job/d"]).await;
     let last = lock(&home, 14);
-    until_keys(&mut client, &["job/a", "job/b", "job/c", "job/d", "job/e"]).await;
+    wait_for_keys(&mut client, &["job/a", "job/b", "job/c", "job/d", "job/e"]).await;
 
-    gives_up.abort();
-    until_keys(&mut client, &["job/a", "job/b", "job/d", "job/e"]).await;
+    cancelled.abort();
+    wait_for_keys(&mut client, &["job/a", "job/b", "job/d", "job/e"]).await;
     LeaseClient::new(channel(&home)).lease_revoke(pb::LeaseRevokeRequest { id: 13 }).await.unwrap();
-    assert!(!second.is_finished() && !last.is_finished(), "the first one holds the lock");
+    assert!(!second.is_finished() && !last.is_finished(), "the first client holds the lock");
 
     unlock(&home, "job/a").await;
     let second = second.await.unwrap().unwrap();
     assert_eq!(&second.key[..], b"job/b");
-    assert!(!last.is_finished(), "the second one holds it");
+    assert!(!last.is_finished(), "the second client holds the lock");
     unlock(&home, "job/b").await;
     let expired = expires.await.unwrap().unwrap_err();
     assert_eq!((expired.code(), expired.message()), (Code::Unknown, "mutex: session is expired"));
     assert_eq!(&last.await.unwrap().unwrap().key[..], b"job/e");
 
-    let refused = lock(&home, 99).await.unwrap().unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unknown, "etcdserver: requested lease not found"));
+    let status = lock(&home, 99).await.unwrap().unwrap_err();
+    assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: requested lease not found"));
     let metrics = home.get(home.client_port, "/metrics");
     let handled = r#"grpc_server_handled_total{grpc_code="Unknown",grpc_method="Lock",grpc_service="v3lockpb.Lock",grpc_type="unary"} 2"#;
     assert!(metrics.contains(handled), "{metrics}");
-    assert!(!metrics.contains("v3electionpb"), "nobody has asked for a leader");
+    assert!(!metrics.contains("v3electionpb"), "the election service was never called");
 }
 
 /// Campaigns for `team` with this lease and proclaims `value`.
@@ -108,8 +108,8 @@ fn campaign(home: &Home, lease: i64, value: &'static str) -> JoinHandle<Result<L
     let channel = channel(home);
     tokio::spawn(async move {
         let request = CampaignRequest { name: "team".into(), lease, value: value.into() };
-        let campaigned = ElectionClient::new(channel).campaign(request).await?.into_inner();
-        Ok(campaigned.leader.unwrap())
+        let response = ElectionClient::new(channel).campaign(request).await?.into_inner();
+        Ok(response.leader.unwrap())
     })
 }
 
@@ -120,14 +120,14 @@ fn proclaimed(response: &LeaderResponse) -> (String, i64) {
 }
 
 #[tokio::test]
-async fn an_election_has_one_leader_whom_everybody_sees() {
+async fn election_has_one_leader_visible_to_observers() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
     let mut election = ElectionClient::new(channel(&home));
     let request = LeaderRequest { name: "team".into() };
-    let nobody = election.leader(request.clone()).await.unwrap_err();
-    assert_eq!((nobody.code(), nobody.message()), (Code::Unknown, "election: no leader"));
+    let no_leader = election.leader(request.clone()).await.unwrap_err();
+    assert_eq!((no_leader.code(), no_leader.message()), (Code::Unknown, "election: no leader"));
     let mut leaders = election.observe(request.clone()).await.unwrap().into_inner();
 
     grant(&home, [1, 2]).await;
@@ -157,16 +157,16 @@ async fn an_election_has_one_leader_whom_everybody_sees() {
     assert_eq!((missing.code(), missing.message()), (Code::Unknown, "\"leader\" field must be provided"));
 }
 
-fn signed<T>(message: T, token: &str) -> Request<T> {
+fn with_token<T>(message: T, token: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("token", token.parse().unwrap());
     request
 }
 
 #[tokio::test]
-async fn rights_hold_and_a_wait_may_outlast_its_token() {
+async fn lock_checks_permissions_and_wait_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
+    let home = Home::new(directory.path()).with_args(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
     let (_member, _client) = home.start().await;
     let mut auth = AuthClient::new(channel(&home));
     for name in ["root", "worker"] {
@@ -176,8 +176,8 @@ async fn rights_hold_and_a_wait_may_outlast_its_token() {
         auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() }).await.unwrap();
     }
     let perm = authpb::Permission { perm_type: 2, key: "job/".into(), range_end: "job0".into() };
-    let granted = pb::AuthRoleGrantPermissionRequest { name: "worker".into(), perm: Some(perm) };
-    auth.role_grant_permission(granted).await.unwrap();
+    let permission_request = pb::AuthRoleGrantPermissionRequest { name: "worker".into(), perm: Some(perm) };
+    auth.role_grant_permission(permission_request).await.unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     let log_in = async |name: &str| {
         let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
@@ -185,35 +185,38 @@ async fn rights_hold_and_a_wait_may_outlast_its_token() {
     };
     let lock = |name: &'static str, token: String| {
         let mut client = LockClient::new(channel(&home));
-        tokio::spawn(async move { client.lock(signed(LockRequest { name: name.into(), lease: 0 }, &token)).await })
+        tokio::spawn(async move { client.lock(with_token(LockRequest { name: name.into(), lease: 0 }, &token)).await })
     };
 
     let held = lock("job", log_in("worker").await).await.unwrap().unwrap().into_inner();
-    let refused = lock("other", log_in("worker").await).await.unwrap().unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unknown, "etcdserver: permission denied"));
+    let status = lock("other", log_in("worker").await).await.unwrap().unwrap_err();
+    assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: permission denied"));
     let token = log_in("worker").await;
-    let waits = lock("job", token.clone());
-    let gives_up = lock("job", log_in("worker").await);
+    let waiter = lock("job", token.clone());
+    let cancelled = lock("job", log_in("worker").await);
     let mut kv = KvClient::new(channel(&home));
-    let mut until_count = async |count: i64| loop {
+    let mut wait_for_count = async |count: i64| loop {
         let range = pb::RangeRequest { key: "job/".into(), range_end: "job0".into(), ..Default::default() };
-        let found = kv.range(signed(range, &log_in("root").await)).await.unwrap().into_inner().count;
-        if found == count {
+        let actual = kv.range(with_token(range, &log_in("root").await)).await.unwrap().into_inner().count;
+        if actual == count {
             return;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    until_count(3).await;
+    wait_for_count(3).await;
     // An unused token expires some time after its TTL.
     let probe = async || {
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         let range = pb::RangeRequest { key: "job/".into(), ..Default::default() };
-        KvClient::new(channel(&home)).range(signed(range, &token)).await.map_err(|status| status.message().to_owned())
+        KvClient::new(channel(&home))
+            .range(with_token(range, &token))
+            .await
+            .map_err(|status| status.message().to_owned())
     };
     while probe().await.is_ok() {}
-    gives_up.abort();
-    until_count(2).await;
+    cancelled.abort();
+    wait_for_count(2).await;
     let unlock = UnlockRequest { key: held.key };
-    LockClient::new(channel(&home)).unlock(signed(unlock, &log_in("worker").await)).await.unwrap();
-    waits.await.unwrap().unwrap();
+    LockClient::new(channel(&home)).unlock(with_token(unlock, &log_in("worker").await)).await.unwrap();
+    waiter.await.unwrap().unwrap();
 }

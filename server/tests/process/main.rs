@@ -6,6 +6,7 @@
 mod auth;
 mod cluster;
 mod compaction;
+mod compression;
 mod descriptors;
 mod disclosure;
 mod discovery;
@@ -25,12 +26,11 @@ mod memory_budget;
 mod monitoring;
 mod network;
 mod overload;
-mod packed;
 mod quota;
 mod refusals;
 mod settings;
 mod signals;
-mod starts;
+mod startup;
 mod tls;
 mod traces;
 mod watch;
@@ -46,7 +46,7 @@ use crate::load::Load;
 use crate::member::Home;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kills_under_load_lose_nothing_that_was_acknowledged() {
+async fn kills_under_load_lose_no_acknowledged_writes() {
     let kills: u32 = std::env::var("KILLS").ok().and_then(|kills| kills.parse().ok()).unwrap_or(6);
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
@@ -55,8 +55,8 @@ async fn kills_under_load_lose_nothing_that_was_acknowledged() {
         let (mut member, client) = home.start().await;
         load.check(&client).await;
         // Vary the kill time from just after startup to the middle of a batch commit.
-        let life = Duration::from_millis(5 + u64::from(round * 37 % 250));
-        load.run(&client, life, || member.signal(Signal::SIGKILL)).await;
+        let duration = Duration::from_millis(5 + u64::from(round * 37 % 250));
+        load.run(&client, duration, || member.signal(Signal::SIGKILL)).await;
         assert_eq!(member.wait().signal(), Some(9));
     }
     let (_member, client) = home.start().await;
@@ -66,17 +66,17 @@ async fn kills_under_load_lose_nothing_that_was_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_signal_ends_the_member_by_that_signal_and_a_restart_has_everything() {
+async fn member_exits_with_received_signal_and_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    for (lives, signal) in [Signal::SIGTERM, Signal::SIGINT].into_iter().enumerate() {
+    for (earlier_starts, signal) in [Signal::SIGTERM, Signal::SIGINT].into_iter().enumerate() {
         let (mut member, mut client) = home.start().await;
         // The first response may arrive before the line is logged.
-        let told = (0..200).any(|_| {
+        let is_logged = (0..200).any(|_| {
             std::thread::sleep(Duration::from_millis(5));
-            home.log().matches("ready to serve client requests").count() > lives
+            home.log().matches("ready to serve client requests").count() > earlier_starts
         });
-        assert!(told, "{}", home.log());
+        assert!(is_logged, "{}", home.log());
         let value = signal.as_str();
         client.put(pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).await.unwrap();
         member.signal(signal);
@@ -88,7 +88,7 @@ async fn a_signal_ends_the_member_by_that_signal_and_a_restart_has_everything() 
 }
 
 #[tokio::test]
-async fn a_second_process_on_the_directory_is_refused_and_changes_nothing() {
+async fn second_process_on_same_data_dir_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
@@ -102,7 +102,7 @@ async fn a_second_process_on_the_directory_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn bad_requests_get_etcds_errors_and_the_member_lives() {
+async fn bad_requests_get_etcd_errors_and_member_keeps_serving() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, client) = home.start().await;
@@ -112,71 +112,72 @@ async fn bad_requests_get_etcds_errors_and_the_member_lives() {
         value: vec![b'v'; bytes].into(),
         ..Default::default()
     };
-    let refused = |status: tonic::Status| (status.code(), status.message().to_owned());
+    let code_and_message = |status: tonic::Status| (status.code(), status.message().to_owned());
 
-    let error = refused(client.put(put("", 1)).await.unwrap_err());
+    let error = code_and_message(client.put(put("", 1)).await.unwrap_err());
     assert_eq!(error, (Code::InvalidArgument, "etcdserver: key is not provided".to_owned()));
-    let error = refused(client.put(put("k", 1_600_000)).await.unwrap_err());
+    let error = code_and_message(client.put(put("k", 1_600_000)).await.unwrap_err());
     assert_eq!(error, (Code::InvalidArgument, "etcdserver: request is too large".to_owned()));
-    let error = refused(client.put(put("k", 3 << 20)).await.unwrap_err());
+    let error = code_and_message(client.put(put("k", 3 << 20)).await.unwrap_err());
     assert_eq!(error.0, Code::ResourceExhausted);
     assert!(error.1.starts_with("grpc: received message larger than max ("), "{}", error.1);
-    let error = refused(client.put(pb::PutRequest { lease: 7, ..put("k", 1) }).await.unwrap_err());
+    let error = code_and_message(client.put(pb::PutRequest { lease: 7, ..put("k", 1) }).await.unwrap_err());
     assert_eq!(error, (Code::NotFound, "etcdserver: requested lease not found".to_owned()));
-    let error = refused(client.compact(pb::CompactionRequest { revision: 9, physical: false }).await.unwrap_err());
+    let error =
+        code_and_message(client.compact(pb::CompactionRequest { revision: 9, physical: false }).await.unwrap_err());
     assert_eq!(error, (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision".to_owned()));
 
     let response = client.put(put("k", 1)).await.unwrap().into_inner();
-    assert_eq!(response.header.unwrap().revision, 2, "nothing that was refused made a revision");
+    assert_eq!(response.header.unwrap().revision, 2, "rejected requests create no revision");
 }
 
 /// After a snapshot, the state of the first entries exists only in the store.
 #[tokio::test]
-async fn a_store_that_is_missing_is_not_replaced_by_an_empty_one() {
+async fn missing_store_is_not_replaced_by_an_empty_one() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--snapshot-count=10"]);
+    let home = Home::new(directory.path()).with_args(&["--snapshot-count=10"]);
     let (mut member, mut client) = home.start().await;
-    let log = home.data_dir().join("member/wal");
+    let wal_dir = home.data_dir().join("member/wal");
     let snap = home.data_dir().join("member/snap");
     for round in 0..2000 {
         client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
         if std::fs::read_dir(&snap).is_ok_and(|files| files.count() > 2) {
             break;
         }
-        assert!(round < 1999, "no log snapshot was taken");
+        assert!(round < 1999, "no snapshot was taken");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     member.signal(Signal::SIGTERM);
     member.wait();
     let store = home.data_dir().join("member/lmdb");
     std::fs::remove_dir_all(&store).unwrap();
-    let files = std::fs::read_dir(&log).unwrap().count();
+    let files = std::fs::read_dir(&wal_dir).unwrap().count();
     for _ in 0..2 {
         let status = home.command().status().unwrap();
         assert_eq!(status.code(), Some(1), "{}", home.log());
-        assert!(home.log().contains("the store is missing, and the log begins only behind entry"), "{}", home.log());
-        assert!(!store.exists(), "a refused start made a store");
+        assert!(home.log().contains("the store is missing, and the WAL begins only after entry"), "{}", home.log());
+        assert!(!store.exists(), "a rejected startup created a store");
     }
-    assert_eq!(std::fs::read_dir(&log).unwrap().count(), files);
+    assert_eq!(std::fs::read_dir(&wal_dir).unwrap().count(), files);
 }
 
 /// Covers the requests that a web page can send cross-origin without a CORS preflight.
 #[tokio::test]
-async fn only_grpc_reaches_the_services() {
+async fn non_grpc_requests_do_not_reach_grpc_services() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
     let put = b"\0\0\0\0\x09\x0a\x04csrf\x12\x01w";
-    for kind in ["text/plain", "application/grpc"] {
-        let headers = format!("Content-Type: {kind}\r\nOrigin: http://evil.example\r\n");
-        let answer = home.request(home.client_port, "POST /etcdserverpb.KV/Put", &headers, put);
-        assert!(answer.starts_with("HTTP/1.1 404 Not Found"), "{answer}");
+    for content_type in ["text/plain", "application/grpc"] {
+        let headers = format!("Content-Type: {content_type}\r\nOrigin: http://evil.example\r\n");
+        let response = home.request(home.client_port, "POST /etcdserverpb.KV/Put", &headers, put);
+        assert!(response.starts_with("HTTP/1.1 404 Not Found"), "{response}");
     }
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
     let channel = endpoint.connect().await.unwrap();
-    let send = |method: &str, path: &str, kind: &str| {
+    let send = |method: &str, path: &str, content_type: &str| {
         let body = tonic::body::Body::new(http_body_util::Full::new(bytes::Bytes::from_static(put)));
-        let request = http::Request::builder().method(method).uri(path).header("content-type", kind);
+        let request = http::Request::builder().method(method).uri(path).header("content-type", content_type);
         tower::ServiceExt::oneshot(channel.clone(), request.body(body).unwrap())
     };
     // The expected responses are those of etcd 3.7.5.
@@ -187,16 +188,16 @@ async fn only_grpc_reaches_the_services() {
         let expected = format!("Received a HEADERS frame with :method {method:?} which should be POST");
         assert_eq!((status.code(), status.message()), (Code::Internal, &*expected));
     }
-    for kind in ["text/plain", "application/grpc-web", "application/grpcx", "Application/grpc"] {
-        let response = send("POST", "/etcdserverpb.KV/Put", kind).await.unwrap();
-        assert_eq!(response.status(), 415, "{kind}");
+    for content_type in ["text/plain", "application/grpc-web", "application/grpcx", "Application/grpc"] {
+        let response = send("POST", "/etcdserverpb.KV/Put", content_type).await.unwrap();
+        assert_eq!(response.status(), 415, "{content_type}");
         let status = tonic::Status::from_header_map(response.headers()).unwrap();
-        let expected = format!("invalid gRPC request content-type {kind:?}");
+        let expected = format!("invalid gRPC request content-type {content_type:?}");
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, &*expected));
     }
-    for kind in ["application/grpc+proto", "application/grpc+", "application/grpc;charset=utf-8"] {
-        let response = send("POST", "/etcdserverpb.KV/Range", kind).await.unwrap();
-        assert_eq!(response.status(), 200, "{kind}");
+    for content_type in ["application/grpc+proto", "application/grpc+", "application/grpc;charset=utf-8"] {
+        let response = send("POST", "/etcdserverpb.KV/Range", content_type).await.unwrap();
+        assert_eq!(response.status(), 200, "{content_type}");
     }
     let unknown = send("POST", "/etcdserverpb.Nothing/Put", "application/grpc").await.unwrap();
     let status = tonic::Status::from_header_map(unknown.headers()).unwrap();
@@ -206,20 +207,20 @@ async fn only_grpc_reaches_the_services() {
 }
 
 #[tokio::test]
-async fn http_answers_as_etcd_does() {
+async fn http_endpoints_match_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
     // The cluster version is set shortly after the member is ready.
-    let decided = (0..100).any(|_| {
+    let has_version = (0..100).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
         home.get(home.client_port, "/version").contains("\"etcdcluster\":\"3.7.0\"")
     });
-    assert!(decided);
+    assert!(has_version);
     for port in [home.client_port, home.peer_port] {
-        let answer = home.get(port, "/version");
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        assert!(answer.ends_with(r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{answer}");
+        let response = home.get(port, "/version");
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
+        assert!(response.ends_with(r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{response}");
     }
     assert!(home.get(home.client_port, "/health").ends_with("\r\n\r\n{\"health\":\"true\",\"reason\":\"\"}"));
     assert!(home.get(home.client_port, "/livez").ends_with("\r\n\r\nok\n"));
@@ -237,7 +238,7 @@ async fn http_answers_as_etcd_does() {
 }
 
 #[test]
-fn starts_that_are_refused_say_why_and_leave_only_a_counter() {
+fn rejected_startup_logs_cause_and_writes_only_a_counter() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let status = home.command().arg("--no-such-flag").status().unwrap();
@@ -246,13 +247,13 @@ fn starts_that_are_refused_say_why_and_leave_only_a_counter() {
     let status = home.command().arg("--initial-cluster=b=http://127.0.0.1:1").status().unwrap();
     assert_eq!(status.code(), Some(1));
     assert!(home.log().contains("couldn't find local name"), "{}", home.log());
-    assert!(!home.data_dir().exists(), "a refused start made the directory");
+    assert!(!home.data_dir().exists(), "a rejected startup created the data directory");
     let counters = std::fs::read_to_string(directory.path().join("data.boot.json")).unwrap();
     assert!(counters.contains("bootstrap_errors"), "{counters}");
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_named_with_its_place_and_left_alone() {
+async fn corrupt_wal_is_reported_and_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (mut member, mut client) = home.start().await;
@@ -272,11 +273,11 @@ async fn a_damaged_log_is_named_with_its_place_and_left_alone() {
     assert_eq!(status.code(), Some(1));
     let log = home.log();
     assert!(log.contains("0000000000000000-0000000000000000.wal") && log.contains("crc mismatch"), "{log}");
-    assert_eq!(std::fs::read(&path).unwrap(), bytes, "a damaged log is not written to");
+    assert_eq!(std::fs::read(&path).unwrap(), bytes, "a corrupt WAL must not be modified");
 }
 
 #[tokio::test]
-async fn a_member_that_serves_gets_no_huge_pages() {
+async fn serving_member_disables_transparent_huge_pages() {
     let directory = tempfile::tempdir().unwrap();
     let (member, _client) = Home::new(directory.path()).start().await;
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
@@ -286,7 +287,7 @@ async fn a_member_that_serves_gets_no_huge_pages() {
 /// A response of several megabytes is sent in chunks. The client must still see one message, even with concurrent
 /// requests on one connection or after cancelling one midway.
 #[tokio::test]
-async fn large_ranges_arrive_whole() {
+async fn large_range_responses_arrive_intact() {
     const KEYS: i64 = 400;
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
@@ -302,18 +303,20 @@ async fn large_ranges_arrive_whole() {
     let all = pb::RangeRequest { key: "large-".into(), range_end: "large.".into(), ..Default::default() };
     // A message is counted once, when sending starts.
     let sent = || {
-        let counts = |line: &&str| line.starts_with("grpc_server_msg_sent_total{") && line.contains(r#"="Range""#);
+        let is_range_counter =
+            |line: &&str| line.starts_with("grpc_server_msg_sent_total{") && line.contains(r#"="Range""#);
         let metrics = home.get(home.client_port, "/metrics");
-        let sent = metrics.lines().find(counts).and_then(|line| line.split(' ').next_back()).expect("a counter");
+        let sent =
+            metrics.lines().find(is_range_counter).and_then(|line| line.split(' ').next_back()).expect("a counter");
         sent.parse::<u64>().expect("a number")
     };
     let before = sent();
-    let asks = (0..4).map(|_| {
+    let requests = (0..4).map(|_| {
         let (mut client, all) = (client.clone(), all.clone());
         tokio::spawn(async move { client.range(all).await.unwrap().into_inner() })
     });
-    for ask in asks.collect::<Vec<_>>() {
-        let response = ask.await.unwrap();
+    for request in requests.collect::<Vec<_>>() {
+        let response = request.await.unwrap();
         assert_eq!((response.count, response.more, response.kvs.len() as i64), (KEYS, false, KEYS));
         assert_eq!(response.header.unwrap().revision, 1 + KEYS);
         for (pair, number) in response.kvs.iter().zip(0..) {
@@ -322,8 +325,8 @@ async fn large_ranges_arrive_whole() {
         }
     }
     assert_eq!(sent(), before + 4);
-    let given_up = tokio::time::timeout(Duration::from_millis(3), client.clone().range(all.clone())).await;
-    drop(given_up);
+    let cancelled = tokio::time::timeout(Duration::from_millis(3), client.clone().range(all.clone())).await;
+    drop(cancelled);
     let response = client.range(all).await.unwrap().into_inner();
     assert_eq!(response.kvs.len() as i64, KEYS);
 }

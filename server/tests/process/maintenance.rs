@@ -32,19 +32,19 @@ async fn fill(client: &mut KvClient<Channel>, puts: u32) {
 /// Downloads a snapshot and validates its chunks. Returns the file and the reported version.
 async fn snapshot(home: &Home) -> (Vec<u8>, String) {
     let mut stream = maintenance(home).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
-    let (mut file, mut pieces) = (Vec::new(), Vec::new());
-    while let Some(piece) = stream.message().await.unwrap() {
-        assert!(piece.blob.len() <= 32 * 1024 && piece.header.is_none());
-        pieces.push(piece);
+    let (mut file, mut chunks) = (Vec::new(), Vec::new());
+    while let Some(chunk) = stream.message().await.unwrap() {
+        assert!(chunk.blob.len() <= 32 * 1024 && chunk.header.is_none());
+        chunks.push(chunk);
     }
-    let hash = pieces.pop().unwrap();
-    for piece in &pieces {
-        file.extend_from_slice(&piece.blob);
+    let hash = chunks.pop().unwrap();
+    for chunk in &chunks {
+        file.extend_from_slice(&chunk.blob);
     }
-    let mut left = file.len() as u64;
-    for piece in &pieces {
-        left -= piece.blob.len() as u64;
-        assert_eq!(piece.remaining_bytes, left);
+    let mut remaining = file.len() as u64;
+    for chunk in &chunks {
+        remaining -= chunk.blob.len() as u64;
+        assert_eq!(chunk.remaining_bytes, remaining);
     }
     assert_eq!((hash.remaining_bytes, hash.blob.as_ref()), (0, Sha256::digest(&file).as_slice()));
     (file, hash.version)
@@ -57,7 +57,7 @@ async fn rows(file: &[u8], bucket: &str) -> Vec<(Bytes, Bytes)> {
     std::fs::write(&path, file).unwrap();
     let reader = Reader::open(RealDisk::default().open(&path, Access::Read).await.unwrap(), path).await.unwrap();
     let buckets = reader.buckets().await.unwrap();
-    let bucket = buckets.iter().find(|found| found.name == bucket.as_bytes()).unwrap();
+    let bucket = buckets.iter().find(|candidate| candidate.name == bucket.as_bytes()).unwrap();
     let (mut cursor, mut rows) = (reader.rows(bucket), Vec::new());
     while let Some(row) = cursor.next().await.unwrap() {
         rows.push(row);
@@ -66,7 +66,7 @@ async fn rows(file: &[u8], bucket: &str) -> Vec<(Bytes, Bytes)> {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_etcds_database_file_of_everything_that_was_acknowledged() {
+async fn snapshot_is_a_bbolt_file_with_all_acknowledged_writes() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
@@ -80,15 +80,15 @@ async fn a_snapshot_is_etcds_database_file_of_everything_that_was_acknowledged()
     assert_eq!(keys[600].0.last(), Some(&b't'));
     assert!(rows(&file, "meta").await.iter().any(|(key, _)| key == "consistent_index"));
     assert_eq!(rows(&file, "members").await.len(), 1);
-    let left: Vec<_> = std::fs::read_dir(home.data_dir().join("member/snap"))
+    let files: Vec<_> = std::fs::read_dir(home.data_dir().join("member/snap"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
-    assert_eq!(left, ["README"], "a copy has no name");
+    assert_eq!(files, ["README"], "a snapshot copy leaves no file behind");
 }
 
 #[tokio::test]
-async fn copies_are_made_one_after_the_other_and_for_everybody() {
+async fn concurrent_snapshot_requests_are_all_served() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
@@ -98,14 +98,14 @@ async fn copies_are_made_one_after_the_other_and_for_everybody() {
     for _ in 0..7 {
         stuck.push(maintenance(&home).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner());
     }
-    let taking = async { tokio::join!(snapshot(&home), snapshot(&home), snapshot(&home), snapshot(&home)) };
-    let taken = tokio::time::timeout(Duration::from_secs(20), taking).await.unwrap();
-    let taken = [taken.0, taken.1, taken.2, taken.3];
-    assert!(taken.iter().all(|(file, _)| file == &taken[0].0), "nothing changed in between");
+    let downloads = async { tokio::join!(snapshot(&home), snapshot(&home), snapshot(&home), snapshot(&home)) };
+    let snapshots = tokio::time::timeout(Duration::from_secs(20), downloads).await.unwrap();
+    let snapshots = [snapshots.0, snapshots.1, snapshots.2, snapshots.3];
+    assert!(snapshots.iter().all(|(file, _)| file == &snapshots[0].0), "nothing changed in between");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn defragmentation_gives_room_back_while_clients_write_and_kills_lose_nothing() {
+async fn defragmentation_frees_space_under_load_and_survives_kills() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let mut load = Load::default();
@@ -113,46 +113,46 @@ async fn defragmentation_gives_room_back_while_clients_write_and_kills_lose_noth
     fill(&mut client, 1_500).await;
     load.run(&client, Duration::from_millis(50), || ()).await;
     let size = |status: &pb::StatusResponse| (status.db_size, status.db_size_in_use);
-    for kill in [3, 30, 80, 150] {
+    for kill_after_ms in [3, 30, 80, 150] {
         // Kill the member roughly in the middle of the defragmentation.
-        let mut asking = maintenance(&home).await;
-        let asked = tokio::spawn(async move { asking.defragment(pb::DefragmentRequest {}).await });
-        load.run(&client, Duration::from_millis(kill), || member.signal(Signal::SIGKILL)).await;
+        let mut maintenance_client = maintenance(&home).await;
+        let task = tokio::spawn(async move { maintenance_client.defragment(pb::DefragmentRequest {}).await });
+        load.run(&client, Duration::from_millis(kill_after_ms), || member.signal(Signal::SIGKILL)).await;
         member.wait();
-        let _ = asked.await.unwrap();
+        let _ = task.await.unwrap();
         (member, client) = home.start().await;
         load.check(&client).await;
         let names = std::fs::read_dir(home.data_dir().join("member")).unwrap().map(|entry| entry.unwrap().file_name());
         let copies = names.filter(|name| name.to_string_lossy().contains("copy")).count();
-        assert_eq!(copies, 0, "the start removes what is left of a copy");
+        assert_eq!(copies, 0, "startup must remove leftover copies");
     }
     let revision = client.put(pb::PutRequest { key: "last".into(), ..Default::default() }).await.unwrap();
     let revision = revision.into_inner().header.unwrap().revision;
     let first_big = client.range(pb::RangeRequest { key: "big-9".into(), ..Default::default() }).await.unwrap();
     let compacted = first_big.into_inner().kvs[0].mod_revision;
     client.compact(pb::CompactionRequest { revision: compacted, physical: true }).await.unwrap();
-    let mut asking = maintenance(&home).await;
+    let mut maintenance_client = maintenance(&home).await;
     // The sizes are those of the last commit, and the sweep's last batch may still be in flight.
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let before = asking.status(pb::StatusRequest {}).await.unwrap().into_inner();
-    assert!(size(&before).1 * 4 < size(&before).0, "most of it is free: {:?}", size(&before));
+    let before = maintenance_client.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert!(size(&before).1 * 4 < size(&before).0, "most of the file should be free: {:?}", size(&before));
     let hash = |revision| pb::HashKvRequest { revision };
-    let hashed = asking.hash_kv(hash(revision)).await.unwrap().into_inner();
-    let mut writing = asking.clone();
+    let expected = maintenance_client.hash_kv(hash(revision)).await.unwrap().into_inner();
+    let mut defrag_client = maintenance_client.clone();
     let defragmenting = async {
-        let answer = writing.defragment(pb::DefragmentRequest {}).await.unwrap().into_inner();
-        assert_eq!(answer.header, None, "etcd sends none");
+        let response = defrag_client.defragment(pb::DefragmentRequest {}).await.unwrap().into_inner();
+        assert_eq!(response.header, None, "etcd sends no header");
     };
     tokio::join!(defragmenting, load.run(&client, Duration::from_millis(200), || ()));
-    let after = asking.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let after = maintenance_client.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert!(after.db_size * 3 < before.db_size, "{} of {}", after.db_size, before.db_size);
     let file = std::fs::metadata(home.data_dir().join("member/lmdb/data.mdb")).unwrap();
     assert!(file.len() < before.db_size.cast_unsigned() + (64 << 20), "the file has 64 MiB of reserve");
-    assert_eq!(asking.hash_kv(hash(revision)).await.unwrap().into_inner().hash, hashed.hash);
+    assert_eq!(maintenance_client.hash_kv(hash(revision)).await.unwrap().into_inner().hash, expected.hash);
     member.signal(Signal::SIGKILL);
     member.wait();
     let (_member, client) = home.start().await;
     load.check_since(&client, compacted).await;
-    let mut asking = maintenance(&home).await;
-    assert_eq!(asking.hash_kv(hash(revision)).await.unwrap().into_inner().hash, hashed.hash);
+    let mut maintenance_client = maintenance(&home).await;
+    assert_eq!(maintenance_client.hash_kv(hash(revision)).await.unwrap().into_inner().hash, expected.hash);
 }

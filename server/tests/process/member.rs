@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tonic::transport::{Channel, Endpoint};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member's directory, ports and command line. It outlives the member's processes.
 pub(crate) struct Home {
@@ -63,7 +63,7 @@ impl Home {
     }
 
     /// A member of a larger cluster. Its ports must stay reserved even while it is not running.
-    pub(crate) fn of_cluster(directory: &Path, name: &str, client_port: u16, peer_port: u16) -> Self {
+    pub(crate) fn cluster_member(directory: &Path, name: &str, client_port: u16, peer_port: u16) -> Self {
         std::fs::create_dir_all(directory).unwrap();
         let directory = directory.to_owned();
         Self { directory, client_port, peer_port, name: name.to_owned(), cluster: None, args: Vec::new() }
@@ -74,56 +74,56 @@ impl Home {
     }
 
     /// The member's entry in `--initial-cluster`.
-    pub(crate) fn in_cluster(&self) -> String {
+    pub(crate) fn initial_cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
     /// Sets `--initial-cluster` and `--initial-cluster-state` for future starts, replacing any extra arguments.
-    pub(crate) fn place(&mut self, cluster: &str, state: &str) {
+    pub(crate) fn set_initial_cluster(&mut self, cluster: &str, state: &str) {
         self.cluster = Some(cluster.to_owned());
         self.args = vec![format!("--initial-cluster-state={state}")];
     }
 
     /// Makes future starts use `args` and no list of initial members.
-    pub(crate) fn discover(&mut self, args: &[&str]) {
-        self.place("", "new");
-        self.add(args);
+    pub(crate) fn use_discovery(&mut self, args: &[&str]) {
+        self.set_initial_cluster("", "new");
+        self.add_args(args);
     }
 
     /// Waits until the server log contains `text`.
-    pub(crate) async fn logs(&self, text: &str) {
-        let began = Instant::now();
+    pub(crate) async fn wait_for_log(&self, text: &str) {
+        let started = Instant::now();
         while !self.log().contains(text) {
-            assert!(began.elapsed() < PATIENCE, "no {text:?} in\n{}", self.log());
+            assert!(started.elapsed() < TIMEOUT, "no {text:?} in\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Waits until the metrics contain `text`, and returns them.
-    pub(crate) async fn counts(&self, text: &str) -> String {
-        let began = Instant::now();
+    pub(crate) async fn wait_for_metric(&self, text: &str) -> String {
+        let started = Instant::now();
         loop {
             let metrics = self.get(self.client_port, "/metrics");
             if metrics.contains(text) {
                 return metrics;
             }
-            assert!(began.elapsed() < PATIENCE, "no {text:?} in\n{metrics}");
+            assert!(started.elapsed() < TIMEOUT, "no {text:?} in\n{metrics}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Adds `--force-new-cluster` to future starts.
-    pub(crate) fn force(&mut self) {
+    pub(crate) fn force_new_cluster(&mut self) {
         self.args.push("--force-new-cluster".to_owned());
     }
 
-    pub(crate) fn with(mut self, args: &[&str]) -> Self {
-        self.add(args);
+    pub(crate) fn with_args(mut self, args: &[&str]) -> Self {
+        self.add_args(args);
         self
     }
 
     /// Adds arguments to future starts.
-    pub(crate) fn add(&mut self, args: &[&str]) {
+    pub(crate) fn add_args(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
 
@@ -147,7 +147,7 @@ impl Home {
             .arg(self.data_dir())
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .arg(format!("--initial-cluster={}", self.cluster.clone().unwrap_or_else(|| self.in_cluster())))
+            .arg(format!("--initial-cluster={}", self.cluster.clone().unwrap_or_else(|| self.initial_cluster_entry())))
             .args(&self.args)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -155,11 +155,11 @@ impl Home {
         command
     }
 
-    /// Like [`Home::command`], but runs `words`, such as `ulimit -n 1024`, in a shell first.
-    pub(crate) fn command_after(&self, words: &str) -> Command {
+    /// Like [`Home::command`], but runs `script`, such as `ulimit -n 1024`, in a shell first.
+    pub(crate) fn command_after_shell(&self, script: &str) -> Command {
         let (plain, log) = (self.command(), File::options().append(true).open(self.directory.join("log")).unwrap());
         let mut command = Command::new("sh");
-        command.env_clear().args(["-c", &format!("{words}; exec \"$0\" \"$@\"")]);
+        command.env_clear().args(["-c", &format!("{script}; exec \"$0\" \"$@\"")]);
         command.arg(plain.get_program()).args(plain.get_args()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         command
     }
@@ -172,28 +172,32 @@ impl Home {
     /// Starts the member and waits until it serves requests.
     pub(crate) async fn start(&self) -> (Member, KvClient<Channel>) {
         let mut member = self.spawn();
-        let client = self.serves(&mut member).await;
+        let client = self.wait_until_serving(&mut member).await;
         (member, client)
     }
 
     /// Waits until the member serves requests.
-    pub(crate) async fn serves(&self, member: &mut Member) -> KvClient<Channel> {
+    pub(crate) async fn wait_until_serving(&self, member: &mut Member) -> KvClient<Channel> {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", self.client_port)).unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             if let Ok(channel) = endpoint.connect().await {
                 let mut client = KvClient::new(channel);
                 let probe = detcd_proto::etcdserverpb::RangeRequest { key: "probe".into(), ..Default::default() };
                 // With authentication enabled, this error shows that the member is serving.
-                let is_served = |why: tonic::Status| why.message() == "etcdserver: user name is empty";
+                let is_served = |status: tonic::Status| status.message() == "etcdserver: user name is empty";
                 // A member that has not joined yet holds requests.
-                let answered = tokio::time::timeout(PATIENCE, client.range(probe)).await;
-                if answered.is_ok_and(|answer| answer.map_or_else(is_served, |_| true)) {
+                let result = tokio::time::timeout(TIMEOUT, client.range(probe)).await;
+                if result.is_ok_and(|response| response.map_or_else(is_served, |_| true)) {
                     return client;
                 }
             }
-            let ended = member.child.try_wait().unwrap();
-            assert!(ended.is_none() && began.elapsed() < PATIENCE, "no member: {ended:?}\n{}", self.log());
+            let exit_status = member.child.try_wait().unwrap();
+            assert!(
+                exit_status.is_none() && started.elapsed() < TIMEOUT,
+                "member not serving: {exit_status:?}\n{}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -213,9 +217,9 @@ impl Home {
         );
         stream.write_all(head.as_bytes()).unwrap();
         stream.write_all(body).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 }
 
@@ -250,27 +254,27 @@ impl Member {
     /// the one that receives the signal is scheduled.
     pub(crate) fn pause(&self) {
         self.signal(Signal::SIGSTOP);
-        let (tasks, began) = (format!("/proc/{}/task", self.child.id()), Instant::now());
+        let (tasks, started) = (format!("/proc/{}/task", self.child.id()), Instant::now());
         // The state follows the thread name, which is in parentheses.
         let is_stopped = |stat: String| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
-        let goes_on = || {
+        let is_any_running = || {
             let threads = std::fs::read_dir(&tasks).unwrap().map(|task| task.unwrap().path().join("stat"));
             threads.filter_map(|stat| std::fs::read_to_string(stat).ok()).any(|stat| !is_stopped(stat))
         };
-        while goes_on() {
-            assert!(began.elapsed() < PATIENCE, "the process does not stop");
+        while is_any_running() {
+            assert!(started.elapsed() < TIMEOUT, "the process did not stop");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status;
             }
-            assert!(began.elapsed() < PATIENCE, "the process does not end");
+            assert!(started.elapsed() < TIMEOUT, "the process did not exit");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -20,7 +20,7 @@ const MIB: usize = 1 << 20;
 
 /// Starts a member with the smallest budget: 19 MiB for responses, 8 for requests and 4 for watch events.
 async fn start(directory: &tempfile::TempDir) -> (Home, Member, KvClient<Channel>) {
-    let home = Home::new(directory.path()).with(&["--memory-budget=64MiB", "--max-txn-ops=1000"]);
+    let home = Home::new(directory.path()).with_args(&["--memory-budget=64MiB", "--max-txn-ops=1000"]);
     let (member, client) = home.start().await;
     (home, member, client.max_decoding_message_size(usize::MAX))
 }
@@ -72,30 +72,33 @@ async fn next_events(watcher: &mut Watcher) -> (Vec<Event>, usize) {
 }
 
 #[tokio::test]
-async fn a_response_beyond_the_budget_is_refused_and_a_write_still_takes_effect() {
+async fn over_budget_response_is_rejected_but_write_is_applied() {
     let directory = tempfile::tempdir().unwrap();
     let (home, member, mut client) = start(&directory).await;
     fill(&mut client, "a", 10, MIB).await;
     assert_eq!(client.range(range("a")).await.unwrap().into_inner().kvs.len(), 10);
     let before = peak_bytes(&member);
     let reads = vec![Request::RequestRange(range("a")); 40];
-    let refused = client.txn(txn(reads.clone())).await.unwrap_err();
-    assert!(refused.code() == Code::ResourceExhausted && refused.message().contains("--memory-budget"), "{refused}");
+    let read_error = client.txn(txn(reads.clone())).await.unwrap_err();
+    assert!(
+        read_error.code() == Code::ResourceExhausted && read_error.message().contains("--memory-budget"),
+        "{read_error}"
+    );
 
     let put = Request::RequestPut(pb::PutRequest { key: "written".into(), ..Default::default() });
-    let unanswered = client.txn(txn(reads.into_iter().chain([put]))).await.unwrap_err();
+    let write_error = client.txn(txn(reads.into_iter().chain([put]))).await.unwrap_err();
     assert!(
-        unanswered.code() == Code::Unknown && unanswered.message().contains("applied at revision 12"),
-        "{unanswered}"
+        write_error.code() == Code::Unknown && write_error.message().contains("applied at revision 12"),
+        "{write_error}"
     );
     assert_eq!(client.range(range("written")).await.unwrap().into_inner().count, 1);
     assert!(peak_bytes(&member) < before + 64 * MIB);
-    home.counts("etcd_server_memory_refusals_total{consumer=\"responses\"} 2\n").await;
-    home.counts("etcd_server_memory_used_bytes{consumer=\"responses\"} 0\n").await;
+    home.wait_for_metric("etcd_server_memory_refusals_total{consumer=\"responses\"} 2\n").await;
+    home.wait_for_metric("etcd_server_memory_used_bytes{consumer=\"responses\"} 0\n").await;
 }
 
 #[tokio::test]
-async fn a_range_stream_reads_more_than_the_budget_also_after_small_values() {
+async fn range_stream_can_exceed_budget_even_after_small_values() {
     let directory = tempfile::tempdir().unwrap();
     let (_home, _member, mut client) = start(&directory).await;
     fill(&mut client, "a0", 100, 1).await;
@@ -108,7 +111,7 @@ async fn a_range_stream_reads_more_than_the_budget_also_after_small_values() {
 }
 
 #[tokio::test]
-async fn operations_are_counted_before_they_are_decoded() {
+async fn txn_operations_are_counted_before_decoding() {
     let directory = tempfile::tempdir().unwrap();
     let (_home, member, mut client) = start(&directory).await;
     let before = peak_bytes(&member);
@@ -116,13 +119,13 @@ async fn operations_are_counted_before_they_are_decoded() {
     assert_eq!(client.txn(empty).await.unwrap_err().message(), "etcdserver: too many operations in txn request");
     // Every path through this transaction stays within --max-txn-ops.
     let inner = txn(vec![Request::RequestTxn(pb::TxnRequest::default()); 490]);
-    let refused = client.txn(txn(vec![Request::RequestTxn(inner); 490])).await.unwrap_err();
-    assert!(refused.code() == Code::ResourceExhausted && refused.message().contains("240590 operations"), "{refused}");
+    let status = client.txn(txn(vec![Request::RequestTxn(inner); 490])).await.unwrap_err();
+    assert!(status.code() == Code::ResourceExhausted && status.message().contains("240590 operations"), "{status}");
     assert!(peak_bytes(&member) < before + 32 * MIB);
 }
 
 #[tokio::test]
-async fn a_large_delete_reaches_every_watcher_whole_however_late_it_reads() {
+async fn large_delete_reaches_slow_watchers_completely() {
     const KEYS: usize = 10_000;
     let directory = tempfile::tempdir().unwrap();
     let (home, member, mut client) = start(&directory).await;
@@ -152,7 +155,7 @@ async fn a_large_delete_reaches_every_watcher_whole_however_late_it_reads() {
 }
 
 #[tokio::test]
-async fn a_transaction_sees_its_own_large_delete_and_a_restart_keeps_it() {
+async fn large_delete_is_visible_in_its_txn_and_survives_restart() {
     let directory = tempfile::tempdir().unwrap();
     let (home, mut member, mut client) = start(&directory).await;
     fill(&mut client, "a", 10_000, 1).await;
@@ -161,9 +164,15 @@ async fn a_transaction_sees_its_own_large_delete_and_a_restart_keeps_it() {
     let one = pb::DeleteRangeRequest { key: key("a", 8_000), ..Default::default() };
     // etcd's duplicate key check allows an open-ended delete to overlap puts.
     let from = pb::DeleteRangeRequest { key: key("a", 1), range_end: vec![0].into(), prev_kv: false };
-    let (from, again) = (Request::RequestDeleteRange(from), Request::RequestDeleteRange(delete("a009", false)));
-    let ops =
-        [put("b"), from, Request::RequestDeleteRange(one), again, put("a007000"), Request::RequestRange(range("a"))];
+    let (from, delete_again) = (Request::RequestDeleteRange(from), Request::RequestDeleteRange(delete("a009", false)));
+    let ops = [
+        put("b"),
+        from,
+        Request::RequestDeleteRange(one),
+        delete_again,
+        put("a007000"),
+        Request::RequestRange(range("a")),
+    ];
     let responses = client.txn(txn(ops)).await.unwrap().into_inner().responses;
     let counts = responses.into_iter().filter_map(|op| match op.response? {
         pb::response_op::Response::ResponseDeleteRange(delete) => Some(delete.deleted),
@@ -174,9 +183,9 @@ async fn a_transaction_sees_its_own_large_delete_and_a_restart_keeps_it() {
     member.signal(nix::sys::signal::Signal::SIGTERM);
     member.wait();
     let (_member, mut client) = home.start().await;
-    let left = client.range(range("a")).await.unwrap().into_inner().kvs;
+    let remaining = client.range(range("a")).await.unwrap().into_inner().kvs;
     assert_eq!(
-        left.iter().map(|kv| (&kv.key[..], kv.version)).collect::<Vec<_>>(),
+        remaining.iter().map(|kv| (&kv.key[..], kv.version)).collect::<Vec<_>>(),
         [(&b"a000000"[..], 1), (b"a007000", 1)]
     );
     let earlier = pb::RangeRequest { revision, count_only: true, ..range("a") };
@@ -184,7 +193,7 @@ async fn a_transaction_sees_its_own_large_delete_and_a_restart_keeps_it() {
 }
 
 #[tokio::test]
-async fn watchers_beyond_their_share_are_refused_and_writes_go_on() {
+async fn over_budget_watchers_are_rejected_and_writes_continue() {
     let directory = tempfile::tempdir().unwrap();
     let (home, _member, _client) = start(&directory).await;
     let mut watcher = Watcher::open(&home).await;
@@ -196,11 +205,11 @@ async fn watchers_beyond_their_share_are_refused_and_writes_go_on() {
     assert_eq!(reasons, [false, false, false, true, true]);
     watcher.put("a", "1").await;
     drop(watcher);
-    home.counts("etcd_server_memory_used_bytes{consumer=\"watchers\"} 0\n").await;
+    home.wait_for_metric("etcd_server_memory_used_bytes{consumer=\"watchers\"} 0\n").await;
 }
 
 #[tokio::test]
-async fn incomplete_http_headers_are_charged_and_refused_beyond_the_share() {
+async fn incomplete_http_headers_are_charged_and_rejected_over_budget() {
     let directory = tempfile::tempdir().unwrap();
     let (home, member, mut client) = start(&directory).await;
     let before = peak_bytes(&member);

@@ -11,14 +11,14 @@ pub(crate) fn value(scrape: &str, series: &str) -> Option<f64> {
     line.and_then(|text| text.parse().ok())
 }
 
-fn of_put(family: &str, first: &str, last: &str) -> String {
+fn put_series(family: &str, first: &str, last: &str) -> String {
     format!("{family}{{{first}grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"{last}}}")
 }
 
 #[tokio::test]
-async fn requests_and_disks_are_counted() {
+async fn request_and_disk_metrics_are_recorded() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--metrics=extensive"]);
+    let home = Home::new(directory.path()).with_args(&["--metrics=extensive"]);
     let (_member, mut client) = home.start().await;
     for key in ["a", "b", ""] {
         let request = pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
@@ -29,9 +29,9 @@ async fn requests_and_disks_are_counted() {
     assert_eq!(read("etcd_mvcc_put_total"), 2.0);
     assert_eq!(read("etcd_debugging_mvcc_keys_total"), 2.0);
     assert_eq!(read("etcd_debugging_mvcc_total_put_size_in_bytes"), 12.0);
-    assert_eq!(read(&of_put("grpc_server_started_total", "", "")), 3.0);
-    assert_eq!(read(&of_put("grpc_server_msg_sent_total", "", "")), 3.0);
-    assert_eq!(read(&of_put("grpc_server_handling_seconds_bucket", "", ",le=\"+Inf\"")), 3.0);
+    assert_eq!(read(&put_series("grpc_server_started_total", "", "")), 3.0);
+    assert_eq!(read(&put_series("grpc_server_msg_sent_total", "", "")), 3.0);
+    assert_eq!(read(&put_series("grpc_server_handling_seconds_bucket", "", ",le=\"+Inf\"")), 3.0);
     let handled = |code: &str| {
         let series = "grpc_server_handled_total{grpc_code=";
         let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
@@ -48,12 +48,12 @@ async fn requests_and_disks_are_counted() {
 }
 
 #[tokio::test]
-async fn variables_are_json_and_single_checks_are_made_whatever_is_excluded() {
+async fn debug_vars_are_json_and_single_health_check_ignores_exclude() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
-    let answer = home.get(home.client_port, "/debug/vars");
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = home.get(home.client_port, "/debug/vars");
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.to_lowercase().contains("content-type: application/json; charset=utf-8"), "{head}");
     let vars: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(vars["raft.status"]["raftState"], "StateLeader");
@@ -62,8 +62,8 @@ async fn variables_are_json_and_single_checks_are_made_whatever_is_excluded() {
     assert_eq!(progress["next"].as_u64(), progress["match"].as_u64().map(|last| last + 1));
     assert!(vars["memstats"]["Sys"].as_u64() > Some(1 << 20));
     assert_eq!(vars["cmdline"][1], "--name");
-    let refused = home.request(home.client_port, "POST /debug/vars", "", b"");
-    assert!(refused.starts_with("HTTP/1.1 405 "), "{refused}");
+    let post_response = home.request(home.client_port, "POST /debug/vars", "", b"");
+    assert!(post_response.starts_with("HTTP/1.1 405 "), "{post_response}");
     let one = home.get(home.client_port, "/readyz/non_learner?exclude=non_learner&verbose");
     assert!(one.ends_with("[+]non_learner ok\nok\n"), "{one}");
     let all = home.get(home.client_port, "/readyz?exclude=non_learner&verbose");
@@ -71,10 +71,10 @@ async fn variables_are_json_and_single_checks_are_made_whatever_is_excluded() {
 }
 
 #[tokio::test]
-async fn the_status_page_tells_members_alarms_and_slow_requests_as_text() {
+async fn status_page_shows_escaped_members_alarms_and_slow_requests() {
     let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
-    let mut home = Home::of_cluster(directory.path(), "<script>", free_port(), free_port());
-    home.add(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}"), "--quota-backend-bytes=500000"]);
+    let mut home = Home::cluster_member(directory.path(), "<script>", free_port(), free_port());
+    home.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}"), "--quota-backend-bytes=500000"]);
     let (_member, mut kv) = home.start().await;
     assert!(home.get(port, "/").contains("There is a leader, and no alarm."));
     kv.put(pb::PutRequest { key: "secret".into(), value: vec![0; 600_000].into(), ..Default::default() })

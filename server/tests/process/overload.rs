@@ -14,41 +14,41 @@ use tonic::transport::Channel;
 
 use crate::cluster::Cluster;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Together these exceed the driver's queue plus the entries that may wait for apply.
 const CONNECTIONS: usize = 16;
-const REQUESTS_EACH: usize = 1_000;
+const REQUESTS_PER_CONNECTION: usize = 1_000;
 
 /// Serializes the tests, because a small machine cannot serve two floods at once.
-static ONE_FLOOD: Mutex<()> = Mutex::const_new(());
+static FLOOD_LOCK: Mutex<()> = Mutex::const_new(());
 
 fn put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
 }
 
 /// Repeatedly sends a transaction that is slower to apply than to send, and counts the `too many requests` errors.
-async fn flood(mut client: KvClient<Channel>, refused: Arc<AtomicU64>) {
-    let unchanged = pb::Compare {
+async fn flood(mut client: KvClient<Channel>, rejections: Arc<AtomicU64>) {
+    let range_compare = pb::Compare {
         key: "key".into(),
         range_end: "kez".into(),
         target: pb::compare::CompareTarget::Lease.into(),
         ..Default::default()
     };
     let write = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("flood".to_owned()))) };
-    let txn = pb::TxnRequest { compare: vec![unchanged], success: vec![write], failure: Vec::new() };
+    let txn = pb::TxnRequest { compare: vec![range_compare], success: vec![write], failure: Vec::new() };
     loop {
-        if client.txn(txn.clone()).await.is_err_and(|why| why.message() == "etcdserver: too many requests") {
-            refused.fetch_add(1, Ordering::Relaxed);
+        if client.txn(txn.clone()).await.is_err_and(|status| status.message() == "etcdserver: too many requests") {
+            rejections.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
-    let _alone = ONE_FLOOD.lock().await;
+async fn flooding_clients_are_rejected_while_light_clients_are_served() {
+    let _guard = FLOOD_LOCK.lock().await;
     // This election timeout raises the request timeout to 25 s, which a busy machine needs.
-    let cluster = Cluster::of_with(1, &["--election-timeout=10000", "--log-level=error"]).await;
-    let (node, refused) = (&cluster.nodes[0], Arc::new(AtomicU64::new(0)));
+    let cluster = Cluster::start_with_flags(1, &["--election-timeout=10000", "--log-level=error"]).await;
+    let (node, rejections) = (&cluster.nodes[0], Arc::new(AtomicU64::new(0)));
     for number in 0..200 {
         node.put(&format!("key{number}"), "").await;
     }
@@ -56,11 +56,11 @@ async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
     for _ in 0..CONNECTIONS {
         let url = format!("http://127.0.0.1:{}", node.home.client_port);
         let client = flooders.spawn(KvClient::connect(url)).await.unwrap().unwrap();
-        (0..REQUESTS_EACH).for_each(|_| drop(flooders.spawn(flood(client.clone(), Arc::clone(&refused)))));
+        (0..REQUESTS_PER_CONNECTION).for_each(|_| drop(flooders.spawn(flood(client.clone(), Arc::clone(&rejections)))));
     }
-    let (began, mut served, mut failures) = (Instant::now(), 0, Vec::new());
-    while served < 2 && began.elapsed() < PATIENCE {
-        let before = refused.load(Ordering::Relaxed);
+    let (started, mut served, mut failures) = (Instant::now(), 0, Vec::new());
+    while served < 2 && started.elapsed() < TIMEOUT {
+        let before = rejections.load(Ordering::Relaxed);
         let operator = KvClient::connect(format!("http://127.0.0.1:{}", node.home.client_port)).await.unwrap();
         let puts: JoinSet<_> = std::iter::repeat_n(operator, 4)
             .map(async |mut operator| operator.put(put("operator".to_owned())).await)
@@ -68,25 +68,25 @@ async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
         let probe = node.home.get(node.home.client_port, "/readyz");
         failures.extend(Some(probe).filter(|probe| !probe.starts_with("HTTP/1.1 200")));
         failures.extend(puts.join_all().await.into_iter().filter_map(|put| Some(put.err()?.to_string())));
-        served += usize::from(before < refused.load(Ordering::Relaxed));
+        served += usize::from(before < rejections.load(Ordering::Relaxed));
     }
     flooders.shutdown_background();
     assert_eq!(failures, Vec::<String>::new());
-    assert!(served > 0, "the member was never overloaded, and nothing is proved");
-    let began = Instant::now();
+    assert!(served > 0, "the member was never overloaded, so the test is inconclusive");
+    let started = Instant::now();
     while !node.home.get(node.home.client_port, "/metrics").contains("\netcd_server_proposals_pending 0\n") {
-        assert!(began.elapsed() < PATIENCE, "requests whose clients are gone still count as pending");
+        assert!(started.elapsed() < TIMEOUT, "requests of disconnected clients are still pending");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Revokes leases on a flooding connection. Returns true once a revocation is rejected, or false once many writes sent
 /// alongside them were rejected.
-async fn refuses_revocations_in_a_flood(gate: &str) -> bool {
+async fn rejects_revocations_during_flood(gate: &str) -> bool {
     const PAIRS: usize = 256;
-    const REFUSED_WRITES: usize = 32;
-    let is_too_many = |why: &tonic::Status| why.message() == "etcdserver: too many requests";
-    let cluster = Cluster::of_with(1, &["--election-timeout=10000", "--log-level=error", gate]).await;
+    const REJECTED_WRITES: usize = 32;
+    let is_too_many = |status: &tonic::Status| status.message() == "etcdserver: too many requests";
+    let cluster = Cluster::start_with_flags(1, &["--election-timeout=10000", "--log-level=error", gate]).await;
     let node = &cluster.nodes[0];
     for number in 0..200 {
         node.put(&format!("key{number}"), "").await;
@@ -94,36 +94,36 @@ async fn refuses_revocations_in_a_flood(gate: &str) -> bool {
     let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.home.client_port)).unwrap();
     let (mut flooders, mut pairs) = (JoinSet::new(), JoinSet::new());
     let channel = endpoint.connect().await.unwrap();
-    for _ in 0..CONNECTIONS * REQUESTS_EACH {
+    for _ in 0..CONNECTIONS * REQUESTS_PER_CONNECTION {
         flooders.spawn(flood(KvClient::new(channel.clone()), Arc::default()));
     }
-    let (began, mut refused_writes) = (Instant::now(), 0);
-    while refused_writes < REFUSED_WRITES {
-        assert!(began.elapsed() < PATIENCE, "the member was never overloaded, and nothing is proved");
+    let (started, mut rejected_writes) = (Instant::now(), 0);
+    while rejected_writes < REJECTED_WRITES {
+        assert!(started.elapsed() < TIMEOUT, "the member was never overloaded, so the test is inconclusive");
         while pairs.len() < PAIRS {
             let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
             let revoke = pb::LeaseRevokeRequest { id: 7 };
             pairs.spawn(async move { tokio::join!(kv.put(put("beside".to_owned())), leases.lease_revoke(revoke)) });
         }
-        let (written, revoked) = pairs.join_next().await.unwrap().unwrap();
-        let why = revoked.unwrap_err();
-        if is_too_many(&why) {
+        let (put_result, revoke_result) = pairs.join_next().await.unwrap().unwrap();
+        let status = revoke_result.unwrap_err();
+        if is_too_many(&status) {
             return true;
         }
         // On a busy machine, an admitted request may time out.
-        if why.message() == "etcdserver: request timed out" {
+        if status.message() == "etcdserver: request timed out" {
             continue;
         }
         // Only apply detects a missing lease, so the request went through the Raft log.
-        assert_eq!(why.message(), "etcdserver: requested lease not found");
-        refused_writes += usize::from(written.as_ref().is_err_and(is_too_many));
+        assert_eq!(status.message(), "etcdserver: requested lease not found");
+        rejected_writes += usize::from(put_result.as_ref().is_err_and(is_too_many));
     }
     false
 }
 
 #[tokio::test]
-async fn whoever_floods_may_revoke_leases_only_with_the_gate_for_priority() {
-    let _alone = ONE_FLOOD.lock().await;
-    assert!(refuses_revocations_in_a_flood("--feature-gates=PriorityRequest=false").await);
-    assert!(!refuses_revocations_in_a_flood("--feature-gates=PriorityRequest=true").await);
+async fn priority_request_gate_admits_revocations_during_flood() {
+    let _guard = FLOOD_LOCK.lock().await;
+    assert!(rejects_revocations_during_flood("--feature-gates=PriorityRequest=false").await);
+    assert!(!rejects_revocations_during_flood("--feature-gates=PriorityRequest=true").await);
 }

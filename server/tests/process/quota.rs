@@ -31,25 +31,25 @@ async fn maintenance(home: &Home) -> MaintenanceClient<Channel> {
 }
 
 #[tokio::test]
-async fn a_store_over_its_quota_refuses_growth_until_somebody_makes_room() {
+async fn exceeded_quota_rejects_writes_until_alarm_is_disarmed() {
     use pb::alarm_request::AlarmAction::{Activate, Deactivate, Get};
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--quota-backend-bytes=1048576"]);
+    let home = Home::new(directory.path()).with_args(&["--quota-backend-bytes=1048576"]);
     let (mut member, mut client) = home.start().await;
     let id =
         maintenance(&home).await.status(pb::StatusRequest {}).await.unwrap().into_inner().header.unwrap().member_id;
     assert_eq!(alarm(&home, Get, 0).await.unwrap(), []);
-    let mut refused = None;
+    let mut rejection = None;
     for _ in 0..400 {
         if let Err(status) = put(&mut client, 20_000).await {
-            refused = Some((status.code(), status.message().to_owned()));
+            rejection = Some((status.code(), status.message().to_owned()));
             break;
         }
     }
     let no_space = (Code::ResourceExhausted, NO_SPACE.to_owned());
-    assert_eq!(refused, Some(no_space.clone()));
-    let raised = vec![pb::AlarmMember { member_id: id, alarm: pb::AlarmType::Nospace.into() }];
-    assert_eq!(alarm(&home, Get, 0).await.unwrap(), raised);
+    assert_eq!(rejection, Some(no_space.clone()));
+    let active_alarms = vec![pb::AlarmMember { member_id: id, alarm: pb::AlarmType::Nospace.into() }];
+    assert_eq!(alarm(&home, Get, 0).await.unwrap(), active_alarms);
     let status = maintenance(&home).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.errors, status.db_size_quota), (vec![format!("memberID:{id} alarm:NOSPACE")], 1 << 20));
     assert!(home.get(home.client_port, "/health").ends_with("{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n"));
@@ -61,12 +61,12 @@ async fn a_store_over_its_quota_refuses_growth_until_somebody_makes_room() {
     // After a restart without a quota, only the persisted alarm still rejects writes.
     member.signal(Signal::SIGKILL);
     member.wait();
-    let home = home.with(&["--quota-backend-bytes=-1"]);
+    let home = home.with_args(&["--quota-backend-bytes=-1"]);
     let (_member, mut client) = home.start().await;
-    let refused = put(&mut client, 1).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message().to_owned()), no_space);
-    assert_eq!(alarm(&home, Deactivate, 0).await.unwrap(), [], "zero is no wildcard");
-    assert_eq!(alarm(&home, Deactivate, id).await.unwrap(), raised);
+    let error = put(&mut client, 1).await.unwrap_err();
+    assert_eq!((error.code(), error.message().to_owned()), no_space);
+    assert_eq!(alarm(&home, Deactivate, 0).await.unwrap(), [], "member ID zero is not a wildcard");
+    assert_eq!(alarm(&home, Deactivate, id).await.unwrap(), active_alarms);
     put(&mut client, 1).await.unwrap();
     assert_eq!(alarm(&home, Activate, id + 1).await.unwrap()[0].member_id, id + 1);
     assert_eq!(put(&mut client, 1).await.unwrap_err().message(), NO_SPACE);
@@ -77,40 +77,40 @@ async fn a_store_over_its_quota_refuses_growth_until_somebody_makes_room() {
 
 /// Sends requests that are also invalid for another reason, and returns their errors. Some use a missing lease, which
 /// only apply detects.
-async fn refused_twice(home: &Home, client: &mut KvClient<Channel>) -> Vec<(Code, String)> {
+async fn invalid_request_errors(home: &Home, client: &mut KvClient<Channel>) -> Vec<(Code, String)> {
     let put = |key: &str| pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
-    let of = |request| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) };
+    let put_op = |request| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) };
     let txn = |success| pb::TxnRequest { success, ..Default::default() };
     let mut leases =
         pb::lease_client::LeaseClient::connect(format!("http://127.0.0.1:{}", home.client_port)).await.unwrap();
-    let refused = [
+    let results = [
         client.put(put("")).await.map(drop),
         client.put(pb::PutRequest { ignore_value: true, value: "v".into(), ..put("k") }).await.map(drop),
         client.put(pb::PutRequest { ignore_lease: true, lease: 7, ..put("k") }).await.map(drop),
-        client.txn(txn(vec![of(put(""))])).await.map(drop),
-        client.txn(txn(vec![of(put("k")), of(put("k"))])).await.map(drop),
-        client.txn(txn(vec![of(put("k")); 129])).await.map(drop),
+        client.txn(txn(vec![put_op(put(""))])).await.map(drop),
+        client.txn(txn(vec![put_op(put("k")), put_op(put("k"))])).await.map(drop),
+        client.txn(txn(vec![put_op(put("k")); 129])).await.map(drop),
         // This request has no quota cost.
         client.txn(txn(vec![pb::RequestOp::default()])).await.map(drop),
         client.put(pb::PutRequest { lease: 7, ..put("k") }).await.map(drop),
-        client.txn(txn(vec![of(pb::PutRequest { lease: 7, ..put("k") })])).await.map(drop),
+        client.txn(txn(vec![put_op(pb::PutRequest { lease: 7, ..put("k") })])).await.map(drop),
         leases.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 9_000_000_001 }).await.map(drop),
     ];
-    refused.map(|refused| refused.map_err(|refused| (refused.code(), refused.message().to_owned())).unwrap_err()).into()
+    results.map(|result| result.map_err(|result| (result.code(), result.message().to_owned())).unwrap_err()).into()
 }
 
 /// Matches etcd 3.7.5: an exceeded quota takes precedence over validation errors, but validation errors take precedence
 /// over an alarm alone.
 #[tokio::test]
-async fn requests_that_are_invalid_besides_get_etcds_errors() {
+async fn quota_and_validation_error_precedence_matches_etcd() {
     let no_space = (Code::ResourceExhausted, NO_SPACE.to_owned());
     let invalid = |text: &str| (Code::InvalidArgument, format!("etcdserver: {text}"));
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--quota-backend-bytes=1"]);
+    let home = Home::new(directory.path()).with_args(&["--quota-backend-bytes=1"]);
     let (_member, mut client) = home.start().await;
     let mut expected = vec![no_space.clone(); 10];
     expected[6] = invalid("key not found");
-    assert_eq!(refused_twice(&home, &mut client).await, expected);
+    assert_eq!(invalid_request_errors(&home, &mut client).await, expected);
 
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
@@ -128,5 +128,5 @@ async fn requests_that_are_invalid_besides_get_etcds_errors() {
         no_space.clone(),
         no_space,
     ];
-    assert_eq!(refused_twice(&home, &mut client).await, expected);
+    assert_eq!(invalid_request_errors(&home, &mut client).await, expected);
 }

@@ -10,12 +10,12 @@ use nix::sys::signal::Signal;
 
 use crate::member::{Home, Member};
 
-/// A config file with the settings that [`Home`] passes as flags, followed by `more`.
-fn file(home: &Home, more: &str) -> String {
+/// A config file with the settings that [`Home`] passes as flags, followed by `extra`.
+fn config_file(home: &Home, extra: &str) -> String {
     let (client, peer) = (format!("http://127.0.0.1:{}", home.client_port), home.peer_url());
     format!(
         "Name: a\nDATA-DIR: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: {peer}\n\
-         initial-advertise-peer-urls: {peer}\ninitial-cluster: a={peer}\n{more}",
+         initial-advertise-peer-urls: {peer}\ninitial-cluster: a={peer}\n{extra}",
         home.data_dir().display()
     )
 }
@@ -26,16 +26,16 @@ fn utf16(text: &str) -> Vec<u8> {
     [0xFF, 0xFE].into_iter().chain(units.into_iter().flat_map(u16::to_le_bytes)).collect()
 }
 
-/// Polls the condition for about ten seconds, and panics with `what` if it never holds.
-fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
-    let so = (0..2000).any(|_| {
+/// Polls the condition for about ten seconds, and panics with `message` if it never holds.
+fn wait_for(message: &str, mut condition: impl FnMut() -> bool) {
+    let is_met = (0..2000).any(|_| {
         std::thread::sleep(Duration::from_millis(5));
-        is_so()
+        condition()
     });
-    assert!(so, "{what}");
+    assert!(is_met, "{message}");
 }
 
-fn names(directory: &Path) -> Vec<String> {
+fn file_names(directory: &Path) -> Vec<String> {
     let mut names: Vec<String> =
         fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
@@ -44,11 +44,11 @@ fn names(directory: &Path) -> Vec<String> {
 
 /// One start with every config file quirk that etcd accepts, whether or not the setting has an effect in detcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
+async fn utf16_templated_config_file_behaves_as_in_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let logs = directory.path().join("logs");
-    let more = format!(
+    let extra = format!(
         "quota-backend-bytes: 8.589934592e+09\nmax-txn-ops: 1e+07\nmax-wals: 0x5\npre-vote: yes\n\
          auto-compaction-retention: ''\nlog-format: \"\"\ntls-min-version: \"\"\nheartbeat-interval: ''\ninitial-election-tick-advance: no\nsocket-options: {{reuse-port: on}}\n\
          log-level: Warning\nlog-outputs: [stderr, {0}/detcd.log]\nenable-log-rotation: on\n\
@@ -59,7 +59,7 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
         logs.display()
     );
     let path = directory.path().join("etcd.conf.yml");
-    fs::write(&path, utf16(&file(&home, &more))).unwrap();
+    fs::write(&path, utf16(&config_file(&home, &extra))).unwrap();
     // The next line triggers a rotation.
     fs::create_dir(&logs).unwrap();
     fs::write(logs.join("detcd.log"), vec![b'\n'; 1 << 20]).unwrap();
@@ -67,13 +67,13 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
     let mut command = home.command();
     command.arg("--config-file").arg(&path);
     let mut member = Member::run(command);
-    let mut client = home.serves(&mut member).await;
+    let mut client = home.wait_until_serving(&mut member).await;
     client.put(pb::PutRequest { key: "slow".into(), ..Default::default() }).await.unwrap();
     let metrics = home.get(home.client_port, "/metrics");
     assert!(metrics.contains("\netcd_server_quota_backend_bytes 8589934592\n"), "{metrics}");
     for path in ["/debug/pprof/", "/debug/pprof/heap", "/debug/pprof/profile?seconds=1"] {
-        let answer = home.get(home.client_port, path);
-        assert!(answer.starts_with("HTTP/1.1 501") && answer.contains("perf record"), "{answer}");
+        let response = home.get(home.client_port, path);
+        assert!(response.starts_with("HTTP/1.1 501") && response.contains("perf record"), "{response}");
     }
 
     let expected = [
@@ -83,10 +83,12 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
         "apply request took too long",
         "\"msg\":\"request stats\"",
     ];
-    wait_for("a line is missing", || expected.iter().all(|line| home.log().contains(line)));
-    let is_full = |name: &String| name.starts_with("detcd-") && name.ends_with(".log.gz");
+    wait_for("an expected log line is missing", || expected.iter().all(|line| home.log().contains(line)));
+    let is_compressed_backup = |name: &String| name.starts_with("detcd-") && name.ends_with(".log.gz");
     drop(client);
-    wait_for("the full log is not compressed", || names(&logs).len() == 2 && names(&logs).iter().any(is_full));
+    wait_for("the rotated log was not compressed", || {
+        file_names(&logs).len() == 2 && file_names(&logs).iter().any(is_compressed_backup)
+    });
     member.signal(Signal::SIGTERM);
     member.wait();
     let log = home.log();
@@ -96,24 +98,24 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
 
 /// Templates write an empty string for unused settings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_flags_and_variables_are_not_set() {
+async fn empty_flags_and_environment_variables_count_as_unset() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let mut command = home.command();
-    let said: Vec<String> = command.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let given_args: Vec<String> = command.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
     for flag in FLAGS {
-        command.env(flag.variable(), "");
-        if !said.iter().any(|arg| arg.split('=').next() == Some(&format!("--{}", flag.name))) {
+        command.env(flag.env_var(), "");
+        if !given_args.iter().any(|arg| arg.split('=').next() == Some(&format!("--{}", flag.name))) {
             command.arg(format!("--{}=", flag.name));
         }
     }
     let mut member = Member::run(command);
-    home.serves(&mut member).await;
+    home.wait_until_serving(&mut member).await;
     assert!(!home.log().contains("environment variable"), "{}", home.log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_can_lock_memory_and_defragment() {
+async fn startup_defragmentation_and_memory_locking_work() {
     let directory = tempfile::tempdir().unwrap();
     let mut home = Home::new(directory.path());
     let (mut member, mut client) = home.start().await;
@@ -128,13 +130,13 @@ async fn a_start_can_lock_memory_and_defragment() {
     member.signal(Signal::SIGTERM);
     member.wait();
 
-    home.add(&["--bootstrap-defrag-threshold-megabytes=1"]);
+    home.add_args(&["--bootstrap-defrag-threshold-megabytes=1"]);
     let (mut member, _) = home.start().await;
     wait_for("not defragmented", || home.log().contains("finished defragmenting"));
     member.signal(Signal::SIGTERM);
     member.wait();
 
-    home.add(&["--memory-mlock"]);
+    home.add_args(&["--memory-mlock"]);
     let mut member = home.spawn();
     let locked = || {
         let status = fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap_or_default();
@@ -144,18 +146,18 @@ async fn a_start_can_lock_memory_and_defragment() {
     // Without the privilege to lock memory, the member logs a hint instead.
     wait_for("neither locked nor refused", || locked() || home.log().contains("LimitMEMLOCK=infinity"));
     if !home.log().contains("LimitMEMLOCK=infinity") {
-        home.serves(&mut member).await;
+        home.wait_until_serving(&mut member).await;
     }
 }
 
 #[test]
-fn a_log_file_that_cannot_be_opened_is_named_with_the_cause_and_the_next_step() {
+fn unopenable_log_file_is_reported_with_path_cause_and_hint() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let gone = directory.path().join("gone/detcd.log");
+    let missing = directory.path().join("gone/detcd.log");
     let rows = [
-        (gone.as_path(), "No such file or directory", "make the directory"),
-        (directory.path(), "Is a directory", "name a file in this directory"),
+        (missing.as_path(), "No such file or directory", "create the directory"),
+        (directory.path(), "Is a directory", "specify a file in this directory"),
     ];
     for (path, cause, hint) in rows {
         let status = home.command().arg(format!("--log-outputs=stderr,{}", path.display())).status().unwrap();
@@ -164,5 +166,5 @@ fn a_log_file_that_cannot_be_opened_is_named_with_the_cause_and_the_next_step() 
         let last = log.lines().last().unwrap();
         assert!(last.contains(&path.display().to_string()) && last.contains(cause) && last.contains(hint), "{last}");
     }
-    assert!(!home.data_dir().exists(), "a refused start made the directory");
+    assert!(!home.data_dir().exists(), "a refused start created the data directory");
 }

@@ -12,43 +12,43 @@ use nix::sys::signal::Signal;
 use crate::cluster::Cluster;
 use crate::member::{Home, Member, free_port};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Signals that etcd ignores, including the last real-time signal.
-const HARMLESS: [&str; 11] = ["USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "XFSZ", "IO", "PWR", "35", "64"];
+const IGNORED_SIGNALS: [&str; 11] = ["USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "XFSZ", "IO", "PWR", "35", "64"];
 
-fn send(process: u32, signal: &str) {
-    let sent = Command::new("/bin/kill").args(["-s", signal, &process.to_string()]).status().unwrap();
-    assert!(sent.success(), "{signal}");
+fn send(pid: u32, signal: &str) {
+    let status = Command::new("/bin/kill").args(["-s", signal, &pid.to_string()]).status().unwrap();
+    assert!(status.success(), "{signal}");
 }
 
 fn put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() }
 }
 
-fn wait_until(what: &str, home: &Home, is_so: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{what}\n{}", home.log());
+fn wait_until(message: &str, home: &Home, condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{message}\n{}", home.log());
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 #[tokio::test]
-async fn a_member_goes_on_after_signals_that_mean_nothing_to_it() {
+async fn member_survives_signals_that_etcd_ignores() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (mut member, mut client) = home.start().await;
-    for signal in HARMLESS {
+    for signal in IGNORED_SIGNALS {
         send(member.id(), signal);
         client.put(put(signal)).await.unwrap_or_else(|error| panic!("{signal}: {error}"));
     }
     assert!(member.is_running());
     member.signal(Signal::SIGHUP);
     if ignores_hangups() {
-        client.put(put("HUP")).await.expect("who was begun by nohup goes on, as etcd does");
+        client.put(put("HUP")).await.expect("under nohup, SIGHUP is ignored, as in etcd");
     } else {
-        assert_eq!(member.wait().signal(), Some(Signal::SIGHUP as i32), "this one ends etcd, too");
+        assert_eq!(member.wait().signal(), Some(Signal::SIGHUP as i32), "SIGHUP also terminates etcd");
     }
 }
 
@@ -61,44 +61,45 @@ fn ignores_hangups() -> bool {
 
 /// One of three members waits for the others: first for a response that never comes, then for a quorum.
 #[test]
-fn a_start_that_waits_is_ended_by_a_signal() {
-    for wraps in [false, true] {
+fn signal_terminates_a_blocked_start() {
+    for is_pid_1 in [false, true] {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let [away, port] = [free_port(), silent.local_addr().unwrap().port()];
-        if wraps && !can_be_process_1() {
-            return eprintln!("no process of one's own number 1 on this machine: left out");
+        let [closed_port, port] = [free_port(), silent.local_addr().unwrap().port()];
+        if is_pid_1 && !can_run_as_pid_1() {
+            return eprintln!("skipped: cannot create a PID namespace on this machine");
         }
         let directory = tempfile::tempdir().unwrap();
         let mut home = Home::new(directory.path());
-        let cluster = format!("{},b=http://127.0.0.1:{port},c=http://127.0.0.1:{away}", home.in_cluster());
-        home.place(&cluster, "new");
-        let expected = |member: &mut Member| {
+        let cluster =
+            format!("{},b=http://127.0.0.1:{port},c=http://127.0.0.1:{closed_port}", home.initial_cluster_entry());
+        home.set_initial_cluster(&cluster, "new");
+        let assert_terminated = |member: &mut Member| {
             let status = member.wait();
             // As PID 1 it exits with code 0, and so does its parent.
-            let expected = if wraps { (Some(0), None) } else { (None, Some(Signal::SIGTERM as i32)) };
+            let expected = if is_pid_1 { (Some(0), None) } else { (None, Some(Signal::SIGTERM as i32)) };
             assert_eq!((status.code(), status.signal()), expected, "{}", home.log());
         };
-        let begin = || {
+        let spawn = || {
             let log = File::options().append(true).create(true).open(home.directory.join("log")).unwrap();
-            if wraps { Member::run(as_process_1(&home.command(), log)) } else { home.spawn() }
+            if is_pid_1 { Member::run(as_pid_1(&home.command(), log)) } else { home.spawn() }
         };
 
-        let mut member = begin();
-        let asked = silent.accept().unwrap();
-        send(innermost(&member, wraps), "TERM");
-        expected(&mut member);
-        assert!(!home.data_dir().exists(), "it had not begun to make its directory");
-        drop(asked);
+        let mut member = spawn();
+        let connection = silent.accept().unwrap();
+        send(member_pid(&member, is_pid_1), "TERM");
+        assert_terminated(&mut member);
+        assert!(!home.data_dir().exists(), "the data directory must not have been created yet");
+        drop(connection);
 
-        let mut member = begin();
+        let mut member = spawn();
         drop(silent.accept().unwrap());
-        wait_until("it does not run", &home, || home.get(home.peer_port, "/members").contains("peerURLs"));
-        send(innermost(&member, wraps), "TERM");
-        expected(&mut member);
+        wait_until("the member did not start", &home, || home.get(home.peer_port, "/members").contains("peerURLs"));
+        send(member_pid(&member, is_pid_1), "TERM");
+        assert_terminated(&mut member);
     }
 }
 
-fn as_process_1(command: &Command, log: impl Into<Stdio>) -> Command {
+fn as_pid_1(command: &Command, log: impl Into<Stdio>) -> Command {
     let mut wrapped = Command::new("unshare");
     wrapped.args(["--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     wrapped.arg(command.get_program()).args(command.get_args()).env_clear().env("PATH", "/usr/bin:/bin");
@@ -106,23 +107,23 @@ fn as_process_1(command: &Command, log: impl Into<Stdio>) -> Command {
     wrapped
 }
 
-fn can_be_process_1() -> bool {
-    as_process_1(&Command::new("true"), Stdio::null()).status().is_ok_and(|status| status.success())
+fn can_run_as_pid_1() -> bool {
+    as_pid_1(&Command::new("true"), Stdio::null()).status().is_ok_and(|status| status.success())
 }
 
 /// The PID to signal: the spawned process, or its child if it is wrapped in `unshare`.
-fn innermost(member: &Member, wraps: bool) -> u32 {
-    let process = member.id();
-    if !wraps {
-        return process;
+fn member_pid(member: &Member, is_pid_1: bool) -> u32 {
+    let pid = member.id();
+    if !is_pid_1 {
+        return pid;
     }
-    let children = std::fs::read_to_string(format!("/proc/{process}/task/{process}/children")).unwrap();
+    let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
     children.trim().parse().unwrap()
 }
 
 /// A first start that is interrupted at any point leaves a directory that the next start accepts.
 #[tokio::test]
-async fn a_start_may_be_ended_at_any_moment() {
+async fn first_start_can_be_interrupted_at_any_point() {
     let directory = tempfile::tempdir().unwrap();
     for round in 0..12 {
         let path = directory.path().join(round.to_string());
@@ -138,44 +139,44 @@ async fn a_start_may_be_ended_at_any_moment() {
 }
 
 #[tokio::test]
-async fn a_member_that_takes_a_leaders_store_is_ended_by_a_signal() {
+async fn signal_terminates_a_member_installing_a_snapshot() {
     let flags = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
-    let mut cluster = Cluster::of_with(3, &flags).await;
+    let mut cluster = Cluster::start_with_flags(3, &flags).await;
     let leader = cluster.leader().await;
-    let away = (leader + 1) % 3;
-    cluster.nodes[away].kill();
+    let lagging = (leader + 1) % 3;
+    cluster.nodes[lagging].kill();
     for round in 0..300 {
         cluster.nodes[leader].put("k", &round.to_string()).await;
     }
-    cluster.nodes[away].spawn();
-    let node = &mut cluster.nodes[away];
-    wait_until("it gets no store", &node.home, || node.home.log().contains("applying snapshot"));
+    cluster.nodes[lagging].spawn();
+    let node = &mut cluster.nodes[lagging];
+    wait_until("no snapshot was received", &node.home, || node.home.log().contains("applying snapshot"));
     node.signal(Signal::SIGTERM);
-    assert_eq!(node.ended().signal(), Some(Signal::SIGTERM as i32), "{}", node.home.log());
+    assert_eq!(node.wait_for_exit().signal(), Some(Signal::SIGTERM as i32), "{}", node.home.log());
     node.start().await;
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }
 
 /// Watchers are still served for a few seconds after the first signal.
 #[tokio::test]
-async fn a_second_signal_does_not_cut_the_end_short() {
+async fn second_signal_does_not_interrupt_graceful_shutdown() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--election-timeout=100", "--heartbeat-interval=10"]);
+    let home = Home::new(directory.path()).with_args(&["--election-timeout=100", "--heartbeat-interval=10"]);
     let (mut member, mut client) = home.start().await;
     let address = format!("http://127.0.0.1:{}", home.client_port);
     let mut watch = pb::watch_client::WatchClient::connect(address).await.unwrap();
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
-    let asked = tokio_stream::iter([pb::WatchRequest { request_union: Some(create) }]);
-    let asked = tokio_stream::StreamExt::chain(asked, tokio_stream::pending());
-    let _events = watch.watch(asked).await.unwrap();
+    let requests = tokio_stream::iter([pb::WatchRequest { request_union: Some(create) }]);
+    let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
+    let _events = watch.watch(requests).await.unwrap();
     client.put(put("k")).await.unwrap();
     member.signal(Signal::SIGTERM);
-    wait_until("it hears nothing", &home, || home.log().contains("received signal; shutting down"));
+    wait_until("the signal was not logged", &home, || home.log().contains("received signal; shutting down"));
     assert!(member.is_running());
     member.signal(Signal::SIGINT);
     member.signal(Signal::SIGTERM);
-    assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "by the first one, in order");
+    assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "graceful exit by the first signal");
 }
 
 /// Stops the script and its members when the test ends, even on failure.
@@ -192,7 +193,7 @@ impl Drop for Script {
 
 /// Tests the script behind `make cluster` as its users would use it.
 #[tokio::test]
-async fn the_cluster_of_the_makefile_goes_on_after_everything_that_etcd_goes_on_after() {
+async fn make_cluster_survives_signals_that_etcd_ignores() {
     let directory = tempfile::tempdir().unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/cluster.sh");
     let port = first_port();
@@ -201,19 +202,21 @@ async fn the_cluster_of_the_makefile_goes_on_after_everything_that_etcd_goes_on_
     let output = directory.path().join("output");
     command.stdin(Stdio::null()).stdout(File::create(&output).unwrap());
     let mut script = Script(Member::run(command));
-    let said = || std::fs::read_to_string(&output).unwrap();
-    let began = Instant::now();
-    while !said().contains("etcdctl put") {
-        assert!(script.0.is_running() && began.elapsed() < PATIENCE, "{}", said());
+    let read_output = || std::fs::read_to_string(&output).unwrap();
+    let started = Instant::now();
+    while !read_output().contains("etcdctl put") {
+        assert!(script.0.is_running() && started.elapsed() < TIMEOUT, "{}", read_output());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let processes: Vec<u32> =
-        said().lines().filter_map(|line| line.split_once(": process ")?.1.split_once(',')?.0.parse().ok()).collect();
-    assert_eq!(processes.len(), 3, "{}", said());
+    let pids: Vec<u32> = read_output()
+        .lines()
+        .filter_map(|line| line.split_once(": process ")?.1.split_once(',')?.0.parse().ok())
+        .collect();
+    assert_eq!(pids.len(), 3, "{}", read_output());
     let mut idle = Vec::new();
-    for signal in HARMLESS {
-        for (&process, client) in processes.iter().zip([port, port + 100, port + 200]) {
-            send(process, signal);
+    for signal in IGNORED_SIGNALS {
+        for (&pid, client) in pids.iter().zip([port, port + 100, port + 200]) {
+            send(pid, signal);
             idle.extend((0..8).map(|_| std::net::TcpStream::connect(("127.0.0.1", client)).unwrap()));
             let address = format!("http://127.0.0.1:{client}");
             let mut client = pb::kv_client::KvClient::connect(address).await.unwrap();
@@ -221,12 +224,12 @@ async fn the_cluster_of_the_makefile_goes_on_after_everything_that_etcd_goes_on_
         }
     }
     script.0.signal(Signal::SIGTERM);
-    assert_eq!(script.0.wait().code(), Some(0), "{}", said());
+    assert_eq!(script.0.wait().code(), Some(0), "{}", read_output());
 }
 
 /// Finds a base port for which all of the script's ports are free, below the kernel's ephemeral range.
 fn first_port() -> u16 {
     let is_free = |port| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let begin = 10_000 + u16::try_from(std::process::id() % 1_000).unwrap() * 20;
-    (begin..).step_by(2).find(|first| [0, 1, 100, 101, 200, 201].iter().all(|more| is_free(first + more))).unwrap()
+    let lowest = 10_000 + u16::try_from(std::process::id() % 1_000).unwrap() * 20;
+    (lowest..).step_by(2).find(|first| [0, 1, 100, 101, 200, 201].iter().all(|offset| is_free(first + offset))).unwrap()
 }

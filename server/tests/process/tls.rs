@@ -27,12 +27,12 @@ use crate::cluster::{Cluster, Node};
 use crate::member::{Home, free_port};
 
 /// A test CA. It writes certificates and keys to its directory as `NAME.pem` and `NAME.key`.
-struct Authority {
+struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
 }
 
-impl Authority {
+impl TestCa {
     fn new(directory: &Path) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -47,15 +47,15 @@ impl Authority {
 
     /// Issues a certificate for localhost. Each file is replaced atomically, the key first, as a careful operator would
     /// do.
-    fn sign(&self, name: &str, file: &str) {
+    fn issue(&self, name: &str, file: &str) {
         let mut params = CertificateParams::new(["localhost".to_owned(), "127.0.0.1".to_owned()]).unwrap();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        for (ending, text) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
+        for (extension, text) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
             fs::write(self.path("new"), text).unwrap();
-            fs::rename(self.path("new"), self.path(&format!("{file}.{ending}"))).unwrap();
+            fs::rename(self.path("new"), self.path(&format!("{file}.{extension}"))).unwrap();
         }
     }
 
@@ -63,16 +63,16 @@ impl Authority {
     async fn connect(&self, port: u16, file: Option<&str>, alpn: &[u8]) -> io::Result<TlsStream<TcpStream>> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca.pem")).unwrap()).unwrap();
-        #[expect(deprecated, reason = "what it lacks is not needed in a test")]
+        #[expect(deprecated, reason = "the test needs none of the features that it lacks")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let builder = builder.with_root_certificates(roots);
         let mut config = match file {
             None => builder.with_no_client_auth(),
             Some(file) => {
-                let shown = CertificateDer::from_pem_file(self.path(&format!("{file}.pem"))).unwrap();
+                let certificate = CertificateDer::from_pem_file(self.path(&format!("{file}.pem"))).unwrap();
                 let key = PrivateKeyDer::from_pem_file(self.path(&format!("{file}.key"))).unwrap();
-                builder.with_client_auth_cert(vec![shown], key).unwrap()
+                builder.with_client_auth_cert(vec![certificate], key).unwrap()
             }
         };
         config.alpn_protocols = vec![alpn.to_vec()];
@@ -85,48 +85,48 @@ impl Authority {
         let mut stream = self.connect(port, file, b"http/1.1").await?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
     }
 }
 
 /// Adds the flags for a client port with mutual TLS.
-fn secured(home: Home, by: &Authority) -> Home {
+fn with_client_tls(home: Home, ca: &TestCa) -> Home {
     let url = format!("https://127.0.0.1:{}", home.client_port);
-    home.with(&[
+    home.with_args(&[
         &format!("--listen-client-urls={url}"),
         &format!("--advertise-client-urls={url}"),
-        &format!("--cert-file={}", by.path("server.pem")),
-        &format!("--key-file={}", by.path("server.key")),
-        &format!("--trusted-ca-file={}", by.path("ca.pem")),
+        &format!("--cert-file={}", ca.path("server.pem")),
+        &format!("--key-file={}", ca.path("server.key")),
+        &format!("--trusted-ca-file={}", ca.path("ca.pem")),
         "--client-cert-auth",
     ])
 }
 
-async fn serves(home: &Home) {
-    let began = Instant::now();
+async fn wait_until_ready(home: &Home) {
+    let started = Instant::now();
     while !home.log().contains("ready to serve client requests") {
-        assert!(began.elapsed() < Duration::from_secs(30), "{}", home.log());
+        assert!(started.elapsed() < Duration::from_secs(30), "{}", home.log());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test]
-async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs() {
+async fn client_tls_works_and_certificates_reload_at_runtime() {
     let directory = tempfile::tempdir().unwrap();
-    let authority = Arc::new(Authority::new(directory.path()));
-    authority.sign("first", "server");
-    authority.sign("anna", "anna");
-    let home = secured(Home::new(directory.path()), &authority);
+    let ca = Arc::new(TestCa::new(directory.path()));
+    ca.issue("first", "server");
+    ca.issue("anna", "anna");
+    let home = with_client_tls(Home::new(directory.path()), &ca);
     let port = home.client_port;
     let _member = home.spawn();
-    serves(&home).await;
+    wait_until_ready(&home).await;
 
-    let by = Arc::clone(&authority);
+    let connector_ca = Arc::clone(&ca);
     let connector = tower::service_fn(move |_: http::Uri| {
-        let by = Arc::clone(&by);
-        async move { by.connect(port, Some("anna"), b"h2").await.map(TokioIo::new) }
+        let connector_ca = Arc::clone(&connector_ca);
+        async move { connector_ca.connect(port, Some("anna"), b"h2").await.map(TokioIo::new) }
     });
     let channel: Channel = Endpoint::from_static("http://localhost").connect_with_connector(connector).await.unwrap();
     let mut client = KvClient::new(channel.clone()).max_decoding_message_size(64 << 20);
@@ -140,9 +140,9 @@ async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs
     let pairs = client.range(all).await.unwrap().into_inner().kvs;
     assert!(pairs.len() == 8 && pairs.iter().all(|pair| pair.value == value));
 
-    assert!(authority.get(port, None, "/metrics").await.is_err(), "without a certificate");
-    let shown = async || {
-        let stream = authority.connect(port, Some("anna"), b"h2").await.unwrap();
+    assert!(ca.get(port, None, "/metrics").await.is_err(), "without a certificate");
+    let server_certificate = async || {
+        let stream = ca.connect(port, Some("anna"), b"h2").await.unwrap();
         stream.get_ref().1.peer_certificates().unwrap()[0].to_vec()
     };
     // With authentication enabled, the certificate's common name is the user name.
@@ -155,55 +155,55 @@ async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs
     users.user_grant_role(root).await.unwrap();
     users.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     users.user_get(pb::AuthUserGetRequest { name: "anna".into() }).await.unwrap();
-    let one = pb::RangeRequest { key: "k1".into(), ..Default::default() };
-    assert_eq!(client.range(one).await.unwrap_err().message(), "etcdserver: permission denied");
+    let range = pb::RangeRequest { key: "k1".into(), ..Default::default() };
+    assert_eq!(client.range(range).await.unwrap_err().message(), "etcdserver: permission denied");
 
-    let first = shown().await;
-    authority.sign("second", "server");
-    let second = shown().await;
+    let first = server_certificate().await;
+    ca.issue("second", "server");
+    let second = server_certificate().await;
     assert_ne!(second, first);
-    fs::write(authority.path("server.pem"), "an accident").unwrap();
-    assert_eq!(shown().await, second);
-    let metrics = authority.get(port, Some("anna"), "/metrics").await.unwrap();
+    fs::write(ca.path("server.pem"), "an accident").unwrap();
+    assert_eq!(server_certificate().await, second);
+    let metrics = ca.get(port, Some("anna"), "/metrics").await.unwrap();
     assert!(metrics.contains("\netcd_network_tls_files_unusable{port=\"client\"} 1\n"), "{metrics}");
     let failure = "\netcd_network_tls_handshake_failures_total{cause=\"no certificate\",port=\"client\"} 1\n";
     assert!(metrics.contains(failure), "{metrics}");
     assert!(metrics.contains("subject=\"CN=second\""), "{metrics}");
     let log = home.log();
-    assert!(log.contains("new certificates cannot be used") && log.contains("there is no certificate in it"), "{log}");
+    assert!(log.contains("failed to reload certificates") && log.contains("the file contains no certificate"), "{log}");
 }
 
 /// Uses the flags that kubeadm writes into a control plane's etcd manifest.
 #[tokio::test]
-async fn a_member_starts_as_kubeadm_starts_it() {
+async fn member_starts_with_kubeadm_flags() {
     let directory = tempfile::tempdir().unwrap();
-    let authority = Authority::new(directory.path());
-    authority.sign("server", "server");
-    let home = secured(Home::new(directory.path()), &authority);
+    let ca = TestCa::new(directory.path());
+    ca.issue("server", "server");
+    let home = with_client_tls(Home::new(directory.path()), &ca);
     let (metrics, peer) = (free_port(), format!("https://127.0.0.1:{}", home.peer_port));
-    let home = home.with(&[
+    let home = home.with_args(&[
         "--client-cert-auth=true",
         "--feature-gates=InitialCorruptCheck=true",
         &format!("--initial-advertise-peer-urls={peer}"),
         &format!("--initial-cluster=a={peer}"),
         &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
         &format!("--listen-peer-urls={peer}"),
-        &format!("--peer-cert-file={}", authority.path("server.pem")),
+        &format!("--peer-cert-file={}", ca.path("server.pem")),
         "--peer-client-cert-auth=true",
-        &format!("--peer-key-file={}", authority.path("server.key")),
-        &format!("--peer-trusted-ca-file={}", authority.path("ca.pem")),
+        &format!("--peer-key-file={}", ca.path("server.key")),
+        &format!("--peer-trusted-ca-file={}", ca.path("ca.pem")),
         "--snapshot-count=10000",
         "--watch-progress-notify-interval=5s",
     ]);
     for _ in 0..2 {
         let mut member = home.spawn();
-        let began = Instant::now();
+        let started = Instant::now();
         let is_ready = || {
             let is_bound = std::net::TcpStream::connect(("127.0.0.1", metrics)).is_ok();
             is_bound && home.get(metrics, "/readyz").starts_with("HTTP/1.1 200 ")
         };
         while !is_ready() {
-            assert!(began.elapsed() < Duration::from_secs(30) && member.is_running(), "{}", home.log());
+            assert!(started.elapsed() < Duration::from_secs(30) && member.is_running(), "{}", home.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         member.signal(Signal::SIGTERM);
@@ -212,59 +212,61 @@ async fn a_member_starts_as_kubeadm_starts_it() {
 }
 
 #[test]
-fn a_start_with_the_wrong_key_is_refused_and_leaves_no_directory() {
+fn mismatched_key_fails_startup_and_creates_no_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let authority = Authority::new(directory.path());
-    authority.sign("server", "server");
-    authority.sign("anna", "anna");
+    let ca = TestCa::new(directory.path());
+    ca.issue("server", "server");
+    ca.issue("anna", "anna");
     let home =
-        secured(Home::new(directory.path()), &authority).with(&[&format!("--key-file={}", authority.path("anna.key"))]);
+        with_client_tls(Home::new(directory.path()), &ca).with_args(&[&format!("--key-file={}", ca.path("anna.key"))]);
     assert_eq!(home.spawn().wait().code(), Some(1));
     let log = home.log();
-    assert!(log.contains("anna.key: this key belongs to another certificate than what is in"), "{log}");
-    assert!(log.contains("give the key with which the certificate was requested"), "{log}");
+    assert!(log.contains("anna.key: the key does not match any certificate in"), "{log}");
+    assert!(log.contains("use the key that the certificate was issued for"), "{log}");
     assert!(!home.data_dir().exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_changes_to_tls_and_back_member_by_member() {
+async fn rolling_migration_to_peer_tls_and_back() {
     let directory = tempfile::tempdir().unwrap();
-    let authority = Authority::new(directory.path());
-    authority.sign("member", "server");
-    let mut cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5"]).await;
+    let ca = TestCa::new(directory.path());
+    ca.issue("member", "server");
+    let mut cluster = Cluster::start_with_flags(3, &["--snapshot-catchup-entries=5"]).await;
     let flags = [
-        format!("--peer-cert-file={}", authority.path("server.pem")),
-        format!("--peer-key-file={}", authority.path("server.key")),
-        format!("--peer-trusted-ca-file={}", authority.path("ca.pem")),
+        format!("--peer-cert-file={}", ca.path("server.pem")),
+        format!("--peer-key-file={}", ca.path("server.key")),
+        format!("--peer-trusted-ca-file={}", ca.path("ca.pem")),
         "--peer-client-cert-auth".to_owned(),
     ];
     // First give every member the files to dial over TLS, then switch the peer URLs one member at a time.
     for scheme in ["", "https", "http"] {
-        for place in 0..3 {
-            let node = &mut cluster.nodes[place];
+        for index in 0..3 {
+            let node = &mut cluster.nodes[index];
             let url = format!("{scheme}://127.0.0.1:{}", node.home.peer_port);
             if scheme.is_empty() {
-                node.home.add(&flags.each_ref().map(String::as_str));
+                node.home.add_args(&flags.each_ref().map(String::as_str));
             } else {
                 let update = pb::MemberUpdateRequest { id: node.id().await, peer_ur_ls: vec![url.clone()] };
                 node.cluster().member_update(update).await.unwrap();
-                node.home.add(&[&format!("--listen-peer-urls={url}"), &format!("--initial-advertise-peer-urls={url}")]);
+                node.home
+                    .add_args(&[&format!("--listen-peer-urls={url}"), &format!("--initial-advertise-peer-urls={url}")]);
             }
             node.signal(Signal::SIGTERM);
-            node.ended();
+            node.wait_for_exit();
             node.start().await;
             node.put("url", &url).await;
         }
         if scheme == "https" {
-            let stores = |node: &Node| node.home.log().matches("received and saved database snapshot").count();
-            let away = cluster.follower().await;
-            cluster.miss_entries(away, "a value").await;
-            let before = stores(&cluster.nodes[away]);
-            cluster.nodes[away].start().await;
-            cluster.agree().await;
-            assert!(before < stores(&cluster.nodes[away]), "a store comes by TLS, too");
+            let snapshots_received =
+                |node: &Node| node.home.log().matches("received and saved database snapshot").count();
+            let lagging = cluster.follower().await;
+            cluster.miss_entries(lagging, "a value").await;
+            let before = snapshots_received(&cluster.nodes[lagging]);
+            cluster.nodes[lagging].start().await;
+            cluster.wait_for_convergence().await;
+            assert!(before < snapshots_received(&cluster.nodes[lagging]), "a snapshot is transferred over TLS");
         }
-        cluster.agree().await;
+        cluster.wait_for_convergence().await;
     }
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.home.client_port).collect();
     for (node, port) in cluster.nodes.iter().zip(ports) {

@@ -16,10 +16,10 @@ struct Collector(Arc<Mutex<Vec<otlp::Span>>>);
 #[tonic::async_trait]
 impl TraceService for Collector {
     async fn export(&self, request: Request<otlp::ExportRequest>) -> Result<Response<otlp::ExportResponse>, Status> {
-        let mut sent = request.into_inner().resource_spans.remove(0);
-        let names = sent.resource.unwrap().attributes.into_iter().filter_map(|pair| pair.value?.string_value);
+        let mut resource_spans = request.into_inner().resource_spans.remove(0);
+        let names = resource_spans.resource.unwrap().attributes.into_iter().filter_map(|pair| pair.value?.string_value);
         assert_eq!(Vec::from_iter(names), ["etcd", "m7"]);
-        self.0.lock().unwrap().append(&mut sent.scope_spans[0].spans);
+        self.0.lock().unwrap().append(&mut resource_spans.scope_spans[0].spans);
         Ok(Response::new(otlp::ExportResponse::default()))
     }
 }
@@ -32,16 +32,16 @@ fn put(trace: &str, flags: &str) -> Request<pb::PutRequest> {
 }
 
 #[tokio::test]
-async fn sampled_requests_reach_a_collector_that_comes_late_with_their_phases() {
+async fn sampled_spans_with_phases_reach_a_collector_started_late() {
     // An all-zero trace ID is invalid, so the sampling rate decides.
     for (rate, expected) in [("0", 1), ("1000000", 2)] {
         let (directory, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
-        let mut home =
-            Home::new(directory.path()).with(&["--enable-distributed-tracing", "--distributed-tracing-instance-id=m7"]);
-        home.add(&["--distributed-tracing-address", &address, "--distributed-tracing-sampling-rate", rate]);
+        let mut home = Home::new(directory.path())
+            .with_args(&["--enable-distributed-tracing", "--distributed-tracing-instance-id=m7"]);
+        home.add_args(&["--distributed-tracing-address", &address, "--distributed-tracing-sampling-rate", rate]);
         let (_member, mut kv) = home.start().await;
         kv.put(put("09", "01")).await.unwrap();
-        home.logs("the collector did not take all spans").await;
+        home.wait_for_log("failed to export trace spans").await;
 
         let collector = Collector::default();
         let incoming = tonic::transport::server::TcpIncoming::bind(address.parse().unwrap()).unwrap();
@@ -63,12 +63,18 @@ async fn sampled_requests_reach_a_collector_that_comes_late_with_their_phases() 
             spans.iter().filter(|span| span.name == "etcdserverpb.KV/Put" && span.trace_id[..] != [9; 16]),
         );
         assert_eq!(puts.len(), expected, "{puts:?}");
-        let whole = puts[expected - 1];
-        assert_eq!(whole.parent_span_id[..], [7; 8]);
-        let sync = spans.iter().find(|span| span.parent_span_id == whole.span_id && span.name == "log sync").unwrap();
+        let request_span = puts[expected - 1];
+        assert_eq!(request_span.parent_span_id[..], [7; 8]);
+        let sync =
+            spans.iter().find(|span| span.parent_span_id == request_span.span_id && span.name == "log sync").unwrap();
         assert!(
-            [whole.start_time_unix_nano, sync.start_time_unix_nano, sync.end_time_unix_nano, whole.end_time_unix_nano]
-                .is_sorted()
+            [
+                request_span.start_time_unix_nano,
+                sync.start_time_unix_nano,
+                sync.end_time_unix_nano,
+                request_span.end_time_unix_nano
+            ]
+            .is_sorted()
         );
     }
 }

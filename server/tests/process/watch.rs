@@ -18,11 +18,11 @@ use tonic::{Code, Streaming};
 
 use crate::member::Home;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A watch stream plus a KV client for writes.
 pub(crate) struct Watcher {
-    asks: Option<mpsc::Sender<pb::WatchRequest>>,
+    requests: Option<mpsc::Sender<pb::WatchRequest>>,
     responses: Streaming<pb::WatchResponse>,
     kv: KvClient<Channel>,
 }
@@ -31,14 +31,14 @@ impl Watcher {
     pub(crate) async fn open(home: &Home) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
         let channel = endpoint.connect().await.unwrap();
-        let (asks, requests) = mpsc::channel(100);
+        let (sender, receiver) = mpsc::channel(100);
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(ReceiverStream::new(requests)).await.unwrap().into_inner();
-        Self { asks: Some(asks), responses, kv: KvClient::new(channel) }
+        let responses = client.watch(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+        Self { requests: Some(sender), responses, kv: KvClient::new(channel) }
     }
 
     /// Like `open`, but retries until a starting member accepts connections.
-    async fn open_soon(home: &Home) -> Self {
+    async fn open_when_ready(home: &Home) -> Self {
         loop {
             let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
             if endpoint.connect().await.is_ok() {
@@ -48,27 +48,27 @@ impl Watcher {
         }
     }
 
-    async fn ask(&self, union: RequestUnion) {
+    async fn send(&self, union: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(union) };
-        self.asks.as_ref().unwrap().send(request).await.unwrap();
+        self.requests.as_ref().unwrap().send(request).await.unwrap();
     }
 
     /// Creates a watcher and returns the create response.
     pub(crate) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
-        self.ask(RequestUnion::CreateRequest(request)).await;
-        let answer = self.next().await;
-        assert!(answer.created);
-        answer
+        self.send(RequestUnion::CreateRequest(request)).await;
+        let response = self.next().await;
+        assert!(response.created);
+        response
     }
 
     pub(crate) async fn next(&mut self) -> pb::WatchResponse {
-        tokio::time::timeout(PATIENCE, self.responses.message()).await.unwrap().unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, self.responses.message()).await.unwrap().unwrap().unwrap()
     }
 
     /// Asserts that no response arrives within 150 ms.
-    async fn is_silent(&mut self) {
-        let waited = tokio::time::timeout(Duration::from_millis(150), self.responses.message()).await;
-        assert!(waited.is_err(), "{waited:?}");
+    async fn assert_no_response(&mut self) {
+        let result = tokio::time::timeout(Duration::from_millis(150), self.responses.message()).await;
+        assert!(result.is_err(), "{result:?}");
     }
 
     pub(crate) async fn put(&mut self, key: &str, value: impl Into<Bytes>) -> i64 {
@@ -89,14 +89,14 @@ pub(crate) fn prefix(key: &str) -> pb::WatchCreateRequest {
 }
 
 /// Returns the revision, key, value and previous value of each event. A delete has no value.
-fn plain(events: &[Event]) -> Vec<(i64, String, Option<String>, Option<String>)> {
+fn summarize(events: &[Event]) -> Vec<(i64, String, Option<String>, Option<String>)> {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-    let one = |event: &Event| {
+    let summarize_event = |event: &Event| {
         let kv = event.kv.as_ref().unwrap();
         let value = (event.r#type == 0).then(|| text(&kv.value));
         (kv.mod_revision, text(&kv.key), value, event.prev_kv.as_ref().map(|prev| text(&prev.value)))
     };
-    events.iter().map(one).collect()
+    events.iter().map(summarize_event).collect()
 }
 
 fn row(
@@ -113,7 +113,7 @@ fn revision(response: &pb::WatchResponse) -> i64 {
 }
 
 #[tokio::test]
-async fn watchers_see_what_they_ask_for() {
+async fn watch_options_select_the_delivered_events() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
@@ -121,12 +121,12 @@ async fn watchers_see_what_they_ask_for() {
     assert_eq!((watcher.put("a1", "x").await, watcher.put("b", "x").await, watcher.delete("a1").await), (2, 3, 4));
 
     // Historical events, with previous values.
-    let past = pb::WatchCreateRequest { start_revision: 2, prev_kv: true, ..prefix("a") };
-    let created = watcher.create(past).await;
+    let historical = pb::WatchCreateRequest { start_revision: 2, prev_kv: true, ..prefix("a") };
+    let created = watcher.create(historical).await;
     assert_eq!((created.watch_id, revision(&created), created.canceled), (0, 4, false));
     let events = watcher.next().await;
     assert_eq!((events.watch_id, revision(&events)), (0, 4));
-    assert_eq!(plain(&events.events), [row(2, "a1", Some("x"), None), row(4, "a1", None, Some("x"))]);
+    assert_eq!(summarize(&events.events), [row(2, "a1", Some("x"), None), row(4, "a1", None, Some("x"))]);
     assert_eq!(events.events[1].kv.as_ref().unwrap().version, 0);
 
     // One watcher that filters out puts, and one that starts at a future revision.
@@ -135,59 +135,66 @@ async fn watchers_see_what_they_ask_for() {
     let future = pb::WatchCreateRequest { start_revision: 6, ..prefix("a") };
     assert_eq!(watcher.create(future).await.watch_id, 1);
     // Progress is withheld while a watcher's start revision is in the future.
-    watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
-    watcher.is_silent().await;
+    watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    watcher.assert_no_response().await;
     assert_eq!(watcher.put("a2", "y").await, 5);
-    assert_eq!(plain(&watcher.next().await.events), [row(5, "a2", Some("y"), None)]);
+    assert_eq!(summarize(&watcher.next().await.events), [row(5, "a2", Some("y"), None)]);
     assert_eq!(watcher.delete("a2").await, 6);
     for id in [0, 1, 9] {
         let events = watcher.next().await;
         assert_eq!((events.watch_id, revision(&events)), (id, 6));
         let prev = (id == 0).then_some("y");
-        assert_eq!(plain(&events.events), [row(6, "a2", None, prev)]);
+        assert_eq!(summarize(&events.events), [row(6, "a2", None, prev)]);
     }
-    watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
     let progress = watcher.next().await;
     assert_eq!((progress.watch_id, revision(&progress), progress.events.len()), (-1, 6, 0));
 
-    refusals(&mut watcher).await;
+    check_rejections_and_cancel(&mut watcher).await;
 
     // A client that closes its send side still receives all events.
-    watcher.asks = None;
-    watcher.is_silent().await;
+    watcher.requests = None;
+    watcher.assert_no_response().await;
     assert_eq!(watcher.put("a3", "z").await, 7);
-    assert_eq!(plain(&watcher.next().await.events), [row(7, "a3", Some("z"), None)]);
+    assert_eq!(summarize(&watcher.next().await.events), [row(7, "a3", Some("z"), None)]);
     let metrics = home.get(home.client_port, "/metrics");
-    let has = |line: &str| assert!(metrics.contains(&format!("\netcd_debugging_mvcc_{line}\n")), "{line}:\n{metrics}");
-    has("watch_stream_total 1");
-    has("watcher_total 2");
-    has("slow_watcher_total 0");
-    has("events_total 8");
-    has("pending_events_total 0");
+    let assert_metric =
+        |line: &str| assert!(metrics.contains(&format!("\netcd_debugging_mvcc_{line}\n")), "{line}:\n{metrics}");
+    assert_metric("watch_stream_total 1");
+    assert_metric("watcher_total 2");
+    assert_metric("slow_watcher_total 0");
+    assert_metric("events_total 8");
+    assert_metric("pending_events_total 0");
 }
 
-async fn refusals(watcher: &mut Watcher) {
-    let refused = |answer: pb::WatchResponse| {
-        assert!(answer.canceled && answer.created && answer.watch_id == -1 && answer.compact_revision == 0);
-        assert_eq!(revision(&answer), 6);
-        answer.cancel_reason
+async fn check_rejections_and_cancel(watcher: &mut Watcher) {
+    let rejection_reason = |response: pb::WatchResponse| {
+        assert!(response.canceled && response.created && response.watch_id == -1 && response.compact_revision == 0);
+        assert_eq!(revision(&response), 6);
+        response.cancel_reason
     };
-    let taken = pb::WatchCreateRequest { watch_id: 9, ..prefix("a") };
-    assert_eq!(refused(watcher.create(taken).await), "mvcc: duplicate watch ID provided on the WatchStream");
+    let duplicate = pb::WatchCreateRequest { watch_id: 9, ..prefix("a") };
+    assert_eq!(
+        rejection_reason(watcher.create(duplicate).await),
+        "mvcc: duplicate watch ID provided on the WatchStream"
+    );
     let inverted = pb::WatchCreateRequest { range_end: "a".into(), ..prefix("a") };
-    assert_eq!(refused(watcher.create(inverted).await), "mvcc: watcher range is empty");
+    assert_eq!(rejection_reason(watcher.create(inverted).await), "mvcc: watcher range is empty");
     let negative = pb::WatchCreateRequest { start_revision: -1, ..prefix("a") };
-    assert_eq!(refused(watcher.create(negative).await), "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(
+        rejection_reason(watcher.create(negative).await),
+        "etcdserver: mvcc: required revision has been compacted"
+    );
     let cancel = |watch_id| RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
-    watcher.ask(cancel(77)).await;
-    watcher.ask(cancel(9)).await;
+    watcher.send(cancel(77)).await;
+    watcher.send(cancel(9)).await;
     let cancelled = watcher.next().await;
     assert!(cancelled.canceled && !cancelled.created && cancelled.cancel_reason.is_empty());
     assert_eq!((cancelled.watch_id, revision(&cancelled)), (9, 6));
 }
 
 #[tokio::test]
-async fn what_is_compacted_ends_a_watcher_and_nothing_else() {
+async fn compacted_start_revision_cancels_only_that_watcher() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
@@ -200,64 +207,64 @@ async fn what_is_compacted_ends_a_watcher_and_nothing_else() {
     watcher.kv.compact(pb::CompactionRequest { revision: 4, physical: true }).await.unwrap();
     let created = watcher.create(pb::WatchCreateRequest { start_revision: 3, ..prefix("a") }).await;
     assert_eq!((created.watch_id, created.canceled, revision(&created)), (1, false, 5));
-    let ended = watcher.next().await;
-    assert_eq!((ended.watch_id, ended.canceled, ended.compact_revision, revision(&ended)), (1, true, 4, 0));
-    assert_eq!(ended.cancel_reason, "");
+    let canceled = watcher.next().await;
+    assert_eq!((canceled.watch_id, canceled.canceled, canceled.compact_revision, revision(&canceled)), (1, true, 4, 0));
+    assert_eq!(canceled.cancel_reason, "");
     // The watch ID stays in use until the client cancels it. Until then, progress requests get no response.
-    watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
-    let again = watcher.create(pb::WatchCreateRequest { watch_id: 1, ..prefix("a") }).await;
-    assert_eq!(again.cancel_reason, "mvcc: duplicate watch ID provided on the WatchStream");
-    watcher.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await;
+    watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    let duplicate = watcher.create(pb::WatchCreateRequest { watch_id: 1, ..prefix("a") }).await;
+    assert_eq!(duplicate.cancel_reason, "mvcc: duplicate watch ID provided on the WatchStream");
+    watcher.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await;
     assert!(watcher.next().await.canceled);
     // A watch from the compaction revision gets all events, but not the previous value that was compacted.
     let request = pb::WatchCreateRequest { start_revision: 4, prev_kv: true, ..prefix("a") };
     assert_eq!(watcher.create(request).await.watch_id, 2);
     let events = watcher.next().await.events;
-    assert_eq!(plain(&events), [row(4, "a", Some("3"), None), row(5, "a", Some("4"), Some("3"))]);
-    watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    assert_eq!(summarize(&events), [row(4, "a", Some("3"), None), row(5, "a", Some("4"), Some("3"))]);
+    watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
     assert_eq!(watcher.next().await.watch_id, -1);
 }
 
 #[tokio::test]
-async fn large_responses_come_in_pieces_if_asked() {
+async fn large_responses_are_fragmented_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
     let mut watcher = Watcher::open(&home).await;
-    for number in 0..3 {
-        watcher.put(&format!("a{number}"), vec![b'v'; 1_200_000]).await;
+    for index in 0..3 {
+        watcher.put(&format!("a{index}"), vec![b'v'; 1_200_000]).await;
     }
     let request = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
     watcher.create(pb::WatchCreateRequest { prev_kv: true, fragment: true, ..prefix("a") }).await;
     watcher.create(pb::WatchCreateRequest { prev_kv: true, ..prefix("a") }).await;
     watcher.kv.delete_range(request).await.unwrap();
-    let mut pieces = Vec::new();
+    let mut fragments = Vec::new();
     for _ in 0..4 {
-        let piece = watcher.next().await;
-        pieces.push((piece.watch_id, piece.fragment, piece.events.len()));
+        let response = watcher.next().await;
+        fragments.push((response.watch_id, response.fragment, response.events.len()));
     }
-    assert_eq!(pieces, [(0, true, 1), (0, true, 1), (0, false, 1), (1, false, 3)]);
+    assert_eq!(fragments, [(0, true, 1), (0, true, 1), (0, false, 1), (1, false, 3)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_read_delays_nobody_and_misses_nothing() {
+async fn stalled_client_delays_no_other_and_misses_no_events() {
     const WRITES: usize = 3_000;
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
-    let (mut slow, mut quick) = (Watcher::open(&home).await, Watcher::open(&home).await);
+    let (mut slow, mut fast) = (Watcher::open(&home).await, Watcher::open(&home).await);
     slow.create(prefix("k")).await;
-    quick.create(prefix("k")).await;
-    let mut writer = quick.kv.clone();
-    let writing = tokio::spawn(async move {
-        for number in 0..WRITES {
-            let key = format!("k{}", number % 10);
-            let value = format!("{number}:{}", "v".repeat(8_000));
+    fast.create(prefix("k")).await;
+    let mut writer = fast.kv.clone();
+    let write_task = tokio::spawn(async move {
+        for index in 0..WRITES {
+            let key = format!("k{}", index % 10);
+            let value = format!("{index}:{}", "v".repeat(8_000));
             let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
             writer.put(request).await.unwrap();
         }
     });
-    for watcher in [&mut quick, &mut slow] {
+    for watcher in [&mut fast, &mut slow] {
         let mut expected = 2;
         while expected < 2 + WRITES as i64 {
             let response = watcher.next().await;
@@ -267,57 +274,57 @@ async fn a_client_that_does_not_read_delays_nobody_and_misses_nothing() {
             }
         }
     }
-    writing.await.unwrap();
+    write_task.await.unwrap();
 }
 
 #[tokio::test]
-async fn progress_is_told_when_nothing_happens() {
+async fn idle_watcher_receives_progress_notifications() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let mut child = home.command().arg("--watch-progress-notify-interval=200ms").spawn().unwrap();
-    let mut watcher = Watcher::open_soon(&home).await;
+    let mut watcher = Watcher::open_when_ready(&home).await;
     watcher.create(prefix("a")).await;
     watcher.create(pb::WatchCreateRequest { progress_notify: true, ..prefix("b") }).await;
-    let mut told = Vec::new();
-    let began = Instant::now();
+    let mut revisions = Vec::new();
+    let started = Instant::now();
     for _ in 0..4 {
         let progress = watcher.next().await;
         assert_eq!((progress.watch_id, progress.events.len()), (1, 0));
-        told.push(revision(&progress));
-        if told.len() == 2 {
+        revisions.push(revision(&progress));
+        if revisions.len() == 2 {
             watcher.put("x", "1").await;
         }
     }
-    assert_eq!((told[0], told[3]), (1, 2));
-    assert!(Duration::from_millis(600) <= began.elapsed(), "{:?}", began.elapsed());
+    assert_eq!((revisions[0], revisions[3]), (1, 2));
+    assert!(Duration::from_millis(600) <= started.elapsed(), "{:?}", started.elapsed());
     child.kill().unwrap();
     child.wait().unwrap();
 }
 
 /// There are more watchers than the stream's outbox can hold. A watcher skipped at one tick is notified at the next.
 #[tokio::test]
-async fn progress_is_told_to_each_of_very_many_watchers() {
+async fn progress_notifications_reach_all_of_many_watchers() {
     const WATCHERS: i64 = 1_500;
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let mut child = home.command().arg("--watch-progress-notify-interval=100ms").spawn().unwrap();
-    let mut watcher = Watcher::open_soon(&home).await;
-    let mut told = std::collections::BTreeSet::new();
+    let mut watcher = Watcher::open_when_ready(&home).await;
+    let mut notified = std::collections::BTreeSet::new();
     for id in 1..=WATCHERS {
         let request = pb::WatchCreateRequest { progress_notify: true, watch_id: id, ..prefix("p") };
-        watcher.ask(RequestUnion::CreateRequest(request)).await;
+        watcher.send(RequestUnion::CreateRequest(request)).await;
         loop {
             let response = watcher.next().await;
             if response.created {
                 break;
             }
-            told.insert(response.watch_id);
+            notified.insert(response.watch_id);
         }
     }
-    let end = Instant::now() + PATIENCE;
-    while told.len() < WATCHERS as usize {
-        assert!(Instant::now() < end, "only {} were told", told.len());
-        told.insert(watcher.next().await.watch_id);
+    let deadline = Instant::now() + TIMEOUT;
+    while notified.len() < WATCHERS as usize {
+        assert!(Instant::now() < deadline, "only {} watchers were notified", notified.len());
+        notified.insert(watcher.next().await.watch_id);
     }
     child.kill().unwrap();
     child.wait().unwrap();
@@ -327,83 +334,83 @@ async fn progress_is_told_to_each_of_very_many_watchers() {
 /// next batch. Later requests on the stream must wait too, because a new unsynced watcher would suppress the progress
 /// response.
 #[tokio::test]
-async fn progress_that_is_asked_for_comes_behind_what_was_written() {
+async fn requested_progress_follows_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
-    let mut crowd = Watcher::open(&home).await;
+    let mut background = Watcher::open(&home).await;
     for _ in 0..400 {
-        crowd.create(prefix("a")).await;
+        background.create(prefix("a")).await;
     }
-    let drained = tokio::spawn(async move { while let Ok(Some(_)) = crowd.responses.message().await {} });
+    let drain_task = tokio::spawn(async move { while let Ok(Some(_)) = background.responses.message().await {} });
     let mut watcher = Watcher::open(&home).await;
     watcher.create(prefix("a")).await;
     for _ in 0..20 {
         watcher.put("a", "1").await;
-        let written = watcher.put("a", "2").await;
-        watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
-        let past = pb::WatchCreateRequest { start_revision: 1, watch_id: 7, ..prefix("z") };
-        watcher.ask(RequestUnion::CreateRequest(past)).await;
-        watcher.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 7 })).await;
-        let mut told = 0;
+        let put_revision = watcher.put("a", "2").await;
+        watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+        let historical = pb::WatchCreateRequest { start_revision: 1, watch_id: 7, ..prefix("z") };
+        watcher.send(RequestUnion::CreateRequest(historical)).await;
+        watcher.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 7 })).await;
+        let mut last_event_revision = 0;
         let progress = loop {
             let response = watcher.next().await;
             let Some(event) = response.events.last() else { break response };
-            told = event.kv.as_ref().unwrap().mod_revision;
+            last_event_revision = event.kv.as_ref().unwrap().mod_revision;
         };
-        assert_eq!((progress.watch_id, told, revision(&progress)), (-1, written, written));
+        assert_eq!((progress.watch_id, last_event_revision, revision(&progress)), (-1, put_revision, put_revision));
         let (created, canceled) = (watcher.next().await, watcher.next().await);
         assert_eq!((created.watch_id, created.created, canceled.watch_id, canceled.canceled), (7, true, 7, true));
     }
-    drained.abort();
+    drain_task.abort();
 }
 
 /// The Go client sends a burst of requests as many small frames. The backlog must wait at the client and must not cause
 /// the connection to be closed.
 #[tokio::test]
-async fn a_burst_of_small_requests_is_answered() {
+async fn burst_of_small_create_requests_is_served() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
     let socket = TcpStream::connect(("127.0.0.1", home.client_port)).await.unwrap();
     let (client, connection) = h2::client::handshake(socket).await.unwrap();
-    let driven = tokio::spawn(connection);
+    let connection_task = tokio::spawn(connection);
     let path = format!("http://127.0.0.1:{}/etcdserverpb.Watch/Watch", home.client_port);
-    let bursts: Vec<_> = (0..8).map(|_| tokio::spawn(create_at_once(client.clone(), path.clone(), 5_000))).collect();
+    let bursts: Vec<_> = (0..8).map(|_| tokio::spawn(create_burst(client.clone(), path.clone(), 5_000))).collect();
     for burst in bursts {
         burst.await.unwrap();
     }
-    driven.abort();
+    connection_task.abort();
 }
 
 /// Sends `count` create requests on a new stream, one frame each, before reading the first response.
-async fn create_at_once(mut client: h2::client::SendRequest<Bytes>, path: String, count: usize) {
-    let head = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
-    let (response, mut requests) = client.send_request(head.body(()).unwrap(), false).unwrap();
+async fn create_burst(mut client: h2::client::SendRequest<Bytes>, path: String, count: usize) {
+    let builder = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+    let (response, mut requests) = client.send_request(builder.body(()).unwrap(), false).unwrap();
     let request_union = Some(RequestUnion::CreateRequest(prefix("a")));
     let message = pb::WatchRequest { request_union }.encode_to_vec();
     let frame = Bytes::from([&[0, 0, 0, 0, message.len() as u8][..], &message].concat());
     for _ in 0..count {
         requests.send_data(frame.clone(), false).unwrap();
     }
-    let (mut body, mut held, mut told) = (response.await.unwrap().into_body(), BytesMut::new(), 0);
-    while told < count {
-        let data = tokio::time::timeout(PATIENCE, body.data()).await.unwrap().unwrap();
-        let data = data.unwrap_or_else(|error| panic!("{told} were answered: {error}"));
+    let (mut body, mut buffer, mut received) = (response.await.unwrap().into_body(), BytesMut::new(), 0);
+    while received < count {
+        let data = tokio::time::timeout(TIMEOUT, body.data()).await.unwrap().unwrap();
+        let data = data.unwrap_or_else(|error| panic!("stream failed after {received} responses: {error}"));
         body.flow_control().release_capacity(data.len()).unwrap();
-        held.extend_from_slice(&data);
-        while let Some(length) = held.get(1..5).map(|length| u32::from_be_bytes(length.try_into().unwrap()) as usize)
-            && 5 + length <= held.len()
+        buffer.extend_from_slice(&data);
+        while let Some(length) = buffer.get(1..5).map(|length| u32::from_be_bytes(length.try_into().unwrap()) as usize)
+            && 5 + length <= buffer.len()
         {
-            let response = pb::WatchResponse::decode(&held.split_to(5 + length)[5..]).unwrap();
+            let response = pb::WatchResponse::decode(&buffer.split_to(5 + length)[5..]).unwrap();
             assert!(response.created);
-            told += 1;
+            received += 1;
         }
     }
 }
 
 #[tokio::test]
-async fn a_graceful_shutdown_ends_streams_with_a_status_that_makes_clients_resume() {
+async fn graceful_shutdown_ends_watch_streams_with_unavailable() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (mut member, _client) = home.start().await;
@@ -412,28 +419,28 @@ async fn a_graceful_shutdown_ends_streams_with_a_status_that_makes_clients_resum
     watcher.put("a", "1").await;
     assert_eq!(watcher.next().await.events.len(), 1);
     member.signal(Signal::SIGTERM);
-    let ended = tokio::time::timeout(PATIENCE, watcher.responses.message()).await.unwrap();
-    let status = ended.unwrap_err();
+    let result = tokio::time::timeout(TIMEOUT, watcher.responses.message()).await.unwrap();
+    let status = result.unwrap_err();
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: server stopped"));
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&member.wait()), Some(15));
 }
 
 #[tokio::test]
-async fn history_comes_in_smaller_responses_while_stalled_watchers_hold_the_share() {
+async fn catch_up_responses_shrink_while_stalled_watchers_hold_the_memory_share() {
     let directory = tempfile::tempdir().unwrap();
     // Watch events get 16 MiB of this budget, and a chunk is 4 MiB.
-    let home = Home::new(directory.path()).with(&["--memory-budget=256MiB"]);
+    let home = Home::new(directory.path()).with_args(&["--memory-budget=256MiB"]);
     let (_member, mut kv) = home.start().await;
     for _ in 0..40 {
         let put = pb::PutRequest { key: "k".into(), value: vec![b'v'; 1 << 20].into(), ..Default::default() };
         kv.put(put).await.unwrap();
     }
-    let (mut stalled, mut events) = (Vec::new(), Vec::new());
+    let (mut stalled, mut event_counts) = (Vec::new(), Vec::new());
     for _ in 0..8 {
         let mut watcher = Watcher::open(&home).await;
         watcher.create(pb::WatchCreateRequest { start_revision: 1, ..prefix("k") }).await;
-        events.push(watcher.next().await.events.len());
+        event_counts.push(watcher.next().await.events.len());
         stalled.push(watcher);
     }
-    assert_eq!((events[0], events[7]), (4, 1));
+    assert_eq!((event_counts[0], event_counts[7]), (4, 1));
 }

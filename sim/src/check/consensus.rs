@@ -17,11 +17,11 @@
 //! - A member votes once per term, across restarts.
 //! - Electing a leader or committing an entry of its term takes a quorum of voters that have persisted the vote or
 //!   entry. Learners do not count.
-//! - The configuration is the result of the committed changes (see [`roster`]).
+//! - The configuration is the result of the committed changes (see [`membership`]).
 //! - No log holds two configuration changes that are not known to be committed.
 
 mod committed;
-pub mod roster;
+pub mod membership;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{Discriminant, discriminant};
@@ -34,24 +34,24 @@ use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition, Message, Ra
 use detcd_io::driver::EngineObserver;
 
 use self::committed::CommittedLog;
-use self::roster::Roster;
+use self::membership::MembershipModel;
 use super::log_progress::LogProgress;
-use super::{Promise, Violation};
+use super::{Invariant, Violation};
 use crate::leases::{Span, now};
 use crate::record::Trace;
 use crate::timeline::TraceEvent;
 
 /// Records and checks the Raft state of all members. Clones share the same state.
 #[derive(Clone)]
-pub struct Ledger {
+pub struct ConsensusLedger {
     inner: Arc<Mutex<Inner>>,
 }
 
 struct Inner {
-    members: BTreeMap<MemberId, Seen>,
+    members: BTreeMap<MemberId, MemberState>,
     /// Persisted votes, by voter and term.
     votes: BTreeMap<(MemberId, Term), MemberId>,
-    roster: Roster,
+    membership: MembershipModel,
     /// The digest and entry at every position, recorded before the entry reached a WAL, because members evict entries
     /// from memory.
     digests: BTreeMap<LogPosition, (u64, Entry)>,
@@ -62,7 +62,7 @@ struct Inner {
     /// The highest commit index observed in each term.
     commits: BTreeMap<Term, Index>,
     /// The members and terms in which an append was accepted since faults were healed. `None` before that.
-    in_step: Option<BTreeSet<(MemberId, Term)>>,
+    in_sync: Option<BTreeSet<(MemberId, Term)>>,
     progress: LogProgress,
     trace: Trace,
     violation: Option<Violation>,
@@ -70,25 +70,25 @@ struct Inner {
 
 /// A member's state at its last observation.
 #[derive(Default)]
-struct Seen {
-    place: usize,
+struct MemberState {
+    slot: usize,
     /// Whether the process has exited. Its persisted state still counts until the next incarnation has loaded it.
-    is_over: bool,
+    is_stopped: bool,
     base: LogPosition,
     /// The term and digest of each entry after the base.
     log: VecDeque<(Term, u64)>,
     /// The indexes of the configuration changes in `log`.
-    changes: VecDeque<Index>,
+    conf_changes: VecDeque<Index>,
     commit: Index,
     /// The last persisted index. `ballot` holds the persisted term and vote.
     persisted: Index,
     ballot: (Term, Option<MemberId>),
     term: Term,
     /// The term in which the member is leader, if it is.
-    leading: Option<Term>,
+    leader_term: Option<Term>,
     configuration: Configuration,
     /// The position of `configuration` in the membership model's history.
-    cluster: Option<usize>,
+    configuration_id: Option<usize>,
 }
 
 /// One period in which a member was leader.
@@ -96,24 +96,24 @@ struct Seen {
 struct Leadership {
     term: Term,
     member: MemberId,
-    place: usize,
+    slot: usize,
     from: Duration,
     /// When the leader first committed an entry of its term. It cannot manage leases before that.
-    commits: Option<Duration>,
+    first_commit: Option<Duration>,
     until: Option<Duration>,
 }
 
 /// Observes the Raft state of one incarnation of a member.
-pub struct Eye {
-    place: usize,
-    ledger: Ledger,
-    last: Mutex<Option<(Glance, Configuration)>>,
+pub struct ConsensusObserver {
+    slot: usize,
+    ledger: ConsensusLedger,
+    last: Mutex<Option<(Fingerprint, Configuration)>>,
 }
 
 /// A cheap summary of the checked Raft state. If neither it nor the configuration changed, the checks are skipped. Any
 /// change to the log changes its last position.
 #[derive(Clone, Copy, Eq, PartialEq)]
-struct Glance {
+struct Fingerprint {
     role: Discriminant<Role>,
     term: Term,
     ballot: (Term, Option<MemberId>),
@@ -124,8 +124,8 @@ struct Glance {
     last: LogPosition,
 }
 
-impl Glance {
-    fn of(raft: &Raft) -> Self {
+impl Fingerprint {
+    fn new(raft: &Raft) -> Self {
         let ballot = raft.ballot();
         Self {
             role: discriminant(raft.role()),
@@ -140,44 +140,44 @@ impl Glance {
     }
 }
 
-impl Eye {
-    /// Creates an observer for the member in `place`.
+impl ConsensusObserver {
+    /// Creates an observer for the member in `slot`.
     #[must_use]
-    pub const fn new(place: usize, ledger: Ledger) -> Self {
-        Self { place, ledger, last: Mutex::new(None) }
+    pub const fn new(slot: usize, ledger: ConsensusLedger) -> Self {
+        Self { slot, ledger, last: Mutex::new(None) }
     }
 }
 
-impl EngineObserver for Eye {
-    fn look(&self, raft: &Raft) {
-        let (glance, configuration) = (Glance::of(raft), raft.configuration());
+impl EngineObserver for ConsensusObserver {
+    fn observe(&self, raft: &Raft) {
+        let (fingerprint, configuration) = (Fingerprint::new(raft), raft.configuration());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_known = last.as_ref().is_some_and(|(_, known)| known == configuration);
+        let is_same_config = last.as_ref().is_some_and(|(_, previous)| previous == configuration);
         match &mut *last {
-            Some((before, _)) if is_known => {
-                if std::mem::replace(before, glance) == glance {
+            Some((previous, _)) if is_same_config => {
+                if std::mem::replace(previous, fingerprint) == fingerprint {
                     return;
                 }
             }
-            last => *last = Some((glance, configuration.clone())),
+            last => *last = Some((fingerprint, configuration.clone())),
         }
-        self.ledger.lock().look(self.place, raft, is_known);
+        self.ledger.lock().observe(self.slot, raft, is_same_config);
     }
 }
 
-impl Ledger {
+impl ConsensusLedger {
     #[must_use]
     pub fn new(trace: Trace) -> Self {
         let inner = Inner {
             members: BTreeMap::new(),
             votes: BTreeMap::new(),
-            roster: Roster::default(),
+            membership: MembershipModel::default(),
             digests: BTreeMap::new(),
             leaderships: Vec::new(),
             committed: CommittedLog::default(),
             committed_digests: Vec::new(),
             commits: BTreeMap::new(),
-            in_step: None,
+            in_sync: None,
             progress: LogProgress::default(),
             trace,
             violation: None,
@@ -187,7 +187,7 @@ impl Ledger {
 
     /// Records that faults are healed: from now on, no message is lost or reordered.
     pub fn heal(&self) {
-        self.lock().in_step.get_or_insert_default();
+        self.lock().in_sync.get_or_insert_default();
     }
 
     /// Reports the first violation, if any.
@@ -198,44 +198,44 @@ impl Ledger {
         self.lock().violation.clone().map_or(Ok(()), Err)
     }
 
-    /// Records that the member in `place`, if any, has stopped.
-    pub fn end(&self, place: usize) {
+    /// Records that the member in `slot`, if any, has stopped.
+    pub fn on_stopped(&self, slot: usize) {
         let mut inner = self.lock();
-        let here = inner.members.iter_mut().filter(|(_, seen)| seen.place == place && !seen.is_over);
-        let ended: Vec<MemberId> = here.map(|(id, seen)| (*id, seen.is_over = true).0).collect();
-        ended.into_iter().for_each(|id| inner.resign(id));
+        let running = inner.members.iter_mut().filter(|(_, state)| state.slot == slot && !state.is_stopped);
+        let stopped: Vec<MemberId> = running.map(|(id, state)| (*id, state.is_stopped = true).0).collect();
+        stopped.into_iter().for_each(|id| inner.end_leadership(id));
     }
 
-    /// Whether the member in `place` considers itself the leader.
+    /// Whether the member in `slot` considers itself the leader.
     #[must_use]
-    pub fn leads(&self, place: usize) -> bool {
-        self.lock().members.values().any(|seen| seen.place == place && seen.leading.is_some())
+    pub fn is_leader(&self, slot: usize) -> bool {
+        self.lock().members.values().any(|state| state.slot == slot && state.leader_term.is_some())
     }
 
     /// Whether a committed change has removed this member.
     #[must_use]
-    pub fn has_removed(&self, id: MemberId) -> bool {
-        self.lock().roster.has_removed(id)
+    pub fn is_removed(&self, id: MemberId) -> bool {
+        self.lock().membership.is_removed(id)
     }
 
     /// The slot in which this member was observed.
     #[must_use]
-    pub fn place_of(&self, id: MemberId) -> Option<usize> {
-        self.lock().members.get(&id).map(|seen| seen.place)
+    pub fn slot_of(&self, id: MemberId) -> Option<usize> {
+        self.lock().members.get(&id).map(|state| state.slot)
     }
 
     /// The number of members ever observed.
     #[must_use]
-    pub fn members(&self) -> usize {
+    pub fn member_count(&self) -> usize {
         self.lock().members.len()
     }
 
     /// Checks an outgoing message: a vote or an acknowledgement must match the sender's persisted state. Returns
     /// whether all properties still hold.
-    pub fn on_said(&self, from: MemberId, to: MemberId, message: &Message) -> bool {
+    pub fn on_send(&self, from: MemberId, to: MemberId, message: &Message) -> bool {
         let mut inner = self.lock();
-        if let Some(broken) = inner.hear(from, to, message) {
-            inner.break_off(from, broken);
+        if let Some(error) = inner.check_message(from, to, message) {
+            inner.record_violation(from, error);
         }
         inner.violation.is_none()
     }
@@ -243,18 +243,21 @@ impl Ledger {
     /// The slot of the leader of the highest term that had one.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        self.lock().leaderships.iter().max_by_key(|each| each.term).map(|each| each.place)
+        self.lock().leaderships.iter().max_by_key(|leadership| leadership.term).map(|leadership| leadership.slot)
     }
 
     /// The periods in which a leader could commit. Each ends when that leader steps down or the next one is elected.
     #[must_use]
-    pub fn reigns(&self) -> Vec<Span> {
-        let mut all = self.lock().leaderships.clone();
-        all.sort_by_key(|each| each.term);
-        let ends = all.iter().skip(1).map(|next| next.from).chain([Duration::MAX]).collect::<Vec<_>>();
-        let until = |each: &Leadership, next: Duration| each.until.unwrap_or_else(now).min(next);
-        let reigns = all.iter().zip(ends).filter_map(|(each, next)| Some((each.commits?, until(each, next))));
-        reigns.filter(|(from, to)| from < to).collect()
+    pub fn leader_spans(&self) -> Vec<Span> {
+        let mut leaderships = self.lock().leaderships.clone();
+        leaderships.sort_by_key(|leadership| leadership.term);
+        let ends = leaderships.iter().skip(1).map(|next| next.from).chain([Duration::MAX]).collect::<Vec<_>>();
+        let until = |leadership: &Leadership, next: Duration| leadership.until.unwrap_or_else(now).min(next);
+        let spans = leaderships
+            .iter()
+            .zip(ends)
+            .filter_map(|(leadership, next)| Some((leadership.first_commit?, until(leadership, next))));
+        spans.filter(|(from, to)| from < to).collect()
     }
 
     /// All committed entries, starting at index 1.
@@ -275,31 +278,32 @@ impl Ledger {
 }
 
 impl Inner {
-    fn look(&mut self, place: usize, raft: &Raft, is_known: bool) {
+    fn observe(&mut self, slot: usize, raft: &Raft, is_same_config: bool) {
         if self.violation.is_none()
-            && let Err(what) = self.take(place, raft, is_known)
+            && let Err(message) = self.check_state(slot, raft, is_same_config)
         {
-            self.break_off(raft.id(), what);
+            self.record_violation(raft.id(), message);
         }
-        self.trace.show_at(Some(place), || TraceEvent::Role {
+        self.trace.record_event_for(Some(slot), || TraceEvent::Role {
             term: raft.term().0,
-            leads: raft.is_leader(),
+            is_leader: raft.is_leader(),
             id: raft.id().0,
         });
     }
 
     /// Whether `member` has persisted the entire log of `other`.
-    fn has_all_of(&self, member: MemberId, other: &Seen) -> bool {
-        let (last, whole) = (other.last(), other.log.back().map(|(_, digest)| *digest));
-        let digest = whole.or_else(|| self.digests.get(&other.base).map(|(digest, _)| *digest)).unwrap_or_default();
-        self.members.get(&member).is_some_and(|seen| seen.holds(last, digest))
+    fn has_log_of(&self, member: MemberId, other: &MemberState) -> bool {
+        let (last, last_digest) = (other.last_index(), other.log.back().map(|(_, digest)| *digest));
+        let digest =
+            last_digest.or_else(|| self.digests.get(&other.base).map(|(digest, _)| *digest)).unwrap_or_default();
+        self.members.get(&member).is_some_and(|state| state.has_persisted(last, digest))
     }
 
     /// Returns the violation that sending this message constitutes, if any.
-    fn hear(&mut self, from: MemberId, to: MemberId, message: &Message) -> Option<String> {
-        let seen = self.members.get(&from)?;
-        let broken = match message {
-            Message::VoteGranted { term } if seen.ballot.0 < *term => {
+    fn check_message(&mut self, from: MemberId, to: MemberId, message: &Message) -> Option<String> {
+        let state = self.members.get(&from)?;
+        let error = match message {
+            Message::VoteGranted { term } if state.ballot.0 < *term => {
                 format!("says that it votes for {to} in term {term}, which is not on its disk")
             }
             // Several votes may be persisted in one write, and only the last of them was observed.
@@ -309,228 +313,244 @@ impl Inner {
             },
             // Entries acknowledged in an older term may have been overwritten since. Such an acknowledgement no longer
             // counts.
-            Message::AppendAccepted { term, index } if *term == seen.term && seen.persisted < *index => {
-                format!("says that it has {index}, and only {} is on its disk", seen.persisted)
+            Message::AppendAccepted { term, index } if *term == state.term && state.persisted < *index => {
+                format!("says that it has {index}, and only {} is on its disk", state.persisted)
             }
             Message::AppendAccepted { term, index } if Index::ZERO < *index => {
-                if let Some(in_step) = &mut self.in_step {
-                    in_step.insert((from, *term));
+                if let Some(in_sync) = &mut self.in_sync {
+                    in_sync.insert((from, *term));
                 }
                 return None;
             }
             // A follower that is in sync stays in sync while messages arrive in order. (In etcd 3.7.3, the messages of
             // one step were sent in reverse.)
             Message::AppendRejected { term, index, .. }
-                if self.in_step.as_ref().is_some_and(|in_step| in_step.contains(&(from, *term))) =>
+                if self.in_sync.as_ref().is_some_and(|in_sync| in_sync.contains(&(from, *term))) =>
             {
                 format!("has no {index}, and nothing was lost since it was in step with its leader")
             }
             // A leader that has stepped down may send this without waiting for the transferee to catch up.
-            Message::TimeoutNow { term } if seen.leading == Some(*term) && !self.has_all_of(to, seen) => {
+            Message::TimeoutNow { term } if state.leader_term == Some(*term) && !self.has_log_of(to, state) => {
                 format!("makes room for {to}, which does not have its whole log on its disk")
             }
             _ => return None,
         };
-        Some(broken)
+        Some(error)
     }
 
-    fn break_off(&mut self, member: MemberId, what: String) {
-        let place = self.members.get(&member).map_or(0, |seen| seen.place);
-        let what = format!("member {place} ({member}): {what}");
-        self.trace.line(|| what.clone());
-        self.violation.get_or_insert_with(|| Violation::new(Promise::Consensus, what).at(now()));
+    fn record_violation(&mut self, member: MemberId, message: String) {
+        let slot = self.members.get(&member).map_or(0, |state| state.slot);
+        let message = format!("member {slot} ({member}): {message}");
+        self.trace.log(|| message.clone());
+        self.violation.get_or_insert_with(|| Violation::new(Invariant::Consensus, message).with_time(now()));
     }
 
-    /// Checks and records a member's full state. `is_known` is true if its configuration is unchanged since the last
-    /// observation.
-    fn take(&mut self, place: usize, raft: &Raft, mut is_known: bool) -> Result<(), String> {
+    /// Checks and records a member's full state. `is_same_config` is true if its configuration is unchanged since the
+    /// last observation.
+    fn check_state(&mut self, slot: usize, raft: &Raft, mut is_same_config: bool) -> Result<(), String> {
         let (id, term, commit) = (raft.id(), raft.term(), raft.commit());
-        let seen = self.members.entry(id).or_default();
-        if seen.is_over {
-            is_known = false;
-            *seen = Seen::default();
+        let state = self.members.entry(id).or_default();
+        if state.is_stopped {
+            is_same_config = false;
+            *state = MemberState::default();
         }
-        seen.place = place;
-        if term < seen.term {
-            return Err(format!("its term goes back from {} to {term}", seen.term));
+        state.slot = slot;
+        if term < state.term {
+            return Err(format!("its term goes back from {} to {term}", state.term));
         }
-        if commit < seen.commit {
-            return Err(format!("its commit index goes back from {} to {commit}", seen.commit));
+        if commit < state.commit {
+            return Err(format!("its commit index goes back from {} to {commit}", state.commit));
         }
-        let led = seen.leading;
-        let kept = self.follow_log(raft)?;
-        if let Some((kept, last)) = kept.filter(|_| raft.is_leader() && led == Some(term)) {
-            return Err(format!("a leader keeps only {kept} of {last} entries"));
+        let previous_leader_term = state.leader_term;
+        let truncation = self.sync_log(raft)?;
+        if let Some((retained, last)) = truncation.filter(|_| raft.is_leader() && previous_leader_term == Some(term)) {
+            return Err(format!("a leader keeps only {retained} of {last} entries"));
         }
-        let (seen, ballot) = (self.members.get_mut(&id).expect("it was just made"), raft.ballot());
-        (seen.term, seen.persisted) = (term, raft.persisted());
-        if seen.ballot != (ballot.term, ballot.vote) {
-            seen.ballot = (ballot.term, ballot.vote);
-            self.take_ballot(raft)?;
+        let (state, ballot) = (self.members.get_mut(&id).expect("member is registered"), raft.ballot());
+        (state.term, state.persisted) = (term, raft.persisted());
+        if state.ballot != (ballot.term, ballot.vote) {
+            state.ballot = (ballot.term, ballot.vote);
+            self.check_vote(raft)?;
         }
         match raft.is_leader().then_some(term) {
-            Some(term) if led != Some(term) => self.on_leader(id, term, raft.configuration())?,
+            Some(term) if previous_leader_term != Some(term) => self.on_leader(id, term, raft.configuration())?,
             Some(_) => {}
-            None if led.is_some() => self.resign(id),
+            None if previous_leader_term.is_some() => self.end_leadership(id),
             None => {}
         }
-        self.progress.on_applied(now(), place, raft.applied().0);
+        self.progress.on_applied(now(), slot, raft.applied().0);
         if self.members[&id].commit < commit {
-            if led == Some(term) && raft.is_leader() {
+            if previous_leader_term == Some(term) && raft.is_leader() {
                 self.check_commit(raft)?;
-                let reign = self.leaderships.iter_mut().rev().find(|each| each.term == term);
-                let reign = reign.expect("a leader was seen when it became one");
-                reign.commits.get_or_insert_with(now);
+                let current = self.leaderships.iter_mut().rev().find(|leadership| leadership.term == term);
+                let current = current.expect("leadership is recorded on election");
+                current.first_commit.get_or_insert_with(now);
             }
             self.on_commit(id, raft, commit)?;
         }
-        self.check_changes(raft, is_known)
+        self.check_configuration(raft, is_same_config)
     }
 
     /// Checks that a persisted vote never changes within its term.
-    fn take_ballot(&mut self, raft: &Raft) -> Result<(), String> {
+    fn check_vote(&mut self, raft: &Raft) -> Result<(), String> {
         let ballot = raft.ballot();
         let Some(vote) = ballot.vote else { return Ok(()) };
         match *self.votes.entry((raft.id(), ballot.term)).or_insert(vote) {
-            before if before == vote => Ok(()),
-            before => Err(format!("votes for {vote} in term {}, and has voted for {before}", ballot.term)),
+            previous if previous == vote => Ok(()),
+            previous => Err(format!("votes for {vote} in term {}, and has voted for {previous}", ballot.term)),
         }
     }
 
     /// Checks that a leader only commits an entry of its own term that a quorum has persisted (Raft paper, section
     /// 5.4.2). The configuration may have changed in this step, so either one may provide the quorum.
     fn check_commit(&self, raft: &Raft) -> Result<(), String> {
-        let (commit, seen) = (raft.commit(), &self.members[&raft.id()]);
-        let Some((term, digest)) = seen.at(commit) else { return Ok(()) };
+        let (commit, state) = (raft.commit(), &self.members[&raft.id()]);
+        let Some((term, digest)) = state.get(commit) else { return Ok(()) };
         if term != raft.term() {
             return Err(format!("commits {commit} of term {term}, counting copies in term {}", raft.term()));
         }
-        let has = |voter: &MemberId| self.members.get(voter).is_some_and(|seen| seen.holds(commit, digest));
-        if is_majority(raft.configuration(), has) || is_majority(&seen.configuration, has) {
+        let has_entry =
+            |voter: &MemberId| self.members.get(voter).is_some_and(|state| state.has_persisted(commit, digest));
+        if is_majority(raft.configuration(), has_entry) || is_majority(&state.configuration, has_entry) {
             return Ok(());
         }
-        let who: Vec<_> = self.members.iter().filter(|(id, _)| has(id)).map(|(id, _)| id.to_string()).collect();
-        Err(format!("commits {commit}, which is on the disks of {who:?} alone, as a leader {}", raft.configuration()))
+        let holders: Vec<_> =
+            self.members.iter().filter(|(id, _)| has_entry(id)).map(|(id, _)| id.to_string()).collect();
+        Err(format!(
+            "commits {commit}, which is on the disks of {holders:?} alone, as a leader {}",
+            raft.configuration()
+        ))
     }
 
     /// Checks that the configuration results from committed changes, that at most one change is uncommitted, and that
     /// the member does not campaign with a committed change unapplied.
-    fn check_changes(&mut self, raft: &Raft, is_known: bool) -> Result<(), String> {
+    fn check_configuration(&mut self, raft: &Raft, is_same_config: bool) -> Result<(), String> {
         let (commit, applied) = (raft.commit(), raft.applied().max(raft.log().base().index));
         let configuration = raft.configuration();
-        let seen = self.members.get_mut(&raft.id()).expect("it was just made");
-        if !is_known && seen.configuration != *configuration {
+        let state = self.members.get_mut(&raft.id()).expect("member is registered");
+        if !is_same_config && state.configuration != *configuration {
             // A sole voter that adds a second voter cannot commit until the new one runs and has caught up. Treat this
             // like a new election.
-            let has_grown = seen.configuration.is_sole_voter(raft.id()) && 1 < configuration.voters.len();
-            if let Some(reign) = self.leaderships.last_mut().filter(|each| has_grown && Some(each.term) == seen.leading)
+            let has_grown = state.configuration.is_sole_voter(raft.id()) && 1 < configuration.voters.len();
+            if let Some(current) =
+                self.leaderships.last_mut().filter(|leadership| has_grown && Some(leadership.term) == state.leader_term)
             {
-                let next = Leadership { from: now(), commits: None, ..*reign };
-                reign.until = Some(now());
+                let next = Leadership { from: now(), first_commit: None, ..*current };
+                current.until = Some(now());
                 self.leaderships.push(next);
             }
-            (seen.configuration, seen.cluster) = (configuration.clone(), None);
+            (state.configuration, state.configuration_id) = (configuration.clone(), None);
         }
-        let Ok(number) = self.roster.number(configuration, seen.cluster, (applied, commit)) else {
+        let Ok(configuration_id) =
+            self.membership.find_configuration(configuration, state.configuration_id, (applied, commit))
+        else {
             return Err(format!(
                 "is a member of a cluster {configuration}, which nobody made, at {applied} to {commit}"
             ));
         };
-        seen.cluster = number;
-        if seen.changes.iter().filter(|index| commit < **index).count() > 1 {
-            return Err(format!("has changes at {:?} in its log, and {commit} is committed", seen.changes));
+        state.configuration_id = configuration_id;
+        if state.conf_changes.iter().filter(|index| commit < **index).count() > 1 {
+            return Err(format!("has changes at {:?} in its log, and {commit} is committed", state.conf_changes));
         }
-        let stands = matches!(raft.role(), Role::PreCandidate(_) | Role::Candidate(_));
-        match seen.changes.iter().find(|index| applied < **index && **index <= commit) {
-            Some(index) if stands => Err(format!("campaigns, and has not applied the change at {index}")),
+        let is_campaigning = matches!(raft.role(), Role::PreCandidate(_) | Role::Candidate(_));
+        match state.conf_changes.iter().find(|index| applied < **index && **index <= commit) {
+            Some(index) if is_campaigning => Err(format!("campaigns, and has not applied the change at {index}")),
             _ => Ok(()),
         }
     }
 
     /// Updates the recorded copy of a member's log. If the log got shorter, returns its new and its previous last
     /// index.
-    fn follow_log(&mut self, raft: &Raft) -> Result<Option<(Index, Index)>, String> {
+    fn sync_log(&mut self, raft: &Raft) -> Result<Option<(Index, Index)>, String> {
         let (log, last) = (raft.log(), raft.last());
-        let seen = self.members.get_mut(&raft.id()).expect("it was just made");
+        let state = self.members.get_mut(&raft.id()).expect("member is registered");
         // A snapshot replaces a log that is too short or has a different entry at the snapshot's position.
         let base = log.base();
-        if seen.is_new() || seen.base.index < base.index && seen.term_at(base.index) != Some(base.term) {
-            let committed = base.index.0.checked_sub(1).and_then(|at| self.committed_digests.get(at as usize));
+        if state.is_new() || state.base.index < base.index && state.term_at(base.index) != Some(base.term) {
+            let committed = base.index.0.checked_sub(1).and_then(|offset| self.committed_digests.get(offset as usize));
             if base != LogPosition::ZERO && self.digests.get(&base).is_none_or(|(digest, _)| Some(digest) != committed)
             {
                 return Err(format!("its log begins at {base}, which nobody committed"));
             }
-            seen.log.clear();
-            seen.changes.clear();
-            seen.base = base;
+            state.log.clear();
+            state.conf_changes.clear();
+            state.base = base;
         }
-        while seen.changes.front().is_some_and(|index| *index <= log.base().index) {
-            seen.changes.pop_front();
+        while state.conf_changes.front().is_some_and(|index| *index <= log.base().index) {
+            state.conf_changes.pop_front();
         }
-        while seen.base.index < log.base().index {
-            let (term, _) = seen.log.pop_front().expect("the base is within the log");
-            seen.base = LogPosition::new(seen.base.index.next(), term);
+        while state.base.index < log.base().index {
+            let (term, _) = state.log.pop_front().expect("the base is within the log");
+            state.base = LogPosition::new(state.base.index.next(), term);
         }
-        let before = seen.last();
-        let mut agreed = before.min(last.index);
-        while seen.base.index < agreed && log.term_at(agreed) != seen.term_at(agreed) {
-            agreed = Index(agreed.0 - 1);
+        let previous_last = state.last_index();
+        let mut matched = previous_last.min(last.index);
+        while state.base.index < matched && log.term_at(matched) != state.term_at(matched) {
+            matched = Index(matched.0 - 1);
         }
-        if agreed < seen.commit {
-            return Err(format!("{} is committed, and its log changes after {agreed}", seen.commit));
+        if matched < state.commit {
+            return Err(format!("{} is committed, and its log changes after {matched}", state.commit));
         }
-        seen.log.truncate(agreed.distance_from(seen.base.index) as usize);
-        while seen.changes.back().is_some_and(|index| agreed < *index) {
-            seen.changes.pop_back();
+        state.log.truncate(matched.distance_from(state.base.index) as usize);
+        while state.conf_changes.back().is_some_and(|index| matched < *index) {
+            state.conf_changes.pop_back();
         }
-        let mut digest = match seen.log.back() {
+        let mut digest = match state.log.back() {
             Some((_, digest)) => *digest,
-            None => self.digests.get(&seen.base).map_or(0, |(digest, _)| *digest),
+            None => self.digests.get(&state.base).map_or(0, |(digest, _)| *digest),
         };
-        while agreed < last.index {
-            agreed = agreed.next();
-            let evicted = || Some(&self.digests.get(&LogPosition::new(agreed, log.term_at(agreed)?))?.1);
+        while matched < last.index {
+            matched = matched.next();
+            let evicted = || Some(&self.digests.get(&LogPosition::new(matched, log.term_at(matched)?))?.1);
             // A deposed leader can append entries and overwrite them between two observations. If a crash loses the
             // overwrite, the entries come back, already evicted from memory. Their payload is unknown, so the replay
             // fails if one is ever committed.
-            let unseen = || {
-                let term = log.term_at(agreed)?;
-                let has_led = self.leaderships.iter().any(|each| each.term == term && each.member == raft.id());
-                has_led.then(|| Entry { term, index: agreed, kind: EntryKind::Normal, payload: bytes::Bytes::new() })
+            let unobserved = || {
+                let term = log.term_at(matched)?;
+                let was_leader =
+                    self.leaderships.iter().any(|leadership| leadership.term == term && leadership.member == raft.id());
+                was_leader.then(|| Entry {
+                    term,
+                    index: matched,
+                    kind: EntryKind::Normal,
+                    payload: bytes::Bytes::new(),
+                })
             };
-            let entry = log.entry(agreed).or_else(evicted).cloned().or_else(unseen).ok_or("its log has a gap")?;
-            digest = mix(digest, &entry);
+            let entry = log.entry(matched).or_else(evicted).cloned().or_else(unobserved).ok_or("its log has a gap")?;
+            digest = chain_digest(digest, &entry);
             if self.digests.entry(entry.mark()).or_insert_with(|| (digest, entry.clone())).0 != digest {
                 return Err(format!("another log holds {} and something else there or before", entry.mark()));
             }
-            seen.log.push_back((entry.term, digest));
+            state.log.push_back((entry.term, digest));
             if entry.kind != EntryKind::Normal {
-                seen.changes.push_back(agreed);
+                state.conf_changes.push_back(matched);
             }
         }
-        let kept = before.min(last.index);
-        Ok((kept < before).then_some((kept, before)))
+        let retained = previous_last.min(last.index);
+        Ok((retained < previous_last).then_some((retained, previous_last)))
     }
 
     fn on_leader(&mut self, id: MemberId, term: Term, configuration: &Configuration) -> Result<(), String> {
-        self.resign(id);
-        if let Some(other) = self.leaderships.iter().find(|each| each.term == term && each.member != id) {
+        self.end_leadership(id);
+        if let Some(other) =
+            self.leaderships.iter().find(|leadership| leadership.term == term && leadership.member != id)
+        {
             return Err(format!("leads in term {term}, and so does {}", other.member));
         }
-        let place = self.members[&id].place;
-        self.trace.note(&[place as u64, term.0], || format!("member {place} leads in term {term}"));
-        self.members.get_mut(&id).expect("it was just made").leading = Some(term);
-        self.leaderships.push(Leadership { term, member: id, place, from: now(), commits: None, until: None });
+        let slot = self.members[&id].slot;
+        self.trace.log_values(&[slot as u64, term.0], || format!("member {slot} leads in term {term}"));
+        self.members.get_mut(&id).expect("member is registered").leader_term = Some(term);
+        self.leaderships.push(Leadership { term, member: id, slot, from: now(), first_commit: None, until: None });
         let voted = |voter: &MemberId| self.votes.get(&(*voter, term)) == Some(&id);
-        let seen = &self.members[&id];
-        if !is_majority(configuration, voted) && !is_majority(&seen.configuration, voted) {
+        let state = &self.members[&id];
+        if !is_majority(configuration, voted) && !is_majority(&state.configuration, voted) {
             return Err(format!("leads in term {term} a cluster {configuration}, without the votes for it"));
         }
         let committed = self.commits.range(..term).map(|(_, index)| *index).max().unwrap_or_default();
-        if let Some(at) = committed.0.checked_sub(1) {
-            let is_there =
-                seen.digest_at(committed).is_some_and(|digest| digest == self.committed_digests[at as usize]);
-            if !is_there && seen.base.index < committed {
+        if let Some(offset) = committed.0.checked_sub(1) {
+            let has_committed =
+                state.digest_at(committed).is_some_and(|digest| digest == self.committed_digests[offset as usize]);
+            if !has_committed && state.base.index < committed {
                 return Err(format!("leads in term {term} without {committed}, which was committed before"));
             }
         }
@@ -538,18 +558,18 @@ impl Inner {
     }
 
     fn on_commit(&mut self, id: MemberId, raft: &Raft, commit: Index) -> Result<(), String> {
-        let seen = self.members.get_mut(&id).expect("it was just made");
-        seen.commit = commit;
-        let known = self.committed.entries.len() as u64;
-        for index in (known.min(commit.0)..=commit.0).map(Index) {
-            let Some(digest) = seen.digest_at(index) else { continue };
+        let state = self.members.get_mut(&id).expect("member is registered");
+        state.commit = commit;
+        let committed_count = self.committed.entries.len() as u64;
+        for index in (committed_count.min(commit.0)..=commit.0).map(Index) {
+            let Some(digest) = state.digest_at(index) else { continue };
             match self.committed_digests.get((index.0 - 1) as usize) {
                 Some(other) if *other == digest => {}
                 Some(_) => return Err(format!("commits another entry at {index} than was committed there")),
                 None if self.committed.entries.len() as u64 + 1 == index.0 => {
-                    let (_, entry) =
-                        &self.digests[&LogPosition::new(index, seen.term_at(index).expect("it has a digest"))];
-                    self.roster.on_committed(entry)?;
+                    let (_, entry) = &self.digests
+                        [&LogPosition::new(index, state.term_at(index).expect("an entry with a digest has a term"))];
+                    self.membership.on_committed(entry)?;
                     self.committed.push(entry)?;
                     self.committed_digests.push(digest);
                 }
@@ -557,61 +577,62 @@ impl Inner {
             }
         }
         self.progress.on_committed(now(), self.committed.entries.len() as u64);
-        let upto = self.commits.entry(raft.term()).or_default();
-        *upto = commit.max(*upto);
+        let term_commit = self.commits.entry(raft.term()).or_default();
+        *term_commit = commit.max(*term_commit);
         Ok(())
     }
 
-    fn resign(&mut self, id: MemberId) {
-        if let Some(seen) = self.members.get_mut(&id) {
-            seen.leading = None;
+    fn end_leadership(&mut self, id: MemberId) {
+        if let Some(state) = self.members.get_mut(&id) {
+            state.leader_term = None;
         }
-        let open = self.leaderships.iter_mut().filter(|each| each.member == id && each.until.is_none());
-        open.for_each(|each| each.until = Some(now()));
+        let open =
+            self.leaderships.iter_mut().filter(|leadership| leadership.member == id && leadership.until.is_none());
+        open.for_each(|leadership| leadership.until = Some(now()));
     }
 }
 
 /// Whether the predicate holds for a quorum of the voters.
-fn is_majority(configuration: &Configuration, is_so: impl Fn(&MemberId) -> bool) -> bool {
-    configuration.voters.len() < 2 * configuration.voters.iter().filter(|voter| is_so(voter)).count()
+fn is_majority(configuration: &Configuration, predicate: impl Fn(&MemberId) -> bool) -> bool {
+    configuration.voters.len() < 2 * configuration.voters.iter().filter(|voter| predicate(voter)).count()
 }
 
-impl Seen {
+impl MemberState {
     fn is_new(&self) -> bool {
         self.term == Term(0) && self.log.is_empty()
     }
 
-    fn last(&self) -> Index {
+    fn last_index(&self) -> Index {
         self.base.index.plus(self.log.len() as u64)
     }
 
-    fn at(&self, index: Index) -> Option<(Term, u64)> {
+    fn get(&self, index: Index) -> Option<(Term, u64)> {
         let offset = index.0.checked_sub(self.base.index.0)?.checked_sub(1)?;
         self.log.get(offset as usize).copied()
     }
 
     fn term_at(&self, index: Index) -> Option<Term> {
-        self.at(index).map(|(term, _)| term)
+        self.get(index).map(|(term, _)| term)
     }
 
     fn digest_at(&self, index: Index) -> Option<u64> {
-        self.at(index).map(|(_, digest)| digest)
+        self.get(index).map(|(_, digest)| digest)
     }
 
     /// Whether the member has persisted the log up to `index` with this digest.
-    fn holds(&self, index: Index, digest: u64) -> bool {
+    fn has_persisted(&self, index: Index, digest: u64) -> bool {
         index <= self.persisted && (index <= self.base.index || self.digest_at(index) == Some(digest))
     }
 }
 
 /// Chains an entry onto the digest of all preceding entries.
-fn mix(before: u64, entry: &Entry) -> u64 {
+fn chain_digest(previous: u64, entry: &Entry) -> u64 {
     const PRIME: u64 = 0x0100_0000_01b3;
     let kind = match entry.kind {
         EntryKind::Normal => 0,
         EntryKind::ConfChange => 1,
         EntryKind::ConfChangeV2 => 2,
     };
-    let facts = [entry.term.0, entry.index.0, kind, u64::from(crc32c::crc32c(&entry.payload))];
-    facts.into_iter().fold(before, |digest, fact| (digest ^ fact).wrapping_mul(PRIME).rotate_left(29))
+    let fields = [entry.term.0, entry.index.0, kind, u64::from(crc32c::crc32c(&entry.payload))];
+    fields.into_iter().fold(previous, |digest, field| (digest ^ field).wrapping_mul(PRIME).rotate_left(29))
 }

@@ -10,51 +10,51 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 
 use super::rows::{Change, Rows};
-use super::{Promise, Violation};
-use crate::record::{Answer, Ask, History, Operation, Outcome};
+use super::{Invariant, Violation};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
 
 /// Checks all operations.
 ///
 /// # Errors
 /// The first operation that observed data missing from the final history.
 pub fn check(history: &History, rows: &Rows) -> Result<(), Violation> {
-    history.operations.iter().try_for_each(|operation| check_one(operation, rows))
+    history.operations.iter().try_for_each(|operation| check_operation(operation, rows))
 }
 
-fn check_one(operation: &Operation, rows: &Rows) -> Result<(), Violation> {
-    let Outcome::Answered(answer) = &operation.outcome else { return Ok(()) };
-    let lost = |what: String| {
-        let Operation { client, invoked, ask, .. } = operation;
-        let what = format!("client {client}, operation {invoked} ({ask:?}): {what}");
-        Violation::new(Promise::Durability, what).by(*invoked).about(revision_of(answer))
+fn check_operation(operation: &Operation, rows: &Rows) -> Result<(), Violation> {
+    let Outcome::Success(kv_response) = &operation.outcome else { return Ok(()) };
+    let violation = |message: String| {
+        let Operation { client, invoked, request, .. } = operation;
+        let message = format!("client {client}, operation {invoked} ({request:?}): {message}");
+        Violation::new(Invariant::Durability, message).with_operation(*invoked).with_revision(revision_of(kv_response))
     };
-    let revision = revision_of(answer);
+    let revision = revision_of(kv_response);
     if rows.current() < revision {
-        return Err(lost(format!("was answered at revision {revision}, the store ends at {}", rows.current())));
+        return Err(violation(format!("returned revision {revision}, but the store ends at {}", rows.current())));
     }
-    if let Ask::Put(request) = &operation.ask {
-        let written = rows.written(&request.key, revision);
+    if let KvRequest::Put(request) = &operation.request {
+        let written = rows.last_put(&request.key, revision);
         if written.is_none_or(|kv| !request.ignore_value && kv.value != request.value) {
-            return Err(lost(format!("revision {revision} does not hold it, but {written:?}")));
+            return Err(violation(format!("revision {revision} holds {written:?} instead of this put")));
         }
     }
-    if let (Ask::Delete(_), Answer::Delete(response)) = (&operation.ask, answer)
+    if let (KvRequest::Delete(_), KvResponse::Delete(response)) = (&operation.request, kv_response)
         && response.deleted > 0
     {
-        let gone = rows.changes.get(&revision).map_or(0, |changes| changes.iter().filter(is_delete).count());
-        if gone as i64 != response.deleted {
-            return Err(lost(format!("revision {revision} deletes {gone} keys, not {}", response.deleted)));
+        let deleted = rows.changes.get(&revision).map_or(0, |changes| changes.iter().filter(is_delete).count());
+        if deleted as i64 != response.deleted {
+            return Err(violation(format!("revision {revision} deletes {deleted} keys, not {}", response.deleted)));
         }
     }
-    let mut shown = Vec::new();
-    collect(&operation.ask, answer, &mut shown);
-    for Shown { kv, with_value } in shown {
-        let Some(written) = rows.written(&kv.key, kv.mod_revision) else {
-            return Err(lost(format!("was shown {kv:?}, which was never written there")));
+    let mut observed = Vec::new();
+    collect_observed(&operation.request, kv_response, &mut observed);
+    for ObservedKv { kv, with_value } in observed {
+        let Some(written) = rows.last_put(&kv.key, kv.mod_revision) else {
+            return Err(violation(format!("observed {kv:?}, which was never written")));
         };
-        let same = Shown { kv: written, with_value };
-        if !same.is_like(kv) {
-            return Err(lost(format!("was shown {kv:?}, but {written:?} was written")));
+        let expected = ObservedKv { kv: written, with_value };
+        if !expected.matches(kv) {
+            return Err(violation(format!("observed {kv:?}, but {written:?} was written")));
         }
     }
     Ok(())
@@ -66,53 +66,57 @@ fn is_delete(change: &&Change) -> bool {
 
 /// The revision that a response reports.
 #[must_use]
-pub fn revision_of(answer: &Answer) -> i64 {
-    if let Answer::HashKv(response) = answer {
+pub fn revision_of(kv_response: &KvResponse) -> i64 {
+    if let KvResponse::HashKv(response) = kv_response {
         return response.hash_revision;
     }
-    answer.header().map_or(0, |header| header.revision)
+    kv_response.header().map_or(0, |header| header.revision)
 }
 
 /// A key-value pair that a response returned.
-struct Shown<'a> {
+struct ObservedKv<'a> {
     kv: &'a KeyValue,
     with_value: bool,
 }
 
-impl Shown<'_> {
-    fn is_like(&self, other: &KeyValue) -> bool {
-        let facts = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
-        facts(self.kv) == facts(other) && (!self.with_value || self.kv.value == other.value)
+impl ObservedKv<'_> {
+    fn matches(&self, other: &KeyValue) -> bool {
+        let metadata = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
+        metadata(self.kv) == metadata(other) && (!self.with_value || self.kv.value == other.value)
     }
 }
 
-fn collect<'a>(ask: &Ask, answer: &'a Answer, shown: &mut Vec<Shown<'a>>) {
-    match (ask, answer) {
-        (_, Answer::Put(response)) => add(response.prev_kv.as_slice(), true, shown),
-        (_, Answer::Delete(response)) => add(&response.prev_kvs, true, shown),
-        (Ask::Range(request) | Ask::Stream(request), Answer::Range(response)) => {
-            add(&response.kvs, !request.keys_only, shown);
+fn collect_observed<'a>(kv_request: &KvRequest, kv_response: &'a KvResponse, observed: &mut Vec<ObservedKv<'a>>) {
+    match (kv_request, kv_response) {
+        (_, KvResponse::Put(response)) => push_observed(response.prev_kv.as_slice(), true, observed),
+        (_, KvResponse::Delete(response)) => push_observed(&response.prev_kvs, true, observed),
+        (KvRequest::Range(request) | KvRequest::Stream(request), KvResponse::Range(response)) => {
+            push_observed(&response.kvs, !request.keys_only, observed);
         }
-        (Ask::Txn(request), Answer::Txn(response)) => collect_txn(request, response, shown),
+        (KvRequest::Txn(request), KvResponse::Txn(response)) => collect_txn(request, response, observed),
         _ => {}
     }
 }
 
-fn add<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>, with_value: bool, shown: &mut Vec<Shown<'a>>) {
-    shown.extend(kvs.into_iter().map(|kv| Shown { kv, with_value }));
+fn push_observed<'a>(
+    kvs: impl IntoIterator<Item = &'a KeyValue>,
+    with_value: bool,
+    observed: &mut Vec<ObservedKv<'a>>,
+) {
+    observed.extend(kvs.into_iter().map(|kv| ObservedKv { kv, with_value }));
 }
 
-fn collect_txn<'a>(request: &pb::TxnRequest, response: &'a pb::TxnResponse, shown: &mut Vec<Shown<'a>>) {
+fn collect_txn<'a>(request: &pb::TxnRequest, response: &'a pb::TxnResponse, observed: &mut Vec<ObservedKv<'a>>) {
     let ops = if response.succeeded { &request.success } else { &request.failure };
     for (op, reply) in ops.iter().zip(&response.responses) {
         match (&op.request, &reply.response) {
             (Some(Request::RequestRange(request)), Some(Response::ResponseRange(response))) => {
-                add(&response.kvs, !request.keys_only, shown);
+                push_observed(&response.kvs, !request.keys_only, observed);
             }
-            (_, Some(Response::ResponsePut(response))) => add(response.prev_kv.as_slice(), true, shown),
-            (_, Some(Response::ResponseDeleteRange(response))) => add(&response.prev_kvs, true, shown),
+            (_, Some(Response::ResponsePut(response))) => push_observed(response.prev_kv.as_slice(), true, observed),
+            (_, Some(Response::ResponseDeleteRange(response))) => push_observed(&response.prev_kvs, true, observed),
             (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(response))) => {
-                collect_txn(request, response, shown);
+                collect_txn(request, response, observed);
             }
             _ => {}
         }
@@ -123,39 +127,43 @@ fn collect_txn<'a>(request: &pb::TxnRequest, response: &'a pb::TxnResponse, show
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Tokens {
     /// Every written value is unique to the operation.
-    Only,
+    Unique,
     /// Some puts keep the existing value (`ignore_value`).
-    AndCopies,
+    WithCopies,
 }
 
 /// Collects the values that an operation would write. Each value is unique to that operation.
-pub fn tokens(ask: &Ask, found: &mut Vec<Bytes>) -> Tokens {
-    match ask {
-        Ask::Put(request) => token(request, found),
-        Ask::Txn(request) => tokens_of_txn(request, found),
-        Ask::Range(_) | Ask::Stream(_) | Ask::Delete(_) | Ask::HashKv(_) | Ask::Compact(_) => Tokens::Only,
+pub fn collect_tokens(kv_request: &KvRequest, values: &mut Vec<Bytes>) -> Tokens {
+    match kv_request {
+        KvRequest::Put(request) => collect_put_token(request, values),
+        KvRequest::Txn(request) => collect_txn_tokens(request, values),
+        KvRequest::Range(_)
+        | KvRequest::Stream(_)
+        | KvRequest::Delete(_)
+        | KvRequest::HashKv(_)
+        | KvRequest::Compact(_) => Tokens::Unique,
     }
 }
 
-fn token(request: &pb::PutRequest, found: &mut Vec<Bytes>) -> Tokens {
+fn collect_put_token(request: &pb::PutRequest, values: &mut Vec<Bytes>) -> Tokens {
     if request.ignore_value {
-        return Tokens::AndCopies;
+        return Tokens::WithCopies;
     }
-    found.push(request.value.clone());
-    Tokens::Only
+    values.push(request.value.clone());
+    Tokens::Unique
 }
 
-fn tokens_of_txn(request: &pb::TxnRequest, found: &mut Vec<Bytes>) -> Tokens {
-    let mut all = Tokens::Only;
+fn collect_txn_tokens(request: &pb::TxnRequest, values: &mut Vec<Bytes>) -> Tokens {
+    let mut result = Tokens::Unique;
     for op in request.success.iter().chain(&request.failure) {
         let tokens = match &op.request {
-            Some(Request::RequestPut(request)) => token(request, found),
-            Some(Request::RequestTxn(request)) => tokens_of_txn(request, found),
-            _ => Tokens::Only,
+            Some(Request::RequestPut(request)) => collect_put_token(request, values),
+            Some(Request::RequestTxn(request)) => collect_txn_tokens(request, values),
+            _ => Tokens::Unique,
         };
-        if tokens == Tokens::AndCopies {
-            all = tokens;
+        if tokens == Tokens::WithCopies {
+            result = tokens;
         }
     }
-    all
+    result
 }

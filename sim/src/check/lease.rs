@@ -18,8 +18,8 @@ use detcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::rows::{Change, Rows};
-use super::{Promise, Violation};
-use crate::leases::{Did, LeaseHistory, LeaseOperation, Look, Saw, Span};
+use super::{Invariant, Violation};
+use crate::leases::{LeaseAction, LeaseDetails, LeaseHistory, LeaseOperation, LeaseOutcome, Span};
 use crate::store::Tables;
 use crate::world::{CHECKPOINT_MILLIS, LEASE_TTL_MIN};
 use detcd_io::store::buckets::Bucket;
@@ -27,47 +27,49 @@ use detcd_io::store::buckets::Bucket;
 /// The time that a new leader adds to every lease.
 const EXTENSION: Duration = Duration::from_millis(1_000);
 /// A renewal sent at least this long before expiry must succeed.
-const IN_TIME: Duration = Duration::from_millis(500);
+const RENEWAL_MARGIN: Duration = Duration::from_millis(500);
 /// How long an operation with an unknown outcome may still take effect.
 const LINGER: Duration = Duration::from_secs(8);
 /// Covers one tick, committing the revocation, and the time for a member to become leader and confirm it.
 const SLACK: Duration = Duration::from_millis(1_500);
 /// The delay before a failed revocation is retried.
-const RETRY: Duration = Duration::from_millis(3_500);
+const RETRY_DELAY: Duration = Duration::from_millis(3_500);
 
 /// Checks all observations of every lease, and the leases that remain at time `end`.
 ///
 /// # Errors
 /// The first lease that expired too early or too late.
 pub fn check(history: &LeaseHistory, tables: &Tables, rows: &Rows, end: Duration) -> Result<(), Violation> {
-    let left = left(tables)?;
+    let remaining = stored_leases(tables)?;
     let mut leases: BTreeMap<i64, Vec<&LeaseOperation>> = BTreeMap::new();
     for operation in &history.operations {
         leases.entry(operation.id).or_default().push(operation);
     }
     for (id, operations) in &leases {
-        let Some(life) = Life::of(operations) else { continue };
-        life.never_early(history).map_err(|what| wrong(*id, &what))?;
-        life.bounded_late(history, left.contains(id).then_some(end)).map_err(|what| wrong(*id, &what))?;
+        let Some(timeline) = LeaseTimeline::new(operations) else { continue };
+        timeline.check_not_expired_early(history).map_err(|error| violation(*id, &error))?;
+        timeline
+            .check_not_expired_late(history, remaining.contains(id).then_some(end))
+            .map_err(|error| violation(*id, &error))?;
     }
-    let mut granted = BTreeMap::new();
+    let mut granted_ttls = BTreeMap::new();
     for operation in &history.operations {
-        if let Did::Grant(ttl) = operation.did {
-            granted.insert(operation.id, ttl.max(LEASE_TTL_MIN));
+        if let LeaseAction::Grant(ttl) = operation.action {
+            granted_ttls.insert(operation.id, ttl.max(LEASE_TTL_MIN));
         }
     }
-    for look in &history.looks {
-        let what = match granted.get(&look.id) {
-            Some(ttl) if *ttl != look.granted => Err(format!("was granted for {ttl} s, and {look:?}")),
-            None => Err(format!("was granted to nobody, and {look:?}")),
-            Some(_) if history.is_of_several => attached_ever(look, rows),
-            Some(_) => attached(look, rows),
+    for query in &history.details {
+        let result = match granted_ttls.get(&query.id) {
+            Some(ttl) if *ttl != query.granted_ttl => Err(format!("was granted for {ttl} s, but reported {query:?}")),
+            None => Err(format!("was never granted, but reported {query:?}")),
+            Some(_) if history.is_multi_member => check_keys_ever_attached(query, rows),
+            Some(_) => check_attached_keys(query, rows),
         };
-        what.map_err(|what| wrong(look.id, &what))?;
+        result.map_err(|error| violation(query.id, &error))?;
     }
     for (key, kv) in rows.state(rows.current()) {
-        if kv.lease != 0 && !left.contains(&kv.lease) {
-            return Err(wrong(kv.lease, &format!("is gone, and its key {key:?} is not")));
+        if kv.lease != 0 && !remaining.contains(&kv.lease) {
+            return Err(violation(kv.lease, &format!("is gone, but its key {key:?} still exists")));
         }
     }
     Ok(())
@@ -75,161 +77,168 @@ pub fn check(history: &LeaseHistory, tables: &Tables, rows: &Rows, end: Duration
 
 /// Checks that a `LeaseTimeToLive` response lists the keys attached at one of the revisions at which it may have been
 /// served.
-fn attached(look: &Look, rows: &Rows) -> Result<(), String> {
-    let (from, upto) = look.revisions;
-    if upto < from {
-        return Err(format!("was looked at before {from}, which was told before: {look:?}"));
+fn check_attached_keys(query: &LeaseDetails, rows: &Rows) -> Result<(), String> {
+    let (from, to) = query.revisions;
+    if to < from {
+        return Err(format!("was read before revision {from}, which the client had already seen: {query:?}"));
     }
-    let hangs = |kv: &KeyValue| kv.lease == look.id;
-    let (mut touched, mut hung): (BTreeSet<&Bytes>, BTreeSet<&Bytes>) = Default::default();
-    let between = (Bound::Excluded(from), Bound::Included(upto));
+    let is_attached = |kv: &KeyValue| kv.lease == query.id;
+    let (mut touched, mut attached): (BTreeSet<&Bytes>, BTreeSet<&Bytes>) = Default::default();
+    let between = (Bound::Excluded(from), Bound::Included(to));
     for change in rows.changes.range(between).flat_map(|(_, changes)| changes) {
         match change {
-            Change::Put(kv) if hangs(kv) => hung.insert(&kv.key),
+            Change::Put(kv) if is_attached(kv) => attached.insert(&kv.key),
             Change::Put(KeyValue { key, .. }) | Change::Delete(key) => touched.insert(key),
         };
     }
-    let hung_before = |key: &Bytes| rows.at(key, from).is_some_and(hangs);
-    if let Some(key) = look.keys.iter().find(|key| !hung.contains(key) && !hung_before(key)) {
-        return Err(format!("has never had {key:?}: {look:?}"));
+    let was_attached = |key: &Bytes| rows.at(key, from).is_some_and(is_attached);
+    if let Some(key) = query.keys.iter().find(|key| !attached.contains(key) && !was_attached(key)) {
+        return Err(format!("lists unattached key {key:?}: {query:?}"));
     }
-    let is_left_out = |key: &&Bytes| !look.keys.contains(*key) && !touched.contains(key) && hung_before(key);
-    match rows.keys().find(is_left_out) {
-        Some(key) => Err(format!("has {key:?}: {look:?}")),
+    let is_omitted = |key: &&Bytes| !query.keys.contains(*key) && !touched.contains(key) && was_attached(key);
+    match rows.keys().find(is_omitted) {
+        Some(key) => Err(format!("omits attached key {key:?}: {query:?}")),
         None => Ok(()),
     }
 }
 
 /// The weaker check for a cluster, where the responding member may be behind or ahead of the one that supplied the
 /// revision.
-fn attached_ever(look: &Look, rows: &Rows) -> Result<(), String> {
-    let hung = |key: &Bytes| {
+fn check_keys_ever_attached(query: &LeaseDetails, rows: &Rows) -> Result<(), String> {
+    let was_attached = |key: &Bytes| {
         let mut changes = rows.changes.values().flatten();
-        changes.any(|change| matches!(change, Change::Put(kv) if kv.lease == look.id && kv.key == key))
+        changes.any(|change| matches!(change, Change::Put(kv) if kv.lease == query.id && kv.key == key))
     };
-    match look.keys.iter().find(|key| !hung(key)) {
-        Some(key) => Err(format!("has never had {key:?}: {look:?}")),
+    match query.keys.iter().find(|key| !was_attached(key)) {
+        Some(key) => Err(format!("lists key {key:?}, which was never attached: {query:?}")),
         None => Ok(()),
     }
 }
 
-fn wrong(id: i64, what: &str) -> Violation {
-    Violation::new(Promise::Lease, format!("lease {id} {what}"))
+fn violation(id: i64, message: &str) -> Violation {
+    Violation::new(Invariant::Lease, format!("lease {id} {message}"))
 }
 
 /// The IDs in the store's lease bucket.
-fn left(tables: &Tables) -> Result<BTreeSet<i64>, Violation> {
+fn stored_leases(tables: &Tables) -> Result<BTreeSet<i64>, Violation> {
     let table = tables.get(&Bucket::Lease).cloned().unwrap_or_default();
-    let read = |value: Bytes| leasepb::Lease::decode(value).map(|lease| lease.id);
-    table.into_values().map(read).collect::<Result<_, _>>().map_err(|error| wrong(0, &error.to_string()))
+    let decode_id = |value: Bytes| leasepb::Lease::decode(value).map(|lease| lease.id);
+    table.into_values().map(decode_id).collect::<Result<_, _>>().map_err(|error| violation(0, &error.to_string()))
 }
 
 /// The operations on one lease whose grant was acknowledged.
-struct Life<'a> {
+struct LeaseTimeline<'a> {
     ttl: Duration,
     operations: &'a [&'a LeaseOperation],
 }
 
-impl<'a> Life<'a> {
-    fn of(operations: &'a [&'a LeaseOperation]) -> Option<Self> {
-        let ttl = operations.iter().find_map(|operation| match (operation.did, operation.saw) {
-            (Did::Grant(ttl), Saw::Done) => Some(ttl.max(LEASE_TTL_MIN)),
+impl<'a> LeaseTimeline<'a> {
+    fn new(operations: &'a [&'a LeaseOperation]) -> Option<Self> {
+        let ttl = operations.iter().find_map(|operation| match (operation.action, operation.outcome) {
+            (LeaseAction::Grant(ttl), LeaseOutcome::Done) => Some(ttl.max(LEASE_TTL_MIN)),
             _ => None,
         })?;
         Some(Self { ttl: Duration::from_secs(ttl.cast_unsigned()), operations })
     }
 
     /// The acknowledged grants and renewals. Each guarantees a full TTL.
-    fn promises(&self) -> impl Iterator<Item = &'a LeaseOperation> + '_ {
+    fn refreshes(&self) -> impl Iterator<Item = &'a LeaseOperation> + '_ {
         self.operations.iter().copied().filter(|operation| {
-            matches!((operation.did, operation.saw), (Did::Grant(_), Saw::Done) | (Did::Renew, Saw::Alive(_)))
+            matches!(
+                (operation.action, operation.outcome),
+                (LeaseAction::Grant(_), LeaseOutcome::Done) | (LeaseAction::Renew, LeaseOutcome::Alive(_))
+            )
         })
     }
 
-    fn never_early(&self, history: &LeaseHistory) -> Result<(), String> {
-        let gone = |operation: &&&LeaseOperation| operation.saw == Saw::Gone;
-        for operation in self.operations.iter().filter(gone) {
-            let is_revoked =
-                self.operations.iter().any(|other| other.did == Did::Revoke && other.sent < operation.ended);
-            if let Some(late) = self.promises().find(|promise| operation.ended < promise.sent) {
-                return Err(format!("was gone, says {operation:?}, and there again, says {late:?}"));
+    fn check_not_expired_early(&self, history: &LeaseHistory) -> Result<(), String> {
+        let is_not_found = |operation: &&&LeaseOperation| operation.outcome == LeaseOutcome::NotFound;
+        for operation in self.operations.iter().filter(is_not_found) {
+            let is_revoked = self
+                .operations
+                .iter()
+                .any(|other| other.action == LeaseAction::Revoke && other.sent < operation.completed);
+            if let Some(later) = self.refreshes().find(|refresh| operation.completed < refresh.sent) {
+                return Err(format!("was not found by {operation:?}, but reappeared in {later:?}"));
             }
             if is_revoked {
                 continue;
             }
-            if let Some(broken) = self.promises().find(|promise| operation.ended < promise.sent + self.ttl) {
-                return Err(format!("is gone, says {operation:?}, although {broken:?} promised it {:?}", self.ttl));
+            if let Some(last_refresh) = self.refreshes().find(|refresh| operation.completed < refresh.sent + self.ttl) {
+                return Err(format!("expired early in {operation:?}: {last_refresh:?} gave it {:?}", self.ttl));
             }
-            let before = self.promises().filter(|promise| promise.ended <= operation.sent);
-            let promised = before.map(|promise| promise.sent + self.ttl).max().unwrap_or_default();
-            let is_delayed = history.is_of_several && is_disturbed(history, (operation.sent, operation.ended));
-            if operation.did == Did::Renew && operation.sent + IN_TIME <= promised && !is_delayed {
-                return Err(format!("was promised until {promised:?} and did not wait for {operation:?}"));
+            let earlier = self.refreshes().filter(|refresh| refresh.completed <= operation.sent);
+            let expiry = earlier.map(|refresh| refresh.sent + self.ttl).max().unwrap_or_default();
+            let is_delayed = history.is_multi_member && is_disturbed(history, (operation.sent, operation.completed));
+            if operation.action == LeaseAction::Renew && operation.sent + RENEWAL_MARGIN <= expiry && !is_delayed {
+                return Err(format!("was valid until {expiry:?}, but timely renewal {operation:?} failed"));
             }
         }
         Ok(())
     }
 
-    fn bounded_late(&self, history: &LeaseHistory, left: Option<Duration>) -> Result<(), String> {
-        let seen = self.operations.iter().filter(|operation| match operation.did {
-            Did::Look | Did::Renew => matches!(operation.saw, Saw::Alive(_)),
-            Did::Attach | Did::List => operation.saw == Saw::Done,
-            Did::Grant(_) | Did::Revoke => false,
+    fn check_not_expired_late(&self, history: &LeaseHistory, alive_at_end: Option<Duration>) -> Result<(), String> {
+        let observations = self.operations.iter().filter(|operation| match operation.action {
+            LeaseAction::TimeToLive | LeaseAction::Renew => matches!(operation.outcome, LeaseOutcome::Alive(_)),
+            LeaseAction::Attach | LeaseAction::List => operation.outcome == LeaseOutcome::Done,
+            LeaseAction::Grant(_) | LeaseAction::Revoke => false,
         });
-        let moments = seen.map(|operation| operation.sent).chain(left);
-        for moment in moments {
-            let renewed = self.operations.iter().filter(|operation| operation.sent < moment);
-            let last = renewed
-                .filter_map(|operation| match (operation.did, operation.saw) {
-                    (Did::Grant(_), _) | (Did::Renew, Saw::Alive(_)) => Some(operation.ended),
-                    (Did::Renew, Saw::Unknown) => Some(operation.ended + LINGER),
+        let times = observations.map(|operation| operation.sent).chain(alive_at_end);
+        for time in times {
+            let earlier = self.operations.iter().filter(|operation| operation.sent < time);
+            let last_refresh = earlier
+                .filter_map(|operation| match (operation.action, operation.outcome) {
+                    (LeaseAction::Grant(_), _) | (LeaseAction::Renew, LeaseOutcome::Alive(_)) => {
+                        Some(operation.completed)
+                    }
+                    (LeaseAction::Renew, LeaseOutcome::Unknown) => Some(operation.completed + LINGER),
                     _ => None,
                 })
                 .max()
                 .unwrap_or_default();
-            let bound = last + self.ttl + SLACK + self.allowance(history, last, moment);
-            if bound < moment {
-                return Err(format!("is there at {moment:?}, {:?} after its bound", moment - bound));
+            let deadline = last_refresh + self.ttl + SLACK + self.allowance(history, last_refresh, time);
+            if deadline < time {
+                return Err(format!("still exists at {time:?}, {:?} past its deadline", time - deadline));
             }
         }
         Ok(())
     }
 
     /// The extra lifetime that faults and leader changes in the given interval allow.
-    fn allowance(&self, history: &LeaseHistory, from: Duration, upto: Duration) -> Duration {
-        let mut more = Duration::ZERO;
+    fn allowance(&self, history: &LeaseHistory, from: Duration, to: Duration) -> Duration {
+        let mut extra = Duration::ZERO;
         let interval = Duration::from_millis(CHECKPOINT_MILLIS) + SLACK;
         let mut served = Duration::ZERO;
-        let mut before: Option<Span> = None;
-        for life in &history.lives {
+        let mut previous: Option<Span> = None;
+        for uptime in &history.serving_spans {
             // Add the downtime, and the elapsed time that the new leader does not know about because it was not
             // checkpointed.
-            if let Some((_, down)) = before
-                && from < life.0
-                && down < upto
+            if let Some((_, down)) = previous
+                && from < uptime.0
+                && down < to
             {
-                let known = interval.min(self.ttl).min(served);
-                more += life.0.saturating_sub(down.max(from)) + known + EXTENSION + SLACK;
+                let unrecorded = interval.min(self.ttl).min(served);
+                extra += uptime.0.saturating_sub(down.max(from)) + unrecorded + EXTENSION + SLACK;
                 served = Duration::ZERO;
             }
-            served += overlap(*life, (from, upto));
-            before = Some(*life);
+            served += overlap(*uptime, (from, to));
+            previous = Some(*uptime);
         }
-        for trouble in &history.troubles {
-            let both = overlap(*trouble, (from, upto));
-            if both > Duration::ZERO {
-                more += both + RETRY;
+        for fault in &history.fault_spans {
+            let affected = overlap(*fault, (from, to));
+            if affected > Duration::ZERO {
+                extra += affected + RETRY_DELAY;
             }
         }
-        more
+        extra
     }
 }
 
 /// Whether the interval had a fault or was not covered by a single leader. In a cluster, a renewal may then be stuck at
 /// a deposed leader.
-fn is_disturbed(history: &LeaseHistory, (from, upto): Span) -> bool {
-    history.troubles.iter().any(|trouble| overlap(*trouble, (from, upto)) > Duration::ZERO)
-        || !history.lives.iter().any(|life| life.0 < from && upto < life.1)
+fn is_disturbed(history: &LeaseHistory, (from, to): Span) -> bool {
+    history.fault_spans.iter().any(|fault| overlap(*fault, (from, to)) > Duration::ZERO)
+        || !history.serving_spans.iter().any(|uptime| uptime.0 < from && to < uptime.1)
 }
 
 fn overlap(left: Span, right: Span) -> Duration {
@@ -246,74 +255,84 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn operation(did: Did, sent: u64, saw: Saw) -> LeaseOperation {
-        LeaseOperation { id: 1, did, sent: at(sent), ended: at(sent + 10), saw, place: 0 }
+    fn operation(action: LeaseAction, sent: u64, outcome: LeaseOutcome) -> LeaseOperation {
+        LeaseOperation { id: 1, action, sent: at(sent), completed: at(sent + 10), outcome, member_index: 0 }
     }
 
-    fn judge(operations: Vec<LeaseOperation>, lives: Vec<Span>, troubles: Vec<Span>) -> Result<(), Violation> {
-        let history = LeaseHistory { operations, lives, troubles, ..LeaseHistory::default() };
+    fn check_history(operations: Vec<LeaseOperation>, uptimes: Vec<Span>, faults: Vec<Span>) -> Result<(), Violation> {
+        let history =
+            LeaseHistory { operations, serving_spans: uptimes, fault_spans: faults, ..LeaseHistory::default() };
         check(&history, &Tables::default(), &Rows::default(), at(60_000))
     }
 
-    fn granted() -> LeaseOperation {
-        operation(Did::Grant(5), 1_000, Saw::Done)
+    fn grant() -> LeaseOperation {
+        operation(LeaseAction::Grant(5), 1_000, LeaseOutcome::Done)
     }
 
     #[test]
-    fn a_lease_that_goes_when_it_must_is_fine() {
-        let story = vec![
-            granted(),
-            operation(Did::Renew, 3_000, Saw::Alive(5)),
-            operation(Did::Look, 8_500, Saw::Alive(0)),
-            operation(Did::Look, 9_000, Saw::Gone),
+    fn lease_that_expires_on_time_passes() {
+        let operations = vec![
+            grant(),
+            operation(LeaseAction::Renew, 3_000, LeaseOutcome::Alive(5)),
+            operation(LeaseAction::TimeToLive, 8_500, LeaseOutcome::Alive(0)),
+            operation(LeaseAction::TimeToLive, 9_000, LeaseOutcome::NotFound),
         ];
-        assert_eq!(judge(story, vec![(at(0), at(60_000))], vec![]), Ok(()));
+        assert_eq!(check_history(operations, vec![(at(0), at(60_000))], vec![]), Ok(()));
     }
 
     #[test]
-    fn one_that_goes_early_is_not() {
-        let story = vec![granted(), operation(Did::Look, 5_900, Saw::Gone)];
-        assert!(judge(story.clone(), vec![], vec![]).is_err());
-        let revoked = [story, vec![operation(Did::Revoke, 2_000, Saw::Done)]].concat();
-        assert_eq!(judge(revoked, vec![], vec![]), Ok(()), "its owner ended it");
+    fn early_expiry_is_a_violation() {
+        let operations = vec![grant(), operation(LeaseAction::TimeToLive, 5_900, LeaseOutcome::NotFound)];
+        assert!(check_history(operations.clone(), vec![], vec![]).is_err());
+        let revoked = [operations, vec![operation(LeaseAction::Revoke, 2_000, LeaseOutcome::Done)]].concat();
+        assert_eq!(check_history(revoked, vec![], vec![]), Ok(()), "the lease was revoked");
     }
 
     #[test]
-    fn a_renewal_sent_in_time_is_not_turned_away() {
-        let late = LeaseOperation { ended: at(9_000), ..operation(Did::Renew, 3_000, Saw::Gone) };
-        assert!(judge(vec![granted(), late], vec![], vec![]).is_err());
-        let too_late = LeaseOperation { ended: at(9_000), ..operation(Did::Renew, 5_900, Saw::Gone) };
-        assert_eq!(judge(vec![granted(), too_late], vec![], vec![]), Ok(()));
+    fn rejecting_a_timely_renewal_is_a_violation() {
+        let delayed =
+            LeaseOperation { completed: at(9_000), ..operation(LeaseAction::Renew, 3_000, LeaseOutcome::NotFound) };
+        assert!(check_history(vec![grant(), delayed], vec![], vec![]).is_err());
+        let too_late =
+            LeaseOperation { completed: at(9_000), ..operation(LeaseAction::Renew, 5_900, LeaseOutcome::NotFound) };
+        assert_eq!(check_history(vec![grant(), too_late], vec![], vec![]), Ok(()));
     }
 
     #[test]
-    fn one_that_stays_has_to_have_a_reason() {
-        let story = vec![granted(), operation(Did::Look, 9_000, Saw::Alive(0))];
-        assert!(judge(story.clone(), vec![(at(0), at(60_000))], vec![]).is_err());
+    fn late_expiry_requires_a_restart_or_fault() {
+        let operations = vec![grant(), operation(LeaseAction::TimeToLive, 9_000, LeaseOutcome::Alive(0))];
+        assert!(check_history(operations.clone(), vec![(at(0), at(60_000))], vec![]).is_err());
         let restarted = vec![(at(0), at(4_000)), (at(5_000), at(60_000))];
-        assert_eq!(judge(story.clone(), restarted, vec![]), Ok(()), "a new leader knows less");
-        assert_eq!(judge(story, vec![(at(0), at(60_000))], vec![(at(2_000), at(4_000))]), Ok(()), "it was paused");
+        assert_eq!(check_history(operations.clone(), restarted, vec![]), Ok(()), "a restart extends the lease");
+        assert_eq!(
+            check_history(operations, vec![(at(0), at(60_000))], vec![(at(2_000), at(4_000))]),
+            Ok(()),
+            "a pause extends it"
+        );
     }
 
     #[test]
-    fn a_list_counts_as_a_look() {
-        let lives = || vec![(at(0), at(60_000))];
-        let listed = |millis, saw| vec![granted(), operation(Did::List, millis, saw)];
-        assert!(judge(listed(5_900, Saw::Gone), vec![], vec![]).is_err(), "it is missing too early");
-        assert!(judge(listed(9_000, Saw::Done), lives(), vec![]).is_err(), "it is there too long");
-        assert_eq!(judge(listed(5_900, Saw::Done), lives(), vec![]), Ok(()));
-        assert_eq!(judge(listed(9_000, Saw::Gone), lives(), vec![]), Ok(()));
+    fn lease_list_counts_as_an_observation() {
+        let uptimes = || vec![(at(0), at(60_000))];
+        let listed = |millis, saw| vec![grant(), operation(LeaseAction::List, millis, saw)];
+        assert!(check_history(listed(5_900, LeaseOutcome::NotFound), vec![], vec![]).is_err(), "expired too early");
+        assert!(check_history(listed(9_000, LeaseOutcome::Done), uptimes(), vec![]).is_err(), "expired too late");
+        assert_eq!(check_history(listed(5_900, LeaseOutcome::Done), uptimes(), vec![]), Ok(()));
+        assert_eq!(check_history(listed(9_000, LeaseOutcome::NotFound), uptimes(), vec![]), Ok(()));
     }
 
     #[test]
-    fn nothing_comes_back() {
-        let story =
-            vec![granted(), operation(Did::Look, 7_000, Saw::Gone), operation(Did::Renew, 7_100, Saw::Alive(5))];
-        assert!(judge(story, vec![], vec![]).is_err());
+    fn renewal_of_expired_lease_is_a_violation() {
+        let operations = vec![
+            grant(),
+            operation(LeaseAction::TimeToLive, 7_000, LeaseOutcome::NotFound),
+            operation(LeaseAction::Renew, 7_100, LeaseOutcome::Alive(5)),
+        ];
+        assert!(check_history(operations, vec![], vec![]).is_err());
     }
 
     /// `a` is attached to lease 1 at revision 2 and `b` at 3. At 4, `a` is overwritten without a lease.
-    fn hung() -> Rows {
+    fn rows_with_attached_keys() -> Rows {
         let mut table = super::super::rows::Table::new();
         for (main, key, version, lease) in [(2, "a", 1, 1), (3, "b", 1, 1), (4, "a", 2, 0)] {
             let created = main - 2 * (version - 1);
@@ -325,42 +344,51 @@ mod tests {
                 value: Bytes::new(),
                 lease,
             };
-            let place = RevisionKey::put(detcd_core::ids::Revision::new(main, 0));
-            table.insert(Bytes::copy_from_slice(place.as_slice()), kv.encode_to_vec().into());
+            let revision_key = RevisionKey::put(detcd_core::ids::Revision::new(main, 0));
+            table.insert(Bytes::copy_from_slice(revision_key.as_slice()), kv.encode_to_vec().into());
         }
-        Rows::read(&table).expect("a lawful table")
+        Rows::read(&table).expect("the table is valid")
     }
 
-    fn look_among(is_of_several: bool, granted: i64, keys: &[&'static str], revisions: (i64, i64)) -> Option<String> {
+    fn time_to_live_violation(
+        is_cluster: bool,
+        granted_ttl: i64,
+        keys: &[&'static str],
+        revisions: (i64, i64),
+    ) -> Option<String> {
         let keys = keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect();
-        let look = Look { id: 1, granted, keys, revisions };
-        let operations = vec![self::granted()];
-        let history = LeaseHistory { operations, looks: vec![look], is_of_several, ..LeaseHistory::default() };
+        let query = LeaseDetails { id: 1, granted_ttl, keys, revisions };
+        let operations = vec![grant()];
+        let history =
+            LeaseHistory { operations, details: vec![query], is_multi_member: is_cluster, ..LeaseHistory::default() };
         let row = leasepb::Lease { id: 1, ttl: 5, ..Default::default() };
         let tables = Tables::from([(Bucket::Lease, [(Bytes::new(), row.encode_to_vec().into())].into())]);
-        check(&history, &tables, &hung(), at(2_000)).err().map(|violation| violation.what)
+        check(&history, &tables, &rows_with_attached_keys(), at(2_000)).err().map(|violation| violation.message)
     }
 
     #[test]
-    fn a_look_tells_what_was_granted_and_what_hangs_on_it() {
-        let look = |granted, keys: &[&'static str], revisions| look_among(false, granted, keys, revisions).is_some();
-        assert!(!look(5, &["a", "b"], (3, 3)));
-        assert!(look(6, &["a", "b"], (3, 3)), "it was granted for less");
-        assert!(look(5, &["a"], (3, 3)), "b hangs on it, too");
-        assert!(look(5, &["a", "b", "c"], (3, 3)), "c never was");
-        assert!(look(5, &["a", "b"], (4, 4)), "a does not any more");
-        assert!(look(5, &["a", "b"], (4, 3)), "4 was known");
+    fn time_to_live_must_report_granted_ttl_and_attached_keys() {
+        let is_violation = |granted, keys: &[&'static str], revisions| {
+            time_to_live_violation(false, granted, keys, revisions).is_some()
+        };
+        assert!(!is_violation(5, &["a", "b"], (3, 3)));
+        assert!(is_violation(6, &["a", "b"], (3, 3)), "the granted TTL is 5");
+        assert!(is_violation(5, &["a"], (3, 3)), "b is attached too");
+        assert!(is_violation(5, &["a", "b", "c"], (3, 3)), "c was never attached");
+        assert!(is_violation(5, &["a", "b"], (4, 4)), "a is no longer attached");
+        assert!(is_violation(5, &["a", "b"], (4, 3)), "the client had already seen revision 4");
         // Each key set is correct at one revision in this range.
         for keys in [&["a"][..], &["a", "b"], &["b"]] {
-            assert!(!look(5, keys, (2, 4)));
+            assert!(!is_violation(5, keys, (2, 4)));
         }
     }
 
     #[test]
-    fn among_several_a_look_may_be_behind() {
-        let look = |granted, keys: &[&'static str]| look_among(true, granted, keys, (4, 2)).is_some();
-        assert!(!look(5, &["a", "b"]) && !look(5, &[]));
-        assert!(look(5, &["c"]), "c never was");
-        assert!(look(6, &[]), "it was granted for less");
+    fn time_to_live_may_be_stale_in_a_cluster() {
+        let is_violation =
+            |granted, keys: &[&'static str]| time_to_live_violation(true, granted, keys, (4, 2)).is_some();
+        assert!(!is_violation(5, &["a", "b"]) && !is_violation(5, &[]));
+        assert!(is_violation(5, &["c"]), "c was never attached");
+        assert!(is_violation(6, &[]), "the granted TTL is 5");
     }
 }

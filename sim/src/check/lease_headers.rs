@@ -6,19 +6,19 @@ use detcd_core::command::Command;
 use detcd_core::raft::{Entry, EntryKind};
 use detcd_io::codec::entry;
 
-use super::replay::Carried;
-use super::{Promise, Violation};
+use super::replay::EntryResult;
+use super::{Invariant, Violation};
 use crate::lease_writes::{LeaseRequest, LeaseWrite};
 
 /// Checks the responses against the committed `log` and the result of replaying each of its entries.
 ///
 /// # Errors
 /// The first response whose revision belongs to no successful entry of that request.
-pub fn check(writes: &[LeaseWrite], log: &[Entry], carried: &[Carried]) -> Result<(), Violation> {
+pub fn check(writes: &[LeaseWrite], log: &[Entry], results: &[EntryResult]) -> Result<(), Violation> {
     let mut applied: BTreeMap<LeaseRequest, Vec<i64>> = BTreeMap::new();
-    for (entry, carried) in log.iter().zip(carried).filter(|(_, carried)| carried.refused.is_none()) {
+    for (entry, entry_result) in log.iter().zip(results).filter(|(_, entry_result)| entry_result.rejection.is_none()) {
         if let Some(request) = lease_request(entry) {
-            applied.entry(request).or_default().push(carried.revision);
+            applied.entry(request).or_default().push(entry_result.revision);
         }
     }
     for LeaseWrite { client, request, result, .. } in writes {
@@ -26,8 +26,9 @@ pub fn check(writes: &[LeaseWrite], log: &[Entry], carried: &[Carried]) -> Resul
         if let Ok(revision) = result
             && !revisions.contains(revision)
         {
-            let what = format!("client {client}: {request:?} returned revision {revision}, applied at {revisions:?}");
-            return Err(Violation::new(Promise::Linear, what).about(*revision));
+            let message =
+                format!("client {client}: {request:?} returned revision {revision}, applied at {revisions:?}");
+            return Err(Violation::new(Invariant::Linear, message).with_revision(*revision));
         }
     }
     Ok(())

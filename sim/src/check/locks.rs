@@ -11,8 +11,8 @@ use pb::compare::TargetUnion;
 
 use super::durability::revision_of;
 use super::rows::{Change, Rows};
-use super::{Promise, Violation};
-use crate::record::{Answer, Ask, History, Operation, Outcome};
+use super::{Invariant, Violation};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
 
 /// The name of the lock.
 pub const LOCK: &[u8] = b"a-lock";
@@ -24,30 +24,34 @@ pub const GUARDED: &[u8] = b"b-guarded";
 /// # Errors
 /// A former holder wrote after a later holder did.
 pub fn check(history: &History) -> Result<(), Violation> {
-    let writes: BTreeMap<i64, (i64, &Operation)> = history.operations.iter().filter_map(guarded).collect();
+    let writes: BTreeMap<i64, (i64, &Operation)> = history.operations.iter().filter_map(guarded_write).collect();
     let mut last: Option<(i64, &Operation)> = None;
-    for (revision, (proof, operation)) in writes {
-        if let Some((newest, other)) = last.filter(|(newest, _)| proof < *newest) {
+    for (revision, (fencing_token, operation)) in writes {
+        if let Some((newest, other)) = last.filter(|(newest, _)| fencing_token < *newest) {
             let (old, new) = (operation.client, other.client);
-            let what = format!(
-                "client {old} wrote {revision} under a lock that it has had since {proof}, and client {new} had it since {newest} and had written before"
+            let message = format!(
+                "client {old} wrote {revision} with fencing token {fencing_token} after client {new} wrote with {newest}"
             );
-            let violation = Violation::new(Promise::Lock, what).by(other.invoked).by(operation.invoked);
-            return Err(violation.about(newest).about(revision));
+            let violation = Violation::new(Invariant::Lock, message)
+                .with_operation(other.invoked)
+                .with_operation(operation.invoked);
+            return Err(violation.with_revision(newest).with_revision(revision));
         }
-        last = Some((proof, operation));
+        last = Some((fencing_token, operation));
     }
     Ok(())
 }
 
 /// For a successful write under the lock, returns its revision and its fencing token.
 #[must_use]
-pub fn guarded(operation: &Operation) -> Option<(i64, (i64, &Operation))> {
-    let (Ask::Txn(request), Outcome::Answered(answer)) = (&operation.ask, &operation.outcome) else { return None };
+pub fn guarded_write(operation: &Operation) -> Option<(i64, (i64, &Operation))> {
+    let (KvRequest::Txn(request), Outcome::Success(kv_response)) = (&operation.request, &operation.outcome) else {
+        return None;
+    };
     let compare = request.compare.first().filter(|compare| compare.key.starts_with(LOCK))?;
-    match (&compare.target_union, answer) {
-        (Some(TargetUnion::CreateRevision(proof)), Answer::Txn(response)) if response.succeeded => {
-            Some((revision_of(answer), (*proof, operation)))
+    match (&compare.target_union, kv_response) {
+        (Some(TargetUnion::CreateRevision(fencing_token)), KvResponse::Txn(response)) if response.succeeded => {
+            Some((revision_of(kv_response), (*fencing_token, operation)))
         }
         _ => None,
     }
@@ -56,10 +60,10 @@ pub fn guarded(operation: &Operation) -> Option<(i64, (i64, &Operation))> {
 /// Whether the lock service, rather than an explicit client request, wrote this revision by creating or deleting a
 /// contender's key.
 #[must_use]
-pub fn is_of_service(rows: &Rows, revision: i64) -> bool {
-    let is_of_lock = |change: &Change| match change {
+pub fn is_lock_service_write(rows: &Rows, revision: i64) -> bool {
+    let is_lock_change = |change: &Change| match change {
         Change::Put(kv) => kv.key.starts_with(LOCK) && kv.value.is_empty() && kv.lease != 0 && kv.version == 1,
         Change::Delete(key) => key.starts_with(LOCK),
     };
-    matches!(rows.changes.get(&revision).map(Vec::as_slice), Some([change]) if is_of_lock(change))
+    matches!(rows.changes.get(&revision).map(Vec::as_slice), Some([change]) if is_lock_change(change))
 }

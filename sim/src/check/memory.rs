@@ -8,8 +8,8 @@ use detcd_proto::etcdserverpb::TxnResponse;
 use detcd_proto::etcdserverpb::response_op::Response;
 use detcd_proto::mvccpb::KeyValue;
 
-use super::{Promise, Violation};
-use crate::record::{Answer, Ask, History, Operation, Outcome};
+use super::{Invariant, Violation};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
 
 /// The consumers that clients drive. The Raft log has its own bound, because one entry may exceed its share.
 const CLIENT_DRIVEN: [Consumer; 3] = [Consumer::Watchers, Consumer::WatchEvents, Consumer::Responses];
@@ -36,14 +36,14 @@ pub fn check(shares: &Shares, overdraft: Option<(Consumer, usize)>, history: &Hi
     // No response in a simulation comes near the default share.
     let is_ample = shares.get(Consumer::Responses) == Shares::default().get(Consumer::Responses);
     if let Some(operation) = history.operations.iter().find(is_refused).filter(|_| is_ample) {
-        let what = format!("operation {} was refused although the memory budget is ample", operation.invoked);
-        return Err(Violation::new(Promise::Progress, what).by(operation.invoked));
+        let message = format!("operation {} was refused although the memory budget is ample", operation.invoked);
+        return Err(Violation::new(Invariant::Progress, message).with_operation(operation.invoked));
     }
     let responses = history.operations.iter().map(|operation| (Consumer::Responses, response_bytes(operation)));
     match overdraft.into_iter().chain(responses).find(|(consumer, bytes)| shares.get(*consumer) < *bytes) {
         Some((consumer, bytes)) => {
             let (name, share) = (consumer.name(), shares.get(consumer));
-            Err(Violation::new(Promise::Bounds, format!("{name} held {bytes} bytes, and their share is {share}")))
+            Err(Violation::new(Invariant::Bounds, format!("{name} held {bytes} bytes, but the share is {share}")))
         }
         None => Ok(()),
     }
@@ -52,25 +52,25 @@ pub fn check(shares: &Shares, overdraft: Option<(Consumer, usize)>, history: &Hi
 /// The key and value bytes of a response that was held in memory all at once. Streamed responses count as zero.
 fn response_bytes(operation: &Operation) -> usize {
     match &operation.outcome {
-        _ if matches!(operation.ask, Ask::Stream(_)) => 0,
-        Outcome::Answered(Answer::Range(range)) => bytes(&range.kvs),
-        Outcome::Answered(Answer::Put(put)) => bytes(put.prev_kv.as_slice()),
-        Outcome::Answered(Answer::Delete(delete)) => bytes(&delete.prev_kvs),
-        Outcome::Answered(Answer::Txn(txn)) => txn_bytes(txn),
+        _ if matches!(operation.request, KvRequest::Stream(_)) => 0,
+        Outcome::Success(KvResponse::Range(range)) => kv_bytes(&range.kvs),
+        Outcome::Success(KvResponse::Put(put)) => kv_bytes(put.prev_kv.as_slice()),
+        Outcome::Success(KvResponse::Delete(delete)) => kv_bytes(&delete.prev_kvs),
+        Outcome::Success(KvResponse::Txn(txn)) => txn_bytes(txn),
         _ => 0,
     }
 }
 
 fn txn_bytes(txn: &TxnResponse) -> usize {
-    let of_response = |response: &Response| match response {
-        Response::ResponseRange(range) => bytes(&range.kvs),
-        Response::ResponsePut(put) => bytes(put.prev_kv.as_slice()),
-        Response::ResponseDeleteRange(delete) => bytes(&delete.prev_kvs),
+    let op_bytes = |response: &Response| match response {
+        Response::ResponseRange(range) => kv_bytes(&range.kvs),
+        Response::ResponsePut(put) => kv_bytes(put.prev_kv.as_slice()),
+        Response::ResponseDeleteRange(delete) => kv_bytes(&delete.prev_kvs),
         Response::ResponseTxn(inner) => txn_bytes(inner),
     };
-    txn.responses.iter().filter_map(|op| op.response.as_ref()).map(of_response).sum()
+    txn.responses.iter().filter_map(|op| op.response.as_ref()).map(op_bytes).sum()
 }
 
-fn bytes(kvs: &[KeyValue]) -> usize {
+fn kv_bytes(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }

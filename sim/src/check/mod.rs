@@ -3,13 +3,12 @@
 //! Each oracle examines what clients observed and what the machine holds at the end of the run. None of them queries
 //! the member.
 
-pub mod archive;
 pub mod bounds;
 pub mod compactions;
 pub mod consensus;
 pub mod durability;
-pub mod heard;
-pub mod judge;
+pub mod end_of_run;
+pub mod kv_history;
 pub mod latency;
 pub mod lease;
 pub mod lease_headers;
@@ -18,13 +17,14 @@ pub mod locks;
 pub mod log_progress;
 pub mod memory;
 pub mod model;
+pub mod permissions;
 pub mod progress;
 pub mod quiet_period;
 pub mod quota;
 pub mod replay;
 pub mod request_rules;
-pub mod rights;
 pub mod rows;
+pub mod snapshot;
 pub mod watch;
 
 use std::fmt;
@@ -32,7 +32,7 @@ use std::time::Duration;
 
 /// An invariant that the oracles check. The variant names appear in reports and in the scoreboard.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Promise {
+pub enum Invariant {
     /// Acknowledged writes survive, and a revision never changes its meaning.
     Durability,
     /// Strict serializability: all operations have one order, by revision, that is consistent with real time.
@@ -74,9 +74,9 @@ pub enum Promise {
 /// A violation of an invariant.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Violation {
-    pub promise: Promise,
+    pub invariant: Invariant,
     /// Describes what went wrong.
-    pub what: String,
+    pub message: String,
     pub evidence: Evidence,
 }
 
@@ -94,40 +94,40 @@ pub struct Evidence {
 impl Violation {
     /// Creates a violation without evidence.
     #[must_use]
-    pub const fn new(promise: Promise, what: String) -> Self {
+    pub const fn new(invariant: Invariant, message: String) -> Self {
         let evidence = Evidence { operations: Vec::new(), revisions: Vec::new(), at: None };
-        Self { promise, what, evidence }
+        Self { invariant, message, evidence }
     }
 
     /// Adds the operation invoked at event `invoked` to the evidence.
     #[must_use]
-    pub fn by(mut self, invoked: u64) -> Self {
+    pub fn with_operation(mut self, invoked: u64) -> Self {
         self.evidence.operations.push(invoked);
         self
     }
 
     /// Adds a revision to the evidence.
     #[must_use]
-    pub fn about(mut self, revision: i64) -> Self {
+    pub fn with_revision(mut self, revision: i64) -> Self {
         self.evidence.revisions.push(revision);
         self
     }
 
     /// Sets the virtual time of the violation.
     #[must_use]
-    pub const fn at(mut self, moment: Duration) -> Self {
-        self.evidence.at = Some(moment);
+    pub const fn with_time(mut self, time: Duration) -> Self {
+        self.evidence.at = Some(time);
         self
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.promise, self.what)
+        write!(f, "{:?}: {}", self.invariant, self.message)
     }
 }
 
-impl fmt::Display for Promise {
+impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }

@@ -35,16 +35,16 @@ pub const FUTURE: Rejection = "etcdserver: mvcc: required revision is a future r
 const KEY_NOT_FOUND: Rejection = "etcdserver: key not found";
 
 /// The branches that a transaction takes. They are chosen before any operation runs.
-struct Path<'a> {
+struct TxnPath<'a> {
     succeeded: bool,
-    ops: Vec<Step<'a>>,
+    ops: Vec<TxnOp<'a>>,
 }
 
-enum Step<'a> {
+enum TxnOp<'a> {
     Range(&'a pb::RangeRequest),
     Put(&'a pb::PutRequest),
     Delete(&'a pb::DeleteRangeRequest),
-    Txn(Path<'a>),
+    Txn(TxnPath<'a>),
 }
 
 impl<'a> Model<'a> {
@@ -63,15 +63,15 @@ impl<'a> Model<'a> {
     }
 
     /// The current key-value pairs in a range, in key order.
-    fn within(&self, key: &Bytes, range_end: &[u8]) -> Vec<&KeyValue> {
+    fn get_range(&self, key: &Bytes, range_end: &[u8]) -> Vec<&KeyValue> {
         if range_end.is_empty() {
             return self.get(key).into_iter().collect();
         }
-        let mut names: Vec<&Bytes> = self.rows.keys().chain(self.changed.keys()).collect();
-        names.retain(|name| is_in(name, key, range_end));
-        names.sort_unstable();
-        names.dedup();
-        names.into_iter().filter_map(|name| self.get(name)).collect()
+        let mut keys: Vec<&Bytes> = self.rows.keys().chain(self.changed.keys()).collect();
+        keys.retain(|candidate| is_in_range(candidate, key, range_end));
+        keys.sort_unstable();
+        keys.dedup();
+        keys.into_iter().filter_map(|candidate| self.get(candidate)).collect()
     }
 
     /// The revision that the request's changes get.
@@ -80,7 +80,7 @@ impl<'a> Model<'a> {
     }
 
     /// The store's revision as the request currently sees it.
-    fn now(&self) -> i64 {
+    fn current_revision(&self) -> i64 {
         if self.changes.is_empty() { self.revision } else { self.main() }
     }
 
@@ -88,95 +88,95 @@ impl<'a> Model<'a> {
         if request.revision > self.revision {
             return Err(FUTURE);
         }
-        let past = Model::at(self.rows, request.revision);
-        let state = if request.revision > 0 { &past } else { self };
-        let mut response = select(state.within(&request.key, &request.range_end), request);
-        response.header = header(self.now());
+        let historical = Model::at(self.rows, request.revision);
+        let state = if request.revision > 0 { &historical } else { self };
+        let mut response = range_response(state.get_range(&request.key, &request.range_end), request);
+        response.header = header(self.current_revision());
         Ok(response)
     }
 
     pub fn put(&mut self, request: &pb::PutRequest) -> Result<pb::PutResponse, Rejection> {
-        let before = self.get(&request.key).cloned();
-        if (request.ignore_value || request.ignore_lease) && before.is_none() {
+        let previous = self.get(&request.key).cloned();
+        if (request.ignore_value || request.ignore_lease) && previous.is_none() {
             return Err(KEY_NOT_FOUND);
         }
-        let main = self.main();
-        let value = match &before {
-            Some(before) if request.ignore_value => before.value.clone(),
+        let revision = self.main();
+        let value = match &previous {
+            Some(previous) if request.ignore_value => previous.value.clone(),
             _ => request.value.clone(),
         };
         let kv = KeyValue {
             key: request.key.clone(),
-            create_revision: before.as_ref().map_or(main, |before| before.create_revision),
-            mod_revision: main,
-            version: before.as_ref().map_or(1, |before| before.version + 1),
+            create_revision: previous.as_ref().map_or(revision, |previous| previous.create_revision),
+            mod_revision: revision,
+            version: previous.as_ref().map_or(1, |previous| previous.version + 1),
             value,
-            lease: before.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |before| before.lease),
+            lease: previous.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |previous| previous.lease),
         };
         self.changed.insert(request.key.clone(), Some(kv.clone()));
         self.changes.push(Change::Put(kv));
-        Ok(pb::PutResponse { header: header(main), prev_kv: before.filter(|_| request.prev_kv) })
+        Ok(pb::PutResponse { header: header(revision), prev_kv: previous.filter(|_| request.prev_kv) })
     }
 
     pub fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let gone: Vec<KeyValue> = self.within(&request.key, &request.range_end).into_iter().cloned().collect();
-        for kv in &gone {
+        let deleted: Vec<KeyValue> = self.get_range(&request.key, &request.range_end).into_iter().cloned().collect();
+        for kv in &deleted {
             self.changed.insert(kv.key.clone(), None);
             self.changes.push(Change::Delete(kv.key.clone()));
         }
         pb::DeleteRangeResponse {
-            header: header(self.now()),
-            deleted: gone.len() as i64,
-            prev_kvs: if request.prev_kv { gone } else { Vec::new() },
+            header: header(self.current_revision()),
+            deleted: deleted.len() as i64,
+            prev_kvs: if request.prev_kv { deleted } else { Vec::new() },
         }
     }
 
     pub fn txn(&mut self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Rejection> {
-        let path = self.choose(request);
-        self.check(&path)?;
+        let path = self.choose_path(request);
+        self.check_path(&path)?;
         let mut response = self.run(&path);
-        response.header = header(self.now());
+        response.header = header(self.current_revision());
         Ok(response)
     }
 
-    fn choose<'r>(&self, request: &'r pb::TxnRequest) -> Path<'r> {
-        let succeeded = request.compare.iter().all(|compare| self.holds(compare));
-        let taken = if succeeded { &request.success } else { &request.failure };
-        let ops = taken.iter().filter_map(|op| op.request.as_ref()).map(|request| match request {
-            Request::RequestRange(request) => Step::Range(request),
-            Request::RequestPut(request) => Step::Put(request),
-            Request::RequestDeleteRange(request) => Step::Delete(request),
-            Request::RequestTxn(request) => Step::Txn(self.choose(request)),
+    fn choose_path<'r>(&self, request: &'r pb::TxnRequest) -> TxnPath<'r> {
+        let succeeded = request.compare.iter().all(|compare| self.eval_compare(compare));
+        let branch = if succeeded { &request.success } else { &request.failure };
+        let ops = branch.iter().filter_map(|op| op.request.as_ref()).map(|request| match request {
+            Request::RequestRange(request) => TxnOp::Range(request),
+            Request::RequestPut(request) => TxnOp::Put(request),
+            Request::RequestDeleteRange(request) => TxnOp::Delete(request),
+            Request::RequestTxn(request) => TxnOp::Txn(self.choose_path(request)),
         });
-        Path { succeeded, ops: ops.collect() }
+        TxnPath { succeeded, ops: ops.collect() }
     }
 
     /// Validates the chosen branches before the first operation runs.
-    fn check(&self, path: &Path<'_>) -> Result<(), Rejection> {
-        for step in &path.ops {
-            match step {
-                Step::Range(request) if request.revision > self.revision => return Err(FUTURE),
-                Step::Put(request)
+    fn check_path(&self, path: &TxnPath<'_>) -> Result<(), Rejection> {
+        for op in &path.ops {
+            match op {
+                TxnOp::Range(request) if request.revision > self.revision => return Err(FUTURE),
+                TxnOp::Put(request)
                     if (request.ignore_value || request.ignore_lease) && self.get(&request.key).is_none() =>
                 {
                     return Err(KEY_NOT_FOUND);
                 }
-                Step::Txn(path) => self.check(path)?,
-                Step::Range(_) | Step::Put(_) | Step::Delete(_) => {}
+                TxnOp::Txn(path) => self.check_path(path)?,
+                TxnOp::Range(_) | TxnOp::Put(_) | TxnOp::Delete(_) => {}
             }
         }
         Ok(())
     }
 
-    fn run(&mut self, path: &Path<'_>) -> pb::TxnResponse {
+    fn run(&mut self, path: &TxnPath<'_>) -> pb::TxnResponse {
         let mut responses = Vec::new();
-        for step in &path.ops {
-            let checked = "the branch was checked";
-            let response = match step {
-                Step::Range(request) => Response::ResponseRange(self.range(request).expect(checked)),
-                Step::Put(request) => Response::ResponsePut(self.put(request).expect(checked)),
-                Step::Delete(request) => Response::ResponseDeleteRange(self.delete(request)),
-                Step::Txn(path) => Response::ResponseTxn(self.run(path)),
+        for op in &path.ops {
+            let expect_message = "the branch was validated";
+            let response = match op {
+                TxnOp::Range(request) => Response::ResponseRange(self.range(request).expect(expect_message)),
+                TxnOp::Put(request) => Response::ResponsePut(self.put(request).expect(expect_message)),
+                TxnOp::Delete(request) => Response::ResponseDeleteRange(self.delete(request)),
+                TxnOp::Txn(path) => Response::ResponseTxn(self.run(path)),
             };
             responses.push(pb::ResponseOp { response: Some(response) });
         }
@@ -184,24 +184,24 @@ impl<'a> Model<'a> {
     }
 
     /// Evaluates a comparison. A missing key has zero for all numeric targets and fails every value comparison.
-    fn holds(&self, compare: &pb::Compare) -> bool {
-        let found = self.within(&compare.key, &compare.range_end);
-        if found.is_empty() {
-            return compare.target != 3 && relates(compare, &KeyValue::default());
+    fn eval_compare(&self, compare: &pb::Compare) -> bool {
+        let kvs = self.get_range(&compare.key, &compare.range_end);
+        if kvs.is_empty() {
+            return compare.target != 3 && compare_kv(compare, &KeyValue::default());
         }
-        found.iter().all(|kv| relates(compare, kv))
+        kvs.iter().all(|kv| compare_kv(compare, kv))
     }
 }
 
-fn relates(compare: &pb::Compare, kv: &KeyValue) -> bool {
+fn compare_kv(compare: &pb::Compare, kv: &KeyValue) -> bool {
     use std::cmp::Ordering::{Equal, Greater, Less};
-    let given = compare.target_union.as_ref();
-    let order = match (compare.target, given) {
-        (0, Some(TargetUnion::Version(given))) => kv.version.cmp(given),
-        (1, Some(TargetUnion::CreateRevision(given))) => kv.create_revision.cmp(given),
-        (2, Some(TargetUnion::ModRevision(given))) => kv.mod_revision.cmp(given),
-        (3, Some(TargetUnion::Value(given))) => kv.value.cmp(given),
-        (4, Some(TargetUnion::Lease(given))) => kv.lease.cmp(given),
+    let operand = compare.target_union.as_ref();
+    let order = match (compare.target, operand) {
+        (0, Some(TargetUnion::Version(operand))) => kv.version.cmp(operand),
+        (1, Some(TargetUnion::CreateRevision(operand))) => kv.create_revision.cmp(operand),
+        (2, Some(TargetUnion::ModRevision(operand))) => kv.mod_revision.cmp(operand),
+        (3, Some(TargetUnion::Value(operand))) => kv.value.cmp(operand),
+        (4, Some(TargetUnion::Lease(operand))) => kv.lease.cmp(operand),
         // An operand that does not match the target is ignored, and the zero value is used.
         (0, _) => kv.version.cmp(&0),
         (1, _) => kv.create_revision.cmp(&0),
@@ -225,7 +225,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
 }
 
 /// Whether `candidate` is in the range that `key` and `range_end` encode on the wire.
-pub(super) fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
+pub(super) fn is_in_range(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     match range_end {
         [] => candidate == key,
         [0] => key <= candidate,
@@ -234,8 +234,8 @@ pub(super) fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
 }
 
 /// Builds a range response from all key-value pairs in the range, applying each option in turn.
-fn select(found: Vec<&KeyValue>, request: &pb::RangeRequest) -> pb::RangeResponse {
-    let mut kvs: Vec<KeyValue> = found.into_iter().cloned().collect();
+fn range_response(in_range: Vec<&KeyValue>, request: &pb::RangeRequest) -> pb::RangeResponse {
+    let mut kvs: Vec<KeyValue> = in_range.into_iter().cloned().collect();
     let count = kvs.len() as i64;
     if request.count_only {
         return pb::RangeResponse { count, ..pb::RangeResponse::default() };

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use super::compactions::Compactions;
+use super::permissions::is_auth_error;
 use super::quiet_period::QuietPeriod;
-use super::rights::is_refusal;
-use super::{Promise, Violation};
-use crate::clients::GIVEN_UP;
+use super::{Invariant, Violation};
+use crate::clients::CANCELLED;
 use crate::options::Options;
 use crate::record::{History, NO_SPACE, Outcome};
 
@@ -17,26 +17,26 @@ use crate::record::{History, NO_SPACE, Outcome};
 ///
 /// # Errors
 /// An operation failed, or none got a response.
-pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
-    let mut answered = 0;
-    for operation in calm.operations(history) {
+pub fn check(history: &History, quiet: &QuietPeriod) -> Result<(), Violation> {
+    let mut completed = 0;
+    for operation in quiet.operations(history) {
         match &operation.outcome {
-            Outcome::Answered(_) | Outcome::Rejected(..) => answered += 1,
+            Outcome::Success(_) | Outcome::Rejected(..) => completed += 1,
             // The quota oracle checks these.
             Outcome::Uncertain(text) if text == NO_SPACE => {}
             // The memory oracle checks these.
             Outcome::Refused(text) | Outcome::Uncertain(text) if super::memory::is_too_large(text) => {}
             // The permissions oracle checks these.
-            Outcome::Refused(text) if is_refusal(text) => {}
-            Outcome::Refused(text) | Outcome::Uncertain(text) if text != GIVEN_UP => {
-                let what = format!("operation {} after the end of all trouble: {text}", operation.invoked);
-                return Err(Violation::new(Promise::Progress, what).by(operation.invoked));
+            Outcome::Refused(text) if is_auth_error(text) => {}
+            Outcome::Refused(text) | Outcome::Uncertain(text) if text != CANCELLED => {
+                let message = format!("operation {} failed after faults were healed: {text}", operation.invoked);
+                return Err(Violation::new(Invariant::Progress, message).with_operation(operation.invoked));
             }
             Outcome::Refused(_) | Outcome::Uncertain(_) => {}
         }
     }
-    if answered == 0 {
-        return Err(Violation::new(Promise::Progress, "nothing was answered after the end of all trouble".to_owned()));
+    if completed == 0 {
+        return Err(Violation::new(Invariant::Progress, "no request completed after faults were healed".to_owned()));
     }
     Ok(())
 }
@@ -45,11 +45,13 @@ pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
 ///
 /// # Errors
 /// An old revision was not compacted.
-pub fn let_go(
+pub fn check_auto_compaction(
     compactions: &Compactions,
     history: &History,
     (healed, options): (u64, &Options),
 ) -> Result<(), Violation> {
-    let calm = Duration::from_secs(options.calm_seconds);
-    compactions.check_end(history, healed, calm).map_err(|what| Violation::new(Promise::Progress, what))
+    let quiet_duration = Duration::from_secs(options.quiet_seconds);
+    compactions
+        .check_retention(history, healed, quiet_duration)
+        .map_err(|message| Violation::new(Invariant::Progress, message))
 }

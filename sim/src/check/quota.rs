@@ -16,12 +16,12 @@ use detcd_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use super::durability::revision_of;
-use super::{Promise, Violation};
-use crate::record::{Ask, History, NO_SPACE, Operation, Outcome, Sized};
+use super::{Invariant, Violation};
+use crate::record::{History, KvRequest, NO_SPACE, Operation, Outcome, SizeSample};
 
 /// A period in which a NOSPACE alarm was active, according to the log.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Raised {
+pub struct AlarmPeriod {
     /// The member whose store was full.
     pub member: MemberId,
     /// The index of the entry that raised the alarm.
@@ -29,13 +29,13 @@ pub struct Raised {
     /// The current revision when the alarm was raised.
     pub revision: i64,
     /// The current revision when the alarm was disarmed.
-    pub lowered: Option<i64>,
+    pub disarmed_revision: Option<i64>,
 }
 
 /// All periods in which a NOSPACE alarm was active.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct AlarmHistory {
-    raised: Vec<Raised>,
+    periods: Vec<AlarmPeriod>,
 }
 
 impl AlarmHistory {
@@ -49,21 +49,24 @@ impl AlarmHistory {
         writes: &[Write],
         is_grant: impl Fn(&Write) -> bool,
     ) -> Result<(), String> {
-        let is_up = self.raised.iter().any(|raised| raised.lowered.is_none());
+        let is_active = self.periods.iter().any(|period| period.disarmed_revision.is_none());
         for write in writes {
             match write {
                 Write::AlarmRaised(alarm) if alarm.kind == AlarmKind::NoSpace => {
-                    self.raised.push(Raised { member: alarm.member, index, revision, lowered: None });
+                    self.periods.push(AlarmPeriod { member: alarm.member, index, revision, disarmed_revision: None });
                 }
-                Write::AlarmLowered(alarm) if alarm.kind == AlarmKind::NoSpace => {
-                    let is_it = |raised: &&mut Raised| raised.member == alarm.member && raised.lowered.is_none();
-                    let last = self.raised.iter_mut().rfind(is_it);
-                    let last = last.ok_or_else(|| format!("entry {index} lowers an alarm that is not raised"))?;
-                    last.lowered = Some(revision);
+                Write::AlarmCleared(alarm) if alarm.kind == AlarmKind::NoSpace => {
+                    let is_open =
+                        |period: &&mut AlarmPeriod| period.member == alarm.member && period.disarmed_revision.is_none();
+                    let last = self.periods.iter_mut().rfind(is_open);
+                    let last = last.ok_or_else(|| format!("entry {index} disarms an alarm that is not active"))?;
+                    last.disarmed_revision = Some(revision);
                 }
-                Write::Row { .. } if is_up => return Err(format!("entry {index} writes a key under a raised alarm")),
-                write if is_up && is_grant(write) => {
-                    return Err(format!("entry {index} grants a lease under a raised alarm"));
+                Write::Row { .. } if is_active => {
+                    return Err(format!("entry {index} writes a key during a NOSPACE alarm"));
+                }
+                write if is_active && is_grant(write) => {
+                    return Err(format!("entry {index} grants a lease during a NOSPACE alarm"));
                 }
                 _ => {}
             }
@@ -73,40 +76,46 @@ impl AlarmHistory {
 
     /// The index of the previous alarm's entry, after which this alarm's cause must lie. Returns 0 in a cluster, where
     /// an alarm may be in flight for a long time, so that any earlier cause counts.
-    fn before(&self, number: usize, places: usize) -> u64 {
-        if places > 1 { 0 } else { number.checked_sub(1).map_or(0, |before| self.raised[before].index) }
+    fn previous_alarm_index(&self, position: usize, slots: usize) -> u64 {
+        if slots > 1 { 0 } else { position.checked_sub(1).map_or(0, |previous| self.periods[previous].index) }
     }
 
     /// Whether an alarm may have been active at some point between two revisions.
-    fn may_be_raised(&self, from: i64, upto: i64) -> bool {
-        let meets = |raised: &Raised| raised.revision <= upto && raised.lowered.is_none_or(|lowered| from <= lowered);
-        self.raised.iter().any(meets)
+    fn may_be_active(&self, from: i64, to: i64) -> bool {
+        let overlaps = |period: &AlarmPeriod| {
+            period.revision <= to && period.disarmed_revision.is_none_or(|disarmed| from <= disarmed)
+        };
+        self.periods.iter().any(overlaps)
     }
 }
 
 /// The quota cost of a request, in bytes.
-fn cost(ask: &Ask) -> u64 {
-    match ask {
-        Ask::Put(request) => cost_of_put(request),
-        Ask::Txn(request) => cost_of_txn(request),
-        Ask::Range(_) | Ask::Stream(_) | Ask::Delete(_) | Ask::HashKv(_) | Ask::Compact(_) => 0,
+fn cost(kv_request: &KvRequest) -> u64 {
+    match kv_request {
+        KvRequest::Put(request) => put_cost(request),
+        KvRequest::Txn(request) => txn_cost(request),
+        KvRequest::Range(_)
+        | KvRequest::Stream(_)
+        | KvRequest::Delete(_)
+        | KvRequest::HashKv(_)
+        | KvRequest::Compact(_) => 0,
     }
 }
 
-fn cost_of_put(request: &pb::PutRequest) -> u64 {
+fn put_cost(request: &pb::PutRequest) -> u64 {
     256 + request.key.len() as u64 + request.value.len() as u64
 }
 
-fn cost_of_txn(request: &pb::TxnRequest) -> u64 {
-    let branch = |ops: &[pb::RequestOp]| -> u64 {
-        let cost = |op: &pb::RequestOp| match &op.request {
-            Some(Request::RequestPut(request)) => cost_of_put(request),
-            Some(Request::RequestTxn(request)) => cost_of_txn(request),
+fn txn_cost(request: &pb::TxnRequest) -> u64 {
+    let branch_cost = |ops: &[pb::RequestOp]| -> u64 {
+        let op_cost = |op: &pb::RequestOp| match &op.request {
+            Some(Request::RequestPut(request)) => put_cost(request),
+            Some(Request::RequestTxn(request)) => txn_cost(request),
             _ => 0,
         };
-        ops.iter().map(cost).sum()
+        ops.iter().map(op_cost).sum()
     };
-    branch(&request.success).max(branch(&request.failure))
+    branch_cost(&request.success).max(branch_cost(&request.failure))
 }
 
 /// The backend quota of each member.
@@ -114,12 +123,12 @@ pub struct Quotas<'a> {
     /// Quotas in bytes, by member slot. Zero means a quota that no run reaches.
     pub bytes: &'a [u64],
     /// Maps a member ID to its slot.
-    pub place_of: &'a dyn Fn(MemberId) -> Option<usize>,
+    pub slot_of: &'a dyn Fn(MemberId) -> Option<usize>,
 }
 
 impl Quotas<'_> {
-    fn at(&self, place: usize) -> u64 {
-        self.bytes.get(place).copied().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+    fn for_slot(&self, slot: usize) -> u64 {
+        self.bytes.get(slot).copied().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
     }
 }
 
@@ -128,111 +137,116 @@ impl Quotas<'_> {
 /// # Errors
 /// The first operation that was wrongly rejected or admitted, or the first alarm without a cause.
 pub fn check(history: &History, alarms: &AlarmHistory, quotas: &Quotas<'_>) -> Result<(), Violation> {
-    let of_place = sizes_by_place(&history.sizes, quotas.bytes.len());
-    let ceilings = ceilings(history);
+    let slot_sizes = sizes_by_slot(&history.sizes, quotas.bytes.len());
+    let ceilings = revision_ceilings(history);
     let mut floor = 0;
-    let mut ends: Vec<(u64, i64)> = Vec::new();
+    let mut completions: Vec<(u64, i64)> = Vec::new();
     for (operation, ceiling) in history.operations.iter().zip(ceilings) {
         // Operations are in completion order.
-        let before = ends.partition_point(|(end, _)| *end < operation.invoked);
-        let from = before.checked_sub(1).map_or(0, |last| ends[last].1);
-        let (cost, quota) = (cost(&operation.ask), quotas.at(operation.place));
-        let sizes = of_place.get(operation.place).map_or(&[][..], Vec::as_slice);
+        let earlier_count = completions.partition_point(|(completed, _)| *completed < operation.invoked);
+        let from = earlier_count.checked_sub(1).map_or(0, |last| completions[last].1);
+        let (cost, quota) = (cost(&operation.request), quotas.for_slot(operation.member_index));
+        let sizes = slot_sizes.get(operation.member_index).map_or(&[][..], Vec::as_slice);
         let mut sizes = sizes_between(sizes, operation.invoked, operation.completed).peekable();
         let is_measured = sizes.peek().is_some();
-        let reaches = |sized: &Sized| quota <= sized.bytes + cost;
+        let exceeds_quota = |sample: &SizeSample| quota <= sample.bytes + cost;
         match &operation.outcome {
             Outcome::Uncertain(text) | Outcome::Refused(text) if text == NO_SPACE => {
-                let is_right = cost > 0 && (sizes.any(reaches) || alarms.may_be_raised(from, ceiling));
-                if !is_right {
-                    return Err(wrong(operation, &format!("costs {cost} and was refused although there is room")));
+                let is_valid = cost > 0 && (sizes.any(exceeds_quota) || alarms.may_be_active(from, ceiling));
+                if !is_valid {
+                    return Err(violation(
+                        operation,
+                        &format!("costs {cost} and was rejected although it fits the quota"),
+                    ));
                 }
             }
-            Outcome::Answered(_) | Outcome::Rejected(..) if cost > 0 && is_measured && sizes.all(reaches) => {
-                return Err(wrong(operation, &format!("costs {cost} and was let in although there is no room")));
+            Outcome::Success(_) | Outcome::Rejected(..) if cost > 0 && is_measured && sizes.all(exceeds_quota) => {
+                return Err(violation(operation, &format!("costs {cost} and was admitted above the quota")));
             }
             _ => {}
         }
-        if let Outcome::Answered(answer) = &operation.outcome {
-            floor = floor.max(revision_of(answer));
-            ends.push((operation.completed, floor));
+        if let Outcome::Success(response) = &operation.outcome {
+            floor = floor.max(revision_of(response));
+            completions.push((operation.completed, floor));
         }
     }
-    let dearest = history.operations.iter().map(|operation| cost(&operation.ask)).max().unwrap_or(0);
-    alarms.raised.iter().enumerate().try_for_each(|(number, raised)| {
-        let place = (quotas.place_of)(raised.member).ok_or_else(|| unknown(raised))?;
-        let sizes = of_place.get(place).ok_or_else(|| unknown(raised))?;
-        let before = alarms.before(number, quotas.bytes.len());
-        raised_for_a_reason(sizes, (raised, before), dearest, quotas.at(place))
+    let max_cost = history.operations.iter().map(|operation| cost(&operation.request)).max().unwrap_or(0);
+    alarms.periods.iter().enumerate().try_for_each(|(position, period)| {
+        let slot = (quotas.slot_of)(period.member).ok_or_else(|| unknown_member(period))?;
+        let sizes = slot_sizes.get(slot).ok_or_else(|| unknown_member(period))?;
+        let previous_index = alarms.previous_alarm_index(position, quotas.bytes.len());
+        check_alarm_cause(sizes, (period, previous_index), max_cost, quotas.for_slot(slot))
     })
 }
 
-fn sizes_by_place(sizes: &[Sized], places: usize) -> Vec<Vec<Sized>> {
-    let of = |place: usize| sizes.iter().filter(|sized| sized.place == place).copied().collect();
-    (0..places).map(of).collect()
+fn sizes_by_slot(sizes: &[SizeSample], slots: usize) -> Vec<Vec<SizeSample>> {
+    let for_slot = |slot: usize| sizes.iter().filter(|sample| sample.member_index == slot).copied().collect();
+    (0..slots).map(for_slot).collect()
 }
 
-fn unknown(raised: &Raised) -> Violation {
+fn unknown_member(period: &AlarmPeriod) -> Violation {
     Violation::new(
-        Promise::Quota,
-        format!("entry {} raises an alarm of {:?}, who never was", raised.index, raised.member),
+        Invariant::Quota,
+        format!("entry {} raises an alarm for unknown member {:?}", period.index, period.member),
     )
 }
 
-fn wrong(operation: &Operation, what: &str) -> Violation {
-    let Operation { client, invoked, ask, .. } = operation;
-    Violation::new(Promise::Quota, format!("client {client}, operation {invoked} ({ask:?}) {what}")).by(*invoked)
+fn violation(operation: &Operation, message: &str) -> Violation {
+    let Operation { client, invoked, request, .. } = operation;
+    Violation::new(Invariant::Quota, format!("client {client}, operation {invoked} ({request:?}) {message}"))
+        .with_operation(*invoked)
 }
 
 /// The store sizes that the member may have used for quota checks between two events: those measured in the interval,
 /// and all earlier ones back to the last that the member was observed to use.
-fn sizes_between(sizes: &[Sized], from: u64, upto: u64) -> impl Iterator<Item = &Sized> {
-    let begun = sizes.partition_point(|sized| sized.event < from);
-    let is_old = |sized: &Sized| sized.told.is_some_and(|told| told < from);
-    let first = sizes[..begun].iter().rposition(is_old).unwrap_or(0);
-    let end = sizes.partition_point(|sized| sized.event < upto);
+fn sizes_between(sizes: &[SizeSample], from: u64, to: u64) -> impl Iterator<Item = &SizeSample> {
+    let start = sizes.partition_point(|sample| sample.event < from);
+    let was_in_use = |sample: &SizeSample| sample.observed.is_some_and(|event| event < from);
+    let first = sizes[..start].iter().rposition(was_in_use).unwrap_or(0);
+    let end = sizes.partition_point(|sample| sample.event < to);
     sizes[first..end.max(first)].iter()
 }
 
 /// For each operation, the lowest revision returned to any operation invoked after it completed.
-fn ceilings(history: &History) -> Vec<i64> {
-    let mut begun: Vec<(u64, i64)> = Vec::new();
+fn revision_ceilings(history: &History) -> Vec<i64> {
+    let mut invocations: Vec<(u64, i64)> = Vec::new();
     for operation in &history.operations {
-        let is_new = !matches!(&operation.ask, Ask::Range(request) | Ask::Stream(request) if request.serializable)
-            && !matches!(&operation.ask, Ask::Txn(_) | Ask::HashKv(_));
-        if let (true, Outcome::Answered(answer)) = (is_new, &operation.outcome) {
-            begun.push((operation.invoked, revision_of(answer)));
+        let is_linearizable = !matches!(&operation.request, KvRequest::Range(request) | KvRequest::Stream(request) if request.serializable)
+            && !matches!(&operation.request, KvRequest::Txn(_) | KvRequest::HashKv(_));
+        if let (true, Outcome::Success(response)) = (is_linearizable, &operation.outcome) {
+            invocations.push((operation.invoked, revision_of(response)));
         }
     }
-    begun.sort_unstable();
-    let mut oldest = i64::MAX;
-    for (_, revision) in begun.iter_mut().rev() {
-        oldest = oldest.min(*revision);
-        *revision = oldest;
+    invocations.sort_unstable();
+    let mut lowest = i64::MAX;
+    for (_, revision) in invocations.iter_mut().rev() {
+        lowest = lowest.min(*revision);
+        *revision = lowest;
     }
-    let later = |end: u64| begun.get(begun.partition_point(|(invoked, _)| *invoked <= end));
-    history.operations.iter().map(|operation| later(operation.completed).map_or(i64::MAX, |found| found.1)).collect()
+    let later = |end: u64| invocations.get(invocations.partition_point(|(invoked, _)| *invoked <= end));
+    history.operations.iter().map(|operation| later(operation.completed).map_or(i64::MAX, |next| next.1)).collect()
 }
 
 /// Checks that, between the previous alarm and this one, the store was at some point too large for the costliest
 /// request.
-fn raised_for_a_reason(
-    sizes: &[Sized],
-    (raised, before): (&Raised, u64),
-    dearest: u64,
+fn check_alarm_cause(
+    sizes: &[SizeSample],
+    (period, previous_index): (&AlarmPeriod, u64),
+    max_cost: u64,
     quota: u64,
 ) -> Result<(), Violation> {
     // A size sample carries the index of its batch and takes effect when that batch commits, at the latest with the
     // next batch. The second-to-last sample before the previous alarm may therefore still have been in effect after
     // that alarm.
-    let known = sizes.iter().filter(|sized| sized.applied <= raised.index);
-    let newest_upto = |upto: u64| known.clone().map(|sized| sized.applied).filter(|applied| *applied <= upto).max();
-    let first = newest_upto(before).and_then(|newest| newest_upto(newest.checked_sub(1)?)).unwrap_or(0);
-    let told = known.clone().filter(|sized| first <= sized.applied);
-    let largest = told.map(|sized| sized.bytes).max().unwrap_or(0);
-    if largest.saturating_add(dearest) < quota {
-        let what = format!("entry {} raises the alarm of {quota} bytes over a store of {largest}", raised.index);
-        return Err(Violation::new(Promise::Quota, what));
+    let earlier = sizes.iter().filter(|sample| sample.applied <= period.index);
+    let latest_up_to =
+        |limit: u64| earlier.clone().map(|sample| sample.applied).filter(|applied| *applied <= limit).max();
+    let first = latest_up_to(previous_index).and_then(|newest| latest_up_to(newest.checked_sub(1)?)).unwrap_or(0);
+    let candidates = earlier.clone().filter(|sample| first <= sample.applied);
+    let largest = candidates.map(|sample| sample.bytes).max().unwrap_or(0);
+    if largest.saturating_add(max_cost) < quota {
+        let message = format!("entry {} raises an alarm at {largest} bytes with a quota of {quota}", period.index);
+        return Err(Violation::new(Invariant::Quota, message));
     }
     Ok(())
 }

@@ -24,50 +24,52 @@ use detcd_io::codec::{downgrade, entry, member};
 use detcd_io::disk::MemoryDisk;
 use detcd_io::snap;
 use detcd_io::store::buckets::{self, Bucket, RevisionKey};
-use detcd_io::store::{auth, layout_of, leases};
+use detcd_io::store::{auth, leases, storage_version_for};
 use detcd_io::wal::{self, Recovered, WalError};
 
-use super::archive::Snapshot;
 use super::quota::AlarmHistory;
-use super::rows::{Table, left_by};
-use super::{Promise, Violation};
+use super::rows::{Table, after_compaction};
+use super::snapshot::Snapshot;
+use super::{Invariant, Violation};
 use crate::machine::Machine;
-use crate::mutants::Aside;
-use crate::store::{Tables, number};
+use crate::mutants::SuspendMutant;
+use crate::store::{Tables, meta_u64};
 use crate::world::DATA_DIR;
 
 /// Which WAL segments to read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Files {
+enum Segments {
     /// Those that a restart reads, trusting the name of the newest snapshot file.
     Needed,
     /// All that currently exist.
     Present,
     /// All that ever existed, including purged ones.
-    Ever,
+    IncludingPurged,
 }
 
 /// Reads the WAL like an offline tool: from a copy of its files, without fault injection.
-fn read_log(machine: &Machine, dir: &Path, files: Files) -> Result<Option<Recovered>, WalError> {
-    let _bug = Aside::set();
-    let is_log = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
-    let found = match files {
-        Files::Needed | Files::Present => machine.look().image.below(dir, is_log),
-        Files::Ever => machine.look().image.ever_below(dir, is_log),
+fn read_wal(machine: &Machine, dir: &Path, segments: Segments) -> Result<Option<Recovered>, WalError> {
+    let _mutant_guard = SuspendMutant::new();
+    let is_wal = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
+    let wal_files = match segments {
+        Segments::Needed | Segments::Present => machine.lock().image.files_in(dir, is_wal),
+        Segments::IncludingPurged => machine.lock().image.files_including_removed(dir, is_wal),
     };
     let disk = MemoryDisk::new();
-    for (path, bytes) in found {
+    for (path, bytes) in wal_files {
         disk.put(&path, bytes);
     }
-    if disk.bytes(dir).is_none() && now(wal::names(&disk, dir)).unwrap_or_default().is_empty() {
+    if disk.bytes(dir).is_none() && poll_once(wal::list_segments(&disk, dir)).unwrap_or_default().is_empty() {
         return Ok(None);
     }
-    let recovered = match files {
-        Files::Ever => now(wal::read(&disk, dir, LogPosition::ZERO)),
-        Files::Needed => now(wal::read_newest(&disk, dir, newest_snap(machine))),
-        Files::Present => {
-            let newest = now(wal::marks(&disk, dir))?.last().map_or(LogPosition::ZERO, |marked| marked.mark);
-            now(wal::read(&disk, dir, newest))
+    let recovered = match segments {
+        Segments::IncludingPurged => poll_once(wal::read(&disk, dir, LogPosition::ZERO)),
+        Segments::Needed => poll_once(wal::read_newest(&disk, dir, newest_snap(machine))),
+        Segments::Present => {
+            let newest = poll_once(wal::snapshot_records(&disk, dir))?
+                .last()
+                .map_or(LogPosition::ZERO, |record| record.position);
+            poll_once(wal::read(&disk, dir, newest))
         }
     };
     recovered.map(Some)
@@ -77,17 +79,17 @@ fn read_log(machine: &Machine, dir: &Path, files: Files) -> Result<Option<Recove
 fn newest_snap(machine: &Machine) -> LogPosition {
     let (disk, dir) = (MemoryDisk::new(), Path::new(DATA_DIR).join("member/snap"));
     let is_snap = |path: &Path| path.extension().is_some_and(|extension| extension == "snap");
-    for (path, bytes) in machine.look().image.below(&dir, is_snap) {
+    for (path, bytes) in machine.lock().image.files_in(&dir, is_snap) {
         disk.put(&path, bytes);
     }
-    now(snap::newest_name(&disk, &dir)).ok().flatten().unwrap_or(LogPosition::ZERO)
+    poll_once(snap::newest_position(&disk, &dir)).ok().flatten().unwrap_or(LogPosition::ZERO)
 }
 
 /// Runs a future that completes on its first poll.
-pub(super) fn now<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn poll_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
-        Poll::Pending => unreachable!("memory makes nobody wait"),
+        Poll::Pending => unreachable!("in-memory I/O never blocks"),
     }
 }
 
@@ -95,72 +97,74 @@ pub(super) fn now<T>(future: impl Future<Output = T>) -> T {
 ///
 /// # Errors
 /// The WAL is missing, unreadable, or behind the store.
-pub fn covers(machine: &Machine, dir: &Path) -> Result<(), Violation> {
-    let applied = applied(machine);
-    let broken = |what: String| Err(Violation::new(Promise::Replay, what));
+pub fn check_wal_covers_store(machine: &Machine, dir: &Path) -> Result<(), Violation> {
+    let applied = applied_index(machine);
+    let violation = |message: String| Err(Violation::new(Invariant::Replay, message));
     if applied == 0 {
         return Ok(());
     }
-    match read_log(machine, dir, Files::Needed) {
+    match read_wal(machine, dir, Segments::Needed) {
         Ok(Some(recovered)) => {
             let last = recovered.entries.last().map(|entry| entry.index.0);
             if last.is_some_and(|last| last < applied) {
-                return broken(format!("the store has applied {applied}, the log ends at {last:?}"));
+                return violation(format!("the store has applied {applied}, but the WAL ends at {last:?}"));
             }
             Ok(())
         }
-        Ok(None) => broken(format!("the store has applied {applied}, and there is no log")),
-        Err(error) => broken(format!("the log cannot be read: {error}")),
+        Ok(None) => violation(format!("the store has applied {applied}, but there is no WAL")),
+        Err(error) => violation(format!("failed to read the WAL: {error}")),
     }
 }
 
 /// Whether the machine has a WAL.
 #[must_use]
-pub fn has_log(machine: &Machine, dir: &Path) -> bool {
-    !matches!(read_log(machine, dir, Files::Needed), Ok(None))
+pub fn has_wal(machine: &Machine, dir: &Path) -> bool {
+    !matches!(read_wal(machine, dir, Segments::Needed), Ok(None))
 }
 
 /// The applied index of a machine's store.
 #[must_use]
-pub fn applied(machine: &Machine) -> u64 {
-    number(machine.look().tables(), buckets::APPLIED_INDEX)
+pub fn applied_index(machine: &Machine) -> u64 {
+    meta_u64(machine.lock().tables(), buckets::APPLIED_INDEX)
 }
 
 /// All entries that the WAL of a single-member cluster ever held.
 ///
 /// # Errors
 /// The WAL is missing or unreadable.
-pub fn whole_log(machine: &Machine, dir: &Path) -> Result<Vec<Entry>, Violation> {
-    let broken = |what: String| Violation::new(Promise::Replay, what);
-    let recovered = read_log(machine, dir, Files::Ever).map_err(|error| broken(format!("the log: {error}")))?;
-    recovered.map(|recovered| recovered.entries).ok_or_else(|| broken("there is no log".to_owned()))
+pub fn read_full_log(machine: &Machine, dir: &Path) -> Result<Vec<Entry>, Violation> {
+    let violation = |message: String| Violation::new(Invariant::Replay, message);
+    let recovered = read_wal(machine, dir, Segments::IncludingPurged)
+        .map_err(|error| violation(format!("failed to read the WAL: {error}")))?;
+    recovered.map(|recovered| recovered.entries).ok_or_else(|| violation("there is no WAL".to_owned()))
 }
 
 /// Replays the committed log at the end of a run, up to the most advanced store. Each store and snapshot is compared
 /// with the replay at its applied index.
 ///
 /// # Errors
-/// An entry fails to apply, or a snapshot differs from the replay. A store mismatch is deferred to [`Replay::stores`],
-/// because the client-side oracles give more useful evidence.
+/// An entry fails to apply, or a snapshot differs from the replay. A store mismatch is deferred to
+/// [`Replay::store_check`], because the client-side oracles give more useful evidence.
 pub fn replay(machines: &[&Machine], committed: &[Entry], snapshots: &[Snapshot]) -> Result<Replay, Violation> {
-    let _bug = Aside::set();
-    let mut stores: Vec<(u64, &Machine)> = machines.iter().map(|machine| (applied(machine), *machine)).collect();
+    let _mutant_guard = SuspendMutant::new();
+    let mut stores: Vec<(u64, &Machine)> = machines.iter().map(|machine| (applied_index(machine), *machine)).collect();
     stores.sort_by_key(|store| store.0);
     let mut snapshots: Vec<(u64, &Snapshot)> =
-        snapshots.iter().map(|snapshot| (number(&snapshot.tables, buckets::APPLIED_INDEX), snapshot)).collect();
+        snapshots.iter().map(|snapshot| (meta_u64(&snapshot.tables, buckets::APPLIED_INDEX), snapshot)).collect();
     snapshots.sort_by_key(|snapshot| snapshot.0);
     let mut snapshots = snapshots.into_iter().peekable();
     let mut replay = Replay::new();
     for (applied, machine) in stores {
-        while let Some((upto, snapshot)) = snapshots.next_if(|(upto, _)| *upto <= applied) {
-            replay.pass(committed, upto, snapshot)?;
+        while let Some((target_index, snapshot)) = snapshots.next_if(|(target_index, _)| *target_index <= applied) {
+            replay.check_snapshot(committed, target_index, snapshot)?;
         }
         replay.advance(committed, applied)?;
-        let fits = check_tables(machine.look().tables(), &replay);
-        replay.stores = replay.stores.and_then(|()| fits.map_err(|what| Violation::new(Promise::Replay, what)));
+        let result = check_tables(machine.lock().tables(), &replay);
+        replay.store_check =
+            replay.store_check.and_then(|()| result.map_err(|message| Violation::new(Invariant::Replay, message)));
     }
     // Snapshots of a store that was ahead of all remaining stores.
-    snapshots.try_for_each(|(upto, snapshot)| replay.pass(committed, upto, snapshot))?;
+    snapshots.try_for_each(|(target_index, snapshot)| replay.check_snapshot(committed, target_index, snapshot))?;
     Ok(replay)
 }
 
@@ -168,17 +172,17 @@ pub fn replay(machines: &[&Machine], committed: &[Entry], snapshots: &[Snapshot]
 ///
 /// # Errors
 /// An entry differs, or the WAL is missing or unreadable.
-pub fn check_log(machine: &Machine, dir: &Path, committed: &[Entry]) -> Result<(), Violation> {
-    let broken = |what: String| Err(Violation::new(Promise::Replay, what));
-    let recovered = match read_log(machine, dir, Files::Present) {
+pub fn check_wal(machine: &Machine, dir: &Path, committed: &[Entry]) -> Result<(), Violation> {
+    let violation = |message: String| Err(Violation::new(Invariant::Replay, message));
+    let recovered = match read_wal(machine, dir, Segments::Present) {
         Ok(Some(recovered)) => recovered,
-        Ok(None) => return broken("there is no log".to_owned()),
-        Err(error) => return broken(format!("the log: {error}")),
+        Ok(None) => return violation("there is no WAL".to_owned()),
+        Err(error) => return violation(format!("failed to read the WAL: {error}")),
     };
-    let applied = applied(machine);
+    let applied = applied_index(machine);
     for entry in recovered.entries.iter().filter(|entry| entry.index.0 <= applied) {
         if committed.get((entry.index.0 - 1) as usize) != Some(entry) {
-            return broken(format!("the log has applied {entry:?}, which was not committed there"));
+            return violation(format!("applied WAL entry {entry:?} differs from the committed log"));
         }
     }
     Ok(())
@@ -190,50 +194,59 @@ fn check_tables(stored: &Tables, replay: &Replay) -> Result<(), String> {
     let mut meta = replay.tables.get(&Bucket::Meta).cloned().unwrap_or_default();
     let mut keys = replay.tables.get(&Bucket::Key).unwrap_or(&empty);
     let finished = stored.get(&Bucket::Meta).and_then(|meta| meta.get(buckets::FINISHED_COMPACTION));
-    let finished = finished.and_then(|mark| RevisionKey::parse(mark)).map_or(-1, |(revision, _)| revision.main);
+    let finished = finished.and_then(|value| RevisionKey::parse(value)).map_or(-1, |(revision, _)| revision.main);
     if finished != replay.compacted() {
         // The run ended during a compaction. It must have removed only rows that it was allowed to remove.
         let is_known = finished == -1 || replay.compactions.contains(&finished);
         let rows = stored.get(&Bucket::Key).unwrap_or(&empty);
-        let is_between = rows.iter().all(|(place, value)| replay.history.get(place) == Some(value))
-            && keys.keys().all(|place| rows.contains_key(place));
-        if !is_known || !is_between {
-            return Err(format!("a compaction at {} left {finished} as its mark, or wrong rows", replay.compacted()));
+        let is_partly_compacted =
+            rows.iter().all(|(revision_key, value)| replay.history.get(revision_key) == Some(value))
+                && keys.keys().all(|revision_key| rows.contains_key(revision_key));
+        if !is_known || !is_partly_compacted {
+            return Err(format!(
+                "compaction at {}: wrong rows or wrong finished revision {finished}",
+                replay.compacted()
+            ));
         }
         keys = rows;
     }
     if finished >= 0 {
-        let mark = RevisionKey::put(Revision::new(finished, 0)).as_slice().to_vec();
-        meta.insert(Bytes::from_static(buckets::FINISHED_COMPACTION), mark.into());
+        let encoded = RevisionKey::put(Revision::new(finished, 0)).as_slice().to_vec();
+        meta.insert(Bytes::from_static(buckets::FINISHED_COMPACTION), encoded.into());
     }
     Bucket::ALL.into_iter().try_for_each(|bucket| {
-        let made = match bucket {
+        let expected = match bucket {
             Bucket::Meta => &meta,
             Bucket::Key => keys,
             _ => replay.tables.get(&bucket).unwrap_or(&empty),
         };
-        compare(bucket, made, stored.get(&bucket).unwrap_or(&empty))
+        compare(bucket, expected, stored.get(&bucket).unwrap_or(&empty))
     })
 }
 
-fn compare(bucket: Bucket, made: &Table, stored: &Table) -> Result<(), String> {
-    if made == stored {
+fn compare(bucket: Bucket, expected: &Table, stored: &Table) -> Result<(), String> {
+    if expected == stored {
         return Ok(());
     }
-    let odd = made.iter().find(|(key, value)| stored.get(*key) != Some(value));
-    let odd = odd.or_else(|| stored.iter().find(|(key, value)| made.get(*key) != Some(value)));
-    let key = odd.map(|(key, _)| key);
-    let of = |table: &Table| key.and_then(|key| table.get(key)).cloned();
-    Err(format!("table {}, row {key:?}: the log makes {:?}, the store holds {:?}", bucket.name(), of(made), of(stored)))
+    let mismatch = expected.iter().find(|(key, value)| stored.get(*key) != Some(value));
+    let mismatch = mismatch.or_else(|| stored.iter().find(|(key, value)| expected.get(*key) != Some(value)));
+    let key = mismatch.map(|(key, _)| key);
+    let value_in = |table: &Table| key.and_then(|key| table.get(key)).cloned();
+    Err(format!(
+        "table {}, row {key:?}: replay has {:?}, store has {:?}",
+        bucket.name(),
+        value_in(expected),
+        value_in(stored)
+    ))
 }
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Carried {
+pub struct EntryResult {
     /// The current revision after the entry.
     pub revision: i64,
     /// Why the entry was rejected, if it was.
-    pub refused: Option<Rejected>,
+    pub rejection: Option<Rejected>,
 }
 
 /// A store made of plain maps, driven by the real apply code.
@@ -248,13 +261,13 @@ pub struct Replay {
     /// The revisions of all compactions, in order.
     compactions: Vec<i64>,
     /// The first mismatch between a store and the replay, if any.
-    pub stores: Result<(), Violation>,
+    pub store_check: Result<(), Violation>,
     /// The periods in which a NOSPACE alarm was active.
-    pub raised: AlarmHistory,
+    pub alarm_history: AlarmHistory,
     /// The `key` bucket as if nothing had been compacted.
     pub history: Table,
     /// The result of each entry, starting at index 1.
-    pub carried: Vec<Carried>,
+    pub results: Vec<EntryResult>,
 }
 
 impl Replay {
@@ -266,7 +279,7 @@ impl Replay {
 
     /// The index of the last applied entry.
     const fn applied(&self) -> Index {
-        Index(self.carried.len() as u64)
+        Index(self.results.len() as u64)
     }
 
     fn new() -> Self {
@@ -279,31 +292,31 @@ impl Replay {
             tables: Tables::new(),
             auth: AuthStore::default(),
             compactions: Vec::new(),
-            stores: Ok(()),
-            raised: AlarmHistory::default(),
+            store_check: Ok(()),
+            alarm_history: AlarmHistory::default(),
             history: Table::new(),
-            carried: Vec::new(),
+            results: Vec::new(),
         }
     }
 
     /// Advances to a snapshot's applied index and checks that all of its tables match the replay.
-    fn pass(&mut self, log: &[Entry], upto: u64, snapshot: &Snapshot) -> Result<(), Violation> {
-        self.advance(log, upto)?;
-        let wrong = |what| Violation::new(Promise::Snapshot, format!("at entry {upto}: {what}"));
-        check_tables(&snapshot.tables, self).map_err(wrong)
+    fn check_snapshot(&mut self, log: &[Entry], target_index: u64, snapshot: &Snapshot) -> Result<(), Violation> {
+        self.advance(log, target_index)?;
+        let violation = |message| Violation::new(Invariant::Snapshot, format!("at entry {target_index}: {message}"));
+        check_tables(&snapshot.tables, self).map_err(violation)
     }
 
     /// Applies the remaining entries up to the given index.
-    fn advance(&mut self, log: &[Entry], upto: u64) -> Result<(), Violation> {
-        let broken = |what: String| Violation::new(Promise::Replay, what);
+    fn advance(&mut self, log: &[Entry], target_index: u64) -> Result<(), Violation> {
+        let violation = |message: String| Violation::new(Invariant::Replay, message);
         let next = log.partition_point(|entry| entry.index <= self.applied());
-        for entry in log[next..].iter().take_while(|entry| entry.index.0 <= upto) {
-            self.apply(entry.clone()).map_err(broken)?;
+        for entry in log[next..].iter().take_while(|entry| entry.index.0 <= target_index) {
+            self.apply(entry.clone()).map_err(violation)?;
         }
-        if self.applied() == Index(upto) {
+        if self.applied() == Index(target_index) {
             return Ok(());
         }
-        Err(broken(format!("the store has applied {upto}, the log ends at {}", self.applied())))
+        Err(violation(format!("the store has applied {target_index}, but the log ends at {}", self.applied())))
     }
 
     fn apply(&mut self, entry: Entry) -> Result<(), String> {
@@ -311,7 +324,7 @@ impl Replay {
         if index != self.applied().next() {
             return Err(format!("entry {index} follows {}", self.applied()));
         }
-        let application = match entry.kind {
+        let apply_run = match entry.kind {
             EntryKind::Normal if entry.payload.is_empty() => None,
             EntryKind::Normal => {
                 let request = entry::decode(entry.payload).map_err(|error| format!("entry {index}: {error}"))?;
@@ -322,23 +335,23 @@ impl Replay {
                     entry::decode_conf_change(entry.payload).map_err(|error| format!("entry {index}: {error}"))?;
                 Some(ApplyRun::begin_conf_change(change))
             }
-            EntryKind::ConfChangeV2 => return Err(format!("entry {index} is a joint change")),
+            EntryKind::ConfChangeV2 => return Err(format!("entry {index} is a joint configuration change")),
         };
-        let (mut refused, mut revision) = (None, self.current());
-        if let Some(mut application) = application {
-            match application.advance(self, usize::MAX) {
+        let (mut rejection, mut revision) = (None, self.current());
+        if let Some(mut apply_run) = apply_run {
+            match apply_run.advance(self, usize::MAX) {
                 Ok(Step::Done(outcome)) => {
                     let is_grant =
                         |write: &Write| matches!(write, Write::Lease(row) if self.leases.get(row.id).is_none());
-                    self.raised.on_entry((index.0, revision), &outcome.writes, is_grant)?;
+                    self.alarm_history.on_entry((index.0, revision), &outcome.writes, is_grant)?;
                     outcome.writes.iter().for_each(|write| self.write(write));
                     revision = outcome.writes.iter().filter_map(revision_of).max().unwrap_or(revision);
-                    refused = outcome.reply.err();
+                    rejection = outcome.reply.err();
                 }
                 other => return Err(format!("entry {index}: {other:?}")),
             }
         }
-        self.carried.push(Carried { revision, refused });
+        self.results.push(EntryResult { revision, rejection });
         self.set(Bucket::Meta, buckets::APPLIED_INDEX, index.0.to_be_bytes().to_vec());
         self.set(Bucket::Meta, buckets::APPLIED_TERM, term.0.to_be_bytes().to_vec());
         Ok(())
@@ -378,21 +391,21 @@ impl Replay {
             }
             Write::ClusterVersion(version) => {
                 self.set(Bucket::Cluster, buckets::CLUSTER_VERSION, version.to_string().into_bytes());
-                if let Some(layout) = layout_of(*version) {
+                if let Some(layout) = storage_version_for(*version) {
                     self.set(Bucket::Meta, buckets::STORAGE_VERSION, layout.to_string().into_bytes());
                 }
             }
-            Write::Downgrade(set) => self.set(Bucket::Cluster, buckets::DOWNGRADE, downgrade::encode(set)),
+            Write::Downgrade(info) => self.set(Bucket::Cluster, buckets::DOWNGRADE, downgrade::encode(info)),
             Write::AlarmRaised(alarm) => self.set(Bucket::Alarm, &buckets::alarm_key(*alarm), Vec::new()),
-            Write::AlarmLowered(alarm) => {
+            Write::AlarmCleared(alarm) => {
                 self.tables.entry(Bucket::Alarm).or_default().remove(&buckets::alarm_key(*alarm));
             }
             Write::Compacted(revision) => {
                 self.compactions.push(*revision);
-                let mark = RevisionKey::put(Revision::new(*revision, 0)).as_slice().to_vec();
-                self.set(Bucket::Meta, buckets::SCHEDULED_COMPACTION, mark);
+                let encoded = RevisionKey::put(Revision::new(*revision, 0)).as_slice().to_vec();
+                self.set(Bucket::Meta, buckets::SCHEDULED_COMPACTION, encoded);
                 let rows = self.tables.entry(Bucket::Key).or_default();
-                *rows = left_by(rows, *revision);
+                *rows = after_compaction(rows, *revision);
             }
             Write::Lease(row) => {
                 self.set(Bucket::Lease, &leases::lease_key(row.id), leases::encode_lease(row).to_vec());
@@ -408,9 +421,9 @@ impl Replay {
         }
     }
 
-    fn add_row(&mut self, place: RevisionKey, value: Vec<u8>) {
-        self.history.insert(Bytes::copy_from_slice(place.as_slice()), value.clone().into());
-        self.set(Bucket::Key, place.as_slice(), value);
+    fn add_row(&mut self, revision_key: RevisionKey, value: Vec<u8>) {
+        self.history.insert(Bytes::copy_from_slice(revision_key.as_slice()), value.clone().into());
+        self.set(Bucket::Key, revision_key.as_slice(), value);
     }
 
     fn set(&mut self, bucket: Bucket, key: &[u8], value: Vec<u8>) {
@@ -432,20 +445,20 @@ fn set(tables: &mut Tables, bucket: Bucket, key: &[u8], value: Vec<u8>) {
 
 /// No row exists at the requested revision.
 #[derive(Debug)]
-pub struct Missing;
+pub struct MissingRow;
 
 impl View for Replay {
-    type Fault = Missing;
+    type Fault = MissingRow;
 
     fn current(&self) -> i64 {
-        self.carried.last().map_or(1, |carried| carried.revision)
+        self.results.last().map_or(1, |result| result.revision)
     }
 
     fn compacted(&self) -> i64 {
         self.compactions.last().copied().unwrap_or(-1)
     }
 
-    fn swept(&self) -> i64 {
+    fn physically_compacted(&self) -> i64 {
         self.compacted()
     }
 
@@ -461,8 +474,8 @@ impl View for Replay {
         self.index.count(scan)
     }
 
-    fn row(&self, at: Revision) -> Result<KeyValue, Missing> {
-        self.rows.get(&at).cloned().ok_or(Missing)
+    fn row(&self, at: Revision) -> Result<KeyValue, MissingRow> {
+        self.rows.get(&at).cloned().ok_or(MissingRow)
     }
 
     fn lease(&self, id: LeaseId) -> Option<LeaseRow> {
@@ -495,13 +508,13 @@ mod tests {
     use super::*;
 
     /// One row at each of revisions 2 to 5, plus a lease. A compaction at 4 has removed the rows at 2 and 3.
-    fn replayed() -> Replay {
+    fn sample_replay() -> Replay {
         let mut replay = Replay { compactions: vec![3, 4], ..Replay::new() };
         for main in 2..=5 {
-            let place = RevisionKey::put(Revision::new(main, 0));
-            replay.history.insert(Bytes::copy_from_slice(place.as_slice()), Bytes::from(vec![main as u8]));
+            let revision_key = RevisionKey::put(Revision::new(main, 0));
+            replay.history.insert(Bytes::copy_from_slice(revision_key.as_slice()), Bytes::from(vec![main as u8]));
             if main >= 4 {
-                replay.set(Bucket::Key, place.as_slice(), vec![main as u8]);
+                replay.set(Bucket::Key, revision_key.as_slice(), vec![main as u8]);
             }
         }
         replay.set(Bucket::Meta, buckets::APPLIED_INDEX, vec![9]);
@@ -510,44 +523,44 @@ mod tests {
     }
 
     /// The tables of a member that finished the compaction at `finished` and has `revisions` in its `key` bucket.
-    fn stored(finished: i64, revisions: &[i64]) -> Tables {
-        let replay = replayed();
+    fn stored_tables(finished: i64, revisions: &[i64]) -> Tables {
+        let replay = sample_replay();
         let mut tables = replay.tables.clone();
-        let place = |main| RevisionKey::put(Revision::new(main, 0)).as_slice().to_vec();
-        let rows = revisions.iter().map(|main| (place(*main).into(), vec![*main as u8].into()));
+        let revision_key = |main| RevisionKey::put(Revision::new(main, 0)).as_slice().to_vec();
+        let rows = revisions.iter().map(|main| (revision_key(*main).into(), vec![*main as u8].into()));
         tables.insert(Bucket::Key, rows.collect());
         if finished > 0 {
-            set(&mut tables, Bucket::Meta, buckets::FINISHED_COMPACTION, place(finished));
+            set(&mut tables, Bucket::Meta, buckets::FINISHED_COMPACTION, revision_key(finished));
         }
         tables
     }
 
     #[test]
-    fn a_store_is_what_the_log_makes_or_on_its_way_through_a_compaction() {
+    fn fully_or_partly_compacted_store_matches_replay() {
         for (finished, revisions) in [(4, &[4, 5][..]), (3, &[2, 3, 4, 5]), (3, &[3, 4, 5]), (-1, &[2, 4, 5])] {
-            let found = check_tables(&stored(finished, revisions), &replayed());
-            assert_eq!(found, Ok(()), "swept to {finished}, with {revisions:?}");
+            let result = check_tables(&stored_tables(finished, revisions), &sample_replay());
+            assert_eq!(result, Ok(()), "compacted to {finished}, with {revisions:?}");
         }
     }
 
     #[test]
-    fn any_other_row_is_found() {
+    fn extra_missing_or_changed_row_is_detected() {
         for (finished, revisions) in
             [(4, &[3, 4, 5][..]), (4, &[4]), (3, &[3, 4]), (2, &[4, 5]), (3, &[4, 5, 6]), (5, &[4, 5])]
         {
-            check_tables(&stored(finished, revisions), &replayed())
-                .expect_err(&format!("swept to {finished}, with {revisions:?}"));
+            check_tables(&stored_tables(finished, revisions), &sample_replay())
+                .expect_err(&format!("compacted to {finished}, with {revisions:?}"));
         }
         for bucket in Bucket::ALL {
             for name in [b"lease", buckets::APPLIED_INDEX, b"new"] {
-                let mut tables = stored(4, &[4, 5]);
+                let mut tables = stored_tables(4, &[4, 5]);
                 set(&mut tables, bucket, name, vec![77]);
-                let found = check_tables(&tables, &replayed()).unwrap_err();
-                assert!(found.contains(bucket.name()), "{found}");
+                let error = check_tables(&tables, &sample_replay()).unwrap_err();
+                assert!(error.contains(bucket.name()), "{error}");
             }
         }
-        let mut tables = stored(4, &[4, 5]);
+        let mut tables = stored_tables(4, &[4, 5]);
         tables.remove(&Bucket::Lease);
-        check_tables(&tables, &replayed()).unwrap_err();
+        check_tables(&tables, &sample_replay()).unwrap_err();
     }
 }

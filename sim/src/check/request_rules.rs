@@ -8,15 +8,15 @@ use detcd_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use super::model::Rejection;
-use crate::record::Ask;
+use crate::record::KvRequest;
 
 const NO_KEY: Rejection = "etcdserver: key is not provided";
 const NO_OPERATION: Rejection = "etcdserver: key not found";
-const VALUE: Rejection = "etcdserver: value is provided";
-const LEASE: Rejection = "etcdserver: lease is provided";
-const TOO_MANY: Rejection = "etcdserver: too many operations in txn request";
-const TWICE: Rejection = "etcdserver: duplicate key given in txn request";
-const SORT: Rejection = "etcdserver: invalid sort option";
+const VALUE_PROVIDED: Rejection = "etcdserver: value is provided";
+const LEASE_PROVIDED: Rejection = "etcdserver: lease is provided";
+const TOO_MANY_OPS: Rejection = "etcdserver: too many operations in txn request";
+const DUPLICATE_KEY: Rejection = "etcdserver: duplicate key given in txn request";
+const INVALID_SORT: Rejection = "etcdserver: invalid sort option";
 const STREAM_SORT: Rejection = "RangeStream does not support custom sort orders";
 const STREAM_FILTER: Rejection = "RangeStream does not support revision filters";
 const TOO_LARGE: Rejection = "etcdserver: request is too large";
@@ -29,44 +29,44 @@ const OPERATIONS_MAX: usize = 128;
 ///
 /// # Errors
 /// The error that etcd returns for the request.
-pub fn check(ask: &Ask) -> Result<(), Rejection> {
-    match ask {
-        Ask::Put(request) => put(request),
-        Ask::Range(request) => range(request),
-        Ask::Stream(request) => stream(request),
-        Ask::Delete(request) => has_key(&request.key),
-        Ask::Txn(request) => {
-            requests(request, OPERATIONS_MAX)?;
-            writes_once(&request.success)?;
-            writes_once(&request.failure)
+pub fn check(kv_request: &KvRequest) -> Result<(), Rejection> {
+    match kv_request {
+        KvRequest::Put(request) => check_put(request),
+        KvRequest::Range(request) => check_range(request),
+        KvRequest::Stream(request) => check_range_stream(request),
+        KvRequest::Delete(request) => check_key(&request.key),
+        KvRequest::Txn(request) => {
+            check_txn(request, OPERATIONS_MAX)?;
+            check_duplicate_keys(&request.success)?;
+            check_duplicate_keys(&request.failure)
         }
-        Ask::HashKv(_) | Ask::Compact(_) => Ok(()),
+        KvRequest::HashKv(_) | KvRequest::Compact(_) => Ok(()),
     }
 }
 
-fn has_key(key: &Bytes) -> Result<(), Rejection> {
+fn check_key(key: &Bytes) -> Result<(), Rejection> {
     if key.is_empty() { Err(NO_KEY) } else { Ok(()) }
 }
 
-fn put(request: &pb::PutRequest) -> Result<(), Rejection> {
-    has_key(&request.key)?;
+fn check_put(request: &pb::PutRequest) -> Result<(), Rejection> {
+    check_key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
-        return Err(VALUE);
+        return Err(VALUE_PROVIDED);
     }
     if request.ignore_lease && request.lease != 0 {
-        return Err(LEASE);
+        return Err(LEASE_PROVIDED);
     }
     if REQUEST_BYTES_MAX <= request.value.len() { Err(TOO_LARGE) } else { Ok(()) }
 }
 
-fn range(request: &pb::RangeRequest) -> Result<(), Rejection> {
-    has_key(&request.key)?;
+fn check_range(request: &pb::RangeRequest) -> Result<(), Rejection> {
+    check_key(&request.key)?;
     let is_known = (0..=2).contains(&request.sort_order) && (0..=4).contains(&request.sort_target);
-    if is_known { Ok(()) } else { Err(SORT) }
+    if is_known { Ok(()) } else { Err(INVALID_SORT) }
 }
 
-fn stream(request: &pb::RangeRequest) -> Result<(), Rejection> {
-    range(request)?;
+fn check_range_stream(request: &pb::RangeRequest) -> Result<(), Rejection> {
+    check_range(request)?;
     let is_by_key = request.sort_order == 0 || request.sort_order == 1 && request.sort_target == 0;
     let pb::RangeRequest { min_mod_revision, max_mod_revision, min_create_revision, max_create_revision, .. } =
         *request;
@@ -77,24 +77,24 @@ fn stream(request: &pb::RangeRequest) -> Result<(), Rejection> {
     }
 }
 
-fn requests(request: &pb::TxnRequest, most: usize) -> Result<(), Rejection> {
+fn check_txn(request: &pb::TxnRequest, max_ops: usize) -> Result<(), Rejection> {
     let longest = [request.compare.len(), request.success.len(), request.failure.len()].into_iter().max().unwrap_or(0);
-    if most < longest {
-        return Err(TOO_MANY);
+    if max_ops < longest {
+        return Err(TOO_MANY_OPS);
     }
-    request.compare.iter().try_for_each(|compare| has_key(&compare.key))?;
+    request.compare.iter().try_for_each(|compare| check_key(&compare.key))?;
     request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
-        Some(Request::RequestRange(request)) => range(request),
-        Some(Request::RequestPut(request)) => put(request),
-        Some(Request::RequestDeleteRange(request)) => has_key(&request.key),
-        Some(Request::RequestTxn(request)) => requests(request, most - longest),
+        Some(Request::RequestRange(request)) => check_range(request),
+        Some(Request::RequestPut(request)) => check_put(request),
+        Some(Request::RequestDeleteRange(request)) => check_key(&request.key),
+        Some(Request::RequestTxn(request)) => check_txn(request, max_ops - longest),
         None => Err(NO_OPERATION),
     })
 }
 
 /// Checks that a branch writes no key twice. Nested transactions are not examined, because simulated clients only send
 /// valid ones.
-fn writes_once(ops: &[pb::RequestOp]) -> Result<(), Rejection> {
+fn check_duplicate_keys(ops: &[pb::RequestOp]) -> Result<(), Rejection> {
     let mut written = BTreeSet::new();
     let deletes = ops.iter().filter_map(|op| match &op.request {
         Some(Request::RequestDeleteRange(request)) => Some(request),
@@ -109,7 +109,7 @@ fn writes_once(ops: &[pb::RequestOp]) -> Result<(), Rejection> {
             end => delete.key <= put.key && *put.key < *end,
         });
         if is_deleted || !written.insert(&put.key) {
-            return Err(TWICE);
+            return Err(DUPLICATE_KEY);
         }
     }
     Ok(())

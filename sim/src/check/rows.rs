@@ -11,7 +11,7 @@ use bytes::Bytes;
 use detcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
-use super::{Promise, Violation};
+use super::{Invariant, Violation};
 
 /// The keyspace at one revision.
 pub type State = BTreeMap<Bytes, KeyValue>;
@@ -31,8 +31,8 @@ pub struct Rows {
     /// The versions of each key, oldest first. `None` is a tombstone.
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
     /// Metadata of each row, in row order.
-    places: Vec<Place>,
-    sums: Sums,
+    row_infos: Vec<RowInfo>,
+    checksums: PrefixCrcs,
 }
 
 /// The rows of the `key` bucket.
@@ -46,22 +46,23 @@ impl Rows {
     /// # Errors
     /// A row is malformed, or a revision or sub-revision is missing.
     pub fn read(table: &Table) -> Result<Self, Violation> {
-        let mut rows = Self { places: places(table), sums: Sums::of(table), ..Self::default() };
+        let mut rows =
+            Self { row_infos: row_infos(table), checksums: PrefixCrcs::from_table(table), ..Self::default() };
         for (key, value) in table {
-            let wrong = |what: &str| Violation::new(Promise::Durability, format!("row {key:?}: {what}"));
-            let (main, sub, is_tombstone) = parse(key).ok_or_else(|| wrong("no revision"))?;
-            let kv = KeyValue::decode(value.clone()).map_err(|error| wrong(&error.to_string()))?;
+            let invalid_row = |reason: &str| Violation::new(Invariant::Durability, format!("row {key:?}: {reason}"));
+            let (main, sub, is_tombstone) = parse(key).ok_or_else(|| invalid_row("key is not a revision"))?;
+            let kv = KeyValue::decode(value.clone()).map_err(|error| invalid_row(&error.to_string()))?;
             let changes = rows.changes.entry(main).or_default();
             if sub != changes.len() as i64 {
-                return Err(wrong("a change of this revision is missing"));
+                return Err(invalid_row("a sub-revision is missing"));
             }
-            let left = if is_tombstone { None } else { Some(kv.clone()) };
-            rows.keys.entry(kv.key.clone()).or_default().push((main, left));
+            let version = if is_tombstone { None } else { Some(kv.clone()) };
+            rows.keys.entry(kv.key.clone()).or_default().push((main, version));
             changes.push(if is_tombstone { Change::Delete(kv.key) } else { Change::Put(kv) });
         }
-        let is_whole = rows.changes.keys().zip(2..).all(|(main, expected)| *main == expected);
-        if !is_whole {
-            return Err(Violation::new(Promise::Durability, "a revision is missing".to_owned()));
+        let is_contiguous = rows.changes.keys().zip(2..).all(|(main, expected)| *main == expected);
+        if !is_contiguous {
+            return Err(Violation::new(Invariant::Durability, "a revision is missing".to_owned()));
         }
         Ok(rows)
     }
@@ -76,9 +77,9 @@ impl Rows {
     #[must_use]
     pub fn state(&self, revision: i64) -> State {
         let mut state = State::new();
-        for (key, lives) in &self.keys {
-            let newer = lives.partition_point(|(main, _)| *main <= revision);
-            if let Some((_, Some(kv))) = newer.checked_sub(1).map(|last| &lives[last]) {
+        for (key, versions) in &self.keys {
+            let newer = versions.partition_point(|(main, _)| *main <= revision);
+            if let Some((_, Some(kv))) = newer.checked_sub(1).map(|last| &versions[last]) {
                 state.insert(key.clone(), kv.clone());
             }
         }
@@ -93,40 +94,41 @@ impl Rows {
     /// The value of `key` at `revision`.
     #[must_use]
     pub fn at(&self, key: &Bytes, revision: i64) -> Option<&KeyValue> {
-        let lives = self.keys.get(key)?;
-        let newer = lives.partition_point(|(main, _)| *main <= revision);
-        lives[newer.checked_sub(1)?].1.as_ref()
+        let versions = self.keys.get(key)?;
+        let newer = versions.partition_point(|(main, _)| *main <= revision);
+        versions[newer.checked_sub(1)?].1.as_ref()
     }
 
     /// etcd's KV hash up to `revision`, after a compaction at `compacted` (-1 if there was none).
     #[must_use]
-    pub fn hash(&self, revision: i64, compacted: i64, kept: Kept) -> u32 {
-        let is_kept = |place: &Place| place.says_at(revision, kept);
+    pub fn hash(&self, revision: i64, compacted: i64, keep_mode: KeepMode) -> u32 {
+        let is_kept = |info: &RowInfo| info.is_kept_at(revision, keep_mode);
         // Rows are sorted by revision.
-        let until = |revision| self.places.partition_point(|place| place.main <= revision);
-        let (old, end) = (until(compacted.min(revision)), until(revision));
+        let count_up_to = |revision| self.row_infos.partition_point(|info| info.main <= revision);
+        let (compacted_end, end) = (count_up_to(compacted.min(revision)), count_up_to(revision));
         // etcd treats a key as deleted if this same revision deleted it and put it again.
-        let there = self.changes.get(&revision).filter(|_| compacted < revision && matches!(kept, Kept::Live));
+        let changes =
+            self.changes.get(&revision).filter(|_| compacted < revision && matches!(keep_mode, KeepMode::Live));
         let is_put_again = |change: &&Change| matches!(change, Change::Delete(key) if self.at(key, revision).is_some());
-        let put_again = there.into_iter().flatten().filter(is_put_again).count();
-        let keeps_some = self.places[..end]
+        let put_again = changes.into_iter().flatten().filter(is_put_again).count();
+        let keeps_any = self.row_infos[..end]
             .iter()
-            .filter(|place| place.is_left_by(compacted) && is_kept(place))
+            .filter(|info| info.survives_compaction(compacted) && is_kept(info))
             .nth(put_again)
             .is_some();
-        let is_counted = |place: &Place| {
-            let is_own_delete = place.main == compacted && place.is_tombstone;
-            place.is_left_by(compacted) && (is_kept(place) || !keeps_some) && !is_own_delete
+        let is_hashed = |info: &RowInfo| {
+            let is_boundary_tombstone = info.main == compacted && info.is_tombstone;
+            info.survives_compaction(compacted) && (is_kept(info) || !keeps_any) && !is_boundary_tombstone
         };
-        let counted = (0..old).filter(|row| is_counted(&self.places[*row]));
-        let crc = counted.fold(crc32c::crc32c(BUCKET), |crc, row| crc32c::crc32c_append(crc, self.sums.row(row)));
+        let hashed = (0..compacted_end).filter(|row| is_hashed(&self.row_infos[*row]));
+        let crc = hashed.fold(crc32c::crc32c(BUCKET), |crc, row| crc32c::crc32c_append(crc, self.checksums.row(row)));
         // Every row after the compaction revision is hashed.
-        self.sums.behind(crc, old..end)
+        self.checksums.append(crc, compacted_end..end)
     }
 
     /// The last put of `key` in `revision`, if there is one.
     #[must_use]
-    pub fn written(&self, key: &Bytes, revision: i64) -> Option<&KeyValue> {
+    pub fn last_put(&self, key: &Bytes, revision: i64) -> Option<&KeyValue> {
         let changes = self.changes.get(&revision)?;
         changes.iter().rev().find_map(|change| match change {
             Change::Put(kv) if kv.key == key => Some(kv),
@@ -140,7 +142,7 @@ const BUCKET: &[u8] = b"key";
 
 /// The concatenated raw rows with prefix CRCs, so that hashing many rows does not reread all their bytes each time.
 #[derive(Debug, Default)]
-struct Sums {
+struct PrefixCrcs {
     bytes: Vec<u8>,
     /// Row boundaries in `bytes`: zero, then the end offset of each row.
     ends: Vec<usize>,
@@ -148,16 +150,16 @@ struct Sums {
     crcs: Vec<u32>,
 }
 
-impl Sums {
-    fn of(table: &Table) -> Self {
-        let mut sums = Self { bytes: Vec::new(), ends: vec![0], crcs: vec![crc32c::crc32c(BUCKET)] };
+impl PrefixCrcs {
+    fn from_table(table: &Table) -> Self {
+        let mut checksums = Self { bytes: Vec::new(), ends: vec![0], crcs: vec![crc32c::crc32c(BUCKET)] };
         for (row, (key, value)) in table.iter().enumerate() {
-            sums.bytes.extend_from_slice(key);
-            sums.bytes.extend_from_slice(value);
-            sums.ends.push(sums.bytes.len());
-            sums.crcs.push(crc32c::crc32c_append(sums.crcs[row], sums.row(row)));
+            checksums.bytes.extend_from_slice(key);
+            checksums.bytes.extend_from_slice(value);
+            checksums.ends.push(checksums.bytes.len());
+            checksums.crcs.push(crc32c::crc32c_append(checksums.crcs[row], checksums.row(row)));
         }
-        sums
+        checksums
     }
 
     /// The bytes of one row.
@@ -166,23 +168,23 @@ impl Sums {
     }
 
     /// Extends `crc` with the given rows.
-    fn behind(&self, crc: u32, rows: Range<usize>) -> u32 {
-        let (before, bytes) = (self.crcs[rows.start], self.ends[rows.end] - self.ends[rows.start]);
+    fn append(&self, crc: u32, rows: Range<usize>) -> u32 {
+        let (prefix_crc, bytes) = (self.crcs[rows.start], self.ends[rows.end] - self.ends[rows.start]);
         if bytes == 0 {
             return crc;
         }
-        if crc == before {
+        if crc == prefix_crc {
             return self.crcs[rows.end];
         }
         // CRC is linear: the difference of two initial values, shifted over the rows, is the difference of the results.
-        crc32c::crc32c_combine(crc ^ before, self.crcs[rows.end], bytes)
+        crc32c::crc32c_combine(crc ^ prefix_crc, self.crcs[rows.end], bytes)
     }
 }
 
 /// Whether the set of rows kept at a revision includes that revision's tombstones. A compaction keeps them; a hash does
 /// not.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Kept {
+pub enum KeepMode {
     /// Live keys only.
     Live,
     /// Live keys, and keys deleted at that revision.
@@ -191,54 +193,54 @@ pub enum Kept {
 
 /// A row's position in the history of its key.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct RowInfo {
     main: i64,
     is_tombstone: bool,
     /// The revision of the key's next change.
     next: Option<i64>,
     /// Whether the same revision deleted the key earlier.
-    is_rewritten: bool,
+    is_recreated: bool,
 }
 
-impl Place {
+impl RowInfo {
     /// Whether the row survives a compaction at `compacted`.
-    pub(super) fn is_left_by(&self, compacted: i64) -> bool {
-        compacted < self.main || self.says_at(compacted, Kept::LiveAndDeleted)
+    pub(super) fn survives_compaction(&self, compacted: i64) -> bool {
+        compacted < self.main || self.is_kept_at(compacted, KeepMode::LiveAndDeleted)
     }
 
     /// Whether the row is the live version of its key at `revision`. If tombstones of that revision are kept, so are
     /// the rows that the same revision wrote to the key after them.
-    fn says_at(&self, revision: i64, kept: Kept) -> bool {
+    fn is_kept_at(&self, revision: i64, keep_mode: KeepMode) -> bool {
         let is_newest = self.main <= revision && self.next.is_none_or(|next| revision < next);
-        let is_there = self.main == revision && kept == Kept::LiveAndDeleted;
-        is_newest && !self.is_tombstone || is_there && (self.is_tombstone || self.is_rewritten)
+        let keeps_deleted = self.main == revision && keep_mode == KeepMode::LiveAndDeleted;
+        is_newest && !self.is_tombstone || keeps_deleted && (self.is_tombstone || self.is_recreated)
     }
 }
 
 /// Metadata for every row of the `key` bucket, in row order. Malformed rows get default values.
-pub(super) fn places(table: &Table) -> Vec<Place> {
+pub(super) fn row_infos(table: &Table) -> Vec<RowInfo> {
     let mut newest: BTreeMap<Bytes, usize> = BTreeMap::new();
-    let mut places: Vec<Place> = Vec::new();
-    for (place, value) in table {
-        let (main, _, is_tombstone) = parse(place).unwrap_or_default();
+    let mut infos: Vec<RowInfo> = Vec::new();
+    for (revision_key, value) in table {
+        let (main, _, is_tombstone) = parse(revision_key).unwrap_or_default();
         let key = KeyValue::decode(value.clone()).unwrap_or_default().key;
-        let mut is_rewritten = false;
-        if let Some(before) = newest.insert(key, places.len()) {
-            let before = &mut places[before];
-            before.next = Some(main);
-            is_rewritten = before.main == main && (before.is_tombstone || before.is_rewritten);
+        let mut is_recreated = false;
+        if let Some(previous) = newest.insert(key, infos.len()) {
+            let previous = &mut infos[previous];
+            previous.next = Some(main);
+            is_recreated = previous.main == main && (previous.is_tombstone || previous.is_recreated);
         }
-        places.push(Place { main, is_tombstone, next: None, is_rewritten });
+        infos.push(RowInfo { main, is_tombstone, next: None, is_recreated });
     }
-    places
+    infos
 }
 
 /// The rows of the `key` bucket that survive a compaction at `compacted`.
 #[must_use]
-pub fn left_by(table: &Table, compacted: i64) -> Table {
-    let places = places(table);
-    let left = table.iter().zip(&places).filter(|(_, place)| place.is_left_by(compacted));
-    left.map(|((key, value), _)| (key.clone(), value.clone())).collect()
+pub fn after_compaction(table: &Table, compacted: i64) -> Table {
+    let infos = row_infos(table);
+    let surviving = table.iter().zip(&infos).filter(|(_, info)| info.survives_compaction(compacted));
+    surviving.map(|((key, value), _)| (key.clone(), value.clone())).collect()
 }
 
 fn parse(key: &[u8]) -> Option<(i64, i64, bool)> {
@@ -258,49 +260,49 @@ mod tests {
     /// Revisions 2 to 13 over three keys. Most revisions put `a`, and every fourth deletes it. Some put `b` or `c`.
     fn table() -> Table {
         let row = |main: i64, sub: i64, key: &'static [u8], is_tombstone: bool| {
-            let mut place = [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()[..]].concat();
-            place.extend(is_tombstone.then_some(b't'));
+            let mut revision_key = [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()[..]].concat();
+            revision_key.extend(is_tombstone.then_some(b't'));
             let value = if is_tombstone { Bytes::new() } else { Bytes::from(vec![main as u8; main as usize * 7]) };
             let kv = KeyValue { key: Bytes::from_static(key), value, mod_revision: main, ..KeyValue::default() };
-            (Bytes::from(place), Bytes::from(kv.encode_to_vec()))
+            (Bytes::from(revision_key), Bytes::from(kv.encode_to_vec()))
         };
-        let of = |main: i64| match main {
+        let rows_at = |main: i64| match main {
             5 | 9 => vec![row(main, 0, b"a", true), row(main, 1, b"b", false)],
             13 => vec![row(main, 0, b"a", true)],
             7 => vec![row(main, 0, b"c", false)],
             _ => vec![row(main, 0, b"a", false)],
         };
-        (2..=13).flat_map(of).collect()
+        (2..=13).flat_map(rows_at).collect()
     }
 
     /// Reference implementation: hashes the surviving rows one at a time.
-    fn hash_one_by_one(table: &Table, revision: i64, compacted: i64, kept: Kept) -> u32 {
-        let all = places(table);
-        let rows: Vec<_> = all.iter().zip(table).filter(|(place, _)| place.main <= revision).collect();
-        let left = |place: &Place| compacted < place.main || place.says_at(compacted, Kept::LiveAndDeleted);
-        let keeps_some = rows.iter().any(|(place, _)| left(place) && place.says_at(revision, kept));
-        let counted = rows.into_iter().filter(|(place, _)| {
-            let is_dropped = place.main <= compacted && keeps_some && !place.says_at(revision, kept);
-            left(place) && !is_dropped && !(place.main == compacted && place.is_tombstone)
+    fn reference_hash(table: &Table, revision: i64, compacted: i64, keep_mode: KeepMode) -> u32 {
+        let infos = row_infos(table);
+        let rows: Vec<_> = infos.iter().zip(table).filter(|(info, _)| info.main <= revision).collect();
+        let survives = |info: &RowInfo| compacted < info.main || info.is_kept_at(compacted, KeepMode::LiveAndDeleted);
+        let keeps_any = rows.iter().any(|(info, _)| survives(info) && info.is_kept_at(revision, keep_mode));
+        let hashed = rows.into_iter().filter(|(info, _)| {
+            let is_dropped = info.main <= compacted && keeps_any && !info.is_kept_at(revision, keep_mode);
+            survives(info) && !is_dropped && !(info.main == compacted && info.is_tombstone)
         });
-        let bytes: Vec<u8> = counted.flat_map(|(_, (key, value))| [&key[..], &value[..]].concat()).collect();
+        let bytes: Vec<u8> = hashed.flat_map(|(_, (key, value))| [&key[..], &value[..]].concat()).collect();
         crc32c::crc32c_append(crc32c::crc32c(BUCKET), &bytes)
     }
 
     #[test]
-    fn a_hash_is_that_of_all_counted_rows_in_a_row() {
+    fn hash_matches_reference_implementation() {
         let table = table();
         let rows = Rows::read(&table).unwrap();
-        let mut found = std::collections::BTreeSet::new();
+        let mut hashes = std::collections::BTreeSet::new();
         for revision in 1..=14 {
             for compacted in (1..=revision + 2).chain([-1]) {
-                for kept in [Kept::Live, Kept::LiveAndDeleted] {
-                    let hash = rows.hash(revision, compacted, kept);
-                    assert_eq!(hash, hash_one_by_one(&table, revision, compacted, kept), "{revision}, {compacted}");
-                    found.insert(hash);
+                for keep_mode in [KeepMode::Live, KeepMode::LiveAndDeleted] {
+                    let hash = rows.hash(revision, compacted, keep_mode);
+                    assert_eq!(hash, reference_hash(&table, revision, compacted, keep_mode), "{revision}, {compacted}");
+                    hashes.insert(hash);
                 }
             }
         }
-        assert!(found.len() > 50, "{} hashes", found.len());
+        assert!(hashes.len() > 50, "{} hashes", hashes.len());
     }
 }

@@ -10,24 +10,24 @@ use std::time::Duration;
 use detcd_server::certificate::ClientCertificate;
 use tonic::{Request, Status};
 
-use crate::check::rights::OUTDATED;
-use crate::check::rights::model::ROOT;
+use crate::check::permissions::AUTH_OLD_REVISION;
+use crate::check::permissions::model::ROOT;
 
 /// The error for a request that carries no user.
-const NAMELESS: &str = "etcdserver: user name is empty";
+const USER_EMPTY: &str = "etcdserver: user name is empty";
 /// The error for a token that the member does not know.
-const UNKNOWN_TOKEN: &str = "etcdserver: invalid auth token";
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 /// The delay before retrying a request that raced with an auth change.
-pub(super) const AGAIN: Duration = Duration::from_millis(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// How a client authenticates.
 #[derive(Clone, Debug, Default)]
 pub enum Identity {
     /// No credentials.
     #[default]
-    Nobody,
+    Anonymous,
     /// The common name of a client certificate.
-    Certified(Arc<str>),
+    Certificate(Arc<str>),
     /// A user with a password.
     User(Arc<Login>),
 }
@@ -44,25 +44,25 @@ pub struct Login {
 /// delayed. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct Passwords {
-    known: Arc<Mutex<BTreeMap<String, Vec<String>>>>,
+    by_user: Arc<Mutex<BTreeMap<String, Vec<String>>>>,
 }
 
 /// How to recover from an auth error.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Remedy {
+pub(super) enum Recovery {
     /// Not recoverable.
     None,
     /// Retry the request.
-    Again,
+    Retry,
     /// Get a new token, then retry.
-    Token,
+    Reauthenticate,
 }
 
 impl Identity {
     /// Root, authenticated by certificate so that a lost token cannot end its streams.
     #[must_use]
     pub fn root() -> Self {
-        Self::Certified(ROOT.into())
+        Self::Certificate(ROOT.into())
     }
 
     /// A user that has no token yet.
@@ -72,16 +72,16 @@ impl Identity {
     }
 
     /// Wraps `message` in a request that carries this client's credentials.
-    pub(super) fn sign<T>(&self, message: T) -> Request<T> {
+    pub(super) fn with_credentials<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         match self {
-            Self::Nobody => {}
-            Self::Certified(name) => {
+            Self::Anonymous => {}
+            Self::Certificate(name) => {
                 request.extensions_mut().insert(ClientCertificate { common_name: Arc::clone(name) });
             }
             Self::User(login) => {
                 if let Some(token) = &*login.token() {
-                    request.metadata_mut().insert("token", token.parse().expect("a token is text"));
+                    request.metadata_mut().insert("token", token.parse().expect("a token is valid metadata"));
                 }
             }
         }
@@ -89,12 +89,14 @@ impl Identity {
     }
 
     /// How to recover from this error.
-    pub(super) fn remedy(&self, status: &Status) -> Remedy {
+    pub(super) fn recovery(&self, status: &Status) -> Recovery {
         match (self, status.message()) {
             // Auth may have been enabled while the request was in flight.
-            (Self::Certified(_) | Self::User(_), OUTDATED) | (Self::Certified(_), NAMELESS) => Remedy::Again,
-            (Self::User(_), NAMELESS | UNKNOWN_TOKEN) => Remedy::Token,
-            _ => Remedy::None,
+            (Self::Certificate(_) | Self::User(_), AUTH_OLD_REVISION) | (Self::Certificate(_), USER_EMPTY) => {
+                Recovery::Retry
+            }
+            (Self::User(_), USER_EMPTY | INVALID_TOKEN) => Recovery::Reauthenticate,
+            _ => Recovery::None,
         }
     }
 }
@@ -102,18 +104,21 @@ impl Identity {
 impl Login {
     /// The passwords to try, newest first.
     pub(super) fn passwords(&self) -> Vec<String> {
-        self.passwords.lock().get(&self.user).map_or_else(Vec::new, |known| known.iter().rev().cloned().collect())
+        self.passwords
+            .lock()
+            .get(&self.user)
+            .map_or_else(Vec::new, |passwords| passwords.iter().rev().cloned().collect())
     }
 
     /// Sets the token to send with later requests.
-    pub(super) fn keep(&self, token: Option<String>) {
+    pub(super) fn set_token(&self, token: Option<String>) {
         *self.token() = token;
     }
 
     /// The index of the Raft log entry that issued the token: the token's numeric suffix plus one.
-    pub(super) fn given_at(&self) -> Option<u64> {
+    pub(super) fn token_index(&self) -> Option<u64> {
         let token = self.token();
-        token.as_ref().and_then(|token| token.rsplit_once('.')?.1.parse::<u64>().ok()).map(|before| before + 1)
+        token.as_ref().and_then(|token| token.rsplit_once('.')?.1.parse::<u64>().ok()).map(|suffix| suffix + 1)
     }
 
     fn token(&self) -> MutexGuard<'_, Option<String>> {
@@ -128,7 +133,7 @@ impl Passwords {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<String>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -137,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_password_is_tried_first() {
+    fn newest_password_is_tried_first() {
         let passwords = Passwords::default();
         let Identity::User(login) = Identity::user("u".to_owned(), passwords.clone()) else { unreachable!() };
         ["one", "two"].iter().for_each(|password| passwords.add("u", (*password).to_owned()));
@@ -145,14 +150,17 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_shown_once_there_is_one() {
+    fn token_is_sent_after_login() {
         let user = Identity::user("u".to_owned(), Passwords::default());
         let Identity::User(login) = &user else { unreachable!() };
-        assert!(user.sign(()).metadata().get("token").is_none());
-        login.keep(Some("abc.7".to_owned()));
-        assert_eq!(user.sign(()).metadata().get("token"), Some(&"abc.7".parse().unwrap()));
-        assert_eq!(login.given_at(), Some(8));
-        let remedy = |text: &str| user.remedy(&Status::unknown(text));
-        assert_eq!([UNKNOWN_TOKEN, OUTDATED, "else"].map(remedy), [Remedy::Token, Remedy::Again, Remedy::None]);
+        assert!(user.with_credentials(()).metadata().get("token").is_none());
+        login.set_token(Some("abc.7".to_owned()));
+        assert_eq!(user.with_credentials(()).metadata().get("token"), Some(&"abc.7".parse().unwrap()));
+        assert_eq!(login.token_index(), Some(8));
+        let recovery = |text: &str| user.recovery(&Status::unknown(text));
+        assert_eq!(
+            [INVALID_TOKEN, AUTH_OLD_REVISION, "else"].map(recovery),
+            [Recovery::Reauthenticate, Recovery::Retry, Recovery::None]
+        );
     }
 }

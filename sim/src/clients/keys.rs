@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
 
-use crate::options::{Load, MemberOptions, Options, Steps, pick};
+use crate::options::{Load, MemberOptions, Options, StepLimits, pick};
 
 /// Mean interval between defragmentations or snapshots with a large keyspace, in milliseconds.
-const UPKEEP_MILLIS: u64 = 15_000;
+const MAINTENANCE_INTERVAL_MILLIS: u64 = 15_000;
 
 /// Minimum rows per compaction sweep batch with a large keyspace. Two sweeps of everything that a run writes then
 /// finish within a client's timeout.
@@ -19,9 +19,9 @@ const APPLY_KEYS_MIN: usize = 30;
 
 /// Options for a run with thousands of keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Crowd {
+pub struct LargeKeyspace {
     /// Operations that touch many keys, per thousand.
-    pub share: u64,
+    pub bulk_per_mille: u64,
     /// Maximum number of adjacent keys that one transaction writes. Reads and deletes cover ten times as many.
     pub puts_max: u64,
     /// Maximum padding after a key's number, in bytes.
@@ -37,8 +37,8 @@ pub struct Keys {
 
 impl Keys {
     #[must_use]
-    pub fn of(load: &Load) -> Self {
-        Self { count: load.keys, padding_max: load.crowd.map(|crowd| crowd.padding_max) }
+    pub fn from_load(load: &Load) -> Self {
+        Self { count: load.keys, padding_max: load.large_keyspace.map(|keyspace| keyspace.padding_max) }
     }
 
     /// The key with this number.
@@ -52,22 +52,22 @@ impl Keys {
     }
 
     /// A random key.
-    pub fn draw(&self, dice: &mut Entropy) -> Bytes {
-        let number = dice.draw(0, self.count - 1);
+    pub fn draw(&self, rng: &mut Entropy) -> Bytes {
+        let number = rng.draw(0, self.count - 1);
         self.name(number)
     }
 
-    /// The key `places` positions after `key`. Only for a large keyspace.
+    /// The key `offset` positions after `key`. Only for a large keyspace.
     #[must_use]
-    pub fn after(&self, key: &Bytes, places: u64) -> Bytes {
+    pub fn after(&self, key: &Bytes, offset: u64) -> Bytes {
         let number = std::str::from_utf8(&key[1..5]).ok().and_then(|digits| digits.parse::<u64>().ok());
-        self.name(number.expect("keys of a crowd begin with four digits") + places)
+        self.name(number.expect("keys of a large keyspace have a four-digit number") + offset)
     }
 
-    /// A random run of at most `most` adjacent keys: the number of the first, and the count.
-    pub fn neighbours(&self, dice: &mut Entropy, most: u64) -> (u64, u64) {
-        let count = dice.draw(1, most.min(self.count));
-        (dice.draw(0, self.count - count), count)
+    /// A random run of at most `count_max` adjacent keys: the number of the first, and the count.
+    pub fn random_span(&self, rng: &mut Entropy, count_max: u64) -> (u64, u64) {
+        let count = rng.draw(1, count_max.min(self.count));
+        (rng.draw(0, self.count - count), count)
     }
 }
 
@@ -86,9 +86,9 @@ fn short_name(number: u64) -> Bytes {
     name.map_or_else(|| Bytes::from(format!("k{number}")), |name| Bytes::from_static(name))
 }
 
-impl Crowd {
+impl LargeKeyspace {
     /// Raises the member's batch sizes so that work that pauses between batches finishes within a run.
-    pub fn bear(member: &mut MemberOptions) {
+    pub fn raise_batch_sizes(member: &mut MemberOptions) {
         let steps = &mut member.steps;
         steps.sweep_rows = steps.sweep_rows.max(SWEEP_ROWS_MIN);
         steps.copy.rows = steps.copy.rows.max(200);
@@ -96,21 +96,22 @@ impl Crowd {
     }
 
     /// Switches a run to a large keyspace.
-    pub fn draw(options: &mut Options, dice: &mut Entropy) {
-        options.load.keys = pick(dice, &[600, 2_000, 6_000]);
-        options.load.crowd = Some(Self {
-            share: pick(dice, &[30, 100]),
-            puts_max: pick(dice, &[30, 120]),
-            padding_max: pick(dice, &[0, 0, 40, 600]),
+    pub fn draw(options: &mut Options, rng: &mut Entropy) {
+        options.load.keys = pick(rng, &[600, 2_000, 6_000]);
+        options.load.large_keyspace = Some(Self {
+            bulk_per_mille: pick(rng, &[30, 100]),
+            puts_max: pick(rng, &[30, 120]),
+            padding_max: pick(rng, &[0, 0, 40, 600]),
         });
         // Each rewrite would delete half of the keys.
-        options.load.rewrites = 0;
+        options.load.rewrite_per_mille = 0;
         // The oracles scan all rows for each compaction.
         options.load.weights.compact = options.load.weights.compact.min(1);
-        options.load.upkeep_millis = if options.load.upkeep_millis > 0 { UPKEEP_MILLIS } else { 0 };
+        options.load.maintenance_millis =
+            if options.load.maintenance_millis > 0 { MAINTENANCE_INTERVAL_MILLIS } else { 0 };
         // Rows that arrive in small batches are inserted one at a time only when the index is large.
-        options.member.steps.gathered_rows = pick(dice, &[Steps::USUAL.gathered_rows, 3]);
-        Self::bear(&mut options.member);
+        options.member.steps.index_load_rows = pick(rng, &[StepLimits::DEFAULT.index_load_rows, 3]);
+        Self::raise_batch_sizes(&mut options.member);
         let limits = &mut options.watch.limits;
         limits.chunk.rows = limits.chunk.rows.max(100);
         limits.chunk.bytes = limits.chunk.bytes.max(20_000);

@@ -12,53 +12,53 @@ use tonic::{Code, Status};
 use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::Link;
-use super::{NO_ANSWER, PATIENCE};
+use super::{NO_RESPONSE, REQUEST_TIMEOUT};
 use crate::lease_writes::LeaseRequest;
-use crate::leases::{Did, Look, Saw, now};
+use crate::leases::{LeaseAction, LeaseDetails, LeaseOutcome, now};
 use crate::options::{chance, pick};
-use crate::record::{Answer, Ask, Outcome};
+use crate::record::{KvRequest, KvResponse, Outcome};
 use crate::timeline::TraceEvent;
 
 /// The ID of the first lease client.
-pub const FIRST: u64 = 100;
+pub const FIRST_ID: u64 = 100;
 
 type Header = Option<pb::ResponseHeader>;
 
 /// How a client treats its lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Habit {
+enum Strategy {
     /// Renews the lease every third of its TTL.
-    Holds,
+    RenewEarly,
     /// Renews the lease just before or just after it expires.
-    Edges,
+    RenewAtExpiry,
     /// Lets the lease expire.
-    Leaves,
+    LetExpire,
     /// Revokes the lease.
-    Revokes,
+    Revoke,
 }
 
 /// A client that holds leases.
-pub struct Holder {
+pub struct LeaseHolder {
     id: u64,
     link: Link,
-    dice: Entropy,
+    rng: Entropy,
     keys: Keys,
-    values: u64,
+    value_count: u64,
     /// The revision of its last put.
-    known: i64,
+    last_put_revision: i64,
     context: Arc<ClientContext>,
 }
 
-impl Holder {
+impl LeaseHolder {
     #[must_use]
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
         Self {
             id,
             link: context.link(),
-            dice: Entropy::seeded(context.seed_of(id)),
-            keys: Keys::of(&context.options.load),
-            values: 0,
-            known: 0,
+            rng: Entropy::seeded(context.client_seed(id)),
+            keys: Keys::from_load(&context.options.load),
+            value_count: 0,
+            last_put_revision: 0,
             context: Arc::clone(context),
         }
     }
@@ -66,62 +66,81 @@ impl Holder {
     /// Holds one lease after another until shutdown.
     pub async fn run(mut self) {
         let mut count = 0;
-        while !self.context.finish.is_near() {
+        while !self.context.shutdown.is_requested() {
             count += 1;
             let id = (self.id * 1_000 + count).cast_signed();
-            let id = if chance(&mut self.dice, 200) { -id } else { id };
+            let id = if chance(&mut self.rng, 200) { -id } else { id };
             self.hold(id).await;
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(0, 500))).await;
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(0, 500))).await;
         }
     }
 
     async fn hold(&mut self, id: i64) {
-        let ttl = pick(&mut self.dice, &[1, 2, 2, 3, 5, 8, 15, 25]);
-        let habit = pick(&mut self.dice, &[Habit::Holds, Habit::Edges, Habit::Edges, Habit::Leaves, Habit::Revokes]);
-        let granted = self.ask(id, Did::Grant(ttl)).await;
-        for _ in 0..self.dice.draw(0, 3) {
-            self.ask(id, Did::Attach).await;
+        let ttl = pick(&mut self.rng, &[1, 2, 2, 3, 5, 8, 15, 25]);
+        let strategy = pick(
+            &mut self.rng,
+            &[
+                Strategy::RenewEarly,
+                Strategy::RenewAtExpiry,
+                Strategy::RenewAtExpiry,
+                Strategy::LetExpire,
+                Strategy::Revoke,
+            ],
+        );
+        let grant_result = self.execute(id, LeaseAction::Grant(ttl)).await;
+        for _ in 0..self.rng.draw(0, 3) {
+            self.execute(id, LeaseAction::Attach).await;
         }
-        if chance(&mut self.dice, 500) {
-            let key = self.key();
+        if chance(&mut self.rng, 500) {
+            let key = self.random_key();
             self.put(key, 0).await;
         }
-        let millis = ttl.max(2).cast_unsigned() * 1_000;
-        if granted == Saw::Done {
-            self.treat(id, habit, millis).await;
+        let ttl_millis = ttl.max(2).cast_unsigned() * 1_000;
+        if grant_result == LeaseOutcome::Done {
+            self.follow_strategy(id, strategy, ttl_millis).await;
         }
         // Polls until the lease is gone. It must disappear eventually, and exist until then.
         for _ in 0..200 {
-            let pause = self.dice.draw(50, 500);
+            let pause = self.rng.draw(50, 500);
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let did = pick(&mut self.dice, &[Did::Attach, Did::List, Did::Look, Did::Look, Did::Look, Did::Look]);
-            let seen = self.ask(id, did).await;
-            if seen == Saw::Gone || self.context.finish.is_near() {
+            let op = pick(
+                &mut self.rng,
+                &[
+                    LeaseAction::Attach,
+                    LeaseAction::List,
+                    LeaseAction::TimeToLive,
+                    LeaseAction::TimeToLive,
+                    LeaseAction::TimeToLive,
+                    LeaseAction::TimeToLive,
+                ],
+            );
+            let observation = self.execute(id, op).await;
+            if observation == LeaseOutcome::NotFound || self.context.shutdown.is_requested() {
                 return;
             }
         }
     }
 
-    async fn treat(&mut self, id: i64, habit: Habit, millis: u64) {
-        let renewals = self.dice.draw(1, 4);
-        match habit {
-            Habit::Leaves => {}
-            Habit::Revokes => {
-                let pause = self.dice.draw(0, millis);
+    async fn follow_strategy(&mut self, id: i64, strategy: Strategy, ttl_millis: u64) {
+        let renewals = self.rng.draw(1, 4);
+        match strategy {
+            Strategy::LetExpire => {}
+            Strategy::Revoke => {
+                let pause = self.rng.draw(0, ttl_millis);
                 tokio::time::sleep(Duration::from_millis(pause)).await;
-                self.ask(id, Did::Revoke).await;
+                self.execute(id, LeaseAction::Revoke).await;
             }
-            Habit::Holds => {
+            Strategy::RenewEarly => {
                 for _ in 0..renewals {
-                    tokio::time::sleep(Duration::from_millis(millis / 3)).await;
-                    self.ask(id, Did::Renew).await;
+                    tokio::time::sleep(Duration::from_millis(ttl_millis / 3)).await;
+                    self.execute(id, LeaseAction::Renew).await;
                 }
             }
-            Habit::Edges => {
+            Strategy::RenewAtExpiry => {
                 for _ in 0..renewals {
-                    let pause = (millis + self.dice.draw(0, 250)).saturating_sub(50);
+                    let pause = (ttl_millis + self.rng.draw(0, 250)).saturating_sub(50);
                     tokio::time::sleep(Duration::from_millis(pause)).await;
-                    if self.ask(id, Did::Renew).await == Saw::Gone {
+                    if self.execute(id, LeaseAction::Renew).await == LeaseOutcome::NotFound {
                         return;
                     }
                 }
@@ -129,118 +148,121 @@ impl Holder {
         }
     }
 
-    async fn ask(&mut self, id: i64, did: Did) -> Saw {
+    async fn execute(&mut self, id: i64, op: LeaseAction) -> LeaseOutcome {
         let sent = now();
         let client = self.id;
-        self.context.trace.line(|| format!("holder {client} asks: {did:?} {id}"));
-        let saw = match did {
-            Did::Attach => {
-                let key = self.key();
+        self.context.trace.log(|| format!("holder {client} asks: {op:?} {id}"));
+        let observation = match op {
+            LeaseAction::Attach => {
+                let key = self.random_key();
                 self.put(key, id).await
             }
-            Did::Grant(ttl) => self.write(LeaseRequest::Grant(id), self.grant(id, ttl)).await,
-            Did::Revoke => self.write(LeaseRequest::Revoke(id), self.revoke(id)).await,
-            did => match tokio::time::timeout(PATIENCE, self.send(id, did)).await {
-                Ok(Ok(saw)) => saw,
-                Ok(Err(status)) if status.code() == Code::NotFound => Saw::Gone,
-                Ok(Err(_)) | Err(_) => Saw::Unknown,
+            LeaseAction::Grant(ttl) => self.write(LeaseRequest::Grant(id), self.grant(id, ttl)).await,
+            LeaseAction::Revoke => self.write(LeaseRequest::Revoke(id), self.revoke(id)).await,
+            op => match tokio::time::timeout(REQUEST_TIMEOUT, self.send(id, op)).await {
+                Ok(Ok(observation)) => observation,
+                Ok(Err(status)) if status.code() == Code::NotFound => LeaseOutcome::NotFound,
+                Ok(Err(_)) | Err(_) => LeaseOutcome::Unknown,
             },
         };
-        self.context.trace.line(|| format!("holder {client} got: {did:?} {id} {saw:?}"));
-        self.context.leases.end((id, did), sent, (saw, self.link.place()));
-        saw
+        self.context.trace.log(|| format!("holder {client} got: {op:?} {id} {observation:?}"));
+        self.context.leases.record_operation((id, op), sent, (observation, self.link.member()));
+        observation
     }
 
     /// Sends a grant or revoke, and records it in the history.
-    async fn write(&self, request: LeaseRequest, call: impl Future<Output = Result<Header, Status>>) -> Saw {
+    async fn write(&self, request: LeaseRequest, call: impl Future<Output = Result<Header, Status>>) -> LeaseOutcome {
         let invoked = self.context.recorder.begin();
-        let result = tokio::time::timeout(PATIENCE, call).await.unwrap_or_else(|_| Err(Status::unknown(NO_ANSWER)));
-        let saw = match &result {
-            Ok(_) => Saw::Done,
-            Err(status) if status.code() == Code::NotFound => Saw::Gone,
-            Err(_) => Saw::Unknown,
+        let result =
+            tokio::time::timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::unknown(NO_RESPONSE)));
+        let observation = match &result {
+            Ok(_) => LeaseOutcome::Done,
+            Err(status) if status.code() == Code::NotFound => LeaseOutcome::NotFound,
+            Err(_) => LeaseOutcome::Unknown,
         };
         let result = result.map(|header| header.map_or(0, |header| header.revision));
         self.context.recorder.end_lease_write(self.id, request, invoked, result);
-        saw
+        observation
     }
 
     async fn grant(&self, id: i64, ttl: i64) -> Result<Header, Status> {
-        let granted = self.link.lease_grant(&pb::LeaseGrantRequest { id, ttl }).await?;
-        assert_eq!((granted.id, granted.ttl), (id, ttl.max(2)), "what was granted is what was asked for");
-        Ok(granted.header)
+        let response = self.link.lease_grant(&pb::LeaseGrantRequest { id, ttl }).await?;
+        assert_eq!((response.id, response.ttl), (id, ttl.max(2)), "the granted lease must match the request");
+        Ok(response.header)
     }
 
     async fn revoke(&self, id: i64) -> Result<Header, Status> {
         Ok(self.link.lease_revoke(&pb::LeaseRevokeRequest { id }).await?.header)
     }
 
-    async fn send(&self, id: i64, did: Did) -> Result<Saw, Status> {
-        Ok(match did {
-            Did::Renew => {
-                let answer = self.link.renew(pb::LeaseKeepAliveRequest { id }).await?;
-                let Some(answer) = answer else { return Ok(Saw::Unknown) };
-                assert_eq!(answer.id, id, "each renewal has its own answer");
-                if answer.ttl == 0 { Saw::Gone } else { Saw::Alive(answer.ttl) }
+    async fn send(&self, id: i64, op: LeaseAction) -> Result<LeaseOutcome, Status> {
+        Ok(match op {
+            LeaseAction::Renew => {
+                let response = self.link.renew(pb::LeaseKeepAliveRequest { id }).await?;
+                let Some(response) = response else { return Ok(LeaseOutcome::Unknown) };
+                assert_eq!(response.id, id, "a keep-alive response must be for the requested lease");
+                if response.ttl == 0 { LeaseOutcome::NotFound } else { LeaseOutcome::Alive(response.ttl) }
             }
-            Did::Look => {
+            LeaseAction::TimeToLive => {
                 let request = pb::LeaseTimeToLiveRequest { id, keys: true };
                 let response = self.link.lease_time_to_live(&request).await?;
                 if response.ttl < 0 {
-                    return Ok(Saw::Gone);
+                    return Ok(LeaseOutcome::NotFound);
                 }
                 let revision = response.header.map_or(0, |header| header.revision);
                 let keys = response.keys.into_iter().collect();
-                self.context.leases.looked(Look {
+                self.context.leases.record_details(LeaseDetails {
                     id,
-                    granted: response.granted_ttl,
+                    granted_ttl: response.granted_ttl,
                     keys,
-                    revisions: (self.known, revision),
+                    revisions: (self.last_put_revision, revision),
                 });
-                Saw::Alive(response.ttl)
+                LeaseOutcome::Alive(response.ttl)
             }
-            Did::List => {
+            LeaseAction::List => {
                 let response = self.link.lease_leases(&pb::LeaseLeasesRequest {}).await?;
                 let mut ids: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
                 assert!(ids.is_sorted_by(|left, right| left < right), "each lease is listed once");
                 // A member lists leases from its local state, which may lag behind other members.
                 match ids.binary_search(&id) {
-                    _ if self.link.places() > 1 => Saw::Unknown,
-                    Ok(_) => Saw::Done,
-                    Err(_) => Saw::Gone,
+                    _ if self.link.member_count() > 1 => LeaseOutcome::Unknown,
+                    Ok(_) => LeaseOutcome::Done,
+                    Err(_) => LeaseOutcome::NotFound,
                 }
             }
-            Did::Attach | Did::Grant(_) | Did::Revoke => unreachable!("writes are recorded in the history"),
+            LeaseAction::Attach | LeaseAction::Grant(_) | LeaseAction::Revoke => {
+                unreachable!("writes are recorded in the history")
+            }
         })
     }
 
-    fn key(&mut self) -> Bytes {
-        self.keys.draw(&mut self.dice)
+    fn random_key(&mut self) -> Bytes {
+        self.keys.draw(&mut self.rng)
     }
 
     /// Puts a key, and also records the put in the KV history.
-    async fn put(&mut self, key: Bytes, lease: i64) -> Saw {
-        self.values += 1;
-        let value = Bytes::from(format!("{}:{};", self.id, self.values));
+    async fn put(&mut self, key: Bytes, lease: i64) -> LeaseOutcome {
+        self.value_count += 1;
+        let value = Bytes::from(format!("{}:{};", self.id, self.value_count));
         let request = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
-        let (ask, invoked, client) = (Ask::Put(request.clone()), self.context.recorder.begin(), self.id);
-        self.context.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });
-        let outcome = match tokio::time::timeout(PATIENCE, self.link.put(&request)).await {
+        let (op, invoked, client) = (KvRequest::Put(request.clone()), self.context.recorder.begin(), self.id);
+        self.context.trace.record_event(|| TraceEvent::Invoked { client, invoked, text: op.summary() });
+        let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, self.link.put(&request)).await {
             Ok(Ok(response)) => {
-                self.known = response.header.as_ref().map_or(0, |header| header.revision);
-                Outcome::Answered(Answer::Put(response))
+                self.last_put_revision = response.header.as_ref().map_or(0, |header| header.revision);
+                Outcome::Success(KvResponse::Put(response))
             }
-            Ok(Err(status)) => self.context.failed(&status),
-            Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
+            Ok(Err(status)) => self.context.error_outcome(&status),
+            Err(_) => Outcome::Uncertain(NO_RESPONSE.to_owned()),
         };
-        let saw = match &outcome {
-            Outcome::Answered(_) => Saw::Done,
-            Outcome::Rejected(Code::NotFound, _) => Saw::Gone,
-            _ => Saw::Unknown,
+        let observation = match &outcome {
+            Outcome::Success(_) => LeaseOutcome::Done,
+            Outcome::Rejected(Code::NotFound, _) => LeaseOutcome::NotFound,
+            _ => LeaseOutcome::Unknown,
         };
-        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
-        self.context.recorder.end((client, self.link.place()), ask, invoked, outcome);
-        saw
+        self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
+        self.context.recorder.end((client, self.link.member()), op, invoked, outcome);
+        observation
     }
 }

@@ -29,11 +29,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
 
-use super::identity::{AGAIN, Identity, Login, Remedy};
-use crate::check::rights::NOT_LET_IN;
-use crate::local_client::{Fetched, LocalClient};
+use super::identity::{Identity, Login, RETRY_DELAY, Recovery};
+use crate::check::permissions::AUTH_FAILED;
+use crate::local_client::{LocalClient, LocalStream};
 use crate::options::Kind;
-use crate::read_gate::{GATE, ReadGates};
+use crate::read_gate::{GATE_METADATA_KEY, ReadGates};
 use crate::users::Users;
 use crate::world::address;
 
@@ -41,13 +41,13 @@ use crate::world::address;
 #[derive(Clone, Default)]
 pub struct Endpoints {
     /// In-process client of the first member.
-    pub door: LocalClient,
+    pub local_client: LocalClient,
     /// In-process clients of the other members of a cluster.
     others: Vec<LocalClient>,
     /// Flow control that slows down simulated watch streams.
     pub gates: ReadGates,
     /// The number of links created so far.
-    links: Arc<AtomicUsize>,
+    link_count: Arc<AtomicUsize>,
     /// The run's users, if it uses authentication.
     pub users: Option<Users>,
 }
@@ -55,34 +55,34 @@ pub struct Endpoints {
 impl Endpoints {
     /// Endpoints for all members of a cluster. `doors` must not be empty.
     #[must_use]
-    pub fn to_all(mut doors: Vec<LocalClient>, gates: ReadGates) -> Self {
-        let door = doors.remove(0);
-        Self { door, others: doors, gates, ..Self::default() }
+    pub fn for_members(mut local_clients: Vec<LocalClient>, gates: ReadGates) -> Self {
+        let local_client = local_clients.remove(0);
+        Self { local_client, others: local_clients, gates, ..Self::default() }
     }
 
     /// A link for a workload client, which may be a user with limited permissions.
     #[must_use]
-    pub fn link_of(&self, client: u64, kind: Kind) -> Link {
-        let identity = self.users.as_ref().map_or(Identity::Nobody, |users| users.identity_of(client));
-        self.link(kind).known_as(identity)
+    pub fn link_for_client(&self, client: u64, kind: Kind) -> Link {
+        let identity = self.users.as_ref().map_or(Identity::Anonymous, |users| users.identity_of(client));
+        self.link(kind).with_identity(identity)
     }
 
     /// A link with unrestricted permissions, for a run of this kind.
     #[must_use]
     pub fn link(&self, kind: Kind) -> Link {
-        let identity = if self.users.is_some() { Identity::root() } else { Identity::Nobody };
-        self.any_link(kind).known_as(identity)
+        let identity = if self.users.is_some() { Identity::root() } else { Identity::Anonymous };
+        self.anonymous_link(kind).with_identity(identity)
     }
 
-    fn any_link(&self, kind: Kind) -> Link {
-        let first = self.links.fetch_add(1, Ordering::Relaxed);
+    fn anonymous_link(&self, kind: Kind) -> Link {
+        let first = self.link_count.fetch_add(1, Ordering::Relaxed);
         if kind.has_network() {
-            let url = |place| format!("http://{}", address(place));
-            let channel = |place| Endpoint::from_shared(url(place)).expect("an address").connect_lazy();
+            let url = |index| format!("http://{}", address(index));
+            let channel = |index| Endpoint::from_shared(url(index)).expect("a valid URL").connect_lazy();
             let channels = (0..=self.others.len()).map(channel).collect();
-            return Link::Network(Round::new(channels, first), self.gates.clone());
+            return Link::Network(RoundRobin::new(channels, first), self.gates.clone());
         }
-        Link::Doors(Round::new([&self.door].into_iter().chain(&self.others).cloned().collect(), first))
+        Link::Local(RoundRobin::new([&self.local_client].into_iter().chain(&self.others).cloned().collect(), first))
     }
 }
 
@@ -90,59 +90,67 @@ impl Endpoints {
 #[derive(Clone)]
 pub enum Link {
     /// Generated gRPC clients over the simulated network.
-    Network(Round<Channel>, ReadGates),
+    Network(RoundRobin<Channel>, ReadGates),
     /// Direct calls to the services.
-    Doors(Round<LocalClient>),
+    Local(RoundRobin<LocalClient>),
 }
 
 /// The endpoints of all members, and the one that the client currently uses. After an error or a timeout the client
 /// fails over to the next member. Clones rotate independently.
-pub struct Round<W> {
-    ways: Vec<W>,
-    at: AtomicUsize,
+pub struct RoundRobin<W> {
+    endpoints: Vec<W>,
+    current: AtomicUsize,
     /// Index of the member that the last request went to.
-    visited: AtomicUsize,
+    last_used: AtomicUsize,
     identity: Identity,
 }
 
 /// A request in flight. Dropping it advances to the next member, unless the request succeeded.
-struct Visit<'a, W> {
-    round: &'a Round<W>,
-    was_good: bool,
+struct FailoverGuard<'a, W> {
+    round_robin: &'a RoundRobin<W>,
+    succeeded: bool,
 }
 
-impl<W> Round<W> {
-    const fn new(ways: Vec<W>, first: usize) -> Self {
-        Self { ways, at: AtomicUsize::new(first), visited: AtomicUsize::new(0), identity: Identity::Nobody }
+impl<W> RoundRobin<W> {
+    const fn new(endpoints: Vec<W>, first: usize) -> Self {
+        Self {
+            endpoints,
+            current: AtomicUsize::new(first),
+            last_used: AtomicUsize::new(0),
+            identity: Identity::Anonymous,
+        }
     }
 
-    fn way(&self) -> &W {
-        &self.ways[self.at.load(Ordering::Relaxed) % self.ways.len()]
+    fn endpoint(&self) -> &W {
+        &self.endpoints[self.current.load(Ordering::Relaxed) % self.endpoints.len()]
     }
 
-    fn move_on(&self) {
-        self.at.fetch_add(1, Ordering::Relaxed);
+    fn advance(&self) {
+        self.current.fetch_add(1, Ordering::Relaxed);
     }
 
-    async fn visit<T>(&self, visiting: impl AsyncFnOnce(&W) -> Result<T, Status>) -> Result<T, Status> {
-        self.visited.store(self.at.load(Ordering::Relaxed) % self.ways.len(), Ordering::Relaxed);
-        let mut visit = Visit { round: self, was_good: false };
-        let answered = visiting(self.way()).await;
-        visit.was_good = answered.is_ok();
-        answered
+    async fn attempt<T>(&self, call: impl AsyncFnOnce(&W) -> Result<T, Status>) -> Result<T, Status> {
+        self.last_used.store(self.current.load(Ordering::Relaxed) % self.endpoints.len(), Ordering::Relaxed);
+        let mut guard = FailoverGuard { round_robin: self, succeeded: false };
+        let result = call(self.endpoint()).await;
+        guard.succeeded = result.is_ok();
+        result
     }
 }
 
-impl<W: Clone> Clone for Round<W> {
+impl<W: Clone> Clone for RoundRobin<W> {
     fn clone(&self) -> Self {
-        Self { identity: self.identity.clone(), ..Self::new(self.ways.clone(), self.at.load(Ordering::Relaxed)) }
+        Self {
+            identity: self.identity.clone(),
+            ..Self::new(self.endpoints.clone(), self.current.load(Ordering::Relaxed))
+        }
     }
 }
 
-impl<W> Drop for Visit<'_, W> {
+impl<W> Drop for FailoverGuard<'_, W> {
     fn drop(&mut self) {
-        if !self.was_good {
-            self.round.move_on();
+        if !self.succeeded {
+            self.round_robin.advance();
         }
     }
 }
@@ -153,42 +161,44 @@ const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 const NOT_CONNECTED: &str = "transport error";
 
 /// Whether another member may serve the request, because this one is unreachable or a learner.
-pub(crate) fn is_elsewhere(status: &Status) -> bool {
+pub(crate) fn should_fail_over(status: &Status) -> bool {
     let text = status.message();
     text == NOT_CONNECTED || text.contains("connection refused") || text.contains("rpc not supported for learner")
 }
 
 /// Round-trips a message through its protobuf encoding.
-fn wire<T: Message + Default>(message: &T) -> Result<T, Status> {
+fn round_trip<T: Message + Default>(message: &T) -> Result<T, Status> {
     T::decode(message.encode_to_vec().as_slice()).map_err(|error| Status::data_loss(error.to_string()))
 }
 
 /// Calls the current member, and fails over to the next one if it is unreachable or a learner.
-macro_rules! somewhere {
-    ($round:expr, $visiting:expr) => {{
-        let mut others = $round.ways.len() - 1;
+macro_rules! with_failover {
+    ($round:expr, $call:expr) => {{
+        let mut others = $round.endpoints.len() - 1;
         loop {
-            match $round.visit($visiting).await {
-                Err(status) if others > 0 && is_elsewhere(&status) => others -= 1,
-                answered => break answered,
+            match $round.attempt($call).await {
+                Err(status) if others > 0 && should_fail_over(&status) => others -= 1,
+                result => break result,
             }
         }
     }};
 }
 
 /// Calls a unary method on a member.
-macro_rules! ask {
+macro_rules! call_unary {
     ($link:expr, $name:ident, $client:ident, $service:ident, $request:expr) => {
         match $link {
-            Self::Network(channels, _) => somewhere!(channels, async |channel: &Channel| {
+            Self::Network(channels, _) => with_failover!(channels, async |channel: &Channel| {
                 let mut client = $client::new(channel.clone());
                 // Boxed, or the future of every in-process call would be as large as this one.
-                wire(Box::pin(client.$name(channels.identity.sign(wire($request)?))).await?.get_ref())
+                round_trip(
+                    Box::pin(client.$name(channels.identity.with_credentials(round_trip($request)?))).await?.get_ref(),
+                )
             }),
-            Self::Doors(doors) => somewhere!(doors, {
-                let request = doors.identity.sign($request.clone());
-                async |door: &LocalClient| {
-                    door.ask(|services| async move { services.$service.$name(request).await }).await
+            Self::Local(clients) => with_failover!(clients, {
+                let request = clients.identity.with_credentials($request.clone());
+                async |client: &LocalClient| {
+                    client.call(|services| async move { services.$service.$name(request).await }).await
                 }
             }),
         }
@@ -196,12 +206,12 @@ macro_rules! ask {
 }
 
 /// Retries a call after recoverable auth errors, logging in again if needed.
-macro_rules! known {
-    ($link:expr, $asking:expr) => {
+macro_rules! with_auth_retry {
+    ($link:expr, $call:expr) => {
         loop {
-            match $asking {
-                Err(status) if $link.identity().remedy(&status) != Remedy::None => $link.introduce(&status).await?,
-                answered => break answered,
+            match $call {
+                Err(status) if $link.identity().recovery(&status) != Recovery::None => $link.recover(&status).await?,
+                result => break result,
             }
         }
     };
@@ -215,7 +225,7 @@ macro_rules! unary {
         /// # Errors
         /// The member returns an error or is unreachable.
         pub async fn $name(&self, request: &pb::$request) -> Result<pb::$response, Status> {
-            known!(self, ask!(self, $name, $client, $service, request))
+            with_auth_retry!(self, call_unary!(self, $name, $client, $service, request))
         }
     )*};
 }
@@ -258,7 +268,7 @@ impl Link {
     /// # Errors
     /// The member returns an error or is unreachable.
     pub async fn lock(&self, request: &LockRequest) -> Result<LockResponse, Status> {
-        known!(self, ask!(self, lock, LockClient, lock, request))
+        with_auth_retry!(self, call_unary!(self, lock, LockClient, lock, request))
     }
 
     /// Calls the `Unlock` RPC.
@@ -266,29 +276,29 @@ impl Link {
     /// # Errors
     /// The member returns an error or is unreachable.
     pub async fn unlock(&self, request: &UnlockRequest) -> Result<UnlockResponse, Status> {
-        known!(self, ask!(self, unlock, LockClient, lock, request))
+        with_auth_retry!(self, call_unary!(self, unlock, LockClient, lock, request))
     }
 
     /// Replaces the link's identity.
     #[must_use]
-    pub fn known_as(mut self, identity: Identity) -> Self {
+    pub fn with_identity(mut self, identity: Identity) -> Self {
         match &mut self {
             Self::Network(channels, _) => channels.identity = identity,
-            Self::Doors(doors) => doors.identity = identity,
+            Self::Local(clients) => clients.identity = identity,
         }
         self
     }
 
     /// The index of the Raft log entry that issued the client's token, if it has one.
     #[must_use]
-    pub fn token(&self) -> Option<u64> {
-        if let Identity::User(login) = self.identity() { login.given_at() } else { None }
+    pub fn token_index(&self) -> Option<u64> {
+        if let Identity::User(login) = self.identity() { login.token_index() } else { None }
     }
 
     const fn identity(&self) -> &Identity {
         match self {
             Self::Network(channels, _) => &channels.identity,
-            Self::Doors(doors) => &doors.identity,
+            Self::Local(clients) => &clients.identity,
         }
     }
 
@@ -297,11 +307,11 @@ impl Link {
     ///
     /// # Errors
     /// Authentication fails, or no member responds.
-    pub(super) async fn introduce(&self, refused: &Status) -> Result<(), Status> {
-        match (self.identity().remedy(refused), self.identity()) {
-            (Remedy::Token, Identity::User(login)) => Box::pin(self.log_in(login)).await,
+    pub(super) async fn recover(&self, status: &Status) -> Result<(), Status> {
+        match (self.identity().recovery(status), self.identity()) {
+            (Recovery::Reauthenticate, Identity::User(login)) => Box::pin(self.log_in(login)).await,
             _ => {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 Ok(())
             }
         }
@@ -309,44 +319,44 @@ impl Link {
 
     async fn log_in(&self, login: &Login) -> Result<(), Status> {
         // Clear the token first: a request with an invalid token is rejected.
-        login.keep(None);
+        login.set_token(None);
         for password in login.passwords() {
             let request = pb::AuthenticateRequest { name: login.user.clone(), password };
-            match ask!(self, authenticate, AuthClient, auth, &request) {
+            match call_unary!(self, authenticate, AuthClient, auth, &request) {
                 Ok(response) => {
-                    login.keep(Some(response.token));
+                    login.set_token(Some(response.token));
                     return Ok(());
                 }
                 Err(status) if status.message() == NOT_ENABLED => return Ok(()),
-                Err(status) if status.message() == NOT_LET_IN => {}
+                Err(status) if status.message() == AUTH_FAILED => {}
                 Err(status) => return Err(status),
             }
         }
-        Err(Status::invalid_argument(NOT_LET_IN))
+        Err(Status::invalid_argument(AUTH_FAILED))
     }
 
     #[must_use]
-    pub const fn places(&self) -> usize {
+    pub const fn member_count(&self) -> usize {
         match self {
-            Self::Network(channels, _) => channels.ways.len(),
-            Self::Doors(doors) => doors.ways.len(),
+            Self::Network(channels, _) => channels.endpoints.len(),
+            Self::Local(clients) => clients.endpoints.len(),
         }
     }
 
     /// Sends the next request to the member at `place`.
-    pub fn go_to(&self, place: usize) {
+    pub fn select_member(&self, index: usize) {
         match self {
-            Self::Network(channels, _) => channels.at.store(place, Ordering::Relaxed),
-            Self::Doors(doors) => doors.at.store(place, Ordering::Relaxed),
+            Self::Network(channels, _) => channels.current.store(index, Ordering::Relaxed),
+            Self::Local(clients) => clients.current.store(index, Ordering::Relaxed),
         }
     }
 
     /// The index of the member that the last request went to.
     #[must_use]
-    pub fn place(&self) -> usize {
+    pub fn member(&self) -> usize {
         match self {
-            Self::Network(channels, _) => channels.visited.load(Ordering::Relaxed),
-            Self::Doors(doors) => doors.visited.load(Ordering::Relaxed),
+            Self::Network(channels, _) => channels.last_used.load(Ordering::Relaxed),
+            Self::Local(clients) => clients.last_used.load(Ordering::Relaxed),
         }
     }
 
@@ -355,7 +365,7 @@ impl Link {
     /// # Errors
     /// The member returns an error or is unreachable.
     pub async fn range_stream(&self, request: &pb::RangeRequest) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
-        known!(self, self.open_range_stream(request).await)
+        with_auth_retry!(self, self.open_range_stream(request).await)
     }
 
     async fn open_range_stream(
@@ -364,19 +374,19 @@ impl Link {
     ) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
         match self {
             Self::Network(channels, _) => {
-                let stream = somewhere!(channels, async |channel: &Channel| {
+                let stream = with_failover!(channels, async |channel: &Channel| {
                     let mut client = KvClient::new(channel.clone());
-                    Box::pin(client.range_stream(channels.identity.sign(wire(request)?))).await
+                    Box::pin(client.range_stream(channels.identity.with_credentials(round_trip(request)?))).await
                 })?;
                 let stream = stream.into_inner();
-                let by_wire = stream.map(|message| message.and_then(|message| wire(&message)));
-                Ok(Streaming::from_stream(Box::pin(by_wire)))
+                let decoded = stream.map(|message| message.and_then(|message| round_trip(&message)));
+                Ok(Streaming::from_stream(Box::pin(decoded)))
             }
-            Self::Doors(doors) => {
-                let stream = somewhere!(doors, {
-                    let request = doors.identity.sign(request.clone());
-                    async |door: &LocalClient| {
-                        door.ask(|services| async move { services.kv.range_stream(request).await }).await
+            Self::Local(clients) => {
+                let stream = with_failover!(clients, {
+                    let request = clients.identity.with_credentials(request.clone());
+                    async |client: &LocalClient| {
+                        client.call(|services| async move { services.kv.range_stream(request).await }).await
                     }
                 })?;
                 Ok(Streaming::from_stream(Box::pin(stream)))
@@ -391,18 +401,20 @@ impl Link {
     pub async fn snapshot(&self, request: &pb::SnapshotRequest) -> Result<Streaming<pb::SnapshotResponse>, Status> {
         match self {
             Self::Network(channels, _) => {
-                let stream = somewhere!(channels, async |channel: &Channel| {
-                    MaintenanceClient::new(channel.clone()).snapshot(channels.identity.sign(wire(request)?)).await
+                let stream = with_failover!(channels, async |channel: &Channel| {
+                    MaintenanceClient::new(channel.clone())
+                        .snapshot(channels.identity.with_credentials(round_trip(request)?))
+                        .await
                 })?;
                 let stream = stream.into_inner();
-                let by_wire = stream.map(|message| message.and_then(|message| wire(&message)));
-                Ok(Streaming::from_stream(Box::pin(by_wire)))
+                let decoded = stream.map(|message| message.and_then(|message| round_trip(&message)));
+                Ok(Streaming::from_stream(Box::pin(decoded)))
             }
-            Self::Doors(doors) => {
-                let stream = somewhere!(doors, {
-                    let request = doors.identity.sign(*request);
-                    async |door: &LocalClient| {
-                        door.ask(|services| async move { services.maintenance.snapshot(request).await }).await
+            Self::Local(clients) => {
+                let stream = with_failover!(clients, {
+                    let request = clients.identity.with_credentials(*request);
+                    async |client: &LocalClient| {
+                        client.call(|services| async move { services.maintenance.snapshot(request).await }).await
                     }
                 })?;
                 Ok(Streaming::from_stream(Box::pin(stream)))
@@ -418,7 +430,7 @@ impl Link {
         &self,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
-        known!(self, self.renew_once(request).await)
+        with_auth_retry!(self, self.renew_once(request).await)
     }
 
     async fn renew_once(
@@ -426,56 +438,63 @@ impl Link {
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
         match self {
-            Self::Network(channels, _) => somewhere!(channels, async |channel: &Channel| {
-                let requests = channels.identity.sign(tokio_stream::iter([wire(&request)?]));
-                let mut answers = LeaseClient::new(channel.clone()).lease_keep_alive(requests).await?.into_inner();
-                answers.message().await?.map(|answer| wire(&answer)).transpose()
+            Self::Network(channels, _) => with_failover!(channels, async |channel: &Channel| {
+                let requests = channels.identity.with_credentials(tokio_stream::iter([round_trip(&request)?]));
+                let mut responses = LeaseClient::new(channel.clone()).lease_keep_alive(requests).await?.into_inner();
+                responses.message().await?.map(|response| round_trip(&response)).transpose()
             }),
-            Self::Doors(doors) => {
-                somewhere!(doors, {
+            Self::Local(clients) => {
+                with_failover!(clients, {
                     let requests = Streaming::from_stream(Box::pin(tokio_stream::iter([Ok(request)])));
-                    let requests = doors.identity.sign(requests);
-                    let asking = move |services: Arc<crate::local_client::Services>| async move {
-                        let mut answers = services.lease.lease_keep_alive(requests).await?.into_inner();
-                        Ok(Response::new(answers.next().await.transpose()?))
+                    let requests = clients.identity.with_credentials(requests);
+                    let call = move |services: Arc<crate::local_client::Services>| async move {
+                        let mut responses = services.lease.lease_keep_alive(requests).await?.into_inner();
+                        Ok(Response::new(responses.next().await.transpose()?))
                     };
-                    async move |door: &LocalClient| door.ask(asking).await
+                    async move |client: &LocalClient| client.call(call).await
                 })
             }
         }
     }
 
-    /// Opens a watch stream that buffers up to `appetite` messages for the client.
+    /// Opens a watch stream that buffers up to `capacity` messages for the client.
     ///
     /// # Errors
     /// The member returns an error or is unreachable.
-    pub async fn watch(&self, requests: mpsc::Receiver<pb::WatchRequest>, appetite: u64) -> Result<Watching, Status> {
+    pub async fn watch(
+        &self,
+        requests: mpsc::Receiver<pb::WatchRequest>,
+        capacity: u64,
+    ) -> Result<WatchStream, Status> {
         match self {
             Self::Network(channels, gates) => {
                 // Each new stream goes to the next member, whether the last one ended or the client closed it.
-                channels.move_on();
-                let gate = gates.open(appetite);
-                let requests = ReceiverStream::new(requests).filter_map(|request| wire(&request).ok());
-                let mut request = channels.identity.sign(requests);
-                let number = gate.to_string().parse().map_err(|_| Status::internal("digits are lawful"))?;
-                request.metadata_mut().insert(GATE, number);
-                let responses = WatchClient::new(channels.way().clone()).watch(request).await?.into_inner();
-                Ok(Watching::Network { responses, gates: gates.clone(), gate })
+                channels.advance();
+                let gate = gates.open(capacity);
+                let requests = ReceiverStream::new(requests).filter_map(|request| round_trip(&request).ok());
+                let mut request = channels.identity.with_credentials(requests);
+                let number =
+                    gate.to_string().parse().map_err(|_| Status::internal("gate number is not valid metadata"))?;
+                request.metadata_mut().insert(GATE_METADATA_KEY, number);
+                let responses = WatchClient::new(channels.endpoint().clone()).watch(request).await?.into_inner();
+                Ok(WatchStream::Network { responses, gates: gates.clone(), gate })
             }
-            Self::Doors(doors) => {
-                doors.move_on();
-                for _ in doors.ways.iter().skip(1).filter(|_| !doors.way().is_open()) {
-                    doors.move_on();
+            Self::Local(clients) => {
+                clients.advance();
+                for _ in clients.endpoints.iter().skip(1).filter(|_| !clients.endpoint().is_open()) {
+                    clients.advance();
                 }
-                doors.visited.store(doors.at.load(Ordering::Relaxed) % doors.ways.len(), Ordering::Relaxed);
-                doors.way().watch(doors.identity.sign(requests), appetite).map(Watching::Door)
+                clients
+                    .last_used
+                    .store(clients.current.load(Ordering::Relaxed) % clients.endpoints.len(), Ordering::Relaxed);
+                clients.endpoint().watch(clients.identity.with_credentials(requests), capacity).map(WatchStream::Local)
             }
         }
     }
 }
 
 /// The client side of a watch stream.
-pub enum Watching {
+pub enum WatchStream {
     /// Over the network, throttled by a read gate.
     Network {
         responses: Streaming<pb::WatchResponse>,
@@ -484,27 +503,29 @@ pub enum Watching {
         gate: u64,
     },
     /// In-process.
-    Door(Fetched<pb::WatchResponse>),
+    Local(LocalStream<pb::WatchResponse>),
 }
 
-impl Watching {
+impl WatchStream {
     /// The next message, or `None` at the end of the stream.
     ///
     /// # Errors
     /// The stream failed.
     pub async fn message(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         match self {
-            Self::Network { responses, .. } => responses.message().await?.map(|message| wire(&message)).transpose(),
-            Self::Door(fetched) => fetched.responses.message().await,
+            Self::Network { responses, .. } => {
+                responses.message().await?.map(|message| round_trip(&message)).transpose()
+            }
+            Self::Local(stream) => stream.responses.message().await,
         }
     }
 
     /// Returns a flow-control credit after the client has processed a message.
-    pub fn done(&self) {
+    pub fn release_credit(&self) {
         match self {
-            Self::Network { gates, gate, .. } => gates.give(*gate),
+            Self::Network { gates, gate, .. } => gates.return_credit(*gate),
             // Capacity was already released when the message was received.
-            Self::Door(_) => {}
+            Self::Local(_) => {}
         }
     }
 }

@@ -17,66 +17,66 @@ use tonic::Status;
 
 use super::context::ClientContext;
 use super::link::Link;
-use super::{NO_ANSWER, PATIENCE};
+use super::{NO_RESPONSE, REQUEST_TIMEOUT};
 use crate::check::locks::{GUARDED, LOCK};
 use crate::options::{chance, pick};
-use crate::record::{Answer, Ask, Outcome};
+use crate::record::{KvRequest, KvResponse, Outcome};
 use crate::timeline::TraceEvent;
 
 /// The ID of the first lock client.
-pub const FIRST: u64 = 500;
+pub const FIRST_ID: u64 = 500;
 
 /// A client that contends for the lock.
 pub struct Locker {
     id: u64,
     link: Link,
-    dice: Entropy,
-    values: u64,
+    rng: Entropy,
+    value_count: u64,
     context: Arc<ClientContext>,
 }
 
 impl Locker {
     #[must_use]
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
-        let dice = Entropy::seeded(context.seed_of(id));
-        Self { id, link: context.link(), dice, values: 0, context: Arc::clone(context) }
+        let rng = Entropy::seeded(context.client_seed(id));
+        Self { id, link: context.link(), rng, value_count: 0, context: Arc::clone(context) }
     }
 
     /// Acquires the lock repeatedly until shutdown.
     pub async fn run(mut self) {
         let mut count = 0;
-        while !self.context.finish.is_near() {
+        while !self.context.shutdown.is_requested() {
             count += 1;
-            self.take_turn((self.id * 1_000 + count).cast_signed()).await;
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(0, 300))).await;
+            self.lock_once((self.id * 1_000 + count).cast_signed()).await;
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(0, 300))).await;
         }
     }
 
     /// One lock attempt with a new lease: acquire, write, release.
-    async fn take_turn(&mut self, lease: i64) {
-        let grant = pb::LeaseGrantRequest { id: lease, ttl: pick(&mut self.dice, &[2, 3, 5, 8]) };
-        if !matches!(tokio::time::timeout(PATIENCE, self.link.lease_grant(&grant)).await, Ok(Ok(_))) {
+    async fn lock_once(&mut self, lease: i64) {
+        let grant = pb::LeaseGrantRequest { id: lease, ttl: pick(&mut self.rng, &[2, 3, 5, 8]) };
+        if !matches!(tokio::time::timeout(REQUEST_TIMEOUT, self.link.lease_grant(&grant)).await, Ok(Ok(_))) {
             return;
         }
         // Some clients time out early and leave the other waiters queued.
-        let patience = if chance(&mut self.dice, 300) { self.dice.draw(1, 1_000) } else { 20_000 };
+        let timeout_millis = if chance(&mut self.rng, 300) { self.rng.draw(1, 1_000) } else { 20_000 };
         let request = LockRequest { name: Bytes::from_static(LOCK), lease };
-        let locked = tokio::time::timeout(Duration::from_millis(patience), self.link.lock(&request)).await;
+        let result = tokio::time::timeout(Duration::from_millis(timeout_millis), self.link.lock(&request)).await;
         let client = self.id;
-        self.context.trace.line(|| format!("locker {client}: lease {lease} {locked:?}"));
-        let key = if let Ok(Ok(response)) = locked { response.key } else { Bytes::new() };
+        self.context.trace.log(|| format!("locker {client}: lease {lease} {result:?}"));
+        let key = if let Ok(Ok(response)) = result { response.key } else { Bytes::new() };
         if !key.is_empty() {
             self.hold(&key).await;
         }
         // A client that dies sends nothing, so its lock remains until the lease expires.
-        match self.dice.draw(0, 9) {
+        match self.rng.draw(0, 9) {
             0 => {}
             1..=4 if !key.is_empty() => {
-                let _ = tokio::time::timeout(PATIENCE, self.link.unlock(&UnlockRequest { key })).await;
+                let _ = tokio::time::timeout(REQUEST_TIMEOUT, self.link.unlock(&UnlockRequest { key })).await;
             }
             _ => {
                 let request = pb::LeaseRevokeRequest { id: lease };
-                let _ = tokio::time::timeout(PATIENCE, self.link.lease_revoke(&request)).await;
+                let _ = tokio::time::timeout(REQUEST_TIMEOUT, self.link.lease_revoke(&request)).await;
             }
         }
     }
@@ -84,52 +84,54 @@ impl Locker {
     /// Writes a few times while it holds the lock. Between writes it may sleep for longer than the lease's TTL.
     async fn hold(&mut self, key: &Bytes) {
         let range = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
-        let found =
-            self.record(Ask::Range(range.clone()), async |link: &Link| link.range(&range).await.map(Answer::Range));
-        let Outcome::Answered(Answer::Range(found)) = found.await else { return };
-        let Some(created) = found.kvs.first().map(|kv| kv.create_revision) else { return };
-        for _ in 0..self.dice.draw(1, 8) {
-            let pause = if chance(&mut self.dice, 50) { 6_000 } else { 150 };
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(0, pause))).await;
-            let request = self.guarded(key, created);
-            let wrote =
-                self.record(Ask::Txn(request.clone()), async |link: &Link| link.txn(&request).await.map(Answer::Txn));
-            if matches!(wrote.await, Outcome::Answered(Answer::Txn(response)) if !response.succeeded) {
+        let read = self.record(KvRequest::Range(range.clone()), async |link: &Link| {
+            link.range(&range).await.map(KvResponse::Range)
+        });
+        let Outcome::Success(KvResponse::Range(range_response)) = read.await else { return };
+        let Some(create_revision) = range_response.kvs.first().map(|kv| kv.create_revision) else { return };
+        for _ in 0..self.rng.draw(1, 8) {
+            let pause = if chance(&mut self.rng, 50) { 6_000 } else { 150 };
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(0, pause))).await;
+            let request = self.guarded_put(key, create_revision);
+            let write = self.record(KvRequest::Txn(request.clone()), async |link: &Link| {
+                link.txn(&request).await.map(KvResponse::Txn)
+            });
+            if matches!(write.await, Outcome::Success(KvResponse::Txn(response)) if !response.succeeded) {
                 return;
             }
         }
     }
 
     /// A put that succeeds only while this client's lock key still has the given create revision.
-    fn guarded(&mut self, key: &Bytes, created: i64) -> pb::TxnRequest {
-        self.values += 1;
-        let value = Bytes::from(format!("{}:{};", self.id, self.values));
+    fn guarded_put(&mut self, key: &Bytes, create_revision: i64) -> pb::TxnRequest {
+        self.value_count += 1;
+        let value = Bytes::from(format!("{}:{};", self.id, self.value_count));
         let put = pb::PutRequest { key: Bytes::from_static(GUARDED), value, ..pb::PutRequest::default() };
-        let proof = pb::Compare {
+        let guard = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Create.into(),
             key: key.clone(),
             range_end: Bytes::new(),
-            target_union: Some(TargetUnion::CreateRevision(created)),
+            target_union: Some(TargetUnion::CreateRevision(create_revision)),
         };
         let success = vec![pb::RequestOp { request: Some(Request::RequestPut(put)) }];
-        pb::TxnRequest { compare: vec![proof], success, failure: Vec::new() }
+        pb::TxnRequest { compare: vec![guard], success, failure: Vec::new() }
     }
 
     /// Executes an operation and records it in the KV history.
-    async fn record(&self, ask: Ask, asking: impl AsyncFnOnce(&Link) -> Result<Answer, Status>) -> Outcome {
+    async fn record(&self, op: KvRequest, call: impl AsyncFnOnce(&Link) -> Result<KvResponse, Status>) -> Outcome {
         let (invoked, client) = (self.context.recorder.begin(), self.id);
-        self.context.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });
-        let outcome = match tokio::time::timeout(PATIENCE, asking(&self.link)).await {
-            Ok(Ok(answer)) => Outcome::Answered(answer),
-            Ok(Err(status)) => self.context.failed(&status),
-            Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
+        self.context.trace.record_event(|| TraceEvent::Invoked { client, invoked, text: op.summary() });
+        let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, call(&self.link)).await {
+            Ok(Ok(response)) => Outcome::Success(response),
+            Ok(Err(status)) => self.context.error_outcome(&status),
+            Err(_) => Outcome::Uncertain(NO_RESPONSE.to_owned()),
         };
         self.context
             .trace
-            .note(&[client, invoked, outcome.digest()], || format!("locker {client}: {ask:?} {outcome:?}"));
-        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
-        self.context.recorder.end((client, self.link.place()), ask, invoked, outcome.clone());
+            .log_values(&[client, invoked, outcome.digest()], || format!("locker {client}: {op:?} {outcome:?}"));
+        self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
+        self.context.recorder.end((client, self.link.member()), op, invoked, outcome.clone());
         outcome
     }
 }

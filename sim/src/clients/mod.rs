@@ -28,40 +28,40 @@ use madsim::time::Instant;
 use tonic::{Code, Status};
 
 use self::context::ClientContext;
-use self::link::{Link, is_elsewhere};
+use self::link::{Link, should_fail_over};
 use self::workload::Workload;
-use crate::check::rights::is_refusal;
-use crate::options::{PATIENCE_MILLIS, chance};
-use crate::record::{Answer, Ask, Outcome};
+use crate::check::permissions::is_auth_error;
+use crate::options::{CLIENT_TIMEOUT_MILLIS, chance};
+use crate::record::{KvRequest, KvResponse, Outcome};
 use crate::timeline::TraceEvent;
 
 /// The request timeout of clients other than the workload clients.
-const PATIENCE: Duration = Duration::from_millis(PATIENCE_MILLIS);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(CLIENT_TIMEOUT_MILLIS);
 /// The timeout of a physical compaction. Sweeping everything that a run can write takes less, even at three rows per
 /// batch with 10 ms pauses.
-const SWEEP_PATIENCE: Duration = Duration::from_secs(60);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Recorded for an operation that its client deliberately cancelled early.
-pub const GIVEN_UP: &str = "given up";
+pub const CANCELLED: &str = "given up";
 /// Recorded for an operation that timed out.
-pub const NO_ANSWER: &str = "no answer";
+pub const NO_RESPONSE: &str = "no answer";
 /// Maximum wait before a client cancels an operation early, in milliseconds.
-const IMPATIENCE_MILLIS_MAX: u64 = 20;
+const EARLY_CANCEL_MILLIS_MAX: u64 = 20;
 
 /// A KV workload client.
 pub struct Client {
     id: u64,
     link: Link,
     workload: Workload,
-    dice: Entropy,
+    rng: Entropy,
     context: Arc<ClientContext>,
 }
 
 impl Client {
     #[must_use]
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
-        let mut dice = Entropy::seeded(context.seed_of(id));
-        let workload = Workload::new(id, dice.draw(0, u64::MAX), &context.options.load);
-        Self { id, link: context.link_of(id), workload, dice, context: Arc::clone(context) }
+        let mut rng = Entropy::seeded(context.client_seed(id));
+        let workload = Workload::new(id, rng.draw(0, u64::MAX), &context.options.load);
+        Self { id, link: context.link_for_client(id), workload, rng, context: Arc::clone(context) }
     }
 
     #[must_use]
@@ -71,63 +71,65 @@ impl Client {
 
     /// Runs until shutdown.
     pub async fn run(mut self) {
-        // Operations start 0 to `widest` microseconds apart, half of that on average.
+        // Operations start 0 to `gap_max` microseconds apart, half of that on average.
         let load = &self.context.options.load;
-        let widest = 2 * load.clients * 1_000_000 / load.rate;
+        let gap_max = 2 * load.clients * 1_000_000 / load.rate;
         let mut next = Instant::now();
-        while !self.context.finish.is_near() {
-            next = (next + Duration::from_micros(self.dice.draw(0, widest))).max(Instant::now());
+        while !self.context.shutdown.is_requested() {
+            next = (next + Duration::from_micros(self.rng.draw(0, gap_max))).max(Instant::now());
             tokio::time::sleep_until(next).await;
-            self.operate().await;
+            self.run_operation().await;
         }
     }
 
     /// Runs `count` operations sequentially.
-    pub async fn run_some(mut self, count: u64) {
+    pub async fn run_operations(mut self, count: u64) {
         for _ in 0..count {
             tokio::time::sleep(Duration::from_millis(2)).await;
-            self.operate().await;
+            self.run_operation().await;
         }
     }
 
     /// Generates, sends and records one operation.
-    pub async fn operate(&mut self) {
-        let ask = self.workload.draw();
-        let is_impatient = chance(&mut self.dice, self.context.options.load.impatience);
-        let patience = if is_impatient {
-            Duration::from_millis(self.dice.draw(1, IMPATIENCE_MILLIS_MAX))
-        } else if matches!(&ask, Ask::Compact(request) if request.physical) {
+    pub async fn run_operation(&mut self) {
+        let op = self.workload.draw();
+        let cancels_early = chance(&mut self.rng, self.context.options.load.cancel_per_mille);
+        let timeout = if cancels_early {
+            Duration::from_millis(self.rng.draw(1, EARLY_CANCEL_MILLIS_MAX))
+        } else if matches!(&op, KvRequest::Compact(request) if request.physical) {
             // A physical compaction responds only after the whole sweep.
-            SWEEP_PATIENCE
+            SWEEP_TIMEOUT
         } else {
-            Duration::from_millis(self.context.options.load.patience_millis)
+            Duration::from_millis(self.context.options.load.timeout_millis)
         };
         let invoked = self.context.recorder.begin();
         let id = self.id;
-        self.context.trace.note(&[id, invoked, ask.digest()], || format!("client {id} asks {invoked}: {ask:?}"));
-        self.context.trace.show(|| TraceEvent::Asked { client: id, invoked, text: ask.sketch() });
-        let answered = tokio::time::timeout(patience, self.send(&ask)).await;
-        let outcome = match answered {
-            Ok(Ok(answer)) => Outcome::Answered(answer),
-            Ok(Err(status)) => self.context.failed(&status),
-            Err(_) if is_impatient => Outcome::Uncertain(GIVEN_UP.to_owned()),
-            Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
+        self.context.trace.log_values(&[id, invoked, op.digest()], || format!("client {id} asks {invoked}: {op:?}"));
+        self.context.trace.record_event(|| TraceEvent::Invoked { client: id, invoked, text: op.summary() });
+        let result = tokio::time::timeout(timeout, self.send(&op)).await;
+        let outcome = match result {
+            Ok(Ok(response)) => Outcome::Success(response),
+            Ok(Err(status)) => self.context.error_outcome(&status),
+            Err(_) if cancels_early => Outcome::Uncertain(CANCELLED.to_owned()),
+            Err(_) => Outcome::Uncertain(NO_RESPONSE.to_owned()),
         };
-        self.context.trace.note(&[id, invoked, outcome.digest()], || format!("client {id} got {invoked}: {outcome:?}"));
-        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
-        self.workload.learn(&ask, &outcome);
-        self.context.recorder.end((id, self.link.place()), ask, invoked, outcome);
+        self.context
+            .trace
+            .log_values(&[id, invoked, outcome.digest()], || format!("client {id} got {invoked}: {outcome:?}"));
+        self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
+        self.workload.observe(&op, &outcome);
+        self.context.recorder.end((id, self.link.member()), op, invoked, outcome);
     }
 
-    async fn send(&self, ask: &Ask) -> Result<Answer, Status> {
-        Ok(match ask {
-            Ask::Put(request) => Answer::Put(self.link.put(request).await?),
-            Ask::Range(request) => Answer::Range(self.link.range(request).await?),
-            Ask::Delete(request) => Answer::Delete(self.link.delete_range(request).await?),
-            Ask::Txn(request) => Answer::Txn(self.link.txn(request).await?),
-            Ask::HashKv(request) => Answer::HashKv(self.link.hash_kv(request).await?),
-            Ask::Compact(request) => Answer::Compact(self.link.compact(request).await?),
-            Ask::Stream(request) => Answer::Range(self.stream(request).await?),
+    async fn send(&self, op: &KvRequest) -> Result<KvResponse, Status> {
+        Ok(match op {
+            KvRequest::Put(request) => KvResponse::Put(self.link.put(request).await?),
+            KvRequest::Range(request) => KvResponse::Range(self.link.range(request).await?),
+            KvRequest::Delete(request) => KvResponse::Delete(self.link.delete_range(request).await?),
+            KvRequest::Txn(request) => KvResponse::Txn(self.link.txn(request).await?),
+            KvRequest::HashKv(request) => KvResponse::HashKv(self.link.hash_kv(request).await?),
+            KvRequest::Compact(request) => KvResponse::Compact(self.link.compact(request).await?),
+            KvRequest::Stream(request) => KvResponse::Range(self.stream(request).await?),
         })
     }
 
@@ -150,9 +152,9 @@ impl Client {
     }
 }
 
-fn failed(status: &Status) -> Outcome {
+fn error_outcome(status: &Status) -> Outcome {
     let text = status.message().to_owned();
-    if is_elsewhere(status) || is_refusal(&text) {
+    if should_fail_over(status) || is_auth_error(&text) {
         return Outcome::Refused(text);
     }
     match status.code() {

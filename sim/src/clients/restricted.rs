@@ -16,15 +16,15 @@ use tonic::Status;
 use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::Link;
-use super::{NO_ANSWER, PATIENCE};
-use crate::check::rights::needs::{Access, Need};
-use crate::check::rights::{Claim, DENIED, Judged, Told};
+use super::{NO_RESPONSE, REQUEST_TIMEOUT};
+use crate::check::permissions::needs::{Access, Requirement};
+use crate::check::permissions::{AuthObservation, AuthOutcome, AuthView, PERMISSION_DENIED};
 use crate::leases::now;
 use crate::options::{chance, pick};
-use crate::record::{Answer, Ask, Outcome};
+use crate::record::{KvRequest, KvResponse, Outcome};
 
 /// The ID of the first restricted client.
-pub const FIRST: u64 = 400;
+pub const FIRST_ID: u64 = 400;
 /// The shared leases: the first ID and the count.
 const LEASES: (i64, u64) = (7_000, 6);
 /// Maximum duration of a watch, in milliseconds.
@@ -35,9 +35,9 @@ pub struct RestrictedClient {
     id: u64,
     user: String,
     link: Link,
-    dice: Entropy,
+    rng: Entropy,
     keys: Keys,
-    values: u64,
+    value_count: u64,
     context: Arc<ClientContext>,
 }
 
@@ -45,21 +45,21 @@ impl RestrictedClient {
     /// Creates client `id`, which authenticates as `user`.
     #[must_use]
     pub fn new(id: u64, user: String, context: &Arc<ClientContext>) -> Self {
-        let (dice, keys) = (Entropy::seeded(context.seed_of(id)), Keys::of(&context.options.load));
-        Self { id, user, link: context.link_of(id), dice, keys, values: 0, context: Arc::clone(context) }
+        let (rng, keys) = (Entropy::seeded(context.client_seed(id)), Keys::from_load(&context.options.load));
+        Self { id, user, link: context.link_for_client(id), rng, keys, value_count: 0, context: Arc::clone(context) }
     }
 
     /// Runs until shutdown.
     pub async fn run(mut self) {
-        while !self.context.finish.is_near() {
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(10, 300))).await;
-            let lease = LEASES.0 + self.dice.draw(0, LEASES.1 - 1).cast_signed();
-            match self.dice.draw(0, 11) {
+        while !self.context.shutdown.is_requested() {
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(10, 300))).await;
+            let lease = LEASES.0 + self.rng.draw(0, LEASES.1 - 1).cast_signed();
+            match self.rng.draw(0, 11) {
                 0 | 1 => self.grant(lease).await,
                 2..=4 => self.attach(lease).await,
                 5 | 6 => self.renew(lease).await,
-                7 | 8 => self.look(lease).await,
-                9 if chance(&mut self.dice, 500) => self.revoke(lease).await,
+                7 | 8 => self.time_to_live(lease).await,
+                9 if chance(&mut self.rng, 500) => self.revoke(lease).await,
                 9 => self.list().await,
                 _ => self.watch().await,
             }
@@ -67,138 +67,156 @@ impl RestrictedClient {
     }
 
     async fn grant(&mut self, id: i64) {
-        let request = pb::LeaseGrantRequest { id, ttl: pick(&mut self.dice, &[2, 5, 20]) };
-        let (sent, granting) = (now(), self.link.lease_grant(&request));
-        let granted = within(granting).await;
-        self.claim((vec![Need::Name], self.here()), sent, granted.map(drop));
+        let request = pb::LeaseGrantRequest { id, ttl: pick(&mut self.rng, &[2, 5, 20]) };
+        let (sent, call) = (now(), self.link.lease_grant(&request));
+        let result = with_timeout(call).await;
+        self.record_auth_result((vec![Requirement::Authenticated], self.at_last_member()), sent, result.map(drop));
     }
 
     /// Attaches a key to the lease, and also records the put in the KV history.
     async fn attach(&mut self, lease: i64) {
-        self.values += 1;
-        let value = Bytes::from(format!("{}:{};", self.id, self.values));
-        let (key, prev_kv) = (self.keys.draw(&mut self.dice), chance(&mut self.dice, 300));
+        self.value_count += 1;
+        let value = Bytes::from(format!("{}:{};", self.id, self.value_count));
+        let (key, prev_kv) = (self.keys.draw(&mut self.rng), chance(&mut self.rng, 300));
         let request = pb::PutRequest { key, value, lease, prev_kv, ..pb::PutRequest::default() };
-        let (ask, invoked, sent) = (Ask::Put(request.clone()), self.context.recorder.begin(), now());
-        let outcome = match tokio::time::timeout(PATIENCE, self.link.put(&request)).await {
-            Ok(Ok(response)) => Outcome::Answered(Answer::Put(response)),
-            Ok(Err(status)) => self.context.failed(&status),
-            Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
+        let (op, invoked, sent) = (KvRequest::Put(request.clone()), self.context.recorder.begin(), now());
+        let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, self.link.put(&request)).await {
+            Ok(Ok(response)) => Outcome::Success(KvResponse::Put(response)),
+            Ok(Err(status)) => self.context.error_outcome(&status),
+            Err(_) => Outcome::Uncertain(NO_RESPONSE.to_owned()),
         };
-        if let (Outcome::Answered(_), Some(token)) = (&outcome, self.link.token()) {
+        if let (Outcome::Success(_), Some(token)) = (&outcome, self.link.token_index()) {
             // No requirements: this checks only that the token was still valid.
-            self.claim_with(Some(token), (Vec::new(), Judged::Now), sent, Ok(()));
+            self.record_auth_result_with_token(Some(token), (Vec::new(), AuthView::Linearizable), sent, Ok(()));
         }
         self.context
             .trace
-            .note(&[self.id, invoked, outcome.digest()], || format!("{}: {ask:?} {outcome:?}", self.user));
-        self.context.recorder.end((self.id, self.link.place()), ask, invoked, outcome);
+            .log_values(&[self.id, invoked, outcome.digest()], || format!("{}: {op:?} {outcome:?}", self.user));
+        self.context.recorder.end((self.id, self.link.member()), op, invoked, outcome);
     }
 
     async fn renew(&self, id: i64) {
         let sent = now();
-        let renewed = within(self.link.renew(pb::LeaseKeepAliveRequest { id })).await;
-        self.claim((vec![Need::KeysOf(Access::Write, id)], self.here()), sent, renewed.map(drop));
+        let result = with_timeout(self.link.renew(pb::LeaseKeepAliveRequest { id })).await;
+        self.record_auth_result(
+            (vec![Requirement::LeaseKeys(Access::Write, id)], self.at_last_member()),
+            sent,
+            result.map(drop),
+        );
     }
 
     async fn revoke(&self, id: i64) {
         let sent = now();
-        let revoked = within(self.link.lease_revoke(&pb::LeaseRevokeRequest { id })).await;
-        self.claim((vec![Need::KeysOf(Access::Write, id)], Judged::Now), sent, revoked.map(drop));
+        let result = with_timeout(self.link.lease_revoke(&pb::LeaseRevokeRequest { id })).await;
+        self.record_auth_result(
+            (vec![Requirement::LeaseKeys(Access::Write, id)], AuthView::Linearizable),
+            sent,
+            result.map(drop),
+        );
     }
 
-    async fn look(&mut self, id: i64) {
-        let (sent, keys) = (now(), chance(&mut self.dice, 800));
-        let seen = within(self.link.lease_time_to_live(&pb::LeaseTimeToLiveRequest { id, keys })).await;
-        let need = if keys { Need::KeysOf(Access::Read, id) } else { Need::Name };
+    async fn time_to_live(&mut self, id: i64) {
+        let (sent, keys) = (now(), chance(&mut self.rng, 800));
+        let result = with_timeout(self.link.lease_time_to_live(&pb::LeaseTimeToLiveRequest { id, keys })).await;
+        let requirement = if keys { Requirement::LeaseKeys(Access::Read, id) } else { Requirement::Authenticated };
         // Every returned key must be readable, including keys attached after the permission check.
-        let told = seen.as_ref().map_or_else(|_| Vec::new(), |response| response.keys.clone());
-        self.claim((vec![need], self.here()), sent, seen.map(drop));
-        for key in told {
-            self.claim((vec![Need::Keys(Access::Read, key, Bytes::new())], self.here()), sent, Ok(()));
+        let returned_keys = result.as_ref().map_or_else(|_| Vec::new(), |response| response.keys.clone());
+        self.record_auth_result((vec![requirement], self.at_last_member()), sent, result.map(drop));
+        for key in returned_keys {
+            self.record_auth_result(
+                (vec![Requirement::Keys(Access::Read, key, Bytes::new())], self.at_last_member()),
+                sent,
+                Ok(()),
+            );
         }
     }
 
     async fn list(&self) {
         let sent = now();
-        let listed = within(self.link.lease_leases(&pb::LeaseLeasesRequest {})).await;
-        let leases = listed.as_ref().map_or_else(|_| Vec::new(), |response| response.leases.clone());
+        let result = with_timeout(self.link.lease_leases(&pb::LeaseLeasesRequest {})).await;
+        let leases = result.as_ref().map_or_else(|_| Vec::new(), |response| response.leases.clone());
         // A denial does not say which lease caused it, so only successes are checked.
-        if listed.is_ok() {
+        if result.is_ok() {
             for lease in leases {
-                self.claim((vec![Need::KeysOf(Access::Read, lease.id)], self.here()), sent, Ok(()));
+                self.record_auth_result(
+                    (vec![Requirement::LeaseKeys(Access::Read, lease.id)], self.at_last_member()),
+                    sent,
+                    Ok(()),
+                );
             }
         }
     }
 
     /// Watches briefly. An accepted watcher stays active even if its user loses the permission.
     async fn watch(&mut self) {
-        let (key, other) = (self.keys.draw(&mut self.dice), self.keys.draw(&mut self.dice));
-        let (key, range_end) = match self.dice.draw(0, 5) {
+        let (key, other) = (self.keys.draw(&mut self.rng), self.keys.draw(&mut self.rng));
+        let (key, range_end) = match self.rng.draw(0, 5) {
             0..=2 => (key, Bytes::new()),
             3 => (key, Bytes::from_static(b"\0")),
             4 if key < other => (key, other),
             _ => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
         };
-        let need = Need::Keys(Access::Read, key.clone(), range_end.clone());
+        let requirement = Requirement::Keys(Access::Read, key.clone(), range_end.clone());
         let request = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..pb::WatchCreateRequest::default() };
-        let (asks, requests) = mpsc::channel(1);
+        let (sender, requests) = mpsc::channel(1);
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.clone())) };
-        asks.try_send(create).expect("there is room for one");
-        let (sent, until) = (now(), now() + Duration::from_millis(self.dice.draw(1, WATCH_MILLIS)));
-        let Ok(Ok(mut stream)) = tokio::time::timeout(PATIENCE, self.link.watch(requests, 10)).await else { return };
-        while let Some(left) = until.checked_sub(now()).filter(|left| !left.is_zero()) {
-            let Ok(Ok(Some(response))) = tokio::time::timeout(left, stream.message()).await else { return };
-            stream.done();
+        sender.try_send(create).expect("the channel has capacity for one request");
+        let (sent, deadline) = (now(), now() + Duration::from_millis(self.rng.draw(1, WATCH_MILLIS)));
+        let Ok(Ok(mut stream)) = tokio::time::timeout(REQUEST_TIMEOUT, self.link.watch(requests, 10)).await else {
+            return;
+        };
+        while let Some(remaining) = deadline.checked_sub(now()).filter(|remaining| !remaining.is_zero()) {
+            let Ok(Ok(Some(response))) = tokio::time::timeout(remaining, stream.message()).await else { return };
+            stream.release_credit();
             if response.created {
-                let refused = Status::unknown(response.cancel_reason.clone());
-                let created = if response.canceled { Err(refused) } else { Ok(()) };
-                self.claim((vec![need.clone()], self.here()), sent, created);
+                let status = Status::unknown(response.cancel_reason.clone());
+                let result = if response.canceled { Err(status) } else { Ok(()) };
+                self.record_auth_result((vec![requirement.clone()], self.at_last_member()), sent, result);
             }
             if response.canceled {
                 // The member may not know the token. The next request logs in again.
                 return;
             }
             for kv in response.events.iter().flat_map(|event| event.kv.iter().chain(&event.prev_kv)) {
-                assert!(is_watched(&request, &kv.key), "{:?} was told of {kv:?}", self.user);
+                assert!(is_watched(&request, &kv.key), "{:?} received {kv:?}, which it does not watch", self.user);
             }
         }
     }
 
     /// Checks against the auth state of the member that the last request went to.
-    fn here(&self) -> Judged {
-        Judged::At(self.link.place())
+    fn at_last_member(&self) -> AuthView {
+        AuthView::Local(self.link.member())
     }
 
     /// Records a result for the permissions oracle, if it says anything about permissions.
-    fn claim(&self, claimed: (Vec<Need>, Judged), sent: Duration, answered: Result<(), Status>) {
-        self.claim_with(None, claimed, sent, answered);
+    fn record_auth_result(&self, check: (Vec<Requirement>, AuthView), sent: Duration, result: Result<(), Status>) {
+        self.record_auth_result_with_token(None, check, sent, result);
     }
 
-    fn claim_with(
+    fn record_auth_result_with_token(
         &self,
         token: Option<u64>,
-        (needs, judged): (Vec<Need>, Judged),
+        (needs, view): (Vec<Requirement>, AuthView),
         sent: Duration,
-        answered: Result<(), Status>,
+        result: Result<(), Status>,
     ) {
-        let told = match &answered {
-            Ok(()) => Some(Told::Served(None)),
-            Err(status) if status.message().contains(DENIED) => Some(Told::Denied),
-            Err(status) => Told::of(status.message()),
+        let verdict = match &result {
+            Ok(()) => Some(AuthOutcome::Served(None)),
+            Err(status) if status.message().contains(PERMISSION_DENIED) => Some(AuthOutcome::Denied),
+            Err(status) => AuthOutcome::from_error(status.message()),
         };
-        let facts = [self.id, told.map_or(0, |told| 1 + u64::from(told == Told::Served(None)))];
-        self.context.trace.note(&facts, || format!("{} needs {needs:?}: {answered:?}", self.user));
-        if let Some(told) = told {
+        let facts = [self.id, verdict.map_or(0, |verdict| 1 + u64::from(verdict == AuthOutcome::Served(None)))];
+        self.context.trace.log_values(&facts, || format!("{} needs {needs:?}: {result:?}", self.user));
+        if let Some(verdict) = verdict {
             let (user, time) = (self.user.clone(), (sent, now()));
-            self.context.recorder.claim(Claim { user, needs, judged, time, told, token });
+            self.context.recorder.claim(AuthObservation { user, needs, view, time, outcome: verdict, token });
         }
     }
 }
 
 /// Awaits a call, and returns `DeadlineExceeded` if it times out.
-async fn within<T>(asking: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    tokio::time::timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_ANSWER)))
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    tokio::time::timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_RESPONSE)))
 }
 
 fn is_watched(request: &pb::WatchCreateRequest, key: &Bytes) -> bool {

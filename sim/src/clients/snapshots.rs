@@ -8,63 +8,63 @@ use detcd_proto::etcdserverpb as pb;
 
 use super::context::ClientContext;
 use super::link::Link;
-use crate::options::{chance, dice_of};
+use crate::options::{chance, rng_for};
 use crate::record::Operation;
 
 /// The timeout of a defragmentation or snapshot, long enough for a slow disk.
-const PATIENCE: Duration = Duration::from_secs(20);
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum pause between reading two snapshot chunks, in milliseconds.
-const LINGERS_MILLIS_MAX: u64 = 30;
+const READ_PAUSE_MILLIS_MAX: u64 = 30;
 
 /// Size of the hash that follows the snapshot file.
 const HASH_BYTES: usize = 32;
 
 /// A completely downloaded snapshot.
 #[derive(Clone, Debug)]
-pub struct Taken {
+pub struct DownloadedSnapshot {
     /// The newest revision known to exist when the snapshot was requested.
-    pub known: i64,
+    pub min_revision: i64,
     /// The last chunk is the hash.
-    pub pieces: Vec<pb::SnapshotResponse>,
+    pub chunks: Vec<pb::SnapshotResponse>,
 }
 
 /// All snapshots downloaded in a run. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub struct TakenSnapshots {
-    taken: Arc<Mutex<Vec<Taken>>>,
+pub struct DownloadedSnapshots {
+    snapshots: Arc<Mutex<Vec<DownloadedSnapshot>>>,
 }
 
-impl TakenSnapshots {
-    pub fn taken(&self) -> MutexGuard<'_, Vec<Taken>> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+impl DownloadedSnapshots {
+    pub fn lock(&self) -> MutexGuard<'_, Vec<DownloadedSnapshot>> {
+        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Defragments members and downloads snapshots.
 pub struct SnapshotClient {
     link: Link,
-    dice: Entropy,
+    rng: Entropy,
     context: Arc<ClientContext>,
 }
 
 impl SnapshotClient {
     #[must_use]
     pub fn new(context: &Arc<ClientContext>) -> Self {
-        let dice = dice_of(context.options.seed, "archiv");
-        Self { link: context.link(), dice, context: Arc::clone(context) }
+        let rng = rng_for(context.options.seed, "archiv");
+        Self { link: context.link(), rng, context: Arc::clone(context) }
     }
 
     /// Runs until shutdown.
     pub async fn run(mut self) {
-        let millis = self.context.options.load.upkeep_millis;
-        while !self.context.finish.is_near() {
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(1, 2 * millis))).await;
-            let places = self.link.places() as u64;
-            if places > 1 {
-                let place = self.dice.draw(0, places - 1);
-                self.link.go_to(usize::try_from(place).expect("a cluster is small"));
+        let interval_millis = self.context.options.load.maintenance_millis;
+        while !self.context.shutdown.is_requested() {
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(1, 2 * interval_millis))).await;
+            let member_count = self.link.member_count() as u64;
+            if member_count > 1 {
+                let index = self.rng.draw(0, member_count - 1);
+                self.link.select_member(usize::try_from(index).expect("a member index fits in usize"));
             }
-            if chance(&mut self.dice, 500) { self.defragment().await } else { self.snapshot().await }
+            if chance(&mut self.rng, 500) { self.defragment().await } else { self.snapshot().await }
         }
     }
 
@@ -75,45 +75,50 @@ impl SnapshotClient {
     }
 
     async fn defragment(&self) {
-        let answered = tokio::time::timeout(PATIENCE, self.link.defragment(&pb::DefragmentRequest {})).await;
-        self.context.trace.line(|| format!("archivist: defragment {answered:?}"));
+        let result = tokio::time::timeout(MAINTENANCE_TIMEOUT, self.link.defragment(&pb::DefragmentRequest {})).await;
+        self.context.trace.log(|| format!("archivist: defragment {result:?}"));
     }
 
     async fn snapshot(&mut self) {
-        let asked = self.context.recorder.history().events();
-        let taken = tokio::time::timeout(PATIENCE, self.take()).await;
+        let requested_at = self.context.recorder.history().events();
+        let result = tokio::time::timeout(MAINTENANCE_TIMEOUT, self.download()).await;
         self.context
             .trace
-            .line(|| format!("archivist: snapshot {:?}", taken.as_ref().map(|t| t.as_ref().map(Vec::len))));
-        if let Ok(Ok(pieces)) = taken {
-            self.context.snapshots.taken().push(Taken { known: self.known(asked), pieces });
+            .log(|| format!("archivist: snapshot {:?}", result.as_ref().map(|t| t.as_ref().map(Vec::len))));
+        if let Ok(Ok(chunks)) = result {
+            self.context
+                .snapshots
+                .lock()
+                .push(DownloadedSnapshot { min_revision: self.min_revision(requested_at), chunks });
         }
     }
 
-    /// The newest revision that the member had returned to any client before event `asked`. In a cluster only responses
-    /// since its last restart count, because it may have lost state that other members still have.
-    fn known(&self, asked: u64) -> i64 {
-        let (history, place) = (self.context.recorder.history(), self.link.place());
-        let is_alone = self.link.places() == 1;
-        let begin = if is_alone { 0 } else { history.begin_of_life(place) };
-        let counts = |told: &&Operation| told.place == place && begin < told.invoked && told.completed <= asked;
-        history.operations.iter().filter(counts).map(Operation::revision).max().unwrap_or(1)
+    /// The newest revision that the member had returned to any client before event `requested_at`. In a cluster only
+    /// responses since its last restart count, because it may have lost state that other members still have.
+    fn min_revision(&self, requested_at: u64) -> i64 {
+        let (history, member) = (self.context.recorder.history(), self.link.member());
+        let is_single_member = self.link.member_count() == 1;
+        let start_event = if is_single_member { 0 } else { history.latest_incarnation(member) };
+        let is_relevant = |operation: &&Operation| {
+            operation.member_index == member && start_event < operation.invoked && operation.completed <= requested_at
+        };
+        history.operations.iter().filter(is_relevant).map(Operation::revision).max().unwrap_or(1)
     }
 
-    async fn take(&mut self) -> Result<Vec<pb::SnapshotResponse>, tonic::Status> {
+    async fn download(&mut self) -> Result<Vec<pb::SnapshotResponse>, tonic::Status> {
         let mut stream = self.link.snapshot(&pb::SnapshotRequest {}).await?;
-        let mut pieces = Vec::new();
-        while let Some(piece) = stream.message().await? {
-            pieces.push(piece);
-            if chance(&mut self.dice, 200) {
-                tokio::time::sleep(Duration::from_millis(self.dice.draw(0, LINGERS_MILLIS_MAX))).await;
+        let mut chunks = Vec::new();
+        while let Some(chunk) = stream.message().await? {
+            chunks.push(chunk);
+            if chance(&mut self.rng, 200) {
+                tokio::time::sleep(Duration::from_millis(self.rng.draw(0, READ_PAUSE_MILLIS_MAX))).await;
             }
         }
         // An in-process stream ends without an error when the member exits, whereas a connection would break.
-        let is_cut = pieces.last().is_none_or(|last| last.blob.len() != HASH_BYTES || last.remaining_bytes > 0);
-        if is_cut && matches!(self.link, Link::Doors(_)) {
+        let is_truncated = chunks.last().is_none_or(|last| last.blob.len() != HASH_BYTES || last.remaining_bytes > 0);
+        if is_truncated && matches!(self.link, Link::Local(_)) {
             return Err(tonic::Status::unavailable("the member is gone"));
         }
-        Ok(pieces)
+        Ok(chunks)
     }
 }

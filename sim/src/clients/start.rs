@@ -8,7 +8,7 @@ use madsim::task::JoinHandle;
 
 use super::Client;
 use super::context::ClientContext;
-use super::lease::{FIRST, Holder};
+use super::lease::{FIRST_ID, LeaseHolder};
 use super::locker::{self, Locker};
 use super::quota::QuotaClient;
 use super::snapshots::SnapshotClient;
@@ -18,9 +18,9 @@ use super::watcher::Watcher;
 pub(crate) struct Clients {
     context: Arc<ClientContext>,
     /// Clients that send requests until shutdown.
-    working: Vec<JoinHandle<()>>,
+    workers: Vec<JoinHandle<()>>,
     /// Watch clients, which run until they have seen all writes.
-    watching: Vec<JoinHandle<()>>,
+    watchers: Vec<JoinHandle<()>>,
 }
 
 /// Spawns `work` on a new node with the address 10.0.`subnet`.`number`.
@@ -29,7 +29,7 @@ pub(crate) fn spawn_on_node(
     (subnet, number): (u8, u64),
     work: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    let ip = Ipv4Addr::new(10, 0, subnet, u8::try_from(number).expect("a subnet is small"));
+    let ip = Ipv4Addr::new(10, 0, subnet, u8::try_from(number).expect("a host number fits in one byte"));
     Handle::current().create_node().name(name).ip(ip.into()).build().spawn(work)
 }
 
@@ -39,41 +39,42 @@ impl Clients {
     /// The start order is part of a seed's meaning, including that maintenance clients start earlier in single-member
     /// runs. New client types must therefore start last.
     pub(crate) fn start(context: &Arc<ClientContext>, start_operators: impl FnOnce() -> Vec<JoinHandle<()>>) -> Self {
-        let (options, is_of_several) = (&context.options, context.options.kind.is_of_several());
+        let (options, is_multi_member) = (&context.options, context.options.kind.is_multi_member());
         let client = |id: u64| spawn_on_node(&format!("client {id}"), (1, id + 1), Client::new(id, context).run());
-        let holder =
-            |id: u64| spawn_on_node(&format!("holder {id}"), (2, id - FIRST + 1), Holder::new(id, context).run());
+        let holder = |id: u64| {
+            spawn_on_node(&format!("holder {id}"), (2, id - FIRST_ID + 1), LeaseHolder::new(id, context).run())
+        };
         let watcher = |id: u64| spawn_on_node(&format!("watcher {id}"), (3, id + 1), Watcher::new(id, context).run());
-        let mut working: Vec<_> = (0..options.load.clients).map(client).collect();
-        if !is_of_several {
-            working.extend(start_upkeep(context));
+        let mut workers: Vec<_> = (0..options.load.clients).map(client).collect();
+        if !is_multi_member {
+            workers.extend(start_maintenance(context));
         }
-        working.extend((FIRST..FIRST + options.load.holders).map(holder));
-        working.extend(start_operators());
-        let watching = (0..options.watch.clients).map(watcher).collect();
-        if is_of_several {
-            working.extend(start_upkeep(context));
+        workers.extend((FIRST_ID..FIRST_ID + options.load.lease_clients).map(holder));
+        workers.extend(start_operators());
+        let watchers = (0..options.watch.clients).map(watcher).collect();
+        if is_multi_member {
+            workers.extend(start_maintenance(context));
         }
         if let Some(users) = context.users() {
-            working.extend(users.start(context));
+            workers.extend(users.start(context));
         }
-        let locker = |place: u64| {
-            let id = locker::FIRST + place;
-            spawn_on_node(&format!("locker {id}"), (10, place + 1), Locker::new(id, context).run())
+        let locker = |index: u64| {
+            let id = locker::FIRST_ID + index;
+            spawn_on_node(&format!("locker {id}"), (10, index + 1), Locker::new(id, context).run())
         };
-        working.extend((0..options.lockers).map(locker));
-        Self { context: Arc::clone(context), working, watching }
+        workers.extend((0..options.lock_clients).map(locker));
+        Self { context: Arc::clone(context), workers, watchers }
     }
 
     /// Signals shutdown. The future completes when all clients have stopped.
-    pub(crate) fn end(self) -> impl Future<Output = ()> + Send + 'static {
-        self.context.finish.begin();
+    pub(crate) fn stop(self) -> impl Future<Output = ()> + Send + 'static {
+        self.context.shutdown.request();
         async move {
-            for client in self.working {
+            for client in self.workers {
                 client.await.expect("a panic ends the run");
             }
-            self.context.finish.at(self.context.recorder.newest_revision());
-            for watcher in self.watching {
+            self.context.shutdown.set_final_revision(self.context.recorder.newest_revision());
+            for watcher in self.watchers {
                 watcher.await.expect("a panic ends the run");
             }
         }
@@ -81,10 +82,10 @@ impl Clients {
 }
 
 /// Starts the snapshot client if the run has periodic maintenance, and the quota client if it has a backend quota.
-fn start_upkeep(context: &Arc<ClientContext>) -> impl Iterator<Item = JoinHandle<()>> {
-    let archivist = (context.options.load.upkeep_millis > 0)
+fn start_maintenance(context: &Arc<ClientContext>) -> impl Iterator<Item = JoinHandle<()>> {
+    let snapshot_client = (context.options.load.maintenance_millis > 0)
         .then(|| spawn_on_node("archivist", (5, 1), SnapshotClient::new(context).run()));
-    let steward = (context.options.member.quota_bytes > 0)
+    let quota_client = (context.options.member.quota_bytes > 0)
         .then(|| spawn_on_node("steward", (4, 1), QuotaClient::new(context).run()));
-    archivist.into_iter().chain(steward)
+    snapshot_client.into_iter().chain(quota_client)
 }

@@ -18,25 +18,25 @@ use tokio::sync::mpsc::error::TrySendError;
 
 use super::context::ClientContext;
 use super::keys::Keys;
-use super::link::{Link, Watching};
+use super::link::{Link, WatchStream};
 use super::lister::Lister;
-use crate::options::{chance, dice_of, pick};
-use crate::record::Watched;
+use crate::options::{chance, pick, rng_for};
+use crate::record::WatcherHistory;
 use crate::timeline::TraceEvent;
 
 /// How long a stream may be idle before the client requests progress.
-const SILENCE: Duration = Duration::from_millis(300);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long the client waits for the next event at the end of a run. All faults are healed by then, so every event must
 /// arrive.
-const END_PATIENCE: Duration = Duration::from_secs(20);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Limit on the total time to catch up at the end of a run.
 // The full server delivers one message per millisecond to a client. With one row per chunk, a watcher that is far
 // behind has tens of thousands of messages to read.
-const END_MOST: Duration = Duration::from_secs(300);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Capacity of a stream's request channel.
-const ASKS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 /// Client-assigned watch IDs start here. Server-assigned IDs are lower.
-const OWN_FIRST: i64 = 1_000_000;
+const EXPLICIT_ID_BASE: i64 = 1_000_000;
 
 /// A simulated watch client.
 pub struct Watcher {
@@ -45,43 +45,43 @@ pub struct Watcher {
     /// Set if the client lists a range before it watches it.
     lister: Option<Lister>,
     keys: Keys,
-    dice: Entropy,
+    rng: Entropy,
     context: Arc<ClientContext>,
     /// The watchers to maintain, by a local ID that is stable across streams.
-    wanted: BTreeMap<i64, Want>,
-    last: i64,
+    subscriptions: BTreeMap<i64, Subscription>,
+    last_local_id: i64,
     /// Reset for each new stream.
-    asks: Asks,
-    heard: Heard,
+    stream_state: StreamState,
+    last_seen: LastSeen,
 }
 
 /// The client's most recent observations.
-struct Heard {
+struct LastSeen {
     /// The highest revision in any response header.
     revision: i64,
     /// When the client last received events.
-    changes: Instant,
+    events_at: Instant,
     /// When the client first noticed that the run had finished.
-    end: Option<Instant>,
+    finished_at: Option<Instant>,
 }
 
 /// The request state of one stream.
 #[derive(Default)]
-struct Asks {
+struct StreamState {
     /// Requests that have not been sent yet.
     pending: Vec<RequestUnion>,
     /// Local IDs of watchers that await a server-assigned watch ID. The member responds in request order.
-    nameless: VecDeque<i64>,
+    awaiting_id: VecDeque<i64>,
     /// Number of invalid requests that await their rejection.
-    unlawful: u64,
+    invalid_in_flight: u64,
     /// Record indexes of canceled watchers, by watch ID. The oracle also checks responses that arrive after a cancel
     /// request.
-    given_up: BTreeMap<i64, usize>,
+    canceled_records: BTreeMap<i64, usize>,
 }
 
 /// A watcher that the client recreates on each new stream.
 #[derive(Clone, Debug)]
-struct Want {
+struct Subscription {
     request: pb::WatchCreateRequest,
     /// The watch ID on the current stream. An auto-assigned ID is unknown until the member responds.
     id: Option<i64>,
@@ -89,21 +89,21 @@ struct Want {
     record: Option<usize>,
 }
 
-impl Want {
+impl Subscription {
     const fn new(request: pb::WatchCreateRequest) -> Self {
         Self { request, id: None, record: None }
     }
 
     /// Whether the member assigns the watch ID.
-    const fn is_nameless(&self) -> bool {
+    const fn has_auto_id(&self) -> bool {
         self.request.watch_id == 0
     }
 }
 
 /// Both directions of an open watch stream.
-struct Open {
-    asks: mpsc::Sender<pb::WatchRequest>,
-    responses: Watching,
+struct OpenStream {
+    sender: mpsc::Sender<pb::WatchRequest>,
+    responses: WatchStream,
 }
 
 impl Watcher {
@@ -111,89 +111,93 @@ impl Watcher {
     #[must_use]
     pub fn new(client: u64, context: &Arc<ClientContext>) -> Self {
         // If listing is enabled, every second client lists before it watches.
-        let page = context.options.watch.page.filter(|_| client.is_multiple_of(2));
+        let page = context.options.watch.page_size.filter(|_| client.is_multiple_of(2));
         Self {
             client,
             link: context.link(),
             lister: page.map(|page| Lister::new(client, page, context)),
-            keys: Keys::of(&context.options.load),
-            dice: dice_of(context.seed_of(client), "watche"),
+            keys: Keys::from_load(&context.options.load),
+            rng: rng_for(context.client_seed(client), "watche"),
             context: Arc::clone(context),
-            wanted: BTreeMap::new(),
-            last: 0,
-            asks: Asks::default(),
-            heard: Heard { revision: 1, changes: Instant::now(), end: None },
+            subscriptions: BTreeMap::new(),
+            last_local_id: 0,
+            stream_state: StreamState::default(),
+            last_seen: LastSeen { revision: 1, events_at: Instant::now(), finished_at: None },
         }
     }
 
     /// Watches until the run has finished and all watchers have caught up, or until that times out.
     pub async fn run(mut self) {
         loop {
-            let has_seen = self.has_seen();
-            if has_seen || self.is_late() {
-                self.context.watches.end(self.client, has_seen);
+            let is_caught_up = self.is_caught_up();
+            if is_caught_up || self.has_drain_timed_out() {
+                self.context.watches.end(self.client, is_caught_up);
                 return;
             }
             let was_served = match self.open().await {
-                Some(mut open) => self.read(&mut open).await,
+                Some(mut stream) => self.read(&mut stream).await,
                 None => false,
             };
             if !was_served {
                 // No member was reachable, or the member rejected the stream, as a learner does.
-                tokio::time::sleep(Duration::from_millis(self.dice.draw(5, 100))).await;
+                tokio::time::sleep(Duration::from_millis(self.rng.draw(5, 100))).await;
             }
         }
     }
 
     /// Whether every watcher has reached the final revision of the run.
-    fn has_seen(&self) -> bool {
-        let Some(revision) = self.context.finish.revision() else { return false };
-        let has_seen = |want: &Want| self.context.watches.next_of(want.record?).map(|next| revision < next);
-        self.last > 0 && self.asks.unlawful == 0 && self.wanted.values().all(|want| has_seen(want).unwrap_or(false))
+    fn is_caught_up(&self) -> bool {
+        let Some(revision) = self.context.shutdown.final_revision() else { return false };
+        let is_caught_up = |subscription: &Subscription| {
+            self.context.watches.next_revision(subscription.record?).map(|next| revision < next)
+        };
+        self.last_local_id > 0
+            && self.stream_state.invalid_in_flight == 0
+            && self.subscriptions.values().all(|subscription| is_caught_up(subscription).unwrap_or(false))
     }
 
     /// Whether the run has finished and catching up has timed out.
-    fn is_late(&mut self) -> bool {
-        if self.context.finish.revision().is_none() {
+    fn has_drain_timed_out(&mut self) -> bool {
+        if self.context.shutdown.final_revision().is_none() {
             return false;
         }
-        let since = *self.heard.end.get_or_insert_with(Instant::now);
-        END_PATIENCE < since.max(self.heard.changes).elapsed() || END_MOST < since.elapsed()
+        let since = *self.last_seen.finished_at.get_or_insert_with(Instant::now);
+        DRAIN_IDLE_TIMEOUT < since.max(self.last_seen.events_at).elapsed() || DRAIN_TIMEOUT < since.elapsed()
     }
 
-    async fn open(&mut self) -> Option<Open> {
-        while self.lister.is_some() && self.lacks() {
+    async fn open(&mut self) -> Option<OpenStream> {
+        while self.lister.is_some() && self.needs_watchers() {
             // Back off, so that a client that lost several watchers at once does not flood the run with list requests.
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(100, 1_000))).await;
-            self.list().await?;
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(100, 1_000))).await;
+            self.list_and_subscribe().await?;
         }
-        let (asks, requests) = mpsc::channel(ASKS_MAX);
-        let responses = self.link.watch(requests, self.context.options.watch.appetite).await.ok()?;
-        let open = Open { asks, responses };
-        self.asks = Asks::default();
-        while self.lacks() {
-            self.want();
+        let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
+        let responses = self.link.watch(receiver, self.context.options.watch.window).await.ok()?;
+        let stream = OpenStream { sender, responses };
+        self.stream_state = StreamState::default();
+        while self.needs_watchers() {
+            self.add_random();
         }
-        let all: Vec<i64> = self.wanted.keys().copied().collect();
-        for place in all {
-            self.create(place);
+        let local_ids: Vec<i64> = self.subscriptions.keys().copied().collect();
+        for local_id in local_ids {
+            self.create(local_id);
         }
-        Some(open)
+        Some(stream)
     }
 
     /// Whether the client has fewer watchers than configured.
-    fn lacks(&self) -> bool {
-        (self.wanted.len() as u64) < self.context.options.watch.watchers
+    fn needs_watchers(&self) -> bool {
+        (self.subscriptions.len() as u64) < self.context.options.watch.watchers
     }
 
     /// Lists a range and adds a watcher that starts after the list's revision.
-    async fn list(&mut self) -> Option<()> {
-        let (key, end) = (self.keys.draw(&mut self.dice), Bytes::from_static(b"l"));
-        let key = if chance(&mut self.dice, 500) { key } else { Bytes::from_static(b"k") };
-        let revision = self.lister.as_ref()?.list(&self.link, key.clone(), end.clone()).await?;
+    async fn list_and_subscribe(&mut self) -> Option<()> {
+        let (key, range_end) = (self.keys.draw(&mut self.rng), Bytes::from_static(b"l"));
+        let key = if chance(&mut self.rng, 500) { key } else { Bytes::from_static(b"k") };
+        let revision = self.lister.as_ref()?.list(&self.link, key.clone(), range_end.clone()).await?;
         let request = pb::WatchCreateRequest {
             key,
-            range_end: end,
+            range_end: range_end,
             start_revision: revision + 1,
             progress_notify: true,
             prev_kv: true,
@@ -204,21 +208,21 @@ impl Watcher {
     }
 
     /// Adds a watcher with random parameters.
-    fn want(&mut self) {
-        let (key, other) = (self.keys.draw(&mut self.dice), self.keys.draw(&mut self.dice));
-        let (key, range_end) = match self.dice.draw(0, 9) {
+    fn add_random(&mut self) {
+        let (key, other) = (self.keys.draw(&mut self.rng), self.keys.draw(&mut self.rng));
+        let (key, range_end) = match self.rng.draw(0, 9) {
             0..=3 => (key, Bytes::new()),
             4 | 5 => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
             6 => (key, Bytes::from_static(b"\0")),
             _ if key < other => (key, other),
             _ => (Bytes::from_static(b"k"), Bytes::from_static(b"\0")),
         };
-        let start_revision = match self.dice.draw(0, 9) {
+        let start_revision = match self.rng.draw(0, 9) {
             0..=3 => 0,
-            4..=7 => self.dice.draw(1, self.heard.revision.max(1).cast_unsigned()).cast_signed(),
-            _ => self.heard.revision + self.dice.draw(0, 30).cast_signed(),
+            4..=7 => self.rng.draw(1, self.last_seen.revision.max(1).cast_unsigned()).cast_signed(),
+            _ => self.last_seen.revision + self.rng.draw(0, 30).cast_signed(),
         };
-        let filters = match self.dice.draw(0, 7) {
+        let filters = match self.rng.draw(0, 7) {
             0 => vec![0],
             1 => vec![1],
             _ => Vec::new(),
@@ -227,92 +231,92 @@ impl Watcher {
             key,
             range_end,
             start_revision,
-            progress_notify: chance(&mut self.dice, 500) || self.context.options.watch.trusts,
+            progress_notify: chance(&mut self.rng, 500) || self.context.options.watch.relies_on_progress_notify,
             filters,
-            prev_kv: chance(&mut self.dice, 500),
+            prev_kv: chance(&mut self.rng, 500),
             watch_id: 0,
-            fragment: chance(&mut self.dice, 200),
+            fragment: chance(&mut self.rng, 200),
         };
-        let is_nameless = chance(&mut self.dice, 250);
-        self.add(request, is_nameless);
+        let has_auto_id = chance(&mut self.rng, 250);
+        self.add(request, has_auto_id);
     }
 
     /// Adds a watcher with either the next explicit watch ID or an auto-assigned one.
-    fn add(&mut self, mut request: pb::WatchCreateRequest, is_nameless: bool) {
-        self.last += 1;
-        request.watch_id = if is_nameless { 0 } else { OWN_FIRST + self.last };
-        self.wanted.insert(self.last, Want::new(request));
+    fn add(&mut self, mut request: pb::WatchCreateRequest, has_auto_id: bool) {
+        self.last_local_id += 1;
+        request.watch_id = if has_auto_id { 0 } else { EXPLICIT_ID_BASE + self.last_local_id };
+        self.subscriptions.insert(self.last_local_id, Subscription::new(request));
     }
 
     /// Queues a create request that resumes the watcher where it left off.
-    fn create(&mut self, place: i64) {
-        let want = self.wanted.get_mut(&place).expect("it is wanted");
-        if let Some(next) = want.record.take().and_then(|record| self.context.watches.next_of(record)) {
-            want.request.start_revision = next;
+    fn create(&mut self, local_id: i64) {
+        let subscription = self.subscriptions.get_mut(&local_id).expect("the subscription exists");
+        if let Some(next) = subscription.record.take().and_then(|record| self.context.watches.next_revision(record)) {
+            subscription.request.start_revision = next;
         }
-        if want.is_nameless() {
-            want.id = None;
-            self.asks.nameless.push_back(place);
+        if subscription.has_auto_id() {
+            subscription.id = None;
+            self.stream_state.awaiting_id.push_back(local_id);
         } else {
-            want.id = Some(want.request.watch_id);
+            subscription.id = Some(subscription.request.watch_id);
         }
-        self.asks.pending.push(RequestUnion::CreateRequest(want.request.clone()));
+        self.stream_state.pending.push(RequestUnion::CreateRequest(subscription.request.clone()));
     }
 
     /// Queues an invalid create request: an empty range or a negative start revision.
-    fn ask_for_nothing(&mut self) {
-        let key = self.keys.draw(&mut self.dice);
-        let request = match chance(&mut self.dice, 500) {
+    fn create_invalid(&mut self) {
+        let key = self.keys.draw(&mut self.rng);
+        let request = match chance(&mut self.rng, 500) {
             true => pb::WatchCreateRequest { range_end: key.clone(), key, ..pb::WatchCreateRequest::default() },
             false => pb::WatchCreateRequest { key, start_revision: -1, ..pb::WatchCreateRequest::default() },
         };
-        self.asks.unlawful += 1;
-        self.asks.pending.push(RequestUnion::CreateRequest(request));
+        self.stream_state.invalid_in_flight += 1;
+        self.stream_state.pending.push(RequestUnion::CreateRequest(request));
     }
 
     /// Queues a progress request, unless the client relies on periodic progress notifications.
-    fn ask_how_far(&mut self) {
-        if !self.context.options.watch.trusts {
-            self.asks.pending.push(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    fn request_progress(&mut self) {
+        if !self.context.options.watch.relies_on_progress_notify {
+            self.stream_state.pending.push(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         }
     }
 
     /// Cancels a watcher. Its watch ID must be known.
-    fn cancel(&mut self, place: i64) {
-        let want = self.wanted.remove(&place).expect("it was wanted");
-        let id = want.id.expect("who is given up has a number");
-        if let Some(record) = want.record {
-            self.asks.given_up.insert(id, record);
+    fn cancel(&mut self, local_id: i64) {
+        let subscription = self.subscriptions.remove(&local_id).expect("the subscription exists");
+        let id = subscription.id.expect("a canceled watcher has a watch ID");
+        if let Some(record) = subscription.record {
+            self.stream_state.canceled_records.insert(id, record);
         }
-        self.asks.pending.push(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
+        self.stream_state.pending.push(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
     }
 
     /// Reads until the stream breaks or the client decides to leave it. Returns false if the stream broke before the
     /// first read.
-    async fn read(&mut self, open: &mut Open) -> bool {
-        let enough = self.dice.draw(1, self.context.options.watch.responses_max);
+    async fn read(&mut self, stream: &mut OpenStream) -> bool {
+        let limit = self.rng.draw(1, self.context.options.watch.responses_max);
         // Never leave in the middle of a fragmented response: a client that always did so would never get past it.
-        let (mut read, mut is_piece) = (0, false);
-        while read < enough || is_piece {
-            if self.has_seen() || self.is_late() {
+        let (mut count, mut is_fragment) = (0, false);
+        while count < limit || is_fragment {
+            if self.is_caught_up() || self.has_drain_timed_out() {
                 return true;
             }
-            if self.send(open).is_err() {
-                return read > 0;
+            if self.send(stream).is_err() {
+                return count > 0;
             }
-            match tokio::time::timeout(SILENCE, open.responses.message()).await {
+            match tokio::time::timeout(IDLE_TIMEOUT, stream.responses.message()).await {
                 Ok(Ok(Some(response))) => {
-                    is_piece = response.fragment;
-                    self.take(&response);
+                    is_fragment = response.fragment;
+                    self.on_response(&response);
                     self.pause().await;
-                    open.responses.done();
+                    stream.responses.release_credit();
                 }
-                Ok(_) => return read > 0,
-                Err(_) => self.ask_how_far(),
+                Ok(_) => return count > 0,
+                Err(_) => self.request_progress(),
             }
-            self.meddle();
-            read += 1;
-            if self.lister.is_some() && self.lacks() && self.context.finish.revision().is_none() {
+            self.perturb();
+            count += 1;
+            if self.lister.is_some() && self.needs_watchers() && self.context.shutdown.final_revision().is_none() {
                 return true;
             }
         }
@@ -321,10 +325,12 @@ impl Watcher {
 
     /// Sends as many pending requests as the channel accepts. It must not block: a client that stops reading until it
     /// has sent everything can deadlock.
-    fn send(&mut self, open: &Open) -> Result<(), TrySendError<()>> {
-        while !self.asks.pending.is_empty() {
-            match open.asks.try_reserve() {
-                Ok(place) => place.send(pb::WatchRequest { request_union: Some(self.asks.pending.remove(0)) }),
+    fn send(&mut self, stream: &OpenStream) -> Result<(), TrySendError<()>> {
+        while !self.stream_state.pending.is_empty() {
+            match stream.sender.try_reserve() {
+                Ok(permit) => {
+                    permit.send(pb::WatchRequest { request_union: Some(self.stream_state.pending.remove(0)) })
+                }
                 Err(TrySendError::Full(())) => return Ok(()),
                 Err(closed) => return Err(closed),
             }
@@ -334,121 +340,135 @@ impl Watcher {
 
     /// Pauses at random to simulate a slow reader.
     async fn pause(&mut self) {
-        if self.context.finish.revision().is_none()
-            && chance(&mut self.dice, self.context.options.watch.pauses_of(self.client))
+        if self.context.shutdown.final_revision().is_none()
+            && chance(&mut self.rng, self.context.options.watch.pause_per_mille_for(self.client))
         {
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(1, self.context.options.watch.pause_millis))).await;
+            tokio::time::sleep(Duration::from_millis(self.rng.draw(1, self.context.options.watch.pause_millis))).await;
         }
     }
 
     /// At random, requests progress, sends an invalid request or replaces a watcher. Once the run has finished, cancels
     /// watchers whose start revision will never be reached.
-    fn meddle(&mut self) {
-        if chance(&mut self.dice, 60) {
-            self.ask_how_far();
+    fn perturb(&mut self) {
+        if chance(&mut self.rng, 60) {
+            self.request_progress();
         }
-        if self.context.finish.revision().is_none() && chance(&mut self.dice, 10) {
-            self.ask_for_nothing();
+        if self.context.shutdown.final_revision().is_none() && chance(&mut self.rng, 10) {
+            self.create_invalid();
         }
-        let named = self.wanted.iter().filter(|(_, want)| want.id.is_some()).map(|(place, _)| *place);
-        let named: Vec<i64> = named.collect();
-        if let Some(revision) = self.context.finish.revision() {
-            let waits = |place: &i64| revision < self.wanted[place].request.start_revision;
-            for place in named.into_iter().filter(waits).collect::<Vec<_>>() {
-                self.cancel(place);
+        let cancelable = self
+            .subscriptions
+            .iter()
+            .filter(|(_, subscription)| subscription.id.is_some())
+            .map(|(local_id, _)| *local_id);
+        let cancelable: Vec<i64> = cancelable.collect();
+        if let Some(revision) = self.context.shutdown.final_revision() {
+            let starts_in_future = |local_id: &i64| revision < self.subscriptions[local_id].request.start_revision;
+            for local_id in cancelable.into_iter().filter(starts_in_future).collect::<Vec<_>>() {
+                self.cancel(local_id);
             }
-        } else if !named.is_empty() && chance(&mut self.dice, 15) {
-            let place = pick(&mut self.dice, &named);
-            self.cancel(place);
+        } else if !cancelable.is_empty() && chance(&mut self.rng, 15) {
+            let local_id = pick(&mut self.rng, &cancelable);
+            self.cancel(local_id);
             if self.lister.is_none() {
-                self.want();
-                self.create(self.last);
+                self.add_random();
+                self.create(self.last_local_id);
             }
         }
     }
 
     /// Adds a response to the timeline.
-    fn film(&self, response: &pb::WatchResponse) {
+    fn add_to_timeline(&self, response: &pb::WatchResponse) {
         let pb::WatchResponse { header, created, canceled, events, .. } = response;
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        self.context.trace.show(|| {
+        self.context.trace.record_event(|| {
             let keys = events.iter().filter_map(|event| event.kv.as_ref());
             let keys: Vec<_> = keys.map(|kv| format!("{}@{}", kv.key.escape_ascii(), kv.mod_revision)).collect();
-            let what = match (created, canceled) {
+            let description = match (created, canceled) {
                 (true, _) => "is created".to_owned(),
-                (_, true) => "ends".to_owned(),
-                _ if keys.is_empty() => "hears that nothing is missing".to_owned(),
-                _ => format!("is told {}", keys.join(" ")),
+                (_, true) => "is canceled".to_owned(),
+                _ if keys.is_empty() => "receives a progress notification".to_owned(),
+                _ => format!("receives {}", keys.join(" ")),
             };
-            TraceEvent::Note(format!("watcher {}, {} {what}, at {revision}", self.client, response.watch_id))
+            TraceEvent::Note(format!("watcher {}, {} {description}, at {revision}", self.client, response.watch_id))
         });
     }
 
     /// Records a response.
-    fn take(&mut self, response: &pb::WatchResponse) {
+    fn on_response(&mut self, response: &pb::WatchResponse) {
         let (client, id) = (self.client, response.watch_id);
         let pb::WatchResponse { header, created, canceled, events, .. } = response;
-        let last = events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
+        let last_revision = events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        let ends = u64::from(*created) | u64::from(*canceled) << 1 | (events.len() as u64) << 2;
-        let facts = [client, id.cast_unsigned(), revision.cast_unsigned(), last.cast_unsigned(), ends];
-        self.context.trace.note(&facts, || {
-            format!("watcher {client}, {id} got {revision} {created} {canceled}, {} changes up to {last}", events.len())
+        let flags_and_count = u64::from(*created) | u64::from(*canceled) << 1 | (events.len() as u64) << 2;
+        let hash_inputs =
+            [client, id.cast_unsigned(), revision.cast_unsigned(), last_revision.cast_unsigned(), flags_and_count];
+        self.context.trace.log_values(&hash_inputs, || {
+            format!(
+                "watcher {client}, {id} got {revision} {created} {canceled}, {} changes up to {last_revision}",
+                events.len()
+            )
         });
-        self.film(response);
-        self.heard.revision = self.heard.revision.max(revision);
+        self.add_to_timeline(response);
+        self.last_seen.revision = self.last_seen.revision.max(revision);
         if *created && *canceled {
-            assert!(id == -1 && !response.cancel_reason.is_empty(), "who is turned away is told why");
-            self.asks.unlawful = self.asks.unlawful.checked_sub(1).expect("nothing else is turned away");
+            assert!(id == -1 && !response.cancel_reason.is_empty(), "a rejection has watch ID -1 and a reason");
+            self.stream_state.invalid_in_flight =
+                self.stream_state.invalid_in_flight.checked_sub(1).expect("only invalid requests are rejected");
             return;
         }
         if id == -1 && response.events.is_empty() {
-            for want in self.wanted.values() {
-                want.record.into_iter().for_each(|record| self.context.watches.add(record, response));
+            for subscription in self.subscriptions.values() {
+                subscription.record.into_iter().for_each(|record| self.context.watches.add(record, response));
             }
             return;
         }
-        let Some(place) = self.place_of(response) else {
-            if let Some(record) = self.asks.given_up.get(&id) {
+        let Some(local_id) = self.resolve_local_id(response) else {
+            if let Some(record) = self.stream_state.canceled_records.get(&id) {
                 self.context.watches.add(*record, response);
             }
             return;
         };
-        let want = self.wanted.get_mut(&place).expect("it was just found");
-        match want.record {
+        let subscription = self.subscriptions.get_mut(&local_id).expect("the subscription was just looked up");
+        match subscription.record {
             None if response.created => {
-                let watched = Watched::new(client, want.request.clone(), response);
-                want.record = Some(self.context.watches.begin(watched));
+                let watched = WatcherHistory::new(client, subscription.request.clone(), response);
+                subscription.record = Some(self.context.watches.begin(watched));
             }
             None => {}
             Some(record) => {
                 self.context.watches.add(record, response);
-                self.heard.changes = if events.is_empty() { self.heard.changes } else { Instant::now() };
+                self.last_seen.events_at = if events.is_empty() { self.last_seen.events_at } else { Instant::now() };
             }
         }
         if response.canceled && response.compact_revision > 0 {
             // The events were compacted. Start a new watcher at the compaction revision, or relist.
-            let request = pb::WatchCreateRequest { start_revision: response.compact_revision, ..want.request.clone() };
-            let is_nameless = want.is_nameless();
-            self.cancel(place);
+            let request =
+                pb::WatchCreateRequest { start_revision: response.compact_revision, ..subscription.request.clone() };
+            let has_auto_id = subscription.has_auto_id();
+            self.cancel(local_id);
             if self.lister.is_none() {
-                self.add(request, is_nameless);
-                self.create(self.last);
+                self.add(request, has_auto_id);
+                self.create(self.last_local_id);
             }
         }
     }
 
     /// Returns the local ID of the watcher that a response is for, and stores a newly assigned watch ID.
-    fn place_of(&mut self, response: &pb::WatchResponse) -> Option<i64> {
+    fn resolve_local_id(&mut self, response: &pb::WatchResponse) -> Option<i64> {
         let id = response.watch_id;
-        let known = self.wanted.iter().find(|(_, want)| want.id == Some(id)).map(|(place, _)| *place);
-        if !response.created || OWN_FIRST <= id {
-            return known;
+        let existing = self
+            .subscriptions
+            .iter()
+            .find(|(_, subscription)| subscription.id == Some(id))
+            .map(|(local_id, _)| *local_id);
+        if !response.created || EXPLICIT_ID_BASE <= id {
+            return existing;
         }
-        assert_eq!(known, None, "a number is given to one watcher of a stream");
+        assert_eq!(existing, None, "watch IDs are unique within a stream");
         // A watcher without a watch ID cannot be canceled, so its subscription still exists.
-        let place = self.asks.nameless.pop_front().expect("so many numbers are chosen as were asked for");
-        self.wanted.get_mut(&place).expect("it is wanted").id = Some(id);
-        Some(place)
+        let local_id = self.stream_state.awaiting_id.pop_front().expect("every assigned watch ID was requested");
+        self.subscriptions.get_mut(&local_id).expect("the subscription exists").id = Some(id);
+        Some(local_id)
     }
 }

@@ -13,22 +13,22 @@ use madsim::runtime::Handle;
 
 use super::members::Cluster;
 use super::options::ClusterOptions;
-use super::sweep::LOOK;
+use super::sweep::POLL_INTERVAL;
 use crate::check::quiet_period::QuietPeriod;
-use crate::check::{Promise, Violation};
+use crate::check::{Invariant, Violation};
 use crate::clients::Client;
 use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
 use crate::leases::{Span, now};
 use crate::machine::Crash;
 use crate::mutants::Mutant;
-use crate::options::{Kind, Options, Weights, dice_of, pick};
-use crate::record::{History, Lines, Outcome, Recorder, Trace};
-use crate::run::{Members as _, end, on_thread};
+use crate::options::{Kind, Options, Weights, pick, rng_for};
+use crate::record::{History, Outcome, Recorder, Trace, TraceOutput};
+use crate::run::{Members as _, run_on_thread, stop_and_check};
 
 /// Maximum latency of a disk call in milliseconds. Each member gets one of these. A sync takes up to four times as
 /// long.
-const SLOW_MILLIS: [u64; 4] = [0, 1, 3, 6];
+const DISK_LATENCY_MILLIS: [u64; 4] = [0, 1, 3, 6];
 /// Large enough that no WAL segment fills up. On a slow disk, starting a segment takes as long as a dozen syncs, and a
 /// vote would queue behind several of those.
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -36,13 +36,13 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 const CLIENTS: u64 = 4;
 const RATE: u64 = 400;
 /// Client timeout. Proposals that are forwarded to a departed leader are lost.
-const PATIENCE_MILLIS: u64 = 200;
+const TIMEOUT_MILLIS: u64 = 200;
 /// Slightly longer than members must have been connected before one of them may be removed.
-const ACQUAINTANCE: Duration = Duration::from_secs(6);
+const WARM_UP: Duration = Duration::from_secs(6);
 /// How long clients write before and after the departure. The time after it exceeds an election timeout plus the
 /// election that follows.
-const BEFORE: Duration = Duration::from_millis(300);
-const AFTER: Duration = Duration::from_secs(4);
+const WRITE_BEFORE: Duration = Duration::from_millis(300);
+const WRITE_AFTER: Duration = Duration::from_secs(4);
 
 /// How the leader leaves.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -59,9 +59,9 @@ fn scenario(seed: u64) -> Options {
     (options.kind, options.seed) = (Kind::Cluster, seed);
     options.member.segment_bytes = SEGMENT_BYTES;
     options.load.weights = Weights { put: 1, range: 0, stream: 0, delete: 0, txn: 0, hash: 0, compact: 0 };
-    (options.load.clients, options.load.rate, options.load.patience_millis) = (CLIENTS, RATE, PATIENCE_MILLIS);
+    (options.load.clients, options.load.rate, options.load.timeout_millis) = (CLIENTS, RATE, TIMEOUT_MILLIS);
     let members = pick(&mut Entropy::seeded(seed), &[3, 3, 4, 5]);
-    options.cluster = ClusterOptions { members, ..ClusterOptions::ONE };
+    options.cluster = ClusterOptions { members, ..ClusterOptions::SINGLE_MEMBER };
     options
 }
 
@@ -69,12 +69,17 @@ fn scenario(seed: u64) -> Options {
 ///
 /// # Errors
 /// An invariant was violated.
-pub fn play(seed: u64, departure: Departure, mutant: Option<Mutant>, lines: Lines) -> Result<Duration, Violation> {
+pub fn run_scenario(
+    seed: u64,
+    departure: Departure,
+    mutant: Option<Mutant>,
+    lines: TraceOutput,
+) -> Result<Duration, Violation> {
     let options = scenario(seed);
-    on_thread(seed, move || async move { acts(&options, departure, mutant, Trace::new(lines)).await })?
+    run_on_thread(seed, move || async move { run_steps(&options, departure, mutant, Trace::new(lines)).await })?
 }
 
-async fn acts(
+async fn run_steps(
     options: &Options,
     departure: Departure,
     mutant: Option<Mutant>,
@@ -85,60 +90,60 @@ async fn acts(
     let context = ClientContext::new(options, &cluster.worlds, &trace, &recorder);
     let client = |id: u64| Client::new(id, &context);
     cluster.recover().await?;
-    cluster.rest(ACQUAINTANCE).await?;
-    let mut dice = dice_of(options.seed, "disks\0");
+    cluster.run_for(WARM_UP).await?;
+    let mut rng = rng_for(options.seed, "disks\0");
     for world in &cluster.worlds {
-        world.machine().look().trouble.slow_millis = pick(&mut dice, &SLOW_MILLIS);
+        world.machine().lock().faults.slow_millis = pick(&mut rng, &DISK_LATENCY_MILLIS);
     }
 
-    let outside = Handle::current().create_node().name("outside").build();
-    let writers: Vec<_> = (0..CLIENTS).map(|id| outside.spawn(client(id).run())).collect();
-    cluster.rest(BEFORE).await?;
-    let leader = cluster.ledger.leader().expect("there is one");
-    let (leaves, link) = (cluster.net.id_at(leader).0, context.link());
-    let asked = (leader + 1 + dice.draw(0, options.cluster.members as u64 - 2) as usize) % options.cluster.members;
-    let since = now();
-    trace.line(|| format!("{leaves:x} at {leader} leaves: {departure:?}"));
+    let client_node = Handle::current().create_node().name("outside").build();
+    let writers: Vec<_> = (0..CLIENTS).map(|id| client_node.spawn(client(id).run())).collect();
+    cluster.run_for(WRITE_BEFORE).await?;
+    let leader = cluster.ledger.leader().expect("the cluster has a leader");
+    let (leader_id, link) = (cluster.net.id_at(leader).0, context.link());
+    let via_slot = (leader + 1 + rng.draw(0, options.cluster.members as u64 - 2) as usize) % options.cluster.members;
+    let departed_at = now();
+    trace.log(|| format!("{leader_id:x} at {leader} leaves: {departure:?}"));
     match departure {
         Departure::Stopped => cluster.worlds[leader].machine().crash(Crash::Stop),
-        Departure::Removed => cluster.accompany(LOOK, remove(link, asked, leaves)).await?,
+        Departure::Removed => cluster.supervise(POLL_INTERVAL, remove(link, via_slot, leader_id)).await?,
     }
-    cluster.rest(AFTER).await?;
-    context.finish.begin();
+    cluster.run_for(WRITE_AFTER).await?;
+    context.shutdown.request();
     for writer in writers {
-        cluster.accompany(LOOK, async { writer.await.expect("a panic ends the run") }).await?;
+        cluster.supervise(POLL_INTERVAL, async { writer.await.expect("a panic ends the run") }).await?;
     }
     let has_left = match departure {
         Departure::Stopped => cluster.ledger.leader() != Some(leader),
-        Departure::Removed => cluster.ledger.has_removed(MemberId(leaves)),
+        Departure::Removed => cluster.ledger.is_removed(MemberId(leader_id)),
     };
     if !has_left {
-        return Err(Violation::new(Promise::Progress, format!("the leader did not leave: {departure:?}")));
+        return Err(Violation::new(Invariant::Progress, format!("the leader did not leave: {departure:?}")));
     }
-    let stall = longest_pause(&recorder.history(), (since, since + AFTER));
+    let stall = longest_stall(&recorder.history(), (departed_at, departed_at + WRITE_AFTER));
 
-    cluster.relieve();
+    cluster.clear_faults();
     cluster.recover().await?;
     cluster.ledger.heal();
-    let quiet = QuietPeriod::from(recorder.begin());
-    cluster.accompany(LOOK, client(CLIENTS).run_some(CLIENTS)).await?;
-    end(&mut cluster, &context, &quiet).await?;
+    let quiet_period = QuietPeriod::starting_at(recorder.begin());
+    cluster.supervise(POLL_INTERVAL, client(CLIENTS).run_operations(CLIENTS)).await?;
+    stop_and_check(&mut cluster, &context, &quiet_period).await?;
     Ok(stall)
 }
 
-/// Sends a single `MemberRemove` request to the member at `asked`.
-async fn remove(link: Link, asked: usize, id: u64) {
-    link.go_to(asked);
+/// Sends a single `MemberRemove` request to the member at `via_slot`.
+async fn remove(link: Link, via_slot: usize, id: u64) {
+    link.select_member(via_slot);
     // The Raft log shows whether the removal was applied.
     let _ = link.member_remove(&pb::MemberRemoveRequest { id }).await;
 }
 
 /// Returns the longest gap between two write responses within the span.
-fn longest_pause(history: &History, (from, upto): Span) -> Duration {
-    let answered = history.operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Answered(_)));
-    let mut moments: Vec<Duration> = answered.map(|operation| operation.sent + operation.took).collect();
-    moments.retain(|moment| (from..upto).contains(moment));
-    moments.extend([from, upto]);
-    moments.sort_unstable();
-    moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+fn longest_stall(history: &History, (from, until): Span) -> Duration {
+    let acknowledged = history.operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Success(_)));
+    let mut times: Vec<Duration> = acknowledged.map(|operation| operation.sent + operation.latency).collect();
+    times.retain(|time| (from..until).contains(time));
+    times.extend([from, until]);
+    times.sort_unstable();
+    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }

@@ -8,100 +8,100 @@ use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_proto::etcdserverpb as pb;
 use detcd_server::auth::{Administrator, Caller};
-use detcd_server::cluster::forward::{Asking, ForwardError, HashTold, MemberClient, Versions};
+use detcd_server::cluster::forward::{ForwardError, ForwardFuture, MemberClient, PeerHash, Versions};
 use detcd_server::cluster::promotions::PromoteError;
 use detcd_server::cluster::publish::CLUSTER_VERSION;
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::maintenance::MaintenanceService;
-use detcd_server::lease::LeaseSeen;
+use detcd_server::lease::LeaseInfo;
 use tonic::Status;
 
 use super::net::Net;
 use crate::store::SimBackend;
 
 /// Timeout of one call, including both directions.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One member's client for calls to other members.
 pub struct SimForward {
     net: Net,
-    place: usize,
+    slot: usize,
 }
 
 impl SimForward {
-    /// Creates the client for the member at `place`.
+    /// Creates the client for the member at `slot`.
     #[must_use]
-    pub const fn new(net: Net, place: usize) -> Self {
-        Self { net, place }
+    pub const fn new(net: Net, slot: usize) -> Self {
+        Self { net, slot }
     }
 
     fn call<T, F>(
         &self,
         urls: &[String],
-        work: impl FnOnce(ServerContext<SimBackend>) -> F + Send + 'static,
-    ) -> Asking<T>
+        handler: impl FnOnce(ServerContext<SimBackend>) -> F + Send + 'static,
+    ) -> ForwardFuture<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let (net, own) = (self.net.clone(), self.place);
-        let Some(other) = urls.iter().find_map(|url| net.place_of(url)) else {
-            return Box::pin(std::future::ready(Err(ForwardError::Again)));
+        let (net, from) = (self.net.clone(), self.slot);
+        let Some(to) = urls.iter().find_map(|url| net.slot_of(url)) else {
+            return Box::pin(std::future::ready(Err(ForwardError::Retry)));
         };
         Box::pin(async move {
-            let calling = async {
-                net.cross(own, other).await?;
-                let (member, node) = net.housed(other)?;
+            let round_trip = async {
+                net.transmit(from, to).await?;
+                let (member, node) = net.server_at(to)?;
                 // The handler runs on the target's node, so it pauses or dies with that node.
-                let answered = node.spawn(work(member)).await.ok()?;
-                net.cross(other, own).await?;
-                answered.ok()
+                let result = node.spawn(handler(member)).await.ok()?;
+                net.transmit(to, from).await?;
+                result.ok()
             };
-            tokio::time::timeout(PATIENCE, calling).await.ok().flatten().ok_or(ForwardError::Again)
+            tokio::time::timeout(CALL_TIMEOUT, round_trip).await.ok().flatten().ok_or(ForwardError::Retry)
         })
     }
 }
 
 impl MemberClient for SimForward {
-    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> Asking<Option<i64>> {
+    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>> {
         self.call(&urls, move |member| async move {
-            let ttl = member.renew_lease_here(id).await?;
+            let ttl = member.renew_lease_locally(id).await?;
             Ok((ttl > 0).then_some(ttl))
         })
     }
 
-    fn look_at_lease(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> Asking<Option<LeaseSeen>> {
-        self.call(&urls, move |member| async move { member.look_at_lease_here(id, wants_keys).await })
+    fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>> {
+        self.call(&urls, move |member| async move { member.lease_time_to_live_locally(id, wants_keys).await })
     }
 
-    fn clears_checkpoints(&self, urls: Vec<String>) -> Asking<bool> {
+    fn clears_checkpoints(&self, urls: Vec<String>) -> ForwardFuture<bool> {
         self.call(&urls, |_| std::future::ready(Ok(true)))
     }
 
-    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>> {
-        let asking = self.call(&urls, move |member| async move {
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
+        let response = self.call(&urls, move |member| async move {
             // As in the binary, only errors about the learner have their own HTTP status. Any other error leads to a
             // retry.
             let caller = Caller::with_token::<pb::MemberPromoteRequest>(token.as_deref().map(str::as_bytes));
-            let by = member.administrator(caller).await?;
-            match member.promote_as_leader(&by, MemberId(id)).await {
+            let admin = member.require_admin(caller).await?;
+            match member.promote_as_leader(&admin, MemberId(id)).await {
                 Ok(members) => Ok(Ok(members)),
-                Err(PromoteError::Learner(why)) => Ok(Err(ForwardError::NotPromoted(why))),
-                Err(why) => Err(why.into()),
+                Err(PromoteError::Learner(error)) => Ok(Err(ForwardError::NotPromoted(error))),
+                Err(error) => Err(error.into()),
             }
         });
-        Box::pin(async { asking.await? })
+        Box::pin(async { response.await? })
     }
 
-    fn versions(&self, urls: Vec<String>) -> Asking<Versions> {
+    fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions> {
         self.call(&urls, |_| std::future::ready(Ok(Versions { server: CLUSTER_VERSION })))
     }
 
-    fn hash_keys(&self, urls: Vec<String>, _cluster: u64, revision: i64) -> Asking<HashTold> {
+    fn hash_keys(&self, urls: Vec<String>, _cluster: u64, revision: i64) -> ForwardFuture<PeerHash> {
         self.call(&urls, move |member| async move {
-            let told = MaintenanceService::new(member).hash_of_keys(&Administrator::MEMBER, revision).await?;
-            let current = told.header.map_or(0, |header| header.revision);
-            Ok(HashTold { hash: told.hash, compacted: told.compact_revision, current })
+            let response = MaintenanceService::new(member).kv_hash(&Administrator::MEMBER, revision).await?;
+            let revision = response.header.map_or(0, |header| header.revision);
+            Ok(PeerHash { hash: response.hash, compact_revision: response.compact_revision, revision })
         })
     }
 }

@@ -15,9 +15,9 @@ use super::net::Net;
 use super::node_config::NodeConfig;
 use super::operator::Operator;
 use super::partitions::{Blackouts, Partitions};
-use crate::check::consensus::Ledger;
+use crate::check::consensus::ConsensusLedger;
 use crate::check::quiet_period::QuietPeriod;
-use crate::check::{Promise, Violation};
+use crate::check::{Invariant, Violation};
 use crate::clients::context::ClientContext;
 use crate::clients::start::spawn_on_node;
 use crate::fault_schedule::FaultSchedule;
@@ -28,27 +28,27 @@ use crate::mutants::Mutant;
 use crate::options::Options;
 use crate::read_gate::ReadGates;
 use crate::record::{Recorder, Trace};
-use crate::run::{FATE, Members};
+use crate::run::{CRASH_SEED_SALT, Members};
 use crate::world::World;
 
 /// How long operations may remain indeterminate after healing. A request that was lost earlier takes this long to time
 /// out.
-const SETTLE: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Time allowed for recovery after healing. It covers the operator's last indeterminate requests, a snapshot in transit
 /// and an election.
-const RECOVERY_PATIENCE: Duration = Duration::from_secs(45);
-const LOOK: Duration = Duration::from_millis(250);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum call latency of the disk that stays slow, in milliseconds. A sync takes up to four times as long, which
 /// exceeds every request's latency budget.
-const LAGGARD_MILLIS: u64 = 25;
+const SLOW_FOLLOWER_MILLIS: u64 = 25;
 /// Time allowed for all members to reach the same applied index once writes have stopped.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The simulated members, their network, and the state recorded for the oracles.
 pub(crate) struct Cluster {
     pub(super) worlds: Vec<World>,
     pub(super) net: Net,
-    pub(super) ledger: Ledger,
+    pub(super) ledger: ConsensusLedger,
     leases: LeaseRecorder,
     /// Set once faults are healed, which signals the operators to stop.
     is_healed: Arc<AtomicBool>,
@@ -59,68 +59,69 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates the members without starting them.
     pub(crate) fn new(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Self {
-        let founders = options.cluster.members;
-        let places = options.cluster.places();
-        let ledger = Ledger::new(trace.clone());
+        let initial_members = options.cluster.members;
+        let slot_count = options.cluster.slot_count();
+        let ledger = ConsensusLedger::new(trace.clone());
         let net = Net::new(&options.cluster, options.seed, ledger.clone(), trace.clone());
         let (leases, gates) = (LeaseRecorder::default(), ReadGates::default());
-        let world = |place: usize| {
-            let seed = seed_of(options, place);
-            let machine = Machine::new(seed, seed ^ FATE, trace.of_member(place), recorder.of_member(place));
+        let world = |slot: usize| {
+            let seed = member_seed(options, slot);
+            let machine = Machine::new(seed, seed ^ CRASH_SEED_SALT, trace.for_member(slot), recorder.for_member(slot));
             let (net, ledger) = (net.clone(), ledger.clone());
-            let seat = NodeConfig { place, founders, pre_vote: options.cluster.pre_vote, net, ledger };
-            let mut world = World::seated(&options.of_member(place), machine, mutant, Some(seat));
-            world.leases = leases.of_member(place + 1);
-            world.given.ways.gates = gates.clone();
+            let node_config = NodeConfig { slot, initial_members, pre_vote: options.cluster.pre_vote, net, ledger };
+            let mut world = World::with_node_config(&options.for_member(slot), machine, mutant, Some(node_config));
+            world.leases = leases.for_member(slot + 1);
+            world.shared.endpoints.gates = gates.clone();
             world
         };
-        let worlds: Vec<World> = (0..places).map(world).collect();
-        let gauges = worlds.iter().map(|world| world.given.gauges.clone()).collect();
-        let outside = Handle::current().create_node().name("network").build();
-        outside.spawn(net.clone().run());
-        outside.spawn(Gauges::watch_all(gauges, net.clone()));
+        let worlds: Vec<World> = (0..slot_count).map(world).collect();
+        let gauges = worlds.iter().map(|world| world.shared.gauges.clone()).collect();
+        let network_node = Handle::current().create_node().name("network").build();
+        network_node.spawn(net.clone().run());
+        network_node.spawn(Gauges::run_cluster_sampler(gauges, net.clone()));
         let (is_healed, is_settled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(true)));
         Self { worlds, net, ledger, leases, is_healed, is_settled }
     }
 
     /// Creates the operator that changes the membership.
     pub(super) fn operator(&self, context: &ClientContext) -> Operator {
-        Operator::new(context, self.net.clone(), self.worlds.iter().map(World::operator).collect())
+        Operator::new(context, self.net.clone(), self.worlds.iter().map(World::command_sender).collect())
     }
 
     /// Clears the faults of all machines.
-    pub(super) fn relieve(&self) {
-        self.worlds.iter().for_each(|world| world.machine().relieve());
+    pub(super) fn clear_faults(&self) {
+        self.worlds.iter().for_each(|world| world.machine().clear_faults());
     }
 
     /// If the run calls for a slow follower, makes that follower's disk permanently slow and returns its slot and ID.
-    fn slow_one_down(&self, options: &Options) -> Option<(usize, MemberId)> {
-        let leader = self.ledger.leader().filter(|_| options.cluster.has_laggard)?;
-        let place = (leader + 1 + options.seed as usize % (options.cluster.members - 1)) % options.cluster.members;
-        self.worlds[place].machine().look().trouble.slow_millis = LAGGARD_MILLIS;
-        self.worlds[place].machine().look().trace.line(|| "its disk stays slow".to_owned());
-        Some((place, self.net.id_at(place)))
+    fn slow_down_follower(&self, options: &Options) -> Option<(usize, MemberId)> {
+        let leader = self.ledger.leader().filter(|_| options.cluster.has_slow_follower)?;
+        let slot = (leader + 1 + options.seed as usize % (options.cluster.members - 1)) % options.cluster.members;
+        self.worlds[slot].machine().lock().faults.slow_millis = SLOW_FOLLOWER_MILLIS;
+        self.worlds[slot].machine().lock().trace.log(|| "its disk stays slow".to_owned());
+        Some((slot, self.net.id_at(slot)))
     }
 
     /// Waits until all current members serve requests and agree on the leader, and no other member is running.
     pub(super) async fn recover(&mut self) -> Result<(), Violation> {
-        let end = Instant::now() + RECOVERY_PATIENCE;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            self.rest(LOOK).await?;
-            self.dismiss_forlorn().await;
-            let is_late = |world: &&World| world.is_wanted() != world.is_serving() || self.is_removed(world);
-            let late: Vec<usize> =
-                self.worlds.iter().enumerate().filter(|(_, world)| is_late(world)).map(|(place, _)| place).collect();
+            self.run_for(POLL_INTERVAL).await?;
+            self.kill_orphaned_members().await;
+            let is_pending =
+                |world: &&World| world.should_run() != world.is_serving() || self.is_removed_but_running(world);
+            let pending: Vec<usize> =
+                self.worlds.iter().enumerate().filter(|(_, world)| is_pending(world)).map(|(slot, _)| slot).collect();
             let is_settled = self.is_settled.load(Ordering::Relaxed);
-            if late.is_empty() && is_settled && self.is_led() {
+            if pending.is_empty() && is_settled && self.agrees_on_leader() {
                 return Ok(());
             }
-            if end < Instant::now() {
-                let led = self.is_led();
-                let what = format!(
-                    "after {RECOVERY_PATIENCE:?} members {late:?} are not in order (operator: {is_settled}, led: {led})"
+            if deadline < Instant::now() {
+                let has_leader = self.agrees_on_leader();
+                let message = format!(
+                    "members {pending:?} not recovered in {RECOVERY_TIMEOUT:?} (settled: {is_settled}, leader: {has_leader})"
                 );
-                return Err(Violation::new(Promise::Progress, what));
+                return Err(Violation::new(Invariant::Progress, message));
             }
         }
     }
@@ -128,11 +129,11 @@ impl Cluster {
     /// Whether all members agree on the leader and term. Without pre-vote, a member that was away campaigns with its
     /// stale log until another member campaigns, and delays the others each time, as in etcd. The random election
     /// timeouts determine how long that takes.
-    fn is_led(&self) -> bool {
-        let wanted = (0..self.worlds.len()).filter(|place| self.worlds[*place].is_wanted());
-        let leaders: Vec<_> = wanted
-            .map(|place| {
-                let (member, _) = self.net.housed(place)?;
+    fn agrees_on_leader(&self) -> bool {
+        let active_slots = (0..self.worlds.len()).filter(|slot| self.worlds[*slot].should_run());
+        let leaders: Vec<_> = active_slots
+            .map(|slot| {
+                let (member, _) = self.net.server_at(slot)?;
                 let gauges = member.driver().gauges();
                 gauges.leader().map(|leader| (leader, gauges.term()))
             })
@@ -142,69 +143,69 @@ impl Cluster {
 
     /// Kills members that joined, restarted before they learned of any peer, and were removed in the meantime. No
     /// member contacts them, and they have no peer to contact. In etcd they also wait forever.
-    async fn dismiss_forlorn(&mut self) {
-        for place in 0..self.worlds.len() {
-            if self.is_removed(&self.worlds[place]) && self.net.knows_nobody(place) {
-                self.worlds[place].dismiss().await;
+    async fn kill_orphaned_members(&mut self) {
+        for slot in 0..self.worlds.len() {
+            if self.is_removed_but_running(&self.worlds[slot]) && self.net.has_no_peers(slot) {
+                self.worlds[slot].decommission().await;
             }
         }
     }
 
     /// Whether a member is still running although it was removed.
-    fn is_removed(&self, world: &World) -> bool {
-        world.place().is_some_and(|place| world.is_up() && self.ledger.has_removed(self.net.id_at(place)))
+    fn is_removed_but_running(&self, world: &World) -> bool {
+        world.index().is_some_and(|slot| world.is_up() && self.ledger.is_removed(self.net.id_at(slot)))
     }
 
-    /// Runs a task to completion while restarting members that are down. Polls the task every `pause`.
-    pub(super) async fn accompany(
+    /// Runs a task to completion while restarting members that are down. Polls the task every `poll_interval`.
+    pub(super) async fn supervise(
         &mut self,
-        pause: Duration,
+        poll_interval: Duration,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), Violation> {
-        let working = tokio::spawn(work);
-        while !working.is_finished() {
-            self.rest(pause).await?;
+        let task = tokio::spawn(work);
+        while !task.is_finished() {
+            self.run_for(poll_interval).await?;
         }
-        working.await.expect("a panic ends the run");
+        task.await.expect("a panic ends the run");
         Ok(())
     }
 
     /// Waits until all members have the same applied index.
-    async fn level(&mut self) -> Result<(), Violation> {
-        let end = Instant::now() + LEVEL_PATIENCE;
+    async fn wait_for_convergence(&mut self) -> Result<(), Violation> {
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
-            let applied = |place| self.net.housed(place).map(|(member, _)| member.driver().gauges().applied());
-            let wanted = (0..self.worlds.len()).filter(|place| self.worlds[*place].is_wanted());
-            let places: Vec<_> = wanted.map(applied).collect();
-            if places.iter().all(|place| *place == places[0]) {
+            let applied = |slot| self.net.server_at(slot).map(|(member, _)| member.driver().gauges().applied());
+            let active_slots = (0..self.worlds.len()).filter(|slot| self.worlds[*slot].should_run());
+            let indexes: Vec<_> = active_slots.map(applied).collect();
+            if indexes.iter().all(|slot| *slot == indexes[0]) {
                 return Ok(());
             }
-            if end < Instant::now() {
-                let what = format!("members stay at different places of the log: {places:?}");
-                return Err(Violation::new(Promise::Progress, what));
+            if deadline < Instant::now() {
+                let message = format!("applied indexes did not converge: {indexes:?}");
+                return Err(Violation::new(Invariant::Progress, message));
             }
-            self.rest(Duration::from_millis(20)).await?;
+            self.run_for(Duration::from_millis(20)).await?;
         }
     }
 
     /// Runs a task for each member concurrently.
-    async fn each<F>(&mut self, work: impl Fn(World) -> F) -> Result<(), Violation>
+    async fn for_each_member<F>(&mut self, work: impl Fn(World) -> F) -> Result<(), Violation>
     where
         F: Future<Output = (Result<(), Violation>, World)> + Send + 'static,
     {
-        self.each_at(|world, _| work(world)).await
+        self.for_each_slot(|world, _| work(world)).await
     }
 
-    async fn each_at<F>(&mut self, work: impl Fn(World, usize) -> F) -> Result<(), Violation>
+    async fn for_each_slot<F>(&mut self, work: impl Fn(World, usize) -> F) -> Result<(), Violation>
     where
         F: Future<Output = (Result<(), Violation>, World)> + Send + 'static,
     {
         let worlds = std::mem::take(&mut self.worlds).into_iter().enumerate();
-        let working: Vec<_> = worlds.map(|(place, world)| tokio::spawn(work(world, place))).collect();
+        let tasks: Vec<_> = worlds.map(|(slot, world)| tokio::spawn(work(world, slot))).collect();
         let mut outcome = Ok(());
-        for each in working {
-            let (ended, world) = each.await.expect("a panic ends the run");
-            outcome = outcome.and(ended).and_then(|()| world.check());
+        for task in tasks {
+            let (result, world) = task.await.expect("a panic ends the run");
+            outcome = outcome.and(result).and_then(|()| world.check());
             self.worlds.push(world);
         }
         // Report consensus violations first, because they may have caused the others.
@@ -220,52 +221,53 @@ impl Members for Cluster {
     fn start_operators(&self, context: &ClientContext) -> Vec<JoinHandle<()>> {
         let mover = LeaderMover::new(context, self.net.clone());
         self.is_settled.store(false, Ordering::Relaxed);
-        let operating = self.operator(context).run(Arc::clone(&self.is_healed), Arc::clone(&self.is_settled));
+        let operator_task = self.operator(context).run(Arc::clone(&self.is_healed), Arc::clone(&self.is_settled));
         [
-            spawn_on_node("operator", (7, 1), operating),
+            spawn_on_node("operator", (7, 1), operator_task),
             spawn_on_node("mover", (6, 1), mover.run(Arc::clone(&self.is_healed))),
         ]
         .into()
     }
 
     async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation> {
-        let end = Instant::now() + Duration::from_secs(options.trouble_seconds);
-        let plan = (options.cluster.storms, options.cluster.weather);
-        let storm = Partitions::new(options.seed, plan, self.net.clone(), self.ledger.clone(), self.leases.clone());
-        let storm = tokio::spawn(storm.rage(end));
+        let deadline = Instant::now() + Duration::from_secs(options.fault_seconds);
+        let network_options = (options.cluster.partitions, options.cluster.network_faults);
+        let partitions =
+            Partitions::new(options.seed, network_options, self.net.clone(), self.ledger.clone(), self.leases.clone());
+        let partitions = tokio::spawn(partitions.run(deadline));
         let machines = self.worlds.iter().map(|world| world.machine().clone()).collect();
-        let blackouts = tokio::spawn(Blackouts::new(options, machines).strike(end));
-        let reign = |mut world: World, place: usize| {
-            let (faults, seed) = (options.faults.clone(), seed_of(options, place));
-            let troubles = FaultSchedule::new(faults, seed, options.trouble_seconds, &world);
-            async move { (troubles.reign(&mut world).await, world) }
+        let blackouts = tokio::spawn(Blackouts::new(options, machines).run(deadline));
+        let run_faults = |mut world: World, slot: usize| {
+            let (faults, seed) = (options.faults.clone(), member_seed(options, slot));
+            let schedule = FaultSchedule::new(faults, seed, options.fault_seconds, &world);
+            async move { (schedule.run(&mut world).await, world) }
         };
-        self.each_at(reign).await?;
-        storm.await.expect("a panic ends the run");
+        self.for_each_slot(run_faults).await?;
+        partitions.await.expect("a panic ends the run");
         blackouts.await.expect("a panic ends the run");
-        self.net.mend();
-        self.relieve();
+        self.net.heal_partition();
+        self.clear_faults();
         self.is_healed.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation> {
         self.recover().await?;
-        self.rest(context.options.faults.slowest_call() + SETTLE).await?;
+        self.run_for(context.options.faults.slowest_call() + SETTLE_TIME).await?;
         self.ledger.heal();
-        let laggard = self.slow_one_down(&context.options);
-        Ok(QuietPeriod { laggard, ..QuietPeriod::from(context.recorder.begin()) })
+        let slow_follower = self.slow_down_follower(&context.options);
+        Ok(QuietPeriod { slow_member: slow_follower, ..QuietPeriod::starting_at(context.recorder.begin()) })
     }
 
     /// A member that hit a fault at the last moment may exit later, so this restarts members that are down.
-    async fn rest(&mut self, time: Duration) -> Result<(), Violation> {
-        let end = Instant::now() + time;
-        self.each(|mut world| async move {
-            while Instant::now() < end {
-                if !world.is_up() && world.is_wanted() {
+    async fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
+        let deadline = Instant::now() + duration;
+        self.for_each_member(|mut world| async move {
+            while Instant::now() < deadline {
+                if !world.is_up() && world.should_run() {
                     world.start();
                 }
-                world.watch(end.saturating_duration_since(Instant::now())).await;
+                world.wait_for_event(deadline.saturating_duration_since(Instant::now())).await;
             }
             (world.check(), world)
         })
@@ -273,17 +275,17 @@ impl Members for Cluster {
     }
 
     async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation> {
-        self.relieve();
-        self.accompany(LOOK, work).await
+        self.clear_faults();
+        self.supervise(POLL_INTERVAL, work).await
     }
 
     /// Stops the members at the same applied index.
     async fn stop(&mut self) -> Result<(), Violation> {
-        self.level().await?;
-        self.each(|mut world| async { (world.stop().await, world) }).await
+        self.wait_for_convergence().await?;
+        self.for_each_member(|mut world| async { (world.stop().await, world) }).await
     }
 }
 
-fn seed_of(options: &Options, place: usize) -> u64 {
-    options.seed.wrapping_add((place as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+fn member_seed(options: &Options, slot: usize) -> u64 {
+    options.seed.wrapping_add((slot as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }

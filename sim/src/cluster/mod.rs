@@ -18,8 +18,9 @@
 //! - [`members`]: all members of a run
 //! - [`sweep`]: crash-point sweep
 //! - [`departure`]: a leader that stops or is removed
-//! - [`rotten_rows`]: a member with corrupt data
+//! - [`corrupt_rows`]: a member with corrupt data
 
+pub mod corrupt_rows;
 pub mod departure;
 pub mod forward;
 pub(crate) mod leader_mover;
@@ -29,5 +30,4 @@ pub mod node_config;
 pub(crate) mod operator;
 pub mod options;
 pub mod partitions;
-pub mod rotten_rows;
 pub mod sweep;

@@ -16,82 +16,82 @@ use super::forward::SimForward;
 use super::net::Net;
 use crate::check::Violation;
 use crate::check::bounds::raft_log::RaftLogOracle;
-use crate::check::consensus::{Eye, Ledger};
+use crate::check::consensus::{ConsensusLedger, ConsensusObserver};
 use crate::store::SimBackend;
 
 /// The cluster configuration of one member.
 #[derive(Clone)]
 pub struct NodeConfig {
     /// The member's zero-based slot in the network.
-    pub place: usize,
+    pub slot: usize,
     /// The number of initial members. They occupy the first slots.
-    pub founders: usize,
+    pub initial_members: usize,
     /// Whether Raft pre-vote is enabled.
     pub pre_vote: bool,
     pub net: Net,
     /// The observed Raft state of all members.
-    pub ledger: Ledger,
+    pub ledger: ConsensusLedger,
 }
 
-/// The address of the member at `place`.
+/// The address of the member at `slot`.
 #[must_use]
-pub fn ip(place: usize) -> IpAddr {
-    let last = u8::try_from(place + 1).expect("a cluster is small");
+pub fn ip(slot: usize) -> IpAddr {
+    let last = u8::try_from(slot + 1).expect("the slot fits in an IPv4 octet");
     Ipv4Addr::new(10, 0, 0, last).into()
 }
 
-/// The peer URL of the member at `place`.
+/// The peer URL of the member at `slot`.
 #[must_use]
-pub fn peer_url(place: usize) -> String {
-    format!("http://{}:2380", ip(place))
+pub fn peer_url(slot: usize) -> String {
+    format!("http://{}:2380", ip(slot))
 }
 
-/// The name of the member at `place`.
+/// The name of the member at `slot`.
 #[must_use]
-pub fn name(place: usize) -> String {
-    format!("m{place}")
+pub fn name(slot: usize) -> String {
+    format!("m{slot}")
 }
 
 /// The value of `--initial-cluster` for this many members.
 #[must_use]
 pub fn initial_cluster(members: usize) -> String {
-    (0..members).map(|place| format!("{}={}", name(place), peer_url(place))).collect::<Vec<_>>().join(",")
+    (0..members).map(|slot| format!("{}={}", name(slot), peer_url(slot))).collect::<Vec<_>>().join(",")
 }
 
 impl NodeConfig {
     #[must_use]
     pub fn name(&self) -> String {
-        name(self.place)
+        name(self.slot)
     }
 
     #[must_use]
     pub fn ip(&self) -> IpAddr {
-        ip(self.place)
+        ip(self.slot)
     }
 
     /// The command-line flags for starting as an initial member.
     #[must_use]
-    pub fn words(&self) -> Vec<String> {
+    pub fn bootstrap_args(&self) -> Vec<String> {
         // A member in a spare slot gets different flags when it joins.
-        let founders = self.founders.max(self.place + 1);
-        self.words_of(&initial_cluster(founders), "new")
+        let member_count = self.initial_members.max(self.slot + 1);
+        self.args_with(&initial_cluster(member_count), "new")
     }
 
     /// The command-line flags for joining an existing cluster. `members` includes this member.
     #[must_use]
-    pub fn joining_words(&self, members: &[Member]) -> Vec<String> {
+    pub fn join_args(&self, members: &[Member]) -> Vec<String> {
         let urls = members.iter().filter_map(|member| member.peer_urls.first());
-        let named = urls.filter_map(|url| Some(format!("{}={url}", name(self.net.place_of(url)?))));
-        self.words_of(&named.collect::<Vec<_>>().join(","), "existing")
+        let entries = urls.filter_map(|url| Some(format!("{}={url}", name(self.net.slot_of(url)?))));
+        self.args_with(&entries.collect::<Vec<_>>().join(","), "existing")
     }
 
-    fn words_of(&self, cluster: &str, state: &str) -> Vec<String> {
+    fn args_with(&self, cluster: &str, state: &str) -> Vec<String> {
         [
             format!("--name={}", self.name()),
             format!("--initial-cluster={cluster}"),
             format!("--initial-cluster-state={state}"),
-            format!("--initial-advertise-peer-urls={}", peer_url(self.place)),
-            format!("--listen-peer-urls={}", peer_url(self.place)),
+            format!("--initial-advertise-peer-urls={}", peer_url(self.slot)),
+            format!("--listen-peer-urls={}", peer_url(self.slot)),
             format!("--pre-vote={}", self.pre_vote),
         ]
         .into()
@@ -100,28 +100,28 @@ impl NodeConfig {
     /// Connects a new incarnation to its peers. Incoming snapshots go to `receiver_handle`. For a joining member,
     /// `others` lists the existing members.
     #[must_use]
-    pub fn line(
+    pub fn connect(
         &self,
-        who: Metadata,
+        metadata: Metadata,
         receiver_handle: SnapshotReceiverHandle,
         others: &[Member],
     ) -> (Peers, Arc<dyn MemberClient>) {
-        let peers = self.net.join(self.place, who, receiver_handle, others);
-        self.ledger.end(self.place);
-        (peers, Arc::new(SimForward::new(self.net.clone(), self.place)))
+        let peers = self.net.join(self.slot, metadata, receiver_handle, others);
+        self.ledger.on_stopped(self.slot);
+        (peers, Arc::new(SimForward::new(self.net.clone(), self.slot)))
     }
 
     /// Registers the member, which runs on `node`, for non-Raft calls, and attaches the oracles' probe to its driver.
     #[must_use]
-    pub fn take<B: Backend>(
+    pub fn attach<B: Backend>(
         &self,
         driver: Driver<B>,
         member: &context::ServerContext<SimBackend>,
         node: &NodeHandle,
     ) -> Driver<B> {
-        self.net.house(self.place, member.clone(), node.clone());
-        let eye = Arc::new(Eye::new(self.place, self.ledger.clone()));
-        driver.with_probe(RaftLogOracle::before(eye, member.driver().memory()))
+        self.net.register_server(self.slot, member.clone(), node.clone());
+        let probe = Arc::new(ConsensusObserver::new(self.slot, self.ledger.clone()));
+        driver.with_observer(RaftLogOracle::wrap(probe, member.driver().memory()))
     }
 
     /// Checks the consensus invariants and the validity of peer messages.
@@ -134,7 +134,7 @@ impl NodeConfig {
 
     /// Disconnects the member and ends its incarnation.
     pub fn leave(&self) {
-        self.net.leave(self.place);
-        self.ledger.end(self.place);
+        self.net.leave(self.slot);
+        self.ledger.on_stopped(self.slot);
     }
 }

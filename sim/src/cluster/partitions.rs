@@ -10,10 +10,10 @@ use madsim::time::Instant;
 
 use super::net::Net;
 use super::options::{NetworkFaults, PartitionOptions};
-use crate::check::consensus::Ledger;
+use crate::check::consensus::ConsensusLedger;
 use crate::leases::LeaseRecorder;
 use crate::machine::{Crash, Machine};
-use crate::options::{Options, chance, dice_of, pick};
+use crate::options::{Options, chance, pick, rng_for};
 
 /// Minimum duration of a partition.
 const SHORTEST_MILLIS: u64 = 50;
@@ -26,11 +26,11 @@ const SWIZZLE_MILLIS_MAX: u64 = 2_500;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Shape {
     /// All links to and from one member.
-    Alone,
+    Isolated,
     /// All links to one member.
-    Deaf,
+    Inbound,
     /// All links from one member.
-    Mute,
+    Outbound,
     /// All links between two groups.
     Halves,
     /// One direction between two members.
@@ -43,28 +43,33 @@ enum Shape {
 pub(crate) struct Blackouts {
     machines: Vec<Machine>,
     crashes: Vec<Crash>,
-    millis: u64,
-    dice: Entropy,
+    mean_interval_millis: u64,
+    rng: Entropy,
 }
 
 impl Blackouts {
     pub(crate) fn new(options: &Options, machines: Vec<Machine>) -> Self {
-        let dice = dice_of(options.seed, "dark");
-        Self { machines, crashes: options.faults.crashes.clone(), millis: options.cluster.blackout_millis, dice }
+        let rng = rng_for(options.seed, "dark");
+        Self {
+            machines,
+            crashes: options.faults.crashes.clone(),
+            mean_interval_millis: options.cluster.blackout_millis,
+            rng,
+        }
     }
 
-    /// Injects blackouts until `end`.
-    pub(crate) async fn strike(mut self, end: Instant) {
-        while self.millis > 0 {
-            let next = Instant::now() + Duration::from_millis(self.dice.draw(1, 2 * self.millis));
-            if end <= next {
+    /// Injects blackouts until `deadline`.
+    pub(crate) async fn run(mut self, deadline: Instant) {
+        while self.mean_interval_millis > 0 {
+            let next = Instant::now() + Duration::from_millis(self.rng.draw(1, 2 * self.mean_interval_millis));
+            if deadline <= next {
                 return;
             }
             tokio::time::sleep_until(next).await;
-            let crash = pick(&mut self.dice, &self.crashes);
-            let spared = self.dice.draw(0, 2 * self.machines.len() as u64) as usize;
-            let struck = self.machines.iter().enumerate().filter(|(place, _)| *place != spared);
-            struck.for_each(|(_, machine)| machine.crash(crash));
+            let crash = pick(&mut self.rng, &self.crashes);
+            let spared = self.rng.draw(0, 2 * self.machines.len() as u64) as usize;
+            let victims = self.machines.iter().enumerate().filter(|(slot, _)| *slot != spared);
+            victims.for_each(|(_, machine)| machine.crash(crash));
         }
     }
 }
@@ -72,12 +77,12 @@ impl Blackouts {
 /// Injects network partitions and per-message faults.
 pub struct Partitions {
     net: Net,
-    ledger: Ledger,
+    ledger: ConsensusLedger,
     leases: LeaseRecorder,
-    storms: PartitionOptions,
-    weather: NetworkFaults,
-    dice: Entropy,
-    dice_of_swizzles: Entropy,
+    options: PartitionOptions,
+    faults: NetworkFaults,
+    rng: Entropy,
+    swizzle_rng: Entropy,
 }
 
 impl Partitions {
@@ -85,115 +90,117 @@ impl Partitions {
     #[must_use]
     pub fn new(
         seed: u64,
-        (storms, weather): (PartitionOptions, NetworkFaults),
+        (options, faults): (PartitionOptions, NetworkFaults),
         net: Net,
-        ledger: Ledger,
+        ledger: ConsensusLedger,
         leases: LeaseRecorder,
     ) -> Self {
-        let dice = dice_of(seed, "storm");
-        let dice_of_swizzles = dice_of(seed, "swizzled");
-        Self { net, ledger, leases, storms, weather, dice, dice_of_swizzles }
+        let rng = rng_for(seed, "storm");
+        let swizzle_rng = rng_for(seed, "swizzled");
+        Self { net, ledger, leases, options, faults, rng, swizzle_rng }
     }
 
-    /// Creates and heals partitions until `end`.
-    pub async fn rage(mut self, end: Instant) {
-        self.net.set_weather(self.weather);
-        if !self.weather.is_fair() {
-            self.leases.trouble();
+    /// Creates and heals partitions until `deadline`.
+    pub async fn run(mut self, deadline: Instant) {
+        self.net.set_faults(self.faults);
+        if !self.faults.is_healthy() {
+            self.leases.begin_fault();
         }
-        while self.storms.cut_millis > 0 && self.net.places() > 1 {
-            self.rest(1, 2 * self.storms.cut_millis, end).await;
-            if end <= Instant::now() {
+        while self.options.interval_millis > 0 && self.net.slot_count() > 1 {
+            self.sleep_random(1, 2 * self.options.interval_millis, deadline).await;
+            if deadline <= Instant::now() {
                 break;
             }
-            self.leases.trouble();
-            self.cut(end).await;
-            self.net.mend();
-            if self.weather.is_fair() {
-                self.leases.relief();
+            self.leases.begin_fault();
+            self.inject_partition(deadline).await;
+            self.net.heal_partition();
+            if self.faults.is_healthy() {
+                self.leases.end_fault();
             }
         }
-        tokio::time::sleep_until(end).await;
-        self.net.set_weather(NetworkFaults::FAIR);
-        self.leases.relief();
+        tokio::time::sleep_until(deadline).await;
+        self.net.set_faults(NetworkFaults::HEALTHY);
+        self.leases.end_fault();
     }
 
-    async fn rest(&mut self, min: u64, max: u64, end: Instant) {
-        let pause = Duration::from_millis(self.dice.draw(min, max));
-        tokio::time::sleep_until((Instant::now() + pause).min(end)).await;
+    async fn sleep_random(&mut self, min: u64, max: u64, deadline: Instant) {
+        let pause = Duration::from_millis(self.rng.draw(min, max));
+        tokio::time::sleep_until((Instant::now() + pause).min(deadline)).await;
     }
 
-    async fn cut(&mut self, end: Instant) {
-        if chance(&mut self.dice_of_swizzles, self.storms.swizzles) {
-            return self.swizzle(end).await;
+    async fn inject_partition(&mut self, deadline: Instant) {
+        if chance(&mut self.swizzle_rng, self.options.swizzles) {
+            return self.swizzle(deadline).await;
         }
-        let ways = self.draw();
-        if !chance(&mut self.dice, self.storms.flaps) {
-            self.net.cut(&ways);
-            return self.rest(SHORTEST_MILLIS, self.storms.longest_millis, end).await;
+        let links = self.draw();
+        if !chance(&mut self.rng, self.options.flaps) {
+            self.net.partition(&links);
+            return self.sleep_random(SHORTEST_MILLIS, self.options.longest_millis, deadline).await;
         }
-        let until = Instant::now() + Duration::from_millis(self.dice.draw(SHORTEST_MILLIS, self.storms.longest_millis));
-        while Instant::now() < until.min(end) {
-            self.net.cut(&ways);
-            self.rest(1, FLAP_MILLIS_MAX, end).await;
-            self.net.mend();
-            self.rest(1, FLAP_MILLIS_MAX, end).await;
+        let until = Instant::now() + Duration::from_millis(self.rng.draw(SHORTEST_MILLIS, self.options.longest_millis));
+        while Instant::now() < until.min(deadline) {
+            self.net.partition(&links);
+            self.sleep_random(1, FLAP_MILLIS_MAX, deadline).await;
+            self.net.heal_partition();
+            self.sleep_random(1, FLAP_MILLIS_MAX, deadline).await;
         }
     }
 
     /// Isolates some or all members one at a time, then reconnects them in a different order (FoundationDB's
     /// "swizzle-clogging").
-    async fn swizzle(&mut self, end: Instant) {
-        let members = self.net.places();
-        let group = self.dice_of_swizzles.draw(1, (1 << members) - 1);
-        let mut near: Vec<usize> = (0..members).filter(|place| group >> place & 1 == 1).collect();
-        let mut away = Vec::new();
-        while !near.is_empty() {
-            away.push(self.take_one(&mut near));
-            self.part(&away, end).await;
+    async fn swizzle(&mut self, deadline: Instant) {
+        let members = self.net.slot_count();
+        let group = self.swizzle_rng.draw(1, (1 << members) - 1);
+        let mut remaining: Vec<usize> = (0..members).filter(|slot| group >> slot & 1 == 1).collect();
+        let mut isolated = Vec::new();
+        while !remaining.is_empty() {
+            isolated.push(self.take_one(&mut remaining));
+            self.isolate(&isolated, deadline).await;
         }
-        while !away.is_empty() {
-            self.take_one(&mut away);
-            self.part(&away, end).await;
+        while !isolated.is_empty() {
+            self.take_one(&mut isolated);
+            self.isolate(&isolated, deadline).await;
         }
     }
 
-    fn take_one(&mut self, places: &mut Vec<usize>) -> usize {
-        let last = places.len() as u64 - 1;
-        places.swap_remove(self.dice_of_swizzles.draw(0, last) as usize)
+    fn take_one(&mut self, slots: &mut Vec<usize>) -> usize {
+        let last = slots.len() as u64 - 1;
+        slots.swap_remove(self.swizzle_rng.draw(0, last) as usize)
     }
 
     /// Blocks exactly the links to and from these members for a random time.
-    async fn part(&mut self, away: &[usize], end: Instant) {
-        self.net.cut(&ways(self.net.places(), |from, to| away.contains(&from) || away.contains(&to)));
-        let pause = Duration::from_millis(self.dice_of_swizzles.draw(1, SWIZZLE_MILLIS_MAX));
-        tokio::time::sleep_until((Instant::now() + pause).min(end)).await;
+    async fn isolate(&mut self, isolated: &[usize], deadline: Instant) {
+        self.net.partition(&links_where(self.net.slot_count(), |from, to| {
+            isolated.contains(&from) || isolated.contains(&to)
+        }));
+        let pause = Duration::from_millis(self.swizzle_rng.draw(1, SWIZZLE_MILLIS_MAX));
+        tokio::time::sleep_until((Instant::now() + pause).min(deadline)).await;
     }
 
     /// Picks the links that the next partition blocks.
     fn draw(&mut self) -> Vec<(usize, usize)> {
-        use Shape::{Alone, Bridge, Deaf, Halves, Mute, OneWay};
-        let members = self.net.places();
-        let shape = pick(&mut self.dice, &[Alone, Alone, Deaf, Mute, Halves, OneWay, Bridge]);
-        let any = self.dice.draw(0, members as u64 - 1) as usize;
-        let is_leader = chance(&mut self.dice, self.storms.at_leader);
-        let one = self.ledger.leader().filter(|_| is_leader).unwrap_or(any);
-        let other = (one + 1 + self.dice.draw(0, members as u64 - 2) as usize) % members;
-        let group = self.dice.draw(1, (1 << members) - 2) | 1 << one;
-        let is_in = |place: usize| group >> place & 1 == 1;
-        ways(members, |from, to| match shape {
-            Alone => from == one || to == one,
-            Deaf => to == one,
-            Mute => from == one,
-            Halves => is_in(from) != is_in(to),
-            OneWay => (from, to) == (one, other),
-            Bridge => (from, to) == (one, other) || (from, to) == (other, one),
+        use Shape::{Bridge, Halves, Inbound, Isolated, OneWay, Outbound};
+        let members = self.net.slot_count();
+        let shape = pick(&mut self.rng, &[Isolated, Isolated, Inbound, Outbound, Halves, OneWay, Bridge]);
+        let random_slot = self.rng.draw(0, members as u64 - 1) as usize;
+        let targets_leader = chance(&mut self.rng, self.options.at_leader);
+        let target = self.ledger.leader().filter(|_| targets_leader).unwrap_or(random_slot);
+        let other = (target + 1 + self.rng.draw(0, members as u64 - 2) as usize) % members;
+        let group = self.rng.draw(1, (1 << members) - 2) | 1 << target;
+        let is_in_group = |slot: usize| group >> slot & 1 == 1;
+        links_where(members, |from, to| match shape {
+            Isolated => from == target || to == target,
+            Inbound => to == target,
+            Outbound => from == target,
+            Halves => is_in_group(from) != is_in_group(to),
+            OneWay => (from, to) == (target, other),
+            Bridge => (from, to) == (target, other) || (from, to) == (other, target),
         })
     }
 }
 
-/// Returns the directed `(from, to)` links among `members` slots for which `is_closed` is true.
-pub(super) fn ways(members: usize, is_closed: impl Fn(usize, usize) -> bool) -> Vec<(usize, usize)> {
+/// Returns the directed `(from, to)` links among `members` slots for which `is_blocked` is true.
+pub(super) fn links_where(members: usize, is_blocked: impl Fn(usize, usize) -> bool) -> Vec<(usize, usize)> {
     let all = (0..members).flat_map(|from| (0..members).map(move |to| (from, to)));
-    all.filter(|&(from, to)| from != to && is_closed(from, to)).collect()
+    all.filter(|&(from, to)| from != to && is_blocked(from, to)).collect()
 }

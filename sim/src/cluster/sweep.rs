@@ -11,9 +11,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::members::Cluster;
-use super::operator::Deed;
-use super::options::{ClusterOptions, Operations};
-use super::partitions::ways;
+use super::operator::Action;
+use super::options::{ClusterOptions, MembershipChanges};
+use super::partitions::links_where;
 use crate::check::Violation;
 use crate::check::quiet_period::QuietPeriod;
 use crate::clients::Client;
@@ -21,18 +21,18 @@ use crate::clients::context::ClientContext;
 use crate::machine::{Crash, CrashPoint};
 use crate::mutants::Mutant;
 use crate::options::{Kind, Options};
-use crate::record::{Lines, Recorder, Trace};
-use crate::run::{end, on_thread};
-use crate::sweep::fate;
+use crate::record::{Recorder, Trace, TraceOutput};
+use crate::run::{run_on_thread, stop_and_check};
+use crate::sweep::crash_seed;
 
 /// Client operations before the partition, during it, and in each later phase.
 const OPERATIONS: [u64; 3] = [10, 60, 15];
 /// Interval between polls of the members.
-pub(super) const LOOK: Duration = Duration::from_millis(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The member whose machine crashes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Struck {
+pub enum CrashTarget {
     /// The isolated member, which receives the snapshot.
     Receiver,
     /// The leader, which sends snapshots and changes the membership.
@@ -43,11 +43,11 @@ pub enum Struck {
 
 /// The result of one run of the scenario.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Played {
+pub struct ScenarioResult {
     /// The target machine's call numbers, from the end of the partition until all members had recovered.
     pub calls: RangeInclusive<u64>,
     /// Whether the crash point was reached.
-    pub was_struck: bool,
+    pub crashed: bool,
 }
 
 /// Three members that retain few Raft log entries, plus a spare machine.
@@ -56,8 +56,11 @@ pub fn scenario() -> Options {
     let mut options = crate::sweep::scenario(false);
     options.kind = Kind::Cluster;
     options.member.catch_up_entries = 10;
-    options.cluster =
-        ClusterOptions { members: 3, operations: Operations { spares: 1, ..Operations::NONE }, ..ClusterOptions::ONE };
+    options.cluster = ClusterOptions {
+        members: 3,
+        membership_changes: MembershipChanges { spares: 1, ..MembershipChanges::NONE },
+        ..ClusterOptions::SINGLE_MEMBER
+    };
     options
 }
 
@@ -65,56 +68,61 @@ pub fn scenario() -> Options {
 ///
 /// # Errors
 /// An invariant was violated.
-pub fn play(
+pub fn run_scenario(
     options: &Options,
     mutant: Option<Mutant>,
-    (struck, point): (Struck, Option<CrashPoint>),
-    lines: Lines,
-) -> Result<Played, Violation> {
+    (target, point): (CrashTarget, Option<CrashPoint>),
+    lines: TraceOutput,
+) -> Result<ScenarioResult, Violation> {
     let options = options.clone();
-    on_thread(options.seed, move || async move { acts(&options, mutant, (struck, point), Trace::new(lines)).await })?
+    run_on_thread(options.seed, move || async move {
+        run_steps(&options, mutant, (target, point), Trace::new(lines)).await
+    })?
 }
 
-async fn acts(
+async fn run_steps(
     options: &Options,
     mutant: Option<Mutant>,
-    (struck, point): (Struck, Option<CrashPoint>),
+    (target, point): (CrashTarget, Option<CrashPoint>),
     trace: Trace,
-) -> Result<Played, Violation> {
+) -> Result<ScenarioResult, Violation> {
     let recorder = Recorder::default();
     let mut cluster = Cluster::new(options, mutant, &trace, &recorder);
     let context = ClientContext::new(options, &cluster.worlds, &trace, &recorder);
     let client = |id: u64| Client::new(id, &context);
     cluster.recover().await?;
-    cluster.accompany(LOOK, client(0).run_some(OPERATIONS[0])).await?;
-    let leader = cluster.ledger.leader().expect("there is one");
-    let (away, joiner) = ((leader + 1) % options.cluster.members, options.cluster.members);
-    cluster.net.cut(&ways(cluster.net.places(), |from, to| from == away || to == away));
-    cluster.accompany(LOOK, client(1).run_some(OPERATIONS[1])).await?;
+    cluster.supervise(POLL_INTERVAL, client(0).run_operations(OPERATIONS[0])).await?;
+    let leader = cluster.ledger.leader().expect("the cluster has a leader");
+    let (isolated, joiner) = ((leader + 1) % options.cluster.members, options.cluster.members);
+    cluster.net.partition(&links_where(cluster.net.slot_count(), |from, to| from == isolated || to == isolated));
+    cluster.supervise(POLL_INTERVAL, client(1).run_operations(OPERATIONS[1])).await?;
 
-    let place = match struck {
-        Struck::Receiver => away,
-        Struck::Sender => leader,
-        Struck::Joiner => joiner,
+    let target_index = match target {
+        CrashTarget::Receiver => isolated,
+        CrashTarget::Sender => leader,
+        CrashTarget::Joiner => joiner,
     };
-    let machine = cluster.worlds[place].machine().clone();
-    machine.look().dice.fate = detcd_io::entropy::Entropy::seeded(fate(point));
-    let first = machine.calls() + 1;
+    let machine = cluster.worlds[target_index].machine().clone();
+    machine.lock().rngs.data_loss = detcd_io::entropy::Entropy::seeded(crash_seed(point));
+    let first_call = machine.calls() + 1;
     machine.crash_at(point);
-    cluster.net.mend();
-    cluster.accompany(LOOK, client(2).run_some(OPERATIONS[2])).await?;
-    let deeds = [Deed::AddLearner, Deed::Promote, Deed::Remove];
-    let operating = cluster.operator(&context).follow(deeds, cluster.net.id_at(away));
-    cluster.accompany(LOOK, operating).await?;
+    cluster.net.heal_partition();
+    cluster.supervise(POLL_INTERVAL, client(2).run_operations(OPERATIONS[2])).await?;
+    let actions = [Action::AddLearner, Action::Promote, Action::Remove];
+    let membership_changes = cluster.operator(&context).run_script(actions, cluster.net.id_at(isolated));
+    cluster.supervise(POLL_INTERVAL, membership_changes).await?;
     cluster.recover().await?;
-    let played = Played { calls: first..=machine.calls(), was_struck: point.is_some() && !machine.awaits_crash() };
+    let result = ScenarioResult {
+        calls: first_call..=machine.calls(),
+        crashed: point.is_some() && !machine.has_pending_crash(),
+    };
     machine.crash_at(None);
 
-    cluster.worlds[place].crash(Crash::PowerCut).await;
+    cluster.worlds[target_index].crash(Crash::PowerCut).await;
     cluster.recover().await?;
     cluster.ledger.heal();
-    let quiet = QuietPeriod::from(recorder.begin());
-    cluster.accompany(LOOK, client(3).run_some(OPERATIONS[2])).await?;
-    end(&mut cluster, &context, &quiet).await?;
-    Ok(played)
+    let quiet = QuietPeriod::starting_at(recorder.begin());
+    cluster.supervise(POLL_INTERVAL, client(3).run_operations(OPERATIONS[2])).await?;
+    stop_and_check(&mut cluster, &context, &quiet).await?;
+    Ok(result)
 }

@@ -48,11 +48,11 @@ pub struct Image {
     current: BTreeMap<Inode, Entries>,
     durable: BTreeMap<Inode, Entries>,
     pending: Vec<Change>,
-    inodes: Inode,
+    last_inode: Inode,
     /// The last contents of removed files, so that the oracles can read purged WAL segments.
-    attic: BTreeMap<PathBuf, Vec<u8>>,
+    removed_files: BTreeMap<PathBuf, Vec<u8>>,
     /// The WAL corruption currently injected, if any.
-    pub rot: Option<Corruption>,
+    pub corruption: Option<Corruption>,
 }
 
 type Entries = BTreeMap<OsString, Inode>;
@@ -80,9 +80,9 @@ impl Default for Image {
             current: root.clone(),
             durable: root,
             pending: Vec::new(),
-            inodes: ROOT,
-            attic: BTreeMap::new(),
-            rot: None,
+            last_inode: ROOT,
+            removed_files: BTreeMap::new(),
+            corruption: None,
         }
     }
 }
@@ -91,7 +91,7 @@ impl Image {
     /// Resolves `path`.
     pub fn node(&self, path: &Path) -> io::Result<Node> {
         let mut inode = ROOT;
-        for name in names(path) {
+        for name in components(path) {
             let entries = self.current.get(&inode).ok_or(io::ErrorKind::NotADirectory)?;
             inode = *entries.get(name).ok_or(io::ErrorKind::NotFound)?;
         }
@@ -106,18 +106,18 @@ impl Image {
     }
 
     /// The parent directory and the entry name of `path`.
-    fn place_of(&self, path: &Path) -> io::Result<(Inode, OsString)> {
+    fn parent_and_name(&self, path: &Path) -> io::Result<(Inode, OsString)> {
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
         Ok((self.directory(path.parent().unwrap_or_else(|| Path::new("/")))?, name))
     }
 
     /// The contents of a file, which must exist.
     pub fn content(&mut self, inode: Inode) -> &mut Content {
-        self.files.get_mut(&inode).expect("a file lives as long as the image")
+        self.files.get_mut(&inode).expect("the inode refers to an existing file")
     }
 
     /// The contents of a file, if it exists.
-    pub fn content_of(&mut self, inode: Inode) -> Option<&mut Content> {
+    pub fn try_content(&mut self, inode: Inode) -> Option<&mut Content> {
         self.files.get_mut(&inode)
     }
 
@@ -125,13 +125,13 @@ impl Image {
     ///
     /// # Panics
     /// If a parent in the path is not a directory.
-    pub fn place(&mut self, path: &Path, bytes: &[u8]) {
-        self.create_dir_all(path.parent().unwrap_or_else(|| Path::new("/"))).expect("nothing is in the way");
-        let inode = self.create(path).expect("its directory is there");
+    pub fn preload_file(&mut self, path: &Path, bytes: &[u8]) {
+        self.create_dir_all(path.parent().unwrap_or_else(|| Path::new("/"))).expect("every parent is a directory");
+        let inode = self.create(path).expect("the parent directory exists");
         let content = self.content(inode);
         content.write(0, bytes);
-        let mark = content.mark();
-        content.sync(mark);
+        let sync_point = content.sync_point();
+        content.sync(sync_point);
         for change in std::mem::take(&mut self.pending) {
             change.apply(&mut self.durable);
         }
@@ -139,28 +139,28 @@ impl Image {
 
     /// Creates an empty file.
     pub fn create(&mut self, path: &Path) -> io::Result<Inode> {
-        let (dir, name) = self.place_of(path)?;
-        self.inodes += 1;
-        let inode = self.inodes;
+        let (dir, name) = self.parent_and_name(path)?;
+        self.last_inode += 1;
+        let inode = self.last_inode;
         self.files.insert(inode, Content::default());
-        self.change(Change::Link { dir, name, inode });
+        self.record_change(Change::Link { dir, name, inode });
         Ok(inode)
     }
 
     /// Creates a directory and any missing parents.
     pub fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         let mut dir = ROOT;
-        for name in names(path) {
+        for name in components(path) {
             let entries = self.current.get(&dir).ok_or(io::ErrorKind::AlreadyExists)?;
             if let Some(inode) = entries.get(name) {
                 dir = *inode;
                 continue;
             }
-            self.inodes += 1;
-            let inode = self.inodes;
+            self.last_inode += 1;
+            let inode = self.last_inode;
             self.current.insert(inode, Entries::new());
             self.durable.insert(inode, Entries::new());
-            self.change(Change::Link { dir, name: name.to_owned(), inode });
+            self.record_change(Change::Link { dir, name: name.to_owned(), inode });
             dir = inode;
         }
         if self.current.contains_key(&dir) { Ok(()) } else { Err(io::ErrorKind::AlreadyExists.into()) }
@@ -177,23 +177,23 @@ impl Image {
         let inode = match self.node(source)? {
             Node::File(inode) | Node::Directory(inode) => inode,
         };
-        if let Ok(Node::Directory(taken)) = self.node(target)
-            && !self.current[&taken].is_empty()
+        if let Ok(Node::Directory(existing)) = self.node(target)
+            && !self.current[&existing].is_empty()
         {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
-        let change = Change::Move { from: self.place_of(source)?, to: self.place_of(target)?, inode };
-        self.change(change);
+        let change = Change::Move { from: self.parent_and_name(source)?, to: self.parent_and_name(target)?, inode };
+        self.record_change(change);
         Ok(())
     }
 
     /// Removes a file.
     pub fn remove_file(&mut self, path: &Path) -> io::Result<()> {
         let Node::File(inode) = self.node(path)? else { return Err(io::ErrorKind::IsADirectory.into()) };
-        let (dir, name) = self.place_of(path)?;
-        let kept = self.content(inode).bytes().to_vec();
-        self.attic.insert(path.to_owned(), kept);
-        self.change(Change::Unlink { dir, name });
+        let (dir, name) = self.parent_and_name(path)?;
+        let bytes = self.content(inode).bytes().to_vec();
+        self.removed_files.insert(path.to_owned(), bytes);
+        self.record_change(Change::Unlink { dir, name });
         Ok(())
     }
 
@@ -201,14 +201,14 @@ impl Image {
     pub fn remove_dir_all(&mut self, path: &Path) -> io::Result<()> {
         self.directory(path)?;
         for name in self.list(path)? {
-            let below = path.join(name);
-            match self.node(&below)? {
-                Node::Directory(_) => self.remove_dir_all(&below)?,
-                Node::File(_) => self.remove_file(&below)?,
+            let child = path.join(name);
+            match self.node(&child)? {
+                Node::Directory(_) => self.remove_dir_all(&child)?,
+                Node::File(_) => self.remove_file(&child)?,
             }
         }
-        let (dir, name) = self.place_of(path)?;
-        self.change(Change::Unlink { dir, name });
+        let (dir, name) = self.parent_and_name(path)?;
+        self.record_change(Change::Unlink { dir, name });
         Ok(())
     }
 
@@ -233,11 +233,11 @@ impl Image {
 
     /// Simulates a power cut: each unsynced change is kept, lost or torn.
     pub fn cut_power(&mut self, entropy: &mut Entropy) {
-        let entries = if entropy.draw(0, 1) == 0 { EntryLoss::Prefix } else { EntryLoss::Any };
-        let kept = entropy.draw(0, self.pending.len() as u64);
-        for (place, change) in std::mem::take(&mut self.pending).into_iter().enumerate() {
-            let survives = match entries {
-                EntryLoss::Prefix => (place as u64) < kept,
+        let entry_loss = if entropy.draw(0, 1) == 0 { EntryLoss::Prefix } else { EntryLoss::Any };
+        let prefix_length = entropy.draw(0, self.pending.len() as u64);
+        for (index, change) in std::mem::take(&mut self.pending).into_iter().enumerate() {
+            let survives = match entry_loss {
+                EntryLoss::Prefix => (index as u64) < prefix_length,
                 EntryLoss::Any => entropy.draw(0, 1) == 0,
             };
             if survives {
@@ -246,14 +246,14 @@ impl Image {
         }
         self.current.clone_from(&self.durable);
         for content in self.files.values_mut() {
-            let bytes = match entropy.draw(0, 3) {
+            let byte_loss = match entropy.draw(0, 3) {
                 0 => ByteLoss::All,
                 1 => ByteLoss::None,
                 _ => ByteLoss::Sectors,
             };
-            content.cut_power(bytes, entropy);
+            content.cut_power(byte_loss, entropy);
         }
-        self.forget_unlinked();
+        self.free_unlinked();
     }
 
     /// Simulates process exit while the OS keeps running. Only data dropped by failed syncs is lost.
@@ -261,14 +261,14 @@ impl Image {
         for content in self.files.values_mut() {
             content.end_process();
         }
-        self.forget_unlinked();
+        self.free_unlinked();
     }
 
     /// Frees files that no directory entry refers to. No file may be open.
-    fn forget_unlinked(&mut self) {
-        let sides = [&self.current, &self.durable];
+    fn free_unlinked(&mut self) {
+        let states = [&self.current, &self.durable];
         let mut linked: BTreeSet<Inode> =
-            sides.iter().flat_map(|side| side.values()).flat_map(BTreeMap::values).copied().collect();
+            states.iter().flat_map(|state| state.values()).flat_map(BTreeMap::values).copied().collect();
         // A power cut may still make a pending entry visible again.
         linked.extend(self.pending.iter().filter_map(|change| match change {
             Change::Link { inode, .. } | Change::Move { inode, .. } => Some(*inode),
@@ -278,19 +278,19 @@ impl Image {
     }
 
     /// The contents of the matching files in `dir`, including removed files anywhere under it.
-    pub fn ever_below(&self, dir: &Path, wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
-        let removed = self.attic.iter().filter(|(path, _)| path.starts_with(dir) && wanted(path));
-        let mut found: BTreeMap<PathBuf, Vec<u8>> = removed.map(|(p, b)| (p.clone(), b.clone())).collect();
-        found.extend(self.below(dir, wanted));
-        found
+    pub fn files_including_removed(&self, dir: &Path, predicate: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
+        let removed = self.removed_files.iter().filter(|(path, _)| path.starts_with(dir) && predicate(path));
+        let mut files: BTreeMap<PathBuf, Vec<u8>> = removed.map(|(p, b)| (p.clone(), b.clone())).collect();
+        files.extend(self.files_in(dir, predicate));
+        files
     }
 
     /// The contents of the matching files in `dir`.
-    pub fn below(&self, dir: &Path, wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
+    pub fn files_in(&self, dir: &Path, predicate: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
         let Ok(inode) = self.directory(dir) else { return BTreeMap::new() };
         let files = self.current[&inode].iter().filter_map(|(name, inode)| {
             let path = dir.join(name);
-            let content = self.files.get(inode).filter(|_| wanted(&path))?;
+            let content = self.files.get(inode).filter(|_| predicate(&path))?;
             Some((path, content.bytes().to_vec()))
         });
         files.collect()
@@ -298,20 +298,20 @@ impl Image {
 
     /// The contents of all files, including removed ones.
     pub fn contents(&self) -> impl Iterator<Item = &[u8]> {
-        self.files.values().map(Content::bytes).chain(self.attic.values().map(Vec::as_slice))
+        self.files.values().map(Content::bytes).chain(self.removed_files.values().map(Vec::as_slice))
     }
 
-    fn change(&mut self, change: Change) {
-        change.apply(&mut self.current);
-        self.pending.push(change);
+    fn record_change(&mut self, record_change: Change) {
+        record_change.apply(&mut self.current);
+        self.pending.push(record_change);
     }
 }
 
 impl Change {
-    fn touches(&self, wanted: Inode) -> bool {
+    fn touches(&self, directory: Inode) -> bool {
         match self {
-            Self::Link { dir, .. } | Self::Unlink { dir, .. } => *dir == wanted,
-            Self::Move { from, to, .. } => from.0 == wanted || to.0 == wanted,
+            Self::Link { dir, .. } | Self::Unlink { dir, .. } => *dir == directory,
+            Self::Move { from, to, .. } => from.0 == directory || to.0 == directory,
         }
     }
 
@@ -341,7 +341,7 @@ impl Change {
     }
 }
 
-fn names(path: &Path) -> impl Iterator<Item = &OsStr> {
+fn components(path: &Path) -> impl Iterator<Item = &OsStr> {
     path.iter().filter(|name| *name != OsStr::new("/"))
 }
 
@@ -353,74 +353,77 @@ mod tests {
         Path::new(text)
     }
 
-    fn has(image: &Image, text: &str) -> bool {
+    fn exists(image: &Image, text: &str) -> bool {
         match image.node(path(text)) {
             Ok(Node::File(inode)) => {
-                assert!(image.files.contains_key(&inode), "a name leads to bytes");
+                assert!(image.files.contains_key(&inode), "a directory entry refers to an existing file");
                 true
             }
-            found => found.is_ok(),
+            result => result.is_ok(),
         }
     }
 
     /// Runs `steps` and cuts the power, with many seeds. Each distinct outcome lists which of `names` exist.
-    fn fates(steps: impl Fn(&mut Image), names: &[&str]) -> BTreeSet<Vec<bool>> {
-        let fate = |seed| {
+    fn power_cut_outcomes(steps: impl Fn(&mut Image), names: &[&str]) -> BTreeSet<Vec<bool>> {
+        let outcome = |seed| {
             let mut image = Image::default();
             steps(&mut image);
             image.cut_power(&mut Entropy::seeded(seed));
-            names.iter().map(|name| has(&image, name)).collect()
+            names.iter().map(|name| exists(&image, name)).collect()
         };
-        (0..200).map(fate).collect()
+        (0..200).map(outcome).collect()
     }
 
     #[test]
-    fn a_name_is_durable_once_its_directory_was_synced() {
-        let made = |image: &mut Image| {
+    fn entry_is_durable_after_directory_sync() {
+        let create = |image: &mut Image| {
             image.create_dir_all(path("/a/b")).unwrap();
             image.sync_dir(path("/")).unwrap();
             image.sync_dir(path("/a")).unwrap();
             let inode = image.create(path("/a/b/file")).unwrap();
             image.content(inode).write(0, b"synced inside");
-            let mark = image.content(inode).mark();
-            image.content(inode).sync(mark);
+            let sync_point = image.content(inode).sync_point();
+            image.content(inode).sync(sync_point);
         };
-        assert_eq!(fates(made, &["/a/b", "/a/b/file"]), BTreeSet::from([vec![true, false], vec![true, true]]));
-        let synced = |image: &mut Image| {
-            made(image);
+        assert_eq!(
+            power_cut_outcomes(create, &["/a/b", "/a/b/file"]),
+            BTreeSet::from([vec![true, false], vec![true, true]])
+        );
+        let create_and_sync = |image: &mut Image| {
+            create(image);
             image.sync_dir(path("/a/b")).unwrap();
         };
-        assert_eq!(fates(synced, &["/a/b/file"]), BTreeSet::from([vec![true]]));
+        assert_eq!(power_cut_outcomes(create_and_sync, &["/a/b/file"]), BTreeSet::from([vec![true]]));
     }
 
     #[test]
-    fn a_rename_is_whole_and_may_be_undone() {
-        let renamed = |image: &mut Image| {
+    fn unsynced_rename_is_atomic_and_may_be_lost() {
+        let rename = |image: &mut Image| {
             image.create_dir_all(path("/a.tmp")).unwrap();
             image.create(path("/a.tmp/file")).unwrap();
             image.sync_dir(path("/a.tmp")).unwrap();
             image.sync_dir(path("/")).unwrap();
             image.rename(path("/a.tmp"), path("/a")).unwrap();
-            assert!(has(image, "/a/file") && !has(image, "/a.tmp"));
+            assert!(exists(image, "/a/file") && !exists(image, "/a.tmp"));
         };
         let names = ["/a.tmp/file", "/a/file"];
-        assert_eq!(fates(renamed, &names), BTreeSet::from([vec![true, false], vec![false, true]]));
+        assert_eq!(power_cut_outcomes(rename, &names), BTreeSet::from([vec![true, false], vec![false, true]]));
     }
 
     #[test]
-    fn a_removal_may_be_undone_even_after_the_process_is_gone() {
-        let removed = |image: &mut Image| {
+    fn unsynced_removal_may_be_lost_even_after_process_exit() {
+        let remove = |image: &mut Image| {
             image.create(path("/file")).unwrap();
             image.remove_file(path("/file")).unwrap();
             image.end_process();
-            assert!(!has(image, "/file"));
-            assert_eq!(image.ever_below(path("/"), |_| true).len(), 1, "the oracles remember it");
+            assert!(!exists(image, "/file"));
+            assert_eq!(image.files_including_removed(path("/"), |_| true).len(), 1, "oracles can still read it");
         };
-        assert_eq!(fates(removed, &["/file"]), BTreeSet::from([vec![false], vec![true]]));
+        assert_eq!(power_cut_outcomes(remove, &["/file"]), BTreeSet::from([vec![false], vec![true]]));
     }
 
     #[test]
-    fn a_directory_with_something_in_it_is_not_replaced() {
+    fn rename_does_not_replace_non_empty_directory() {
         let mut image = Image::default();
         image.create_dir_all(path("/a")).unwrap();
         image.create_dir_all(path("/b")).unwrap();

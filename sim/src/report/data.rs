@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::suspects::Suspect;
-use super::{FOCUS_MAX, FOCUS_MIN, Source, cut};
+use super::{FOCUS_MAX, FOCUS_MIN, ReportInput, truncate};
 use crate::json::{Object, list, text};
 use crate::timeline::{TimelineEntry, TraceEvent};
 
@@ -23,17 +23,17 @@ const HEARTBEAT_WEIGHT: u64 = 8;
 
 /// An operation as recorded in the timeline.
 #[derive(Clone, Debug)]
-struct Filmed {
+struct OperationSpan {
     client: u64,
-    asked: u64,
-    answered: Option<u64>,
-    ask: String,
+    sent_at: u64,
+    completed_at: Option<u64>,
+    request: String,
     outcome: String,
 }
 
 /// A peer message as recorded in the timeline.
 #[derive(Clone, Debug)]
-struct Flight {
+struct MessageSpan {
     sent: u64,
     from: usize,
     to: usize,
@@ -43,93 +43,107 @@ struct Flight {
 
 /// A list of JSON items, each with its distance in time from the violation.
 #[derive(Debug, Default)]
-struct Bounded {
+struct BoundedList {
     items: Vec<(u64, String)>,
-    left_out: usize,
+    omitted: usize,
 }
 
 /// All data that the diagram draws.
 #[derive(Debug)]
-pub(super) struct Data {
+pub(super) struct DiagramData {
     pub(super) members: usize,
     pub(super) clients: BTreeSet<u64>,
-    operations: BTreeMap<u64, Filmed>,
+    operations: BTreeMap<u64, OperationSpan>,
     /// Time of the violation, if any.
-    at: Option<u64>,
+    violation_at: Option<u64>,
     focus: (u64, u64),
     end: u64,
     /// The event lists, by JSON key.
-    lists: Vec<(&'static str, Bounded)>,
+    lists: Vec<(&'static str, BoundedList)>,
     suspects: String,
     /// Maps the hex member IDs that appear in texts to short names such as `m0`.
     names: BTreeMap<String, String>,
 }
 
-impl Data {
+impl DiagramData {
     /// Builds the diagram data from the timeline.
-    pub(super) fn gather(source: &Source<'_>, suspects: &[Suspect<'_>]) -> Self {
-        let members = source.options.cluster.places();
-        let end = source.shots.iter().map(micros).max().unwrap_or(0);
-        let operations = operations(source.shots);
-        let names = names(source.shots);
-        let said = |plain: &str, max: usize| text(&cut(&named(&names, plain), max));
-        let (at, focus) = focus(source, suspects, &operations, end);
-        let moment = at.unwrap_or(end);
-        let far = |from: u64, to: u64| {
+    pub(super) fn build(input: &ReportInput<'_>, suspects: &[Suspect<'_>]) -> Self {
+        let members = input.options.cluster.slot_count();
+        let end = input.timeline.iter().map(micros).max().unwrap_or(0);
+        let operations = operations(input.timeline);
+        let names = short_names(input.timeline);
+        let quote = |raw: &str, max: usize| text(&truncate(&shorten_ids(&names, raw), max));
+        let (violation_at, focus) = focus(input, suspects, &operations, end);
+        let moment = violation_at.unwrap_or(end);
+        let distance = |from: u64, to: u64| {
             if (from..=to).contains(&moment) { 0 } else { moment.abs_diff(from).min(moment.abs_diff(to)) }
         };
-        let is_one = !source.options.kind.is_of_several();
-        let mut lists: BTreeMap<&'static str, Bounded> = BTreeMap::new();
-        let mut add =
-            |name: &'static str, far: u64, item: String| lists.entry(name).or_default().items.push((far, item));
-        for flight in flights(source.shots).values() {
-            let (end, fate) = flight.ends.first().copied().unwrap_or((flight.sent, "under way"));
-            let again = flight.ends.iter().skip(1).map(|(end, _)| *end).max().unwrap_or(0);
-            let weight = if flight.text.starts_with("heartbeat") { HEARTBEAT_WEIGHT } else { 1 };
-            let Flight { sent, from, to, text: words, .. } = flight;
-            let said = said(words, TEXT_MAX);
-            add("messages", weight * far(*sent, end), format!("[{sent},{end},{from},{to},\"{fate}\",{said},{again}]"));
+        let is_single_member = !input.options.kind.is_multi_member();
+        let mut lists: BTreeMap<&'static str, BoundedList> = BTreeMap::new();
+        let mut add = |name: &'static str, item_distance: u64, item: String| {
+            lists.entry(name).or_default().items.push((item_distance, item))
+        };
+        for message in message_spans(input.timeline).values() {
+            let (end, fate) = message.ends.first().copied().unwrap_or((message.sent, "under way"));
+            let duplicate_at = message.ends.iter().skip(1).map(|(end, _)| *end).max().unwrap_or(0);
+            let weight = if message.text.starts_with("heartbeat") { HEARTBEAT_WEIGHT } else { 1 };
+            let MessageSpan { sent, from, to, text: description, .. } = message;
+            let quoted = quote(description, TEXT_MAX);
+            add(
+                "messages",
+                weight * distance(*sent, end),
+                format!("[{sent},{end},{from},{to},\"{fate}\",{quoted},{duplicate_at}]"),
+            );
         }
         // In multi-member runs, the member that each operation was last sent to.
-        let places: BTreeMap<u64, usize> =
-            source.history.operations.iter().map(|one| (one.invoked, one.place)).collect();
-        for (invoked, filmed) in &operations {
-            let place = places.get(invoked).filter(|_| !is_one).map_or(-1, |place| *place as i64);
-            add("operations", far(filmed.asked, filmed.answered.unwrap_or(end)), filmed.item(*invoked, place));
+        let member_indexes: BTreeMap<u64, usize> =
+            input.history.operations.iter().map(|operation| (operation.invoked, operation.member_index)).collect();
+        for (invoked, span) in &operations {
+            let member_index = member_indexes
+                .get(invoked)
+                .filter(|_| !is_single_member)
+                .map_or(-1, |member_index| *member_index as i64);
+            add(
+                "operations",
+                distance(span.sent_at, span.completed_at.unwrap_or(end)),
+                span.to_json(*invoked, member_index),
+            );
         }
-        for shot in source.shots {
-            let (at, place) = (micros(shot), shot.place.map_or(-1, |place| place as i64));
-            let place = if is_one && shot.place.is_none() { 0 } else { place };
-            match &shot.scene {
-                TraceEvent::Stage(stage) => add("stages", 0, format!("[{place},{at},\"{}\"]", stage.word())),
-                TraceEvent::Role { term, leads, .. } => add("roles", 0, format!("[{place},{at},{term},{leads}]")),
-                TraceEvent::Cut(ways) => {
-                    let ways: Vec<_> = ways.iter().map(|(from, to)| format!("[{from},{to}]")).collect();
-                    add("cuts", 0, format!("[{at},{}]", list(&ways)));
+        for entry in input.timeline {
+            let (at, member_index) = (micros(entry), entry.member_index.map_or(-1, |member_index| member_index as i64));
+            let member_index = if is_single_member && entry.member_index.is_none() { 0 } else { member_index };
+            match &entry.event {
+                TraceEvent::Stage(stage) => add("stages", 0, format!("[{member_index},{at},\"{}\"]", stage.name())),
+                TraceEvent::Role { term, is_leader, .. } => {
+                    add("roles", 0, format!("[{member_index},{at},{term},{is_leader}]"))
+                }
+                TraceEvent::Partition(links) => {
+                    let links: Vec<_> = links.iter().map(|(from, to)| format!("[{from},{to}]")).collect();
+                    add("cuts", 0, format!("[{at},{}]", list(&links)));
                 }
                 // The consensus oracle stops at the first violation, so its later notes are meaningless.
-                TraceEvent::Note(words) if words.starts_with("member ") && moment < at => {}
-                TraceEvent::Note(words) => {
-                    let place = if is_elsewhere(words) { -1 } else { place };
-                    add("notes", far(at, at), format!("[{place},{at},{}]", said(words, TEXT_MAX)));
+                TraceEvent::Note(note) if note.starts_with("member ") && moment < at => {}
+                TraceEvent::Note(note) => {
+                    let member_index = if is_non_member_note(note) { -1 } else { member_index };
+                    add("notes", distance(at, at), format!("[{member_index},{at},{}]", quote(note, TEXT_MAX)));
                 }
                 TraceEvent::Sent { .. }
                 | TraceEvent::Ended { .. }
-                | TraceEvent::Asked { .. }
-                | TraceEvent::Answered { .. } => {}
+                | TraceEvent::Invoked { .. }
+                | TraceEvent::Completed { .. } => {}
             }
         }
         for name in ["messages", "operations", "notes", "stages", "roles", "cuts"] {
-            lists.entry(name).or_default().bound(budget(name));
+            lists.entry(name).or_default().trim_to(budget(name));
         }
-        let clients = operations.values().map(|filmed| filmed.client).collect();
+        let clients = operations.values().map(|span| span.client).collect();
         let suspects: Vec<_> =
-            suspects.iter().map(|suspect| format!("[{},{}]", suspect.operation.invoked, suspect.is_first)).collect();
+            suspects.iter().map(|suspect| format!("[{},{}]", suspect.operation.invoked, suspect.is_primary)).collect();
         Self {
             members,
             clients,
             operations,
-            at,
+            violation_at,
             focus,
             end,
             lists: lists.into_iter().collect(),
@@ -139,36 +153,36 @@ impl Data {
     }
 
     /// Replaces the member IDs in a text with their short names.
-    pub(super) fn named(&self, plain: &str) -> String {
-        named(&self.names, plain)
+    pub(super) fn shorten_ids(&self, raw: &str) -> String {
+        shorten_ids(&self.names, raw)
     }
 
     /// Lists each member's short name and ID.
-    pub(super) fn members(&self) -> String {
+    pub(super) fn member_legend(&self) -> String {
         self.names.iter().map(|(id, name)| format!("{name} = {id}")).collect::<Vec<_>>().join(", ")
     }
 
     /// Formats an operation's start and end times, in seconds.
-    pub(super) fn span_of(&self, invoked: u64) -> String {
+    pub(super) fn format_span(&self, invoked: u64) -> String {
         let seconds = |micros: u64| format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
         match self.operations.get(&invoked) {
-            None => "not filmed".to_owned(),
-            Some(filmed) => {
-                let answered = filmed.answered.map_or_else(|| "never".to_owned(), seconds);
-                format!("{} – {answered}", seconds(filmed.asked))
+            None => "not recorded".to_owned(),
+            Some(span) => {
+                let end = span.completed_at.map_or_else(|| "never".to_owned(), seconds);
+                format!("{} – {end}", seconds(span.sent_at))
             }
         }
     }
 
     /// Summarizes how many items of each list exceeded the budget.
-    pub(super) fn left_out(&self) -> String {
-        let lists = self.lists.iter().filter(|(_, bounded)| bounded.left_out > 0);
-        lists.map(|(name, bounded)| format!("{} {name}", bounded.left_out)).collect::<Vec<_>>().join(", ")
+    pub(super) fn omitted_summary(&self) -> String {
+        let lists = self.lists.iter().filter(|(_, bounded_list)| bounded_list.omitted > 0);
+        lists.map(|(name, bounded_list)| format!("{} {name}", bounded_list.omitted)).collect::<Vec<_>>().join(", ")
     }
 
-    pub(super) fn json(&self) -> String {
+    pub(super) fn to_json(&self) -> String {
         let clients: Vec<_> = self.clients.iter().map(u64::to_string).collect();
-        let at = self.at.map_or_else(|| "null".to_owned(), |at| at.to_string());
+        let at = self.violation_at.map_or_else(|| "null".to_owned(), |at| at.to_string());
         let mut object = Object::default()
             .with("members", &self.members.to_string())
             .with("clients", &list(&clients))
@@ -176,28 +190,28 @@ impl Data {
             .with("focus", &format!("[{},{}]", self.focus.0, self.focus.1))
             .with("end", &self.end.to_string())
             .with("suspects", &self.suspects);
-        for (name, bounded) in &self.lists {
-            let items: Vec<_> = bounded.items.iter().map(|(_, item)| item.clone()).collect();
+        for (name, bounded_list) in &self.lists {
+            let items: Vec<_> = bounded_list.items.iter().map(|(_, item)| item.clone()).collect();
             object = object.with(name, &list(&items));
         }
-        object.close()
+        object.finish()
     }
 }
 
-impl Bounded {
+impl BoundedList {
     /// Keeps the closest items that fit in the budget, in their original order.
-    fn bound(&mut self, bytes_max: usize) {
+    fn trim_to(&mut self, bytes_max: usize) {
         let mut order: Vec<usize> = (0..self.items.len()).collect();
-        order.sort_by_key(|place| self.items[*place].0);
+        order.sort_by_key(|index| self.items[*index].0);
         let mut bytes = 0;
-        let fits = |place: &usize| {
-            bytes += self.items[*place].1.len() + 1;
+        let fits = |index: &usize| {
+            bytes += self.items[*index].1.len() + 1;
             bytes <= bytes_max
         };
-        let kept: BTreeSet<usize> = order.into_iter().take_while(fits).collect();
-        self.left_out = self.items.len() - kept.len();
+        let retained: BTreeSet<usize> = order.into_iter().take_while(fits).collect();
+        self.omitted = self.items.len() - retained.len();
         let items = std::mem::take(&mut self.items).into_iter().enumerate();
-        self.items = items.filter(|(place, _)| kept.contains(place)).map(|(_, item)| item).collect();
+        self.items = items.filter(|(index, _)| retained.contains(index)).map(|(_, item)| item).collect();
     }
 }
 
@@ -210,57 +224,67 @@ fn budget(name: &str) -> usize {
     }
 }
 
-const fn micros(shot: &TimelineEntry) -> u64 {
-    shot.nanos / 1_000
+const fn micros(entry: &TimelineEntry) -> u64 {
+    entry.nanos / 1_000
 }
 
 /// Whether a note in a single-member run is about something other than the member.
-fn is_elsewhere(said: &str) -> bool {
+fn is_non_member_note(note: &str) -> bool {
     ["holder", "steward", "archivist", "watcher", "operator", "mover", "healed", "Options"]
         .iter()
-        .any(|who| said.starts_with(who))
+        .any(|prefix| note.starts_with(prefix))
 }
 
 /// Maps each member ID to the short name of the machine where it was last seen.
-fn names(shots: &[TimelineEntry]) -> BTreeMap<String, String> {
-    let named = shots.iter().filter_map(|shot| match (&shot.scene, shot.place) {
-        (TraceEvent::Role { id, .. }, Some(place)) => Some((format!("{id:x}"), format!("m{place}"))),
+fn short_names(entries: &[TimelineEntry]) -> BTreeMap<String, String> {
+    let pairs = entries.iter().filter_map(|entry| match (&entry.event, entry.member_index) {
+        (TraceEvent::Role { id, .. }, Some(member_index)) => Some((format!("{id:x}"), format!("m{member_index}"))),
         _ => None,
     });
-    named.collect()
+    pairs.collect()
 }
 
-fn named(names: &BTreeMap<String, String>, plain: &str) -> String {
+fn shorten_ids(names: &BTreeMap<String, String>, raw: &str) -> String {
     // IDs are long, so a short text cannot contain one.
-    if names.is_empty() || plain.len() < 8 {
-        return plain.to_owned();
+    if names.is_empty() || raw.len() < 8 {
+        return raw.to_owned();
     }
-    names.iter().fold(plain.to_owned(), |plain, (id, name)| {
-        if plain.contains(id.as_str()) { plain.replace(id.as_str(), name) } else { plain }
-    })
+    names.iter().fold(
+        raw.to_owned(),
+        |raw, (id, name)| {
+            if raw.contains(id.as_str()) { raw.replace(id.as_str(), name) } else { raw }
+        },
+    )
 }
 
-impl Filmed {
-    fn item(&self, invoked: u64, place: i64) -> String {
-        let Self { client, asked, answered, ask, outcome } = self;
-        let (ask, outcome) = (text(&cut(ask, OPERATION_TEXT_MAX)), text(&cut(outcome, OPERATION_TEXT_MAX)));
-        let ended = answered.map_or_else(|| "null".to_owned(), |answered| answered.to_string());
-        format!("[{client},{asked},{ended},{invoked},{ask},{outcome},{place}]")
+impl OperationSpan {
+    fn to_json(&self, invoked: u64, member_index: i64) -> String {
+        let Self { client, sent_at, completed_at, request, outcome } = self;
+        let (request, outcome) =
+            (text(&truncate(request, OPERATION_TEXT_MAX)), text(&truncate(outcome, OPERATION_TEXT_MAX)));
+        let end = completed_at.map_or_else(|| "null".to_owned(), |time| time.to_string());
+        format!("[{client},{sent_at},{end},{invoked},{request},{outcome},{member_index}]")
     }
 }
 
-fn operations(shots: &[TimelineEntry]) -> BTreeMap<u64, Filmed> {
-    let mut operations: BTreeMap<u64, Filmed> = BTreeMap::new();
-    for shot in shots {
-        match &shot.scene {
-            TraceEvent::Asked { client, invoked, text } => {
-                let (asked, ask) = (micros(shot), text.clone());
-                let filmed = Filmed { client: *client, asked, answered: None, ask, outcome: "nothing yet".to_owned() };
-                operations.insert(*invoked, filmed);
+fn operations(entries: &[TimelineEntry]) -> BTreeMap<u64, OperationSpan> {
+    let mut operations: BTreeMap<u64, OperationSpan> = BTreeMap::new();
+    for entry in entries {
+        match &entry.event {
+            TraceEvent::Invoked { client, invoked, text } => {
+                let (sent_at, request) = (micros(entry), text.clone());
+                let span = OperationSpan {
+                    client: *client,
+                    sent_at,
+                    completed_at: None,
+                    request,
+                    outcome: "pending".to_owned(),
+                };
+                operations.insert(*invoked, span);
             }
-            TraceEvent::Answered { invoked, text } => {
-                if let Some(filmed) = operations.get_mut(invoked) {
-                    (filmed.answered, filmed.outcome) = (Some(micros(shot)), text.clone());
+            TraceEvent::Completed { invoked, text } => {
+                if let Some(span) = operations.get_mut(invoked) {
+                    (span.completed_at, span.outcome) = (Some(micros(entry)), text.clone());
                 }
             }
             _ => {}
@@ -269,49 +293,50 @@ fn operations(shots: &[TimelineEntry]) -> BTreeMap<u64, Filmed> {
     operations
 }
 
-fn flights(shots: &[TimelineEntry]) -> BTreeMap<u64, Flight> {
-    let mut flights: BTreeMap<u64, Flight> = BTreeMap::new();
-    for shot in shots {
-        match &shot.scene {
+fn message_spans(entries: &[TimelineEntry]) -> BTreeMap<u64, MessageSpan> {
+    let mut messages: BTreeMap<u64, MessageSpan> = BTreeMap::new();
+    for entry in entries {
+        match &entry.event {
             TraceEvent::Sent { number, from, to, text } => {
-                let (sent, text) = (micros(shot), text.clone());
-                flights.insert(*number, Flight { sent, from: *from, to: *to, text, ends: Vec::new() });
+                let (sent, text) = (micros(entry), text.clone());
+                messages.insert(*number, MessageSpan { sent, from: *from, to: *to, text, ends: Vec::new() });
             }
-            TraceEvent::Ended { number, fate } => {
-                if let Some(flight) = flights.get_mut(number) {
+            TraceEvent::Ended { number, delivery } => {
+                if let Some(message) = messages.get_mut(number) {
                     // A message held for a paused member is delivered later, which supersedes the hold.
-                    flight.ends.retain(|(_, fate)| *fate != "held");
-                    flight.ends.push((micros(shot), *fate));
+                    message.ends.retain(|(_, fate)| *fate != "held");
+                    message.ends.push((micros(entry), *delivery));
                 }
             }
             _ => {}
         }
     }
-    flights
+    messages
 }
 
 /// Returns the time of the violation, if any, and the initial time window. The window covers the suspect operations if
 /// they are close together.
 fn focus(
-    source: &Source<'_>,
+    input: &ReportInput<'_>,
     suspects: &[Suspect<'_>],
-    operations: &BTreeMap<u64, Filmed>,
+    operations: &BTreeMap<u64, OperationSpan>,
     end: u64,
 ) -> (Option<u64>, (u64, u64)) {
     let (min, max) = (FOCUS_MIN.as_micros() as u64, FOCUS_MAX.as_micros() as u64);
-    let Some(violation) = &source.verdict.violation else {
+    let Some(violation) = &input.verdict.violation else {
         return (None, (0, end.clamp(1, max)));
     };
-    let filmed = |is_first: bool| {
-        let wanted = suspects.iter().filter(move |suspect| !is_first || suspect.is_first);
-        wanted.filter_map(|suspect| operations.get(&suspect.operation.invoked))
+    let suspect_spans = |primary_only: bool| {
+        let selected = suspects.iter().filter(move |suspect| !primary_only || suspect.is_primary);
+        selected.filter_map(|suspect| operations.get(&suspect.operation.invoked))
     };
-    let seen = violation.evidence.at.map(|at| at.as_micros() as u64);
-    let answered = filmed(true).filter_map(|filmed| filmed.answered).max();
-    let about = filmed(false).filter_map(|filmed| filmed.answered).max();
-    let at = seen.or(answered).or(about).unwrap_or(end);
-    let begin = filmed(false).map(|filmed| filmed.asked).filter(|asked| at.saturating_sub(*asked) <= max).min();
-    let begin = begin.unwrap_or(at).min(at.saturating_sub(min));
-    let room = (at - begin) / 8;
-    (Some(at), (begin.saturating_sub(room), at + 2 * room))
+    let detected_at = violation.evidence.at.map(|at| at.as_micros() as u64);
+    let primary_end = suspect_spans(true).filter_map(|span| span.completed_at).max();
+    let suspects_end = suspect_spans(false).filter_map(|span| span.completed_at).max();
+    let at = detected_at.or(primary_end).or(suspects_end).unwrap_or(end);
+    let start =
+        suspect_spans(false).map(|span| span.sent_at).filter(|sent_at| at.saturating_sub(*sent_at) <= max).min();
+    let start = start.unwrap_or(at).min(at.saturating_sub(min));
+    let margin = (at - start) / 8;
+    (Some(at), (start.saturating_sub(margin), at + 2 * margin))
 }

@@ -10,7 +10,7 @@ mod suspects;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use self::data::Data;
+use self::data::DiagramData;
 use self::suspects::Suspect;
 use crate::check::Violation;
 use crate::options::Options;
@@ -29,7 +29,7 @@ const FOCUS_MAX: Duration = Duration::from_secs(3);
 
 /// The inputs of a report page.
 #[derive(Clone, Copy, Debug)]
-pub struct Source<'a> {
+pub struct ReportInput<'a> {
     /// The options, with the overrides applied.
     pub options: &'a Options,
     pub overrides: &'a Overrides,
@@ -40,35 +40,35 @@ pub struct Source<'a> {
     /// The Git commit of the code under test.
     pub commit: &'a str,
     pub verdict: &'a Verdict,
-    pub shots: &'a [TimelineEntry],
+    pub timeline: &'a [TimelineEntry],
     /// The client-visible history.
     pub history: &'a History,
 }
 
-impl Source<'_> {
+impl ReportInput<'_> {
     /// The command that reproduces the run.
     #[must_use]
     pub fn command(&self) -> String {
-        let mut line = format!("make sim KIND={} SEED={} N=1", self.options.kind.word(), self.seed);
-        if !self.overrides.is_nothing() {
-            let _ = write!(line, " OVERRIDES={}", self.overrides);
+        let mut command = format!("make sim KIND={} SEED={} N=1", self.options.kind.name(), self.seed);
+        if !self.overrides.is_empty() {
+            let _ = write!(command, " OVERRIDES={}", self.overrides);
         }
         if let Some(mutant) = self.mutant {
-            let _ = write!(line, " MUTANT={mutant}");
+            let _ = write!(command, " MUTANT={mutant}");
         }
-        line
+        command
     }
 }
 
 /// Renders the report as HTML.
 #[must_use]
-pub fn page(source: &Source<'_>) -> String {
-    let suspects = suspects::find(source.verdict.violation.as_ref(), source.history);
-    let data = Data::gather(source, &suspects);
+pub fn page(input: &ReportInput<'_>) -> String {
+    let suspects = suspects::find(input.verdict.violation.as_ref(), input.history);
+    let data = DiagramData::build(input, &suspects);
     let mut page = String::with_capacity(1 << 20);
-    let title = match &source.verdict.violation {
-        Some(violation) => format!("{} is broken: seed {}", violation.promise, source.seed),
-        None => format!("seed {} keeps every promise", source.seed),
+    let title = match &input.verdict.violation {
+        Some(violation) => format!("{} violation: seed {}", violation.invariant, input.seed),
+        None => format!("seed {} has no violations", input.seed),
     };
     let _ = write!(
         page,
@@ -76,75 +76,76 @@ pub fn page(source: &Source<'_>) -> String {
         escape(&title),
         include_str!("page.css")
     );
-    head(&mut page, source, &title, &data);
-    table(&mut page, &suspects, &data);
-    lanes(&mut page, &data);
+    write_header(&mut page, input, &title, &data);
+    write_suspects(&mut page, &suspects, &data);
+    write_lanes(&mut page, &data);
     let _ = write!(
         page,
         "<script type=\"application/json\" id=\"data\">{}</script>\n<script>\n{}</script>\n</body>\n</html>\n",
-        data.json(),
+        data.to_json(),
         include_str!("page.js")
     );
-    assert!(page.len() <= PAGE_BYTES_MAX, "the parts are bounded");
+    assert!(page.len() <= PAGE_BYTES_MAX, "report exceeds the page size limit");
     page
 }
 
-fn head(page: &mut String, source: &Source<'_>, title: &str, data: &Data) {
-    let Source { options, mutant, commit, verdict, .. } = source;
+fn write_header(page: &mut String, input: &ReportInput<'_>, title: &str, data: &DiagramData) {
+    let ReportInput { options, mutant, commit, verdict, .. } = input;
     let _ = writeln!(page, "<h1>{}</h1>", escape(title));
-    if let Some(Violation { what, .. }) = &verdict.violation {
-        let _ = writeln!(page, "<p class=\"violation\">{}</p>", escape(&cut(&data.named(what), TEXT_MAX)));
+    if let Some(Violation { message, .. }) = &verdict.violation {
+        let _ =
+            writeln!(page, "<p class=\"violation\">{}</p>", escape(&truncate(&data.shorten_ids(message), TEXT_MAX)));
     }
-    let left = data.left_out();
-    let members = data.members();
-    let facts = [
-        ("repeat", format!("{} REPORT=1", source.command())),
-        ("known bug", mutant.unwrap_or("none").to_owned()),
+    let omitted = data.omitted_summary();
+    let members = data.member_legend();
+    let fields = [
+        ("reproduce", format!("{} REPORT=1", input.command())),
+        ("mutant", mutant.unwrap_or("none").to_owned()),
         ("commit", if commit.is_empty() { "unknown".to_owned() } else { (*commit).to_owned() }),
         ("trace", format!("{:016x}", verdict.hash)),
         ("members", if members.is_empty() { "m0".to_owned() } else { members }),
         ("operations", verdict.operations.to_string()),
-        ("left out of this page", if left.is_empty() { "nothing".to_owned() } else { left }),
+        ("omitted from this page", if omitted.is_empty() { "nothing".to_owned() } else { omitted }),
     ];
     page.push_str("<dl>\n");
-    for (name, fact) in facts {
-        let (class, tag) = if fact.starts_with("make ") { (" class=\"wide\"", "code") } else { ("", "span") };
-        let _ = writeln!(page, "<dt>{name}</dt><dd{class}><{tag}>{}</{tag}></dd>", escape(&fact));
+    for (name, value) in fields {
+        let (class, tag) = if value.starts_with("make ") { (" class=\"wide\"", "code") } else { ("", "span") };
+        let _ = writeln!(page, "<dt>{name}</dt><dd{class}><{tag}>{}</{tag}></dd>", escape(&value));
     }
     page.push_str("</dl>\n");
-    let options = escape(&cut(&format!("{options:#?}"), 4 * TEXT_MAX));
-    let _ = writeln!(page, "<details><summary>all options of the run</summary><pre>{options}</pre></details>");
+    let options = escape(&truncate(&format!("{options:#?}"), 4 * TEXT_MAX));
+    let _ = writeln!(page, "<details><summary>run options</summary><pre>{options}</pre></details>");
 }
 
 /// Writes the table of conflicting operations.
-fn table(page: &mut String, suspects: &[Suspect<'_>], data: &Data) {
+fn write_suspects(page: &mut String, suspects: &[Suspect<'_>], data: &DiagramData) {
     if suspects.is_empty() {
         return;
     }
-    page.push_str("<table class=\"suspects\">\n<tr><th></th><th>client</th><th>operation</th><th>from – to, seconds</th><th>asked</th><th>told</th></tr>\n");
+    page.push_str("<table class=\"suspects\">\n<tr><th></th><th>client</th><th>operation</th><th>from – to, seconds</th><th>request</th><th>outcome</th></tr>\n");
     for (number, suspect) in (1..).zip(suspects) {
         let operation = suspect.operation;
         let _ = writeln!(
             page,
             "<tr class=\"{}\" data-operation=\"{}\"><td>{number}</td><td>{}</td><td>{}<br/>{}</td><td>{}</td><td>{}</td><td>{}</td></tr>",
-            if suspect.is_first { "first" } else { "other" },
+            if suspect.is_primary { "first" } else { "other" },
             operation.invoked,
             operation.client,
             operation.invoked,
             escape(&suspect.role),
-            data.span_of(operation.invoked),
-            escape(&cut(&operation.ask.sketch(), TEXT_MAX / 4)),
-            escape(&cut(&operation.outcome.sketch(), TEXT_MAX / 4)),
+            data.format_span(operation.invoked),
+            escape(&truncate(&operation.request.summary(), TEXT_MAX / 4)),
+            escape(&truncate(&operation.outcome.summary(), TEXT_MAX / 4)),
         );
     }
     page.push_str("</table>\n");
 }
 
 /// Writes the elements that the script draws into: one lane per member and per client.
-fn lanes(page: &mut String, data: &Data) {
+fn write_lanes(page: &mut String, data: &DiagramData) {
     page.push_str("<div id=\"tools\"></div>\n<noscript>The diagram needs JavaScript.</noscript>\n<div id=\"lanes\">\n");
-    for place in 0..data.members {
-        let _ = writeln!(page, "<span class=\"lane\" data-member=\"{place}\">m{place}</span>");
+    for index in 0..data.members {
+        let _ = writeln!(page, "<span class=\"lane\" data-member=\"{index}\">m{index}</span>");
     }
     for client in &data.clients {
         let _ = writeln!(page, "<span class=\"lane\" data-client=\"{client}\">{client}</span>");
@@ -153,8 +154,8 @@ fn lanes(page: &mut String, data: &Data) {
 }
 
 /// Truncates a text to at most this many characters, and appends an ellipsis if it was longer.
-fn cut(text: &str, letters_max: usize) -> String {
-    match text.char_indices().nth(letters_max) {
+fn truncate(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }

@@ -20,10 +20,10 @@ use detcd_core::mvcc::index::{IndexLoader, RowMetadata};
 use detcd_core::mvcc::{KeyValue, ReadPoint, View, validate};
 use detcd_core::reply::{OpReply, Rejected, Reply, TxnReply};
 
-use super::drawn::Draw;
-use super::slow_txn::{Told, changes, tell};
+use super::generator::CommandGenerator;
+use super::reference_store::{ClientResponse, MEMBER, ReferenceStore};
+use super::reference_txn::{Kv, changes, resolve_reply};
 use super::store::{Slices, Store, advance_to_end, range};
-use super::twin::{Answer, MEMBER, Twin};
 
 /// Maximum number of requests per input. The reference copies the whole state for each.
 const REQUESTS_MAX: usize = 96;
@@ -36,29 +36,29 @@ pub struct Tally {
     /// Requests that were applied successfully.
     pub applied: usize,
     /// Requests that the engine rejected at apply time.
-    pub refused: usize,
+    pub rejected: usize,
     /// Requests that failed validation.
-    pub turned_away: usize,
+    pub invalid: usize,
 }
 
 /// Flag in an input's first byte: generator choices follow instead of framed requests. The other bits are the pace.
-const DRAWN: u8 = 0x80;
+const GENERATED: u8 = 0x80;
 
 /// Builds an input from a pace and generator choices.
 #[must_use]
-pub fn drawn_input(pace: u8, choices: &[u8]) -> Vec<u8> {
-    [&[pace | DRAWN], choices].concat()
+pub fn generator_input(pace: u8, choices: &[u8]) -> Vec<u8> {
+    [&[pace | GENERATED], choices].concat()
 }
 
 /// Applies the requests of an input. `framed` decodes inputs that hold framed requests.
 ///
 /// # Panics
 /// If the engine and the reference implementation differ.
-pub fn play(input: &[u8], framed: impl FnOnce(&[u8]) -> (u8, Vec<Command>)) -> Tally {
+pub fn replay(input: &[u8], framed: impl FnOnce(&[u8]) -> (u8, Vec<Command>)) -> Tally {
     match input.split_first() {
-        Some((first, choices)) if *first & DRAWN != 0 => {
-            let mut draw = Draw::new(choices);
-            run(*first & !DRAWN, |current| draw.command(current))
+        Some((first, choices)) if *first & GENERATED != 0 => {
+            let mut generator = CommandGenerator::new(choices);
+            run(*first & !GENERATED, |current| generator.command(current))
         }
         _ => {
             let (pace, commands) = framed(input);
@@ -71,32 +71,32 @@ pub fn play(input: &[u8], framed: impl FnOnce(&[u8]) -> (u8, Vec<Command>)) -> T
 /// Applies the requests that `next` returns for the current revision. `pace` determines the slice sizes.
 fn run(pace: u8, mut next: impl FnMut(i64) -> Option<Command>) -> Tally {
     let slices = [usize::from(pace % 7) + 1, usize::from(pace / 7 % 7) + 1, usize::from(pace) + 1];
-    let mut pair = Pair::new(slices);
+    let mut harness = Harness::new(slices);
     let mut tally = Tally::default();
-    for place in 0..REQUESTS_MAX {
-        let Some(command) = next(pair.twin.history.current()) else { break };
-        if place == usize::from(pace / 2) {
-            pair.store = pair.restarted(usize::from(pace) + 1);
+    for index in 0..REQUESTS_MAX {
+        let Some(command) = next(harness.reference.history.current()) else { break };
+        if index == usize::from(pace / 2) {
+            harness.store = harness.restarted(usize::from(pace) + 1);
         }
-        if turns_away(&command) {
-            pair.try_only(command);
-            tally.turned_away += 1;
-        } else if pair.apply(command) {
+        if is_invalid(&command) {
+            harness.dry_run(command);
+            tally.invalid += 1;
+        } else if harness.apply(command) {
             tally.applied += 1;
         } else {
-            tally.refused += 1;
+            tally.rejected += 1;
         }
-        pair.compare_now();
+        harness.compare_state();
     }
-    pair.compare_history();
-    pair.store = pair.restarted(usize::from(pace) + 1);
-    pair.compare_history();
-    pair.compare_now();
+    harness.compare_history();
+    harness.store = harness.restarted(usize::from(pace) + 1);
+    harness.compare_history();
+    harness.compare_state();
     tally
 }
 
 /// Whether a request fails validation before it is proposed.
-fn turns_away(command: &Command) -> bool {
+fn is_invalid(command: &Command) -> bool {
     match command {
         Command::Range(request) => validate::range(request).is_err(),
         Command::Put(request) => validate::put(request).is_err(),
@@ -109,36 +109,37 @@ fn turns_away(command: &Command) -> bool {
 }
 
 /// The engine's store and the reference, after the same requests.
-struct Pair {
+struct Harness {
     store: Store,
     /// The store's tombstone rows.
     tombstones: BTreeMap<Revision, Bytes>,
-    twin: Twin,
+    reference: ReferenceStore,
     /// The current and compacted revisions at the last key comparison. No key can change unless one of them does.
     compared: (i64, i64),
     slices: [usize; 3],
 }
 
-impl Pair {
+impl Harness {
     fn new(slices: [usize; 3]) -> Self {
         let member = Member { id: MEMBER, ..Member::default() };
-        let membership = Membership::restore([member], [MemberId(0)], None).expect("one is there, one has left");
-        let (store, twin) = (Store { membership, ..Store::default() }, Twin::default());
-        Self { store, tombstones: BTreeMap::new(), twin, compared: (0, 0), slices }
+        let membership =
+            Membership::restore([member], [MemberId(0)], None).expect("one current and one removed member");
+        let (store, reference) = (Store { membership, ..Store::default() }, ReferenceStore::default());
+        Self { store, tombstones: BTreeMap::new(), reference, compared: (0, 0), slices }
     }
 
     /// Evaluates a request and discards its outcome.
-    fn try_only(&self, command: Command) {
+    fn dry_run(&self, command: Command) {
         let _ = advance_to_end(&self.store, ApplyRun::begin(command), &self.slices);
     }
 
     /// Checks a read-only transaction on the read path, which bypasses the Raft log and is not blocked by alarms.
     fn compare_read(&self, request: &TxnRequest) {
         let step = advance_to_end(&self.store, ApplyRun::begin_read(request.clone()), &self.slices);
-        let Step::Done(outcome) = step else { panic!("{request:?} was read as {step:?}") };
+        let Step::Done(outcome) = step else { panic!("reading {request:?} returned {step:?}") };
         assert!(outcome.writes.is_empty() && outcome.events.is_empty(), "{request:?}");
-        let (expected, ..) = self.twin.txn(request);
-        assert_eq!(self.answer(&Command::Txn(request.clone()), outcome), expected.map(Answer::Told));
+        let (expected, ..) = self.reference.txn(request);
+        assert_eq!(self.response(&Command::Txn(request.clone()), outcome), expected.map(ClientResponse::Kv));
     }
 
     /// Applies a request to both sides and compares them. Returns whether it was accepted.
@@ -149,17 +150,17 @@ impl Pair {
             self.compare_read(request);
         }
         let step = advance_to_end(&self.store, ApplyRun::begin(command.clone()), &self.slices);
-        assert_eq!(matches!(step, Step::Unbuilt(_)), self.twin.stops(&command), "{command:?}");
+        assert_eq!(matches!(step, Step::Unsupported(_)), self.reference.is_fatal(&command), "{command:?}");
         let Step::Done(outcome) = step else { return false };
-        self.store.carry_out(&outcome);
+        self.store.apply_outcome(&outcome);
         self.tombstones.extend(outcome.writes.iter().filter_map(|write| match write {
             Write::Tombstone { revision, key } => Some((*revision, key.clone())),
             _ => None,
         }));
-        let (expected, expected_changes) = self.twin.apply(&command);
+        let (expected, expected_changes) = self.reference.apply(&command);
         assert_eq!(changes(&self.store, &outcome), expected_changes, "{command:?}");
         let accepted = outcome.reply.is_ok();
-        assert_eq!(self.answer(&command, outcome), expected, "{command:?}");
+        assert_eq!(self.response(&command, outcome), expected, "{command:?}");
         if let (true, Command::Compaction(request)) = (accepted, command) {
             self.sweep(request.revision);
         }
@@ -167,27 +168,27 @@ impl Pair {
     }
 
     /// The response that a client would get, with all rows resolved.
-    fn answer(&self, command: &Command, outcome: Outcome) -> Result<Answer, Rejected> {
-        let one = |reply| {
+    fn response(&self, command: &Command, outcome: Outcome) -> Result<ClientResponse, Rejected> {
+        let single_op = |reply| {
             let reply = TxnReply { revision: 0, succeeded: true, responses: vec![reply] };
-            match tell(&self.store, &reply, &self.slices) {
-                Told::Txn { mut responses, .. } => Answer::Told(responses.remove(0)),
-                told => panic!("a transaction is told as {told:?}"),
+            match resolve_reply(&self.store, &reply, &self.slices) {
+                Kv::Txn { mut responses, .. } => ClientResponse::Kv(responses.remove(0)),
+                response => panic!("expected a txn response, got {response:?}"),
             }
         };
         Ok(match outcome.reply? {
             // A standalone range may ask for an unavailable revision. That error surfaces only when it is read.
             Reply::Range(read) => {
-                let at = *read;
-                Answer::Told(Told::Range(self.store.range_at(&at.request, &at.point, &self.slices)?))
+                let read = *read;
+                ClientResponse::Kv(Kv::Range(self.store.range_at(&read.request, &read.point, &self.slices)?))
             }
-            Reply::Put(reply) => one(OpReply::Put(reply)),
-            Reply::DeleteRange(reply) => one(OpReply::DeleteRange(reply)),
-            Reply::Txn(reply) => Answer::Told(tell(&self.store, &reply, &self.slices)),
-            Reply::LeaseGrant(granted) => Answer::Granted(granted),
-            Reply::Alarms(listed) => Answer::Alarms(listed),
-            Reply::Empty => Answer::Empty,
-            reply => panic!("{command:?} was answered with {reply:?}"),
+            Reply::Put(reply) => single_op(OpReply::Put(reply)),
+            Reply::DeleteRange(reply) => single_op(OpReply::DeleteRange(reply)),
+            Reply::Txn(reply) => ClientResponse::Kv(resolve_reply(&self.store, &reply, &self.slices)),
+            Reply::LeaseGrant(granted) => ClientResponse::Granted(granted),
+            Reply::Alarms(alarms) => ClientResponse::Alarms(alarms),
+            Reply::Empty => ClientResponse::Empty,
+            reply => panic!("unexpected reply to {command:?}: {reply:?}"),
         })
     }
 
@@ -197,12 +198,12 @@ impl Pair {
         let mut from = None;
         loop {
             let swept = self.store.index.compact(revision, from.as_deref(), slices.step());
-            for (at, kind) in swept.dead {
-                let (row, tombstone) = (self.store.rows.remove(&at), self.tombstones.remove(&at));
+            for (row_revision, kind) in swept.dead {
+                let (row, tombstone) = (self.store.rows.remove(&row_revision), self.tombstones.remove(&row_revision));
                 assert_eq!(
                     (row.is_some(), tombstone.is_some()),
                     (kind == RowKind::Put, kind != RowKind::Put),
-                    "{at:?}"
+                    "{row_revision:?}"
                 );
             }
             from = swept.resume;
@@ -213,36 +214,36 @@ impl Pair {
     }
 
     /// Asserts that keys, alarms, leases, their attached keys and cluster metadata match the reference.
-    fn compare_now(&mut self) {
+    fn compare_state(&mut self) {
         let revisions = (self.store.current, self.store.compacted);
-        assert_eq!(revisions, (self.twin.history.current(), self.twin.history.compacted));
+        assert_eq!(revisions, (self.reference.history.current(), self.reference.history.compacted));
         if self.compared != revisions {
-            let all = self.store.range(&range("\0", "\0")).expect("the present is readable").kvs;
-            assert_eq!(all, self.twin.state().values().cloned().collect::<Vec<_>>());
+            let all = self.store.range(&range("\0", "\0")).expect("the current revision is readable").kvs;
+            assert_eq!(all, self.reference.state().values().cloned().collect::<Vec<_>>());
             self.compared = revisions;
         }
         let member = |member: &Member| (member.id, (member.name.clone(), member.client_urls.clone()));
         let members = self.store.membership.iter().map(member).collect();
         let (version, downgrade) = (self.store.membership.cluster_version(), self.store.membership.downgrade().clone());
-        assert_eq!((members, version, downgrade), self.twin.cluster);
-        assert_eq!(self.store.alarms.iter().collect::<Vec<_>>(), self.twin.alarms());
+        assert_eq!((members, version, downgrade), self.reference.cluster);
+        assert_eq!(self.store.alarms.iter().collect::<Vec<_>>(), self.reference.alarms());
         let leases: BTreeMap<LeaseId, LeaseRow> = self.store.leases.rows().map(|row| (row.id, row)).collect();
-        assert_eq!(leases, self.twin.leases);
+        assert_eq!(leases, self.reference.leases);
         for id in leases.into_keys() {
             let keys = self.store.lease_keys(id, None, usize::MAX);
-            assert_eq!(keys, self.twin.keys_of(id), "{id:?}");
+            assert_eq!(keys, self.reference.keys_of(id), "{id:?}");
         }
     }
 
     /// Simulates a restart: rebuilds the key index and the lease attachments from the rows, `rows_max` at a time.
     fn restarted(&self, rows_max: usize) -> Store {
-        let puts = self.store.rows.iter().map(|(at, kv)| (*at, (&kv.key, Some(kv))));
-        let tombstones = self.tombstones.iter().map(|(at, key)| (*at, (key, None)));
+        let puts = self.store.rows.iter().map(|(row_revision, kv)| (*row_revision, (&kv.key, Some(kv))));
+        let tombstones = self.tombstones.iter().map(|(row_revision, key)| (*row_revision, (key, None)));
         let rows: BTreeMap<Revision, (&Bytes, Option<&KeyValue>)> = puts.chain(tombstones).collect();
-        let mut gathering = IndexLoader::in_steps_of(rows_max);
+        let mut loader = IndexLoader::with_batch_size(rows_max);
         let mut leases = LeaseTable::default();
         self.store.leases.rows().for_each(|row| leases.on_write(&Write::Lease(row)));
-        for (at, (key, kv)) in rows {
+        for (row_revision, (key, kv)) in rows {
             let row = match kv {
                 Some(kv) => {
                     leases.attach(key, kv.lease);
@@ -253,14 +254,14 @@ impl Pair {
                     RowMetadata::Tombstone { key }
                 }
             };
-            gathering.add(at, row).expect("rows in order");
+            loader.add(row_revision, row).expect("rows in order");
         }
-        Store { index: gathering.finish().expect("rows in order"), leases, ..self.store.clone() }
+        Store { index: loader.finish().expect("rows in order"), leases, ..self.store.clone() }
     }
 
     /// Asserts that every uncompacted revision matches the reference.
     fn compare_history(&self) {
-        let history = &self.twin.history;
+        let history = &self.reference.history;
         for revision in history.compacted.max(1)..=history.current() {
             let request = RangeRequest { revision, ..range("\0", "\0") };
             let reply = self.store.range_at(&request, &ReadPoint::now(&self.store), &self.slices);

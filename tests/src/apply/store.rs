@@ -19,7 +19,7 @@ use detcd_core::reply::Rejected;
 
 /// The error for a row that should exist but does not.
 #[derive(Debug, Eq, PartialEq)]
-pub struct Missing(pub Revision);
+pub struct MissingRow(pub Revision);
 
 #[derive(Clone, Debug)]
 pub struct Store {
@@ -46,7 +46,7 @@ impl Default for Store {
 }
 
 impl View for Store {
-    type Fault = Missing;
+    type Fault = MissingRow;
 
     fn current(&self) -> i64 {
         self.current
@@ -56,12 +56,12 @@ impl View for Store {
         self.compacted
     }
 
-    fn swept(&self) -> i64 {
+    fn physically_compacted(&self) -> i64 {
         self.compacted
     }
 
-    fn key_at(&self, key: &[u8], at: Revision) -> Option<KeyMetadata> {
-        self.index.get(key, at)
+    fn key_at(&self, key: &[u8], revision: Revision) -> Option<KeyMetadata> {
+        self.index.get(key, revision)
     }
 
     fn keys(&self, scan: &Scan<'_>) -> KeyChunk {
@@ -72,8 +72,8 @@ impl View for Store {
         self.index.count(scan)
     }
 
-    fn row(&self, at: Revision) -> Result<KeyValue, Missing> {
-        self.rows.get(&at).cloned().ok_or(Missing(at))
+    fn row(&self, revision: Revision) -> Result<KeyValue, MissingRow> {
+        self.rows.get(&revision).cloned().ok_or(MissingRow(revision))
     }
 
     fn lease(&self, id: LeaseId) -> Option<LeaseRow> {
@@ -105,7 +105,7 @@ impl Store {
     /// Evaluates a command in slices of these sizes (the last one repeats) and applies its outcome.
     pub fn apply(&mut self, command: impl Into<Request>, slices: &[usize]) -> Outcome {
         let outcome = self.outcome(command, slices);
-        self.carry_out(&outcome);
+        self.apply_outcome(&outcome);
         outcome
     }
 
@@ -113,11 +113,11 @@ impl Store {
     pub fn outcome(&self, command: impl Into<Request>, slices: &[usize]) -> Outcome {
         match advance_to_end(self, ApplyRun::begin(command), slices) {
             Step::Done(outcome) => outcome,
-            step => panic!("not carried out: {step:?}"),
+            step => panic!("command did not complete: {step:?}"),
         }
     }
 
-    pub fn carry_out(&mut self, outcome: &Outcome) {
+    pub fn apply_outcome(&mut self, outcome: &Outcome) {
         for write in &outcome.writes {
             self.membership.on_write(write);
             self.alarms.on_write(write);
@@ -161,7 +161,7 @@ impl Store {
         let mut read = RangeRead::new(request, point)?;
         let mut slices = Slices::new(slices);
         loop {
-            match read.advance(self, slices.step()).expect("every row is there") {
+            match read.advance(self, slices.step()).expect("no row is missing") {
                 Progress::More => {}
                 Progress::Done(reply) => return Ok(reply),
                 Progress::Rejected(rejected) => return Err(rejected),
@@ -176,10 +176,10 @@ impl Store {
 }
 
 /// Advances an [`ApplyRun`] until it finishes.
-pub fn advance_to_end(view: &Store, mut application: ApplyRun, slices: &[usize]) -> Step {
+pub fn advance_to_end(view: &Store, mut run: ApplyRun, slices: &[usize]) -> Step {
     let mut slices = Slices::new(slices);
     loop {
-        match application.advance(view, slices.step()).expect("every row is there") {
+        match run.advance(view, slices.step()).expect("no row is missing") {
             Step::More => {}
             step => return step,
         }
@@ -189,18 +189,18 @@ pub fn advance_to_end(view: &Store, mut application: ApplyRun, slices: &[usize])
 /// Yields the given slice budgets in order, repeating the last. Panics if the operation never finishes.
 pub struct Slices<'a> {
     sizes: &'a [usize],
-    taken: usize,
+    steps: usize,
 }
 
 impl<'a> Slices<'a> {
     pub fn new(sizes: &'a [usize]) -> Self {
-        Self { sizes, taken: 0 }
+        Self { sizes, steps: 0 }
     }
 
     pub fn step(&mut self) -> usize {
-        self.taken += 1;
-        assert!(self.taken < 100_000, "this never ends");
-        self.sizes[(self.taken - 1).min(self.sizes.len() - 1)]
+        self.steps += 1;
+        assert!(self.steps < 100_000, "the operation does not terminate");
+        self.sizes[(self.steps - 1).min(self.sizes.len() - 1)]
     }
 }
 

@@ -5,15 +5,15 @@ use std::fmt;
 use detcd_core::raft::{Effect, Entry, HardState, Sync, Write};
 
 /// Displays an effect.
-pub(super) struct Told<'a>(pub(super) &'a Effect);
+pub(super) struct DisplayEffect<'a>(pub(super) &'a Effect);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for DisplayEffect<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Effect::Append(write) => write!(f, "write {}", Writing(write)),
+            Effect::Append(write) => write!(f, "write {}", DisplayWrite(write)),
             Effect::Send { to, message } => write!(f, "->{to} {message}"),
             Effect::Arm { timer, within } => write!(f, "arm {timer:?} {}..={}", within.min.0, within.max.0),
-            Effect::Apply { entries } => write!(f, "apply {}", List(entries)),
+            Effect::Apply { entries } => write!(f, "apply {}", DisplayEntries(entries)),
             Effect::MakeSnapshot { to } => write!(f, "make-snapshot for {to}"),
             Effect::Install { snapshot } => write!(f, "install {snapshot}"),
             Effect::ReadReady { ticket, index } => write!(f, "read-ready {} index {index}", ticket.0),
@@ -26,15 +26,15 @@ impl fmt::Display for Told<'_> {
     }
 }
 
-struct Writing<'a>(&'a Write);
+struct DisplayWrite<'a>(&'a Write);
 
-impl fmt::Display for Writing<'_> {
+impl fmt::Display for DisplayWrite<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Write { snapshot, entries, hard_state, sync } = self.0;
         if let Some(snapshot) = snapshot {
             write!(f, "snapshot {snapshot} then ")?;
         }
-        write!(f, "{}", List(entries))?;
+        write!(f, "{}", DisplayEntries(entries))?;
         if let Some(HardState { term, vote, commit }) = hard_state {
             let vote = vote.map_or_else(|| "-".to_owned(), |vote| vote.to_string());
             write!(f, " hard t{term} vote {vote} commit {commit}")?;
@@ -47,9 +47,9 @@ impl fmt::Display for Writing<'_> {
 }
 
 /// Entries in brackets.
-struct List<'a>(&'a [Entry]);
+struct DisplayEntries<'a>(&'a [Entry]);
 
-impl fmt::Display for List<'_> {
+impl fmt::Display for DisplayEntries<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let entries: Vec<String> = self.0.iter().map(ToString::to_string).collect();
         write!(f, "[{}]", entries.join(", "))

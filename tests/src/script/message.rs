@@ -19,16 +19,16 @@ pub(super) fn parse(words: &mut Words<'_>) -> Result<Message, String> {
             words.expect("for")?;
             Message::ReadIndex { origin: words.member()?, token: words.token()? }
         }
-        kind => with_term(kind, words)?,
+        kind => parse_with_term(kind, words)?,
     })
 }
 
-fn with_term(kind: &str, words: &mut Words<'_>) -> Result<Message, String> {
+fn parse_with_term(kind: &str, words: &mut Words<'_>) -> Result<Message, String> {
     let term = words.term()?;
     Ok(match kind {
         "append" => {
             words.expect("after")?;
-            let (previous, entries) = (words.mark()?, words.entries()?);
+            let (previous, entries) = (words.position()?, words.entries()?);
             words.expect("commit")?;
             Message::Append { term, previous, entries, commit: words.index()? }
         }
@@ -40,19 +40,19 @@ fn with_term(kind: &str, words: &mut Words<'_>) -> Result<Message, String> {
             words.expect("at")?;
             let index = words.index()?;
             words.expect("hint")?;
-            Message::AppendRejected { term, index, hint: words.mark()? }
+            Message::AppendRejected { term, index, hint: words.position()? }
         }
         "vote-request" => {
             words.expect("last")?;
-            let last = words.mark()?;
-            let cause = if words.take("transfer") { Cause::Transfer } else { Cause::Timeout };
+            let last = words.position()?;
+            let cause = if words.consume("transfer") { Cause::Transfer } else { Cause::Timeout };
             Message::VoteRequest { term, last, cause }
         }
         "vote-granted" => Message::VoteGranted { term },
         "vote-refused" => Message::VoteRefused { term },
         "pre-vote-request" => {
             words.expect("last")?;
-            Message::PreVoteRequest { term, last: words.mark()? }
+            Message::PreVoteRequest { term, last: words.position()? }
         }
         "pre-vote-granted" => Message::PreVoteGranted { term },
         "pre-vote-refused" => Message::PreVoteRefused { term },
@@ -62,14 +62,14 @@ fn with_term(kind: &str, words: &mut Words<'_>) -> Result<Message, String> {
         }
         "heartbeat-answered" => Message::HeartbeatAnswered { term, context: words.token()? },
         "snapshot" => {
-            let mark = words.mark()?;
-            Message::Snapshot { term, snapshot: Snapshot { mark, configuration: words.configuration()? } }
+            let position = words.position()?;
+            Message::Snapshot { term, snapshot: Snapshot { mark: position, configuration: words.configuration()? } }
         }
         "timeout-now" => Message::TimeoutNow { term },
         "read-index-answered" => {
             words.expect("index")?;
             Message::ReadIndexAnswered { term, index: words.index()?, token: words.token()? }
         }
-        _ => return Err(format!("`{kind}` is no message")),
+        _ => return Err(format!("unknown message `{kind}`")),
     })
 }

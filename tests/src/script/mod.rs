@@ -43,7 +43,7 @@ use detcd_core::raft::Ignored;
 use world::World;
 
 /// The result of running a script.
-pub struct Heard {
+pub struct ScriptOutput {
     /// The script with the actual output filled in.
     pub text: String,
     /// Every reason for which an input was ignored.
@@ -51,52 +51,52 @@ pub struct Heard {
 }
 
 /// Runs a script. An error names the invalid line.
-pub fn hear(text: &str) -> Result<Heard, String> {
+pub fn run(text: &str) -> Result<ScriptOutput, String> {
     let mut world = World::default();
-    let mut fresh = String::new();
-    let mut in_answer = false;
-    let mut answer = String::new();
+    let mut actual = String::new();
+    let mut in_output = false;
+    let mut output = String::new();
     for (number, line) in text.lines().enumerate() {
-        if in_answer {
-            in_answer = !line.is_empty();
-            if !in_answer {
-                fresh.push('\n');
+        if in_output {
+            in_output = !line.is_empty();
+            if !in_output {
+                actual.push('\n');
             }
             continue;
         }
-        let _ = writeln!(fresh, "{line}");
+        let _ = writeln!(actual, "{line}");
         if line == "----" {
-            fresh.push_str(&std::mem::take(&mut answer));
-            in_answer = true;
+            actual.push_str(&std::mem::take(&mut output));
+            in_output = true;
         } else if !line.is_empty() && !line.starts_with('#') {
-            world.obey(line, &mut answer).map_err(|why| format!("line {}: {why}: {line}", number + 1))?;
+            world.execute(line, &mut output).map_err(|error| format!("line {}: {error}: {line}", number + 1))?;
         }
     }
-    if !answer.is_empty() {
-        return Err("the last commands have no answer: end them with ----".into());
+    if !output.is_empty() {
+        return Err("the last commands have no output section: end them with ----".into());
     }
-    Ok(Heard { text: fresh, ignored: world.ignored })
+    Ok(ScriptOutput { text: actual, ignored: world.ignored })
 }
 
 /// Runs a script file and compares the output with the recorded one, or records it if `REWRITE` is set.
 pub fn check(path: &Path) -> Result<BTreeSet<Ignored>, String> {
     let recorded = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     if !recorded.starts_with("# ") {
-        return Err(format!("{}: the first line must say why", path.display()));
+        return Err(format!("{}: the first line must be a comment that states the purpose", path.display()));
     }
-    let heard = hear(&recorded).map_err(|why| format!("{}: {why}", path.display()))?;
-    if heard.text != recorded {
+    let output = run(&recorded).map_err(|error| format!("{}: {error}", path.display()))?;
+    if output.text != recorded {
         if std::env::var_os("REWRITE").is_some() {
-            std::fs::write(path, &heard.text).map_err(|error| format!("{}: {error}", path.display()))?;
+            std::fs::write(path, &output.text).map_err(|error| format!("{}: {error}", path.display()))?;
         } else {
-            return Err(difference(path, &recorded, &heard.text));
+            return Err(first_difference(path, &recorded, &output.text));
         }
     }
-    Ok(heard.ignored)
+    Ok(output.ignored)
 }
 
-fn difference(path: &Path, recorded: &str, fresh: &str) -> String {
-    let at = recorded.lines().zip(fresh.lines()).take_while(|(old, new)| old == new).count();
-    let line = |text: &str| text.lines().nth(at).unwrap_or("(end)").to_owned();
-    format!("{}:{}\n  recorded: {}\n  now:      {}", path.display(), at + 1, line(recorded), line(fresh))
+fn first_difference(path: &Path, recorded: &str, actual: &str) -> String {
+    let index = recorded.lines().zip(actual.lines()).take_while(|(old, new)| old == new).count();
+    let line = |text: &str| text.lines().nth(index).unwrap_or("(end)").to_owned();
+    format!("{}:{}\n  recorded: {}\n  now:      {}", path.display(), index + 1, line(recorded), line(actual))
 }

@@ -45,20 +45,20 @@ impl<'a> Words<'a> {
     }
 
     /// Consumes the next word if it equals `word`.
-    pub(super) fn take(&mut self, word: &str) -> bool {
-        let found = self.peek() == Some(word);
-        if found {
+    pub(super) fn consume(&mut self, word: &str) -> bool {
+        let is_match = self.peek() == Some(word);
+        if is_match {
             self.next();
         }
-        found
+        is_match
     }
 
     pub(super) fn word(&mut self) -> Result<&'a str, String> {
-        self.next().ok_or_else(|| "a word is missing".into())
+        self.next().ok_or_else(|| "unexpected end of line".into())
     }
 
     pub(super) fn expect(&mut self, word: &str) -> Result<(), String> {
-        if self.take(word) { Ok(()) } else { Err(format!("`{word}` expected")) }
+        if self.consume(word) { Ok(()) } else { Err(format!("expected `{word}`")) }
     }
 
     pub(super) fn number(&mut self) -> Result<u64, String> {
@@ -76,19 +76,19 @@ impl<'a> Words<'a> {
     /// Parses a term, such as `t3`.
     pub(super) fn term(&mut self) -> Result<Term, String> {
         let word = self.word()?;
-        number(word.strip_prefix('t').ok_or("a term like t3 expected")?).map(Term)
+        number(word.strip_prefix('t').ok_or("expected a term like t3")?).map(Term)
     }
 
     /// Parses a log position, such as `5@2`.
-    pub(super) fn mark(&mut self) -> Result<LogPosition, String> {
-        mark(self.word()?)
+    pub(super) fn position(&mut self) -> Result<LogPosition, String> {
+        parse_position(self.word()?)
     }
 
     /// Parses an optional `conf` or `conf-v2`.
     pub(super) fn kind(&mut self) -> EntryKind {
-        if self.take("conf") {
+        if self.consume("conf") {
             EntryKind::ConfChange
-        } else if self.take("conf-v2") {
+        } else if self.consume("conf-v2") {
             EntryKind::ConfChangeV2
         } else {
             EntryKind::Normal
@@ -109,7 +109,7 @@ impl<'a> Words<'a> {
     pub(super) fn configuration(&mut self) -> Result<Configuration, String> {
         self.expect("of")?;
         let voters = self.members();
-        let learners = if self.take("learners") { self.members() } else { BTreeSet::new() };
+        let learners = if self.consume("learners") { self.members() } else { BTreeSet::new() };
         Ok(Configuration { voters, learners })
     }
 
@@ -117,24 +117,24 @@ impl<'a> Words<'a> {
     pub(super) fn text(&mut self) -> Result<Bytes, String> {
         let word = self.word()?;
         let inner = word.strip_prefix('"').and_then(|word| word.strip_suffix('"'));
-        inner.map(|inner| Bytes::copy_from_slice(inner.as_bytes())).ok_or_else(|| "quoted text expected".into())
+        inner.map(|inner| Bytes::copy_from_slice(inner.as_bytes())).ok_or_else(|| "expected quoted text".into())
     }
 
     /// Parses an optional `token` followed by eight bytes in hexadecimal.
     pub(super) fn token(&mut self) -> Result<Bytes, String> {
-        if !self.take("token") {
+        if !self.consume("token") {
             return Ok(Bytes::new());
         }
         let word = self.word()?;
-        let byte = |at| u8::from_str_radix(word.get(at..at + 2)?, 16).ok();
+        let byte = |offset| u8::from_str_radix(word.get(offset..offset + 2)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..word.len()).step_by(2).map(byte).collect();
-        bytes.map(Bytes::from).ok_or_else(|| "a token in hexadecimal expected".into())
+        bytes.map(Bytes::from).ok_or_else(|| "expected a hexadecimal token".into())
     }
 
     /// Parses a list of entries, such as `[5@2 "x", 6@2 conf "y"]`.
     pub(super) fn entries(&mut self) -> Result<Vec<Entry>, String> {
-        let rest = self.rest.trim_start().strip_prefix('[').ok_or("entries in brackets expected")?;
-        let (inside, rest) = rest.split_once(']').ok_or("a closing bracket expected")?;
+        let rest = self.rest.trim_start().strip_prefix('[').ok_or("expected entries in brackets")?;
+        let (inside, rest) = rest.split_once(']').ok_or("expected a closing bracket")?;
         self.rest = rest;
         inside.split(", ").filter(|entry| !entry.is_empty()).map(entry).collect()
     }
@@ -142,15 +142,15 @@ impl<'a> Words<'a> {
 
 fn entry(text: &str) -> Result<Entry, String> {
     let mut words = Words::new(text);
-    let mark = words.mark()?;
-    Ok(Entry { term: mark.term, index: mark.index, kind: words.kind(), payload: words.text()? })
+    let position = words.position()?;
+    Ok(Entry { term: position.term, index: position.index, kind: words.kind(), payload: words.text()? })
 }
 
-fn mark(word: &str) -> Result<LogPosition, String> {
-    let (index, term) = word.split_once('@').ok_or("a place like 5@2 expected")?;
+fn parse_position(word: &str) -> Result<LogPosition, String> {
+    let (index, term) = word.split_once('@').ok_or("expected a log position like 5@2")?;
     Ok(LogPosition::new(Index(number(index)?), Term(number(term)?)))
 }
 
 pub(super) fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("`{word}` is no number"))
+    word.parse().map_err(|_| format!("`{word}` is not a number"))
 }

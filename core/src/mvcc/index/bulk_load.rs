@@ -6,35 +6,35 @@
 
 use alloc::vec::Vec;
 
-use super::key_map::common;
+use super::key_map::common_prefix_len;
 use super::{BadRow, Change, KeyIndex, Kind, RowMetadata, Slot};
 use crate::ids::Revision;
 
 /// Maximum bytes of buffered keys.
 const KEY_BYTES_MAX: usize = 32 << 20;
 /// If the map is more than this many times larger than the batch, inserting each row is cheaper than a full merge.
-const MAP_TIMES_MAX: usize = 64;
+const MERGE_RATIO_MAX: usize = 64;
 
 /// Each merge traverses the whole map, so batches grow to the map's size divided by this. Otherwise startup time would
 /// be quadratic in the number of keys.
-const MAP_PARTS: usize = 8;
+const BATCH_DIVISOR: usize = 8;
 
 /// Rows or keys processed between yields: a tenth of a millisecond of work, or a small multiple of that.
-const TURN_ROWS: usize = 512;
+const ROWS_PER_YIELD: usize = 512;
 
 /// Builds a key index from rows.
 #[derive(Debug)]
 pub struct IndexLoader {
     index: KeyIndex,
-    rows: Vec<Gathered>,
+    rows: Vec<BufferedRow>,
     /// The keys of `rows`, concatenated.
     keys: Vec<u8>,
     rows_max: usize,
-    between_turns: fn(),
+    on_yield: fn(),
 }
 
 #[derive(Debug)]
-struct Gathered {
+struct BufferedRow {
     change: Change,
     created: i64,
     version: i64,
@@ -47,12 +47,12 @@ struct Gathered {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct MisplacedRow {
     pub at: Revision,
-    pub why: BadRow,
+    pub reason: BadRow,
 }
 
 impl Default for IndexLoader {
     fn default() -> Self {
-        Self::in_steps_of(Self::ROWS_MAX)
+        Self::with_batch_size(Self::ROWS_MAX)
     }
 }
 
@@ -63,15 +63,15 @@ impl IndexLoader {
 
     /// Buffers `rows_max` rows per merge, or more once the index is much larger.
     #[must_use]
-    pub fn in_steps_of(rows_max: usize) -> Self {
-        assert!(0 < rows_max && rows_max <= Self::ROWS_MAX, "places are 32 bits");
-        Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max, between_turns: || () }
+    pub fn with_batch_size(rows_max: usize) -> Self {
+        assert!(0 < rows_max && rows_max <= Self::ROWS_MAX, "the batch size must be positive and at most ROWS_MAX");
+        Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max, on_yield: || () }
     }
 
-    /// Makes the loader call `between_turns` every few hundred rows. This does not affect the result.
+    /// Makes the loader call `on_yield` every few hundred rows. This does not affect the result.
     #[must_use]
-    pub fn in_turns(self, between_turns: fn()) -> Self {
-        Self { between_turns, ..self }
+    pub fn with_yield(self, on_yield: fn()) -> Self {
+        Self { on_yield, ..self }
     }
 
     /// Adds the next row. Rows must be in revision order.
@@ -83,19 +83,19 @@ impl IndexLoader {
             RowMetadata::Put { key, created, version } => (key, Kind::Put, created, version),
             RowMetadata::Tombstone { key } => (key, Kind::Tombstone, 0, 0),
         };
-        let change = Change::new(at, kind).ok_or(MisplacedRow { at, why: BadRow::BadRevision })?;
-        if self.rows.len() == self.rows_max.max(self.index.known() / MAP_PARTS)
+        let change = Change::new(at, kind).ok_or(MisplacedRow { at, reason: BadRow::BadRevision })?;
+        if self.rows.len() == self.rows_max.max(self.index.indexed() / BATCH_DIVISOR)
             || KEY_BYTES_MAX < self.keys.len() + key.len()
         {
-            self.work_in()?;
+            self.flush()?;
         }
         let (Ok(start), Ok(length)) = (u32::try_from(self.keys.len()), u32::try_from(key.len())) else {
-            unreachable!("a key is shorter than the row that it came from");
+            unreachable!("a key is shorter than its row");
         };
         self.keys.extend_from_slice(key);
-        self.rows.push(Gathered { change, created, version, start, length });
-        if self.rows.len().is_multiple_of(TURN_ROWS) {
-            (self.between_turns)();
+        self.rows.push(BufferedRow { change, created, version, start, length });
+        if self.rows.len().is_multiple_of(ROWS_PER_YIELD) {
+            (self.on_yield)();
         }
         Ok(())
     }
@@ -105,20 +105,20 @@ impl IndexLoader {
     /// # Errors
     /// A buffered row is corrupt.
     pub fn finish(mut self) -> Result<KeyIndex, MisplacedRow> {
-        self.work_in()?;
+        self.flush()?;
         Ok(self.index)
     }
 
-    fn work_in(&mut self) -> Result<(), MisplacedRow> {
-        let Self { index, rows, keys, between_turns, .. } = self;
-        let order = in_key_order(rows, keys);
-        if rows.len() * MAP_TIMES_MAX < index.keys.len() {
-            for place in order {
-                let row = &rows[place.row as usize];
-                index.restore(row.change.at(), row.facts(keys)).map_err(|why| row.misplaced(why))?;
+    fn flush(&mut self) -> Result<(), MisplacedRow> {
+        let Self { index, rows, keys, on_yield, .. } = self;
+        let order = sort_by_key(rows, keys);
+        if rows.len() * MERGE_RATIO_MAX < index.keys.len() {
+            for entry in order {
+                let row = &rows[entry.row as usize];
+                index.restore(row.change.at(), row.metadata(keys)).map_err(|reason| row.misplaced(reason))?;
             }
         } else {
-            join(index, (rows, keys), &order, *between_turns)?;
+            merge(index, (rows, keys), &order, *on_yield)?;
         }
         rows.clear();
         keys.clear();
@@ -126,13 +126,13 @@ impl IndexLoader {
     }
 }
 
-impl Gathered {
+impl BufferedRow {
     fn key<'a>(&self, keys: &'a [u8]) -> &'a [u8] {
         let start = self.start as usize;
         &keys[start..start + self.length as usize]
     }
 
-    fn facts<'a>(&self, keys: &'a [u8]) -> RowMetadata<'a> {
+    fn metadata<'a>(&self, keys: &'a [u8]) -> RowMetadata<'a> {
         let key = self.key(keys);
         match self.change.kind {
             Kind::Put => RowMetadata::Put { key, created: self.created, version: self.version },
@@ -140,42 +140,42 @@ impl Gathered {
         }
     }
 
-    fn misplaced(&self, why: BadRow) -> MisplacedRow {
-        MisplacedRow { at: self.change.at(), why }
+    fn misplaced(&self, reason: BadRow) -> MisplacedRow {
+        MisplacedRow { at: self.change.at(), reason }
     }
 }
 
 /// The sort key of a buffered row.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct Place {
+struct SortEntry {
     /// The eight bytes after the prefix common to all keys. This nearly always orders two keys without reading them.
     prefix: u64,
     row: u32,
 }
 
 /// Sorts the rows by key. Rows with the same key keep their order.
-fn in_key_order(rows: &[Gathered], keys: &[u8]) -> Vec<Place> {
-    let shared = shared_bytes(rows, keys);
+fn sort_by_key(rows: &[BufferedRow], keys: &[u8]) -> Vec<SortEntry> {
+    let shared = shared_prefix_len(rows, keys);
     let numbered = (0_u32..).zip(rows);
-    let mut order: Vec<Place> =
-        numbered.map(|(row, gathered)| Place { prefix: prefix(&gathered.key(keys)[shared..]), row }).collect();
+    let mut order: Vec<SortEntry> =
+        numbered.map(|(row, buffered)| SortEntry { prefix: prefix(&buffered.key(keys)[shared..]), row }).collect();
     order.sort_unstable();
-    let key = |place: &Place| rows[place.row as usize].key(keys);
-    for alike in order.chunk_by_mut(|a, b| a.prefix == b.prefix) {
-        if 1 < alike.len() {
-            alike.sort_unstable_by(|a, b| key(a).cmp(key(b)).then(a.row.cmp(&b.row)));
+    let key = |entry: &SortEntry| rows[entry.row as usize].key(keys);
+    for ties in order.chunk_by_mut(|a, b| a.prefix == b.prefix) {
+        if 1 < ties.len() {
+            ties.sort_unstable_by(|a, b| key(a).cmp(key(b)).then(a.row.cmp(&b.row)));
         }
     }
     order
 }
 
 /// The length of the prefix common to all keys.
-fn shared_bytes(rows: &[Gathered], keys: &[u8]) -> usize {
+fn shared_prefix_len(rows: &[BufferedRow], keys: &[u8]) -> usize {
     let Some(first) = rows.first().map(|row| row.key(keys)) else { return 0 };
     let mut shared = first.len();
     for key in rows.iter().map(|row| row.key(keys)) {
         if !key.starts_with(&first[..shared]) {
-            shared = common(first, key);
+            shared = common_prefix_len(first, key);
         }
     }
     shared
@@ -190,36 +190,36 @@ fn prefix(key: &[u8]) -> u64 {
 }
 
 /// Merges the sorted rows into the map in one pass.
-fn join(
+fn merge(
     index: &mut KeyIndex,
-    (rows, keys): (&[Gathered], &[u8]),
-    order: &[Place],
-    between_turns: fn(),
+    (rows, keys): (&[BufferedRow], &[u8]),
+    order: &[SortEntry],
+    on_yield: fn(),
 ) -> Result<(), MisplacedRow> {
-    let row = |place: &Place| &rows[place.row as usize];
-    let is_same_key = |a: &Place, b: &Place| a.prefix == b.prefix && row(a).key(keys) == row(b).key(keys);
+    let row = |entry: &SortEntry| &rows[entry.row as usize];
+    let is_same_key = |a: &SortEntry, b: &SortEntry| a.prefix == b.prefix && row(a).key(keys) == row(b).key(keys);
     let live = &mut index.live;
-    let items = order.chunk_by(is_same_key).map(|of_key| (row(&of_key[0]).key(keys), of_key));
-    let mut done = 0_usize;
-    index.keys.work_in(items, |known, of_key| {
-        done += 1;
-        if done.is_multiple_of(TURN_ROWS) {
-            between_turns();
+    let items = order.chunk_by(is_same_key).map(|group| (row(&group[0]).key(keys), group));
+    let mut merged = 0_usize;
+    index.keys.merge_sorted(items, |existing, group| {
+        merged += 1;
+        if merged.is_multiple_of(ROWS_PER_YIELD) {
+            on_yield();
         }
-        let first = row(&of_key[0]);
-        let (mut fresh, later) = match known {
-            Some(_) => (None, of_key),
+        let first = row(&group[0]);
+        let (mut new_slot, later) = match existing {
+            Some(_) => (None, group),
             None => {
                 *live += usize::from(first.change.kind == Kind::Put);
-                (Some(Slot::first(first.change, first.facts(keys))), &of_key[1..])
+                (Some(Slot::first(first.change, first.metadata(keys))), &group[1..])
             }
         };
-        let Some(slot) = known.or(fresh.as_mut()) else { unreachable!("it is one or the other") };
+        let Some(slot) = existing.or(new_slot.as_mut()) else { unreachable!("the slot is either existing or new") };
         for row in later.iter().map(row) {
             let was_live = slot.last().kind == Kind::Put;
-            slot.restore(row.change).map_err(|why| row.misplaced(why))?;
+            slot.restore(row.change).map_err(|reason| row.misplaced(reason))?;
             *live = *live + usize::from(slot.last().kind == Kind::Put) - usize::from(was_live);
         }
-        Ok(fresh)
+        Ok(new_slot)
     })
 }

@@ -36,99 +36,99 @@ impl KeyIndex {
     /// dropped. A key's history is compacted as a whole, in time linear in its length.
     #[must_use]
     pub fn compact(&mut self, revision: i64, from: Option<&[u8]>, work_max: usize) -> CompactedStep {
-        assert!(0 < work_max, "a step without budget would never end");
+        assert!(0 < work_max, "the step budget must be positive");
         let start = from.map_or(Bound::Unbounded, Bound::Included);
-        let mut swept = CompactedStep::default();
-        let mut gone = Vec::new();
+        let mut step = CompactedStep::default();
+        let mut emptied_keys = Vec::new();
         self.keys.walk_mut(start, |key, slot| {
-            if swept.visited == work_max || work_max <= swept.dead.len() {
-                swept.resume = Some(key.to_bytes());
+            if step.visited == work_max || work_max <= step.dead.len() {
+                step.resume = Some(key.to_bytes());
                 return ControlFlow::Break(());
             }
-            swept.visited += 1;
-            if slot.compact(revision, &mut swept.dead) == Left::Nothing {
-                gone.push(key.to_vec());
+            step.visited += 1;
+            if slot.compact(revision, &mut step.dead) == Retained::Nothing {
+                emptied_keys.push(key.to_vec());
             }
             ControlFlow::Continue(())
         });
-        for key in gone {
+        for key in emptied_keys {
             self.keys.remove(&key);
         }
-        swept
+        step
     }
 }
 
 /// Whether any of a key's history survives a compaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Left {
+enum Retained {
     Something,
     Nothing,
 }
 
 impl Slot {
-    fn compact(&mut self, cut: i64, dead: &mut Vec<(Revision, RowKind)>) -> Left {
+    fn compact(&mut self, revision: i64, dead: &mut Vec<(Revision, RowKind)>) -> Retained {
         // A single put is the latest change of a live key, so it always survives.
-        let Self::Often(history) = self else { return Left::Something };
-        if history.compact(cut, dead) == Left::Nothing {
-            return Left::Nothing;
+        let Self::Multiple(history) = self else { return Retained::Something };
+        if history.compact(revision, dead) == Retained::Nothing {
+            return Retained::Nothing;
         }
-        if let Some(once) = history.as_once() {
-            *self = once;
+        if let Some(single) = history.as_single() {
+            *self = single;
         }
-        Left::Something
+        Retained::Something
     }
 }
 
 impl History {
-    fn compact(&mut self, cut: i64, dead: &mut Vec<(Revision, RowKind)>) -> Left {
-        let Some(newest) = self.changes.partition_point(|change| change.main <= cut).checked_sub(1) else {
-            return Left::Something;
+    fn compact(&mut self, revision: i64, dead: &mut Vec<(Revision, RowKind)>) -> Retained {
+        let Some(newest) = self.changes.partition_point(|change| change.main <= revision).checked_sub(1) else {
+            return Retained::Something;
         };
-        let first = self.first_kept(newest, cut);
+        let first = self.first_retained(newest, revision);
         dead.extend(self.changes[..first].iter().map(|change| (change.at(), change.kind.row_kind())));
         if mutated!(RewrittenDropped) && first < newest {
             let change = self.changes[newest];
             dead.push((change.at(), change.kind.row_kind()));
         }
         if first == self.changes.len() {
-            return Left::Nothing;
+            return Retained::Nothing;
         }
-        self.drop_first(first);
-        Left::Something
+        self.drop_before(first);
+        Retained::Something
     }
 
-    /// The index of the first change to keep. `newest` is the index of the latest change at or before `cut`.
-    fn first_kept(&self, newest: usize, cut: i64) -> usize {
+    /// The index of the first change to keep. `newest` is the index of the latest change at or before `revision`.
+    fn first_retained(&self, newest: usize, revision: i64) -> usize {
         let Change { main, kind, .. } = self.changes[newest];
-        if main < cut || mutated!(TombstoneDropped) {
+        if main < revision || mutated!(TombstoneDropped) {
             return if kind == Kind::Tombstone { newest + 1 } else { newest };
         }
-        let there = self.changes.partition_point(|change| change.main < cut);
-        let tombstone = self.changes[there..newest].iter().position(|change| change.kind == Kind::Tombstone);
-        tombstone.map_or(newest, |place| there + place)
+        let start = self.changes.partition_point(|change| change.main < revision);
+        let tombstone = self.changes[start..newest].iter().position(|change| change.kind == Kind::Tombstone);
+        tombstone.map_or(newest, |offset| start + offset)
     }
 
     /// Drops the changes before index `first`, which must be in bounds.
-    fn drop_first(&mut self, first: usize) {
+    fn drop_before(&mut self, first: usize) {
         if first == 0 {
             return;
         }
-        let facts = self.facts(self.changes[first].at());
-        (self.created, self.version) = facts.map_or((0, 0), |facts| (facts.created, facts.version));
+        let metadata = self.metadata(self.changes[first].at());
+        (self.created, self.version) = metadata.map_or((0, 0), |metadata| (metadata.created, metadata.version));
         self.changes.drain(..first);
         self.changes.shrink_to_fit();
-        self.births.retain(|birth| first < *birth as usize);
-        for birth in &mut self.births {
-            *birth -= u32::try_from(first).expect("births are places");
+        self.generation_starts.retain(|start| first < *start as usize);
+        for start in &mut self.generation_starts {
+            *start -= u32::try_from(first).expect("change indices fit in u32");
         }
-        self.births.shrink_to_fit();
+        self.generation_starts.shrink_to_fit();
     }
 
     /// The compact representation, if this history is only the key's initial put.
-    fn as_once(&self) -> Option<Slot> {
+    fn as_single(&self) -> Option<Slot> {
         match self.changes.as_slice() {
             [Change { main, sub, kind: Kind::Put }] if self.created == *main && self.version == 1 => {
-                Some(Slot::Once { sub: *sub, main: *main })
+                Some(Slot::Single { sub: *sub, main: *main })
             }
             _ => None,
         }
@@ -148,19 +148,19 @@ impl Kind {
 impl KeyIndex {
     /// Drops tombstones that are the first change of their key, to mimic an index rebuilt without them (etcd issue
     /// 19179).
-    pub fn forget_first_tombstones(&mut self) {
-        let mut gone = Vec::new();
+    pub fn drop_leading_tombstones(&mut self) {
+        let mut emptied_keys = Vec::new();
         self.keys.walk_mut(Bound::Unbounded, |key, slot| {
-            let Slot::Often(history) = slot else { return ControlFlow::Continue(()) };
+            let Slot::Multiple(history) = slot else { return ControlFlow::Continue(()) };
             if history.changes.first().is_some_and(|first| first.kind == Kind::Tombstone) {
                 match history.changes.len() {
-                    1 => gone.push(key.to_vec()),
-                    _ => history.drop_first(1),
+                    1 => emptied_keys.push(key.to_vec()),
+                    _ => history.drop_before(1),
                 }
             }
             ControlFlow::Continue(())
         });
-        for key in gone {
+        for key in emptied_keys {
             self.keys.remove(&key);
         }
     }

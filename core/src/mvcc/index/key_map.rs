@@ -16,7 +16,7 @@ use core::fmt;
 use core::ops::{Bound, ControlFlow};
 
 use leaf::{BYTES_MAX, LEN_MAX, Leaf};
-pub(super) use leaf::{Key, common};
+pub(super) use leaf::{Key, common_prefix_len};
 
 mod leaf;
 #[cfg(test)]
@@ -55,7 +55,7 @@ impl<V> KeyMap<V> {
             self.leaves.insert(Box::default(), leaf);
             return;
         };
-        let at = leaf.find(key).expect_err("only what is not there is inserted");
+        let at = leaf.find(key).expect_err("the inserted key must be absent");
         leaf.insert(at, key, value);
         if leaf.len() <= LEN_MAX && (leaf.bytes() <= BYTES_MAX || leaf.len() == 1) {
             return;
@@ -74,36 +74,36 @@ impl<V> KeyMap<V> {
         self.len -= 1;
         if leaf.len() <= LEN_MAX / 4 {
             let bound = bound.clone();
-            self.join(&bound);
+            self.merge_into_previous(&bound);
         }
         Some(value)
     }
 
     /// Merges a small leaf into the previous one if it fits.
-    fn join(&mut self, bound: &[u8]) {
-        let leaf = self.leaves.get(bound).expect("a leaf is filed under its bound");
+    fn merge_into_previous(&mut self, bound: &[u8]) {
+        let leaf = self.leaves.get(bound).expect("a leaf is stored under its bound");
         let (len, bytes) = (leaf.len(), leaf.bytes());
         if len == 0 {
             self.leaves.remove(bound);
             return;
         }
-        let before = self.leaves.range_mut::<[u8], _>((Bound::Unbounded, Bound::Excluded(bound))).next_back();
-        if before
-            .is_some_and(|(_, before)| before.len() + len <= LEN_MAX * 3 / 4 && before.bytes() + bytes <= BYTES_MAX / 2)
-        {
-            let leaf = self.leaves.remove(bound).expect("it was just there");
-            let before = self.leaves.range_mut::<[u8], _>((Bound::Unbounded, Bound::Excluded(bound))).next_back();
-            let (_, before) = before.expect("it was just there");
-            leaf.give_away(|key, value| before.insert(before.len(), key, value));
+        let previous = self.leaves.range_mut::<[u8], _>((Bound::Unbounded, Bound::Excluded(bound))).next_back();
+        if previous.is_some_and(|(_, previous)| {
+            previous.len() + len <= LEN_MAX * 3 / 4 && previous.bytes() + bytes <= BYTES_MAX / 2
+        }) {
+            let leaf = self.leaves.remove(bound).expect("looked up above");
+            let previous = self.leaves.range_mut::<[u8], _>((Bound::Unbounded, Bound::Excluded(bound))).next_back();
+            let (_, previous) = previous.expect("looked up above");
+            leaf.drain_with(|key, value| previous.insert(previous.len(), key, value));
         }
     }
 
     /// Calls `visit` on the entries within the bounds, in order, until it breaks.
     pub(super) fn walk(&self, (start, end): Bounds<'_>, mut visit: impl FnMut(Key<'_>, &V) -> ControlFlow<()>) {
         for (_, leaf) in self.leaves.range::<[u8], _>((self.leaf_of(start), Bound::Unbounded)) {
-            let places = leaf.within(start, end);
-            let is_last = places.end < leaf.len();
-            if leaf.each(places, &mut visit).is_break() || is_last {
+            let indices = leaf.within(start, end);
+            let is_last = indices.end < leaf.len();
+            if leaf.visit_range(indices, &mut visit).is_break() || is_last {
                 return;
             }
         }
@@ -114,8 +114,8 @@ impl<V> KeyMap<V> {
         let first = self.leaf_of(start).map(Box::<[u8]>::from);
         let first = first.as_ref().map(|bound| &**bound);
         for (_, leaf) in self.leaves.range_mut::<[u8], _>((first, Bound::Unbounded)) {
-            let places = leaf.within(start, Bound::Unbounded);
-            if leaf.each_mut(places, &mut visit).is_break() {
+            let indices = leaf.within(start, Bound::Unbounded);
+            if leaf.visit_range_mut(indices, &mut visit).is_break() {
                 return;
             }
         }
@@ -134,121 +134,122 @@ impl<V> KeyMap<V> {
     ///
     /// # Errors
     /// The error returned by `change`. The map is then unusable.
-    pub(super) fn work_in<'a, T, E>(
+    pub(super) fn merge_sorted<'a, T, E>(
         &mut self,
         items: impl Iterator<Item = (&'a [u8], T)>,
         mut change: impl FnMut(Option<&mut V>, T) -> Result<Option<V>, E>,
     ) -> Result<(), E> {
         let mut items = items.peekable();
-        let mut made = Made { leaves: Vec::with_capacity(self.leaves.len()), open: Leaf::EMPTY, most: LEN_MAX };
+        let mut builder =
+            LeafBuilder { leaves: Vec::with_capacity(self.leaves.len()), current: Leaf::EMPTY, target_len: LEN_MAX };
         let mut leaves = core::mem::take(&mut self.leaves).into_iter().peekable();
-        let mut fresh = Vec::new();
+        let mut new_entries = Vec::new();
         let (mut bound, mut leaf) = (Box::default(), leaves.next().map_or(Leaf::EMPTY, |(_, leaf)| leaf));
         loop {
             let next = leaves.peek().map(|(bound, _)| &**bound);
             while let Some((key, item)) = items.next_if(|(key, _)| next.is_none_or(|next| *key < next)) {
-                let found = leaf.find(key);
-                let value = change(found.ok().map(|at| leaf.value_mut(at)), item)?;
-                fresh.extend(value.map(|value| (key, found.unwrap_or_else(|at| at), value)));
+                let position = leaf.find(key);
+                let value = change(position.ok().map(|at| leaf.value_mut(at)), item)?;
+                new_entries.extend(value.map(|value| (key, position.unwrap_or_else(|at| at), value)));
             }
-            self.len += fresh.len();
-            made.take(bound, leaf, &mut fresh);
+            self.len += new_entries.len();
+            builder.merge_leaf(bound, leaf, &mut new_entries);
             match leaves.next() {
-                Some(following) => (bound, leaf) = following,
+                Some(next_leaf) => (bound, leaf) = next_leaf,
                 None => break,
             }
         }
-        self.leaves = made.finish();
+        self.leaves = builder.finish();
         Ok(())
     }
 }
 
 /// Builds a map from keys in ascending order.
-pub(super) struct Filling<V> {
-    made: Made<V>,
+pub(super) struct KeyMapBuilder<V> {
+    builder: LeafBuilder<V>,
     len: usize,
 }
 
-impl<V> Default for Filling<V> {
+impl<V> Default for KeyMapBuilder<V> {
     fn default() -> Self {
-        Self { made: Made { leaves: Vec::new(), open: Leaf::EMPTY, most: LEN_MAX }, len: 0 }
+        Self { builder: LeafBuilder { leaves: Vec::new(), current: Leaf::EMPTY, target_len: LEN_MAX }, len: 0 }
     }
 }
 
-impl<V> Filling<V> {
+impl<V> KeyMapBuilder<V> {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
 
     /// Appends a key that is greater than all previous ones.
     pub(super) fn push(&mut self, key: &[u8], value: V) {
-        self.made.push(key, value);
+        self.builder.push(key, value);
         self.len += 1;
     }
 
     pub(super) fn finish(self) -> KeyMap<V> {
-        KeyMap { leaves: self.made.finish(), len: self.len }
+        KeyMap { leaves: self.builder.finish(), len: self.len }
     }
 }
 
 /// Builds leaves in key order.
-struct Made<V> {
+struct LeafBuilder<V> {
     leaves: Vec<(Box<[u8]>, Leaf<V>)>,
     /// The leaf being filled. It follows `leaves`.
-    open: Leaf<V>,
+    current: Leaf<V>,
     /// The entry count at which a leaf is full, chosen so that an overflowing leaf splits into equal parts.
-    most: usize,
+    target_len: usize,
 }
 
-impl<V> Made<V> {
-    /// Appends an existing leaf, inserting each of `fresh` before the index given with it.
-    fn take(&mut self, bound: Box<[u8]>, mut leaf: Leaf<V>, fresh: &mut Vec<(&[u8], usize, V)>) {
-        self.close();
-        let bytes: usize = fresh.iter().map(|(key, _, _)| key.len()).sum();
-        if 0 < leaf.len() && leaf.len() + fresh.len() <= LEN_MAX && leaf.bytes() + bytes <= BYTES_MAX {
+impl<V> LeafBuilder<V> {
+    /// Appends an existing leaf, inserting each of `new_entries` before the index given with it.
+    fn merge_leaf(&mut self, bound: Box<[u8]>, mut leaf: Leaf<V>, new_entries: &mut Vec<(&[u8], usize, V)>) {
+        self.flush();
+        let bytes: usize = new_entries.iter().map(|(key, _, _)| key.len()).sum();
+        if 0 < leaf.len() && leaf.len() + new_entries.len() <= LEN_MAX && leaf.bytes() + bytes <= BYTES_MAX {
             // Insert in reverse so that the indices stay valid.
-            for (key, at, value) in fresh.drain(..).rev() {
+            for (key, at, value) in new_entries.drain(..).rev() {
                 leaf.insert(at, key, value);
             }
             return self.leaves.push((bound, leaf));
         }
-        let len = leaf.len() + fresh.len();
-        self.most = len.div_ceil(len.div_ceil(LEN_MAX).max(1));
-        let mut fresh = fresh.drain(..).peekable();
+        let len = leaf.len() + new_entries.len();
+        self.target_len = len.div_ceil(len.div_ceil(LEN_MAX).max(1));
+        let mut new_entries = new_entries.drain(..).peekable();
         let mut at = 0;
-        leaf.give_away(|key, value| {
-            while let Some((key, _, value)) = fresh.next_if(|(_, before, _)| *before <= at) {
+        leaf.drain_with(|key, value| {
+            while let Some((key, _, value)) = new_entries.next_if(|(_, insert_at, _)| *insert_at <= at) {
                 self.push(key, value);
             }
             self.push(key, value);
             at += 1;
         });
-        for (key, _, value) in fresh {
+        for (key, _, value) in new_entries {
             self.push(key, value);
         }
     }
 
     fn push(&mut self, key: &[u8], value: V) {
-        if self.open.len() == self.most || BYTES_MAX < self.open.bytes() + key.len() {
-            self.close();
+        if self.current.len() == self.target_len || BYTES_MAX < self.current.bytes() + key.len() {
+            self.flush();
         }
-        self.open.gather(key, value);
+        self.current.push_uncompressed(key, value);
     }
 
-    fn close(&mut self) {
-        if 0 < self.open.len() {
-            let leaf = self.open.take_packed();
-            self.file(leaf);
+    fn flush(&mut self) {
+        if 0 < self.current.len() {
+            let leaf = self.current.take_compressed();
+            self.push_leaf(leaf);
         }
     }
 
-    fn file(&mut self, leaf: Leaf<V>) {
-        let bound = self.leaves.last().map_or_else(Box::default, |(_, before)| bound_between(before, &leaf));
+    fn push_leaf(&mut self, leaf: Leaf<V>) {
+        let bound = self.leaves.last().map_or_else(Box::default, |(_, previous)| bound_between(previous, &leaf));
         self.leaves.push((bound, leaf));
     }
 
     fn finish(mut self) -> BTreeMap<Box<[u8]>, Leaf<V>> {
-        self.close();
+        self.flush();
         self.leaves.into_iter().collect()
     }
 }
@@ -261,7 +262,7 @@ const fn upto(key: &[u8]) -> Bounds<'_> {
 /// The shortest bound that separates two leaves.
 fn bound_between<V>(left: &Leaf<V>, right: &Leaf<V>) -> Box<[u8]> {
     let (last, mut first) = (left.key(left.len() - 1).to_vec(), right.key(0).to_vec());
-    first.truncate(common(&last, &first) + 1);
+    first.truncate(common_prefix_len(&last, &first) + 1);
     first.into()
 }
 

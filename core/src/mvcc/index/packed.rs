@@ -13,7 +13,7 @@ use core::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 
-use super::key_map::{Filling, common};
+use super::key_map::{KeyMapBuilder, common_prefix_len};
 use super::{Change, History, KeyIndex, Kind, Slot};
 
 impl KeyIndex {
@@ -21,18 +21,18 @@ impl KeyIndex {
     /// which the next chunk starts.
     #[must_use]
     pub fn pack(&self, from: Option<&[u8]>, bytes_max: usize, chunk: &mut Vec<u8>) -> Option<Bytes> {
-        let (mut before, mut whole, mut resume, start) = (Vec::new(), Vec::new(), None, chunk.len());
+        let (mut previous, mut current, mut resume, start) = (Vec::new(), Vec::new(), None, chunk.len());
         self.keys.walk((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), |key, slot| {
             if start < chunk.len() && bytes_max <= chunk.len() {
                 resume = Some(key.to_bytes());
                 return ControlFlow::Break(());
             }
-            key.copy_to(&mut whole);
-            let shared = common(&before, &whole);
-            put(chunk, [shared as u64, (whole.len() - shared) as u64]);
-            chunk.extend_from_slice(&whole[shared..]);
+            key.copy_to(&mut current);
+            let shared = common_prefix_len(&previous, &current);
+            put_varints(chunk, [shared as u64, (current.len() - shared) as u64]);
+            chunk.extend_from_slice(&current[shared..]);
             pack_slot(slot, chunk);
-            core::mem::swap(&mut before, &mut whole);
+            core::mem::swap(&mut previous, &mut current);
             ControlFlow::Continue(())
         });
         resume
@@ -41,20 +41,23 @@ impl KeyIndex {
 
 fn pack_slot(slot: &Slot, chunk: &mut Vec<u8>) {
     match slot {
-        Slot::Once { sub, main } => put(chunk, [0, main.cast_unsigned(), u64::from(*sub)]),
-        Slot::Often(history) => {
+        Slot::Single { sub, main } => put_varints(chunk, [0, main.cast_unsigned(), u64::from(*sub)]),
+        Slot::Multiple(history) => {
             let History { created, version, changes, .. } = &**history;
-            put(chunk, [changes.len() as u64, created.cast_unsigned(), version.cast_unsigned()]);
-            let mut before = 0;
+            put_varints(chunk, [changes.len() as u64, created.cast_unsigned(), version.cast_unsigned()]);
+            let mut previous = 0;
             for Change { main, sub, kind } in changes {
-                put(chunk, [main.abs_diff(before), 2 * u64::from(*sub) + u64::from(*kind == Kind::Tombstone)]);
-                before = *main;
+                put_varints(
+                    chunk,
+                    [main.abs_diff(previous), 2 * u64::from(*sub) + u64::from(*kind == Kind::Tombstone)],
+                );
+                previous = *main;
             }
         }
     }
 }
 
-fn put<const N: usize>(chunk: &mut Vec<u8>, numbers: [u64; N]) {
+fn put_varints<const N: usize>(chunk: &mut Vec<u8>, numbers: [u64; N]) {
     for mut number in numbers {
         while 0x80 <= number {
             chunk.push(number as u8 | 0x80);
@@ -67,7 +70,7 @@ fn put<const N: usize>(chunk: &mut Vec<u8>, numbers: [u64; N]) {
 /// Rebuilds an index from the chunks produced by [`KeyIndex::pack`].
 #[derive(Default)]
 pub struct IndexUnpacker {
-    keys: Filling<Slot>,
+    keys: KeyMapBuilder<Slot>,
     live: usize,
     /// The last decoded key.
     key: Vec<u8>,
@@ -76,15 +79,15 @@ pub struct IndexUnpacker {
 impl IndexUnpacker {
     /// Decodes the next chunk. Returns `None` if it is malformed.
     #[must_use]
-    pub fn with(mut self, mut chunk: &[u8]) -> Option<Self> {
+    pub fn with_chunk(mut self, mut chunk: &[u8]) -> Option<Self> {
         while !chunk.is_empty() {
-            let (shared, len) = (take(&mut chunk)?, take(&mut chunk)?);
-            let rest = chunk.split_off(..len)?;
-            if rest <= self.key.get(shared..)? && 0 < self.keys.len() {
+            let (shared, len) = (take_varint(&mut chunk)?, take_varint(&mut chunk)?);
+            let suffix = chunk.split_off(..len)?;
+            if suffix <= self.key.get(shared..)? && 0 < self.keys.len() {
                 return None;
             }
             self.key.truncate(shared);
-            self.key.extend_from_slice(rest);
+            self.key.extend_from_slice(suffix);
             let slot = unpack_slot(&mut chunk)?;
             self.live += usize::from(slot.last().kind == Kind::Put);
             self.keys.push(&self.key, slot);
@@ -99,33 +102,33 @@ impl IndexUnpacker {
 }
 
 fn unpack_slot(chunk: &mut &[u8]) -> Option<Slot> {
-    let count: usize = take(chunk)?;
+    let count: usize = take_varint(chunk)?;
     if count == 0 {
-        return Some(Slot::Once { main: take(chunk)?, sub: take(chunk)? });
+        return Some(Slot::Single { main: take_varint(chunk)?, sub: take_varint(chunk)? });
     }
-    let (created, version) = (take::<u64>(chunk)?.cast_signed(), take::<u64>(chunk)?.cast_signed());
+    let (created, version) = (take_varint::<u64>(chunk)?.cast_signed(), take_varint::<u64>(chunk)?.cast_signed());
     let changes = Vec::with_capacity(count.min(chunk.len()));
-    let mut history = History { created, version, changes, births: Vec::new() };
-    let mut before = unpack_change(chunk, 0)?;
-    history.changes.push(before);
+    let mut history = History { created, version, changes, generation_starts: Vec::new() };
+    let mut previous = unpack_change(chunk, 0)?;
+    history.changes.push(previous);
     for _ in 1..count {
-        let change = unpack_change(chunk, before.main)?;
-        if change.at() <= before.at() || (before.kind, change.kind) == (Kind::Tombstone, Kind::Tombstone) {
+        let change = unpack_change(chunk, previous.main)?;
+        if change.at() <= previous.at() || (previous.kind, change.kind) == (Kind::Tombstone, Kind::Tombstone) {
             return None;
         }
         history.push(change);
-        before = change;
+        previous = change;
     }
-    Some(Slot::Often(Box::new(history)))
+    Some(Slot::Multiple(Box::new(history)))
 }
 
-fn unpack_change(chunk: &mut &[u8], before: i64) -> Option<Change> {
-    let (main, rest) = (before.checked_add(take(chunk)?)?, take::<u64>(chunk)?);
-    let kind = if rest % 2 == 0 { Kind::Put } else { Kind::Tombstone };
-    Some(Change { main, sub: u32::try_from(rest / 2).ok()?, kind })
+fn unpack_change(chunk: &mut &[u8], previous: i64) -> Option<Change> {
+    let (main, sub_and_kind) = (previous.checked_add(take_varint(chunk)?)?, take_varint::<u64>(chunk)?);
+    let kind = if sub_and_kind % 2 == 0 { Kind::Put } else { Kind::Tombstone };
+    Some(Change { main, sub: u32::try_from(sub_and_kind / 2).ok()?, kind })
 }
 
-fn take<T: TryFrom<u64>>(chunk: &mut &[u8]) -> Option<T> {
+fn take_varint<T: TryFrom<u64>>(chunk: &mut &[u8]) -> Option<T> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
         let byte = *chunk.split_off_first()?;

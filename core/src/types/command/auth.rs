@@ -42,10 +42,7 @@ pub enum AuthCommand {
     /// Change a user's password.
     UserChangePassword(UserChangePassword),
     /// Grant a role to a user.
-    UserGrantRole {
-        user: String,
-        role: String,
-    },
+    UserGrantRole { user: String, role: String },
     /// Revoke a role from a user.
     UserRevokeRole {
         /// The user.
@@ -62,13 +59,9 @@ pub enum AuthCommand {
         name: String,
     },
     /// Remove a role.
-    RoleDelete {
-        role: String,
-    },
+    RoleDelete { role: String },
     /// Describe a role.
-    RoleGet {
-        role: String,
-    },
+    RoleGet { role: String },
     /// Grant a role a permission on a key range.
     RoleGrantPermission(RoleGrantPermission),
     /// Revoke a role's permission on a key range.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use detcd_io::boot::inspect::MemberPaths;
-use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, cluster_of_one};
+use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, single_member_cluster};
 use detcd_io::boot::plan::{self, Plan};
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::url;
@@ -15,9 +15,9 @@ use detcd_io::boot::url;
 use super::Restore;
 use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
-use crate::offline::times::{self, Times};
+use crate::offline::times::{self, RevisionTimes};
 use crate::offline::{ToolError, refused};
-use crate::output::note;
+use crate::output::eprint_line;
 
 /// Leaves half of the revision space to the restored cluster.
 const BUMP_MAX: i64 = i64::MAX / 2;
@@ -48,7 +48,7 @@ pub(crate) struct RestoreArguments {
     #[arg(long)]
     skip_hash_check: bool,
     /// Increases the revision by this amount, so that clients never see it decrease. Requires --mark-compacted.
-    #[arg(long, default_value_t = 0, value_parser = bump)]
+    #[arg(long, default_value_t = 0, value_parser = parse_bump)]
     bump_revision: i64,
     /// Marks everything before the new revision as compacted, which forces watchers to relist. Requires
     /// --bump-revision.
@@ -58,11 +58,11 @@ pub(crate) struct RestoreArguments {
     #[arg(long, value_parser = number::<u64>)]
     initial_memory_map_size: Option<u64>,
     #[command(flatten)]
-    moment: Moment,
+    moment: RestorePoint,
 }
 
 #[derive(Debug, Args)]
-struct Moment {
+struct RestorePoint {
     /// Restores the keys as of this revision. Use detcdutl history to find the revision before a mistake.
     #[arg(long, value_name = "REV", value_parser = value_parser!(i64).range(1..))]
     to_revision: Option<i64>,
@@ -77,13 +77,11 @@ struct Moment {
     from_wal_dir: Option<PathBuf>,
 }
 
-fn bump(text: &str) -> Result<i64, String> {
-    Some(number(text)?)
-        .filter(|bump| (0..=BUMP_MAX).contains(bump))
-        .ok_or_else(|| format!("it is not in 0..={BUMP_MAX}"))
+fn parse_bump(text: &str) -> Result<i64, String> {
+    Some(number(text)?).filter(|bump| (0..=BUMP_MAX).contains(bump)).ok_or_else(|| format!("must be in 0..={BUMP_MAX}"))
 }
 
-impl Moment {
+impl RestorePoint {
     /// Returns the target revision and the WAL to replay. When the backup is a data directory, its own WAL is the
     /// default.
     fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<PathBuf>)> {
@@ -91,82 +89,86 @@ impl Moment {
         let revision = match (self.to_time, member) {
             (None, _) => self.to_revision,
             (Some(_), None) => {
-                return Err(Exit::BAD_ARGUMENTS.because("--to-time needs --from-data-dir: a backup has no times"));
+                return Err(
+                    Exit::BAD_ARGUMENTS.with_message("--to-time requires --from-data-dir: a backup has no timestamps")
+                );
             }
             (Some(time), Some(member)) => Some(revision_at(time, member)?),
         };
-        let log = self.from_wal_dir.clone().or_else(|| Some(MemberPaths::new(member?.to_owned(), None).wal_dir));
-        if let Some(log) = log.as_ref().filter(|log| matches!(log.try_exists(), Ok(false))) {
-            let failure = Exit::ERROR.because(format!("there is no log in {}", log.display()));
-            return Err(failure.hint("if the member ran with --wal-dir, name that by --from-wal-dir"));
+        let replay_wal = self.from_wal_dir.clone().or_else(|| Some(MemberPaths::new(member?.to_owned(), None).wal_dir));
+        if let Some(replay_wal) = replay_wal.as_ref().filter(|replay_wal| matches!(replay_wal.try_exists(), Ok(false)))
+        {
+            let failure = Exit::ERROR.with_message(format!("there is no WAL in {}", replay_wal.display()));
+            return Err(failure.hint("if the member ran with --wal-dir, pass that directory as --from-wal-dir"));
         }
-        Ok((revision, log))
+        Ok((revision, replay_wal))
     }
 }
 
 fn revision_at(time: u64, member: &Path) -> Outcome<i64> {
-    let noted = Times::read(member)?;
-    if let Some(last) = noted.ends_before(time) {
-        let (revision, when) = (last.revision, times::text(last.millis));
-        note(format!(
-            "Warning: the times end with revision {revision} at {when}. A member that was killed may have more: without --to-time all is restored"
+    let revision_times = RevisionTimes::read(member)?;
+    if let Some(last) = revision_times.ends_before(time) {
+        let (revision, when) = (last.revision, times::format_millis(last.millis));
+        eprint_line(format!(
+            "Warning: timestamps end with revision {revision} at {when}. A killed member may have later revisions: omit --to-time to restore all of them"
         ));
     }
-    Ok(noted.revision_at(time).map_err(|cause| refused(member, cause))?)
+    Ok(revision_times.revision_at(time).map_err(|cause| refused(member, cause))?)
 }
 
 impl RestoreArguments {
-    pub(crate) fn run(self, patience: Duration) -> Outcome {
+    pub(crate) fn run(self, timeout: Duration) -> Outcome {
         if (self.bump_revision > 0) != self.mark_compacted {
-            return Err(Exit::BAD_ARGUMENTS.because("--bump-revision and --mark-compacted need each other"));
+            return Err(Exit::BAD_ARGUMENTS.with_message("--bump-revision and --mark-compacted must be used together"));
         }
-        let (revision, log) = self.moment.resolve(&self.file)?;
-        let restore = self.into_restore(revision, log).map_err(ToolError::from)?;
+        let (revision, replay_wal) = self.moment.resolve(&self.file)?;
+        let restore = self.into_restore(revision, replay_wal).map_err(ToolError::from)?;
         let (revision, member, cluster) =
-            (restore.run(patience)?.max(1), restore.cluster.member, restore.cluster.cluster.0);
-        let directory = restore.places.data_dir.display();
+            (restore.run(timeout)?.max(1), restore.cluster.member, restore.cluster.cluster.0);
+        let directory = restore.paths.data_dir.display();
         // Like etcdutl, print nothing to stdout. Scripts wait for its "added member" and "restored snapshot" messages.
-        for founder in &restore.cluster.founders {
-            note(format!("added member {}", founder.id));
+        for initial_member in &restore.cluster.initial_members {
+            eprint_line(format!("added member {}", initial_member.id));
         }
-        note(format!(
+        eprint_line(format!(
             "restored snapshot at revision {revision} to {directory}: member {member} of cluster {cluster:x}"
         ));
         Ok(())
     }
 
     /// Fails for any configuration with which a member could not bootstrap the cluster either.
-    fn into_restore(self, revision: Option<i64>, log: Option<PathBuf>) -> Result<Restore, StartRefusal> {
+    fn into_restore(self, revision: Option<i64>, replay_wal: Option<PathBuf>) -> Result<Restore, StartRefusal> {
         // Decode the flags as the server does, so that both compute the same IDs.
         let text = url::escape_non_utf8;
         let (name, urls) = (text(&self.name), url::parse_list(&text(&self.initial_advertise_peer_urls))?);
-        let given = |path: OsString| Some(path).filter(|path| !path.is_empty());
-        let data_dir = given(self.data_dir).unwrap_or_else(|| OsString::from_iter([self.name, ".etcd".into()]));
+        let non_empty = |path: OsString| Some(path).filter(|path| !path.is_empty());
+        let data_dir = non_empty(self.data_dir).unwrap_or_else(|| OsString::from_iter([self.name, ".etcd".into()]));
         let mut options = StartOptions {
-            initial_cluster: self.initial_cluster.as_deref().map_or_else(|| cluster_of_one(&name, &urls), text),
+            initial_cluster: self.initial_cluster.as_deref().map_or_else(|| single_member_cluster(&name, &urls), text),
             name,
             token: text(&self.initial_cluster_token),
             state: ClusterState::New,
             advertise_peer_urls: urls,
             learners_max: 0,
             recovery: Recovery::Ordinary,
-            others: None,
+            running_cluster: None,
             resolved: [].into(),
         };
-        for name in options.to_resolve() {
+        for name in options.hosts_to_resolve() {
             // Prefer IPv4, as the server does. A name that does not resolve is rejected below.
-            let address = name.to_socket_addrs().ok().and_then(|found| found.min_by_key(|one| one.is_ipv6()));
+            let address =
+                name.to_socket_addrs().ok().and_then(|addresses| addresses.min_by_key(|candidate| candidate.is_ipv6()));
             options.resolved.extend(address.map(|address| (name, address)));
         }
-        let Plan::Create(cluster) = plan::create(&options)? else { unreachable!("a new cluster is created") };
+        let Plan::Create(cluster) = plan::create(&options)? else { unreachable!("expected Plan::Create") };
         Ok(Restore {
             file: self.file,
-            places: MemberPaths::new(data_dir.into(), given(self.wal_dir).map(PathBuf::from)),
+            paths: MemberPaths::new(data_dir.into(), non_empty(self.wal_dir).map(PathBuf::from)),
             cluster,
             skips_hash_check: self.skip_hash_check,
             bump: self.bump_revision,
             revision,
-            log,
+            replay_wal,
         })
     }
 }

@@ -12,49 +12,56 @@ use detcd_io::wal::{self, Recovered};
 use detcd_io::workers::replay::replay;
 
 use crate::offline::source::Source;
-use crate::offline::{ToolError, lmdb_copy, load, now, refused};
-use crate::output::note;
+use crate::offline::{ToolError, block_on, lmdb_copy, load_store, refused};
+use crate::output::eprint_line;
 
 /// Builds a store in `scratch` and replays the WAL until it reaches `revision` or the WAL ends.
-pub(super) fn forward(backup: &Source, log: &Path, revision: i64, scratch: &Path) -> Result<Source, ToolError> {
-    let store = load(lmdb_copy::copy(backup, scratch)?)?;
+pub(super) fn roll_forward(
+    backup: &Source,
+    wal_dir: &Path,
+    revision: i64,
+    scratch: &Path,
+) -> Result<Source, ToolError> {
+    let store = load_store(lmdb_copy::copy(backup, scratch)?)?;
     if store.current() < revision {
-        let recovered = log_behind(&store, log)?;
-        let mut reader = wal::EntryReader::new(RealDisk::default(), log);
+        let recovered = read_wal_after(&store, wal_dir)?;
+        let mut reader = wal::EntryReader::new(RealDisk::default(), wal_dir);
         while store.current() < revision {
-            let entries = now(reader.batch_after(&recovered, store.applied().index))?;
+            let entries = block_on(reader.batch_after(&recovered, store.applied().index))?;
             if entries.is_empty() {
                 break;
             }
-            now(replay(&store, entries, revision))?;
+            block_on(replay(&store, entries, revision))?;
         }
         if recovered.hard_state.commit < store.applied().index && store.membership().iter().len() > 1 {
-            note(
-                "Note: the last entries were not known to be committed; if this member was cut off, take another one's log",
+            eprint_line(
+                "Note: the last entries were not known to be committed; if this member was partitioned, use another member's WAL",
             );
         }
     }
-    Ok(Source::made_of(&backup.path, store.backend().clone()))
+    Ok(Source::from_store(&backup.path, store.backend().clone()))
 }
 
-fn log_behind(store: &Store<Lmdb>, log: &Path) -> Result<Recovered, ToolError> {
+fn read_wal_after(store: &Store<Lmdb>, wal_dir: &Path) -> Result<Recovered, ToolError> {
     let (disk, applied) = (RealDisk::default(), store.applied());
     let end = LogPosition::new(applied.index, applied.term);
-    let oldest_file = now(wal::names(&disk, log))?.first().map(|name| name.index);
-    let mut marks = now(wal::marks(&disk, log))?.into_iter().map(|record| record.mark);
-    let Some(start) = marks.rfind(|mark| oldest_file <= Some(mark.index) && mark.index <= end.index) else {
+    let oldest_file = block_on(wal::list_segments(&disk, wal_dir))?.first().map(|name| name.index);
+    let mut snapshots = block_on(wal::snapshot_records(&disk, wal_dir))?.into_iter().map(|record| record.position);
+    let Some(start) = snapshots.rfind(|snapshot| oldest_file <= Some(snapshot.index) && snapshot.index <= end.index)
+    else {
         let cause = format!(
-            "the log does not reach back to the backup's entry {}: take a newer backup; --max-wals keeps more",
+            "the WAL does not reach back to the backup's entry {}: use a newer backup; --max-wals retains more",
             end.index
         );
-        return Err(refused(log, cause));
+        return Err(refused(wal_dir, cause));
     };
-    let read = now(wal::read_within(&disk, log, start, wal::SCAN_BYTES))?;
+    let recovered = block_on(wal::read_within(&disk, wal_dir, start, wal::SCAN_BYTES))?;
     let membership = store.membership();
-    let is_known = membership.iter().len() == 0 || membership.get(read.metadata.member).is_some();
-    if !is_known || read.term_at(start, end.index) != Some(end.term) {
-        let cause = "the log does not go on from this backup: take that of a member that was in the cluster when the backup was made";
-        return Err(refused(log, cause.to_owned()));
+    let is_known = membership.iter().len() == 0 || membership.get(recovered.metadata.member).is_some();
+    if !is_known || recovered.term_at(start, end.index) != Some(end.term) {
+        let cause =
+            "the WAL does not continue this backup: use the WAL of a member that was in the cluster at backup time";
+        return Err(refused(wal_dir, cause.to_owned()));
     }
-    Ok(read)
+    Ok(recovered)
 }

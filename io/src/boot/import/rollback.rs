@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use detcd_core::ids::Index;
 
 use super::source::Source;
-use super::{MARKER_BYTES_MAX, discard, fitness, sync};
-use crate::boot::execute::{BootError, Start};
+use super::{MARKER_BYTES_MAX, discard, preflight, sync};
+use crate::boot::execute::{BootConfig, BootError};
 use crate::boot::inspect::MemberPaths;
 use crate::boot::refusal::StartRefusal;
-use crate::disk::{Access, Disk, File as _, exists, read_all, write_whole};
+use crate::disk::{Access, Disk, File as _, exists, read_all, write_atomically};
 use crate::fault::Fault;
 use crate::store::backend::Backend;
 use crate::store::buckets::Bucket;
@@ -31,18 +31,18 @@ const SLACK_BYTES: u64 = 4 << 20;
 
 /// The path of the marker file that identifies an in-place export.
 #[must_use]
-pub fn marker(places: &MemberPaths) -> PathBuf {
-    places.store().join(MARKER)
+pub fn marker(paths: &MemberPaths) -> PathBuf {
+    paths.store().join(MARKER)
 }
 
 /// Writes a stopped member's store as `member/snap/db`, atomically. The caller holds the directory's lock.
 ///
 /// # Errors
 /// There is not enough disk space, the store is behind the WAL, or a disk operation failed. No export is created.
-pub async fn export<D: Disk, B: Backend>(disk: &D, places: &MemberPaths, backend: &B) -> Result<Digest, BootError> {
-    let staged = places.snap().join(STAGED);
-    let exported = stage(disk, places, backend, &staged).await;
-    let digest = match exported {
+pub async fn export<D: Disk, B: Backend>(disk: &D, paths: &MemberPaths, backend: &B) -> Result<Digest, BootError> {
+    let staged = paths.snap().join(STAGED);
+    let result = stage(disk, paths, backend, &staged).await;
+    let digest = match result {
         Ok(digest) => digest,
         Err(error) => {
             // Cleanup is best effort; report the original error.
@@ -50,14 +50,14 @@ pub async fn export<D: Disk, B: Backend>(disk: &D, places: &MemberPaths, backend
             return Err(error);
         }
     };
-    disk.rename(&staged, &places.etcd_store()).await.map_err(Fault::disk("rename", &staged))?;
-    sync(disk, &places.snap()).await?;
+    disk.rename(&staged, &paths.etcd_store()).await.map_err(Fault::disk("rename", &staged))?;
+    sync(disk, &paths.snap()).await?;
     Ok(digest)
 }
 
 async fn stage<D: Disk, B: Backend>(
     disk: &D,
-    places: &MemberPaths,
+    paths: &MemberPaths,
     backend: &B,
     path: &Path,
 ) -> Result<Digest, BootError> {
@@ -69,20 +69,22 @@ async fn stage<D: Disk, B: Backend>(
 
     let digest = database::write(disk, backend, path).await?;
     let source = Source::open(disk, path.to_owned()).await?;
-    let (applied, mark) = (source.applied().index, fitness::newest_mark(disk, places).await?.index);
-    if applied < mark {
-        let cause = format!("ends at entry {applied}, before the WAL's snapshot at {mark}; start and stop detcd once");
-        return Err(Fault::Unfit { path: places.store(), cause }.into());
+    let (applied, snapshot_index) = (source.applied().index, preflight::newest_snapshot(disk, paths).await?.index);
+    if applied < snapshot_index {
+        let cause = format!(
+            "ends at entry {applied}, before the WAL's snapshot at {snapshot_index}; start and stop detcd once"
+        );
+        return Err(Fault::Inconsistent { path: paths.store(), cause }.into());
     }
-    write_whole(disk, &places.store(), MARKER, source.identity().as_bytes()).await?;
+    write_atomically(disk, &paths.store(), MARKER, source.identity().as_bytes()).await?;
     Ok(digest)
 }
 
 /// Whether `member/snap/db` adds nothing to detcd's store. It is then either an export that etcd has not opened, or the
 /// empty database that etcd leaves when it fails to start without an export.
-pub async fn is_unused<D: Disk>(disk: &D, places: &MemberPaths) -> bool {
-    let Ok(source) = fitness::choose(disk, places).await else { return false };
-    let exported = read_all(disk, &marker(places), MARKER_BYTES_MAX).await;
+pub async fn is_unused<D: Disk>(disk: &D, paths: &MemberPaths) -> bool {
+    let Ok(source) = preflight::open_source(disk, paths).await else { return false };
+    let exported = read_all(disk, &marker(paths), MARKER_BYTES_MAX).await;
     let has_keys = !matches!(source.rows(Bucket::Key).next().await, Ok(None));
     exported.is_ok_and(|exported| exported == source.identity().as_bytes())
         || source.applied().index == Index::ZERO && !has_keys
@@ -93,54 +95,54 @@ pub async fn is_unused<D: Disk>(disk: &D, places: &MemberPaths) -> bool {
 ///
 /// # Errors
 /// A disk operation failed.
-pub async fn retire_unused<D: Disk>(disk: &D, places: &MemberPaths) -> Result<bool, Fault> {
-    if !is_unused(disk, places).await {
+pub async fn remove_if_unused<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<bool, Fault> {
+    if !is_unused(disk, paths).await {
         return Ok(false);
     }
-    let path = places.etcd_store();
+    let path = paths.etcd_store();
     disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
-    sync(disk, &places.snap()).await?;
+    sync(disk, &paths.snap()).await?;
     tracing::info!(path = %path.display(), "removed a database that etcd has not used");
     Ok(true)
 }
 
 /// Leaves one of the two stores in place. Returns true if that is etcd's, which must then be imported.
-pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, start: &Start) -> Result<bool, BootError> {
-    let places = &start.places;
-    if retire_unused(disk, places).await? {
+pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, config: &BootConfig) -> Result<bool, BootError> {
+    let paths = &config.paths;
+    if remove_if_unused(disk, paths).await? {
         return Ok(false);
     }
-    let was_exported = exists(disk, &marker(places)).await.map_err(Fault::disk("look for", &marker(places)))?;
+    let was_exported = exists(disk, &marker(paths)).await.map_err(Fault::disk("look for", &marker(paths)))?;
     // Without an export, a file that is not this member's database was put there manually.
     let refuse = |error| if was_exported { error } else { BootError::Refused(StartRefusal::TwoStores) };
-    let source = fitness::choose(disk, places).await.map_err(refuse)?;
-    fitness::check(disk, start, &source).await.map_err(refuse)?;
+    let source = preflight::open_source(disk, paths).await.map_err(refuse)?;
+    preflight::check(disk, config, &source).await.map_err(refuse)?;
     if !was_exported {
         // etcd may have replayed a complete WAL. Then its database ends within that WAL.
-        let base = fitness::newest_mark(disk, places).await?;
-        let last = wal::read_within(disk, &places.wal_dir, base, wal::SCAN_BYTES).await?.last(base).index;
+        let base = preflight::newest_snapshot(disk, paths).await?;
+        let last = wal::read_within(disk, &paths.wal_dir, base, wal::SCAN_BYTES).await?.last(base).index;
         if last < source.applied().index {
             return Err(StartRefusal::TwoStores.into());
         }
     }
     // The saved index belongs to the store that is being replaced.
-    let _ = disk.remove_file(&places.key_index()).await;
-    discard(disk, &places.stale_store()).await?;
-    disk.rename(&places.store(), &places.stale_store()).await.map_err(Fault::disk("rename", &places.store()))?;
-    sync(disk, &places.member()).await?;
-    tracing::warn!(previous = %places.stale_store().display(), "etcd has run on this directory; importing its database");
+    let _ = disk.remove_file(&paths.key_index()).await;
+    discard(disk, &paths.stale_store()).await?;
+    disk.rename(&paths.store(), &paths.stale_store()).await.map_err(Fault::disk("rename", &paths.store()))?;
+    sync(disk, &paths.member()).await?;
+    tracing::warn!(previous = %paths.stale_store().display(), "etcd has run on this directory; importing its database");
     Ok(true)
 }
 
 /// Removes the leftovers of an export after a successful start. Errors are ignored, because the leftovers are harmless.
-pub(in crate::boot) async fn clean_up<D: Disk>(disk: &D, places: &MemberPaths) {
-    for path in [marker(places), places.snap().join(STAGED)] {
+pub(in crate::boot) async fn clean_up<D: Disk>(disk: &D, paths: &MemberPaths) {
+    for path in [marker(paths), paths.snap().join(STAGED)] {
         if exists(disk, &path).await.unwrap_or(false) {
             let _ = disk.remove_file(&path).await;
         }
     }
     // A store that was never exported is kept: nothing proves that etcd's database descends from it.
-    if exists(disk, &places.stale_store().join(MARKER)).await.unwrap_or(false) {
-        let _ = disk.remove_dir_all(&places.stale_store()).await;
+    if exists(disk, &paths.stale_store().join(MARKER)).await.unwrap_or(false) {
+        let _ = disk.remove_dir_all(&paths.stale_store()).await;
     }
 }

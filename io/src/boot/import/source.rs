@@ -18,31 +18,31 @@ use crate::fault::Fault;
 use crate::store::batch::Applied;
 use crate::store::buckets::{self, Bucket, KEY_BYTES_MAX, RevisionKey};
 use crate::store::crc::Crc32c;
-use crate::store::layout_of;
+use crate::store::storage_version_for;
 
 /// Row limit for the meta, cluster and members buckets. etcd stores only a handful of rows in them.
 const SMALL_ROWS_MAX: usize = 1_000;
 /// Row limit for `members_removed`, which etcd never prunes.
-const MANY_ROWS_MAX: usize = 100_000;
+const REMOVED_ROWS_MAX: usize = 100_000;
 
 /// The rows of a bucket that is held in memory.
-type Small = BTreeMap<Bytes, Bytes>;
+type SmallBucket = BTreeMap<Bytes, Bytes>;
 
 /// An open etcd database.
 pub(super) struct Source<F> {
     reader: Reader<F>,
     path: PathBuf,
     trees: BTreeMap<Bucket, read::Bucket>,
-    meta: Small,
+    meta: SmallBucket,
     applied: Applied,
 }
 
 /// An iterator over the rows of one bucket.
 pub(super) enum Rows<'a, F> {
     /// Read from the file.
-    Stored(&'a Path, Bucket, Cursor<'a, F>),
+    OnDisk(&'a Path, Bucket, Cursor<'a, F>),
     /// Read from memory.
-    Held(std::collections::btree_map::Iter<'a, Bytes, Bytes>),
+    InMemory(std::collections::btree_map::Iter<'a, Bytes, Bytes>),
 }
 
 /// A fingerprint of a sequence of rows, used to verify a copy.
@@ -54,13 +54,13 @@ pub(super) struct Digest {
 }
 
 /// Computes a [`Digest`] incrementally.
-pub(super) struct Digesting {
+pub(super) struct DigestBuilder {
     rows: u64,
     bytes: u64,
     crc: Crc32c,
 }
 
-impl Digesting {
+impl DigestBuilder {
     pub(super) fn new() -> Self {
         Self { rows: 0, bytes: 0, crc: Crc32c::of(&[]) }
     }
@@ -68,7 +68,7 @@ impl Digesting {
     pub(super) fn add(&mut self, bucket: Bucket, key: &[u8], value: &[u8]) {
         self.rows += 1;
         self.bytes += (key.len() + value.len()) as u64;
-        [bucket.name().as_bytes(), key, value].into_iter().for_each(|piece| self.crc.add(piece));
+        [bucket.name().as_bytes(), key, value].into_iter().for_each(|part| self.crc.add(part));
     }
 
     pub(super) fn finish(mut self) -> Digest {
@@ -89,11 +89,11 @@ impl Digest {
 impl<F: File> Source<F> {
     /// Opens the database at `path` and reads its metadata.
     pub(super) async fn open<D: Disk<File = F>>(disk: &D, path: PathBuf) -> Result<Self, Fault> {
-        Self::open_within(disk, path, u64::MAX).await
+        Self::open_with_page_limit(disk, path, u64::MAX).await
     }
 
     /// Like [`Self::open`], but a page of more than `page_bytes_max` is an error.
-    pub(super) async fn open_within<D: Disk<File = F>>(
+    pub(super) async fn open_with_page_limit<D: Disk<File = F>>(
         disk: &D,
         path: PathBuf,
         page_bytes_max: u64,
@@ -105,19 +105,21 @@ impl<F: File> Source<F> {
             let Some(bucket) = Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == tree.name.as_ref())
             else {
                 let cause = format!("holds a bucket \"{}\", which etcd 3.7 does not have", tree.name.escape_ascii());
-                return Err(Fault::Unfit { path, cause });
+                return Err(Fault::Inconsistent { path, cause });
             };
             trees.insert(bucket, tree);
         }
-        let mut source = Self { reader, path, trees, meta: Small::new(), applied: Applied::default() };
-        source.meta = source.small(Bucket::Meta).await?;
+        let mut source = Self { reader, path, trees, meta: SmallBucket::new(), applied: Applied::default() };
+        source.meta = source.read_small_bucket(Bucket::Meta).await?;
         source.applied = Applied {
-            index: Index(source.number(buckets::APPLIED_INDEX)?),
-            term: Term(source.number(buckets::APPLIED_TERM)?),
+            index: Index(source.meta_u64(buckets::APPLIED_INDEX)?),
+            term: Term(source.meta_u64(buckets::APPLIED_TERM)?),
         };
-        let layout = source.layout().await?;
+        let target_version = source.storage_version().await?;
         source.meta.remove(buckets::STORAGE_VERSION);
-        source.meta.extend(layout.map(|layout| (Bytes::from_static(buckets::STORAGE_VERSION), layout)));
+        source.meta.extend(
+            target_version.map(|target_version| (Bytes::from_static(buckets::STORAGE_VERSION), target_version)),
+        );
         Ok(source)
     }
 
@@ -138,97 +140,98 @@ impl<F: File> Source<F> {
 
     /// The current and the removed members.
     pub(super) async fn membership(&self) -> Result<Membership, Fault> {
-        let rows = self.small(Bucket::Members).await?;
+        let rows = self.read_small_bucket(Bucket::Members).await?;
         let decode = |(key, value): (&Bytes, &Bytes)| {
-            member::decode(value).map_err(|error| self.unfit(format!("member {}: {error}", key.escape_ascii())))
+            member::decode(value).map_err(|error| self.invalid(format!("member {}: {error}", key.escape_ascii())))
         };
         let members = rows.iter().map(decode).collect::<Result<Vec<Member>, Fault>>()?;
-        let rows = self.small(Bucket::MembersRemoved).await?;
+        let rows = self.read_small_bucket(Bucket::MembersRemoved).await?;
         let parse = |key: &Bytes| {
             buckets::parse_member_key(key)
-                .ok_or_else(|| self.unfit(format!("removed member {}: not an id", key.escape_ascii())))
+                .ok_or_else(|| self.invalid(format!("removed member {}: not an id", key.escape_ascii())))
         };
         let removed = rows.keys().map(parse).collect::<Result<Vec<MemberId>, Fault>>()?;
         Membership::restore(members, removed, None)
-            .ok_or_else(|| self.unfit("members: an id is both a member and removed".to_owned()))
+            .ok_or_else(|| self.invalid("members: an id is both a member and removed".to_owned()))
     }
 
     /// Looks up one row of a small bucket.
     pub(super) async fn row(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        Ok(self.small(bucket).await?.remove(key))
+        Ok(self.read_small_bucket(bucket).await?.remove(key))
     }
 
     /// The rows of a bucket, in key order.
     pub(super) fn rows(&self, bucket: Bucket) -> Rows<'_, F> {
         match self.trees.get(&bucket) {
-            Some(tree) if bucket != Bucket::Meta => Rows::Stored(&self.path, bucket, self.reader.rows(tree)),
-            _ => Rows::Held(if bucket == Bucket::Meta { self.meta.iter() } else { NOTHING.iter() }),
+            Some(tree) if bucket != Bucket::Meta => Rows::OnDisk(&self.path, bucket, self.reader.rows(tree)),
+            _ => Rows::InMemory(if bucket == Bucket::Meta { self.meta.iter() } else { EMPTY_BUCKET.iter() }),
         }
     }
 
-    pub(super) fn unfit(&self, cause: String) -> Fault {
-        Fault::Unfit { path: self.path.clone(), cause }
+    pub(super) fn invalid(&self, cause: String) -> Fault {
+        Fault::Inconsistent { path: self.path.clone(), cause }
     }
 
-    async fn small(&self, bucket: Bucket) -> Result<Small, Fault> {
-        let mut rows = Small::new();
+    async fn read_small_bucket(&self, bucket: Bucket) -> Result<SmallBucket, Fault> {
+        let mut rows = SmallBucket::new();
         let Some(tree) = self.trees.get(&bucket) else { return Ok(rows) };
         let rows_max = match bucket {
-            Bucket::MembersRemoved => MANY_ROWS_MAX,
+            Bucket::MembersRemoved => REMOVED_ROWS_MAX,
             _ => SMALL_ROWS_MAX,
         };
         let mut cursor = self.reader.rows(tree);
         while let Some((key, value)) = cursor.next().await? {
             if rows.len() == rows_max {
-                return Err(self.unfit(format!("more than {rows_max} rows in table {}", bucket.name())));
+                return Err(self.invalid(format!("more than {rows_max} rows in bucket {}", bucket.name())));
             }
             rows.insert(key, value);
         }
         Ok(rows)
     }
 
-    fn number(&self, key: &'static [u8]) -> Result<u64, Fault> {
+    fn meta_u64(&self, key: &'static [u8]) -> Result<u64, Fault> {
         let Some(bytes) = self.meta.get(key) else { return Ok(0) };
         let bytes = bytes.as_ref().try_into();
-        bytes.map(u64::from_be_bytes).map_err(|_| self.unfit(format!("{}: not eight bytes", key.escape_ascii())))
+        bytes.map(u64::from_be_bytes).map_err(|_| self.invalid(format!("{}: not eight bytes", key.escape_ascii())))
     }
 
     /// The storage version to use from now on. It follows the cluster version, whatever was stored before, as etcd
     /// would set it soon after startup.
-    async fn layout(&self) -> Result<Option<Bytes>, Fault> {
-        let version = |what: &str, bytes: &Bytes| {
+    async fn storage_version(&self) -> Result<Option<Bytes>, Fault> {
+        let version = |label: &str, bytes: &Bytes| {
             let parsed = std::str::from_utf8(bytes).ok().and_then(Version::parse);
-            parsed.ok_or_else(|| self.unfit(format!("{what} \"{}\": not a version", bytes.escape_ascii())))
+            parsed.ok_or_else(|| self.invalid(format!("{label} \"{}\": not a version", bytes.escape_ascii())))
         };
         let stored = self.meta.get(buckets::STORAGE_VERSION);
         if let Some(stored) = stored.map(|bytes| version("storage version", bytes)).transpose()?
-            && layout_of(stored) != Some(stored)
+            && storage_version_for(stored) != Some(stored)
         {
-            return Err(self.unfit(format!("version \"{stored}\" is not supported")));
+            return Err(self.invalid(format!("version \"{stored}\" is not supported")));
         }
         let cluster = self.row(Bucket::Cluster, buckets::CLUSTER_VERSION).await?;
         let cluster = cluster.map(|bytes| version("cluster version", &bytes)).transpose()?;
-        Ok(cluster.and_then(layout_of).map(|layout| Bytes::from(layout.to_string())))
+        Ok(cluster.and_then(storage_version_for).map(|target_version| Bytes::from(target_version.to_string())))
     }
 }
 
-static NOTHING: Small = Small::new();
+static EMPTY_BUCKET: SmallBucket = SmallBucket::new();
 
 impl<F: File> Rows<'_, F> {
     /// Returns the next row, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, Fault> {
         match self {
-            Self::Held(rows) => Ok(rows.next().map(|(key, value)| (key.clone(), value.clone()))),
-            Self::Stored(path, bucket, cursor) => {
+            Self::InMemory(rows) => Ok(rows.next().map(|(key, value)| (key.clone(), value.clone()))),
+            Self::OnDisk(path, bucket, cursor) => {
                 let Some((key, value)) = cursor.next().await? else { return Ok(None) };
-                if is_no_revision(*bucket, &key) {
-                    let cause = format!("a row of table key under \"{}\", which is no revision", shown(&key));
+                if is_invalid_revision_key(*bucket, &key) {
+                    let cause =
+                        format!("the key bucket has a row under \"{}\", which is not a revision", key_preview(&key));
                     return Err(Fault::Corrupt { file: path.to_path_buf(), offset: cursor.offset(), cause });
                 }
                 if KEY_BYTES_MAX < key.len() {
                     let (table, bytes) = (bucket.name(), key.len());
-                    let cause = format!("table {table} has a name of {bytes} bytes, too long for this version");
-                    return Err(Fault::Unfit { path: path.to_path_buf(), cause });
+                    let cause = format!("bucket {table} has a key of {bytes} bytes, too long for this version");
+                    return Err(Fault::Inconsistent { path: path.to_path_buf(), cause });
                 }
                 Ok(Some((key, value)))
             }
@@ -236,10 +239,10 @@ impl<F: File> Rows<'_, F> {
     }
 }
 
-fn is_no_revision(bucket: Bucket, key: &[u8]) -> bool {
+fn is_invalid_revision_key(bucket: Bucket, key: &[u8]) -> bool {
     bucket == Bucket::Key && RevisionKey::parse(key).is_none_or(|(revision, _)| revision.main <= 0)
 }
 
-fn shown(key: &[u8]) -> String {
+fn key_preview(key: &[u8]) -> String {
     key[..key.len().min(32)].escape_ascii().to_string()
 }

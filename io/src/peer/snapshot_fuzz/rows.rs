@@ -5,13 +5,13 @@ use detcd_core::ids::Term;
 use detcd_core::raft::Message;
 use tokio::sync::mpsc;
 
-use super::{Outcome, Plan, REMOTE, Trouble, World, judge, planned, snapshot_of, tables};
+use super::{Harness, InjectedFailure, Outcome, Plan, REMOTE, check_outcome, snapshot_of, split_plan, tables};
 use crate::copier::Format;
-use crate::peer::SentStore;
+use crate::peer::SnapshotBody;
 use crate::peer::snapshot_head::SnapshotHead;
 use crate::store::backend::Backend as _;
 use crate::store::memory::{MemoryBackend, Tables};
-use crate::store::online_copy::Chunk;
+use crate::store::online_copy::ChunkLimits;
 use crate::store::row_stream::{Frame, RowDecoder, RowEncoder};
 
 /// Processes the input as a row stream and returns the outcome.
@@ -20,21 +20,21 @@ use crate::store::row_stream::{Frame, RowDecoder, RowEncoder};
 /// If an invariant is violated.
 #[must_use]
 pub fn receive_rows(input: &[u8]) -> Outcome {
-    let (mut plan, stream) = planned(input);
-    if plan.trouble == Trouble::Spool {
+    let (mut plan, stream) = split_plan(input);
+    if plan.failure == InjectedFailure::FileSync {
         // A row stream is not written to a file first.
-        plan.trouble = Trouble::Stage;
+        plan.failure = InjectedFailure::StageSync;
     }
-    let stream = sealed(stream);
-    let sent = decoded(&stream);
-    let fitting = sent.clone().and_then(snapshot_of);
-    let is_taken = fitting.is_some() && plan.trouble == Trouble::Nothing;
-    let snapshot = fitting.unwrap_or_default();
-    let (mark, message) = (snapshot.mark, Message::Snapshot { term: Term(1), snapshot: snapshot.clone() });
-    let world = World::new();
-    let result = world.receive(SnapshotHead { from: REMOTE, message, snapshot }, (&stream, Format::Rows), plan);
-    assert_eq!(result.is_ok(), is_taken, "{result:?}");
-    judge(&world, (mark, plan), result, || sent)
+    let stream = fix_checksums(stream);
+    let sent = decode_rows(&stream);
+    let matching = sent.clone().and_then(snapshot_of);
+    let should_succeed = matching.is_some() && plan.failure == InjectedFailure::None;
+    let snapshot = matching.unwrap_or_default();
+    let (position, message) = (snapshot.mark, Message::Snapshot { term: Term(1), snapshot: snapshot.clone() });
+    let harness = Harness::new();
+    let result = harness.receive(SnapshotHead { from: REMOTE, message, snapshot }, (&stream, Format::Rows), plan);
+    assert_eq!(result.is_ok(), should_succeed, "{result:?}");
+    check_outcome(&harness, (position, plan), result, || sent)
 }
 
 /// Encodes an etcd database as the row stream that a leader would send.
@@ -43,38 +43,40 @@ pub fn receive_rows(input: &[u8]) -> Outcome {
 /// If the database is invalid.
 #[must_use]
 pub fn rows_of(database: &[u8]) -> Vec<u8> {
-    let store = MemoryBackend::holding(tables(database).expect("a database"));
+    let store = MemoryBackend::with_tables(tables(database).expect("a database"));
     let mut encoder = RowEncoder::new(store.freeze().expect("a store in memory"));
-    let pieces = std::iter::repeat_with(|| encoder.read(usize::MAX, Chunk { rows: 3, ..Chunk::USUAL }));
-    pieces.map_while(|piece| piece.ok().filter(|piece| !piece.is_empty())).flatten().collect()
+    let chunks = std::iter::repeat_with(|| encoder.read(usize::MAX, ChunkLimits { rows: 3, ..ChunkLimits::DEFAULT }));
+    chunks.map_while(|chunk| chunk.ok().filter(|chunk| !chunk.is_empty())).flatten().collect()
 }
 
 /// Queues the whole stream in chunks of the plan's size. An injected disconnect drops the last byte.
-pub(super) fn arriving(stream: &Bytes, plan: Plan) -> SentStore {
-    let stream = &stream[..stream.len().saturating_sub(usize::from(plan.trouble == Trouble::Cut))];
-    let (parts, taken) = mpsc::channel(stream.len() + 1);
-    stream.chunks(plan.step).for_each(|part| parts.try_send(Bytes::copy_from_slice(part)).expect("room for all"));
-    SentStore::Rows(taken)
+pub(super) fn queue_chunks(stream: &Bytes, plan: Plan) -> SnapshotBody {
+    let stream = &stream[..stream.len().saturating_sub(usize::from(plan.failure == InjectedFailure::Disconnect))];
+    let (sender, receiver) = mpsc::channel(stream.len() + 1);
+    stream
+        .chunks(plan.step)
+        .for_each(|chunk| sender.try_send(Bytes::copy_from_slice(chunk)).expect("the channel holds every chunk"));
+    SnapshotBody::Rows(receiver)
 }
 
 /// Recomputes the checksums of all frames up to the end marker.
-fn sealed(mut stream: &[u8]) -> Bytes {
-    let (mut sealed, mut crc) = (Vec::new(), 0);
+fn fix_checksums(mut stream: &[u8]) -> Bytes {
+    let (mut fixed, mut crc) = (Vec::new(), 0);
     while let Ok(length) = { stream }.try_get_u32()
         && let Some((frame, rest)) = stream.split_at_checked(4 + length as usize)
     {
         crc = crc32c::crc32c_append(crc, frame);
-        sealed.extend_from_slice(frame);
-        sealed.put_u32(crc);
+        fixed.extend_from_slice(frame);
+        fixed.put_u32(crc);
         stream = rest.get(4..).unwrap_or_default();
         if length == 0 {
-            return sealed.into();
+            return fixed.into();
         }
     }
-    [&sealed, stream].concat().into()
+    [&fixed, stream].concat().into()
 }
 
-fn decoded(stream: &[u8]) -> Option<Tables> {
+fn decode_rows(stream: &[u8]) -> Option<Tables> {
     let (mut decoder, mut tables) = (RowDecoder::default(), Tables::new());
     decoder.feed(stream);
     while let Frame::Rows(rows) = decoder.read().ok()?? {

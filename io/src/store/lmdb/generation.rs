@@ -21,15 +21,15 @@ use crate::disk;
 use crate::fault::Fault;
 
 /// Initial size of the memory map. Halved until the OS accepts it.
-const MAP_BYTES_WANTED: usize = 1 << 40;
+const MAP_BYTES_INITIAL: usize = 1 << 40;
 /// Smallest acceptable memory map. A member would soon outgrow a smaller one, so opening fails instead.
-const MAP_BYTES_LEAST: usize = 1 << 30;
+const MAP_BYTES_MIN: usize = 1 << 30;
 /// Maximum number of concurrent read transactions. Each lasts for one bounded call on one of a few threads.
 const READERS_MAX: u32 = 512;
 /// Size of LMDB's lock file: a header plus one cache line per reader.
-const LOCK_BYTES: u64 = 128 + 64 * READERS_MAX as u64;
+const LOCK_FILE_BYTES: u64 = 128 + 64 * READERS_MAX as u64;
 /// The file grows in multiples of this size.
-const RESERVE_BYTES: u64 = 4 << 20;
+const GROWTH_STEP_BYTES: u64 = 4 << 20;
 /// Space kept allocated behind the last page, for batches in flight, deletes and compactions on a full disk.
 const HEADROOM_BYTES_MIN: u64 = 64 << 20;
 /// Large stores keep this fraction of their size instead: a compaction step rewrites more branch pages there.
@@ -39,12 +39,12 @@ const LAST_RESORT_BYTES: u64 = 1 << 20;
 /// Upper bound on the pages in a root-to-leaf path, including those freed and allocated when the path changes.
 const PATH_PAGES: u64 = 8;
 /// Per-row overhead in addition to the key and value.
-const ROW_BYTES: u64 = 128;
+const ROW_OVERHEAD_BYTES: u64 = 128;
 /// Overhead of a tombstone, which has no revisions, version or lease.
-const TOMBSTONE_BYTES: u64 = 40;
+const TOMBSTONE_OVERHEAD_BYTES: u64 = 40;
 
 /// Subdirectory in which a new environment is created before it is renamed into place.
-const STAGED: &str = "new";
+const STAGING_DIR: &str = "new";
 
 type Table = Database<Raw, Raw>;
 
@@ -66,17 +66,17 @@ impl Generation {
     /// Opens the environment in `directory`, which must exist, and creates any missing tables.
     pub(super) fn open(directory: &Path, skips_fsync: bool) -> Result<Self, Fault> {
         let path = directory.join("data.mdb");
-        if !disk_has(&path)? {
-            make(directory, &path)?;
+        if !is_nonempty_file(&path)? {
+            create_env(directory, &path)?;
         }
         meta::check(&path)?;
-        take_lock_room(directory)?;
+        preallocate_lock_file(directory)?;
         let env = open_env(directory, skips_fsync)?;
-        let told = |action| move |error| fault(directory, action, error);
-        let tables = open_tables(&env).map_err(told("make the tables of"))?;
+        let to_fault = |action| move |error| fault(directory, action, error);
+        let tables = open_tables(&env).map_err(to_fault("create the tables of"))?;
         let file = fs::File::options().read(true).write(true).open(&path).map_err(Fault::disk("open", &path))?;
-        let transaction = env.read_txn().map_err(told("read"))?;
-        let page_bytes = u64::from(tables[0].stat(&transaction).map_err(told("read"))?.page_size);
+        let transaction = env.read_txn().map_err(to_fault("read"))?;
+        let page_bytes = u64::from(tables[0].stat(&transaction).map_err(to_fault("read"))?.page_size);
         drop(transaction);
         let (reserved, directory) = (AtomicU64::new(0), directory.to_owned());
         Ok(Self { env, tables, file, page_bytes, reserved, directory, skips_fsync })
@@ -93,22 +93,23 @@ impl Generation {
     }
 
     pub(super) fn table(&self, bucket: Bucket) -> &Table {
-        let place = Bucket::ALL.iter().position(|each| *each == bucket).expect("every bucket is listed");
-        &self.tables[place]
+        let index = Bucket::ALL.iter().position(|candidate| *candidate == bucket).expect("every bucket is listed");
+        &self.tables[index]
     }
 
     pub(super) fn reserve_for_batch(&self, batch: &Batch) -> std::io::Result<()> {
-        let row = |row: &Row| match &row.change {
-            Change::Put(kv) => self.stored_bytes((kv.key.len() + kv.value.len()) as u64 + ROW_BYTES),
-            Change::Tombstone(key) => self.stored_bytes(key.len() as u64 + TOMBSTONE_BYTES),
+        let row_size = |row_size: &Row| match &row_size.change {
+            Change::Put(kv) => self.stored_bytes((kv.key.len() + kv.value.len()) as u64 + ROW_OVERHEAD_BYTES),
+            Change::Tombstone(key) => self.stored_bytes(key.len() as u64 + TOMBSTONE_OVERHEAD_BYTES),
         };
         // Appended rows share one path of pages. Each row of another table may change its own path, but no page is
         // copied twice.
-        let values = batch.tables.values().flatten().map(|value| self.stored_bytes(value.len() as u64 + ROW_BYTES));
-        let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
-        let pages =
-            self.changed_pages(others, batch.tables.len()) + self.changed_pages([Bucket::Key], batch.dead.len());
-        let row_bytes: u64 = batch.rows.iter().map(|each| row(&each)).chain(values).sum();
+        let values =
+            batch.tables.values().flatten().map(|value| self.stored_bytes(value.len() as u64 + ROW_OVERHEAD_BYTES));
+        let other_buckets = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
+        let pages = self.changed_pages(other_buckets, batch.tables.len())
+            + self.changed_pages([Bucket::Key], batch.compacted_rows.len());
+        let row_bytes: u64 = batch.rows.iter().map(|row| row_size(&row)).chain(values).sum();
         // A follower cannot reject the leader's puts, but they must leave space for a delete and a compaction.
         let has_puts = batch.rows.iter().any(|row| matches!(row.change, Change::Put(_)));
         self.reserve(pages * self.page_bytes + row_bytes + if has_puts { MINIMUM_RESERVE_BYTES } else { 0 })
@@ -116,7 +117,7 @@ impl Generation {
 
     pub(super) fn reserve_for_rows(&self, rows: &[RawRow]) -> std::io::Result<()> {
         let bytes = |row: &RawRow| row.key.len() as u64 + row.value.as_ref().map_or(0, |value| value.len() as u64);
-        let row_bytes: u64 = rows.iter().map(|row| self.stored_bytes(bytes(row) + ROW_BYTES)).sum();
+        let row_bytes: u64 = rows.iter().map(|row| self.stored_bytes(bytes(row) + ROW_OVERHEAD_BYTES)).sum();
         // Removals come from a compaction during a defragmentation.
         let removals = rows.iter().filter(|row| row.value.is_none()).count();
         let pages = Bucket::ALL.len() as u64 * PATH_PAGES + self.changed_pages(Bucket::ALL, removals);
@@ -143,8 +144,8 @@ impl Generation {
             Some(leaves.min(2 * rows) + branches)
         };
         // Reading the statistics needs a transaction, which is not worth it for a few rows.
-        let tighter = if PATH_PAGES < rows { from_stats() } else { None };
-        tighter.unwrap_or(u64::MAX).min(rows * PATH_PAGES)
+        let tighter_bound = if PATH_PAGES < rows { from_stats() } else { None };
+        tighter_bound.unwrap_or(u64::MAX).min(rows * PATH_PAGES)
     }
 
     /// Offset of the end of the last page ever used.
@@ -155,20 +156,20 @@ impl Generation {
     pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
         let used = self.used_bytes();
         let headroom = HEADROOM_BYTES_MIN.max(used / HEADROOM_DIVISOR);
-        let wanted = (used + headroom).next_multiple_of(RESERVE_BYTES);
-        if wanted <= self.reserved.load(Ordering::Relaxed) {
+        let target_length = (used + headroom).next_multiple_of(GROWTH_STEP_BYTES);
+        if target_length <= self.reserved.load(Ordering::Relaxed) {
             return Ok(true);
         }
         let path = self.directory.join("data.mdb");
-        match disk::allocate(&self.file, wanted).map_err(Fault::disk("grow", &path)) {
-            Ok(()) => self.reserved.store(wanted, Ordering::Relaxed),
-            Err(fault) if fault.is_no_room() => {
+        match disk::allocate(&self.file, target_length).map_err(Fault::disk("grow", &path)) {
+            Ok(()) => self.reserved.store(target_length, Ordering::Relaxed),
+            Err(fault) if fault.is_no_space() => {
                 // Claim the space that a defragmentation released before the next WAL segment takes it.
                 self.fill_minimum_reserve()?;
                 // Count free pages, so that writes resume after a compaction. They may be too fragmented for a given
                 // batch, so half of the reserve must lie past the last page.
                 let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
-                let is_reusable = self.size()?.in_use + headroom + 2 * RESERVE_BYTES <= length;
+                let is_reusable = self.size()?.in_use + headroom + 2 * GROWTH_STEP_BYTES <= length;
                 return Ok(is_reusable && disk::allocate(&self.file, used + headroom / 2).is_ok());
             }
             Err(fault) => return Err(fault),
@@ -179,8 +180,8 @@ impl Generation {
     pub(super) fn fill_minimum_reserve(&self) -> Result<bool, Fault> {
         let allocated = disk::allocate(&self.file, self.used_bytes() + MINIMUM_RESERVE_BYTES);
         match allocated.map_err(Fault::disk("grow", &self.directory.join("data.mdb"))) {
-            Err(fault) if fault.is_no_room() => Ok(false),
-            allocated => allocated.map(|()| true),
+            Err(fault) if fault.is_no_space() => Ok(false),
+            result => result.map(|()| true),
         }
     }
 
@@ -188,10 +189,10 @@ impl Generation {
         let path = self.directory.join("data.mdb");
         let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
         let size = self.size()?;
-        let kept = disk::free_bytes(&self.file).and_then(|free| length_for_copy(size, length, &free));
-        let Some(kept) = kept else { return Ok(false) };
+        let new_length = disk::free_bytes(&self.file).and_then(|free| length_for_copy(size, length, &free));
+        let Some(new_length) = new_length else { return Ok(false) };
         self.reserved.store(0, Ordering::Relaxed);
-        self.file.set_len(kept).map_err(Fault::disk("truncate", &path))?;
+        self.file.set_len(new_length).map_err(Fault::disk("truncate", &path))?;
         Ok(true)
     }
 
@@ -204,13 +205,13 @@ impl Generation {
         if needed <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let rounded = needed.next_multiple_of(RESERVE_BYTES);
-        let taken = match disk::allocate(&self.file, rounded) {
+        let rounded = needed.next_multiple_of(GROWTH_STEP_BYTES);
+        let allocated = match disk::allocate(&self.file, rounded) {
             Ok(()) => rounded,
             // The exact amount may still fit.
             Err(_) => disk::allocate(&self.file, needed).map(|()| needed)?,
         };
-        self.reserved.store(taken, Ordering::Relaxed);
+        self.reserved.store(allocated, Ordering::Relaxed);
         Ok(())
     }
 
@@ -223,7 +224,7 @@ impl Generation {
             row.encode_value(&mut value);
             rows.put_with_flags(&mut transaction, PutFlags::APPEND, row.key().as_slice(), &value)?;
         }
-        for key in &batch.dead {
+        for key in &batch.compacted_rows {
             rows.delete(&mut transaction, key.as_slice())?;
         }
         for (bucket, key, value) in batch.table_changes() {
@@ -265,21 +266,22 @@ impl Generation {
 ///
 /// Another process may take the released space, so the minimum reserve is kept unless the copy needs it too.
 fn length_for_copy(size: Size, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
-    let own_reserve = if size.pays_for_reserve() { 0 } else { MINIMUM_RESERVE_BYTES };
+    let copy_reserve = if size.defrag_frees_reserve() { 0 } else { MINIMUM_RESERVE_BYTES };
     // A copy has no free space within its pages, so it may be much smaller than what is in use here.
-    let (least, most) = (size.in_use / 4 + own_reserve, size.in_use + own_reserve + 2 * RESERVE_BYTES);
-    let released = |kept: u64| length.saturating_sub(kept);
-    let usual = size.allocated + MINIMUM_RESERVE_BYTES;
-    let is_last_resort = size.pays_for_reserve() && free.start() + released(usual) < most;
-    let kept = if is_last_resort { size.allocated + LAST_RESORT_BYTES } else { usual };
-    (*free.start() < most && kept < length && least <= free.end() + released(kept)).then_some(kept)
+    let (needed_min, needed_max) = (size.in_use / 4 + copy_reserve, size.in_use + copy_reserve + 2 * GROWTH_STEP_BYTES);
+    let released = |new_length: u64| length.saturating_sub(new_length);
+    let default_length = size.allocated + MINIMUM_RESERVE_BYTES;
+    let is_last_resort = size.defrag_frees_reserve() && free.start() + released(default_length) < needed_max;
+    let new_length = if is_last_resort { size.allocated + LAST_RESORT_BYTES } else { default_length };
+    (*free.start() < needed_max && new_length < length && needed_min <= free.end() + released(new_length))
+        .then_some(new_length)
 }
 
 /// Appends the row, which fills pages completely. Falls back to a normal put if the key is out of order.
 fn append_or_put(table: &Table, transaction: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), heed::Error> {
     match table.put_with_flags(transaction, PutFlags::APPEND, key, value) {
         Err(heed::Error::Mdb(MdbError::KeyExist)) => table.put(transaction, key, value),
-        written => written,
+        result => result,
     }
 }
 
@@ -291,13 +293,13 @@ fn open_tables(env: &Env<WithoutTls>) -> Result<[Table; Bucket::ALL.len()], heed
         tables.push(env.create_database(&mut transaction, Some(bucket.name()))?);
     }
     transaction.commit()?;
-    Ok(tables.try_into().expect("one table for each bucket"))
+    Ok(tables.try_into().expect("one table per bucket"))
 }
 
 /// Whether `path` exists and is not empty.
-fn disk_has(path: &Path) -> Result<bool, Fault> {
+fn is_nonempty_file(path: &Path) -> Result<bool, Fault> {
     match fs::metadata(path) {
-        Ok(found) => Ok(found.len() > 0),
+        Ok(metadata) => Ok(metadata.len() > 0),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(Fault::disk("stat", path)(error)),
     }
@@ -307,40 +309,40 @@ fn disk_has(path: &Path) -> Result<bool, Fault> {
 ///
 /// LMDB writes the first pages of a new file in place. A power loss at that point would leave a file that startup
 /// cannot distinguish from a corrupt one.
-fn make(directory: &Path, path: &Path) -> Result<(), Fault> {
-    let staged = directory.join(STAGED);
-    match fs::remove_dir_all(&staged) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(Fault::disk("remove", &staged)(error)),
+fn create_env(directory: &Path, path: &Path) -> Result<(), Fault> {
+    let staging_dir = directory.join(STAGING_DIR);
+    match fs::remove_dir_all(&staging_dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(Fault::disk("remove", &staging_dir)(error)),
         Ok(()) | Err(_) => {}
     }
-    fs::create_dir(&staged).map_err(Fault::disk("create", &staged))?;
-    take_lock_room(&staged)?;
-    let env = open_env(&staged, false)?;
-    open_tables(&env).map_err(|error| fault(&staged, "make the tables of", error))?;
+    fs::create_dir(&staging_dir).map_err(Fault::disk("create", &staging_dir))?;
+    preallocate_lock_file(&staging_dir)?;
+    let env = open_env(&staging_dir, false)?;
+    open_tables(&env).map_err(|error| fault(&staging_dir, "create the tables of", error))?;
     // Dropping the last handle closes the environment.
     drop(env);
-    fs::rename(staged.join("data.mdb"), path).map_err(Fault::disk("rename", path))?;
+    fs::rename(staging_dir.join("data.mdb"), path).map_err(Fault::disk("rename", path))?;
     // Only LMDB's lock file remains. If removal fails, the next store created here cleans it up.
-    let _ = fs::remove_dir_all(staged);
+    let _ = fs::remove_dir_all(staging_dir);
     Ok(())
 }
 
 /// Preallocates LMDB's lock file. LMDB would create it sparse and write it through a memory map, so a full disk would
 /// kill the process with a signal instead of returning an error.
-fn take_lock_room(directory: &Path) -> Result<(), Fault> {
+fn preallocate_lock_file(directory: &Path) -> Result<(), Fault> {
     let path = directory.join("lock.mdb");
     let mut options = fs::File::options();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
     let file = file.map_err(Fault::disk("open", &path))?;
-    disk::allocate(&file, LOCK_BYTES).map_err(Fault::disk("take room for", &path))
+    disk::allocate(&file, LOCK_FILE_BYTES).map_err(Fault::disk("preallocate", &path))
 }
 
 #[expect(
     unsafe_code,
-    reason = "LMDB maps its file; nobody else writes there: boot holds the directory's exclusive lock"
+    reason = "LMDB maps its file; boot holds the directory's exclusive lock, so there is no other writer"
 )]
 fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Fault> {
-    let mut map_bytes = MAP_BYTES_WANTED;
+    let mut map_bytes = MAP_BYTES_INITIAL;
     loop {
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         options.map_size(map_bytes).max_readers(READERS_MAX).max_dbs(Bucket::ALL.len() as u32);
@@ -352,14 +354,14 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Faul
         // SAFETY: this process holds the directory lock, and the file's meta pages and length were checked.
         match unsafe { options.open(directory) } {
             Ok(env) => return Ok(env),
-            Err(error) if map_bytes / 2 >= MAP_BYTES_LEAST && is_too_large(&error) => map_bytes /= 2,
+            Err(error) if map_bytes / 2 >= MAP_BYTES_MIN && is_map_too_large(&error) => map_bytes /= 2,
             Err(error) => return Err(fault(directory, "open", error)),
         }
     }
 }
 
 /// Whether the map size was rejected. Linux reports out of memory; Valgrind reports an invalid length.
-fn is_too_large(error: &heed::Error) -> bool {
+fn is_map_too_large(error: &heed::Error) -> bool {
     matches!(error, heed::Error::Io(error) if matches!(error.kind(), ErrorKind::OutOfMemory | ErrorKind::InvalidInput))
 }
 
@@ -369,8 +371,7 @@ fn fault(directory: &Path, action: &'static str, error: heed::Error) -> Fault {
     let cause = match error {
         heed::Error::Io(source) => return Fault::Disk { path, op: action, source },
         heed::Error::Mdb(MdbError::MapFull) => {
-            "it has outgrown the address space that this process may have; raise the limit (ulimit -v, LimitAS=)"
-                .to_owned()
+            "it has outgrown the address space limit of this process; raise the limit (ulimit -v, LimitAS=)".to_owned()
         }
         error => error.to_string(),
     };

@@ -14,30 +14,30 @@ use super::generation::Generation;
 const STEP_BYTES: u64 = 8 << 20;
 
 /// A store file waiting to be freed.
-pub(super) enum Replaced {
+pub(super) enum ReplacedFile {
     /// The environment is open and may still have readers.
-    Read(Arc<Generation>),
+    Open(Arc<Generation>),
     /// The environment is closed, and the file is being truncated.
-    Left(fs::File),
+    Closed(fs::File),
 }
 
-impl Replaced {
+impl ReplacedFile {
     /// Performs the next step. Returns the progress and the new state, or `None` when finished.
     pub(super) fn release(self) -> std::io::Result<(Release, Option<Self>)> {
         match self {
-            Self::Read(generation) => Ok(match Arc::try_unwrap(generation) {
-                Ok(generation) => (Release::More, Some(Self::Left(generation.into_file()))),
-                Err(read) => (Release::Read, Some(Self::Read(read))),
+            Self::Open(generation) => Ok(match Arc::try_unwrap(generation) {
+                Ok(generation) => (Release::More, Some(Self::Closed(generation.into_file()))),
+                Err(shared) => (Release::InUse, Some(Self::Open(shared))),
             }),
-            Self::Left(file) => {
-                let found = file.metadata()?;
+            Self::Closed(file) => {
+                let metadata = file.metadata()?;
                 // The file has another hard link, so it must stay intact.
-                if 0 < found.nlink() {
+                if 0 < metadata.nlink() {
                     return Ok((Release::Done, None));
                 }
-                let upto = found.len().saturating_sub(STEP_BYTES);
-                file.set_len(upto)?;
-                Ok(if upto == 0 { (Release::Done, None) } else { (Release::More, Some(Self::Left(file))) })
+                let new_length = metadata.len().saturating_sub(STEP_BYTES);
+                file.set_len(new_length)?;
+                Ok(if new_length == 0 { (Release::Done, None) } else { (Release::More, Some(Self::Closed(file))) })
             }
         }
     }
@@ -48,12 +48,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_has_another_name_stays_whole() {
-        let (named, nameless) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempfile().unwrap());
-        for (file, left) in [(named.as_file(), 9), (&nameless, 0)] {
+    fn hard_linked_file_is_not_truncated() {
+        let (linked, unlinked) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempfile().unwrap());
+        for (file, expected_length) in [(linked.as_file(), 9), (&unlinked, 0)] {
             file.set_len(9).unwrap();
-            Replaced::Left(file.try_clone().unwrap()).release().unwrap();
-            assert_eq!(file.metadata().unwrap().len(), left);
+            ReplacedFile::Closed(file.try_clone().unwrap()).release().unwrap();
+            assert_eq!(file.metadata().unwrap().len(), expected_length);
         }
     }
 }

@@ -7,14 +7,14 @@ use detcd_core::raft::snapshot::Snapshot;
 use tokio::sync::mpsc;
 
 use crate::clock::Instant;
+use crate::coop;
 use crate::fault::Fault;
 use crate::memory::Charge;
 use crate::snapshots::SnapshotEvent;
 use crate::store::Store;
-use crate::store::backend::{Backend, Committed, RawRow};
+use crate::store::backend::{Backend, CommitOutcome, RawRow};
 use crate::store::leases::LeaseSettings;
-use crate::store::row_stream::{BadRows, Frame, RowDecoder};
-use crate::turn;
+use crate::store::row_stream::{Frame, RowDecoder, RowStreamError};
 
 /// Assumed disk throughput. A transaction holds as many bytes as such a disk writes during the fastest transaction so
 /// far. Where fsync is fast, transactions stay small and barely delay other users of the disk. Where it is slow, they
@@ -29,38 +29,38 @@ const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// # Errors
 /// The stream is truncated, corrupt or does not match `snapshot`, or a fatal local error occurred.
 pub(super) async fn receive<B: Backend>(
-    (parts, driver): (&mut mpsc::Receiver<Bytes>, &mpsc::Sender<SnapshotEvent>),
+    (chunks, driver): (&mut mpsc::Receiver<Bytes>, &mpsc::Sender<SnapshotEvent>),
     store: &B,
-    rules: LeaseSettings,
+    lease_settings: LeaseSettings,
     snapshot: &Snapshot,
     mut charge: Charge,
 ) -> Result<Store<B>, Fault> {
     let mut decoder = RowDecoder::default();
-    let (mut waiting, mut bytes, mut fastest) = (Vec::new(), 0, None);
+    let (mut pending_rows, mut bytes, mut fastest) = (Vec::new(), 0, None);
     loop {
         charge.set(bytes + decoder.buffered_bytes());
-        match decoder.read().map_err(refused)? {
+        match decoder.read().map_err(receive_error)? {
             None => tokio::select! {
                 biased;
-                () = driver.closed() => return Err(refused("the member is stopping")),
-                part = parts.recv() => decoder.feed(&part.ok_or(BadRows::CutOff).map_err(refused)?),
+                () = driver.closed() => return Err(receive_error("the member is stopping")),
+                chunk = chunks.recv() => decoder.feed(&chunk.ok_or(RowStreamError::Truncated).map_err(receive_error)?),
             },
             Some(Frame::End) => break,
             Some(Frame::Rows(rows)) => {
                 bytes += rows.iter().map(row_bytes).sum::<usize>();
-                waiting.extend(rows);
+                pending_rows.extend(rows);
                 if fastest.map_or(0, transaction_bytes) <= bytes {
-                    let took = load(store, &waiting).await?;
-                    (bytes, fastest) = (0, Some(fastest.map_or(took, |fastest| took.min(fastest))));
-                    waiting.clear();
+                    let elapsed = load(store, &pending_rows).await?;
+                    (bytes, fastest) = (0, Some(fastest.map_or(elapsed, |fastest| elapsed.min(fastest))));
+                    pending_rows.clear();
                 }
             }
         }
     }
-    load(store, &waiting).await?;
-    drop((decoder, waiting, charge));
-    let loaded = Store::load_in_turns(store.clone(), rules).await?;
-    loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(refused(cause)))
+    load(store, &pending_rows).await?;
+    drop((decoder, pending_rows, charge));
+    let new_store = Store::load_yielding(store.clone(), lease_settings).await?;
+    new_store.snapshot_mismatch(snapshot).map_or(Ok(new_store), |cause| Err(receive_error(cause)))
 }
 
 /// Memory used by a buffered row.
@@ -74,15 +74,15 @@ fn transaction_bytes(fastest: Duration) -> usize {
 
 /// Writes `rows` in one transaction and returns its duration.
 async fn load<B: Backend>(store: &B, rows: &[RawRow]) -> Result<Duration, Fault> {
-    turn::yield_processor();
-    let began = Instant::now();
+    coop::yield_cpu();
+    let started = Instant::now();
     match store.load(rows).await? {
-        Committed::Done => Ok(began.elapsed()),
-        Committed::NoRoom => Err(refused("no space left on device")),
+        CommitOutcome::Done => Ok(started.elapsed()),
+        CommitOutcome::NoSpace => Err(receive_error("no space left on device")),
     }
 }
 
-fn refused(cause: impl ToString) -> Fault {
+fn receive_error(cause: impl ToString) -> Fault {
     Fault::Store { action: "receive", cause: cause.to_string() }
 }
 
@@ -94,56 +94,56 @@ mod tests {
     use super::*;
     use crate::memory::{Consumer, MemoryBudget};
     use crate::store::memory::MemoryBackend;
-    use crate::store::online_copy::Chunk;
+    use crate::store::online_copy::ChunkLimits;
     use crate::store::row_stream::RowEncoder;
 
-    /// Receives an empty store as `snapshot` and returns the error, if any. If `is_whole` is false, nothing is sent and
-    /// the driver stops.
-    async fn refusal(snapshot: Snapshot, is_whole: bool) -> Option<String> {
-        let ((sender, mut parts), (driver, is_there)) = (mpsc::channel(1), mpsc::channel(1));
+    /// Receives an empty store as `snapshot` and returns the error, if any. If `is_complete` is false, nothing is sent
+    /// and the driver stops.
+    async fn try_receive(snapshot: Snapshot, is_complete: bool) -> Option<String> {
+        let ((sender, mut chunks), (driver, driver_receiver)) = (mpsc::channel(1), mpsc::channel(1));
         let mut encoder = RowEncoder::new(MemoryBackend::default().freeze().unwrap());
-        if is_whole {
-            sender.send(encoder.read(usize::MAX, Chunk::USUAL).unwrap()).await.unwrap();
+        if is_complete {
+            sender.send(encoder.read(usize::MAX, ChunkLimits::DEFAULT).unwrap()).await.unwrap();
         }
-        let _is_there = is_whole.then_some(is_there);
-        let (store, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
+        let _driver_receiver = is_complete.then_some(driver_receiver);
+        let (store, lease_settings) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
         let charge = MemoryBudget::default().open(Consumer::Peers);
-        let receiving = receive((&mut parts, &driver), &store, rules, &snapshot, charge);
-        let received = tokio::time::timeout(Duration::from_secs(20), receiving);
-        received.await.expect("it ends").err().map(|fault| fault.to_string())
+        let future = receive((&mut chunks, &driver), &store, lease_settings, &snapshot, charge);
+        let result = tokio::time::timeout(Duration::from_secs(20), future);
+        result.await.expect("receive timed out").err().map(|fault| fault.to_string())
     }
 
     #[tokio::test]
-    async fn a_store_must_be_what_its_message_says() {
-        assert_eq!(refusal(Snapshot::default(), true).await, None);
+    async fn store_must_match_snapshot_metadata() {
+        assert_eq!(try_receive(Snapshot::default(), true).await, None);
         let later = Snapshot { mark: LogPosition::new(Index(9), Term(1)), ..Snapshot::default() };
-        assert!(refusal(later, true).await.unwrap().contains("not at 9@1"));
-        let of_others = Snapshot { configuration: Configuration::of_voters([MemberId(1)]), ..Snapshot::default() };
-        assert!(refusal(of_others, true).await.unwrap().contains("its members are"));
+        assert!(try_receive(later, true).await.unwrap().contains("not at 9@1"));
+        let other_members = Snapshot { configuration: Configuration::of_voters([MemberId(1)]), ..Snapshot::default() };
+        assert!(try_receive(other_members, true).await.unwrap().contains("its members are"));
     }
 
     #[tokio::test]
-    async fn a_member_that_ends_does_not_wait_for_the_rest() {
-        assert!(refusal(Snapshot::default(), false).await.unwrap().contains("stopping"));
+    async fn receive_aborts_when_member_stops() {
+        assert!(try_receive(Snapshot::default(), false).await.unwrap().contains("stopping"));
     }
 
     #[tokio::test]
-    async fn a_frame_is_charged_while_it_arrives_and_a_huge_one_is_refused_at_once() {
-        let (store, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
-        for (announced, refusal) in [(64_u32 << 20, "cut off"), (66 << 20, "damaged")] {
-            let ((sender, mut parts), (driver, _is_there)) = (mpsc::channel(1), mpsc::channel(1));
-            sender.send([&announced.to_be_bytes()[..], &[0; 5_000]].concat().into()).await.unwrap();
+    async fn partial_frame_is_charged_and_oversized_frame_is_rejected() {
+        let (store, lease_settings) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
+        for (frame_length, expected_error) in [(64_u32 << 20, "truncated"), (66 << 20, "corrupt")] {
+            let ((sender, mut chunks), (driver, _driver_receiver)) = (mpsc::channel(1), mpsc::channel(1));
+            sender.send([&frame_length.to_be_bytes()[..], &[0; 5_000]].concat().into()).await.unwrap();
             drop(sender);
             let memory = MemoryBudget::default();
             let charge = memory.open(Consumer::Peers);
-            let received = receive((&mut parts, &driver), &store, rules, &Snapshot::default(), charge).await;
-            assert!(received.err().unwrap().to_string().contains(refusal), "{announced}");
+            let result = receive((&mut chunks, &driver), &store, lease_settings, &Snapshot::default(), charge).await;
+            assert!(result.err().unwrap().to_string().contains(expected_error), "{frame_length}");
             assert_eq!((memory.peak(Consumer::Peers), memory.used(Consumer::Peers)), (5_004, 0));
         }
     }
 
     #[test]
-    fn transactions_grow_with_the_time_of_a_sync() {
+    fn transaction_size_grows_with_fsync_latency() {
         let bytes = [250, 4_000, 1_000_000].map(|micros| transaction_bytes(Duration::from_micros(micros)));
         assert_eq!(bytes, [128_000, 2_048_000, TRANSACTION_BYTES_MAX]);
     }

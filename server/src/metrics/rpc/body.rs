@@ -7,37 +7,37 @@ use std::task::{Context, Poll, ready};
 use axum::body::{Body, Bytes, HttpBody};
 use http_body::{Frame, SizeHint};
 
-use super::{BidiStream, Call, METHODS, OK, Rpcs, code, count};
+use super::{BidiStream, Call, METHODS, OK, Rpcs, count, status_code};
 
 /// The gRPC message prefix: a one-byte compression flag and a four-byte length.
-const HEAD_BYTES: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 /// Tracks message boundaries in a gRPC byte stream.
 #[derive(Debug, Default)]
-pub(super) struct Messages {
-    head: [u8; HEAD_BYTES],
-    held: usize,
+pub(super) struct MessageScanner {
+    prefix: [u8; PREFIX_BYTES],
+    prefix_len: usize,
     /// Bytes left in the current message.
-    left: usize,
+    remaining: usize,
 }
 
-impl Messages {
-    /// Consumes the next bytes, and calls `each` with the length of every message that starts in them.
-    pub(super) fn take(&mut self, mut bytes: &[u8], mut each: impl FnMut(u64)) {
+impl MessageScanner {
+    /// Consumes the next bytes, and calls `on_message` with the length of every message that starts in them.
+    pub(super) fn feed(&mut self, mut bytes: &[u8], mut on_message: impl FnMut(u64)) {
         while !bytes.is_empty() {
-            let passed = self.left.min(bytes.len());
-            self.left -= passed;
-            bytes = &bytes[passed..];
-            let taken = (HEAD_BYTES - self.held).min(bytes.len());
-            self.head[self.held..self.held + taken].copy_from_slice(&bytes[..taken]);
-            self.held += taken;
-            bytes = &bytes[taken..];
-            if self.held == HEAD_BYTES {
-                let [_, a, b, c, d] = self.head;
+            let skipped = self.remaining.min(bytes.len());
+            self.remaining -= skipped;
+            bytes = &bytes[skipped..];
+            let copied = (PREFIX_BYTES - self.prefix_len).min(bytes.len());
+            self.prefix[self.prefix_len..self.prefix_len + copied].copy_from_slice(&bytes[..copied]);
+            self.prefix_len += copied;
+            bytes = &bytes[copied..];
+            if self.prefix_len == PREFIX_BYTES {
+                let [_, a, b, c, d] = self.prefix;
                 let length = u32::from_be_bytes([a, b, c, d]);
-                self.held = 0;
-                self.left = length as usize;
-                each(u64::from(length));
+                self.prefix_len = 0;
+                self.remaining = length as usize;
+                on_message(u64::from(length));
             }
         }
     }
@@ -45,14 +45,14 @@ impl Messages {
 
 pub(super) struct CountedRequest {
     body: Body,
-    messages: Messages,
+    messages: MessageScanner,
     rpcs: Arc<Rpcs>,
     method: usize,
 }
 
 impl CountedRequest {
     pub(super) fn new(body: Body, rpcs: Arc<Rpcs>, method: usize) -> Self {
-        Self { body, messages: Messages::default(), rpcs, method }
+        Self { body, messages: MessageScanner::default(), rpcs, method }
     }
 }
 
@@ -70,7 +70,7 @@ impl HttpBody for CountedRequest {
             && let Some(bytes) = frame.data_ref()
         {
             let rpcs = &this.rpcs;
-            this.messages.take(bytes, |length| {
+            this.messages.feed(bytes, |length| {
                 count(&rpcs.methods[this.method].received, 1);
                 count(&rpcs.received_bytes, length);
             });
@@ -98,13 +98,13 @@ impl Drop for CountedRequest {
 
 pub(super) struct CountedResponse {
     body: Body,
-    messages: Messages,
+    messages: MessageScanner,
     call: Call,
 }
 
 impl CountedResponse {
     pub(super) fn new(body: Body, call: Call) -> Self {
-        Self { body, messages: Messages::default(), call }
+        Self { body, messages: MessageScanner::default(), call }
     }
 }
 
@@ -121,8 +121,8 @@ impl HttpBody for CountedResponse {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(bytes) = frame.data_ref() {
-                    this.messages.take(bytes, |length| this.call.on_sent(length));
-                } else if let Some(code) = frame.trailers_ref().and_then(code) {
+                    this.messages.feed(bytes, |length| this.call.on_sent(length));
+                } else if let Some(code) = frame.trailers_ref().and_then(status_code) {
                     this.call.end(code);
                 }
             }

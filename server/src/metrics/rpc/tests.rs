@@ -4,31 +4,31 @@ use axum::body::Bytes;
 use axum::http::HeaderValue;
 use http_body_util::{BodyExt as _, StreamBody};
 
-use super::body::Messages;
+use super::body::MessageScanner;
 use super::*;
 
 /// A slow-request threshold that no test reaches.
 const SLOW: Duration = Duration::from_mins(1);
 
 #[test]
-fn the_table_is_what_the_services_are() {
-    assert!(METHODS.is_sorted_by(|one, other| one.0 < other.0), "it is searched by halves");
+fn method_table_matches_service_definitions() {
+    assert!(METHODS.is_sorted_by(|one, other| one.0 < other.0), "binary search needs a sorted table");
     let defined = include_str!("../../../../proto/tests/methods.tsv");
     let rows = defined.lines().skip(1).map(|row| row.split('\t').collect::<Vec<_>>());
-    let mut told: Vec<_> = rows.collect();
-    told.sort_unstable();
-    let told: Vec<_> = told.iter().map(|row| (row[0], row[3].replace('-', "_"))).collect();
+    let mut expected: Vec<_> = rows.collect();
+    expected.sort_unstable();
+    let expected: Vec<_> = expected.iter().map(|row| (row[0], row[3].replace('-', "_"))).collect();
     let table: Vec<_> = METHODS.iter().map(|(path, kind)| (*path, kind.label().to_owned())).collect();
-    assert_eq!(table, told);
+    assert_eq!(table, expected);
 }
 
 #[test]
-fn messages_are_found_however_they_are_cut() {
+fn message_boundaries_are_found_for_any_chunk_size() {
     let bytes = b"\0\0\0\0\x03abc\0\0\0\0\0\0\0\0\0\x01d";
-    for piece in 1..=bytes.len() {
-        let (mut messages, mut lengths) = (Messages::default(), Vec::new());
-        bytes.chunks(piece).for_each(|bytes| messages.take(bytes, |length| lengths.push(length)));
-        assert_eq!(lengths, [3, 0, 1], "in pieces of {piece}");
+    for chunk_size in 1..=bytes.len() {
+        let (mut messages, mut lengths) = (MessageScanner::default(), Vec::new());
+        bytes.chunks(chunk_size).for_each(|bytes| messages.feed(bytes, |length| lengths.push(length)));
+        assert_eq!(lengths, [3, 0, 1], "in chunks of {chunk_size}");
     }
 }
 
@@ -50,8 +50,8 @@ fn trailers(code: &'static str) -> http_body::Frame<Bytes> {
 }
 
 /// One method's counts: started, received, sent, and handled by code.
-fn seen(rpcs: &Rpcs, path: &str) -> (u64, u64, u64, Vec<(&'static str, u64)>) {
-    let method = &rpcs.methods[METHODS.binary_search_by(|(known, _)| (*known).cmp(path)).expect("a method")];
+fn method_counts(rpcs: &Rpcs, path: &str) -> (u64, u64, u64, Vec<(&'static str, u64)>) {
+    let method = &rpcs.methods[METHODS.binary_search_by(|(candidate, _)| (*candidate).cmp(path)).expect("a method")];
     let handled = CODES.iter().copied().zip(method.handled.iter().map(load)).filter(|(_, count)| *count > 0);
     (load(&method.started), load(&method.received), load(&method.sent), handled.collect())
 }
@@ -60,9 +60,9 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 #[tokio::test]
-async fn a_request_is_counted_by_how_it_ends() {
+async fn unary_request_is_counted_by_final_status() {
     let rpcs = Arc::new(Rpcs::new(true, SLOW));
-    for (frames, takes) in [
+    for (frames, frames_read) in [
         (vec![http_body::Frame::data(Bytes::from_static(b"\0\0\0\0\x04abcd")), trailers("0")], 2),
         (vec![trailers("5")], 1),
         (vec![http_body::Frame::data(Bytes::from_static(b"\0\0\0\0\x01a")), trailers("0")], 0),
@@ -72,38 +72,39 @@ async fn a_request_is_counted_by_how_it_ends() {
         let mut request = request(PUT);
         let call = rpcs.begin(&mut request);
         request.into_body().collect().await.expect("a body in memory");
-        let mut body = call.expect("a known method").answered(response(frames)).into_body();
-        for _ in 0..takes {
+        let mut body = call.expect("a known method").on_response(response(frames)).into_body();
+        for _ in 0..frames_read {
             body.frame().await.expect("a frame").expect("nothing fails");
         }
     }
     let expected = vec![("OK", 2), ("Canceled", 1), ("NotFound", 1)];
-    assert_eq!(seen(&rpcs, PUT), (4, 4, 4, expected));
+    assert_eq!(method_counts(&rpcs, PUT), (4, 4, 4, expected));
     assert_eq!((load(&rpcs.received_bytes), load(&rpcs.sent_bytes)), (8, 13));
-    let place = METHODS.binary_search_by(|(known, _)| (*known).cmp(PUT)).expect("a method");
-    assert_eq!(rpcs.methods[place].seconds.as_ref().expect("extensive").read().count, 4);
+    let index = METHODS.binary_search_by(|(candidate, _)| (*candidate).cmp(PUT)).expect("a method");
+    assert_eq!(rpcs.methods[index].seconds.as_ref().expect("extensive").read().count, 4);
 }
 
 #[tokio::test]
-async fn an_error_without_a_message_counts_at_once() {
+async fn trailers_only_error_is_counted_immediately() {
     let rpcs = Arc::new(Rpcs::new(false, SLOW));
     let call = rpcs.begin(&mut request(PUT));
-    let mut refused = response(Vec::new());
-    refused.headers_mut().insert("grpc-status", HeaderValue::from_static("99"));
-    drop(call.expect("a known method").answered(refused));
-    assert_eq!(seen(&rpcs, PUT), (1, 0, 1, vec![("Unknown", 1)]));
+    let mut error_response = response(Vec::new());
+    error_response.headers_mut().insert("grpc-status", HeaderValue::from_static("99"));
+    drop(call.expect("a known method").on_response(error_response));
+    assert_eq!(method_counts(&rpcs, PUT), (1, 0, 1, vec![("Unknown", 1)]));
 }
 
 #[tokio::test]
-async fn a_stream_counts_its_messages_and_its_end() {
+async fn stream_counts_messages_and_final_status() {
     let rpcs = Arc::new(Rpcs::new(false, SLOW));
     let mut request = request(WATCH);
     let call = rpcs.begin(&mut request);
     request.into_body().collect().await.expect("a body in memory");
-    let both = Bytes::from_static(b"\0\0\0\0\x01a\0\0\0\0\x02bc");
-    let answer = call.expect("a known method").answered(response(vec![http_body::Frame::data(both), trailers("1")]));
-    answer.into_body().collect().await.expect("a body in memory");
-    assert_eq!(seen(&rpcs, WATCH), (1, 2, 2, vec![("Canceled", 1)]));
+    let two_messages = Bytes::from_static(b"\0\0\0\0\x01a\0\0\0\0\x02bc");
+    let counted_response =
+        call.expect("a known method").on_response(response(vec![http_body::Frame::data(two_messages), trailers("1")]));
+    counted_response.into_body().collect().await.expect("a body in memory");
+    assert_eq!(method_counts(&rpcs, WATCH), (1, 2, 2, vec![("Canceled", 1)]));
 }
 
 #[test]
@@ -116,11 +117,11 @@ fn only_grpc_to_known_methods_is_counted() {
     for mut other in [plain, json, request("/etcdserverpb.KV/Nothing"), request("/metrics")] {
         assert!(rpcs.begin(&mut other).is_none());
     }
-    assert_eq!(seen(&rpcs, PUT), (0, 0, 0, Vec::new()));
+    assert_eq!(method_counts(&rpcs, PUT), (0, 0, 0, Vec::new()));
 }
 
 #[test]
-fn versions_of_clients_are_told_apart_up_to_a_bound() {
+fn client_version_cardinality_is_bounded() {
     let rpcs = Rpcs::new(false, SLOW);
     let headers = |version: &str| {
         HeaderMap::from_iter([("client-api-version".parse().expect("a name"), version.parse().expect("a value"))])
@@ -132,9 +133,9 @@ fn versions_of_clients_are_told_apart_up_to_a_bound() {
         rpcs.on_client(Unary, &headers(&version.to_string()));
     }
     rpcs.on_client(BidiStream, &headers("0"));
-    let told = |at: usize| rpcs.clients[at].version.get().map(|version| version.to_string());
-    let counts = |at: usize| rpcs.clients[at].requests.each_ref().map(load);
-    assert_eq!((told(0).as_deref(), counts(0)), (Some("unknown"), [1, 0]));
-    assert_eq!((told(1).as_deref(), counts(1)), (Some("0"), [1, 1]));
-    assert_eq!((told(VERSIONS_MAX - 1), counts(VERSIONS_MAX - 1)), (None, [7 + 2, 0]));
+    let version_at = |index: usize| rpcs.clients[index].version.get().map(|version| version.to_string());
+    let counts = |index: usize| rpcs.clients[index].requests.each_ref().map(load);
+    assert_eq!((version_at(0).as_deref(), counts(0)), (Some("unknown"), [1, 0]));
+    assert_eq!((version_at(1).as_deref(), counts(1)), (Some("0"), [1, 1]));
+    assert_eq!((version_at(VERSIONS_MAX - 1), counts(VERSIONS_MAX - 1)), (None, [7 + 2, 0]));
 }

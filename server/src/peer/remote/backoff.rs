@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::peer::times;
+use crate::peer::timeouts;
 
 /// Shared by all connections to one peer.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Backoff {
         self.0.send_if_modified(|pause| {
             let now = Instant::now();
             if pause.is_none_or(|pause| pause.end <= now) {
-                let length = pause.map_or(times::REDIAL, |pause| (pause.length * 2).min(times::REDIAL_MAX));
+                let length = pause.map_or(timeouts::REDIAL, |pause| (pause.length * 2).min(timeouts::REDIAL_MAX));
                 *pause = Some(Pause { length, end: now + length });
             }
             // Waiters only care about a reset.
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_pause_doubles_up_to_a_limit_and_a_reset_ends_it() {
+    async fn backoff_doubles_up_to_the_limit_and_reset_ends_it() {
         let backoff = Backoff::default();
         for expected in [100, 200, 400, 800, 1600, 3200, 5000, 5000] {
             let start = Instant::now();

@@ -63,7 +63,9 @@ pub enum ChainError {
 pub fn parse_presented(der: &[u8]) -> Result<Certificate, ChainError> {
     let certificate = Certificate::parse(der)?;
     match &certificate.key {
-        PublicKey::Rsa { modulus, .. } if modulus.len() > RSA_BYTES_MAX => Err(ChainError::LongKey(name(&certificate))),
+        PublicKey::Rsa { modulus, .. } if modulus.len() > RSA_BYTES_MAX => {
+            Err(ChainError::LongKey(display_name(&certificate)))
+        }
         _ => Ok(certificate),
     }
 }
@@ -107,9 +109,9 @@ impl Search<'_> {
                 continue;
             }
             let extended = [chain, &[issuer]].concat();
-            let verdict = check_issuer(issuer, is_root, chain, self.now)
+            let result = check_issuer(issuer, is_root, chain, self.now)
                 .and_then(|()| if is_root { check_chain(&extended, self.usage) } else { self.extend(&extended) });
-            match verdict {
+            match result {
                 Ok(()) => return Ok(()),
                 // Keep the first specific error, which comes from the likeliest issuer.
                 Err(specific) if error == ChainError::UnknownAuthority => error = specific,
@@ -123,14 +125,16 @@ impl Search<'_> {
 /// The distinct certificates whose subject is the child's issuer. Key identifiers only decide the order.
 fn issuers<'a>(pool: &'a [Certificate], child: &Certificate) -> impl Iterator<Item = &'a Certificate> + use<'a> {
     let mut seen = BTreeSet::new();
-    let mut found: Vec<_> =
-        pool.iter().filter(|one| one.subject.der == child.issuer.der && seen.insert(&one.der)).collect();
-    let wanted = &child.extensions.authority_key_id;
-    found.sort_by_key(|candidate| {
+    let mut candidates: Vec<_> = pool
+        .iter()
+        .filter(|candidate| candidate.subject.der == child.issuer.der && seen.insert(&candidate.der))
+        .collect();
+    let authority_key_id = &child.extensions.authority_key_id;
+    candidates.sort_by_key(|candidate| {
         let id = &candidate.extensions.subject_key_id;
-        (id != wanted, !id.is_empty() && !wanted.is_empty())
+        (id != authority_key_id, !id.is_empty() && !authority_key_id.is_empty())
     });
-    found.into_iter()
+    candidates.into_iter()
 }
 
 /// Detects loops through cross-signed certificates.
@@ -142,20 +146,20 @@ fn is_same_entity(a: &Certificate, b: &Certificate) -> bool {
 fn check_issuer(issuer: &Certificate, is_root: bool, chain: &[&Certificate], now: i64) -> Result<(), ChainError> {
     // Before version 3, a certificate has no CA flag; it counts as a CA only if it is trusted.
     if !issuer.extensions.is_ca.unwrap_or(is_root && !issuer.is_v3) {
-        return Err(ChainError::NotCa(name(issuer)));
+        return Err(ChainError::NotCa(display_name(issuer)));
     }
     if issuer.extensions.forbids_certificate_signing {
-        return Err(ChainError::KeyUsage(name(issuer)));
+        return Err(ChainError::KeyUsage(display_name(issuer)));
     }
     let child = chain[chain.len() - 1];
     child.signature.verify(&issuer.key).map_err(|error| match error {
         SignatureError::Mismatch => ChainError::UnknownAuthority,
-        error => ChainError::Signature(name(child), error),
+        error => ChainError::Signature(display_name(child), error),
     })?;
     check_usable(issuer, now)?;
     // Unlike RFC 5280, Go also counts self-issued intermediates.
     match issuer.extensions.max_path_length {
-        Some(limit) if chain.len() - 1 > limit => Err(ChainError::PathLength(name(issuer))),
+        Some(limit) if chain.len() - 1 > limit => Err(ChainError::PathLength(display_name(issuer))),
         _ => Ok(()),
     }
 }
@@ -163,7 +167,7 @@ fn check_issuer(issuer: &Certificate, is_root: bool, chain: &[&Certificate], now
 /// The checks that apply at every position.
 fn check_usable(certificate: &Certificate, now: i64) -> Result<(), ChainError> {
     if let Some(oid) = &certificate.extensions.unhandled_critical {
-        return Err(ChainError::CriticalExtension(name(certificate), Oid::new(Cow::from(oid)).to_id_string()));
+        return Err(ChainError::CriticalExtension(display_name(certificate), Oid::new(Cow::from(oid)).to_id_string()));
     }
     match (*certificate.validity.start(), *certificate.validity.end()) {
         (start, _) if now < start => Err(ChainError::NotYetValid(start)),
@@ -174,26 +178,27 @@ fn check_usable(certificate: &Certificate, now: i64) -> Result<(), ChainError> {
 
 /// The checks that need the whole chain, from the leaf to the root.
 fn check_chain(chain: &[&Certificate], usage: Usage) -> Result<(), ChainError> {
-    let (wanted, label): (&[u8], _) = match usage {
+    let (required, label): (&[u8], _) = match usage {
         Usage::Server => (&[0x2B, 6, 1, 5, 5, 7, 3, 1], "serverAuth"),
         Usage::Client => (&[0x2B, 6, 1, 5, 5, 7, 3, 2], "clientAuth"),
     };
     for (position, certificate) in chain.iter().enumerate() {
         let usages = &certificate.extensions.extended_key_usages;
-        if !usages.is_empty() && !usages.iter().any(|usage| usage == wanted || usage == ANY_EXTENDED_KEY_USAGE) {
-            return Err(ChainError::ExtendedKeyUsage(name(certificate), label));
+        if !usages.is_empty() && !usages.iter().any(|usage| usage == required || usage == ANY_EXTENDED_KEY_USAGE) {
+            return Err(ChainError::ExtendedKeyUsage(display_name(certificate), label));
         }
         if let Some(constraints) = &certificate.extensions.name_constraints
             && let Some(san) = chain[..position].iter().find_map(|below| constraints.violation(&below.extensions.names))
         {
-            return Err(ChainError::NameConstraints(name(certificate), san));
+            return Err(ChainError::NameConstraints(display_name(certificate), san));
         }
     }
-    let path: Vec<_> = chain.iter().rev().skip(1).map(|one| (&one.extensions.policies, one.is_self_issued())).collect();
+    let path: Vec<_> =
+        chain.iter().rev().skip(1).map(|cert| (&cert.extensions.policies, cert.is_self_issued())).collect();
     if policies::are_valid(&path) { Ok(()) } else { Err(ChainError::Policies) }
 }
 
 /// The common name, truncated for logging.
-fn name(certificate: &Certificate) -> String {
+fn display_name(certificate: &Certificate) -> String {
     certificate.subject.common_name.chars().take(64).collect()
 }

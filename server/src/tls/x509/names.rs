@@ -105,11 +105,11 @@ pub(super) fn mailbox(text: &str) -> Option<(String, String)> {
 /// The host and port of a URI reference, or `None` where Go's `url.Parse` fails.
 fn uri_host(uri: &str) -> Option<String> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
-    if uri.contains(|letter: char| letter.is_ascii_control()) || !has_valid_escapes(fragment) {
+    if uri.contains(|character: char| character.is_ascii_control()) || !has_valid_escapes(fragment) {
         return None;
     }
     let is_scheme = |text: &str| {
-        text.starts_with(|letter: char| letter.is_ascii_alphabetic())
+        text.starts_with(|character: char| character.is_ascii_alphabetic())
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
     };
     let (scheme, rest) = uri.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", uri));
@@ -124,8 +124,8 @@ fn uri_host(uri: &str) -> Option<String> {
     let authority = rest.split('/').next()?;
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let consists_of = |text: &str, others: &str| {
-        text.chars().all(|letter| {
-            letter.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:%".contains(letter) || others.contains(letter)
+        text.chars().all(|character| {
+            character.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:%".contains(character) || others.contains(character)
         })
     };
     let port = match host.strip_prefix('[') {

@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn read(&mut self, tag: u8) -> Option<Self> {
-        self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| Self(contents))
+        self.any().filter(|(actual, _)| *actual == tag).map(|(_, contents)| Self(contents))
     }
 
     /// Parses the next element if it has this tag.

@@ -12,45 +12,44 @@ use detcd_server::tls::x509::certificate::Certificate;
 use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 
-use crate::transport::resolver::Names;
+use crate::transport::resolver::Resolver;
 
 /// Timeout for all lookups together, just below the handshake timeout.
-const PATIENCE: Duration = Duration::from_secs(9);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// A certificate that does not match the peer's address.
 #[derive(Debug, thiserror::Error)]
-#[error("the certificate is for {names}, and none of these is found at {from}")]
-pub(super) struct Elsewhere {
+#[error("the certificate is for {names}, none of which matches the remote address {from}")]
+pub(super) struct AddressMismatch {
     names: String,
     from: IpAddr,
 }
 
 /// Checks that a certificate may be used from this address.
-pub(super) async fn check(shown: &CertificateDer<'_>, from: IpAddr, names: &Names) -> io::Result<()> {
+pub(super) async fn check(der: &CertificateDer<'_>, from: IpAddr, resolver: &Resolver) -> io::Result<()> {
     // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
     let from = from.to_canonical();
-    let certificate = Certificate::parse(shown).map_err(io::Error::other)?;
+    let certificate = Certificate::parse(der).map_err(io::Error::other)?;
     let hosts = certificate.dns_names();
     if hosts.is_empty() && certificate.ip_addresses().is_empty() || certificate.is_valid_for(&from.to_string()) {
         return Ok(());
     }
-    let end = Instant::now() + PATIENCE;
-    let (wildcards, plain): (Vec<&String>, Vec<&String>) = hosts.iter().partition(|host| host.starts_with("*."));
-    let looking = plain.iter().map(|host| async move {
-        let found = names.find(&format!("{host}:0"), PATIENCE).await.unwrap_or_default();
-        found.iter().any(|address| address.ip().to_canonical() == from)
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let (wildcards, exact): (Vec<&String>, Vec<&String>) = hosts.iter().partition(|host| host.starts_with("*."));
+    let lookups = exact.iter().map(|host| async move {
+        let addresses = resolver.resolve(&format!("{host}:0"), LOOKUP_TIMEOUT).await.unwrap_or_default();
+        addresses.iter().any(|address| address.ip().to_canonical() == from)
     });
-    if futures_util::future::join_all(looking).await.contains(&true) {
+    if futures_util::future::join_all(lookups).await.contains(&true) {
         return Ok(());
     }
-    let is_named =
-        |called: &String| plain.contains(&called) || wildcards.iter().any(|host| called.ends_with(&host[1..]));
-    let left = || end.saturating_duration_since(Instant::now());
+    let matches_san = |name: &String| exact.contains(&name) || wildcards.iter().any(|host| name.ends_with(&host[1..]));
+    let remaining = || deadline.saturating_duration_since(Instant::now());
     if !hosts.is_empty()
-        && (names.name_of(from, left()).await.iter().any(is_named)
-            || names.names_of(from, left()).await.iter().any(is_named))
+        && (resolver.reverse_lookup(from, remaining()).await.iter().any(matches_san)
+            || resolver.lookup_ptr(from, remaining()).await.iter().any(matches_san))
     {
         return Ok(());
     }
-    Err(io::Error::other(Elsewhere { names: certificate.hosts(), from }))
+    Err(io::Error::other(AddressMismatch { names: certificate.hosts(), from }))
 }

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use detcd_io::stats::add;
-use detcd_server::log::repeats::Repeats;
-use detcd_server::tls::error::{as_in_go, describe};
+use detcd_server::log::repeats::LogLimiter;
+use detcd_server::tls::error::{describe, go_message};
 use rustls::{CertificateError, Error};
 
-use super::address::Elsewhere;
+use super::address::AddressMismatch;
 
 /// The most distinct pairs of address and cause that are logged per rate-limit interval.
-const TOLD_MAX: usize = 256;
+const LOGGED_FAILURES_MAX: usize = 256;
 
 /// The causes of a failed handshake, as metric label values.
 const CAUSES: [&str; 12] = [
@@ -33,16 +33,16 @@ const CAUSES: [&str; 12] = [
 
 /// The handshake failures of one port.
 #[derive(Debug)]
-pub(crate) struct Failures {
+pub(crate) struct HandshakeFailures {
     /// The port's role: `client`, `peer` or `metrics`.
     pub(crate) port: &'static str,
     counts: [AtomicU64; CAUSES.len()],
-    told: Mutex<Repeats<(IpAddr, &'static str)>>,
+    log_limiter: Mutex<LogLimiter<(IpAddr, &'static str)>>,
 }
 
-impl Failures {
+impl HandshakeFailures {
     pub(super) fn new(port: &'static str) -> Self {
-        Self { port, counts: Default::default(), told: Mutex::new(Repeats::new(TOLD_MAX)) }
+        Self { port, counts: Default::default(), log_limiter: Mutex::new(LogLimiter::new(LOGGED_FAILURES_MAX)) }
     }
 
     /// The number of failures for each cause.
@@ -51,33 +51,33 @@ impl Failures {
     }
 
     /// Counts and logs a failure.
-    pub(super) fn add(&self, from: SocketAddr, error: &io::Error) {
-        let cause = cause(error);
-        if let Some(place) = CAUSES.iter().position(|known| *known == cause) {
-            add(&self.counts[place], 1);
+    pub(super) fn record(&self, from: SocketAddr, error: &io::Error) {
+        let cause = classify(error);
+        if let Some(index) = CAUSES.iter().position(|known| *known == cause) {
+            add(&self.counts[index], 1);
         }
         // TCP health probes connect and disconnect, so this is not a warning.
         if cause == "disconnected" {
             tracing::debug!(port = self.port, %from, %error, "rejected connection");
-        } else if self.may_tell(from.ip(), cause) {
+        } else if self.should_log(from.ip(), cause) {
             let (port, detail) = (self.port, describe(error));
-            let (error, hint) = as_in_go(error).map_or_else(|| (detail.clone(), None), |text| (text, Some(&detail)));
+            let (error, hint) = go_message(error).map_or_else(|| (detail.clone(), None), |text| (text, Some(&detail)));
             tracing::warn!(port, %from, cause, error, hint, "rejected connection on {port} endpoint");
         }
     }
 
-    fn may_tell(&self, from: IpAddr, cause: &'static str) -> bool {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).may_tell((from, cause))
+    fn should_log(&self, from: IpAddr, cause: &'static str) -> bool {
+        self.log_limiter.lock().unwrap_or_else(PoisonError::into_inner).should_log((from, cause))
     }
 }
 
 /// The cause of a failed handshake: one of [`CAUSES`].
-fn cause(error: &io::Error) -> &'static str {
+fn classify(error: &io::Error) -> &'static str {
     if error.kind() == io::ErrorKind::TimedOut {
         return "timeout";
     }
     let Some(inner) = error.get_ref() else { return "disconnected" };
-    if inner.is::<Elsewhere>() {
+    if inner.is::<AddressMismatch>() {
         return "wrong address";
     }
     match inner.downcast_ref::<Error>() {

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::transport::connection_limit::Listener;
-use crate::transport::connections::{self, Answering, Rules, Speaks};
+use crate::transport::connections::{self, ConnectionConfig, Handlers, Protocols};
 
 /// A self-signed P-521 CA certificate, like those that etcd generates for `--peer-auto-tls`. Valid until 2126.
 const P521_CERTIFICATE: &str = "\
@@ -84,23 +84,23 @@ gtr1/ZCDjVs1mJKtMBfSfNzp
 -----END PRIVATE KEY-----
 ";
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type Ca = CertifiedIssuer<'static, KeyPair>;
 
-fn named(name: &str, hosts: &[&str]) -> CertificateParams {
+fn leaf_params(name: &str, hosts: &[&str]) -> CertificateParams {
     let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params
 }
 
-fn authority_params(name: &str) -> CertificateParams {
-    let mut params = named(name, &[]);
+fn ca_params(name: &str) -> CertificateParams {
+    let mut params = leaf_params(name, &[]);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params
 }
 
-fn authority(name: &str) -> Authority {
-    CertifiedIssuer::self_signed(authority_params(name), KeyPair::generate().unwrap()).unwrap()
+fn new_ca(name: &str) -> Ca {
+    CertifiedIssuer::self_signed(ca_params(name), KeyPair::generate().unwrap()).unwrap()
 }
 
 /// Files in a temporary directory.
@@ -118,13 +118,13 @@ impl Files {
     }
 
     /// Issues a certificate and key for `localhost`.
-    fn signed(&self, name: &str, by: &Issuer<'_, KeyPair>) -> KeyFiles {
-        self.signed_for(named(name, &["localhost"]), by)
+    fn issue(&self, name: &str, issuer: &Issuer<'_, KeyPair>) -> KeyFiles {
+        self.issue_with(leaf_params(name, &["localhost"]), issuer)
     }
 
-    fn signed_for(&self, params: CertificateParams, by: &Issuer<'_, KeyPair>) -> KeyFiles {
+    fn issue_with(&self, params: CertificateParams, issuer: &Issuer<'_, KeyPair>) -> KeyFiles {
         let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, by).unwrap();
+        let certificate = params.signed_by(&key, issuer).unwrap();
         let number = fs::read_dir(self.0.path()).unwrap().count();
         KeyFiles {
             certificate: self.write(&format!("{number}.pem"), certificate.pem()),
@@ -133,52 +133,52 @@ impl Files {
     }
 
     /// Port settings that present a certificate from this CA, and trust it.
-    fn port(&self, name: &str, by: &Authority) -> asked::PortTls {
-        asked::PortTls {
-            certificate: Certificate::Files(self.signed(name, by)),
-            trusted: Some(self.write(&format!("{name}.ca"), by.pem())),
-            asks_for_certificate: true,
-            ..asked::PortTls::default()
+    fn port(&self, name: &str, issuer: &Ca) -> tls_config::PortTls {
+        tls_config::PortTls {
+            certificate: Certificate::Files(self.issue(name, issuer)),
+            trusted_ca: Some(self.write(&format!("{name}.ca"), issuer.pem())),
+            requires_client_cert: true,
+            ..tls_config::PortTls::default()
         }
     }
 }
 
-fn port(asked: &asked::PortTls, protocol: &Protocol) -> Arc<PortTls> {
-    PortTls::new("tests", asked, protocol, &[b"h2"]).unwrap()
+fn port(settings: &tls_config::PortTls, protocol: &Protocol) -> Arc<PortTls> {
+    PortTls::new("tests", settings, protocol, &[b"h2"]).unwrap()
 }
 
 /// Performs a handshake. Returns the client's common name, or the cause of the failure.
-async fn shake_as(server: &PortTls, client: &PortTls) -> Result<Option<String>, String> {
-    let (near, far) = tokio::io::duplex(1 << 16);
+async fn handshake_ports(server: &PortTls, client: &PortTls) -> Result<Option<String>, String> {
+    let (server_io, client_io) = tokio::io::duplex(1 << 16);
     let from: SocketAddr = "127.0.0.1:7".parse().unwrap();
     let before: Vec<u64> = server.failures.counts().map(|(_, count)| count).collect();
-    let (accepted, called) = tokio::join!(server.accept(near, from), client.call(far, "localhost"));
-    match (accepted, called) {
-        (Some(mut accepted), Ok(mut called)) => {
-            called.write_all(b"there").await.unwrap();
-            called.flush().await.unwrap();
+    let (accepted, connected) = tokio::join!(server.accept(server_io, from), client.connect(client_io, "localhost"));
+    match (accepted, connected) {
+        (Some(mut accepted), Ok(mut connected)) => {
+            connected.write_all(b"there").await.unwrap();
+            connected.flush().await.unwrap();
             let mut read = [0; 5];
             accepted.read_exact(&mut read).await.unwrap();
             assert_eq!(&read, b"there");
             Ok(common_name(&accepted))
         }
-        (None, called) => {
+        (None, connected) => {
             let mut counts = server.failures.counts().zip(before);
-            let cause = counts.find(|((_, now), before)| now > before).expect("it is counted").0.0;
+            let cause = counts.find(|((_, now), before)| now > before).expect("the failure is counted").0.0;
             // In TLS 1.3 the client finishes its handshake before the server has verified the client certificate.
-            Err(called.map_or_else(|error| format!("{cause}; client: {error}"), |_| cause.to_owned()))
+            Err(connected.map_or_else(|error| format!("{cause}; client: {error}"), |_| cause.to_owned()))
         }
-        (Some(_), Err(error)) => panic!("only one side is through: {error}"),
+        (Some(_), Err(error)) => panic!("only the server completed the handshake: {error}"),
     }
 }
 
-async fn shake(server: &asked::PortTls, client: &asked::PortTls) -> Result<Option<String>, String> {
-    shake_as(&port(server, &Protocol::default()), &port(client, &Protocol::default())).await
+async fn handshake(server: &tls_config::PortTls, client: &tls_config::PortTls) -> Result<Option<String>, String> {
+    handshake_ports(&port(server, &Protocol::default()), &port(client, &Protocol::default())).await
 }
 
-fn revocations(of: &Path) -> CertificateRevocationListParams {
-    let certificate = CertificateDer::from_pem_slice(&fs::read(of).unwrap()).unwrap();
-    let serial_number = SerialNumber::from_slice(files::parsed(&certificate).unwrap().raw_serial());
+fn crl_params(certificate_path: &Path) -> CertificateRevocationListParams {
+    let certificate = CertificateDer::from_pem_slice(&fs::read(certificate_path).unwrap()).unwrap();
+    let serial_number = SerialNumber::from_slice(files::parse_lenient(&certificate).unwrap().raw_serial());
     let (then, later) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2100, 1, 1));
     let revoked = RevokedCertParams { serial_number, revocation_time: then, reason_code: None, invalidity_date: None };
     CertificateRevocationListParams {
@@ -192,210 +192,212 @@ fn revocations(of: &Path) -> CertificateRevocationListParams {
 }
 
 #[tokio::test]
-async fn only_those_come_in_whom_the_files_allow() {
-    let (files, ours, others) = (Files::new(), authority("ours"), authority("others"));
-    let server = files.port("server", &ours);
-    let client = files.port("anna", &ours);
-    assert_eq!(shake(&server, &client).await, Ok(Some("anna".to_owned())));
-    let open = asked::PortTls { asks_for_certificate: false, ..server.clone() };
-    let unknown = asked::PortTls { certificate: Certificate::None, ..client.clone() };
-    assert_eq!(shake(&open, &unknown).await, Ok(None));
-    assert_eq!(shake(&server, &unknown).await, Err("no certificate".to_owned()));
-    let stranger = asked::PortTls { trusted: client.trusted.clone(), ..files.port("stranger", &others) };
-    assert_eq!(shake(&server, &stranger).await, Err("unknown authority".to_owned()));
-    let deceived = files.port("bert", &others);
-    let refused = shake(&server, &deceived).await.unwrap_err();
+async fn only_trusted_and_allowed_clients_are_accepted() {
+    let (files, ca, other_ca) = (Files::new(), new_ca("ours"), new_ca("others"));
+    let server = files.port("server", &ca);
+    let client = files.port("anna", &ca);
+    assert_eq!(handshake(&server, &client).await, Ok(Some("anna".to_owned())));
+    let no_client_auth = tls_config::PortTls { requires_client_cert: false, ..server.clone() };
+    let anonymous = tls_config::PortTls { certificate: Certificate::None, ..client.clone() };
+    assert_eq!(handshake(&no_client_auth, &anonymous).await, Ok(None));
+    assert_eq!(handshake(&server, &anonymous).await, Err("no certificate".to_owned()));
+    let untrusted = tls_config::PortTls { trusted_ca: client.trusted_ca.clone(), ..files.port("stranger", &other_ca) };
+    assert_eq!(handshake(&server, &untrusted).await, Err("unknown authority".to_owned()));
+    let distrusting = files.port("bert", &other_ca);
+    let error = handshake(&server, &distrusting).await.unwrap_err();
     assert!(
-        refused.starts_with(
+        error.starts_with(
             "refused by the client; client: invalid peer certificate: certificate signed by unknown authority"
         ),
-        "{refused}"
+        "{error}"
     );
 
-    let allowed = |allowed| asked::PortTls { allowed, ..server.clone() };
-    let names = |name: &str| Allowed::Names(vec!["bert".to_owned(), name.to_owned()]);
+    let allowed = |allowed| tls_config::PortTls { allowed, ..server.clone() };
+    let names = |name: &str| Allowed::CommonNames(vec!["bert".to_owned(), name.to_owned()]);
     let hosts = |name: &str| Allowed::Hosts(vec!["elsewhere".to_owned(), name.to_owned()]);
-    shake(&allowed(names("anna")), &client).await.unwrap();
-    assert_eq!(shake(&allowed(names("ann")), &client).await, Err("not allowed".to_owned()));
-    shake(&allowed(hosts("localhost")), &client).await.unwrap();
-    assert_eq!(shake(&allowed(hosts("local")), &client).await, Err("not allowed".to_owned()));
+    handshake(&allowed(names("anna")), &client).await.unwrap();
+    assert_eq!(handshake(&allowed(names("ann")), &client).await, Err("not allowed".to_owned()));
+    handshake(&allowed(hosts("localhost")), &client).await.unwrap();
+    assert_eq!(handshake(&allowed(hosts("local")), &client).await, Err("not allowed".to_owned()));
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_is_refused_whichever_form_the_list_has() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let (server, client) = (files.port("server", &ours), files.port("anna", &ours));
-    let Certificate::Files(shown) = &client.certificate else { unreachable!("it has files") };
-    let list = revocations(&shown.certificate).signed_by(&ours).unwrap();
+async fn revoked_certificate_is_rejected_with_der_or_pem_crl() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let (server, client) = (files.port("server", &ca), files.port("anna", &ca));
+    let Certificate::Files(client_files) = &client.certificate else { unreachable!("configured with files") };
+    let list = crl_params(&client_files.certificate).signed_by(&ca).unwrap();
     for text in [list.der().to_vec(), list.pem().unwrap().into_bytes()] {
-        let server = asked::PortTls { revoked: Some(files.write("crl", text)), ..server.clone() };
-        assert_eq!(shake(&server, &client).await, Err("revoked".to_owned()));
-        shake(&server, &files.port("bert", &ours)).await.unwrap();
+        let server = tls_config::PortTls { crl_file: Some(files.write("crl", text)), ..server.clone() };
+        assert_eq!(handshake(&server, &client).await, Err("revoked".to_owned()));
+        handshake(&server, &files.port("bert", &ca)).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_trusted_itself_needs_no_authority() {
+async fn directly_trusted_certificate_needs_no_ca() {
     let files = Files::new();
-    let mut params = authority_params("alone");
-    params.subject_alt_names = named("", &["localhost"]).subject_alt_names;
-    let itself = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let certificate = files.write("alone.pem", itself.pem());
+    let mut params = ca_params("alone");
+    params.subject_alt_names = leaf_params("", &["localhost"]).subject_alt_names;
+    let self_signed = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let certificate = files.write("alone.pem", self_signed.pem());
     let own =
-        KeyFiles { key: files.write("alone.key", itself.key().serialize_pem()), certificate: certificate.clone() };
-    let port = asked::PortTls {
+        KeyFiles { key: files.write("alone.key", self_signed.key().serialize_pem()), certificate: certificate.clone() };
+    let port = tls_config::PortTls {
         certificate: Certificate::Files(own),
-        trusted: Some(certificate),
-        asks_for_certificate: true,
-        ..asked::PortTls::default()
+        trusted_ca: Some(certificate),
+        requires_client_cert: true,
+        ..tls_config::PortTls::default()
     };
-    assert_eq!(shake(&port, &port).await, Ok(Some("alone".to_owned())));
-    let other = files.port("anna", &authority("alone"));
-    let refused = shake(&port, &other).await.unwrap_err();
-    assert!(refused.starts_with("refused by the client"), "{refused}");
+    assert_eq!(handshake(&port, &port).await, Ok(Some("alone".to_owned())));
+    let other = files.port("anna", &new_ca("alone"));
+    let error = handshake(&port, &other).await.unwrap_err();
+    assert!(error.starts_with("refused by the client"), "{error}");
 }
 
 #[test]
-fn certificates_and_authorities_end() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let end = |year| rcgen::date_time_ymd(year, 1, 1);
-    let at = |year| UnixTime::since_unix_epoch(Duration::from_secs(end(year).unix_timestamp() as u64));
-    let mut short = authority_params("short");
-    short.not_after = end(2050);
-    let short = CertifiedIssuer::self_signed(short, KeyPair::generate().unwrap()).unwrap();
-    let by = |authority: &Authority, year| {
-        let mut params = named("anna", &[]);
-        params.not_after = end(year);
-        let shown = params.signed_by(&KeyPair::generate().unwrap(), authority).unwrap().der().clone();
-        let trusted = Some(files.write("ca", authority.pem()));
-        let (verifier, _) = Verifier::new(&asked::PortTls { trusted, ..asked::PortTls::default() }).unwrap();
-        move |year| match verifier.verify_client_cert(&shown, &[], at(year)) {
+fn expired_leaf_or_ca_is_rejected() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let start_of = |year| rcgen::date_time_ymd(year, 1, 1);
+    let at = |year| UnixTime::since_unix_epoch(Duration::from_secs(start_of(year).unix_timestamp() as u64));
+    let mut short_lived_ca = ca_params("short");
+    short_lived_ca.not_after = start_of(2050);
+    let short_lived_ca = CertifiedIssuer::self_signed(short_lived_ca, KeyPair::generate().unwrap()).unwrap();
+    let verifier_for = |issuer: &Ca, year| {
+        let mut params = leaf_params("anna", &[]);
+        params.not_after = start_of(year);
+        let leaf = params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap().der().clone();
+        let trusted_ca = Some(files.write("ca", issuer.pem()));
+        let (verifier, _) =
+            Verifier::new(&tls_config::PortTls { trusted_ca, ..tls_config::PortTls::default() }).unwrap();
+        move |year| match verifier.verify_client_cert(&leaf, &[], at(year)) {
             Ok(_) => "taken",
             Err(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { .. })) => "expired",
             Err(_) => "refused",
         }
     };
-    let usual = by(&ours, 2050);
-    assert_eq!((usual(2049), usual(2051)), ("taken", "expired"));
-    let longer_than_its_authority = by(&short, 2090);
-    assert_eq!((longer_than_its_authority(2049), longer_than_its_authority(2051)), ("taken", "expired"));
+    let leaf_expires_first = verifier_for(&ca, 2050);
+    assert_eq!((leaf_expires_first(2049), leaf_expires_first(2051)), ("taken", "expired"));
+    let ca_expires_first = verifier_for(&short_lived_ca, 2090);
+    assert_eq!((ca_expires_first(2049), ca_expires_first(2051)), ("taken", "expired"));
 }
 
 #[tokio::test]
-async fn versions_and_ciphers_are_those_that_were_asked_for() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let asked = files.port("server", &ours);
+async fn configured_versions_and_cipher_suites_are_enforced() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let settings = files.port("server", &ca);
     let tls12 = Protocol { has_tls13: false, ..Protocol::default() };
     let tls13 = Protocol { has_tls12: false, ..Protocol::default() };
-    let refused = shake_as(&port(&asked, &tls13), &port(&asked, &tls12)).await.unwrap_err();
-    assert!(refused.starts_with("no common version or cipher"), "{refused}");
+    let error = handshake_ports(&port(&settings, &tls13), &port(&settings, &tls12)).await.unwrap_err();
+    assert!(error.starts_with("no common version or cipher"), "{error}");
     let cipher_suites = Some(vec!["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"]);
     let chosen = Protocol { cipher_suites, ..tls12.clone() };
-    shake_as(&port(&asked, &chosen), &port(&asked, &tls12)).await.unwrap();
-    let (near, far) = tokio::io::duplex(1 << 16);
-    let (server, client) = (port(&asked, &chosen), port(&asked, &Protocol::default()));
-    let (accepted, _called) =
-        tokio::join!(server.accept(near, "127.0.0.1:7".parse().unwrap()), client.call(far, "localhost"));
+    handshake_ports(&port(&settings, &chosen), &port(&settings, &tls12)).await.unwrap();
+    let (server_io, client_io) = tokio::io::duplex(1 << 16);
+    let (server, client) = (port(&settings, &chosen), port(&settings, &Protocol::default()));
+    let (accepted, _connected) =
+        tokio::join!(server.accept(server_io, "127.0.0.1:7".parse().unwrap()), client.connect(client_io, "localhost"));
     let suite = accepted.unwrap().get_ref().1.negotiated_cipher_suite().unwrap();
     assert_eq!(suite.suite().as_str(), Some("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"));
     let no_suite = Protocol { cipher_suites: Some(Vec::new()), ..Protocol::default() };
-    shake_as(&port(&asked, &no_suite), &port(&asked, &tls13)).await.unwrap();
-    shake_as(&port(&asked, &no_suite), &port(&asked, &tls12)).await.unwrap_err();
+    handshake_ports(&port(&settings, &no_suite), &port(&settings, &tls13)).await.unwrap();
+    handshake_ports(&port(&settings, &no_suite), &port(&settings, &tls12)).await.unwrap_err();
 }
 
 #[tokio::test]
-async fn members_that_make_their_certificates_talk_with_each_other_and_with_etcds() {
+async fn auto_tls_members_connect_to_each_other_and_to_etcd() {
     let files = Files::new();
-    let generated = |name: &str| asked::PortTls {
+    let generated = |name: &str| tls_config::PortTls {
         certificate: Certificate::Generated {
             directory: files.0.path().join(name),
             hosts: vec!["0.0.0.0".to_owned(), "a".to_owned()],
             years: 1,
         },
-        ..asked::PortTls::default()
+        ..tls_config::PortTls::default()
     };
     let ours = generated("ours");
-    shake(&ours, &generated("others")).await.unwrap();
+    handshake(&ours, &generated("others")).await.unwrap();
     fs::create_dir(files.0.path().join("etcd")).unwrap();
-    let etcds = files_of_etcd(&files);
+    let etcd_certificate = write_etcd_files(&files);
     for has_tls13 in [true, false] {
         let protocol = Protocol { has_tls13, ..Protocol::default() };
-        let (ours, etcds) = (port(&ours, &protocol), port(&generated("etcd"), &protocol));
-        shake_as(&ours, &etcds).await.unwrap();
-        shake_as(&etcds, &ours).await.unwrap();
+        let (ours, etcd_port) = (port(&ours, &protocol), port(&generated("etcd"), &protocol));
+        handshake_ports(&ours, &etcd_port).await.unwrap();
+        handshake_ports(&etcd_port, &ours).await.unwrap();
     }
-    assert_eq!(fs::read_to_string(etcds).unwrap(), P521_CERTIFICATE, "it was kept");
+    assert_eq!(fs::read_to_string(etcd_certificate).unwrap(), P521_CERTIFICATE, "etcd's certificate is reused");
     let certificate = files.0.path().join("ours/cert.pem");
     let before = fs::read(&certificate).unwrap();
     port(&ours, &Protocol::default());
-    assert_eq!(fs::read(&certificate).unwrap(), before, "a start makes no new one");
+    assert_eq!(fs::read(&certificate).unwrap(), before, "a restart reuses the certificate");
 }
 
-fn files_of_etcd(files: &Files) -> PathBuf {
+fn write_etcd_files(files: &Files) -> PathBuf {
     files.write("etcd/key.pem", P521_KEY);
     files.write("etcd/cert.pem", P521_CERTIFICATE)
 }
 
 #[tokio::test]
 async fn strict_mode_refuses_an_expired_certificate_at_startup_and_on_reload() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let mut params = named("expired", &["localhost"]);
+    let (files, ours) = (Files::new(), new_ca("ours"));
+    let mut params = leaf_params("expired", &["localhost"]);
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let expired = files.signed_for(params, &ours);
-    for (refuses_expired, subject) in [(false, "CN=expired"), (true, "CN=server")] {
-        let config = asked::PortTls { refuses_expired, ..files.port("server", &ours) };
+    let expired = files.issue_with(params, &ours);
+    for (rejects_expired, subject) in [(false, "CN=expired"), (true, "CN=server")] {
+        let config = tls_config::PortTls { rejects_expired, ..files.port("server", &ours) };
         let Certificate::Files(own) = &config.certificate else { unreachable!("it has files") };
         let server = port(&config, &Protocol::default());
         fs::copy(&expired.certificate, &own.certificate).unwrap();
         fs::copy(&expired.key, &own.key).unwrap();
         let (expiries, is_outdated) = server.state().await;
         assert!(expiries.iter().any(|expiry| expiry.subject == subject), "{expiries:?}");
-        assert_eq!(is_outdated, refuses_expired);
-        assert_eq!(PortTls::new("tests", &config, &Protocol::default(), &[]).is_err(), refuses_expired);
+        assert_eq!(is_outdated, rejects_expired);
+        assert_eq!(PortTls::new("tests", &config, &Protocol::default(), &[]).is_err(), rejects_expired);
     }
 }
 
 #[tokio::test]
-async fn files_are_read_again_and_broken_ones_change_nothing() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let (asked, client) = (files.port("server", &ours), files.port("anna", &ours));
-    let Certificate::Files(own) = &asked.certificate else { unreachable!("it has files") };
-    let (server, client) = (port(&asked, &Protocol::default()), port(&client, &Protocol::default()));
-    let shown = async || {
-        let (near, far) = tokio::io::duplex(1 << 16);
+async fn changed_files_are_reloaded_and_invalid_ones_are_ignored() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let (settings, client) = (files.port("server", &ca), files.port("anna", &ca));
+    let Certificate::Files(own) = &settings.certificate else { unreachable!("configured with files") };
+    let (server, client) = (port(&settings, &Protocol::default()), port(&client, &Protocol::default()));
+    let served_name = async || {
+        let (server_io, client_io) = tokio::io::duplex(1 << 16);
         let from = "127.0.0.1:7".parse().unwrap();
-        let (_accepted, called) = tokio::join!(server.accept(near, from), client.call(far, "localhost"));
-        common_name(&called.unwrap()).unwrap()
+        let (_accepted, connected) =
+            tokio::join!(server.accept(server_io, from), client.connect(client_io, "localhost"));
+        common_name(&connected.unwrap()).unwrap()
     };
-    assert_eq!(shown().await, "server");
-    let renewed = files.signed("renewed", &ours);
+    assert_eq!(served_name().await, "server");
+    let renewed = files.issue("renewed", &ca);
     fs::copy(&renewed.certificate, &own.certificate).unwrap();
-    assert_eq!(shown().await, "server", "its key is not there yet");
+    assert_eq!(served_name().await, "server", "the new key is not in place yet");
     assert!(server.state().await.1);
     fs::copy(&renewed.key, &own.key).unwrap();
-    assert_eq!(shown().await, "renewed");
-    let (ends, is_outdated) = server.state().await;
+    assert_eq!(served_name().await, "renewed");
+    let (expiries, is_outdated) = server.state().await;
     assert!(!is_outdated);
-    assert_eq!(ends.iter().map(|end| end.subject.as_str()).collect::<Vec<_>>(), ["CN=renewed", "CN=ours"]);
+    assert_eq!(expiries.iter().map(|expiry| expiry.subject.as_str()).collect::<Vec<_>>(), ["CN=renewed", "CN=ours"]);
     fs::remove_file(&own.certificate).unwrap();
-    assert_eq!(shown().await, "renewed");
+    assert_eq!(served_name().await, "renewed");
     assert!(server.state().await.1);
 }
 
 #[tokio::test]
-async fn a_file_system_that_hangs_holds_nobody_up() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let (asked, client) = (files.port("server", &ours), files.port("anna", &ours));
-    let Certificate::Files(own) = &asked.certificate else { unreachable!("it has files") };
-    let server = port(&asked, &Protocol::default());
+async fn hung_file_system_does_not_block_handshakes() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let (settings, client) = (files.port("server", &ca), files.port("anna", &ca));
+    let Certificate::Files(own) = &settings.certificate else { unreachable!("configured with files") };
+    let server = port(&settings, &Protocol::default());
     fs::remove_file(&own.certificate).unwrap();
     // Reading a FIFO blocks until there is a writer.
     nix::unistd::mkfifo(&own.certificate, nix::sys::stat::Mode::S_IRWXU).unwrap();
     for _ in 0..3 {
-        shake_as(&server, &port(&client, &Protocol::default())).await.unwrap();
-        assert!(server.state().await.1, "the earlier certificate is in use");
+        handshake_ports(&server, &port(&client, &Protocol::default())).await.unwrap();
+        assert!(server.state().await.1, "the previous certificate is in use");
     }
-    let (renewed, hanging) = (files.signed("renewed", &ours), files.0.path().join("hanging"));
+    let (renewed, hanging) = (files.issue("renewed", &ca), files.0.path().join("hanging"));
     fs::rename(&own.certificate, &hanging).unwrap();
     fs::copy(&renewed.certificate, &own.certificate).unwrap();
     fs::copy(&renewed.key, &own.key).unwrap();
@@ -403,14 +405,14 @@ async fn a_file_system_that_hangs_holds_nobody_up() {
     while server.state().await.1 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(server.state().await.0.iter().any(|end| end.subject == "CN=renewed"));
+    assert!(server.state().await.0.iter().any(|expiry| expiry.subject == "CN=renewed"));
 }
 
 #[tokio::test]
-async fn a_member_must_come_from_where_its_certificate_says() {
-    let (files, ours) = (Files::new(), authority("ours"));
+async fn peer_address_must_match_its_certificate() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
     let from = "127.0.0.1".parse().unwrap();
-    let names = Names::told(&["m0.clients.example", "m0.peers.example"]).await;
+    let resolver = Resolver::with_mock_server(&["m0.clients.example", "m0.peers.example"]).await;
     let rows: [(&[&str], bool); 8] = [
         (&[], true),
         (&["127.0.0.1"], true),
@@ -422,54 +424,54 @@ async fn a_member_must_come_from_where_its_certificate_says() {
         (&["*.peers.example"], true),
         (&["m0.peers.example"], true),
     ];
-    for (hosts, is_right) in rows {
-        let shown = files.signed_for(named("member", hosts), &ours);
-        let shown = CertificateDer::from_pem_slice(&fs::read(shown.certificate).unwrap()).unwrap();
-        let checked = address::check(&shown, from, &names).await;
-        assert_eq!(checked.is_ok(), is_right, "{hosts:?}: {checked:?}");
+    for (hosts, is_accepted) in rows {
+        let leaf = files.issue_with(leaf_params("member", hosts), &ca);
+        let leaf = CertificateDer::from_pem_slice(&fs::read(leaf.certificate).unwrap()).unwrap();
+        let result = address::check(&leaf, from, &resolver).await;
+        assert_eq!(result.is_ok(), is_accepted, "{hosts:?}: {result:?}");
     }
-    let asked = asked::PortTls { compares_address: true, ..files.port("server", &ours) };
-    let elsewhere = files.signed_for(named("member", &["127.0.0.2"]), &ours);
-    let client = asked::PortTls { call_certificate: Some(elsewhere), ..files.port("anna", &ours) };
-    assert_eq!(shake(&asked, &client).await, Err("wrong address".to_owned()));
+    let settings = tls_config::PortTls { verifies_client_san: true, ..files.port("server", &ca) };
+    let mismatched = files.issue_with(leaf_params("member", &["127.0.0.2"]), &ca);
+    let client = tls_config::PortTls { client_certificate: Some(mismatched), ..files.port("anna", &ca) };
+    assert_eq!(handshake(&settings, &client).await, Err("wrong address".to_owned()));
 }
 
 #[tokio::test]
-async fn requests_say_which_user_the_certificate_names_only_if_it_stands_for_one() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let server = port(&files.port("server", &ours), &Protocol::default());
-    let client = port(&files.port("anna", &ours), &Protocol::default());
-    let named = async |certificate: Option<Extension<ClientCertificate>>| {
+async fn requests_carry_the_common_name_only_with_client_cert_auth() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let server = port(&files.port("server", &ca), &Protocol::default());
+    let client = port(&files.port("anna", &ca), &Protocol::default());
+    let handler = async |certificate: Option<Extension<ClientCertificate>>| {
         certificate.map_or_else(|| "nobody".to_owned(), |Extension(certificate)| certificate.common_name.to_string())
     };
-    let answering = Answering::http_only(Router::new().route("/", get(named)));
-    let time = Duration::from_secs(100);
-    let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
-    for (certificates_name_users, expected) in [(true, "anna"), (false, "nobody")] {
+    let handlers = Handlers::http_only(Router::new().route("/", get(handler)));
+    let interval = Duration::from_secs(100);
+    let keepalive = Keepalive { interval: interval, timeout: interval, client_interval: interval };
+    for (client_cert_auth, expected) in [(true, "anna"), (false, "nobody")] {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        let mut listener = Listener::of(socket);
-        listener.socket = listener.socket.secured(&server);
-        let rules = Rules { speaks: Speaks::Both, streams_max: 1, keepalive, certificates_name_users };
+        let mut listener = Listener::for_test(socket);
+        listener.socket = listener.socket.with_tls(&server);
+        let config = ConnectionConfig { protocols: Protocols::Both, streams_max: 1, keepalive, client_cert_auth };
         let (_close, closed) = watch::channel(false);
-        tokio::spawn(connections::serve(listener, answering.clone(), rules, closed));
-        let mut called = client.call(TcpStream::connect(address).await.unwrap(), "localhost").await.unwrap();
-        called.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        called.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with(&format!("\r\n\r\n{expected}")), "{answer}");
+        tokio::spawn(connections::serve(listener, handlers.clone(), config, closed));
+        let mut connected = client.connect(TcpStream::connect(address).await.unwrap(), "localhost").await.unwrap();
+        connected.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        connected.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with(&format!("\r\n\r\n{expected}")), "{response}");
     }
 }
 
 #[tokio::test]
-async fn who_speaks_no_tls_is_told_apart_from_who_goes_away() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let server = port(&files.port("server", &ours), &Protocol::default());
-    for said in [&b"GET / HTTP/1.1\r\n\r\n"[..], b""] {
-        let (near, mut far) = tokio::io::duplex(1 << 16);
-        far.write_all(said).await.unwrap();
-        drop(far);
-        assert!(server.accept(near, "127.0.0.1:7".parse().unwrap()).await.is_none());
+async fn plaintext_client_and_disconnect_are_counted_separately() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let server = port(&files.port("server", &ca), &Protocol::default());
+    for sent in [&b"GET / HTTP/1.1\r\n\r\n"[..], b""] {
+        let (server_io, mut client_io) = tokio::io::duplex(1 << 16);
+        client_io.write_all(sent).await.unwrap();
+        drop(client_io);
+        assert!(server.accept(server_io, "127.0.0.1:7".parse().unwrap()).await.is_none());
     }
     let counts: Vec<_> = server.failures.counts().filter(|(_, count)| *count > 0).collect();
     assert_eq!(counts, [("disconnected", 1), ("no TLS", 1)]);
@@ -479,17 +481,17 @@ async fn who_speaks_no_tls_is_told_apart_from_who_goes_away() {
 fn variants(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let utf16 = |unit: fn(u16) -> [u8; 2]| format!("\u{FEFF}{text}").encode_utf16().flat_map(unit).collect::<Vec<u8>>();
     vec![
-        ("as it is", text.into()),
-        ("with Windows line ends", text.replace('\n', "\r\n").into()),
-        ("with line ends of old", text.replace('\n', "\r").into()),
+        ("unchanged", text.into()),
+        ("with CRLF line endings", text.replace('\n', "\r\n").into()),
+        ("with CR line endings", text.replace('\n', "\r").into()),
         ("with a byte order mark", format!("\u{FEFF}{text}").into()),
-        ("as UTF-16", utf16(u16::to_le_bytes)),
-        ("as UTF-16 the other way round", utf16(u16::to_be_bytes)),
+        ("as UTF-16LE", utf16(u16::to_le_bytes)),
+        ("as UTF-16BE", utf16(u16::to_be_bytes)),
         (
-            "indented, and with blanks at the ends",
+            "with leading and trailing whitespace",
             text.lines().map(|line| format!("    {line}  \n")).collect::<String>().into(),
         ),
-        ("without a last line end", text.trim_end().into()),
+        ("without a final newline", text.trim_end().into()),
         ("with text around it", [b"subject=/CN=M\xFCller\n", text.as_bytes(), b"\n-- \nsent by mail\n"].concat()),
     ]
 }
@@ -506,7 +508,7 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 /// Unwraps a PKCS#8 key into its algorithm's legacy format (PKCS#1 or SEC1).
-fn older(pkcs8: &str, label: &str) -> String {
+fn legacy(pkcs8: &str, label: &str) -> String {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from_pem_slice(pkcs8.as_bytes()).unwrap();
     let (_, wrapped) = x509_parser::der_parser::parse_der(key.secret_pkcs8_der()).unwrap();
     let inner = wrapped.as_sequence().unwrap()[2].as_slice().unwrap();
@@ -517,42 +519,42 @@ fn older(pkcs8: &str, label: &str) -> String {
 }
 
 #[test]
-fn files_are_taken_as_people_have_them() {
-    let (files, root) = (Files::new(), authority("root"));
-    let middle = CertifiedIssuer::signed_by(authority_params("middle"), KeyPair::generate().unwrap(), &root).unwrap();
+fn files_load_in_any_order_encoding_and_key_format() {
+    let (files, root) = (Files::new(), new_ca("root"));
+    let intermediate = CertifiedIssuer::signed_by(ca_params("middle"), KeyPair::generate().unwrap(), &root).unwrap();
     for (key, label) in [
         (KeyPair::generate().unwrap(), "EC PRIVATE KEY"),
         (KeyPair::from_pkcs8_pem_and_sign_algo(RSA_KEY, &rcgen::PKCS_RSA_SHA256).unwrap(), "RSA PRIVATE KEY"),
     ] {
-        let own = named("own", &["localhost"]).signed_by(&key, &middle).unwrap().pem();
-        let (pkcs8, older) = (key.serialize_pem(), older(&key.serialize_pem(), label));
+        let leaf = leaf_params("own", &["localhost"]).signed_by(&key, &intermediate).unwrap().pem();
+        let (pkcs8, legacy) = (key.serialize_pem(), legacy(&key.serialize_pem(), label));
         let chains = [
-            [&own, &middle.pem(), &root.pem()],
-            [&root.pem(), &own, &middle.pem()],
-            [&middle.pem(), &root.pem(), &own],
+            [&leaf, &intermediate.pem(), &root.pem()],
+            [&root.pem(), &leaf, &intermediate.pem()],
+            [&intermediate.pem(), &root.pem(), &leaf],
         ]
         .map(|parts| parts.map(String::as_str).concat());
-        for (chain, key) in chains.iter().zip([&pkcs8, &older, &format!("{older}{own}")]) {
-            for ((what, chain), (_, key)) in variants(chain).into_iter().zip(variants(key)) {
+        for (chain, key) in chains.iter().zip([&pkcs8, &legacy, &format!("{legacy}{leaf}")]) {
+            for ((variant, chain), (_, key)) in variants(chain).into_iter().zip(variants(key)) {
                 let written = KeyFiles { certificate: files.write("chain", chain), key: files.write("key", key) };
-                let identity = files::identity(&written).unwrap_or_else(|error| panic!("{what}: {error}"));
-                let subjects: Vec<_> = identity.ends.iter().map(|end| end.subject.as_str()).collect();
-                assert_eq!(subjects, ["CN=own", "CN=middle", "CN=root"], "{what}");
+                let identity = files::load_identity(&written).unwrap_or_else(|error| panic!("{variant}: {error}"));
+                let subjects: Vec<_> = identity.expiries.iter().map(|expiry| expiry.subject.as_str()).collect();
+                assert_eq!(subjects, ["CN=own", "CN=middle", "CN=root"], "{variant}");
             }
         }
     }
 }
 
 #[test]
-fn files_that_cannot_be_used_are_refused_with_cause_and_next_step() {
-    let (files, ours) = (Files::new(), authority("ours"));
-    let own = files.signed("own", &ours);
-    let other = files.signed("other", &ours);
+fn invalid_files_are_rejected_with_cause_and_hint() {
+    let (files, ca) = (Files::new(), new_ca("ours"));
+    let own = files.issue("own", &ca);
+    let other = files.issue("other", &ca);
     let text = |path: &Path| fs::read_to_string(path).unwrap();
     let (certificate, key) = (text(&own.certificate), text(&own.key));
-    let mut old = named("old", &[]);
+    let mut old = leaf_params("old", &[]);
     old.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let old = files.signed_for(old, &ours);
+    let old = files.issue_with(old, &ca);
     let encrypted = key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
     let rows = [
         (files.0.path().join("gone"), own.key.clone(), "gone: no such file or directory", "check the path"),
@@ -560,28 +562,23 @@ fn files_that_cannot_be_used_are_refused_with_cause_and_next_step() {
         (
             own.key.clone(),
             own.key.clone(),
-            "there is no certificate in it",
-            "it holds PRIVATE KEY: are two files mixed up?",
+            "the file contains no certificate",
+            "found PRIVATE KEY instead: are two files swapped?",
         ),
-        (own.certificate.clone(), own.certificate.clone(), "there is no private key in it", "it holds CERTIFICATE"),
+        (own.certificate.clone(), own.certificate.clone(), "contains no private key", "found CERTIFICATE"),
         (own.certificate.clone(), files.write("1", encrypted), "1: the key is encrypted", "openssl pkey -in"),
         (own.certificate.clone(), files.write("2", "Proc-Type: 4,ENCRYPTED\n"), "the key is encrypted", "openssl pkey"),
-        (own.certificate.clone(), other.key, "this key belongs to another certificate than what is in", "give the key"),
+        (own.certificate.clone(), other.key, "the key does not match any certificate in", "use the key"),
         (old.certificate, old.key, "the certificate expired on Jan  1 00:00:00 2020", "have its CA renew it"),
-        (files.write("3", &certificate[..200]), own.key.clone(), "its last block has no end", "copy the file anew"),
-        (files.write("4", certificate.replace("MII", "M?I")), own.key.clone(), "one of its blocks is damaged", "copy"),
-        (
-            files.write("5", certificate.replace("MII", "MIM")),
-            own.key.clone(),
-            "one of its certificates is damaged",
-            "copy",
-        ),
-        (files.write("6", b"0\x82\x01"), own.key.clone(), "there is no certificate in it", "openssl x509 -inform der"),
-        (files.write("7", ""), own.key, "there is no certificate in it", "give a PEM file"),
+        (files.write("3", &certificate[..200]), own.key.clone(), "PEM block has no END line", "copy the file again"),
+        (files.write("4", certificate.replace("MII", "M?I")), own.key.clone(), "a PEM block is corrupt", "copy"),
+        (files.write("5", certificate.replace("MII", "MIM")), own.key.clone(), "a certificate is corrupt", "copy"),
+        (files.write("6", b"0\x82\x01"), own.key.clone(), "contains no certificate", "openssl x509 -inform der"),
+        (files.write("7", ""), own.key, "contains no certificate", "provide a PEM file"),
     ];
     for (certificate, key, cause, hint) in rows {
-        let refused = files::check_expiry(&KeyFiles { certificate, key }).unwrap_err();
-        assert!(refused.to_string().contains(cause), "{refused}");
-        assert!(refused.hint.contains(hint), "{refused}: {}", refused.hint);
+        let error = files::check_expiry(&KeyFiles { certificate, key }).unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+        assert!(error.hint.contains(hint), "{error}: {}", error.hint);
     }
 }

@@ -8,37 +8,37 @@ use super::Cluster;
 use super::load::Load;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_killed_and_stopped_under_load_lose_nothing() {
+async fn killing_or_pausing_leaders_under_load_loses_no_writes() {
     let rounds: u32 = std::env::var("KILLS").ok().and_then(|kills| kills.parse().ok()).unwrap_or(3);
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster, cluster.follower().await);
     for round in 0..rounds {
-        load.progress(60).await;
+        load.wait_for_writes(60).await;
         let leader = cluster.leader().await;
         if round % 3 == 1 {
             // A paused leader does not know that it was deposed. It must not serve stale reads when it resumes.
             cluster.nodes[leader].signal(Signal::SIGSTOP);
             tokio::time::sleep(Duration::from_secs(3)).await;
-            cluster.leader_but(Some(leader)).await;
+            cluster.leader_except(Some(leader)).await;
             cluster.nodes[leader].signal(Signal::SIGCONT);
         } else {
             cluster.nodes[leader].kill();
-            cluster.leader_but(Some(leader)).await;
-            load.progress(30).await;
+            cluster.leader_except(Some(leader)).await;
+            load.wait_for_writes(30).await;
             cluster.nodes[leader].start().await;
         }
     }
-    load.progress(60).await;
+    load.wait_for_writes(60).await;
     for node in &cluster.nodes {
         node.signal(Signal::SIGKILL);
     }
     for node in &mut cluster.nodes {
-        node.ended();
+        node.wait_for_exit();
         node.spawn();
     }
     for node in &mut cluster.nodes {
-        node.serves().await;
+        node.wait_until_serving().await;
     }
-    load.progress(60).await;
-    println!("{rounds} leaders lost, {}", load.check(&cluster).await);
+    load.wait_for_writes(60).await;
+    println!("{rounds} failovers, {}", load.check(&cluster).await);
 }

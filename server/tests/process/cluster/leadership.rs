@@ -10,31 +10,31 @@ use super::Cluster;
 use super::load::Load;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_moves_on_request_and_before_a_leader_ends() {
-    let mut cluster = Cluster::of(3).await;
+async fn leadership_is_transferred_on_request_and_on_sigterm() {
+    let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster, 0);
     for _ in 0..3 {
         let (leader, target) = (cluster.leader().await, cluster.follower().await);
         let request = pb::MoveLeaderRequest { target_id: cluster.nodes[target].id().await };
-        let refused = cluster.nodes[target].maintenance().move_leader(request).await.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, "etcdserver: not leader"));
-        let moved = cluster.nodes[leader].maintenance().move_leader(request).await.unwrap();
-        assert_eq!(moved.into_inner(), pb::MoveLeaderResponse { header: None }, "as etcd's");
-        assert_eq!(cluster.leader_but(Some(leader)).await, target);
-        load.progress(20).await;
+        let status = cluster.nodes[target].maintenance().move_leader(request).await.unwrap_err();
+        assert_eq!((status.code(), status.message()), (Code::FailedPrecondition, "etcdserver: not leader"));
+        let response = cluster.nodes[leader].maintenance().move_leader(request).await.unwrap();
+        assert_eq!(response.into_inner(), pb::MoveLeaderResponse { header: None }, "no header, like etcd");
+        assert_eq!(cluster.leader_except(Some(leader)).await, target);
+        load.wait_for_writes(20).await;
     }
     let unknown = pb::MoveLeaderRequest { target_id: 1 };
-    let refused = cluster.nodes[cluster.leader().await].maintenance().move_leader(unknown).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, "etcdserver: bad leader transferee"));
+    let status = cluster.nodes[cluster.leader().await].maintenance().move_leader(unknown).await.unwrap_err();
+    assert_eq!((status.code(), status.message()), (Code::FailedPrecondition, "etcdserver: bad leader transferee"));
 
     let leader = cluster.leader().await;
-    let told = Instant::now();
+    let signalled_at = Instant::now();
     cluster.nodes[leader].signal(Signal::SIGTERM);
-    let next = cluster.leader_but(Some(leader)).await;
+    let next = cluster.leader_except(Some(leader)).await;
     // Faster than failure detection, which takes at least one election timeout (1 s).
-    assert!(told.elapsed() < Duration::from_millis(900), "a leader after {:?}", told.elapsed());
+    assert!(signalled_at.elapsed() < Duration::from_millis(900), "the transfer took {:?}", signalled_at.elapsed());
     cluster.nodes[next].put("after", "the leader").await;
-    let status = cluster.nodes[leader].ended();
+    let status = cluster.nodes[leader].wait_for_exit();
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(Signal::SIGTERM as i32));
     cluster.nodes[leader].start().await;
     load.check(&cluster).await;
@@ -42,25 +42,25 @@ async fn leadership_moves_on_request_and_before_a_leader_ends() {
 
 /// This happens when all members get SIGTERM at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_leads_no_longer_waits_for_no_heir() {
-    let mut cluster = Cluster::of(3).await;
+async fn shutdown_stops_waiting_for_transfer_once_leadership_is_lost() {
+    let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for other in (0..3).filter(|other| *other != leader) {
         cluster.nodes[other].pause();
     }
     cluster.nodes[leader].signal(Signal::SIGTERM);
-    cluster.nodes[leader].ended();
+    cluster.nodes[leader].wait_for_exit();
     let log = cluster.nodes[leader].home.log();
-    assert!(log.contains("leadership was not handed over") && !log.contains("not handed over in time"), "{log}");
+    assert!(log.contains("failed to transfer leadership") && !log.contains("leadership: timed out"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_writes_time_out_and_serializable_reads_go_on() {
-    let cluster = Cluster::of(3).await;
-    let alone = cluster.follower().await;
-    let node = &cluster.nodes[alone];
+async fn without_quorum_writes_time_out_and_serializable_reads_succeed() {
+    let cluster = Cluster::start(3).await;
+    let isolated = cluster.follower().await;
+    let node = &cluster.nodes[isolated];
     node.put("k", "before").await;
-    let others = || (0..3).filter(|other| *other != alone);
+    let others = || (0..3).filter(|other| *other != isolated);
     for other in others() {
         cluster.nodes[other].pause();
     }
@@ -68,7 +68,7 @@ async fn without_a_quorum_writes_time_out_and_serializable_reads_go_on() {
     // A write that timed out may still be applied once quorum returns, so use a key that the test never reads.
     let put = |value: &'static str| pb::PutRequest { key: "late".into(), value: value.into(), ..Default::default() };
     let (mut forwarding, mut waiting, mut reading) = (node.kv(), node.kv(), node.kv());
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     let leaderless = async {
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         waiting.put(put("never proposed")).await
@@ -76,14 +76,17 @@ async fn without_a_quorum_writes_time_out_and_serializable_reads_go_on() {
     let (forwarded, unproposed, read) =
         tokio::join!(forwarding.put(put("to a leader that is gone")), leaderless, reading.range(range(false)));
     // Each put waits for the request timeout: 5 s plus two election timeouts. The second one starts 2.5 s later.
-    assert!(Duration::from_millis(9_400) < asked.elapsed(), "they waited {:?}", asked.elapsed());
-    let text = |refused: tonic::Status| (refused.code(), refused.message().to_owned());
-    let late = (Code::Unavailable, "etcdserver: request timed out".to_owned());
-    assert_eq!(text(forwarded.unwrap_err()), late);
-    assert_eq!(text(unproposed.unwrap_err()), (Code::DeadlineExceeded, "context deadline exceeded".to_owned()));
-    let lost = (Code::Unavailable, "etcdserver: leader changed".to_owned());
-    let refused = text(read.unwrap_err());
-    assert!(refused == late || refused == lost, "{refused:?}");
+    assert!(Duration::from_millis(9_400) < sent_at.elapsed(), "the requests took only {:?}", sent_at.elapsed());
+    let code_and_message = |status: tonic::Status| (status.code(), status.message().to_owned());
+    let timed_out = (Code::Unavailable, "etcdserver: request timed out".to_owned());
+    assert_eq!(code_and_message(forwarded.unwrap_err()), timed_out);
+    assert_eq!(
+        code_and_message(unproposed.unwrap_err()),
+        (Code::DeadlineExceeded, "context deadline exceeded".to_owned())
+    );
+    let leader_changed = (Code::Unavailable, "etcdserver: leader changed".to_owned());
+    let read_error = code_and_message(read.unwrap_err());
+    assert!(read_error == timed_out || read_error == leader_changed, "{read_error:?}");
     let local = node.kv().range(range(true)).await.unwrap().into_inner();
     assert_eq!(local.kvs[0].value, "before");
     for other in others() {
@@ -95,5 +98,5 @@ async fn without_a_quorum_writes_time_out_and_serializable_reads_go_on() {
         let read = node.kv().range(range(false)).await.unwrap().into_inner();
         assert_eq!(read.kvs[0].value, "after");
     }
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }

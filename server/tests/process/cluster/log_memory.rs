@@ -62,7 +62,7 @@ async fn start_and_catch_up(node: &mut Node, puts: u64) -> Sampler {
     let last = Bytes::from(format!("{puts:010}").repeat(VALUE_BYTES / 10));
     let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     // The time grows with the size of the WAL.
-    let timeout = super::PATIENCE * u32::try_from(2 + puts / 100).unwrap();
+    let timeout = super::TIMEOUT * u32::try_from(2 + puts / 100).unwrap();
     let caught_up = async {
         loop {
             let response = node.kv().range(range.clone()).await;
@@ -77,7 +77,7 @@ async fn start_and_catch_up(node: &mut Node, puts: u64) -> Sampler {
 }
 
 async fn single_member(budget_mib: u64, puts: u64) {
-    let mut cluster = Cluster::of_with(1, &[&format!("--memory-budget={budget_mib}MiB")]).await;
+    let mut cluster = Cluster::start_with_flags(1, &[&format!("--memory-budget={budget_mib}MiB")]).await;
     let node = &mut cluster.nodes[0];
     let sampler = Sampler::start(node);
     overwrite(node, puts).await;
@@ -85,7 +85,7 @@ async fn single_member(budget_mib: u64, puts: u64) {
     node.kill();
     start_and_catch_up(node, puts).await.check("restart after SIGKILL", budget_mib);
     node.signal(Signal::SIGTERM);
-    node.ended();
+    node.wait_for_exit();
     start_and_catch_up(node, puts).await.check("restart after SIGTERM", budget_mib);
     node.kill();
     // Without a snapshot record in the WAL, the store is rebuilt from the first entry.
@@ -98,18 +98,18 @@ async fn single_member(budget_mib: u64, puts: u64) {
 /// Returns whether the follower that missed the writes was sent a snapshot.
 async fn stopped_follower(budget_mib: u64, puts: u64, flags: &[&str]) -> bool {
     let budget = format!("--memory-budget={budget_mib}MiB");
-    let mut cluster = Cluster::of_with(3, &[&[budget.as_str()], flags].concat()).await;
+    let mut cluster = Cluster::start_with_flags(3, &[&[budget.as_str()], flags].concat()).await;
     let leader = cluster.leader().await;
     let (follower, stopped) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.nodes[stopped].kill();
     let samplers =
-        [("leader", leader), ("follower", follower)].map(|(role, at)| (role, Sampler::start(&cluster.nodes[at])));
+        [("leader", leader), ("follower", follower)].map(|(role, index)| (role, Sampler::start(&cluster.nodes[index])));
     overwrite(&cluster.nodes[leader], puts).await;
     start_and_catch_up(&mut cluster.nodes[stopped], puts).await.check("follower that catches up", budget_mib);
     for (role, sampler) in samplers {
         sampler.check(role, budget_mib);
     }
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
     cluster.nodes[stopped].home.log().contains(SNAPSHOT_RECEIVED)
 }
 

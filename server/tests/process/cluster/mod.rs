@@ -2,9 +2,9 @@
 //! is verified afterwards.
 
 mod corruption;
-mod damage;
+mod disk_faults;
 mod downgrade;
-mod forced;
+mod force_new_cluster;
 mod growth;
 mod kills;
 mod leadership;
@@ -13,7 +13,7 @@ mod leases;
 mod load;
 mod log_memory;
 mod removal;
-mod slow;
+mod slow_requests;
 mod snapshot;
 mod tenants;
 mod wiped;
@@ -32,9 +32,9 @@ use tonic::transport::{Channel, Endpoint};
 use crate::member::{Home, Member, free_port};
 
 /// General timeout, long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one request. A paused process never responds.
-const REQUEST: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One member, and a client channel that survives its restarts.
 pub(crate) struct Node {
@@ -46,9 +46,9 @@ pub(crate) struct Node {
 impl Node {
     fn new(directory: &TempDir, number: usize) -> Self {
         let name = format!("m{number}");
-        let home = Home::of_cluster(&directory.path().join(&name), &name, free_port(), free_port());
+        let home = Home::cluster_member(&directory.path().join(&name), &name, free_port(), free_port());
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
-        Self { home, channel: endpoint.connect_timeout(REQUEST).timeout(PATIENCE).connect_lazy(), process: None }
+        Self { home, channel: endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(TIMEOUT).connect_lazy(), process: None }
     }
 
     pub(crate) fn kv(&self) -> KvClient<Channel> {
@@ -81,30 +81,30 @@ impl Node {
     }
 
     /// Waits until the member serves linearizable reads.
-    pub(crate) async fn serves(&mut self) {
-        self.home.serves(self.process.as_mut().unwrap()).await;
+    pub(crate) async fn wait_until_serving(&mut self) {
+        self.home.wait_until_serving(self.process.as_mut().unwrap()).await;
     }
 
     pub(crate) async fn start(&mut self) {
         self.spawn();
-        self.serves().await;
+        self.wait_until_serving().await;
     }
 
     /// Waits for the process to exit.
-    pub(crate) fn ended(&mut self) -> std::process::ExitStatus {
+    pub(crate) fn wait_for_exit(&mut self) -> std::process::ExitStatus {
         self.process.take().unwrap().wait()
     }
 
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::SIGKILL);
-        self.ended();
+        self.wait_for_exit();
     }
 
     /// The member's status, or `None` on an error or timeout.
     pub(crate) async fn status(&self) -> Option<pb::StatusResponse> {
         let mut client = self.maintenance();
-        let asked = tokio::time::timeout(REQUEST, client.status(pb::StatusRequest {})).await;
-        Some(asked.ok()?.ok()?.into_inner())
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, client.status(pb::StatusRequest {})).await;
+        Some(result.ok()?.ok()?.into_inner())
     }
 
     pub(crate) async fn id(&self) -> u64 {
@@ -113,13 +113,13 @@ impl Node {
 
     /// Puts a key, retrying until it succeeds. Returns the revision.
     pub(crate) async fn put(&self, key: &str, value: &str) -> i64 {
-        let (mut client, began) = (self.kv(), Instant::now());
+        let (mut client, started) = (self.kv(), Instant::now());
         loop {
             let put =
                 pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-            match tokio::time::timeout(REQUEST, client.put(put)).await {
+            match tokio::time::timeout(REQUEST_TIMEOUT, client.put(put)).await {
                 Ok(Ok(response)) => return response.into_inner().header.unwrap().revision,
-                failed => assert!(began.elapsed() < PATIENCE, "{failed:?}\n{}", self.home.log()),
+                failure => assert!(started.elapsed() < TIMEOUT, "{failure:?}\n{}", self.home.log()),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -133,32 +133,32 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts a new cluster and waits until all members serve.
-    pub(crate) async fn of(count: usize) -> Self {
-        Self::of_with(count, &[]).await
+    pub(crate) async fn start(count: usize) -> Self {
+        Self::start_with_flags(count, &[]).await
     }
 
     /// Starts a new cluster with extra flags for every member.
-    pub(crate) async fn of_with(count: usize, flags: &[&str]) -> Self {
+    pub(crate) async fn start_with_flags(count: usize, flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes: Vec<_> = (0..count).map(|number| Node::new(&directory, number)).collect();
-        let all = nodes.iter().map(|node| node.home.in_cluster()).collect::<Vec<_>>().join(",");
+        let initial_cluster = nodes.iter().map(|node| node.home.initial_cluster_entry()).collect::<Vec<_>>().join(",");
         for node in &mut nodes {
-            node.home.place(&all, "new");
-            node.home.add(flags);
+            node.home.set_initial_cluster(&initial_cluster, "new");
+            node.home.add_args(flags);
             node.spawn();
         }
         for node in &mut nodes {
-            node.serves().await;
+            node.wait_until_serving().await;
         }
         Self { nodes, directory }
     }
 
-    /// Waits for a running member other than `not` to report itself as leader, and returns its index.
-    pub(crate) async fn leader_but(&self, not: Option<usize>) -> usize {
-        let began = Instant::now();
+    /// Waits for a running member other than `excluded` to report itself as leader, and returns its index.
+    pub(crate) async fn leader_except(&self, excluded: Option<usize>) -> usize {
+        let started = Instant::now();
         loop {
             for (i, node) in self.nodes.iter().enumerate() {
-                if not == Some(i) || !node.is_running() {
+                if excluded == Some(i) || !node.is_running() {
                     continue;
                 }
                 if let Some(status) = node.status().await
@@ -167,13 +167,13 @@ impl Cluster {
                     return i;
                 }
             }
-            assert!(began.elapsed() < PATIENCE, "nobody leads: {}", self.logs());
+            assert!(started.elapsed() < TIMEOUT, "no leader: {}", self.logs());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     pub(crate) async fn leader(&self) -> usize {
-        self.leader_but(None).await
+        self.leader_except(None).await
     }
 
     pub(crate) async fn follower(&self) -> usize {
@@ -181,8 +181,8 @@ impl Cluster {
     }
 
     /// Waits until all running members have the same hash at the same revision, and returns that revision.
-    pub(crate) async fn agree(&self) -> i64 {
-        let began = Instant::now();
+    pub(crate) async fn wait_for_convergence(&self) -> i64 {
+        let started = Instant::now();
         loop {
             let mut hashes = Vec::new();
             for node in self.nodes.iter().filter(|node| node.is_running()) {
@@ -193,50 +193,50 @@ impl Cluster {
             if hashes.iter().all(|hash| *hash == hashes[0]) {
                 return hashes[0].0;
             }
-            assert!(began.elapsed() < PATIENCE, "they do not agree: {hashes:?}\n{}", self.logs());
+            assert!(started.elapsed() < TIMEOUT, "hashes differ: {hashes:?}\n{}", self.logs());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Kills a member, then writes more entries than the others retain with `--snapshot-catchup-entries=5`.
-    pub(crate) async fn miss_entries(&mut self, away: usize, value: &str) {
-        self.nodes[away].kill();
+    pub(crate) async fn miss_entries(&mut self, lagging: usize, value: &str) {
+        self.nodes[lagging].kill();
         for _ in 0..30 {
-            self.nodes[(away + 1) % self.nodes.len()].put("missed", value).await;
+            self.nodes[(lagging + 1) % self.nodes.len()].put("missed", value).await;
         }
     }
 
     /// Adds a new member to the cluster and then starts it.
-    pub(crate) async fn add(&mut self, by: usize, is_learner: bool) -> u64 {
+    pub(crate) async fn add(&mut self, via: usize, is_learner: bool) -> u64 {
         let node = Node::new(&self.directory, self.nodes.len());
         self.nodes.push(node);
-        self.join(by, self.nodes.len() - 1, is_learner).await
+        self.join(via, self.nodes.len() - 1, is_learner).await
     }
 
     /// Adds an existing node with an empty data directory to the cluster, and starts it.
-    pub(crate) async fn join(&mut self, by: usize, joining: usize, is_learner: bool) -> u64 {
+    pub(crate) async fn join(&mut self, via: usize, joining: usize, is_learner: bool) -> u64 {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![self.nodes[joining].home.peer_url()], is_learner };
-        let began = Instant::now();
-        let added = loop {
+        let started = Instant::now();
+        let response = loop {
             // Rejected while another membership change is in progress or a member is not connected yet.
-            match self.nodes[by].cluster().member_add(request.clone()).await {
-                Ok(added) => break added.into_inner(),
-                Err(refused) => assert!(began.elapsed() < PATIENCE, "{refused}"),
+            match self.nodes[via].cluster().member_add(request.clone()).await {
+                Ok(response) => break response.into_inner(),
+                Err(status) => assert!(started.elapsed() < TIMEOUT, "{status}"),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
-        let urls: Vec<_> = added.members.iter().flat_map(|member| &member.peer_ur_ls).collect();
-        let named = self.nodes.iter().filter(|node| urls.contains(&&node.home.peer_url()));
-        let all = named.map(|node| node.home.in_cluster()).collect::<Vec<_>>().join(",");
-        self.nodes[joining].home.place(&all, "existing");
+        let urls: Vec<_> = response.members.iter().flat_map(|member| &member.peer_ur_ls).collect();
+        let listed = self.nodes.iter().filter(|node| urls.contains(&&node.home.peer_url()));
+        let initial_cluster = listed.map(|node| node.home.initial_cluster_entry()).collect::<Vec<_>>().join(",");
+        self.nodes[joining].home.set_initial_cluster(&initial_cluster, "existing");
         self.nodes[joining].spawn();
-        added.member.unwrap().id
+        response.member.unwrap().id
     }
 
-    pub(crate) async fn remove(&self, by: usize, id: u64) {
-        let began = Instant::now();
-        while let Err(refused) = self.nodes[by].cluster().member_remove(pb::MemberRemoveRequest { id }).await {
-            assert!(began.elapsed() < PATIENCE, "{refused}");
+    pub(crate) async fn remove(&self, via: usize, id: u64) {
+        let started = Instant::now();
+        while let Err(status) = self.nodes[via].cluster().member_remove(pb::MemberRemoveRequest { id }).await {
+            assert!(started.elapsed() < TIMEOUT, "{status}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -253,12 +253,12 @@ impl Cluster {
 }
 
 /// Promotes a learner as soon as it has caught up.
-async fn promote(cluster: &Cluster, by: usize, id: u64) {
-    let began = Instant::now();
-    while let Err(refused) = cluster.nodes[by].cluster().member_promote(pb::MemberPromoteRequest { id }).await {
-        let behind = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, behind));
-        assert!(began.elapsed() < PATIENCE, "{}", cluster.logs());
+async fn promote(cluster: &Cluster, via: usize, id: u64) {
+    let started = Instant::now();
+    while let Err(status) = cluster.nodes[via].cluster().member_promote(pb::MemberPromoteRequest { id }).await {
+        let not_in_sync = "etcdserver: can only promote a learner member which is in sync with leader";
+        assert_eq!((status.code(), status.message()), (Code::FailedPrecondition, not_in_sync));
+        assert!(started.elapsed() < TIMEOUT, "{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

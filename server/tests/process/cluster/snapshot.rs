@@ -15,7 +15,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 
-use super::{Cluster, Node, PATIENCE};
+use super::{Cluster, Node, TIMEOUT};
 use crate::member::free_port;
 
 /// More entries than a leader sends to an unresponsive follower.
@@ -23,34 +23,34 @@ const MISSED: i64 = 700;
 /// Two stream types, in both directions, with two peers.
 const STREAMS: usize = 8;
 
-fn create() -> pb::WatchRequest {
+fn create_request() -> pb::WatchRequest {
     let create = pb::WatchCreateRequest { key: "k".into(), prev_kv: true, ..Default::default() };
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
 async fn watch(node: &Node) -> Streaming<pb::WatchResponse> {
-    let asked = tokio_stream::iter([create()]);
+    let requests = tokio_stream::iter([create_request()]);
     let mut client = pb::watch_client::WatchClient::new(node.channel.clone());
-    let mut stream = client.watch(asked.chain(tokio_stream::pending())).await.unwrap().into_inner();
-    assert!(next(&mut stream).await.created);
+    let mut stream = client.watch(requests.chain(tokio_stream::pending())).await.unwrap().into_inner();
+    assert!(next_response(&mut stream).await.created);
     stream
 }
 
-async fn next(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
-    let answer = tokio::time::timeout(PATIENCE, stream.message()).await.expect("an answer in time");
-    answer.expect("the stream goes on").expect("and does not end")
+async fn next_response(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
+    let response = tokio::time::timeout(TIMEOUT, stream.message()).await.expect("watch response timed out");
+    response.expect("watch stream failed").expect("watch stream ended")
 }
 
-/// Runs serializable reads until `is_over` is set. Every read must succeed, and the revision must never decrease.
-async fn read_on(node: &Node, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
+/// Runs serializable reads until `stop` is set. Every read must succeed, and the revision must never decrease.
+async fn spawn_reader(node: &Node, stop: Arc<AtomicBool>) -> JoinHandle<()> {
     // A connection without a timeout, because the member will be paused.
     let address = format!("http://127.0.0.1:{}", node.home.client_port);
-    let (mut client, mut seen) = (pb::kv_client::KvClient::connect(address).await.unwrap(), 0);
+    let (mut client, mut last_revision) = (pb::kv_client::KvClient::connect(address).await.unwrap(), 0);
     tokio::spawn(async move {
-        while !is_over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
-            let revision = client.range(range).await.expect("a read").into_inner().header.unwrap().revision;
-            assert!(std::mem::replace(&mut seen, revision) <= revision);
+            let revision = client.range(range).await.expect("read failed").into_inner().header.unwrap().revision;
+            assert!(std::mem::replace(&mut last_revision, revision) <= revision);
         }
     })
 }
@@ -58,94 +58,97 @@ async fn read_on(node: &Node, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
 /// Pauses a member once its peer streams are open. Before that, messages posted to it are lost, and the leader would
 /// send it a snapshot of that early state.
 async fn pause(node: &Node) {
-    let began = Instant::now();
+    let started = Instant::now();
     while node.home.log().matches("established TCP streaming connection").count() < STREAMS {
-        assert!(began.elapsed() < PATIENCE, "{}", node.home.log());
+        assert!(started.elapsed() < TIMEOUT, "{}", node.home.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     node.pause();
 }
 
 /// Pauses a member and writes until the others have compacted the entries it needs. Returns the last revision.
-pub(super) async fn leave_behind(cluster: &Cluster, away: usize) -> i64 {
-    pause(&cluster.nodes[away]).await;
+pub(super) async fn make_lag(cluster: &Cluster, lagging: usize) -> i64 {
+    pause(&cluster.nodes[lagging]).await;
     let mut revision = 0;
     for number in 0..MISSED {
-        revision = cluster.nodes[(away + 1) % 3].put("k", &number.to_string()).await;
+        revision = cluster.nodes[(lagging + 1) % 3].put("k", &number.to_string()).await;
     }
     revision
 }
 
 /// A cluster in which one follower serves a watcher and a reader.
-struct Served {
+struct Fixture {
     cluster: Cluster,
-    away: usize,
+    lagging: usize,
     stream: Streaming<pb::WatchResponse>,
-    is_over: Arc<AtomicBool>,
-    reading: JoinHandle<()>,
+    stop: Arc<AtomicBool>,
+    reader: JoinHandle<()>,
 }
 
-impl Served {
+impl Fixture {
     /// Also returns the revision after which the watcher starts.
     async fn start() -> (Self, i64) {
-        let cluster = Cluster::of_with(3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]).await;
-        let away = cluster.follower().await;
-        let revision = cluster.nodes[away].put("k", "first").await;
-        let (stream, is_over) = (watch(&cluster.nodes[away]).await, Arc::new(AtomicBool::new(false)));
-        let reading = read_on(&cluster.nodes[away], Arc::clone(&is_over)).await;
-        (Self { cluster, away, stream, is_over, reading }, revision)
+        let cluster = Cluster::start_with_flags(3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]).await;
+        let lagging = cluster.follower().await;
+        let revision = cluster.nodes[lagging].put("k", "first").await;
+        let (stream, stop) = (watch(&cluster.nodes[lagging]).await, Arc::new(AtomicBool::new(false)));
+        let reader = spawn_reader(&cluster.nodes[lagging], Arc::clone(&stop)).await;
+        (Self { cluster, lagging, stream, stop, reader }, revision)
     }
 
     /// Checks that the follower installed a snapshot, that no read failed, and that it has all data after a kill and
     /// restart.
     async fn finish(self) {
-        let Self { mut cluster, away, is_over, reading, .. } = self;
-        let written = cluster.nodes[away].put("k", "last").await;
-        is_over.store(true, Ordering::Relaxed);
-        reading.await.unwrap();
-        cluster.nodes[away].home.logs("applied snapshot").await;
-        cluster.nodes[away].home.logs(r#""format":"Rows""#).await;
-        assert!(0 < cluster.nodes[away].process.as_ref().unwrap().niceness("detcd-install"), "others go first");
-        cluster.nodes[away].kill();
-        cluster.nodes[away].start().await;
-        assert!(written <= cluster.agree().await);
+        let Self { mut cluster, lagging, stop, reader, .. } = self;
+        let written = cluster.nodes[lagging].put("k", "last").await;
+        stop.store(true, Ordering::Relaxed);
+        reader.await.unwrap();
+        cluster.nodes[lagging].home.wait_for_log("applied snapshot").await;
+        cluster.nodes[lagging].home.wait_for_log(r#""format":"Rows""#).await;
+        assert!(
+            0 < cluster.nodes[lagging].process.as_ref().unwrap().niceness("detcd-install"),
+            "the install thread has low priority"
+        );
+        cluster.nodes[lagging].kill();
+        cluster.nodes[lagging].start().await;
+        assert!(written <= cluster.wait_for_convergence().await);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_gets_what_its_member_missed_out_of_a_leaders_store() {
-    let (mut served, mut told) = Served::start().await;
-    let last = leave_behind(&served.cluster, served.away).await;
-    served.cluster.nodes[served.away].signal(Signal::SIGCONT);
-    while told < last {
-        for event in next(&mut served.stream).await.events {
-            assert_eq!((event.prev_kv.unwrap().mod_revision, event.kv.unwrap().mod_revision), (told, told + 1));
-            told += 1;
+async fn watcher_gets_missed_events_from_installed_snapshot() {
+    let (mut fixture, mut revision) = Fixture::start().await;
+    let last = make_lag(&fixture.cluster, fixture.lagging).await;
+    fixture.cluster.nodes[fixture.lagging].signal(Signal::SIGCONT);
+    while revision < last {
+        for event in next_response(&mut fixture.stream).await.events {
+            assert_eq!((event.prev_kv.unwrap().mod_revision, event.kv.unwrap().mod_revision), (revision, revision + 1));
+            revision += 1;
         }
     }
-    served.finish().await;
+    fixture.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_is_told_that_a_leaders_store_is_compacted() {
-    let (mut served, _) = Served::start().await;
-    let (node, other) = (&served.cluster.nodes[served.away], &served.cluster.nodes[(served.away + 1) % 3]);
-    let last = leave_behind(&served.cluster, served.away).await;
+async fn watcher_is_cancelled_if_installed_snapshot_is_compacted() {
+    let (mut fixture, _) = Fixture::start().await;
+    let (node, other) = (&fixture.cluster.nodes[fixture.lagging], &fixture.cluster.nodes[(fixture.lagging + 1) % 3]);
+    let last = make_lag(&fixture.cluster, fixture.lagging).await;
     other.kv().compact(pb::CompactionRequest { revision: last, physical: true }).await.unwrap();
     node.signal(Signal::SIGCONT);
-    let ended = loop {
-        let answer = next(&mut served.stream).await;
-        if answer.events.is_empty() {
-            break answer;
+    let cancellation = loop {
+        let response = next_response(&mut fixture.stream).await;
+        if response.events.is_empty() {
+            break response;
         }
     };
-    assert_eq!((ended.canceled, ended.compact_revision), (true, last));
+    assert_eq!((cancellation.canceled, cancellation.compact_revision), (true, last));
     node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
-    served.finish().await;
+    fixture.finish().await;
 }
 
 /// Proxies connections to `port`, but cuts the first row snapshot transfer after 1 MiB.
-async fn cut_first_rows(listener: TcpListener, port: u16) {
+async fn truncating_proxy(listener: TcpListener, port: u16) {
     let has_cut = Arc::new(AtomicBool::new(false));
     while let Ok((mut from, _)) = listener.accept().await {
         let has_cut = Arc::clone(&has_cut);
@@ -163,17 +166,17 @@ async fn cut_first_rows(listener: TcpListener, port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_that_are_cut_off_leave_nothing_and_are_sent_again() {
-    let mut cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5"]).await;
-    let away = cluster.follower().await;
-    cluster.miss_entries(away, &"v".repeat(100_000)).await;
-    let (node, port) = (&mut cluster.nodes[away], free_port());
-    tokio::spawn(cut_first_rows(TcpListener::bind(("127.0.0.1", node.home.peer_port)).await.unwrap(), port));
-    node.home.add(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+async fn truncated_snapshot_leaves_no_files_and_is_resent() {
+    let mut cluster = Cluster::start_with_flags(3, &["--snapshot-catchup-entries=5"]).await;
+    let lagging = cluster.follower().await;
+    cluster.miss_entries(lagging, &"v".repeat(100_000)).await;
+    let (node, port) = (&mut cluster.nodes[lagging], free_port());
+    tokio::spawn(truncating_proxy(TcpListener::bind(("127.0.0.1", node.home.peer_port)).await.unwrap(), port));
+    node.home.add_args(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
     node.start().await;
-    node.home.logs("it was cut off").await;
-    cluster.agree().await;
-    let files = std::fs::read_dir(cluster.nodes[away].home.data_dir().join("member")).unwrap();
+    node.home.wait_for_log("the stream is truncated").await;
+    cluster.wait_for_convergence().await;
+    let files = std::fs::read_dir(cluster.nodes[lagging].home.data_dir().join("member")).unwrap();
     let names: Vec<String> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
     assert!(!names.iter().any(|name| name.starts_with("lmdb.")), "{names:?}");
 }
@@ -185,10 +188,10 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_whose_token_went_with_a_leaders_store_is_told_to_come_again() {
-    let cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5", "--bcrypt-cost=4"]).await;
-    let away = cluster.follower().await;
-    let (node, other) = (&cluster.nodes[away], &cluster.nodes[(away + 1) % 3]);
+async fn stream_whose_token_is_lost_in_snapshot_install_gets_unavailable() {
+    let cluster = Cluster::start_with_flags(3, &["--snapshot-catchup-entries=5", "--bcrypt-cost=4"]).await;
+    let lagging = cluster.follower().await;
+    let (node, other) = (&cluster.nodes[lagging], &cluster.nodes[(lagging + 1) % 3]);
     let mut auth = pb::auth_client::AuthClient::new(other.channel.clone());
     let root = || "root".to_owned();
     auth.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
@@ -196,11 +199,11 @@ async fn a_stream_whose_token_went_with_a_leaders_store_is_told_to_come_again() 
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     let login = auth.authenticate(pb::AuthenticateRequest { name: root(), password: root() });
     let token = login.await.unwrap().into_inner().token;
-    let (ask, asked) = mpsc::channel(1);
+    let (sender, requests) = mpsc::channel(1);
     let mut watches = pb::watch_client::WatchClient::new(node.channel.clone());
-    let mut stream = watches.watch(with_token(&token, ReceiverStream::new(asked))).await.unwrap().into_inner();
-    ask.send(create()).await.unwrap();
-    assert!(!next(&mut stream).await.canceled);
+    let mut stream = watches.watch(with_token(&token, ReceiverStream::new(requests))).await.unwrap().into_inner();
+    sender.send(create_request()).await.unwrap();
+    assert!(!next_response(&mut stream).await.canceled);
 
     pause(node).await;
     for _ in 0..MISSED {
@@ -208,7 +211,7 @@ async fn a_stream_whose_token_went_with_a_leaders_store_is_told_to_come_again() 
     }
     auth.role_add(with_token(&token, pb::AuthRoleAddRequest { name: "new".to_owned() })).await.unwrap();
     node.signal(Signal::SIGCONT);
-    node.home.logs("applied snapshot").await;
-    ask.send(create()).await.unwrap();
+    node.home.wait_for_log("applied snapshot").await;
+    sender.send(create_request()).await.unwrap();
     assert_eq!(stream.message().await.unwrap_err().code(), Code::Unavailable);
 }

@@ -55,16 +55,16 @@ async fn is_accepted(port: u16, config: ClientConfig) -> bool {
 }
 
 /// Both ports require client certificates.
-fn secured(directory: &Path, own: &str) -> Home {
+fn with_mutual_tls(directory: &Path, certificate: &str) -> Home {
     let mut home = Home::new(directory);
     let [client, peer] = [home.client_port, home.peer_port].map(|port| format!("https://127.0.0.1:{port}"));
-    home.add(&["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    home.add(&["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    home.add(&[&format!("--initial-cluster=a={peer}"), "--peer-skip-client-san-verification"]);
-    let (own, trusted) = (fixture(&format!("{own}.pem")), fixture("trusted.crt"));
+    home.add_args(&["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    home.add_args(&["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    home.add_args(&[&format!("--initial-cluster=a={peer}"), "--peer-skip-client-san-verification"]);
+    let (certificate, trusted) = (fixture(&format!("{certificate}.pem")), fixture("trusted.crt"));
     for port in ["", "peer-"] {
-        home.add(&[&format!("--{port}cert-file={own}"), &format!("--{port}key-file={own}")]);
-        home.add(&[&format!("--{port}trusted-ca-file={trusted}"), &format!("--{port}client-cert-auth")]);
+        home.add_args(&[&format!("--{port}cert-file={certificate}"), &format!("--{port}key-file={certificate}")]);
+        home.add_args(&[&format!("--{port}trusted-ca-file={trusted}"), &format!("--{port}client-cert-auth")]);
     }
     home
 }
@@ -76,11 +76,11 @@ struct Server {
 }
 
 impl Server {
-    async fn start(own: &str, args: &[&str]) -> Self {
+    async fn start(certificate: &str, args: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let home = secured(directory.path(), own).with(args);
+        let home = with_mutual_tls(directory.path(), certificate).with_args(args);
         let member = home.spawn();
-        home.logs("ready to serve client requests").await;
+        home.wait_for_log("ready to serve client requests").await;
         Self { _member: member, home, _directory: directory }
     }
 
@@ -121,7 +121,7 @@ async fn a_pinned_leaf_authenticates_itself_but_cannot_sign() {
     assert!(is_accepted(server.home.client_port, config("pinned")).await);
     assert_eq!(server.is_root("pinned").await, [false; 2]);
     assert_eq!(server.is_root("signed-by-pinned").await, [false; 2]);
-    server.home.logs("is not a CA, so it cannot sign certificates").await;
+    server.home.wait_for_log("is not a CA, so it cannot sign certificates").await;
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn the_path_length_of_a_trusted_ca_applies() {
     let server = Server::with_root().await;
     assert_eq!(server.is_root("below-pathlen0").await, [true; 2]);
     assert_eq!(server.is_root("beyond-pathlen0").await, [false; 2]);
-    server.home.logs("exceeds the path length constraint").await;
+    server.home.wait_for_log("exceeds the path length constraint").await;
 }
 
 #[tokio::test]
@@ -160,8 +160,8 @@ async fn a_wildcard_may_be_followed_by_a_single_label() {
         assert!(is_accepted(port, config("wildcard")).await);
         assert!(!is_accepted(port, config("server")).await);
     }
-    let trusted = Some(fixture("trusted.crt").into());
-    let port = detcd_server::config::tls::PortTls { trusted, ..Default::default() };
+    let trusted_ca = Some(fixture("trusted.crt").into());
+    let port = detcd_server::config::tls::PortTls { trusted_ca, ..Default::default() };
     let (verifier, _) = Verifier::new(&port).unwrap();
     let wildcard = CertificateDer::from_pem_file(fixture("wildcard.pem")).unwrap();
     for (host, is_valid) in [("etcd-0.etcd", true), ("etcd", false), ("a.etcd-0.etcd", false)] {
@@ -172,17 +172,17 @@ async fn a_wildcard_may_be_followed_by_a_single_label() {
 
 #[tokio::test]
 async fn a_member_serves_with_a_version_1_certificate_or_an_unusual_rsa_key() {
-    for (own, version) in [("v1", "TLS1.3"), ("rsa2560", "TLS1.3"), ("rsa2560", "TLS1.2")] {
-        let server = Server::start(own, &["--tls-max-version", version]).await;
+    for (certificate, version) in [("v1", "TLS1.3"), ("rsa2560", "TLS1.3"), ("rsa2560", "TLS1.2")] {
+        let server = Server::start(certificate, &["--tls-max-version", version]).await;
         // A version 1 certificate cannot name a host. The handshake signature is verified nonetheless.
-        let config = client::config(Some(&key_files(own)), None, true).unwrap();
-        assert!(is_accepted(server.home.client_port, config).await, "{own} {version}");
+        let config = client::config(Some(&key_files(certificate)), None, true).unwrap();
+        assert!(is_accepted(server.home.client_port, config).await, "{certificate} {version}");
     }
 }
 
 #[tokio::test]
 async fn a_certificate_without_its_private_key_is_refused() {
-    let identity = |name| detcd_server::tls::files::identity(&key_files(name)).unwrap().certified;
+    let identity = |name| detcd_server::tls::files::load_identity(&key_files(name)).unwrap().certified;
     for version in ["TLS1.2", "TLS1.3"] {
         let server = Server::start("server", &["--tls-max-version", version]).await;
         for (certificate, key, is_valid) in [("bmp", "bmp", true), ("bmp", "pinned", false), ("v1", "rsa2560", false)] {
@@ -198,18 +198,19 @@ async fn a_certificate_without_its_private_key_is_refused() {
 async fn the_first_key_share_of_a_client_is_used_without_a_hello_retry_request() {
     use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
     let server = Server::start("server", &[]).await;
-    let usual = config("server");
-    let all = usual.crypto_provider().kx_groups.clone();
+    let default_config = config("server");
+    let all = default_config.crypto_provider().kx_groups.clone();
     for (kx_groups, expected) in [
         (all, NamedGroup::X25519MLKEM768),
         (vec![X25519, SECP256R1, SECP384R1], NamedGroup::X25519),
         (vec![SECP256R1, SECP384R1], NamedGroup::secp256r1),
         (vec![SECP384R1, X25519], NamedGroup::secp384r1),
     ] {
-        let provider = Arc::new(CryptoProvider { kx_groups, ..CryptoProvider::clone(usual.crypto_provider()) });
+        let provider =
+            Arc::new(CryptoProvider { kx_groups, ..CryptoProvider::clone(default_config.crypto_provider()) });
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Verifier::of_anybody()));
-        let config = builder.with_client_cert_resolver(Arc::clone(&usual.client_auth_cert_resolver));
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Verifier::accept_any()));
+        let config = builder.with_client_cert_resolver(Arc::clone(&default_config.client_auth_cert_resolver));
         let stream = connect(server.home.client_port, config).await.unwrap();
         let connection = stream.get_ref().1;
         assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), expected);
@@ -219,18 +220,19 @@ async fn the_first_key_share_of_a_client_is_used_without_a_hello_retry_request()
 
 /// The parser reads unauthenticated input, and a panic would abort the member.
 #[test]
-fn a_damaged_certificate_is_refused_without_a_panic() {
-    let trusted = Some(fixture("trusted.crt").into());
-    let (verifier, _) = Verifier::new(&detcd_server::config::tls::PortTls { trusted, ..Default::default() }).unwrap();
+fn corrupt_certificate_is_rejected_without_a_panic() {
+    let trusted_ca = Some(fixture("trusted.crt").into());
+    let (verifier, _) =
+        Verifier::new(&detcd_server::config::tls::PortTls { trusted_ca, ..Default::default() }).unwrap();
     let is_valid = |der: &[u8]| verifier.verify_client_cert(&der.into(), &[], UnixTime::now()).is_ok();
     let intact = CertificateDer::from_pem_file(fixture("extensions.pem")).unwrap();
     assert!(is_valid(&intact));
     for position in 0..intact.len() {
         assert!(!is_valid(&intact[..position]));
         for byte in [0, 0x80, 0xFF, intact[position] ^ 1].into_iter().filter(|byte| *byte != intact[position]) {
-            let mut damaged = intact.to_vec();
-            damaged[position] = byte;
-            assert!(!is_valid(&damaged), "byte {position} set to {byte}");
+            let mut corrupt = intact.to_vec();
+            corrupt[position] = byte;
+            assert!(!is_valid(&corrupt), "byte {position} set to {byte}");
         }
     }
 }
@@ -241,19 +243,19 @@ async fn a_rejected_peer_backs_off_and_logs_why() {
     let rejecting = Server::start("server", &[]).await;
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let mut home = secured(directory.path(), "signed-by-pinned");
+    let mut home = with_mutual_tls(directory.path(), "signed-by-pinned");
     let cluster = format!("a=https://127.0.0.1:{},b=https://{}", home.peer_port, relay.local_addr().unwrap());
-    home.add(&["--initial-cluster", &cluster]);
+    home.add_args(&["--initial-cluster", &cluster]);
     let (target, (count, counted)) = (rejecting.home.peer_port, tokio::sync::watch::channel(0));
     tokio::spawn(async move {
-        while let Ok((mut near, _)) = relay.accept().await {
+        while let Ok((mut inbound, _)) = relay.accept().await {
             count.send_modify(|count| *count += 1);
-            let mut far = TcpStream::connect(("127.0.0.1", target)).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            let mut outbound = TcpStream::connect(("127.0.0.1", target)).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await });
         }
     });
     let _member = home.spawn();
-    home.logs("the other side rejected our certificate").await;
+    home.wait_for_log("the peer rejected our certificate").await;
     // Without backoff the two streams alone dial 20 times a second. A slow machine only lowers the count, and an
     // overslept wait raises the limit.
     let (start, before) = (std::time::Instant::now(), *counted.borrow());

@@ -18,13 +18,13 @@ pub struct RaftLogOracle {
 impl RaftLogOracle {
     /// Creates an observer that checks `memory`, the member's budget, before calling `next`.
     #[must_use]
-    pub fn before(next: Arc<dyn EngineObserver>, memory: &MemoryBudget) -> Arc<Self> {
+    pub fn wrap(next: Arc<dyn EngineObserver>, memory: &MemoryBudget) -> Arc<Self> {
         Arc::new(Self { memory: memory.clone(), next })
     }
 }
 
 impl EngineObserver for RaftLogOracle {
-    fn look(&self, raft: &Raft) {
+    fn observe(&self, raft: &Raft) {
         let (used, share) = (self.memory.used(Consumer::RaftLog) as u64, self.memory.limit(Consumer::RaftLog) as u64);
         let resident = raft.log().resident_bytes();
         assert!(resident <= used, "the Raft log holds {resident} bytes, but only {used} are accounted");
@@ -32,6 +32,6 @@ impl EngineObserver for RaftLogOracle {
             used <= share || resident == raft.pinned_bytes(),
             "the Raft log uses {used} bytes of a share of {share}, and holds entries that it could evict"
         );
-        self.next.look(raft);
+        self.next.observe(raft);
     }
 }

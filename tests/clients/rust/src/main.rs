@@ -20,9 +20,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut events = client.watch(key.as_str(), None).await?;
     client.put(key.as_str(), "two", None).await?;
     let (watch, seen) = loop {
-        let answer = events.message().await?.ok_or("the watch has ended")?;
-        if let Some(event) = answer.events().first() {
-            break (answer.watch_id(), (event.event_type(), event.kv().map(|kv| kv.value().to_vec())));
+        let response = events.message().await?.ok_or("the watch stream ended")?;
+        if let Some(event) = response.events().first() {
+            break (response.watch_id(), (event.event_type(), event.kv().map(|kv| kv.value().to_vec())));
         }
     };
     assert_eq!(seen, (EventType::Put, Some(b"two".to_vec())));
@@ -40,7 +40,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     assert!(client.txn(Txn::new().when([compare]).and_then([put])).await?.succeeded());
     assert_eq!(value(&mut client, &key).await?.as_deref(), Some("three"));
 
-    let refused = client.put("other", "x", None).await.expect_err("there is no right to this key");
+    let refused = client.put("other", "x", None).await.expect_err("the user has no permission for this key");
     assert!(refused.to_string().contains("permission denied"), "{refused}");
     Ok(())
 }
@@ -60,6 +60,6 @@ async fn connect(name: &str, password: &str) -> Result<Client, Box<dyn Error>> {
 }
 
 async fn value(client: &mut Client, key: &str) -> Result<Option<String>, Box<dyn Error>> {
-    let answer = client.get(key, None).await?;
-    Ok(answer.kvs().first().map(|kv| kv.value_str().map(str::to_owned)).transpose()?)
+    let response = client.get(key, None).await?;
+    Ok(response.kvs().first().map(|kv| kv.value_str().map(str::to_owned)).transpose()?)
 }

@@ -17,18 +17,18 @@ const LEN_STEP: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Key<'a> {
     shared: &'a [u8],
-    rest: &'a [u8],
+    suffix: &'a [u8],
 }
 
 impl<'a> From<&'a [u8]> for Key<'a> {
     fn from(key: &'a [u8]) -> Self {
-        Self { shared: key, rest: &[] }
+        Self { shared: key, suffix: &[] }
     }
 }
 
 impl Key<'_> {
     pub(in super::super) fn to_vec(self) -> Vec<u8> {
-        let mut key = Vec::with_capacity(self.shared.len() + self.rest.len());
+        let mut key = Vec::with_capacity(self.shared.len() + self.suffix.len());
         self.copy_to(&mut key);
         key
     }
@@ -37,7 +37,7 @@ impl Key<'_> {
     pub(in super::super) fn copy_to(self, key: &mut Vec<u8>) {
         key.clear();
         key.extend_from_slice(self.shared);
-        key.extend_from_slice(self.rest);
+        key.extend_from_slice(self.suffix);
     }
 
     pub(in super::super) fn to_bytes(self) -> Bytes {
@@ -69,7 +69,7 @@ impl<V> Leaf<V> {
     }
 
     #[cfg(test)]
-    pub(super) const fn room(&self) -> usize {
+    pub(super) const fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
@@ -82,28 +82,28 @@ impl<V> Leaf<V> {
     }
 
     pub(super) fn key(&self, at: usize) -> Key<'_> {
-        Key { shared: &self.bytes[..self.shared], rest: self.rest(at) }
+        Key { shared: &self.bytes[..self.shared], suffix: self.suffix(at) }
     }
 
     fn span(&self, at: usize) -> Range<usize> {
-        let start = at.checked_sub(1).map_or(self.shared, |before| self.ends[before] as usize);
+        let start = at.checked_sub(1).map_or(self.shared, |previous| self.ends[previous] as usize);
         start..self.ends[at] as usize
     }
 
-    fn rest(&self, at: usize) -> &[u8] {
+    fn suffix(&self, at: usize) -> &[u8] {
         &self.bytes[self.span(at)]
     }
 
     /// Binary search: the index of `key`, or the index at which to insert it.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let shared = &self.bytes[..self.shared];
-        let Some(rest) = key.strip_prefix(shared) else {
+        let Some(suffix) = key.strip_prefix(shared) else {
             return Err(if key < shared { 0 } else { self.len() });
         };
         let mut range = 0..self.len();
         while !range.is_empty() {
             let middle = range.start + range.len() / 2;
-            match self.rest(middle).cmp(rest) {
+            match self.suffix(middle).cmp(suffix) {
                 Ordering::Less => range.start = middle + 1,
                 Ordering::Greater => range.end = middle,
                 Ordering::Equal => return Ok(middle),
@@ -134,75 +134,75 @@ impl<V> Leaf<V> {
             self.bytes.extend_from_slice(key);
             self.shared = key.len();
         }
-        let shared = common(&self.bytes[..self.shared], key);
+        let shared = common_prefix_len(&self.bytes[..self.shared], key);
         if shared < self.shared {
-            self.share_only(shared);
+            self.shorten_prefix(shared);
         }
-        let rest = &key[self.shared..];
-        let start = at.checked_sub(1).map_or(self.shared, |before| self.ends[before] as usize);
-        let more = self.bytes.len() / 8;
-        make_room(&mut self.bytes, rest.len(), more);
-        self.bytes.splice(start..start, rest.iter().copied());
-        make_room(&mut self.ends, 1, LEN_STEP);
-        self.ends.insert(at, place(start));
+        let suffix = &key[self.shared..];
+        let start = at.checked_sub(1).map_or(self.shared, |previous| self.ends[previous] as usize);
+        let growth = self.bytes.len() / 8;
+        reserve(&mut self.bytes, suffix.len(), growth);
+        self.bytes.splice(start..start, suffix.iter().copied());
+        reserve(&mut self.ends, 1, LEN_STEP);
+        self.ends.insert(at, to_offset(start));
         for end in &mut self.ends[at..] {
-            *end += place(rest.len());
+            *end += to_offset(suffix.len());
         }
-        make_room(&mut self.values, 1, LEN_STEP);
+        reserve(&mut self.values, 1, LEN_STEP);
         self.values.insert(at, value);
     }
 
-    /// Appends a key without prefix compression, to a leaf that is only a buffer for [`Self::take_packed`].
-    pub(super) fn gather(&mut self, key: &[u8], value: V) {
+    /// Appends a key without prefix compression, to a leaf that is only a buffer for [`Self::take_compressed`].
+    pub(super) fn push_uncompressed(&mut self, key: &[u8], value: V) {
         debug_assert_eq!(self.shared, 0);
         self.bytes.extend_from_slice(key);
-        self.ends.push(place(self.bytes.len()));
+        self.ends.push(to_offset(self.bytes.len()));
         self.values.push(value);
     }
 
     /// Moves the buffered entries into a compressed leaf without spare capacity. This leaf keeps its capacity.
-    pub(super) fn take_packed(&mut self) -> Self {
+    pub(super) fn take_compressed(&mut self) -> Self {
         let mut values = Vec::with_capacity(self.len());
         values.append(&mut self.values);
-        let packed = self.part(0..self.ends.len(), values);
+        let compressed = self.slice(0..self.ends.len(), values);
         self.bytes.clear();
         self.ends.clear();
-        packed
+        compressed
     }
 
     /// Shortens the common prefix to `shared` bytes.
-    fn share_only(&mut self, shared: usize) {
-        let more = self.shared - shared;
-        let mut bytes = Vec::with_capacity(self.bytes.len() + more * self.len());
+    fn shorten_prefix(&mut self, shared: usize) {
+        let moved = self.shared - shared;
+        let mut bytes = Vec::with_capacity(self.bytes.len() + moved * self.len());
         bytes.extend_from_slice(&self.bytes[..shared]);
         for at in 0..self.len() {
             bytes.extend_from_slice(&self.bytes[shared..self.shared]);
-            bytes.extend_from_slice(self.rest(at));
+            bytes.extend_from_slice(self.suffix(at));
         }
         // Update the offsets last, because the loop above reads the old ones.
-        for (end, before) in self.ends.iter_mut().zip(0..) {
-            *end += place(more * before);
+        for (end, preceding) in self.ends.iter_mut().zip(0..) {
+            *end += to_offset(moved * preceding);
         }
         (self.bytes, self.shared) = (bytes, shared);
     }
 
     pub(super) fn remove(&mut self, at: usize) -> V {
         let span = self.span(at);
-        let less = place(span.len());
+        let removed_len = to_offset(span.len());
         self.bytes.drain(span);
         self.ends.remove(at);
         for end in &mut self.ends[at..] {
-            *end -= less;
+            *end -= removed_len;
         }
         let value = self.values.remove(at);
         // A single large key may have accounted for nearly all of the capacity.
         if self.len() * 2 < self.values.capacity() || self.bytes.len() * 2 < self.bytes.capacity() {
-            self.fit();
+            self.shrink_to_fit();
         }
         value
     }
 
-    fn fit(&mut self) {
+    fn shrink_to_fit(&mut self) {
         self.bytes.shrink_to_fit();
         self.ends.shrink_to_fit();
         self.values.shrink_to_fit();
@@ -211,32 +211,32 @@ impl<V> Leaf<V> {
     /// Moves the entries from index `at` onwards into a new leaf.
     pub(super) fn split_off(&mut self, at: usize) -> Self {
         let values = self.values.split_off(at);
-        let right = self.part(at..self.ends.len(), values);
+        let right = self.slice(at..self.ends.len(), values);
         let values = core::mem::take(&mut self.values);
-        *self = self.part(0..at, values);
+        *self = self.slice(0..at, values);
         self.values.shrink_to_fit();
         right
     }
 
-    /// Builds a leaf from the keys at `places`.
-    fn part(&self, places: Range<usize>, values: Vec<V>) -> Self {
-        let (first, last) = (self.rest(places.start), self.rest(places.end - 1));
-        let more = common(first, last);
-        let shared = self.shared + more;
-        let rests: usize = places.clone().map(|at| self.rest(at).len() - more).sum();
-        let mut bytes = Vec::with_capacity(shared + rests);
+    /// Builds a leaf from the keys at `indices`.
+    fn slice(&self, indices: Range<usize>, values: Vec<V>) -> Self {
+        let (first, last) = (self.suffix(indices.start), self.suffix(indices.end - 1));
+        let extra_shared = common_prefix_len(first, last);
+        let shared = self.shared + extra_shared;
+        let suffix_bytes: usize = indices.clone().map(|at| self.suffix(at).len() - extra_shared).sum();
+        let mut bytes = Vec::with_capacity(shared + suffix_bytes);
         bytes.extend_from_slice(&self.bytes[..self.shared]);
-        bytes.extend_from_slice(&first[..more]);
-        let mut ends = Vec::with_capacity(places.len());
-        for at in places {
-            bytes.extend_from_slice(&self.rest(at)[more..]);
-            ends.push(place(bytes.len()));
+        bytes.extend_from_slice(&first[..extra_shared]);
+        let mut ends = Vec::with_capacity(indices.len());
+        for at in indices {
+            bytes.extend_from_slice(&self.suffix(at)[extra_shared..]);
+            ends.push(to_offset(bytes.len()));
         }
         Self { bytes, shared, ends, values }
     }
 
     /// Consumes the leaf and passes its entries to `take`, in order.
-    pub(super) fn give_away(self, mut take: impl FnMut(&[u8], V)) {
+    pub(super) fn drain_with(self, mut consume: impl FnMut(&[u8], V)) {
         let Self { bytes, shared, ends, values } = self;
         let mut key = Vec::new();
         let mut start = shared;
@@ -245,31 +245,31 @@ impl<V> Leaf<V> {
             key.extend_from_slice(&bytes[..shared]);
             key.extend_from_slice(&bytes[start..end as usize]);
             start = end as usize;
-            take(&key, value);
+            consume(&key, value);
         }
     }
 
-    /// Calls `visit` on the entries at `places`, in order, until it breaks.
-    pub(super) fn each(
+    /// Calls `visit` on the entries at `indices`, in order, until it breaks.
+    pub(super) fn visit_range(
         &self,
-        places: Range<usize>,
+        indices: Range<usize>,
         visit: &mut impl FnMut(Key<'_>, &V) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        for at in places {
+        for at in indices {
             visit(self.key(at), &self.values[at])?;
         }
         ControlFlow::Continue(())
     }
 
-    /// Like [`Self::each`], with mutable values.
-    pub(super) fn each_mut(
+    /// Like [`Self::visit_range`], with mutable values.
+    pub(super) fn visit_range_mut(
         &mut self,
-        places: Range<usize>,
+        indices: Range<usize>,
         visit: &mut impl FnMut(Key<'_>, &mut V) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        for at in places {
+        for at in indices {
             let span = self.span(at);
-            let key = Key { shared: &self.bytes[..self.shared], rest: &self.bytes[span] };
+            let key = Key { shared: &self.bytes[..self.shared], suffix: &self.bytes[span] };
             visit(key, &mut self.values[at])?;
         }
         ControlFlow::Continue(())
@@ -277,17 +277,17 @@ impl<V> Leaf<V> {
 }
 
 /// The length of the common prefix of two keys.
-pub(in super::super) fn common(a: &[u8], b: &[u8]) -> usize {
+pub(in super::super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// Reserves only slightly more than needed. Leaves are small and numerous, so spare capacity in each would add up.
-fn make_room<T>(vec: &mut Vec<T>, needed: usize, at_once: usize) {
+fn reserve<T>(vec: &mut Vec<T>, needed: usize, min_growth: usize) {
     if vec.capacity() - vec.len() < needed {
-        vec.reserve_exact(needed.max(at_once));
+        vec.reserve_exact(needed.max(min_growth));
     }
 }
 
-fn place(bytes: usize) -> u32 {
-    u32::try_from(bytes).expect("keys are shorter than requests, and a leaf has few")
+fn to_offset(bytes: usize) -> u32 {
+    u32::try_from(bytes).expect("a leaf holds few keys, each shorter than a request")
 }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Insert(Vec<u8>),
     /// Inserts a run of consecutive keys.
     Run(u16, u16),
@@ -16,86 +16,87 @@ enum Act {
     /// Removes consecutive entries starting at a position, as a compaction would.
     RemoveRun(u16, u16),
     Change(u16),
-    WorkIn(Vec<Vec<u8>>),
+    MergeSorted(Vec<Vec<u8>>),
 }
 
 /// Keys with a small alphabet, long common prefixes and the occasional large key.
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    let family = prop_oneof![Just(""), Just("a"), Just("/registry/pods/"), Just("/registry/pods/default/"), Just("z")];
-    let rest = prop_oneof![
+    let prefix = prop_oneof![Just(""), Just("a"), Just("/registry/pods/"), Just("/registry/pods/default/"), Just("z")];
+    let suffix = prop_oneof![
         20 => prop::collection::vec(b'a'..=b'e', 0..5),
         1 => (b'a'..=b'c', 1_usize..20_000).prop_map(|(letter, length)| vec![letter; length]),
     ];
-    (family, rest).prop_map(|(family, rest)| [family.as_bytes(), &rest].concat())
+    (prefix, suffix).prop_map(|(prefix, suffix)| [prefix.as_bytes(), &suffix].concat())
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        20 => key().prop_map(Act::Insert),
-        2 => (any::<u16>(), 1_u16..300).prop_map(|(from, length)| Act::Run(from, length)),
-        8 => any::<u16>().prop_map(Act::Remove),
-        2 => (any::<u16>(), 1_u16..200).prop_map(|(from, length)| Act::RemoveRun(from, length)),
-        2 => any::<u16>().prop_map(Act::Change),
-        2 => prop::collection::vec(key(), 0..200).prop_map(Act::WorkIn),
+        20 => key().prop_map(Action::Insert),
+        2 => (any::<u16>(), 1_u16..300).prop_map(|(from, length)| Action::Run(from, length)),
+        8 => any::<u16>().prop_map(Action::Remove),
+        2 => (any::<u16>(), 1_u16..200).prop_map(|(from, length)| Action::RemoveRun(from, length)),
+        2 => any::<u16>().prop_map(Action::Change),
+        2 => prop::collection::vec(key(), 0..200).prop_map(Action::MergeSorted),
     ]
 }
 
-fn play(act: Act, map: &mut KeyMap<u64>, twin: &mut BTreeMap<Vec<u8>, u64>, number: u64) {
-    let nth =
-        |twin: &BTreeMap<Vec<u8>, u64>, place: u16| twin.keys().nth(usize::from(place) % twin.len().max(1)).cloned();
-    let insert = |key: Vec<u8>, map: &mut KeyMap<u64>, twin: &mut BTreeMap<_, _>| {
-        if twin.insert(key.clone(), number).is_none() {
+fn apply_action(action: Action, map: &mut KeyMap<u64>, reference: &mut BTreeMap<Vec<u8>, u64>, number: u64) {
+    let nth = |reference: &BTreeMap<Vec<u8>, u64>, position: u16| {
+        reference.keys().nth(usize::from(position) % reference.len().max(1)).cloned()
+    };
+    let insert = |key: Vec<u8>, map: &mut KeyMap<u64>, reference: &mut BTreeMap<_, _>| {
+        if reference.insert(key.clone(), number).is_none() {
             map.insert(&key, number);
         } else {
             *map.get_mut(&key).unwrap() = number;
         }
     };
-    match act {
-        Act::Insert(key) => insert(key, map, twin),
-        Act::Run(from, length) => {
-            for each in from..=from.saturating_add(length) {
-                insert(format!("/registry/pods/{each:05}").into_bytes(), map, twin);
+    match action {
+        Action::Insert(key) => insert(key, map, reference),
+        Action::Run(from, length) => {
+            for serial in from..=from.saturating_add(length) {
+                insert(format!("/registry/pods/{serial:05}").into_bytes(), map, reference);
             }
         }
-        Act::Remove(place) => {
-            let Some(key) = nth(twin, place) else { return };
-            assert_eq!(map.remove(&key), twin.remove(&key));
+        Action::Remove(position) => {
+            let Some(key) = nth(reference, position) else { return };
+            assert_eq!(map.remove(&key), reference.remove(&key));
             assert_eq!(map.remove(&key), None);
         }
-        Act::RemoveRun(place, length) => {
+        Action::RemoveRun(position, length) => {
             for _ in 0..length {
-                let Some(key) = nth(twin, place) else { return };
-                assert_eq!(map.remove(&key), twin.remove(&key));
+                let Some(key) = nth(reference, position) else { return };
+                assert_eq!(map.remove(&key), reference.remove(&key));
             }
         }
-        Act::Change(place) => {
-            let Some(start) = nth(twin, place) else { return };
+        Action::Change(position) => {
+            let Some(start) = nth(reference, position) else { return };
             let (mut seen, mut changed) = (0, 0);
             map.walk_mut(Bound::Excluded(&start), |_, value| {
                 seen += 1;
                 *value += 1;
                 if seen == 100 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            for (_, value) in twin.range_mut((Bound::Excluded(start), Bound::Unbounded)).take(100) {
+            for (_, value) in reference.range_mut((Bound::Excluded(start), Bound::Unbounded)).take(100) {
                 *value += 1;
                 changed += 1;
             }
             assert_eq!(seen, changed);
         }
-        Act::WorkIn(mut keys) => {
+        Action::MergeSorted(mut keys) => {
             keys.sort();
             keys.dedup();
-            let done: Result<(), ()> =
-                map.work_in(keys.iter().map(|key| (key.as_slice(), number)), |known, number| match known {
+            let result: Result<(), ()> =
+                map.merge_sorted(keys.iter().map(|key| (key.as_slice(), number)), |existing, number| match existing {
                     Some(value) => {
                         *value += number;
                         Ok(None)
                     }
                     None => Ok(Some(number)),
                 });
-            done.unwrap();
+            result.unwrap();
             for key in keys {
-                twin.entry(key).and_modify(|value| *value += number).or_insert(number);
+                reference.entry(key).and_modify(|value| *value += number).or_insert(number);
             }
         }
     }
@@ -103,18 +104,21 @@ fn play(act: Act, map: &mut KeyMap<u64>, twin: &mut BTreeMap<Vec<u8>, u64>, numb
 
 /// Checks the leaf invariants.
 fn check_leaves(map: &KeyMap<u64>) {
-    let mut before: Option<Vec<u8>> = None;
+    let mut previous: Option<Vec<u8>> = None;
     for (bound, leaf) in &map.leaves {
         let (first, last) = (leaf.key(0).to_vec(), leaf.key(leaf.len() - 1).to_vec());
-        assert!(**bound <= *first && before.is_none_or(|before| *before < **bound), "bounds part the leaves");
-        assert!(leaf.len() <= LEN_MAX, "a leaf is small");
+        assert!(
+            **bound <= *first && previous.is_none_or(|previous| *previous < **bound),
+            "bounds must separate the leaves"
+        );
+        assert!(leaf.len() <= LEN_MAX, "a leaf has too many entries");
         // Before the split, one insertion may have removed the keys' common prefix.
         assert!(leaf.len() == 1 || leaf.bytes() <= LEN_MAX * BYTES_MAX, "{} bytes in a leaf", leaf.bytes());
-        before = Some(last);
+        previous = Some(last);
     }
 }
 
-fn walked(map: &KeyMap<u64>, bounds: Bounds<'_>) -> Vec<(Vec<u8>, u64)> {
+fn collect_range(map: &KeyMap<u64>, bounds: Bounds<'_>) -> Vec<(Vec<u8>, u64)> {
     let mut entries = Vec::new();
     map.walk(bounds, |key, value| {
         entries.push((key.to_vec(), *value));
@@ -149,45 +153,45 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn map_is_an_ordinary_one(
-        acts in prop::collection::vec(act(), 1..150),
-        asked in prop::collection::vec((key(), key(), 0_u8..3, 0_u8..3), 10),
+    fn key_map_matches_btree_map(
+        actions in prop::collection::vec(action(), 1..150),
+        queries in prop::collection::vec((key(), key(), 0_u8..3, 0_u8..3), 10),
     ) {
-        let (mut map, mut twin) = (KeyMap::default(), BTreeMap::new());
-        for (act, number) in acts.into_iter().zip(1..) {
-            play(act, &mut map, &mut twin, number);
+        let (mut map, mut reference) = (KeyMap::default(), BTreeMap::new());
+        for (action, number) in actions.into_iter().zip(1..) {
+            apply_action(action, &mut map, &mut reference, number);
             check_leaves(&map);
-            prop_assert_eq!(map.len(), twin.len());
+            prop_assert_eq!(map.len(), reference.len());
         }
-        let all: Vec<(Vec<u8>, u64)> = twin.iter().map(|(key, value)| (key.clone(), *value)).collect();
-        prop_assert_eq!(&walked(&map, (Bound::Unbounded, Bound::Unbounded)), &all);
-        for (a, b, start, end) in asked {
-            prop_assert_eq!(map.get(&a), twin.get(&a));
+        let all: Vec<(Vec<u8>, u64)> = reference.iter().map(|(key, value)| (key.clone(), *value)).collect();
+        prop_assert_eq!(&collect_range(&map, (Bound::Unbounded, Bound::Unbounded)), &all);
+        for (a, b, start, end) in queries {
+            prop_assert_eq!(map.get(&a), reference.get(&a));
             let bounds = (bound(&a, start), bound(&b, end));
             let within: Vec<_> = all.iter().filter(|(key, _)| is_within(key, bounds)).cloned().collect();
-            prop_assert_eq!(walked(&map, bounds), within);
+            prop_assert_eq!(collect_range(&map, bounds), within);
         }
         // Equality does not depend on the division into leaves.
-        let mut again = KeyMap::default();
-        let done: Result<(), ()> = again.work_in(all.iter().map(|(key, value)| (key.as_slice(), *value)), |_, value| Ok(Some(value)));
-        done.unwrap();
-        prop_assert_eq!(again, map);
+        let mut rebuilt = KeyMap::default();
+        let result: Result<(), ()> = rebuilt.merge_sorted(all.iter().map(|(key, value)| (key.as_slice(), *value)), |_, value| Ok(Some(value)));
+        result.unwrap();
+        prop_assert_eq!(rebuilt, map);
     }
 }
 
 #[test]
-fn keys_in_order_fill_their_leaves() {
+fn sequential_inserts_fill_leaves() {
     let mut map = KeyMap::default();
     for number in 0..10_000 {
         map.insert(format!("/registry/events/{number:08}").as_bytes(), number);
     }
     assert_eq!(map.leaves.len(), 10_000_usize.div_ceil(LEN_MAX));
     let bytes: usize = map.leaves.values().map(Leaf::bytes).sum();
-    assert!(bytes < 10_000 * 4, "{bytes} bytes: what keys share is there once for each leaf");
+    assert!(bytes < 10_000 * 4, "{bytes} bytes: the common prefix must be stored once per leaf");
 }
 
 #[test]
-fn few_of_many_are_joined() {
+fn sparse_leaves_are_merged() {
     let mut map = KeyMap::default();
     for number in 0..10_000_u64 {
         map.insert(&number.to_be_bytes(), number);
@@ -200,7 +204,7 @@ fn few_of_many_are_joined() {
 }
 
 #[test]
-fn a_large_key_leaves_no_room_behind() {
+fn removing_large_key_releases_capacity() {
     let mut map = KeyMap::default();
     for number in 0..24 {
         map.insert(format!("a{number:03}").as_bytes(), number);
@@ -209,6 +213,6 @@ fn a_large_key_leaves_no_room_behind() {
     let large = vec![b'k'; 1 << 20];
     map.insert(&large, 0);
     map.remove(&large);
-    let room: usize = map.leaves.values().map(Leaf::room).sum();
-    assert!(room < 4_096, "{room} bytes of room for a few small keys");
+    let capacity: usize = map.leaves.values().map(Leaf::capacity).sum();
+    assert!(capacity < 4_096, "{capacity} bytes of capacity for a few small keys");
 }

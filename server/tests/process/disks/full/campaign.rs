@@ -9,7 +9,7 @@ use detcd_io::entropy::Entropy;
 use nix::sys::signal::Signal;
 
 use super::workload::{Ledger, compact, put};
-use super::{LEFT_OUT, MEBIBYTE, Node, TIMEOUT, start_cluster};
+use super::{MEBIBYTE, Node, SKIPPED, TIMEOUT, start_cluster};
 
 const DISK_MEBIBYTES: u64 = 640;
 /// More than a follower can buffer in its reserves.
@@ -32,17 +32,17 @@ struct Campaign {
     seen: BTreeMap<String, u64>,
 }
 
-fn setting(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
 impl Campaign {
-    fn note(&mut self, what: impl Into<String>) {
-        *self.seen.entry(what.into()).or_default() += 1;
+    fn record(&mut self, situation: impl Into<String>) {
+        *self.seen.entry(situation.into()).or_default() += 1;
     }
 
     async fn victims(&mut self, victim: Victim) -> Vec<usize> {
-        let (count, began) = (self.nodes.len(), Instant::now());
+        let (count, started) = (self.nodes.len(), Instant::now());
         if matches!(victim, Victim::SingleMember | Victim::AllMembers) {
             return (0..count).collect();
         }
@@ -51,7 +51,7 @@ impl Campaign {
             if status.leader == status.header.unwrap().member_id {
                 return vec![(number + usize::from(victim == Victim::Follower)) % count];
             }
-            assert!(began.elapsed() < TIMEOUT, "no leader");
+            assert!(started.elapsed() < TIMEOUT, "no leader");
         }
         unreachable!("the cycle is endless")
     }
@@ -59,16 +59,16 @@ impl Campaign {
     /// Keeps the disks full until `bytes` were written or, if no member has space left, a write was refused.
     async fn hold(&mut self, victims: &[usize], bytes: u64, refills: bool) {
         let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-        let (start, refused) = (load(&self.ledger.bytes), load(&self.ledger.refused));
+        let (start, status) = (load(&self.ledger.bytes), load(&self.ledger.refused));
         let mut progress = (start, Instant::now());
         while progress.0 < start + bytes {
-            if victims.len() == self.nodes.len() && refused < load(&self.ledger.refused) {
+            if victims.len() == self.nodes.len() && status < load(&self.ledger.refused) {
                 return;
             }
             if progress.0 < load(&self.ledger.bytes) {
                 progress = (load(&self.ledger.bytes), Instant::now());
             }
-            assert!(progress.1.elapsed() < TIMEOUT, "writes stalled\n{}", self.nodes[victims[0]].last_log());
+            assert!(progress.1.elapsed() < TIMEOUT, "writes stalled\n{}", self.nodes[victims[0]].log_tail());
             self.nodes.iter_mut().for_each(Node::assert_running);
             victims.iter().filter(|_| refills).for_each(|victim| self.nodes[*victim].disk.fill());
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -79,11 +79,11 @@ impl Campaign {
         let chosen = victims[self.rng.draw(0, victims.len() as u64 - 1) as usize];
         self.nodes[chosen].count(true).await;
         let is_full = self.nodes[chosen].gauge_is_set("etcd_disk_full");
-        for (gauge, what) in
+        for (gauge, situation) in
             [("etcd_disk_full", "refused writes"), ("etcd_disk_reserve_exhausted", "used up its reserve")]
         {
             if self.nodes[chosen].gauge_is_set(gauge) {
-                self.note(format!("{victim:?} {what}"));
+                self.record(format!("{victim:?} {situation}"));
             }
         }
         if self.rng.draw(0, 2) == 0 {
@@ -92,14 +92,14 @@ impl Campaign {
             self.nodes[chosen].disk.fill();
             self.nodes[chosen].spawn();
             self.nodes[chosen].count(true).await;
-            self.note(format!("{victim:?} restarted on the full disk"));
+            self.record(format!("{victim:?} restarted on the full disk"));
         }
         // A member that cannot store the newest entries cannot serve linearizable reads. The rest of its cluster can.
         let healthy = (0..self.nodes.len()).find(|number| !victims.contains(number));
         let node = &mut self.nodes[healthy.unwrap_or(chosen)];
         node.count(false).await;
         if healthy.is_some() {
-            node.accepts_writes().await;
+            node.wait_until_writable().await;
         } else if is_full {
             node.eventually("compaction on the reserve", async |node| compact(&node.channel, true).await).await;
         }
@@ -132,17 +132,17 @@ impl Campaign {
             node.eventually("recovery", async |node| node.kv().put(put("probe", 1)).await).await;
             node.eventually("check", async |node| self.ledger.check(&node.channel).await).await;
         }
-        self.note(format!("{victim:?} filled"));
+        self.record(format!("{victim:?} filled"));
     }
 }
 
 async fn run(members: usize, victims: &[Victim]) {
-    let (fills, seed) = (setting("FILLS"), setting("SEED").unwrap_or(1));
+    let (fills, seed) = (env_number("FILLS"), env_number("SEED").unwrap_or(1));
     let directory = tempfile::tempdir().unwrap();
     let nodes = (0..members).map(|number| Node::new(directory.path(), &format!("m{number}"), DISK_MEBIBYTES));
     let Some(mut nodes) = nodes.collect::<Option<Vec<_>>>() else {
-        assert!(fills.is_none(), "{LEFT_OUT}");
-        return eprintln!("{LEFT_OUT}");
+        assert!(fills.is_none(), "{SKIPPED}");
+        return eprintln!("{SKIPPED}");
     };
     start_cluster(&mut nodes).await;
     let mut campaign = Campaign { nodes, ledger: Arc::default(), rng: Entropy::seeded(seed), seen: BTreeMap::new() };
@@ -152,8 +152,8 @@ async fn run(members: usize, victims: &[Victim]) {
         eprintln!("seed {seed}, fill {round} of {rounds}: {victim:?}");
         campaign.round(*victim, fills.is_none()).await;
     }
-    let Ledger { acknowledged, refused, bytes, .. } = &*campaign.ledger;
-    eprintln!("{acknowledged:?} acknowledged writes ({bytes:?} bytes), none lost; {refused:?} refused");
+    let Ledger { acknowledged, refused: status, bytes, .. } = &*campaign.ledger;
+    eprintln!("{acknowledged:?} acknowledged writes ({bytes:?} bytes), none lost; {status:?} refused");
     eprintln!("{:#?}", campaign.seen);
 }
 

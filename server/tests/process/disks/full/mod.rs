@@ -19,7 +19,7 @@ use self::disk::LoopDisk;
 use self::workload::{compact, put};
 use crate::member::{Home, Member, free_port};
 
-const LEFT_OUT: &str = "left out: cannot mount a loop device (needs root and mkfs)";
+const SKIPPED: &str = "left out: cannot mount a loop device (needs root and mkfs)";
 /// Generous, for a debug build on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MEBIBYTE: u64 = 1 << 20;
@@ -35,7 +35,7 @@ struct Node {
 
 impl Node {
     fn new(directory: &Path, name: &str, mebibytes: u64) -> Option<Self> {
-        let home = Home::of_cluster(&directory.join(name), name, free_port(), free_port());
+        let home = Home::cluster_member(&directory.join(name), name, free_port(), free_port());
         let disk = LoopDisk::mount(&home.directory, mebibytes)?;
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
         Some(Self { process: None, home, channel: endpoint.timeout(TIMEOUT / 4).connect_lazy(), disk })
@@ -53,10 +53,10 @@ impl Node {
         let mut process = self.process.take().unwrap();
         process.signal(signal);
         let status = std::os::unix::process::ExitStatusExt::signal(&process.wait());
-        assert_eq!(status, Some(signal as i32), "{}", self.last_log());
+        assert_eq!(status, Some(signal as i32), "{}", self.log_tail());
     }
 
-    fn last_log(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = self.home.log();
         let lines: Vec<_> =
             log.lines().filter(|line| !line.contains("took too long") && !line.contains("request stats")).collect();
@@ -64,7 +64,7 @@ impl Node {
     }
 
     fn assert_running(&mut self) {
-        assert!(self.process.as_mut().unwrap().is_running(), "the member exited\n{}", self.last_log());
+        assert!(self.process.as_mut().unwrap().is_running(), "the member exited\n{}", self.log_tail());
     }
 
     fn kv(&self) -> KvClient<Channel> {
@@ -72,12 +72,12 @@ impl Node {
     }
 
     /// Retries a request until it succeeds. The member must not exit meanwhile.
-    async fn eventually<T>(&mut self, what: &str, request: impl AsyncFn(&Self) -> Result<T, Status>) -> T {
-        let began = Instant::now();
+    async fn eventually<T>(&mut self, operation: &str, request: impl AsyncFn(&Self) -> Result<T, Status>) -> T {
+        let started = Instant::now();
         loop {
             match request(self).await {
                 Ok(response) => return response,
-                Err(status) => assert!(began.elapsed() < TIMEOUT, "{what}: {status}\n{}", self.last_log()),
+                Err(status) => assert!(started.elapsed() < TIMEOUT, "{operation}: {status}\n{}", self.log_tail()),
             }
             self.assert_running();
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -90,7 +90,7 @@ impl Node {
         self.eventually("read", async |node| node.kv().range(range.clone()).await).await.into_inner().count
     }
 
-    async fn accepts_writes(&mut self) {
+    async fn wait_until_writable(&mut self) {
         self.eventually("put", async |node| node.kv().put(put("probe", 1)).await).await;
     }
 
@@ -112,7 +112,7 @@ impl Node {
                 let refusal = (status.code(), status.message(), cause);
                 let expected =
                     (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Some("disk-full"));
-                assert_eq!(refusal, expected, "{}", self.last_log());
+                assert_eq!(refusal, expected, "{}", self.log_tail());
                 return number;
             }
             if (number + 1) % compact_every == 0 {
@@ -130,30 +130,30 @@ impl Node {
 }
 
 async fn start_cluster(nodes: &mut [Node]) {
-    let cluster = nodes.iter().map(|node| node.home.in_cluster()).collect::<Vec<_>>().join(",");
+    let cluster = nodes.iter().map(|node| node.home.initial_cluster_entry()).collect::<Vec<_>>().join(",");
     for node in nodes.iter_mut() {
-        node.home.place(&cluster, "new");
+        node.home.set_initial_cluster(&cluster, "new");
         node.spawn();
     }
     for node in nodes {
-        node.accepts_writes().await;
+        node.wait_until_writable().await;
     }
 }
 
 /// The store has free pages, so the WAL is the first to run out.
 #[tokio::test]
-async fn the_end_of_a_wal_segment_and_a_torn_tail_on_a_full_disk_do_not_stop_the_member() {
+async fn member_survives_wal_rotation_and_torn_tail_on_full_disk() {
     let directory = tempfile::tempdir().unwrap();
-    let Some(mut node) = Node::new(directory.path(), "a", 400) else { return eprintln!("{LEFT_OUT}") };
+    let Some(mut node) = Node::new(directory.path(), "a", 400) else { return eprintln!("{SKIPPED}") };
     node.spawn();
-    node.accepts_writes().await;
+    node.wait_until_writable().await;
     for _ in 0..30 {
         node.kv().put(put("k/0", MEBIBYTE)).await.unwrap();
     }
     compact(&node.channel, true).await.unwrap();
     node.disk.fill();
     node.put_until_refused(|_| "k/0".to_owned(), 4).await;
-    assert!(node.home.log().contains("created a new WAL segment"), "{}", node.last_log());
+    assert!(node.home.log().contains("created a new WAL segment"), "{}", node.log_tail());
     assert_eq!(node.count(false).await, 1);
     assert!(node.gauge_is_set("etcd_disk_full"));
     assert_eq!(node.status().await.errors, ["etcdserver: disk is full"]);
@@ -172,16 +172,16 @@ async fn the_end_of_a_wal_segment_and_a_torn_tail_on_a_full_disk_do_not_stop_the
     }
     node.delete_and_compact().await;
     node.disk.free(u64::MAX);
-    node.accepts_writes().await;
+    node.wait_until_writable().await;
     assert!(!node.gauge_is_set("etcd_disk_full"));
 }
 
 #[tokio::test]
-async fn a_store_that_fills_its_disk_is_emptied_by_delete_compaction_and_defragmentation() {
+async fn full_store_is_reclaimed_by_delete_compaction_and_defrag() {
     let directory = tempfile::tempdir().unwrap();
-    let Some(mut node) = Node::new(directory.path(), "a", 400) else { return eprintln!("{LEFT_OUT}") };
+    let Some(mut node) = Node::new(directory.path(), "a", 400) else { return eprintln!("{SKIPPED}") };
     node.spawn();
-    node.accepts_writes().await;
+    node.wait_until_writable().await;
     node.eventually("reserve", async |node| {
         let length = node.disk.path.join("data/member/lmdb/data.mdb").metadata().unwrap().len();
         if 64 * MEBIBYTE < length { Ok(()) } else { Err(Status::unavailable("not allocated yet")) }
@@ -193,18 +193,18 @@ async fn a_store_that_fills_its_disk_is_emptied_by_delete_compaction_and_defragm
     assert_eq!(node.count(false).await, written);
     node.disk.fill();
     node.delete_and_compact().await;
-    node.accepts_writes().await;
+    node.wait_until_writable().await;
     MaintenanceClient::new(node.channel.clone()).defragment(pb::DefragmentRequest {}).await.unwrap();
     assert!(node.status().await.db_size < MEBIBYTE.cast_signed());
-    node.accepts_writes().await;
+    node.wait_until_writable().await;
 }
 
 /// Replication uses up the follower's reserve, and no other file can be removed.
 #[tokio::test]
-async fn a_follower_that_replicates_onto_its_reserve_recovers_by_compaction_and_defragmentation() {
+async fn follower_with_exhausted_reserve_recovers_by_compaction_and_defrag() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = ["a", "b", "c"].map(|name| Node::new(directory.path(), name, 640));
-    let Some(mut nodes) = nodes.into_iter().collect::<Option<Vec<_>>>() else { return eprintln!("{LEFT_OUT}") };
+    let Some(mut nodes) = nodes.into_iter().collect::<Option<Vec<_>>>() else { return eprintln!("{SKIPPED}") };
     start_cluster(&mut nodes).await;
     let status = nodes[0].status().await;
     let position = usize::from(status.leader == status.header.unwrap().member_id);
@@ -212,7 +212,7 @@ async fn a_follower_that_replicates_onto_its_reserve_recovers_by_compaction_and_
     follower.disk.fill();
     let mut number = 0;
     while !follower.gauge_is_set("etcd_disk_reserve_exhausted") {
-        assert!(number < 90, "the store has stalled, and no metric shows it\n{}", follower.last_log());
+        assert!(number < 90, "the store has stalled, and no metric shows it\n{}", follower.log_tail());
         number += 1;
         other.eventually("put", async |node| node.kv().put(put(format!("k/{number}"), MEBIBYTE)).await).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -226,8 +226,8 @@ async fn a_follower_that_replicates_onto_its_reserve_recovers_by_compaction_and_
     follower.disk.fill();
     follower.delete_and_compact().await;
     follower.disk.fill();
-    let defragmented = MaintenanceClient::new(follower.channel.clone()).defragment(pb::DefragmentRequest {}).await;
-    assert!(defragmented.is_ok(), "{defragmented:?}\n{}", follower.last_log());
+    let result = MaintenanceClient::new(follower.channel.clone()).defragment(pb::DefragmentRequest {}).await;
+    assert!(result.is_ok(), "{result:?}\n{}", follower.log_tail());
     assert!(follower.status().await.db_size < MEBIBYTE.cast_signed());
     // The space freed with the old file is enough for the next delete, whatever takes the rest of it.
     follower

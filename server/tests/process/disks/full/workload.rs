@@ -114,12 +114,12 @@ impl Ledger {
     pub(super) async fn check(&self, channel: &Channel) -> Result<(), Status> {
         let all = pb::RangeRequest { key: "k/".into(), range_end: "k0".into(), keys_only: true, ..Default::default() };
         let kvs = KvClient::new(channel.clone()).range(all).await?.into_inner().kvs;
-        let found: BTreeMap<_, _> = kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect();
+        let actual: BTreeMap<_, _> = kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect();
         for (key, revision) in &*self.present.lock().unwrap() {
-            assert!(found.get(key).is_some_and(|found| revision <= found), "lost {key:?} of revision {revision}");
+            assert!(actual.get(key).is_some_and(|actual| revision <= actual), "lost {key:?} of revision {revision}");
         }
         for key in &*self.absent.lock().unwrap() {
-            assert!(!found.contains_key(key), "{key:?} was deleted or refused, but exists");
+            assert!(!actual.contains_key(key), "{key:?} was deleted or refused, but exists");
         }
         Ok(())
     }

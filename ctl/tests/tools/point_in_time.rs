@@ -1,0 +1,70 @@
+//! Tests of point-in-time restore.
+
+use crate::member::{Member, eventually};
+
+#[test]
+fn backup_plus_wal_restores_a_compacted_revision() {
+    let mut member = Member::new();
+    member.run("detcdctl put a 1; detcdctl snapshot save b; detcdctl put a 2; detcdctl put c 3");
+    let before = member.run("detcdctl endpoint hashkv");
+    eventually(|| member.read("d/member/revision-times").contains("revision=4\n"));
+    let time = member.run("date -Ins; sleep 0.01");
+    member.run("detcdctl del '' --prefix; detcdctl put z 9; detcdctl compaction 6 --physical");
+    member.kill();
+    member.assert_fails("detcdutl restore d --to-revision 4", 1, "compacted up to revision 6");
+    member.assert_fails("detcdutl restore b --to-revision 4", 1, "ends at revision 2");
+    member.assert_fails("detcdutl restore b --to-revision 7 --from-data-dir d", 1, "ends at revision 6");
+    member.assert_fails(
+        "detcdutl restore b --to-time 2001-01-01T00:00Z --from-data-dir d",
+        1,
+        "has timestamps only from",
+    );
+    member.assert_fails(
+        "detcdutl restore d --to-time 2999-01-01T00:00Z --from-wal-dir w",
+        1,
+        "Warning: timestamps end with",
+    );
+    member.assert_fails("detcdutl restore b --from-data-dir .", 1, "pass that directory as --from-wal-dir");
+    for target in ["--to-revision 4".to_owned(), format!("--to-time {time}")] {
+        member.kill();
+        member.run(&format!("rm -rf r; detcdutl snapshot restore b --data-dir r --from-data-dir d {target}"));
+        member.start("--data-dir r");
+        assert_eq!(member.run("detcdctl endpoint hashkv"), before, "{target}");
+    }
+}
+
+#[test]
+fn history_shows_revoked_lease_and_restore_recreates_it() {
+    let mut member = Member::new();
+    let lease = member.run("detcdctl lease grant 900").split(' ').nth(1).unwrap().to_owned();
+    member.run(&format!(
+        "detcdctl put a 1 --lease {lease}; detcdctl put ab 2; detcdctl lease revoke {lease}; detcdctl snapshot save b"
+    ));
+    assert_eq!(
+        member.run("detcdutl history a b"),
+        format!("revision 2, lease {lease}: PUT a\n1\nrevision 4: DELETE a\n")
+    );
+    member.run("detcdutl snapshot restore b --data-dir r --to-revision 3");
+    member.start("--data-dir r");
+    assert!(member.run(&format!("detcdctl lease timetolive {lease} --keys")).ends_with("attached keys([a])\n"));
+}
+
+#[test]
+fn restore_rejects_wal_of_another_cluster() {
+    let mut member = Member::new();
+    member.run("detcdctl snapshot save b");
+    member.start("--data-dir other --initial-cluster-token other");
+    member.run("detcdctl put a 1; detcdctl put a 2");
+    member.assert_fails("detcdutl restore b --from-data-dir other", 1, "does not continue this backup");
+}
+
+#[test]
+fn restore_from_killed_member_keeps_all_acknowledged_writes() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --backend-batch-interval 1h");
+    member.run("detcdctl put a 1; detcdctl put a 2");
+    member.kill();
+    member.run("detcdutl snapshot restore d --data-dir r");
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl get a"), "a\n2\n");
+}

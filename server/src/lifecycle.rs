@@ -1,0 +1,300 @@
+//! The lifecycle of a booted member: start its workers, publish its attributes, serve, and shut down gracefully. The
+//! binary and the simulator share this code, so shutdown is simulated too.
+//!
+//! Clients are served only after the member has published its attributes. On shutdown, it first transfers leadership
+//! and checkpoints lease TTLs while still serving. It then stops, in order: the clients, the driver, the peer
+//! connections and the disk writers. Finally it saves the key index and releases the data directory lock.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use detcd_io::boot::rollback;
+use detcd_io::disk::Disk;
+use detcd_io::driver;
+use detcd_io::fault::Fault;
+use detcd_io::peer::snapshot_receiver::SnapshotReceiver;
+use detcd_io::store::Store;
+use detcd_io::store::backend::Backend;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{JoinError, JoinHandle};
+
+use crate::cluster::{election, publish};
+use crate::compose::{Assembled, SnapshotWorkers};
+use crate::config::{Config, Data, Features};
+use crate::context::ServerContext;
+use crate::corruption::initial::{self, Inconsistent};
+use crate::corruption::periodic::{self, Comparison};
+use crate::maintenance::{auto_compact, startup_defragment};
+use crate::tenants;
+
+/// Grace period for responses in flight to reach clients once no more requests are processed.
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
+const PENDING_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The environment that a member runs in: threads, client and peer connections, and the shutdown signal.
+pub trait Host<B: Backend>: Send {
+    /// The shutdown signal.
+    type Signal: Send;
+
+    /// Runs a worker that does file I/O and may block its thread.
+    ///
+    /// # Errors
+    /// The thread cannot be spawned.
+    fn run_blocking(&mut self, name: &str, worker: impl Future<Output = ()> + Send + 'static) -> io::Result<()>;
+
+    /// Runs the WAL writer, a blocking worker that is woken for every write and needs no timers.
+    ///
+    /// # Errors
+    /// The thread cannot be spawned.
+    fn run_wal_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
+        self.run_blocking(name, writer)
+    }
+
+    /// Lowers the scheduling priority of the calling thread, which must belong to a blocking worker.
+    fn lower_priority() {}
+
+    /// Runs the driver, which the blocking workers wake frequently.
+    fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        tokio::spawn(driver)
+    }
+
+    /// Waits for the shutdown signal. Cancel safe.
+    fn signal(&mut self) -> impl Future<Output = Self::Signal> + Send;
+
+    /// Starts serving clients.
+    fn serve(&mut self, member: &ServerContext<B>);
+
+    /// Stops accepting requests and waits for those in flight. Cancelled if that takes too long or the driver has
+    /// stopped.
+    fn drain(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Flushes the driver's last messages to the peers, then closes the peer connections.
+    fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// Why a member exited normally.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum ExitReason<S> {
+    /// It received a shutdown signal.
+    Signal(S),
+    /// It was removed from the cluster.
+    Removed,
+}
+
+/// Why a member exited abnormally.
+#[derive(Debug)]
+pub enum Failure {
+    /// A fatal local error, such as a disk failure.
+    Fault(Fault),
+    /// A thread could not be spawned, or the driver task failed.
+    Process(io::Error),
+    /// The initial corruption check found that this member's data differs from the cluster's.
+    Inconsistent(Inconsistent),
+}
+
+/// The handles that determine when the member stops.
+struct Engine {
+    driver: JoinHandle<Result<driver::ExitReason, Fault>>,
+    faults: mpsc::Receiver<Fault>,
+    stop: oneshot::Sender<()>,
+}
+
+/// Runs the member's workers and `receiver` until a signal, a removal or a failure stops the member.
+///
+/// # Errors
+/// A fatal local error or a process failure. The member was shut down as cleanly as possible.
+pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
+    parts: Assembled<D, B>,
+    receiver: SnapshotReceiver<D>,
+    config: &Config,
+    host: &mut H,
+) -> Result<ExitReason<H::Signal>, Failure> {
+    if config.features.initial_corrupt_check {
+        tokio::select! {
+            biased;
+            signal = host.signal() => return Ok(ExitReason::Signal(signal)),
+            result = initial::check(&parts.member) => result.map_err(Failure::Inconsistent)?,
+        }
+    }
+    let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
+    let SnapshotWorkers { copier, installer, snapshot_sender, entry_reader } = snapshot_workers;
+    let disk = writer.disk().clone();
+    let lower_priority: fn() = H::lower_priority;
+    let install_worker = async move {
+        lower_priority();
+        installer.run().await;
+    };
+    let (writer, wal_done) = with_done_signal(writer.run());
+    host.run_wal_writer("detcd-wal", writer).map_err(Failure::Process)?;
+    let writers_done = [
+        wal_done,
+        spawn_tracked(host, "detcd-store", committer.run())?,
+        spawn_tracked(host, "detcd-install", install_worker)?,
+    ];
+    // These workers exit when their handles are dropped, and need no shutdown step.
+    host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
+    host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
+    host.run_blocking("detcd-wal-read", entry_reader.run()).map_err(Failure::Process)?;
+    let driver = host.run_driver(driver.run());
+    tokio::spawn(compactor.run());
+    tokio::spawn(snapshot_sender.run());
+    tokio::spawn(fanout.run());
+    // Exits by itself once the driver has stopped.
+    tokio::spawn(lessor.run());
+    let engine = Engine { driver, faults: parts.faults, stop: parts.stop };
+    let result = serve(&parts.member, engine, config, host).await;
+    // The driver has stopped and closed the writers' queues, so they exit.
+    for done in writers_done {
+        let _ = done.await;
+    }
+    if let Ok(ExitReason::Signal(_)) = result {
+        let (store, data) = (parts.member.store().clone(), config.data.clone());
+        let _ = spawn_tracked(host, "detcd-index", async move { save_at_stop(&disk, &store, &data).await })?.await;
+    }
+    drop(parts.data_dir_lock);
+    result
+}
+
+/// Saves the key index to speed up the next start. Also exports the store if etcd may run on this directory next.
+async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Data) {
+    if data.exports_on_stop || store.membership().downgrade().enabled {
+        tracing::info!("exporting the store for etcd");
+        match rollback::export(disk, &data.paths, store.backend()).await {
+            Ok(digest) => tracing::info!(rows = digest.rows, "exported the store; etcd can start on this directory"),
+            Err(error) => {
+                let hint = "remove the cause and run detcdutl export --in-place before you start etcd";
+                tracing::error!(%error, hint, "failed to export the store for etcd");
+            }
+        }
+    }
+    store.save_index(disk, &data.paths.key_index()).await;
+}
+
+/// Runs a blocking worker. The returned receiver resolves when the worker exits.
+fn spawn_tracked<B: Backend>(
+    host: &mut impl Host<B>,
+    name: &str,
+    worker: impl Future<Output = ()> + Send + 'static,
+) -> Result<oneshot::Receiver<()>, Failure> {
+    let (worker, done) = with_done_signal(worker);
+    host.run_blocking(name, worker).map_err(Failure::Process)?;
+    Ok(done)
+}
+
+/// Wraps a worker, and returns a receiver that resolves when the worker exits.
+fn with_done_signal(worker: impl Future<Output = ()>) -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
+    let (sender, done) = oneshot::channel();
+    let worker = async move {
+        let _sender = sender;
+        worker.await;
+    };
+    (worker, done)
+}
+
+/// Runs from publishing the member's attributes until the driver has stopped.
+async fn serve<B: Backend, H: Host<B>>(
+    member: &ServerContext<B>,
+    mut engine: Engine,
+    config: &Config,
+    host: &mut H,
+) -> Result<ExitReason<H::Signal>, Failure> {
+    let client_urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
+    let publishing = publish::publish(member, &client_urls);
+    tokio::pin!(publishing);
+    if config.raft.initial_election_tick_advance {
+        let (context, raft) = (member.clone(), config.raft.clone());
+        tokio::spawn(async move { election::advance(&context, raft).await });
+    }
+    let (mut is_published, mut driver_stopped) = (false, false);
+    let exit = loop {
+        tokio::select! {
+            biased;
+            joined = &mut engine.driver => {
+                driver_stopped = true;
+                break on_driver_exit(joined);
+            }
+            Some(fault) = engine.faults.recv() => break Err(Failure::Fault(fault)),
+            signal = host.signal() => break Ok(ExitReason::Signal(signal)),
+            () = &mut publishing, if !is_published => {
+                is_published = true;
+                host.serve(member);
+                spawn_background_tasks(member, config);
+            }
+        }
+    };
+    let is_graceful = matches!(exit, Ok(ExitReason::Signal(_)));
+    if is_graceful {
+        member.transfer_leadership_on_shutdown().await;
+    }
+    let mut driver_result = Ok(());
+    tokio::select! {
+        biased;
+        // Polled first, so that clients are told to use other members before their streams end.
+        () = host.drain() => {}
+        () = end_requests(member, is_graceful) => {}
+        // Without the driver, pending requests can never complete.
+        joined = &mut engine.driver, if !driver_stopped => {
+            driver_stopped = true;
+            driver_result = driver_outcome(joined).map(drop);
+        }
+    }
+    // If this member is still the leader, there was no transferee. The next leader may be this member after a restart.
+    member.checkpoint_leases().await;
+    drop(engine.stop);
+    if !driver_stopped {
+        driver_result = driver_outcome(engine.driver.await).map(drop);
+    }
+    host.disconnect().await;
+    exit.and_then(|reason| driver_result.map(|()| reason))
+}
+
+/// Ends all streams at once, and returns when waiting longer for clients is pointless.
+async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) {
+    member.driver().begin_shutdown();
+    if is_graceful {
+        // A client cannot retry a write whose outcome it does not know.
+        let writes_finished = async {
+            while 0 < member.counters().proposals_pending.load(Ordering::Relaxed) {
+                tokio::time::sleep(PENDING_WRITES_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(member.limits().timeout, writes_finished).await;
+    }
+    tokio::time::sleep(RESPONSE_GRACE_PERIOD).await;
+}
+
+/// Starts the background tasks that run once the member serves clients.
+fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, config: &Config) {
+    if let Some(retention) = config.store.retention {
+        tokio::spawn(auto_compact::run(member.clone(), retention));
+    }
+    if let Some(free_bytes) = config.store.defragment_free_bytes {
+        tokio::spawn(startup_defragment::run(member.clone(), free_bytes));
+    }
+    let Features { corrupt_check_interval, compact_hash_check_interval, .. } = config.features;
+    for (interval, comparison) in
+        [(corrupt_check_interval, Comparison::Data), (compact_hash_check_interval, Comparison::Compactions)]
+    {
+        if let Some(interval) = interval {
+            tokio::spawn(periodic::run(member.clone(), comparison, interval));
+        }
+    }
+    tokio::spawn(tenants::count_usage(member.clone()));
+}
+
+fn driver_outcome(joined: Result<Result<driver::ExitReason, Fault>, JoinError>) -> Result<driver::ExitReason, Failure> {
+    joined.map_err(|error| Failure::Process(io::Error::other(error)))?.map_err(Failure::Fault)
+}
+
+/// Interprets a driver exit that no shutdown requested.
+fn on_driver_exit<S>(joined: Result<Result<driver::ExitReason, Fault>, JoinError>) -> Result<ExitReason<S>, Failure> {
+    match driver_outcome(joined)? {
+        driver::ExitReason::Removed => {
+            tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
+            tracing::warn!("the data-dir used by this member must be removed");
+            Ok(ExitReason::Removed)
+        }
+        driver::ExitReason::Stopped => Err(Failure::Fault(Fault::TaskExited("the driver"))),
+    }
+}
