@@ -94,7 +94,7 @@ upgrade-drill: build
 	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))
 	cd tests/conformance && go run ./cmd/drill upgrade -detcd $(RELEASE)/detcd -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detcd)" $(if $(ONLY),-only $(ONLY))
 
-# The alert rules on made-up series, in seconds (needs promtool): docs/alerts.md.
+# The alert rules on made-up series, in seconds (needs promtool): docs/reference/alerts.md.
 alert-test:
 	promtool check config deploy/monitoring/prometheus.yml
 	promtool test rules deploy/monitoring/alerts.test.yml
@@ -108,7 +108,7 @@ alert-drill: build alert-test
 memory-drill: build
 	cd tests/conformance && go run ./cmd/drill memory -detcd $(RELEASE)/detcd $(if $(SCALE),-scale $(SCALE) -with-etcd=false) $(if $(ONLY),-only $(ONLY))
 
-# etcd's own end-to-end tests against our programs (needs Go, unshare and ip): docs/upstream-tests.md. ONLY is a regular expression.
+# etcd's own end-to-end tests against our programs (needs Go, unshare and ip): docs/internals/upstream-tests.md. ONLY is a regular expression.
 upstream-tests: build
 	cd tests/conformance && go run ./cmd/drill upstream -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)')
 
@@ -151,13 +151,13 @@ kills:
 full-disks:
 	FILLS=$(FILLS) SEED=$(SEED) FILE_SYSTEM=$(FILE_SYSTEM) cargo test -p detcd-server --test process disks::full -- --nocapture
 
-# Images of the disk under the production store and log, CUTS power cuts for each of their calls (Linux only): docs/simulation.md.
+# Images of the disk under the production store and log, CUTS power cuts for each of their calls (Linux only): docs/internals/simulation.md.
 crash-images:
 	CRASH_IMAGES=$(CUTS) cargo test -p detcd-io --test crash_images -- --nocapture
 
-# Known bugs, each of which runs of a KIND (engine, cluster, users or services) must find: docs/scoreboard.md.
+# Known bugs, each of which runs of a KIND (engine, cluster, users or services) must find: docs/internals/scoreboard.md.
 mutants:
-	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/scoreboard.md
+	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
 
 # Stateright over the shipping Raft type, and its mutants.
 model:
@@ -167,15 +167,15 @@ model:
 model-larger:
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model -- --ignored --nocapture --test-threads 1
 
-# One of the models in a browser, at ADDRESS: docs/model.md.
+# One of the models in a browser, at ADDRESS: docs/internals/model-checking.md.
 explore:
 	MODEL=$(MODEL) ADDRESS=$(ADDRESS) cargo run -p detcd-core --example explore
 
-# cargo-fuzz on target T for TIME seconds (needs a nightly toolchain and cargo-fuzz): docs/fuzzing.md.
+# cargo-fuzz on target T for TIME seconds (needs a nightly toolchain and cargo-fuzz): docs/internals/fuzzing.md.
 fuzz:
 	./fuzz/run.sh $(T) $(TIME)
 
-# How many lines the inputs of each fuzz target reach: docs/fuzzing.md.
+# How many lines the inputs of each fuzz target reach: docs/internals/fuzzing.md.
 fuzz-coverage:
 	./fuzz/coverage.sh
 

@@ -1,4 +1,4 @@
-# Alerts for clusters of detcd, of etcd, and of both: docs/alerts.md.
+# Alerts for clusters of detcd, of etcd, and of both: docs/reference/alerts.md.
 # Each cluster is one job with "etcd" in its name.
 
 groups:

@@ -1,4 +1,4 @@
-# Watches the three members of `make cluster`. For your own, change the targets: docs/alerts.md.
+# Watches the three members of `make cluster`. For your own, change the targets: docs/reference/alerts.md.
 
 global:
   scrape_interval: 15s

@@ -94,7 +94,7 @@ fn expected() -> String {
 /// The documented flag table must match the binary's behaviour. `REWRITE=1` regenerates it.
 #[test]
 fn documented_flag_table_matches_the_code() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/compatibility.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/compatibility.md");
     let text = fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once("<!-- flags -->\n").expect("missing start marker");
     let (table, after) = rest.split_once("\n<!-- end of flags -->").expect("missing end marker");
@@ -104,7 +104,7 @@ fn documented_flag_table_matches_the_code() {
         return;
     }
     let command = "REWRITE=1 cargo test -p detcd-server --test config_corpus documented_flag_table";
-    assert_eq!(table, expected, "docs/compatibility.md differs from flags/table.rs; regenerate it: {command}");
+    assert_eq!(table, expected, "docs/reference/compatibility.md differs from flags/table.rs; regenerate it: {command}");
 }
 
 proptest! {

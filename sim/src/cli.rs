@@ -36,7 +36,7 @@ const FLAGS: [(&str, &str, &str); 18] = [
     ("--overrides", "LIST", "disable or limit what the seeds generate: crashes,clients=2,trouble=12"),
     ("--trace", "", "print the full trace"),
     ("--report", "", "write an HTML report of every run to target/sim/<kind>-<seed>.html"),
-    ("--history", "DIRECTORY", "write the client history as JSON lines (docs/format/history.md)"),
+    ("--history", "DIRECTORY", "write the client history as JSON lines (docs/internals/history-format.md)"),
     ("--only-broken", "", "write histories and reports only for runs that violate an invariant"),
     ("--mutant", "NAME", "inject this bug into the runs (needs a build with --cfg mutants)"),
     ("--scoreboard", "FILE", "search for every mutant, or --mutant, and write the table (needs --cfg mutants)"),
@@ -54,7 +54,7 @@ pub(crate) fn help() -> String {
         "detcd-sim runs detcd with simulated time and faults, one run per seed, and reports invariant violations.
 
 {}
-The first two failures are automatically shrunk and rendered as HTML reports (docs/simulation.md).
+The first two failures are automatically shrunk and rendered as HTML reports (docs/internals/simulation.md).
 Exit status: 0 if all invariants held or all mutants were found, 1 if not, 2 on a usage or file write error.",
         FLAGS.iter().map(line).collect::<String>()
     )

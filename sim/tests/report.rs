@@ -278,7 +278,7 @@ fn each_run_kind_has_its_own_page_path() {
     let subject = |kind| RunSpec { kind, overrides: Overrides::none(), mutant: None, commit: String::new() };
     let pages: BTreeSet<_> = Kind::ALL.into_iter().map(|kind| subject(kind).report_path(9)).collect();
     assert_eq!(pages.len(), Kind::ALL.len());
-    assert!(pages.contains(Path::new("target/sim/cluster-9.html")), "as docs/simulation.md says: {pages:?}");
+    assert!(pages.contains(Path::new("target/sim/cluster-9.html")), "as docs/internals/simulation.md says: {pages:?}");
 }
 
 #[test]

@@ -327,7 +327,7 @@ fn make_sim_passes_only_requested_flags() {
 #[test]
 fn every_injected_known_bug_is_on_the_scoreboard() {
     let page = |name: &str| fs::read_to_string(root().join("docs").join(name)).unwrap();
-    let (bugs, scoreboard) = (page("known-bugs.md"), page("scoreboard.md"));
+    let (bugs, scoreboard) = (page("internals/injected-bugs.md"), page("internals/scoreboard.md"));
     let is_name = |word: &&str| word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphanumeric);
     let rows = bugs.lines().filter_map(|line| line.rsplit_once(" | ")).map(|(_, last_cell)| last_cell);
     let mutants: Vec<&str> = rows.flat_map(|cell| cell.split('`').skip(1).step_by(2)).filter(is_name).collect();

@@ -1,7 +1,7 @@
 //! etcd's buckets, and the encoding of their keys and values.
 //!
 //! Names and encodings match etcd's row for row, so that the same history has the same hash and a copy of the buckets
-//! is an etcd database. See `docs/format/store.md`.
+//! is an etcd database. See `docs/reference/store-format.md`.
 
 use bytes::{Bytes, BytesMut};
 use detcd_core::alarm::Alarm;

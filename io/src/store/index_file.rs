@@ -1,7 +1,7 @@
 //! Saves the key index to a file on clean shutdown, so that the next start need not scan every row.
 //!
 //! The file is only a cache. It is not synced, and if anything is wrong with it, the rows are scanned instead. It is
-//! valid only for the exact store state that it was written from. The format is in `docs/format/store.md`.
+//! valid only for the exact store state that it was written from. The format is in `docs/reference/store-format.md`.
 
 use std::io::{self, ErrorKind};
 use std::ops::Bound;

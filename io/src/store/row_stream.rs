@@ -1,6 +1,6 @@
 //! Streams a store as rows from one detcd member to another.
 //!
-//! The stream is encoded in one pass and decoded as it arrives. `docs/format/store.md` specifies the format.
+//! The stream is encoded in one pass and decoded as it arrives. `docs/reference/store-format.md` specifies the format.
 //!
 //! The input is untrusted: each frame carries a running checksum, tables and keys must be in ascending order, and the
 //! end is marked explicitly. Invariant: no input makes the decoder panic or buffer more than one frame.

@@ -1,6 +1,6 @@
 //! Requests to peers outside Raft: lease operations and learner promotion on the leader, versions and KV hashes.
 //!
-//! The binary sends them over HTTP (`docs/protocol/http.md`), and the simulator has its own implementation. A
+//! The binary sends them over HTTP (`docs/reference/http.md`), and the simulator has its own implementation. A
 //! single-member cluster sends none.
 
 use std::future::Future;

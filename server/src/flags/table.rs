@@ -1,7 +1,7 @@
 //! The table of all flags of etcd 3.7 and detcd: name, type, default, help, and whether the flag has an effect.
 //!
 //! Invariant: the table is complete, so a flag that is not in it is not an etcd flag. It drives the binary's behavior,
-//! and a test checks docs/compatibility.md against it.
+//! and a test checks docs/reference/compatibility.md against it.
 //!
 //! `no_effect` marks flags that are meaningless in detcd; setting one logs a warning. The environment variable's name
 //! is derived from the flag's name. The config file key equals the flag's name unless the row overrides it.

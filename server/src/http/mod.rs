@@ -1,6 +1,6 @@
 //! The plain HTTP endpoints for clients and peers: version, health and metrics.
 //!
-//! Paths, bodies and status codes match etcd (`docs/protocol/http.md`). A gRPC request for an unknown method gets a
+//! Paths, bodies and status codes match etcd (`docs/reference/http.md`). A gRPC request for an unknown method gets a
 //! gRPC error.
 //!
 //! - [`access`]: host whitelist and CORS

@@ -18,7 +18,7 @@ func upstreamDrill(flags *flag.FlagSet) func(context.Context, setting) error {
 		if err != nil {
 			return err
 		}
-		page, err := os.ReadFile("../../docs/upstream-tests.md")
+		page, err := os.ReadFile("../../docs/internals/upstream-tests.md")
 		if err != nil {
 			return err
 		}

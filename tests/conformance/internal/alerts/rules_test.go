@@ -29,7 +29,7 @@ func TestEveryShippedRuleHasAFaultATestAndALineInTheManual(t *testing.T) {
 		t.Error("a rule without a fault passes")
 	}
 	for _, match := range names.FindAllStringSubmatch(rules, -1) {
-		for _, file := range []string{"deploy/monitoring/alerts.test.yml", "docs/alerts.md"} {
+		for _, file := range []string{"deploy/monitoring/alerts.test.yml", "docs/reference/alerts.md"} {
 			if !strings.Contains(read(file), match[1]) {
 				t.Errorf("%s lacks %s", file, match[1])
 			}

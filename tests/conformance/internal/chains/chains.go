@@ -19,7 +19,7 @@ import (
 )
 
 // ShortRSAKeys names the only permitted difference: detcd refuses signatures by RSA keys of fewer than 2048 bits. It is
-// a row of docs/compatibility.md.
+// a row of docs/reference/compatibility.md.
 const ShortRSAKeys = "tls-short-rsa-keys"
 
 // DefaultRandom is the number of random chains of each kind.

@@ -8,12 +8,12 @@ import (
 )
 
 func TestTheExceptionIsDocumented(t *testing.T) {
-	text, err := os.ReadFile("../../../../docs/compatibility.md")
+	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !strings.Contains(string(text), "`"+ShortRSAKeys+"`") {
-		t.Errorf("docs/compatibility.md does not list `%s`", ShortRSAKeys)
+		t.Errorf("docs/reference/compatibility.md does not list `%s`", ShortRSAKeys)
 	}
 }
 

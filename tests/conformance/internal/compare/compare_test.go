@@ -102,13 +102,13 @@ func TestAnErrorIsItsCodeAndItsText(t *testing.T) {
 }
 
 func TestEveryOnPurposeDifferenceIsDocumented(t *testing.T) {
-	text, err := os.ReadFile("../../../../docs/compatibility.md")
+	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
 	for _, expected := range OnPurpose {
 		if !strings.Contains(string(text), "`"+expected.Name+"`") {
-			t.Errorf("docs/compatibility.md does not list `%s`", expected.Name)
+			t.Errorf("docs/reference/compatibility.md does not list `%s`", expected.Name)
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // Expected is one difference that is there on purpose. Its name is a row of
-// docs/compatibility.md, where the reason is given; a test holds the two together.
+// docs/reference/compatibility.md, where the reason is given; a test holds the two together.
 type Expected struct {
 	Name    string
 	Matches func(op script.Op, etcd, detcd Outcome) bool

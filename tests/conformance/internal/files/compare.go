@@ -129,7 +129,7 @@ func normalised(entries []*raftpb.Entry) ([]item, error) {
 			return nil, err
 		}
 		if next.isCheckpoint {
-			continue // only detcd makes them without being asked: `lease-checkpoint` in docs/compatibility.md
+			continue // only detcd makes them without being asked: `lease-checkpoint` in docs/reference/compatibility.md
 		}
 		next.index = uint64(len(items)) + entries[0].GetIndex()
 		items = append(items, next)

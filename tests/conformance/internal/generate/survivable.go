@@ -5,7 +5,7 @@ import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 // survivable takes the value- and lease-keeping flags off the puts of a transaction that
 // also deletes from a key on: the duplicate-key rule does not see such a delete, and the
 // real etcd's process ends when the put then looks for the row that is gone. detcd refuses
-// it with "key not found" (docs/compatibility.md).
+// it with "key not found" (docs/reference/compatibility.md).
 func survivable(txn *pb.TxnRequest) *pb.TxnRequest {
 	if deletesOpenEnded(txn) {
 		keepNothing(txn)

@@ -82,7 +82,7 @@ func library(t *teller) {
 
 // users have rights to some names.
 //
-// Nobody gives up here: etcd does not delete the key of a user who went away (docs/compatibility.md, `lock-given-up`).
+// Nobody gives up here: etcd does not delete the key of a user who went away (docs/reference/compatibility.md, `lock-given-up`).
 func users(t *teller) {
 	for _, name := range []string{script.Root, "worker"} {
 		_, userErr := t.client.UserAdd(t.ctx, name, name)

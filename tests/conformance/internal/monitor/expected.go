@@ -3,7 +3,7 @@ package monitor
 import "strings"
 
 // Missing are families of etcd that detcd does not have, by name or by prefix (`*`).
-// docs/compatibility.md gives the reasons; a test holds the two together.
+// docs/reference/compatibility.md gives the reasons; a test holds the two together.
 var Missing = []string{
 	"go_*",
 	"etcd_server_go_version",

@@ -85,13 +85,13 @@ func TestFamiliesThatDifferAreFound(t *testing.T) {
 }
 
 func TestEveryMissingFamilyIsDocumented(t *testing.T) {
-	text, err := os.ReadFile("../../../../docs/compatibility.md")
+	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
 	for _, name := range append(append([]string{}, Missing...), Own...) {
 		if !strings.Contains(string(text), "`"+name+"`") {
-			t.Errorf("docs/compatibility.md does not list `%s`", name)
+			t.Errorf("docs/reference/compatibility.md does not list `%s`", name)
 		}
 	}
 }

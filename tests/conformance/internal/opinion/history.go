@@ -2,7 +2,7 @@
 // Porcupine searches for an order of all operations that etcd's rules allow.
 // The rules are written here once more, in another language and by nobody who
 // looked at the simulator's; only the format of a history is shared
-// (docs/format/history.md).
+// (docs/internals/history-format.md).
 package opinion
 
 import (

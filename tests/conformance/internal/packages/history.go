@@ -8,7 +8,7 @@ import (
 )
 
 // historyStory watches a past that is longer than a message may be, as etcd's own tests of fragments do.
-// It stays below what detcd gives at once (docs/compatibility.md, `watch-batches`).
+// It stays below what detcd gives at once (docs/reference/compatibility.md, `watch-batches`).
 func historyStory(t *teller) {
 	const puts, each = 10, 1 << 20
 	for i := range puts {

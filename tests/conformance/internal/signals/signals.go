@@ -63,7 +63,7 @@ func Run(_ context.Context, binaries pair.Binaries, root string) (passed int, di
 	return passed, differences
 }
 
-// OnPurpose is the row of docs/compatibility.md that isDefault stands for.
+// OnPurpose is the row of docs/reference/compatibility.md that isDefault stands for.
 const OnPurpose = "signals"
 
 // isDefault holds for signals that ask for a look at the process: etcd prints stacks and ends with 2, detcd leaves it to the system.

@@ -9,12 +9,12 @@ import (
 )
 
 func TestOnlyTheDocumentedDifferenceIsLeftOut(t *testing.T) {
-	text, err := os.ReadFile("../../../../docs/compatibility.md")
+	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
 	if !strings.Contains(string(text), "`"+OnPurpose+"`") {
-		t.Errorf("docs/compatibility.md does not list `%s`", OnPurpose)
+		t.Errorf("docs/reference/compatibility.md does not list `%s`", OnPurpose)
 	}
 	const stacks = "ends with exit status 2"
 	if !isDefault(syscall.SIGQUIT, stacks, "ends with signal: quit (core dumped)") {

@@ -6,7 +6,7 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// expected is a difference that is there on purpose. Its name is a row of docs/compatibility.md; a test holds the two together.
+// expected is a difference that is there on purpose. Its name is a row of docs/reference/compatibility.md; a test holds the two together.
 type expected struct {
 	name    string
 	matches func(a attempt, etcd, detcd string) bool

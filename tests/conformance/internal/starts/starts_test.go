@@ -8,13 +8,13 @@ import (
 )
 
 func TestEveryOnPurposeDifferenceIsDocumented(t *testing.T) {
-	text, err := os.ReadFile("../../../../docs/compatibility.md")
+	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
 	for _, expected := range purposes {
 		if !strings.Contains(string(text), "`"+expected.name+"`") {
-			t.Errorf("docs/compatibility.md does not list `%s`", expected.name)
+			t.Errorf("docs/reference/compatibility.md does not list `%s`", expected.name)
 		}
 	}
 }
