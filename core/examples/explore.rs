@@ -5,10 +5,10 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "an interactive tool")]
 #![allow(dead_code, unused_imports, reason = "some parts of the models are used only by the tests")]
 
-#[path = "../tests/raft_model/promise.rs"]
-mod promise;
-#[path = "../tests/raft_model/shell.rs"]
-mod shell;
+#[path = "../tests/raft_model/effects.rs"]
+mod effects;
+#[path = "../tests/raft_model/invariants.rs"]
+mod invariants;
 #[path = "../tests/raft_model/starts.rs"]
 mod starts;
 #[path = "../tests/raft_model/world.rs"]
@@ -27,11 +27,15 @@ const MODELS: [NamedModel; 8] = [
     ("votes", || starts::empty(3, Bounds { elections: 3, crashes: 1, ..Bounds::default() }).only_votes()),
     ("two", || starts::empty(2, Bounds { elections: 2, proposals: 1, crashes: 2, ..Bounds::default() })),
     ("elections", || {
-        starts::with_leader(3, Bounds { elections: 1, proposals: 1, crashes: 1, ..Bounds::default() }).without_empty_appends()
+        starts::with_leader(3, Bounds { elections: 1, proposals: 1, crashes: 1, ..Bounds::default() })
+            .without_empty_appends()
     }),
     ("figure-7", || starts::figure_7(Bounds { elections: 1, heartbeats: 1, ..Bounds::default() })),
     ("figure-8", || starts::figure_8(Bounds { elections: 2, ..Bounds::default() }).without_empty_appends()),
-    ("reads", || starts::with_leader(3, Bounds { elections: 1, crashes: 1, reads: 1, ..Bounds::default() }).without_empty_appends()),
+    ("reads", || {
+        starts::with_leader(3, Bounds { elections: 1, crashes: 1, reads: 1, ..Bounds::default() })
+            .without_empty_appends()
+    }),
     ("removal", || {
         let bounds = Bounds { elections: 1, changes: 1, ..Bounds::default() };
         starts::with_leader(3, bounds).with_plan(&[Change::Remove(id_of(0))]).without_empty_appends()

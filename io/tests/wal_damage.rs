@@ -4,7 +4,7 @@
 //! corruption. It must never panic or wipe data without a backup.
 #![allow(clippy::unwrap_used)]
 
-mod twin;
+mod reference_wal;
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use detcd_io::wal::fuzz::ready;
 use detcd_io::wal::{
     AppliedFloor, DecodeError, EMPTY_WRITE, Metadata, Options, Recovered, Wal, WalError, list_segments,
 };
-use twin::{Frame, frames, replay};
+use reference_wal::{Frame, frames, replay};
 
 const SEGMENT_BYTES: u64 = 4096;
 

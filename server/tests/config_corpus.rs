@@ -104,7 +104,10 @@ fn documented_flag_table_matches_the_code() {
         return;
     }
     let command = "REWRITE=1 cargo test -p detcd-server --test config_corpus documented_flag_table";
-    assert_eq!(table, expected, "docs/reference/compatibility.md differs from flags/table.rs; regenerate it: {command}");
+    assert_eq!(
+        table, expected,
+        "docs/reference/compatibility.md differs from flags/table.rs; regenerate it: {command}"
+    );
 }
 
 proptest! {

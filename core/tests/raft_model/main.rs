@@ -18,10 +18,10 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(clippy::print_stderr, reason = "the tests report the sizes of the models")]
 
+mod effects;
+mod invariants;
 #[cfg(mutants)]
 mod mutants;
-mod promise;
-mod shell;
-mod sound;
+mod safety;
 mod starts;
 mod world;

@@ -4,7 +4,7 @@ use detcd_core::ids::MemberId;
 use detcd_core::raft::{Change, Mutant};
 use stateright::{Checker, HasDiscoveries, Model};
 
-use super::promise::Invariant;
+use super::invariants::Invariant;
 use super::starts;
 use super::world::{Bounds, Cluster, INVARIANTS_HOLD};
 
@@ -14,7 +14,8 @@ fn assert_detected(mutant: Mutant, invariant: Invariant, mut cluster: Cluster) {
     let started = std::time::Instant::now();
     let checker = cluster.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
-    let path = checker.discovery(INVARIANTS_HOLD).unwrap_or_else(|| panic!("{mutant:?} is not found in {states} states"));
+    let path =
+        checker.discovery(INVARIANTS_HOLD).unwrap_or_else(|| panic!("{mutant:?} is not found in {states} states"));
     let violated = path.last_state().violated;
     let steps = path.into_actions().len();
     eprintln!("{mutant:?}: {violated:?} after {steps} steps, {states} states, {:.1?}", started.elapsed());
@@ -56,7 +57,11 @@ fn detects_leader_replica_counted_before_durable() {
 #[test]
 fn detects_commit_of_older_term_by_counting() {
     let bounds = Bounds { elections: 2, ..Bounds::default() };
-    assert_detected(Mutant::CommitOlderTerm, Invariant::LeaderCompleteness, starts::figure_8(bounds).without_empty_appends());
+    assert_detected(
+        Mutant::CommitOlderTerm,
+        Invariant::LeaderCompleteness,
+        starts::figure_8(bounds).without_empty_appends(),
+    );
 }
 
 #[test]
@@ -86,7 +91,11 @@ fn detects_read_without_quorum_confirmation() {
 #[test]
 fn detects_read_confirmed_by_stale_response() {
     let bounds = Bounds { elections: 1, reads: 2, ..Bounds::default() };
-    assert_detected(Mutant::ReadTokenReused, Invariant::FreshReads, starts::with_leader(3, bounds).without_empty_appends());
+    assert_detected(
+        Mutant::ReadTokenReused,
+        Invariant::FreshReads,
+        starts::with_leader(3, bounds).without_empty_appends(),
+    );
 }
 
 #[test]
@@ -105,7 +114,11 @@ fn detects_concurrent_conf_changes() {
 #[test]
 fn detects_campaign_with_unapplied_conf_change() {
     let bounds = Bounds { elections: 2, ..Bounds::default() };
-    assert_detected(Mutant::CampaignBeforeChange, Invariant::ElectionSafety, starts::two_changes(bounds).with_deferred_apply().only_votes());
+    assert_detected(
+        Mutant::CampaignBeforeChange,
+        Invariant::ElectionSafety,
+        starts::two_changes(bounds).with_deferred_apply().only_votes(),
+    );
 }
 
 #[test]

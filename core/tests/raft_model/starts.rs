@@ -7,8 +7,8 @@ use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Change, Config, Configuration, Entry, EntryKind, HardState, LogPosition, Restored};
 use detcd_tests::disk::initial_state;
 
-use super::promise::payload_of;
-use super::world::{Bounds, Cluster, ApplyMode, Prelude, MessageFilter, id_of};
+use super::invariants::payload_of;
+use super::world::{ApplyMode, Bounds, Cluster, MessageFilter, Prelude, id_of};
 
 /// Members with empty disks.
 pub(crate) fn empty(members: usize, bounds: Bounds) -> Cluster {

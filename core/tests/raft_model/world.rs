@@ -12,8 +12,8 @@ use detcd_core::raft::{Change, Config, EntryKind, Input, Message, Raft, Restored
 use detcd_tests::disk::Disk;
 use stateright::{Model, Property};
 
-use super::promise::{History, Invariant, payload_of};
-use super::shell::Task;
+use super::effects::Task;
+use super::invariants::{History, Invariant, payload_of};
 
 /// No invariant is violated.
 pub(crate) const INVARIANTS_HOLD: &str = "all invariants hold";
@@ -355,7 +355,9 @@ impl World {
             if 0 < self.remaining.transfers {
                 actions.push(Action::Transfer(at, member));
             }
-            if 0 < self.remaining.snapshot_losses && matches!(progress.flow, ProgressState::Snapshot(SnapshotState::Sent(_))) {
+            if 0 < self.remaining.snapshot_losses
+                && matches!(progress.flow, ProgressState::Snapshot(SnapshotState::Sent(_)))
+            {
                 actions.push(Action::LoseSnapshot(at, member));
             }
         }

@@ -16,7 +16,7 @@ use tonic::{Code, Request, Status};
 
 use crate::cluster::Cluster;
 use crate::import::from_etcd_golden;
-use crate::member::{Home, Member};
+use crate::member::{Member, TestDir};
 
 const DENIED: &str = "etcdserver: permission denied";
 const NO_USER: &str = "etcdserver: user name is empty";
@@ -30,8 +30,8 @@ struct Session {
 }
 
 impl Session {
-    fn new(home: &Home) -> Self {
-        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
+    fn new(test_dir: &TestDir) -> Self {
+        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
         Self { channel: endpoint.connect_lazy(), token: None }
     }
 
@@ -120,12 +120,12 @@ async fn enable_auth(anonymous: &Session) -> Session {
     anonymous.log_in("root", "top").await.unwrap()
 }
 
-async fn start_with_auth(directory: &std::path::Path) -> (Home, Member, Session, Session) {
-    let home = Home::new(directory);
-    let (member, _client) = home.start().await;
-    let anonymous = Session::new(&home);
+async fn start_with_auth(directory: &std::path::Path) -> (TestDir, Member, Session, Session) {
+    let test_dir = TestDir::new(directory);
+    let (member, _client) = test_dir.start().await;
+    let anonymous = Session::new(&test_dir);
     let root = enable_auth(&anonymous).await;
-    (home, member, anonymous, root)
+    (test_dir, member, anonymous, root)
 }
 
 fn error_of<T>(result: Result<T, Status>) -> String {
@@ -135,7 +135,7 @@ fn error_of<T>(result: Result<T, Status>) -> String {
 #[tokio::test]
 async fn users_log_in_and_are_limited_by_their_roles() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, mut member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (test_dir, mut member, anonymous, root) = start_with_auth(directory.path()).await;
     let status = anonymous.log_in("u", "Secret").await.err().unwrap();
     let expected = "etcdserver: authentication failed, invalid user ID or password";
     assert_eq!((status.code(), status.message()), (Code::InvalidArgument, expected));
@@ -163,7 +163,7 @@ async fn users_log_in_and_are_limited_by_their_roles() {
     // Users survive a restart; tokens do not.
     member.signal(Signal::SIGTERM);
     member.wait();
-    let (_member, _client) = home.start().await;
+    let (_member, _client) = test_dir.start().await;
     assert_eq!(error_of(user.put(put("b")).await), INVALID_TOKEN);
     assert_eq!(error_of(anonymous.log_in("u", "secret").await.unwrap().put(put("b")).await), "");
     let root = anonymous.log_in("root", "top").await.unwrap();
@@ -383,12 +383,12 @@ async fn wrong_password_flood_does_not_block_valid_logins() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_logins_are_reported_without_flooding_the_log() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--warning-unary-request-duration", "1ms"]);
-    let (_member, anonymous) = (home.start().await.0, Session::new(&home));
+    let test_dir = TestDir::new(directory.path()).with_args(&["--warning-unary-request-duration", "1ms"]);
+    let (_member, anonymous) = (test_dir.start().await.0, Session::new(&test_dir));
     enable_auth(&anonymous).await;
-    let slow_logins = || home.log().matches("Auth/Authenticate").count();
-    home.wait_for_log("Auth/Authenticate").await;
-    assert!(home.log().contains("password "), "a slow successful login logs its phases: {}", home.log());
+    let slow_logins = || test_dir.log().matches("Auth/Authenticate").count();
+    test_dir.wait_for_log("Auth/Authenticate").await;
+    assert!(test_dir.log().contains("password "), "a slow successful login logs its phases: {}", test_dir.log());
     let mut flood = tokio::task::JoinSet::new();
     for number in 0..200 {
         let anonymous = anonymous.clone();
@@ -398,17 +398,17 @@ async fn abandoned_logins_are_reported_without_flooding_the_log() {
         assert!(!flood.join_next().await.unwrap().unwrap());
     }
     flood.shutdown().await;
-    home.wait_for_log(r#""msg":"login refused","user":"u","cause":"given up while waiting""#).await;
+    test_dir.wait_for_log(r#""msg":"login refused","user":"u","cause":"given up while waiting""#).await;
     // Log lines are written in order, so no earlier line is pending once this one appears.
     anonymous.log_in("last", "").await.err().unwrap();
-    home.wait_for_log(r#""user":"last""#).await;
-    assert!(slow_logins() < 10, "{}", home.log());
+    test_dir.wait_for_log(r#""user":"last""#).await;
+    assert!(slow_logins() < 10, "{}", test_dir.log());
 }
 
 #[tokio::test]
 async fn passwords_are_not_written_to_log_or_wal() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, _member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (test_dir, _member, anonymous, root) = start_with_auth(directory.path()).await;
     drop(anonymous.log_in("u", "wrong-word").await);
     let user = anonymous.log_in("u", "secret").await.unwrap();
     let options = Some(authpb::UserAddOptions { no_password: true });
@@ -421,10 +421,10 @@ async fn passwords_are_not_written_to_log_or_wal() {
     let long = pb::AuthUserAddRequest { name: "l".into(), password: "x".repeat(73), ..Default::default() };
     let status = root.auth().user_add(root.request(long)).await.unwrap_err();
     assert_eq!((status.code(), status.message()), (Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
-    let mut texts = vec![home.log().into_bytes()];
-    let wal = home.data_dir().join("member/wal");
+    let mut texts = vec![test_dir.log().into_bytes()];
+    let wal = test_dir.data_dir().join("member/wal");
     texts.extend(std::fs::read_dir(wal).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap()));
-    assert!(!home.log().contains(user.token.as_ref().unwrap()));
+    assert!(!test_dir.log().contains(user.token.as_ref().unwrap()));
     for secret in ["wrong-word", "secret", "unused-word"] {
         let contains_secret = |text: &Vec<u8>| text.windows(secret.len()).any(|part| part == secret.as_bytes());
         assert!(!texts.iter().any(contains_secret), "{secret}");
@@ -434,7 +434,7 @@ async fn passwords_are_not_written_to_log_or_wal() {
 #[tokio::test]
 async fn auth_failures_are_logged_and_counted() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, _member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (test_dir, _member, anonymous, root) = start_with_auth(directory.path()).await;
     for (name, password) in [("u", "Secret"), ("u", "Secret"), ("x\n\u{1b}[2J", "Secret")] {
         anonymous.log_in(name, password).await.err().unwrap();
     }
@@ -457,7 +457,7 @@ async fn auth_failures_are_logged_and_counted() {
         "etcdserver: user name not found"
     );
 
-    let log = home.log();
+    let log = test_dir.log();
     for line in [
         r#""msg":"login refused","user":"u","cause":"wrong password"}"#,
         r#""msg":"login refused","user":"x\\n\\x1b[2J","cause":"unknown user"}"#,
@@ -471,7 +471,7 @@ async fn auth_failures_are_logged_and_counted() {
     }
     assert!(!log.contains("hidden"));
     assert!(log.matches("permission denied").count() <= 32, "{log}");
-    let metrics = home.get(home.client_port, "/metrics");
+    let metrics = test_dir.get(test_dir.client_port, "/metrics");
     for metric in [
         r#"logins_total{result="done"} 2"#,
         r#"logins_total{result="wrong password"} 2"#,
@@ -489,9 +489,9 @@ async fn auth_failures_are_logged_and_counted() {
 async fn imported_etcd_users_keep_their_passwords_and_permissions() {
     for case in ["auth", "auth-of-3.6", "auth-of-3.5"] {
         let directory = tempfile::tempdir().unwrap();
-        let home = from_etcd_golden(case, directory.path());
-        let (_member, _client) = home.start().await;
-        let anonymous = Session::new(&home);
+        let test_dir = from_etcd_golden(case, directory.path());
+        let (_member, _client) = test_dir.start().await;
+        let anonymous = Session::new(&test_dir);
         let root = anonymous.log_in("root", "secret").await.unwrap();
         let writer = anonymous.log_in("writer", "new").await.unwrap();
         let reader = anonymous.log_in("reader", "r").await.unwrap();

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 async fn put(client: &mut KvClient<Channel>, key: &str, value: &str) -> i64 {
     let request = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
@@ -21,8 +21,8 @@ async fn get(client: &mut KvClient<Channel>, key: &str, revision: i64) -> Result
     client.range(request).await.map(tonic::Response::into_inner)
 }
 
-async fn hash(home: &Home, revision: i64) -> (u32, i64, i64) {
-    let address = format!("http://127.0.0.1:{}", home.client_port);
+async fn hash(test_dir: &TestDir, revision: i64) -> (u32, i64, i64) {
+    let address = format!("http://127.0.0.1:{}", test_dir.client_port);
     let mut maintenance = MaintenanceClient::connect(address).await.unwrap();
     let response = maintenance.hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner();
     (response.hash, response.compact_revision, response.hash_revision)
@@ -31,8 +31,8 @@ async fn hash(home: &Home, revision: i64) -> (u32, i64, i64) {
 #[tokio::test]
 async fn compaction_removes_history_and_survives_a_kill() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, mut client) = test_dir.start().await;
     for round in 0..5 {
         for key in ["a", "b", "c"] {
             put(&mut client, key, &format!("{round}")).await;
@@ -55,23 +55,23 @@ async fn compaction_removes_history_and_survives_a_kill() {
     assert_eq!((past.code(), past.message()), (Code::OutOfRange, compacted));
     assert_eq!(get(&mut client, "a", current - 1).await.unwrap().kvs[0].value, "4");
     // The hash computed during the compaction reports the previous compact revision, and there was none.
-    assert_eq!(hash(&home, current - 1).await.1, -1);
-    let now = hash(&home, 0).await;
+    assert_eq!(hash(&test_dir, current - 1).await.1, -1);
+    let now = hash(&test_dir, 0).await;
     assert_eq!((now.1, now.2), (current - 1, current));
     member.signal(Signal::SIGKILL);
     member.wait();
-    let (_member, mut client) = home.start().await;
+    let (_member, mut client) = test_dir.start().await;
     assert_eq!(get(&mut client, "a", current - 2).await.unwrap_err().message(), compacted);
-    assert_eq!(hash(&home, 0).await, now);
-    assert_eq!(hash(&home, current - 1).await.1, current - 1, "a restart drops the cached compaction hash");
+    assert_eq!(hash(&test_dir, 0).await, now);
+    assert_eq!(hash(&test_dir, current - 1).await.1, current - 1, "a restart drops the cached compaction hash");
     assert_eq!(put(&mut client, "a", "more").await, current + 1);
 }
 
 #[tokio::test]
 async fn auto_compaction_removes_history() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--auto-compaction-retention=300ms"]);
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path()).with_args(&["--auto-compaction-retention=300ms"]);
+    let (_member, mut client) = test_dir.start().await;
     let mut is_compacted = false;
     for round in 0..200 {
         put(&mut client, "k", &round.to_string()).await;
@@ -81,5 +81,5 @@ async fn auto_compaction_removes_history() {
             break;
         }
     }
-    assert!(is_compacted, "{}", home.log());
+    assert!(is_compacted, "{}", test_dir.log());
 }

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 /// Makes one call with a compressed request. Returns the decompressed response, or the status code.
 async fn call<T: Message + Default>(channel: &Channel, method: &str, message: &impl Message) -> Result<T, String> {
@@ -45,9 +45,9 @@ async fn call<T: Message + Default>(channel: &Channel, method: &str, message: &i
 #[tokio::test]
 async fn gzip_requests_get_gzip_responses_and_decompression_is_bounded() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let value = Bytes::from(vec![b'v'; 1 << 20]);
     let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };

@@ -5,17 +5,18 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use detcd_proto::etcdserverpb as pb;
 
-use crate::member::{Home, Member, free_port};
+use crate::member::{Member, TestDir, free_port};
 
 #[tokio::test]
 async fn debug_vars_redacts_secrets_and_escapes_non_utf8_arguments() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--discovery-user=admin", "--discovery-password", "hunter2"]);
-    let mut command = home.command();
+    let test_dir =
+        TestDir::new(directory.path()).with_args(&["--discovery-user=admin", "--discovery-password", "hunter2"]);
+    let mut command = test_dir.command();
     command.arg("--wal-dir").arg(directory.path().join(OsStr::from_bytes(b"wal\xff")));
     let mut member = Member::run(command);
-    home.wait_until_serving(&mut member).await;
-    let page = home.get(home.client_port, "/debug/vars");
+    test_dir.wait_until_serving(&mut member).await;
+    let page = test_dir.get(test_dir.client_port, "/debug/vars");
     assert!(page.contains(r#""--discovery-password","<redacted>""#) && page.contains("wal%FF"), "{page}");
     assert!(!page.contains("hunter2") && !page.contains("admin"), "{page}");
 }
@@ -23,8 +24,9 @@ async fn debug_vars_redacts_secrets_and_escapes_non_utf8_arguments() {
 #[tokio::test]
 async fn quota_prefixes_are_hidden_while_authentication_is_on() {
     let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
-    let home = Home::new(directory.path()).with_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
-    let (_member, mut kv) = home.start().await;
+    let test_dir =
+        TestDir::new(directory.path()).with_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+    let (_member, mut kv) = test_dir.start().await;
     let quota = |prefix: &str, keys: u32| {
         let (key, value) = (format!("/_detcd/quota/{prefix}").into(), format!(r#"{{"keys":{keys}}}"#).into());
         pb::RequestOp {
@@ -35,22 +37,24 @@ async fn quota_prefixes_are_hidden_while_authentication_is_on() {
     {
         kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
     }
-    home.wait_for_metric("etcd_server_prefix_quota{prefix=\"/acme/a/\",resource=\"keys\"} 3\n").await;
+    test_dir.wait_for_metric("etcd_server_prefix_quota{prefix=\"/acme/a/\",resource=\"keys\"} 3\n").await;
     for (path, body) in [
         ("user/add", r#"{"name":"root","options":{"no_password":true}}"#),
         ("user/grant", r#"{"user":"root","role":"root"}"#),
         ("enable", "{}"),
     ] {
-        let response = home.request(home.client_port, &format!("POST /v3/auth/{path}"), "", body.as_bytes());
+        let response = test_dir.request(test_dir.client_port, &format!("POST /v3/auth/{path}"), "", body.as_bytes());
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
     for (port, path) in
-        [(home.client_port, "/metrics"), (home.client_port, "/debug/vars"), (port, "/metrics"), (port, "/")]
+        [(test_dir.client_port, "/metrics"), (test_dir.client_port, "/debug/vars"), (port, "/metrics"), (port, "/")]
     {
-        let page = home.get(port, path);
+        let page = test_dir.get(port, path);
         assert!(page.starts_with("HTTP/1.1 200") && !page.contains("acme"), "{page}");
     }
     for (id, keys) in [("id:3", 3), ("id:2", 4), ("id:2.2", 2)] {
-        home.wait_for_metric(&format!("etcd_server_prefix_quota{{prefix=\"{id}\",resource=\"keys\"}} {keys}\n")).await;
+        test_dir
+            .wait_for_metric(&format!("etcd_server_prefix_quota{{prefix=\"{id}\",resource=\"keys\"}} {keys}\n"))
+            .await;
     }
 }

@@ -5,30 +5,30 @@ use std::path::Path;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::auth_client::AuthClient;
 
-use crate::member::{Home, free_port};
+use crate::member::{TestDir, free_port};
 
-fn initial_member(directory: &Path, name: &str, endpoints: &str) -> Home {
+fn initial_member(directory: &Path, name: &str, endpoints: &str) -> TestDir {
     let port = free_port();
-    let mut home = Home::cluster_member(&directory.join(port.to_string()), name, port, free_port());
-    home.use_discovery(&["--discovery-token=t", "--discovery-endpoints", endpoints]);
-    home
+    let mut test_dir = TestDir::cluster_member(&directory.join(port.to_string()), name, port, free_port());
+    test_dir.use_discovery(&["--discovery-token=t", "--discovery-endpoints", endpoints]);
+    test_dir
 }
 
 fn size_request(value: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: "/_etcd/registry/t/_config/size".into(), value: value.into(), ..Default::default() }
 }
 
-fn assert_start_fails(home: &Home, error: &str) {
-    assert_eq!(home.spawn().wait().code(), Some(1), "{}", home.log());
-    let last: serde_json::Value = serde_json::from_str(home.log().lines().last().unwrap()).unwrap();
+fn assert_start_fails(test_dir: &TestDir, error: &str) {
+    assert_eq!(test_dir.spawn().wait().code(), Some(1), "{}", test_dir.log());
+    let last: serde_json::Value = serde_json::from_str(test_dir.log().lines().last().unwrap()).unwrap();
     assert!(last["error"].as_str().unwrap().contains(error) && last["hint"].is_string(), "{last}");
-    assert!(!home.data_dir().exists());
+    assert!(!test_dir.data_dir().exists());
 }
 
 #[tokio::test]
 async fn discovery_token_bootstraps_exactly_one_cluster() {
     let directory = tempfile::tempdir().unwrap();
-    let service = Home::new(directory.path());
+    let service = TestDir::new(directory.path());
     let endpoints = format!("127.0.0.1:{}, HTTP://127.0.0.1:{}/", free_port(), service.client_port);
     let [a, b, same_name, mut late] =
         ["a", "b", "a", "late"].map(|name| initial_member(directory.path(), name, &endpoints));
@@ -73,7 +73,7 @@ async fn discovery_token_bootstraps_exactly_one_cluster() {
 #[tokio::test]
 async fn discovery_service_can_use_tls_and_auth() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut service, secure) = (Home::new(directory.path()), format!("127.0.0.1:{}", free_port()));
+    let (mut service, secure) = (TestDir::new(directory.path()), format!("127.0.0.1:{}", free_port()));
     let plain = format!("http://127.0.0.1:{}", service.client_port);
     service.add_args(&["--auto-tls", "--bcrypt-cost=4", &format!("--listen-client-urls={plain},https://{secure}")]);
     let (_registry, mut kv) = service.start().await;
@@ -87,16 +87,16 @@ async fn discovery_service_can_use_tls_and_auth() {
 
     let wrong_ca = directory.path().join("stranger.pem");
     std::fs::write(&wrong_ca, rcgen::generate_simple_self_signed(["other".into()]).unwrap().cert.pem()).unwrap();
-    let mut home =
+    let mut test_dir =
         initial_member(directory.path(), "a", &secure).with_args(&["--discovery-cacert", wrong_ca.to_str().unwrap()]);
-    let process = home.spawn();
-    home.wait_for_log("invalid peer certificate").await;
+    let process = test_dir.spawn();
+    test_dir.wait_for_log("invalid peer certificate").await;
     drop(process);
-    home.add_args(&["--discovery-insecure-skip-tls-verify"]);
-    assert_start_fails(&home, "user name is empty");
-    home.add_args(&["--discovery-user=root", "--discovery-password=wrong"]);
-    assert_start_fails(&home, "authentication failed");
-    home.add_args(&["--discovery-password=s3cret"]);
-    let _member = home.start().await;
-    assert!(!home.log().contains("s3cret"));
+    test_dir.add_args(&["--discovery-insecure-skip-tls-verify"]);
+    assert_start_fails(&test_dir, "user name is empty");
+    test_dir.add_args(&["--discovery-user=root", "--discovery-password=wrong"]);
+    assert_start_fails(&test_dir, "authentication failed");
+    test_dir.add_args(&["--discovery-password=s3cret"]);
+    let _member = test_dir.start().await;
+    assert!(!test_dir.log().contains("s3cret"));
 }

@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::member::{Home, Member};
+use crate::member::{Member, TestDir};
 
 const SKIPPED: &str = "left out: unprivileged mounts are not allowed on this machine";
 
@@ -71,18 +71,18 @@ impl Drop for SmallDisk {
 }
 
 /// Starts the member through a wrapper command, which gets the member's command line as arguments.
-fn run_wrapped(home: &Home, mut wrapper: Command) -> Member {
-    let command = home.command();
-    let log = fs::File::options().append(true).create(true).open(home.directory.join("log")).unwrap();
+fn run_wrapped(test_dir: &TestDir, mut wrapper: Command) -> Member {
+    let command = test_dir.command();
+    let log = fs::File::options().append(true).create(true).open(test_dir.directory.join("log")).unwrap();
     wrapper.arg(command.get_program()).args(command.get_args()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     Member::run(wrapper)
 }
 
 /// Starts the member after running the shell commands in `limits`.
-fn run_with_limits(home: &Home, limits: &str) -> Member {
+fn run_with_limits(test_dir: &TestDir, limits: &str) -> Member {
     let mut shell = Command::new("bash");
     shell.args(["-c", &format!("{limits}; exec \"$0\" \"$@\"")]);
-    run_wrapped(home, shell)
+    run_wrapped(test_dir, shell)
 }
 
 /// Puts 1 MiB values until one fails, at most `puts_max`. Returns the number acknowledged, and the error.
@@ -101,26 +101,26 @@ async fn count(client: &mut KvClient<Channel>) -> i64 {
     client.range(all).await.unwrap().into_inner().count
 }
 
-fn last_fatal_line(home: &Home) -> String {
-    home.log().lines().rfind(|line| line.contains("\"level\":\"fatal\"")).unwrap_or_default().to_owned()
+fn last_fatal_line(test_dir: &TestDir) -> String {
+    test_dir.log().lines().rfind(|line| line.contains("\"level\":\"fatal\"")).unwrap_or_default().to_owned()
 }
 
 /// The store's file hits the size limit, so the OS cuts a write short while the member is running.
 #[tokio::test]
 async fn file_size_limit_stops_member_without_losing_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     // 80 MiB more than the store's reserve. SIGXFSZ is ignored, so that the write fails with an error instead.
-    let mut member = run_with_limits(&home, "trap '' XFSZ; ulimit -f $((144 * 1024))");
-    let mut client = home.wait_until_serving(&mut member).await;
+    let mut member = run_with_limits(&test_dir, "trap '' XFSZ; ulimit -f $((144 * 1024))");
+    let mut client = test_dir.wait_until_serving(&mut member).await;
     let (written, error) = fill(&mut client, 200).await;
     assert!(error.is_some() && 40 < written, "{written}");
-    assert_eq!(member.wait().code(), Some(1), "{}", home.log());
-    let last = last_fatal_line(&home);
+    assert_eq!(member.wait().code(), Some(1), "{}", test_dir.log());
+    let last = last_fatal_line(&test_dir);
     for part in ["member/lmdb/data.mdb", "File too large", "LimitFSIZE="] {
         assert!(last.contains(part), "{part} in {last}");
     }
-    let (_member, mut client) = home.start().await;
+    let (_member, mut client) = test_dir.start().await;
     assert!(i64::from(written) <= count(&mut client).await, "acknowledged writes were lost");
 }
 
@@ -129,11 +129,11 @@ async fn file_size_limit_stops_member_without_losing_writes() {
 #[tokio::test]
 async fn full_disk_rejects_writes_until_freed_and_is_reported_at_startup() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let Some(disk) = SmallDisk::mount(&home.data_dir(), 364) else { return println!("{SKIPPED}") };
+    let test_dir = TestDir::new(directory.path());
+    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 364) else { return println!("{SKIPPED}") };
     let filler = disk.path("filler");
-    let mut member = run_wrapped(&home, disk.command("env"));
-    let mut client = home.wait_until_serving(&mut member).await;
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    let mut client = test_dir.wait_until_serving(&mut member).await;
     fs::write(&filler, vec![1; 150 << 20]).unwrap();
     let (written, error) = fill(&mut client, 200).await;
     let error = error.expect("a full disk");
@@ -151,43 +151,43 @@ async fn full_disk_rejects_writes_until_freed_and_is_reported_at_startup() {
     drop(member);
 
     // Too little space even to create a file.
-    let other = Home::new(directory.path());
+    let other = TestDir::new(directory.path());
     fs::remove_dir_all(disk.path("member")).unwrap();
     fs::write(&filler, vec![0; 365 << 20]).expect_err("the filler is larger than the disk");
-    assert_eq!(run_wrapped(&other, disk.command("env")).wait().code(), Some(1), "{}", home.log());
-    let last = last_fatal_line(&home);
+    assert_eq!(run_wrapped(&other, disk.command("env")).wait().code(), Some(1), "{}", test_dir.log());
+    let last = last_fatal_line(&test_dir);
     assert!(last.contains("No space left on device") && last.contains("free space on this file system"), "{last}");
 }
 
 #[tokio::test]
 async fn read_only_disk_is_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let Some(disk) = SmallDisk::mount(&home.data_dir(), 200) else { return println!("{SKIPPED}") };
-    let mut member = run_wrapped(&home, disk.command("env"));
-    home.wait_until_serving(&mut member).await;
+    let test_dir = TestDir::new(directory.path());
+    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 200) else { return println!("{SKIPPED}") };
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    test_dir.wait_until_serving(&mut member).await;
     drop(member);
     disk.remount("ro");
-    assert_eq!(run_wrapped(&home, disk.command("env")).wait().code(), Some(1), "{}", home.log());
-    let last = last_fatal_line(&home);
-    for part in [home.data_dir().to_str().unwrap(), "Read-only file system", "no data is corrupt"] {
+    assert_eq!(run_wrapped(&test_dir, disk.command("env")).wait().code(), Some(1), "{}", test_dir.log());
+    let last = last_fatal_line(&test_dir);
+    for part in [test_dir.data_dir().to_str().unwrap(), "Read-only file system", "no data is corrupt"] {
         assert!(last.contains(part), "{part} in {last}");
     }
     disk.remount("rw");
-    let mut member = run_wrapped(&home, disk.command("env"));
-    home.wait_until_serving(&mut member).await;
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    test_dir.wait_until_serving(&mut member).await;
 }
 
 /// The store is memory-mapped, so an address space limit that is too low must be reported as the cause.
 #[tokio::test]
 async fn insufficient_address_space_is_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let mut member = run_with_limits(&home, "ulimit -v $((1500 * 1024))");
-    assert_eq!(member.wait().code(), Some(1), "{}", home.log());
-    let last = last_fatal_line(&home);
+    let test_dir = TestDir::new(directory.path());
+    let mut member = run_with_limits(&test_dir, "ulimit -v $((1500 * 1024))");
+    assert_eq!(member.wait().code(), Some(1), "{}", test_dir.log());
+    let last = last_fatal_line(&test_dir);
     assert!(last.contains("data.mdb") && last.contains("ulimit -v"), "{last}");
-    let (_member, _client) = home.start().await;
+    let (_member, _client) = test_dir.start().await;
 }
 
 /// The flag is meant for test setups. It is accepted, and shows in the log and the metrics.
@@ -195,18 +195,18 @@ async fn insufficient_address_space_is_reported() {
 async fn unsafe_no_fsync_is_logged_and_exported_as_metric() {
     for (args, is_set) in [(&[][..], false), (&["--unsafe-no-fsync"][..], true)] {
         let directory = tempfile::tempdir().unwrap();
-        let home = Home::new(directory.path()).with_args(args);
-        let (mut member, mut client) = home.start().await;
+        let test_dir = TestDir::new(directory.path()).with_args(args);
+        let (mut member, mut client) = test_dir.start().await;
         let metric = format!("\netcd_disk_unsafe_no_fsync {}\n", u8::from(is_set));
-        let metrics = home.get(home.client_port, "/metrics");
+        let metrics = test_dir.get(test_dir.client_port, "/metrics");
         assert!(metrics.contains(&metric), "{metrics}");
-        assert_eq!(home.log().contains("--unsafe-no-fsync is set"), is_set, "{}", home.log());
+        assert_eq!(test_dir.log().contains("--unsafe-no-fsync is set"), is_set, "{}", test_dir.log());
         let (written, error) = fill(&mut client, 3).await;
         assert!(written == 3 && error.is_none(), "{error:?}");
         // Only the process dies and the page cache survives, so nothing is lost.
         member.signal(Signal::SIGKILL);
         member.wait();
-        let (_member, mut client) = home.start().await;
+        let (_member, mut client) = test_dir.start().await;
         assert_eq!(count(&mut client).await, 3);
     }
 }

@@ -27,7 +27,7 @@ use tonic::Code;
 
 use crate::cluster::Cluster;
 use crate::import::from_etcd_golden;
-use crate::member::Home;
+use crate::member::TestDir;
 
 const MEMBER: MemberId = MemberId(0x8e9e_05c5_2164_694d);
 const METADATA: Metadata = Metadata { member: MEMBER, cluster: 0xcdf8_1819_4e3a_8c32 };
@@ -43,10 +43,10 @@ fn bootstrap_entry(index: u64, id: MemberId, url: String) -> Entry {
 }
 
 /// Writes the WAL of a single member with these payloads, all committed.
-async fn write_wal(home: &Home, payloads: Vec<Bytes>) {
+async fn write_wal(test_dir: &TestDir, payloads: Vec<Bytes>) {
     let others = payloads.into_iter().zip(2..).map(|(payload, index)| entry(index, EntryKind::Normal, payload));
-    let entries = [bootstrap_entry(1, MEMBER, home.peer_url())].into_iter().chain(others).collect();
-    write_entries(&home.data_dir().join("member/wal"), METADATA, entries).await;
+    let entries = [bootstrap_entry(1, MEMBER, test_dir.peer_url())].into_iter().chain(others).collect();
+    write_entries(&test_dir.data_dir().join("member/wal"), METADATA, entries).await;
 }
 
 async fn write_entries(directory: &Path, metadata: Metadata, entries: Vec<Entry>) {
@@ -134,8 +134,8 @@ fn deeply_nested_put(key: &str) -> pb::InternalRaftRequest {
 }
 
 /// Reads the users and roles from a stopped member's store.
-fn read_auth_store(home: &Home) -> AuthStore {
-    let (lmdb, mut store) = (Lmdb::open(&home.data_dir().join("member/lmdb")).unwrap(), AuthStore::default());
+fn read_auth_store(test_dir: &TestDir) -> AuthStore {
+    let (lmdb, mut store) = (Lmdb::open(&test_dir.data_dir().join("member/lmdb")).unwrap(), AuthStore::default());
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
         let all = ScanRange { bucket, start: std::ops::Bound::Unbounded, end: std::ops::Bound::Unbounded };
         let mut visit = |key: &[u8], value: &[u8]| {
@@ -158,18 +158,18 @@ async fn every_internal_request_kind_is_applied() {
     assert_eq!(covered.map(str::to_owned).collect::<BTreeSet<_>>(), known);
 
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let bodies = every_kind().into_iter().map(|(_, body)| body).chain([deeply_nested_put("c")]);
-    write_wal(&home, bodies.map(|body| request("", 0, body)).collect()).await;
+    write_wal(&test_dir, bodies.map(|body| request("", 0, body)).collect()).await;
     for _ in 0..2 {
-        let (mut member, mut client) = home.start().await;
+        let (mut member, mut client) = test_dir.start().await;
         let both = pb::RangeRequest { key: "b".into(), range_end: "d".into(), ..Default::default() };
         let range = client.range(both).await.unwrap().into_inner();
         assert_eq!((range.count, range.header.unwrap().revision), (2, 5));
         member.signal(Signal::SIGTERM);
         member.wait();
     }
-    let auth = read_auth_store(&home);
+    let auth = read_auth_store(&test_dir);
     let names = |names: Vec<&String>| names.into_iter().cloned().collect::<Vec<_>>();
     assert_eq!(names(auth.users().map(|user| &user.name).collect()), ["u"]);
     assert_eq!(names(auth.roles().map(|role| &role.name).collect()), ["r"]);
@@ -185,7 +185,7 @@ async fn every_internal_request_kind_is_applied() {
 #[tokio::test]
 async fn entries_rejected_by_auth_change_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let root = || "root".to_owned();
     let anonymous = requests! {
         auth_user_add: user("root"),
@@ -198,23 +198,23 @@ async fn entries_rejected_by_auth_change_nothing() {
     for (revision, key) in [(3, "root"), (2, "late")] {
         log.push(request("root", revision, pb::InternalRaftRequest { put: Some(put(key)), ..Default::default() }));
     }
-    write_wal(&home, log.clone()).await;
+    write_wal(&test_dir, log.clone()).await;
     for _ in 0..2 {
-        let (mut member, mut client) = home.start().await;
+        let (mut member, mut client) = test_dir.start().await;
         let range = pb::RangeRequest { key: "before".into(), ..Default::default() };
         assert_eq!(client.range(range).await.unwrap_err().message(), "etcdserver: user name is empty");
         member.signal(Signal::SIGTERM);
         member.wait();
     }
-    assert!(read_auth_store(&home).is_enabled());
+    assert!(read_auth_store(&test_dir).is_enabled());
 
     // The same history, followed by AuthDisable.
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let disable = pb::InternalRaftRequest { auth_disable: Some(pb::AuthDisableRequest {}), ..Default::default() };
     log.push(request("root", 3, disable));
-    write_wal(&home, log).await;
-    let (_member, mut client) = home.start().await;
+    write_wal(&test_dir, log).await;
+    let (_member, mut client) = test_dir.start().await;
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let kvs = client.range(all).await.unwrap().into_inner().kvs;
     assert_eq!(kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), ["before", "root"]);
@@ -232,11 +232,11 @@ async fn applied_index(store: &Path) -> Index {
 #[tokio::test]
 async fn force_new_cluster_fails_if_store_is_ahead_of_wal() {
     let directory = tempfile::tempdir().unwrap();
-    let mut home = Home::new(directory.path());
-    let (wal_dir, store) = (home.data_dir().join("member/wal"), home.data_dir().join("member/lmdb"));
+    let mut test_dir = TestDir::new(directory.path());
+    let (wal_dir, store) = (test_dir.data_dir().join("member/wal"), test_dir.data_dir().join("member/lmdb"));
     let (second, third) = ("http://127.0.0.1:1".to_owned(), "http://127.0.0.1:2".to_owned());
     let mut entries = vec![
-        bootstrap_entry(1, MEMBER, home.peer_url()),
+        bootstrap_entry(1, MEMBER, test_dir.peer_url()),
         bootstrap_entry(2, MemberId(2), second),
         bootstrap_entry(3, MemberId(3), third),
     ];
@@ -247,20 +247,24 @@ async fn force_new_cluster_fails_if_store_is_ahead_of_wal() {
     // latest.
     let mut starts = 0;
     while applied_index(&store).await < Index(6) {
-        let mut member = home.spawn();
+        let mut member = test_dir.spawn();
         tokio::time::sleep(Duration::from_millis(300)).await;
         member.signal(Signal::SIGTERM);
         member.wait();
         starts += 1;
-        assert!(starts < 50, "{}", home.log());
+        assert!(starts < 50, "{}", test_dir.log());
     }
     std::fs::remove_dir_all(&wal_dir).unwrap();
     write_entries(&wal_dir, METADATA, entries[..4].to_vec()).await;
     let segments = || std::fs::read_dir(&wal_dir).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
     let before: Vec<_> = segments().collect();
-    home.force_new_cluster();
-    assert_eq!(home.spawn().wait().code(), Some(1));
-    assert!(home.log().contains("the log ends at entry 4, but the store has applied entry 6"), "{}", home.log());
+    test_dir.force_new_cluster();
+    assert_eq!(test_dir.spawn().wait().code(), Some(1));
+    assert!(
+        test_dir.log().contains("the log ends at entry 4, but the store has applied entry 6"),
+        "{}",
+        test_dir.log()
+    );
     assert!(segments().eq(before), "the WAL is unchanged");
 }
 
@@ -277,16 +281,16 @@ async fn only_v2_metadata_requests_from_etcd_3_5_are_skipped() {
     let attributes = format!("/0/members/{MEMBER}/attributes");
     let log = |last: &str| vec![v2_request(&attributes), v2_request("/0/version"), v2_request(last)];
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    write_wal(&home, log("/0/version")).await;
-    let (_member, _client) = home.start().await;
-    assert_eq!(home.log().matches("dropping a request for the removed v2 store").count(), 3, "{}", home.log());
+    let test_dir = TestDir::new(directory.path());
+    write_wal(&test_dir, log("/0/version")).await;
+    let (_member, _client) = test_dir.start().await;
+    assert_eq!(test_dir.log().matches("dropping a request for the removed v2 store").count(), 3, "{}", test_dir.log());
 
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    write_wal(&home, log("/1/key")).await;
-    assert_eq!(home.spawn().wait().code(), Some(1));
-    assert!(home.log().contains("cannot decode Raft log entry 4 of term 1"), "{}", home.log());
+    let test_dir = TestDir::new(directory.path());
+    write_wal(&test_dir, log("/1/key")).await;
+    assert_eq!(test_dir.spawn().wait().code(), Some(1));
+    assert!(test_dir.log().contains("cannot decode Raft log entry 4 of term 1"), "{}", test_dir.log());
 }
 
 /// The same entries in an etcd data directory, which is validated before anything in it is changed.
@@ -294,8 +298,8 @@ async fn only_v2_metadata_requests_from_etcd_3_5_are_skipped() {
 async fn import_accepts_only_v2_metadata_requests() {
     for (path, is_accepted) in [("/0/version", true), ("/1/key", false)] {
         let directory = tempfile::tempdir().unwrap();
-        let home = from_etcd_golden("young", directory.path());
-        let wal_dir = home.data_dir().join("member/wal");
+        let test_dir = from_etcd_golden("young", directory.path());
+        let wal_dir = test_dir.data_dir().join("member/wal");
         let contents = wal::read(&RealDisk::default(), &wal_dir, LogPosition::ZERO).await.unwrap();
         let mut entries = contents.entries;
         let last = entries.last().unwrap().clone();
@@ -303,12 +307,12 @@ async fn import_accepts_only_v2_metadata_requests() {
         std::fs::remove_dir_all(&wal_dir).unwrap();
         write_entries(&wal_dir, contents.metadata, entries).await;
         if is_accepted {
-            let (_member, _client) = home.start().await;
-            assert!(home.log().contains("imported the database of etcd"), "{}", home.log());
+            let (_member, _client) = test_dir.start().await;
+            assert!(test_dir.log().contains("imported the database of etcd"), "{}", test_dir.log());
         } else {
-            assert_eq!(home.spawn().wait().code(), Some(1));
-            assert!(home.log().contains("not an internal request"), "{}", home.log());
-            assert!(!home.data_dir().join("member/lmdb").exists(), "the directory is unchanged");
+            assert_eq!(test_dir.spawn().wait().code(), Some(1));
+            assert!(test_dir.log().contains("not an internal request"), "{}", test_dir.log());
+            assert!(!test_dir.data_dir().join("member/lmdb").exists(), "the directory is unchanged");
         }
     }
 }
@@ -325,7 +329,7 @@ async fn installed_snapshot_restores_alarms() {
     cluster.nodes[0].maintenance().alarm(activate).await.unwrap();
     cluster.add(0, false).await;
     cluster.nodes[1].wait_until_serving().await;
-    cluster.nodes[1].home.wait_for_log("applied snapshot").await;
+    cluster.nodes[1].test_dir.wait_for_log("applied snapshot").await;
     let errors = cluster.nodes[1].status().await.unwrap().errors;
     assert!(errors.iter().any(|error| error.contains("alarm:NOSPACE")), "{errors:?}");
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };

@@ -13,7 +13,7 @@ use detcd_proto::etcdserverpb::lease_client::LeaseClient;
 use detcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use nix::sys::signal::Signal;
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 /// The compact revision of the golden data.
 const COMPACTED: i64 = 20;
@@ -39,13 +39,13 @@ fn copy(from: &Path, to: &Path) {
 
 async fn assert_opens_intact(case: &str) {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let (files, expected) = golden(case);
-    copy(&files, &home.data_dir().join("member"));
+    copy(&files, &test_dir.data_dir().join("member"));
     // The second start opens the files as the first one left them.
     for _ in 0..2 {
-        let (mut member, mut kv) = home.start().await;
-        let address = format!("http://127.0.0.1:{}", home.client_port);
+        let (mut member, mut kv) = test_dir.start().await;
+        let address = format!("http://127.0.0.1:{}", test_dir.client_port);
 
         let mut maintenance = MaintenanceClient::connect(address.clone()).await.unwrap();
         let hash = maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();

@@ -14,7 +14,7 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -30,8 +30,8 @@ struct Exchange {
 
 impl Exchange {
     /// Sends the request headers.
-    fn begin(home: &Home, path: &str, headers: &str) -> Self {
-        let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
+    fn begin(test_dir: &TestDir, path: &str, headers: &str) -> Self {
+        let mut stream = TcpStream::connect(("127.0.0.1", test_dir.client_port)).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(stream, "POST {path} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n{headers}\r\n")
             .unwrap();
@@ -64,8 +64,8 @@ impl Exchange {
 }
 
 /// Sends one unary request. Returns the HTTP status and the JSON body.
-fn post(home: &Home, path: &str, headers: &str, body: &str) -> (u16, Value) {
-    let response = home.request(home.client_port, &format!("POST {path}"), headers, body.as_bytes());
+fn post(test_dir: &TestDir, path: &str, headers: &str, body: &str) -> (u16, Value) {
+    let response = test_dir.request(test_dir.client_port, &format!("POST {path}"), headers, body.as_bytes());
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("content-length: "), "{head}");
     (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
@@ -74,11 +74,11 @@ fn post(home: &Home, path: &str, headers: &str, body: &str) -> (u16, Value) {
 #[tokio::test]
 async fn gateway_serves_put_range_txn_and_errors() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
     let put = json!({ "key": b64("a"), "value": b64("\u{0}\u{1}é"), "prevKv": true }).to_string();
-    assert_eq!(post(&home, "/v3/kv/put", "", &put).1["header"]["revision"], "2");
-    let (status, range) = post(&home, "/v3beta/kv/range", "", &json!({ "key": b64("a") }).to_string());
+    assert_eq!(post(&test_dir, "/v3/kv/put", "", &put).1["header"]["revision"], "2");
+    let (status, range) = post(&test_dir, "/v3beta/kv/range", "", &json!({ "key": b64("a") }).to_string());
     assert_eq!((status, &range["count"], &range["kvs"][0]["value"]), (200, &json!("1"), &json!(b64("\u{0}\u{1}é"))));
     let via_grpc = client.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap().into_inner();
     assert_eq!(via_grpc.kvs[0].value, "\u{0}\u{1}é");
@@ -87,7 +87,7 @@ async fn gateway_serves_put_range_txn_and_errors() {
         "compare": [{ "key": b64("a"), "result": "GREATER", "target": "MOD", "mod_revision": 1 }],
         "success": [{ "request_put": { "key": b64("b") } }, { "requestRange": { "key": b64("b") } }],
     });
-    let (status, txn) = post(&home, "/v3/kv/txn", "", &txn.to_string());
+    let (status, txn) = post(&test_dir, "/v3/kv/txn", "", &txn.to_string());
     assert_eq!(
         (status, &txn["succeeded"], &txn["responses"][1]["response_range"]["count"]),
         (200, &json!(true), &json!("1"))
@@ -99,15 +99,19 @@ async fn gateway_serves_put_range_txn_and_errors() {
         ("/v3/kv/nothing", "{}", 404, 5, "Not Found"),
         ("/v3/lease/revoke", "{\"ID\":7}", 404, 5, "etcdserver: requested lease not found"),
     ] {
-        assert_eq!(post(&home, path, "", body), (status, json!({ "code": code, "message": message })), "{path} {body}");
+        assert_eq!(
+            post(&test_dir, path, "", body),
+            (status, json!({ "code": code, "message": message })),
+            "{path} {body}"
+        );
     }
-    let wrong_method = home.get(home.client_port, "/v3/kv/put");
+    let wrong_method = test_dir.get(test_dir.client_port, "/v3/kv/put");
     assert!(
         wrong_method.starts_with("HTTP/1.1 501 ")
             && wrong_method.ends_with(r#"{"code":12,"message":"Method Not Allowed"}"#),
         "{wrong_method}"
     );
-    let scrape = home.get(home.client_port, "/metrics");
+    let scrape = test_dir.get(test_dir.client_port, "/metrics");
     let failed_puts = "grpc_server_handled_total{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
     assert!(scrape.contains(failed_puts), "{scrape}");
 }
@@ -115,22 +119,22 @@ async fn gateway_serves_put_range_txn_and_errors() {
 #[tokio::test]
 async fn gateway_authenticates_with_token_headers() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--bcrypt-cost=4"]);
-    let (_member, _client) = home.start().await;
+    let test_dir = TestDir::new(directory.path()).with_args(&["--bcrypt-cost=4"]);
+    let (_member, _client) = test_dir.start().await;
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"top"}"#),
         ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
         ("/v3/auth/enable", ""),
     ] {
-        assert_eq!(post(&home, path, "", body).0, 200, "{path}");
+        assert_eq!(post(&test_dir, path, "", body).0, 200, "{path}");
     }
     let put = json!({ "key": b64("a") }).to_string();
-    assert_eq!(post(&home, "/v3/kv/put", "", &put).1["message"], "etcdserver: user name is empty");
-    assert_eq!(post(&home, "/v3/kv/put", "Authorization: wrong\r\n", &put).0, 401);
-    let login = post(&home, "/v3/auth/authenticate", "", r#"{"name":"root","password":"top"}"#).1;
+    assert_eq!(post(&test_dir, "/v3/kv/put", "", &put).1["message"], "etcdserver: user name is empty");
+    assert_eq!(post(&test_dir, "/v3/kv/put", "Authorization: wrong\r\n", &put).0, 401);
+    let login = post(&test_dir, "/v3/auth/authenticate", "", r#"{"name":"root","password":"top"}"#).1;
     let token = login["token"].as_str().unwrap();
     for header in ["Authorization: ", "Authorization: Bearer ", "Grpc-Metadata-Token: "] {
-        assert_eq!(post(&home, "/v3/kv/put", &format!("{header}{token}\r\n"), &put).0, 200, "{header}");
+        assert_eq!(post(&test_dir, "/v3/kv/put", &format!("{header}{token}\r\n"), &put).0, 200, "{header}");
     }
 }
 
@@ -138,13 +142,13 @@ async fn gateway_authenticates_with_token_headers() {
 #[tokio::test]
 async fn large_responses_are_chunked() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
     for number in 0..200 {
         let (key, value) = (format!("large-{number:03}").into(), vec![number as u8; 20_000 + number].into());
         client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
     }
-    let mut exchange = Exchange::begin(&home, "/v3/kv/range", "");
+    let mut exchange = Exchange::begin(&test_dir, "/v3/kv/range", "");
     exchange.send(&json!({ "key": b64("large-"), "range_end": b64("large.") }).to_string());
     exchange.send("");
     let (mut text, mut largest) = (Vec::new(), 0);
@@ -167,9 +171,9 @@ async fn large_responses_are_chunked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_streams_are_bidirectional() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
-    let mut watch = Exchange::begin(&home, "/v3/watch", "");
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
+    let mut watch = Exchange::begin(&test_dir, "/v3/watch", "");
     watch.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
     assert_eq!(watch.next_result()["created"], true);
     client.put(pb::PutRequest { key: "k".into(), value: "1".into(), ..Default::default() }).await.unwrap();
@@ -180,8 +184,8 @@ async fn gateway_streams_are_bidirectional() {
     client.put(pb::PutRequest { key: "l".into(), ..Default::default() }).await.unwrap();
     assert_eq!(watch.next_result()["events"][0]["kv"]["key"], b64("l"));
 
-    let lease = post(&home, "/v3/lease/grant", "", r#"{"TTL":100}"#).1;
-    let mut keep_alive = Exchange::begin(&home, "/v3/lease/keepalive", "");
+    let lease = post(&test_dir, "/v3/lease/grant", "", r#"{"TTL":100}"#).1;
+    let mut keep_alive = Exchange::begin(&test_dir, "/v3/lease/keepalive", "");
     for _ in 0..2 {
         keep_alive.send(&json!({ "ID": lease["ID"] }).to_string());
         assert_eq!(keep_alive.next_result()["TTL"], "100");
@@ -189,7 +193,7 @@ async fn gateway_streams_are_bidirectional() {
     keep_alive.send("");
     assert!(keep_alive.next_chunk().is_empty(), "the response ends when the request body does");
 
-    let mut with_deadline = Exchange::begin(&home, "/v3/watch", "Grpc-Timeout: 300m\r\n");
+    let mut with_deadline = Exchange::begin(&test_dir, "/v3/watch", "Grpc-Timeout: 300m\r\n");
     with_deadline.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
     with_deadline.next_result();
     let last: Value = serde_json::from_slice(&with_deadline.next_chunk()).unwrap();
@@ -197,8 +201,8 @@ async fn gateway_streams_are_bidirectional() {
 }
 
 /// The number of watchers, according to the metrics.
-fn watcher_count(home: &Home) -> String {
-    let scrape = home.get(home.client_port, "/metrics");
+fn watcher_count(test_dir: &TestDir) -> String {
+    let scrape = test_dir.get(test_dir.client_port, "/metrics");
     let line = scrape.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "));
     line.expect("a metric").to_owned()
 }
@@ -206,17 +210,17 @@ fn watcher_count(home: &Home) -> String {
 #[tokio::test]
 async fn client_disconnect_cancels_its_watcher() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut watch = Exchange::begin(&home, "/v3/watch", "");
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut watch = Exchange::begin(&test_dir, "/v3/watch", "");
     watch.send(&json!({ "create_request": { "key": b64("k") } }).to_string());
     watch.send("");
     watch.next_result();
-    assert_eq!(watcher_count(&home), "1");
+    assert_eq!(watcher_count(&test_dir), "1");
     drop(watch);
     let is_gone = (0..1_000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        watcher_count(&home) == "0"
+        watcher_count(&test_dir) == "0"
     });
     assert!(is_gone);
 }
@@ -224,9 +228,9 @@ async fn client_disconnect_cancels_its_watcher() {
 #[tokio::test]
 async fn watch_works_over_websocket() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
-    let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
+    let mut stream = TcpStream::connect(("127.0.0.1", test_dir.client_port)).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let headers = "Upgrade: websocket\r\nConnection: keep-alive, Upgrade\r\nSec-WebSocket-Version: 13\r\n";
     let key = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
@@ -258,25 +262,25 @@ async fn watch_works_over_websocket() {
             .unwrap();
         assert_eq!(next().await["events"][0]["kv"]["value"], b64(&value));
     }
-    assert_eq!(watcher_count(&home), "1");
+    assert_eq!(watcher_count(&test_dir), "1");
     socket.close(None).await.unwrap();
     let is_gone = (0..1_000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        watcher_count(&home) == "0"
+        watcher_count(&test_dir) == "0"
     });
     assert!(is_gone);
 
-    let response = home.request(home.client_port, "GET /v3/watch", headers, b"");
+    let response = test_dir.request(test_dir.client_port, "GET /v3/watch", headers, b"");
     assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
 }
 
 #[tokio::test]
 async fn disabled_gateway_returns_404() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--enable-grpc-gateway=false"]);
-    let (_member, _client) = home.start().await;
+    let test_dir = TestDir::new(directory.path()).with_args(&["--enable-grpc-gateway=false"]);
+    let (_member, _client) = test_dir.start().await;
     for path in ["/v3/kv/range", "/v3beta/kv/range"] {
-        let response = home.request(home.client_port, &format!("POST {path}"), "", b"{}");
+        let response = test_dir.request(test_dir.client_port, &format!("POST {path}"), "", b"{}");
         assert!(response.starts_with("HTTP/1.1 404 ") && response.ends_with("404 page not found\n"), "{response}");
     }
 }

@@ -9,7 +9,7 @@ use detcd_proto::etcdserverpb::response_op::Response;
 use detcd_proto::mvccpb::KeyValue;
 use tonic::transport::Channel;
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 /// Puts `keys` keys under `prefix`, with values of `bytes` bytes. Returns them as stored.
 async fn fill(client: &mut KvClient<Channel>, prefix: char, keys: usize, bytes: usize) -> Vec<KeyValue> {
@@ -53,7 +53,7 @@ fn kv_lists(txn: pb::TxnResponse) -> Vec<Vec<KeyValue>> {
 #[tokio::test]
 async fn each_op_in_large_txn_or_delete_returns_its_own_keys() {
     let directory = tempfile::tempdir().unwrap();
-    let (_member, mut client) = Home::new(directory.path()).start().await;
+    let (_member, mut client) = TestDir::new(directory.path()).start().await;
     let mut stored = Vec::new();
     for (prefix, keys) in [('a', 2), ('b', 1), ('c', 200), ('d', 200), ('e', 200), ('f', 1)] {
         stored.push(fill(&mut client, prefix, keys, 2_000).await);
@@ -82,7 +82,7 @@ async fn each_op_in_large_txn_or_delete_returns_its_own_keys() {
 async fn idle_member_releases_memory_of_large_reply() {
     const REPLY_KIB: u64 = 100_000;
     let directory = tempfile::tempdir().unwrap();
-    let (member, mut client) = Home::new(directory.path()).start().await;
+    let (member, mut client) = TestDir::new(directory.path()).start().await;
     fill(&mut client, 'a', 20, 50 << 10).await;
     let large_txn = txn(vec![Request::RequestRange(range('a')); 100]);
     client.max_decoding_message_size(usize::MAX).txn(large_txn).await.unwrap();

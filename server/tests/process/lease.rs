@@ -13,13 +13,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 /// Extra expiry delay tolerated on a busy machine.
 const SLACK: Duration = Duration::from_millis(1500);
 
-async fn lease_client(home: &Home) -> LeaseClient<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
+async fn lease_client(test_dir: &TestDir) -> LeaseClient<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
     LeaseClient::new(endpoint.connect().await.unwrap())
 }
 
@@ -50,9 +50,9 @@ async fn wait_for_expiry(client: &mut KvClient<Channel>, key: &'static str, sinc
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_expires_with_its_lease_and_not_before() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut kv) = home.start().await;
-    let mut client = lease_client(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut kv) = test_dir.start().await;
+    let mut client = lease_client(&test_dir).await;
     let requested_at = Instant::now();
     let granted = grant(&mut client, 0, 1).await;
     assert!(granted.id > 0 && granted.ttl == 2, "TTL is raised to the minimum: {granted:?}");
@@ -85,7 +85,7 @@ async fn key_expires_with_its_lease_and_not_before() {
     assert!(Duration::from_millis(5_800) <= requested_at.elapsed(), "renewals extend the lease");
     assert!(key_exists(&mut kv, "freed").await, "a detached key does not expire");
     // The lessor collects the results of its revocations on its next tick.
-    let metrics = home.wait_for_metric("etcd_debugging_server_lease_expired_total 2").await;
+    let metrics = test_dir.wait_for_metric("etcd_debugging_server_lease_expired_total 2").await;
     for line in [
         "etcd_debugging_lease_granted_total 2",
         "etcd_debugging_lease_revoked_total 2",
@@ -119,9 +119,9 @@ fn flood(client: &KvClient<Channel>) -> (Vec<tokio::task::JoinHandle<()>>, Arc<A
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewals_and_expiry_work_under_heavy_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut kv) = home.start().await;
-    let mut client = lease_client(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut kv) = test_dir.start().await;
+    let mut client = lease_client(&test_dir).await;
     for (id, key) in [(1, "ends"), (2, "held")] {
         grant(&mut client, id, 2).await;
         attach(&mut kv, key, id).await;
@@ -150,17 +150,17 @@ async fn renewals_and_expiry_work_under_heavy_writes() {
 #[tokio::test]
 async fn leases_and_their_keys_survive_a_crash() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, mut kv) = home.start().await;
-    let mut client = lease_client(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, mut kv) = test_dir.start().await;
+    let mut client = lease_client(&test_dir).await;
     let requested_at = Instant::now();
     grant(&mut client, -5, 3).await;
     attach(&mut kv, "k", -5).await;
     member.signal(Signal::SIGKILL);
     member.wait();
-    let (_member, mut kv) = home.start().await;
+    let (_member, mut kv) = test_dir.start().await;
     let restarted_at = Instant::now();
-    let mut client = lease_client(&home).await;
+    let mut client = lease_client(&test_dir).await;
     let request = pb::LeaseTimeToLiveRequest { id: -5, keys: true };
     let response = client.lease_time_to_live(request).await.unwrap().into_inner();
     assert_eq!((response.granted_ttl, response.keys.as_slice()), (3, &[bytes::Bytes::from("k")][..]));
@@ -188,10 +188,10 @@ async fn leases_and_their_keys_survive_a_crash() {
 async fn lease_expires_despite_repeated_graceful_restarts() {
     const TTL: i64 = 4;
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, mut kv) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, mut kv) = test_dir.start().await;
     let granted_at = Instant::now();
-    grant(&mut lease_client(&home).await, 7, TTL).await;
+    grant(&mut lease_client(&test_dir).await, 7, TTL).await;
     attach(&mut kv, "k", 7).await;
     // Each run of the process uses up at least one second of the TTL, but is shorter than the TTL.
     for restarts in 0..10 {
@@ -207,17 +207,17 @@ async fn lease_expires_despite_repeated_graceful_restarts() {
         }
         member.signal(Signal::SIGTERM);
         member.wait();
-        (member, kv) = home.start().await;
+        (member, kv) = test_dir.start().await;
     }
-    panic!("the lease has not expired after {:?}\n{}", granted_at.elapsed(), home.log());
+    panic!("the lease has not expired after {:?}\n{}", granted_at.elapsed(), test_dir.log());
 }
 
 #[tokio::test]
 async fn lease_errors_match_etcd() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut kv) = home.start().await;
-    let mut client = lease_client(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut kv) = test_dir.start().await;
+    let mut client = lease_client(&test_dir).await;
     grant(&mut client, 1, 60).await;
     for (request, code, text) in [
         ((1, 60), Code::FailedPrecondition, "etcdserver: lease already exists"),
@@ -251,9 +251,9 @@ async fn first_put_with(mut kv: KvClient<Channel>, lease: i64) -> i64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_and_revoke_headers_have_the_applied_revision_under_concurrent_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut kv) = home.start().await;
-    let mut client = lease_client(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut kv) = test_dir.start().await;
+    let mut client = lease_client(&test_dir).await;
     let mut writers = tokio::task::JoinSet::new();
     for mut kv in std::iter::repeat_n(kv.clone(), 8) {
         writers.spawn(async move {

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use pb::kv_client::KvClient;
 use tonic::transport::Endpoint;
 
-use crate::member::{Home, free_port};
+use crate::member::{TestDir, free_port};
 
 /// Sends `bytes` to a port and reads the response until the connection closes.
 fn raw_request(port: u16, bytes: &[u8]) -> Vec<u8> {
@@ -25,22 +25,22 @@ fn raw_request(port: u16, bytes: &[u8]) -> Vec<u8> {
 async fn http_and_metrics_can_use_separate_ports() {
     let directory = tempfile::tempdir().unwrap();
     let (http, metrics) = (free_port(), free_port());
-    let home = Home::new(directory.path()).with_args(&[
+    let test_dir = TestDir::new(directory.path()).with_args(&[
         &format!("--listen-client-http-urls=http://127.0.0.1:{http}"),
         &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
     ]);
-    let (_member, mut client) = home.start().await;
+    let (_member, mut client) = test_dir.start().await;
     client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
-    let status = |port, line: &str| home.request(port, line, "", b"")[9..12].to_owned();
+    let status = |port, line: &str| test_dir.request(port, line, "", b"")[9..12].to_owned();
     for path in ["/version", "/health", "/livez", "/readyz/non_learner", "/metrics", "/debug/vars"] {
         assert_eq!(status(http, &format!("GET {path}")), "200", "{path}");
         let expected = if matches!(path, "/version" | "/debug/vars") { "404" } else { "200" };
         assert_eq!(status(metrics, &format!("GET {path}")), expected, "{path}");
     }
     assert_eq!([http, metrics].map(|port| status(port, "OPTIONS /health")), ["200", "405"]);
-    assert!(home.get(metrics, "/metrics").contains("\netcd_mvcc_put_total 1\n"));
+    assert!(test_dir.get(metrics, "/metrics").contains("\netcd_mvcc_put_total 1\n"));
     let response =
-        raw_request(home.client_port, b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        raw_request(test_dir.client_port, b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     assert!(!response.starts_with(b"HTTP/"), "{}", response.escape_ascii());
     for port in [http, metrics] {
         let response = raw_request(port, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
@@ -53,44 +53,45 @@ async fn http_and_metrics_can_use_separate_ports() {
 async fn metrics_port_responds_while_waiting_for_quorum() {
     let directory = tempfile::tempdir().unwrap();
     let (metrics, absent_peer) = (free_port(), free_port());
-    let mut home = Home::new(directory.path());
-    home.set_initial_cluster(&format!("{},b=http://127.0.0.1:{absent_peer}", home.initial_cluster_entry()), "new");
-    home.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
-    let _member = home.spawn();
+    let mut test_dir = TestDir::new(directory.path());
+    test_dir
+        .set_initial_cluster(&format!("{},b=http://127.0.0.1:{absent_peer}", test_dir.initial_cluster_entry()), "new");
+    test_dir.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
+    let _member = test_dir.spawn();
     let started = Instant::now();
     while TcpStream::connect(("127.0.0.1", metrics)).is_err() {
-        assert!(started.elapsed() < Duration::from_secs(30), "{}", home.log());
+        assert!(started.elapsed() < Duration::from_secs(30), "{}", test_dir.log());
         std::thread::sleep(Duration::from_millis(5));
     }
-    let health = home.get(metrics, "/health");
+    let health = test_dir.get(metrics, "/health");
     assert!(health.starts_with("HTTP/1.1 503 ") && health.contains("RAFT NO LEADER"), "{health}");
-    assert!(home.get(metrics, "/livez").starts_with("HTTP/1.1 200 "));
-    assert!(home.get(metrics, "/metrics").contains("\netcd_server_has_leader 0\n"));
+    assert!(test_dir.get(metrics, "/livez").starts_with("HTTP/1.1 200 "));
+    assert!(test_dir.get(metrics, "/metrics").contains("\netcd_server_has_leader 0\n"));
 }
 
 #[tokio::test]
 async fn cors_and_host_whitelist_are_enforced() {
     let directory = tempfile::tempdir().unwrap();
     let metrics = free_port();
-    let home = Home::new(directory.path()).with_args(&[
+    let test_dir = TestDir::new(directory.path()).with_args(&[
         "--cors=http://page.example:80",
         "--host-whitelist=localhost",
         &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
     ]);
-    let (_member, _client) = home.start().await;
+    let (_member, _client) = test_dir.start().await;
     let get_version = |port, host: &str, origin: &str| {
         let request = format!("GET /version HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
         String::from_utf8(raw_request(port, request.as_bytes())).unwrap().to_lowercase()
     };
-    let allowed = get_version(home.client_port, "localhost:1", "http://page.example:80");
+    let allowed = get_version(test_dir.client_port, "localhost:1", "http://page.example:80");
     assert!(
         allowed.starts_with("http/1.1 200 ")
             && allowed.contains("access-control-allow-origin: http://page.example:80\r\n"),
         "{allowed}"
     );
-    let other = get_version(home.client_port, "localhost:1", "http://other.example:80");
+    let other = get_version(test_dir.client_port, "localhost:1", "http://other.example:80");
     assert!(other.starts_with("http/1.1 200 ") && !other.contains("access-control"), "{other}");
-    let rebound = get_version(home.client_port, "evil.example", "http://page.example:80");
+    let rebound = get_version(test_dir.client_port, "evil.example", "http://page.example:80");
     assert!(rebound.starts_with("http/1.1 421 ") && rebound.contains("--host-whitelist \"evil.example\""), "{rebound}");
     assert!(!rebound.contains("access-control"), "{rebound}");
     let on_metrics_port = get_version(metrics, "evil.example", "http://page.example:80");
@@ -108,16 +109,16 @@ async fn clients_and_peers_can_use_unix_sockets() {
     let cluster = format!("a={},b={}", url("a.peer"), url("b.peer"));
     let mut members = Vec::new();
     for name in ["a", "b"] {
-        let home = Home::cluster_member(&directory.path().join(name), name, free_port(), free_port());
+        let test_dir = TestDir::cluster_member(&directory.path().join(name), name, free_port(), free_port());
         let (client, peer) = (url(&format!("{name}.client")), url(&format!("{name}.peer")));
-        let home = home.with_args(&[
+        let test_dir = test_dir.with_args(&[
             &format!("--listen-client-urls={client}"),
             &format!("--advertise-client-urls={client}"),
             &format!("--listen-peer-urls={peer}"),
             &format!("--initial-advertise-peer-urls={peer}"),
             &format!("--initial-cluster={cluster}"),
         ]);
-        members.push((home.spawn(), home));
+        members.push((test_dir.spawn(), test_dir));
     }
     let path = directory.path().join("b.client");
     let started = Instant::now();

@@ -16,33 +16,33 @@ use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 /// A lease TTL that outlasts every test.
 const LEASE_TTL_SECONDS: i64 = 600;
 
-fn channel(home: &Home) -> Channel {
-    Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap().connect_lazy()
+fn channel(test_dir: &TestDir) -> Channel {
+    Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap().connect_lazy()
 }
 
-async fn grant(home: &Home, ids: impl IntoIterator<Item = i64>) {
+async fn grant(test_dir: &TestDir, ids: impl IntoIterator<Item = i64>) {
     for id in ids {
         let request = pb::LeaseGrantRequest { id, ttl: LEASE_TTL_SECONDS };
-        LeaseClient::new(channel(home)).lease_grant(request).await.unwrap();
+        LeaseClient::new(channel(test_dir)).lease_grant(request).await.unwrap();
     }
 }
 
 /// Requests the lock `job` on a new connection.
-fn lock(home: &Home, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
-    let channel = channel(home);
+fn lock(test_dir: &TestDir, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
+    let channel = channel(test_dir);
     tokio::spawn(async move {
         let request = LockRequest { name: "job".into(), lease };
         LockClient::new(channel).lock(request).await.map(tonic::Response::into_inner)
     })
 }
 
-async fn unlock(home: &Home, key: &'static str) {
-    LockClient::new(channel(home)).unlock(UnlockRequest { key: key.into() }).await.unwrap();
+async fn unlock(test_dir: &TestDir, key: &'static str) {
+    LockClient::new(channel(test_dir)).unlock(UnlockRequest { key: key.into() }).await.unwrap();
 }
 
 async fn keys(client: &mut KvClient<Channel>) -> Vec<String> {
@@ -65,47 +65,47 @@ async fn wait_for_keys(client: &mut KvClient<Channel>, expected: &[&str]) {
 #[tokio::test]
 async fn lock_is_granted_in_order_skipping_cancelled_and_expired_waiters() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
-    grant(&home, 10..=14).await;
-    let first = lock(&home, 10).await.unwrap().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
+    grant(&test_dir, 10..=14).await;
+    let first = lock(&test_dir, 10).await.unwrap().unwrap();
     assert_eq!((&first.key[..], first.header.unwrap().revision), (&b"job/a"[..], 2));
-    let relock = lock(&home, 10).await.unwrap().unwrap();
+    let relock = lock(&test_dir, 10).await.unwrap().unwrap();
     assert_eq!((&relock.key[..], relock.header.unwrap().revision), (&b"job/a"[..], 2), "already held by this lease");
-    let second = lock(&home, 11);
+    let second = lock(&test_dir, 11);
     wait_for_keys(&mut client, &["job/a", "job/b"]).await;
-    let cancelled = lock(&home, 12);
+    let cancelled = lock(&test_dir, 12);
     wait_for_keys(&mut client, &["job/a", "job/b", "job/c"]).await;
-    let expires = lock(&home, 13);
+    let expires = lock(&test_dir, 13);
     wait_for_keys(&mut client, &["job/a", "job/b", "job/c", "job/d"]).await;
-    let last = lock(&home, 14);
+    let last = lock(&test_dir, 14);
     wait_for_keys(&mut client, &["job/a", "job/b", "job/c", "job/d", "job/e"]).await;
 
     cancelled.abort();
     wait_for_keys(&mut client, &["job/a", "job/b", "job/d", "job/e"]).await;
-    LeaseClient::new(channel(&home)).lease_revoke(pb::LeaseRevokeRequest { id: 13 }).await.unwrap();
+    LeaseClient::new(channel(&test_dir)).lease_revoke(pb::LeaseRevokeRequest { id: 13 }).await.unwrap();
     assert!(!second.is_finished() && !last.is_finished(), "the first client holds the lock");
 
-    unlock(&home, "job/a").await;
+    unlock(&test_dir, "job/a").await;
     let second = second.await.unwrap().unwrap();
     assert_eq!(&second.key[..], b"job/b");
     assert!(!last.is_finished(), "the second client holds the lock");
-    unlock(&home, "job/b").await;
+    unlock(&test_dir, "job/b").await;
     let expired = expires.await.unwrap().unwrap_err();
     assert_eq!((expired.code(), expired.message()), (Code::Unknown, "mutex: session is expired"));
     assert_eq!(&last.await.unwrap().unwrap().key[..], b"job/e");
 
-    let status = lock(&home, 99).await.unwrap().unwrap_err();
+    let status = lock(&test_dir, 99).await.unwrap().unwrap_err();
     assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: requested lease not found"));
-    let metrics = home.get(home.client_port, "/metrics");
+    let metrics = test_dir.get(test_dir.client_port, "/metrics");
     let handled = r#"grpc_server_handled_total{grpc_code="Unknown",grpc_method="Lock",grpc_service="v3lockpb.Lock",grpc_type="unary"} 2"#;
     assert!(metrics.contains(handled), "{metrics}");
     assert!(!metrics.contains("v3electionpb"), "the election service was never called");
 }
 
 /// Campaigns for `team` with this lease and proclaims `value`.
-fn campaign(home: &Home, lease: i64, value: &'static str) -> JoinHandle<Result<LeaderKey, Status>> {
-    let channel = channel(home);
+fn campaign(test_dir: &TestDir, lease: i64, value: &'static str) -> JoinHandle<Result<LeaderKey, Status>> {
+    let channel = channel(test_dir);
     tokio::spawn(async move {
         let request = CampaignRequest { name: "team".into(), lease, value: value.into() };
         let response = ElectionClient::new(channel).campaign(request).await?.into_inner();
@@ -122,16 +122,16 @@ fn proclaimed(response: &LeaderResponse) -> (String, i64) {
 #[tokio::test]
 async fn election_has_one_leader_visible_to_observers() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut election = ElectionClient::new(channel(&home));
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut election = ElectionClient::new(channel(&test_dir));
     let request = LeaderRequest { name: "team".into() };
     let no_leader = election.leader(request.clone()).await.unwrap_err();
     assert_eq!((no_leader.code(), no_leader.message()), (Code::Unknown, "election: no leader"));
     let mut leaders = election.observe(request.clone()).await.unwrap().into_inner();
 
-    grant(&home, [1, 2]).await;
-    let first = campaign(&home, 1, "first").await.unwrap().unwrap();
+    grant(&test_dir, [1, 2]).await;
+    let first = campaign(&test_dir, 1, "first").await.unwrap().unwrap();
     let expected = LeaderKey { name: "team".into(), key: "team/1".into(), rev: 2, lease: 1 };
     assert_eq!(first, expected);
     assert_eq!(proclaimed(&leaders.message().await.unwrap().unwrap()), ("first".to_owned(), 2));
@@ -141,8 +141,8 @@ async fn election_has_one_leader_visible_to_observers() {
     assert_eq!(proclaimed(&leaders.message().await.unwrap().unwrap()), ("changed".to_owned(), 3));
     assert_eq!(proclaimed(election.leader(request).await.unwrap().get_ref()), ("changed".to_owned(), 3));
 
-    let second = campaign(&home, 2, "second");
-    let mut kv = KvClient::new(channel(&home));
+    let second = campaign(&test_dir, 2, "second");
+    let mut kv = KvClient::new(channel(&test_dir));
     while kv.range(pb::RangeRequest { key: "team/2".into(), ..Default::default() }).await.unwrap().get_ref().count == 0
     {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -166,9 +166,9 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
 #[tokio::test]
 async fn lock_checks_permissions_and_wait_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
-    let (_member, _client) = home.start().await;
-    let mut auth = AuthClient::new(channel(&home));
+    let test_dir = TestDir::new(directory.path()).with_args(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
+    let (_member, _client) = test_dir.start().await;
+    let mut auth = AuthClient::new(channel(&test_dir));
     for name in ["root", "worker"] {
         let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
         auth.user_add(user).await.unwrap();
@@ -181,10 +181,10 @@ async fn lock_checks_permissions_and_wait_outlives_its_token() {
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     let log_in = async |name: &str| {
         let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
-        AuthClient::new(channel(&home)).authenticate(request).await.unwrap().into_inner().token
+        AuthClient::new(channel(&test_dir)).authenticate(request).await.unwrap().into_inner().token
     };
     let lock = |name: &'static str, token: String| {
-        let mut client = LockClient::new(channel(&home));
+        let mut client = LockClient::new(channel(&test_dir));
         tokio::spawn(async move { client.lock(with_token(LockRequest { name: name.into(), lease: 0 }, &token)).await })
     };
 
@@ -194,7 +194,7 @@ async fn lock_checks_permissions_and_wait_outlives_its_token() {
     let token = log_in("worker").await;
     let waiter = lock("job", token.clone());
     let cancelled = lock("job", log_in("worker").await);
-    let mut kv = KvClient::new(channel(&home));
+    let mut kv = KvClient::new(channel(&test_dir));
     let mut wait_for_count = async |count: i64| loop {
         let range = pb::RangeRequest { key: "job/".into(), range_end: "job0".into(), ..Default::default() };
         let actual = kv.range(with_token(range, &log_in("root").await)).await.unwrap().into_inner().count;
@@ -208,7 +208,7 @@ async fn lock_checks_permissions_and_wait_outlives_its_token() {
     let probe = async || {
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         let range = pb::RangeRequest { key: "job/".into(), ..Default::default() };
-        KvClient::new(channel(&home))
+        KvClient::new(channel(&test_dir))
             .range(with_token(range, &token))
             .await
             .map_err(|status| status.message().to_owned())
@@ -217,6 +217,6 @@ async fn lock_checks_permissions_and_wait_outlives_its_token() {
     cancelled.abort();
     wait_for_count(2).await;
     let unlock = UnlockRequest { key: held.key };
-    LockClient::new(channel(&home)).unlock(with_token(unlock, &log_in("worker").await)).await.unwrap();
+    LockClient::new(channel(&test_dir)).unlock(with_token(unlock, &log_in("worker").await)).await.unwrap();
     waiter.await.unwrap().unwrap();
 }

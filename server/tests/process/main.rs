@@ -43,23 +43,23 @@ use nix::sys::signal::Signal;
 use tonic::Code;
 
 use crate::load::Load;
-use crate::member::Home;
+use crate::member::TestDir;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_under_load_lose_no_acknowledged_writes() {
     let kills: u32 = std::env::var("KILLS").ok().and_then(|kills| kills.parse().ok()).unwrap_or(6);
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let mut load = Load::default();
     for round in 0..kills {
-        let (mut member, client) = home.start().await;
+        let (mut member, client) = test_dir.start().await;
         load.check(&client).await;
         // Vary the kill time from just after startup to the middle of a batch commit.
         let duration = Duration::from_millis(5 + u64::from(round * 37 % 250));
         load.run(&client, duration, || member.signal(Signal::SIGKILL)).await;
         assert_eq!(member.wait().signal(), Some(9));
     }
-    let (_member, client) = home.start().await;
+    let (_member, client) = test_dir.start().await;
     load.check(&client).await;
     assert!(load.acknowledged() > u64::from(kills) * 10, "too little load to prove anything");
     println!("{kills} kills, {} acknowledged writes, none lost", load.acknowledged());
@@ -68,20 +68,20 @@ async fn kills_under_load_lose_no_acknowledged_writes() {
 #[tokio::test]
 async fn member_exits_with_received_signal_and_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     for (earlier_starts, signal) in [Signal::SIGTERM, Signal::SIGINT].into_iter().enumerate() {
-        let (mut member, mut client) = home.start().await;
+        let (mut member, mut client) = test_dir.start().await;
         // The first response may arrive before the line is logged.
         let is_logged = (0..200).any(|_| {
             std::thread::sleep(Duration::from_millis(5));
-            home.log().matches("ready to serve client requests").count() > earlier_starts
+            test_dir.log().matches("ready to serve client requests").count() > earlier_starts
         });
-        assert!(is_logged, "{}", home.log());
+        assert!(is_logged, "{}", test_dir.log());
         let value = signal.as_str();
         client.put(pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).await.unwrap();
         member.signal(signal);
-        assert_eq!(member.wait().signal(), Some(signal as i32), "{}", home.log());
-        let (_member, mut client) = home.start().await;
+        assert_eq!(member.wait().signal(), Some(signal as i32), "{}", test_dir.log());
+        let (_member, mut client) = test_dir.start().await;
         let response = client.range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
         assert_eq!(response.into_inner().kvs[0].value, value);
     }
@@ -90,12 +90,12 @@ async fn member_exits_with_received_signal_and_keeps_its_data() {
 #[tokio::test]
 async fn second_process_on_same_data_dir_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
     let other_home = tempfile::tempdir().unwrap();
-    let other = Home::new(other_home.path());
+    let other = TestDir::new(other_home.path());
     let mut command = other.command();
-    let status = command.arg("--data-dir").arg(home.data_dir()).status().unwrap();
+    let status = command.arg("--data-dir").arg(test_dir.data_dir()).status().unwrap();
     assert_eq!(status.code(), Some(1), "{}", other.log());
     assert!(other.log().contains("lock"), "{}", other.log());
     client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
@@ -104,8 +104,8 @@ async fn second_process_on_same_data_dir_is_rejected() {
 #[tokio::test]
 async fn bad_requests_get_etcd_errors_and_member_keeps_serving() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, client) = test_dir.start().await;
     let mut client = client.max_encoding_message_size(64 << 20);
     let put = |key: &str, bytes: usize| pb::PutRequest {
         key: key.to_owned().into(),
@@ -135,10 +135,10 @@ async fn bad_requests_get_etcd_errors_and_member_keeps_serving() {
 #[tokio::test]
 async fn missing_store_is_not_replaced_by_an_empty_one() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--snapshot-count=10"]);
-    let (mut member, mut client) = home.start().await;
-    let wal_dir = home.data_dir().join("member/wal");
-    let snap = home.data_dir().join("member/snap");
+    let test_dir = TestDir::new(directory.path()).with_args(&["--snapshot-count=10"]);
+    let (mut member, mut client) = test_dir.start().await;
+    let wal_dir = test_dir.data_dir().join("member/wal");
+    let snap = test_dir.data_dir().join("member/snap");
     for round in 0..2000 {
         client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
         if std::fs::read_dir(&snap).is_ok_and(|files| files.count() > 2) {
@@ -149,13 +149,17 @@ async fn missing_store_is_not_replaced_by_an_empty_one() {
     }
     member.signal(Signal::SIGTERM);
     member.wait();
-    let store = home.data_dir().join("member/lmdb");
+    let store = test_dir.data_dir().join("member/lmdb");
     std::fs::remove_dir_all(&store).unwrap();
     let files = std::fs::read_dir(&wal_dir).unwrap().count();
     for _ in 0..2 {
-        let status = home.command().status().unwrap();
-        assert_eq!(status.code(), Some(1), "{}", home.log());
-        assert!(home.log().contains("the store is missing, and the WAL begins only after entry"), "{}", home.log());
+        let status = test_dir.command().status().unwrap();
+        assert_eq!(status.code(), Some(1), "{}", test_dir.log());
+        assert!(
+            test_dir.log().contains("the store is missing, and the WAL begins only after entry"),
+            "{}",
+            test_dir.log()
+        );
         assert!(!store.exists(), "a rejected startup created a store");
     }
     assert_eq!(std::fs::read_dir(&wal_dir).unwrap().count(), files);
@@ -165,15 +169,16 @@ async fn missing_store_is_not_replaced_by_an_empty_one() {
 #[tokio::test]
 async fn non_grpc_requests_do_not_reach_grpc_services() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
     let put = b"\0\0\0\0\x09\x0a\x04csrf\x12\x01w";
     for content_type in ["text/plain", "application/grpc"] {
         let headers = format!("Content-Type: {content_type}\r\nOrigin: http://evil.example\r\n");
-        let response = home.request(home.client_port, "POST /etcdserverpb.KV/Put", &headers, put);
+        let response = test_dir.request(test_dir.client_port, "POST /etcdserverpb.KV/Put", &headers, put);
         assert!(response.starts_with("HTTP/1.1 404 Not Found"), "{response}");
     }
-    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
+    let endpoint =
+        tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let send = |method: &str, path: &str, content_type: &str| {
         let body = tonic::body::Body::new(http_body_util::Full::new(bytes::Bytes::from_static(put)));
@@ -209,28 +214,28 @@ async fn non_grpc_requests_do_not_reach_grpc_services() {
 #[tokio::test]
 async fn http_endpoints_match_etcd() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
     // The cluster version is set shortly after the member is ready.
     let has_version = (0..100).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        home.get(home.client_port, "/version").contains("\"etcdcluster\":\"3.7.0\"")
+        test_dir.get(test_dir.client_port, "/version").contains("\"etcdcluster\":\"3.7.0\"")
     });
     assert!(has_version);
-    for port in [home.client_port, home.peer_port] {
-        let response = home.get(port, "/version");
+    for port in [test_dir.client_port, test_dir.peer_port] {
+        let response = test_dir.get(port, "/version");
         assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
         assert!(response.ends_with(r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{response}");
     }
-    assert!(home.get(home.client_port, "/health").ends_with("\r\n\r\n{\"health\":\"true\",\"reason\":\"\"}"));
-    assert!(home.get(home.client_port, "/livez").ends_with("\r\n\r\nok\n"));
-    let verbose = home.get(home.client_port, "/readyz?verbose&exclude=non_learner");
+    assert!(test_dir.get(test_dir.client_port, "/health").ends_with("\r\n\r\n{\"health\":\"true\",\"reason\":\"\"}"));
+    assert!(test_dir.get(test_dir.client_port, "/livez").ends_with("\r\n\r\nok\n"));
+    let verbose = test_dir.get(test_dir.client_port, "/readyz?verbose&exclude=non_learner");
     assert!(
         verbose.ends_with("[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\nok\n"),
         "{verbose}"
     );
-    assert!(home.get(home.client_port, "/nothing").contains("404 page not found"));
-    let metrics = home.get(home.client_port, "/metrics");
+    assert!(test_dir.get(test_dir.client_port, "/nothing").contains("404 page not found"));
+    let metrics = test_dir.get(test_dir.client_port, "/metrics");
     assert!(
         metrics.contains("\netcd_server_has_leader 1\n") && metrics.contains("etcd_bootstrap_ready_seconds 0."),
         "{metrics}"
@@ -240,14 +245,14 @@ async fn http_endpoints_match_etcd() {
 #[test]
 fn rejected_startup_logs_cause_and_writes_only_a_counter() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let status = home.command().arg("--no-such-flag").status().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let status = test_dir.command().arg("--no-such-flag").status().unwrap();
     assert_eq!(status.code(), Some(2));
-    assert!(home.log().contains("flag provided but not defined: -no-such-flag"), "{}", home.log());
-    let status = home.command().arg("--initial-cluster=b=http://127.0.0.1:1").status().unwrap();
+    assert!(test_dir.log().contains("flag provided but not defined: -no-such-flag"), "{}", test_dir.log());
+    let status = test_dir.command().arg("--initial-cluster=b=http://127.0.0.1:1").status().unwrap();
     assert_eq!(status.code(), Some(1));
-    assert!(home.log().contains("couldn't find local name"), "{}", home.log());
-    assert!(!home.data_dir().exists(), "a rejected startup created the data directory");
+    assert!(test_dir.log().contains("couldn't find local name"), "{}", test_dir.log());
+    assert!(!test_dir.data_dir().exists(), "a rejected startup created the data directory");
     let counters = std::fs::read_to_string(directory.path().join("data.boot.json")).unwrap();
     assert!(counters.contains("bootstrap_errors"), "{counters}");
 }
@@ -255,8 +260,8 @@ fn rejected_startup_logs_cause_and_writes_only_a_counter() {
 #[tokio::test]
 async fn corrupt_wal_is_reported_and_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, mut client) = test_dir.start().await;
     for _ in 0..20 {
         client
             .put(pb::PutRequest { key: "k".into(), value: vec![7; 1000].into(), ..Default::default() })
@@ -265,13 +270,13 @@ async fn corrupt_wal_is_reported_and_left_unchanged() {
     }
     member.signal(Signal::SIGKILL);
     member.wait();
-    let path = home.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let path = test_dir.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[9_000] ^= 0x40;
     std::fs::write(&path, &bytes).unwrap();
-    let status = home.spawn().wait();
+    let status = test_dir.spawn().wait();
     assert_eq!(status.code(), Some(1));
-    let log = home.log();
+    let log = test_dir.log();
     assert!(log.contains("0000000000000000-0000000000000000.wal") && log.contains("crc mismatch"), "{log}");
     assert_eq!(std::fs::read(&path).unwrap(), bytes, "a corrupt WAL must not be modified");
 }
@@ -279,7 +284,7 @@ async fn corrupt_wal_is_reported_and_left_unchanged() {
 #[tokio::test]
 async fn serving_member_disables_transparent_huge_pages() {
     let directory = tempfile::tempdir().unwrap();
-    let (member, _client) = Home::new(directory.path()).start().await;
+    let (member, _client) = TestDir::new(directory.path()).start().await;
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
     assert!(!status.contains("THP_enabled:\t1"), "{status}");
 }
@@ -290,8 +295,8 @@ async fn serving_member_disables_transparent_huge_pages() {
 async fn large_range_responses_arrive_intact() {
     const KEYS: i64 = 400;
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, client) = test_dir.start().await;
     let mut client = client.max_decoding_message_size(64 << 20);
     for number in 0..KEYS {
         let value = vec![b'a' + (number % 26) as u8; 10_000 + number as usize].into();
@@ -305,7 +310,7 @@ async fn large_range_responses_arrive_intact() {
     let sent = || {
         let is_range_counter =
             |line: &&str| line.starts_with("grpc_server_msg_sent_total{") && line.contains(r#"="Range""#);
-        let metrics = home.get(home.client_port, "/metrics");
+        let metrics = test_dir.get(test_dir.client_port, "/metrics");
         let sent =
             metrics.lines().find(is_range_counter).and_then(|line| line.split(' ').next_back()).expect("a counter");
         sent.parse::<u64>().expect("a number")

@@ -14,10 +14,10 @@ use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 use crate::load::Load;
-use crate::member::Home;
+use crate::member::TestDir;
 
-async fn maintenance(home: &Home) -> MaintenanceClient<Channel> {
-    MaintenanceClient::connect(format!("http://127.0.0.1:{}", home.client_port)).await.unwrap()
+async fn maintenance(test_dir: &TestDir) -> MaintenanceClient<Channel> {
+    MaintenanceClient::connect(format!("http://127.0.0.1:{}", test_dir.client_port)).await.unwrap()
 }
 
 /// Writes 8 kB values to ten keys.
@@ -30,8 +30,8 @@ async fn fill(client: &mut KvClient<Channel>, puts: u32) {
 }
 
 /// Downloads a snapshot and validates its chunks. Returns the file and the reported version.
-async fn snapshot(home: &Home) -> (Vec<u8>, String) {
-    let mut stream = maintenance(home).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
+async fn snapshot(test_dir: &TestDir) -> (Vec<u8>, String) {
+    let mut stream = maintenance(test_dir).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let (mut file, mut chunks) = (Vec::new(), Vec::new());
     while let Some(chunk) = stream.message().await.unwrap() {
         assert!(chunk.blob.len() <= 32 * 1024 && chunk.header.is_none());
@@ -68,11 +68,11 @@ async fn rows(file: &[u8], bucket: &str) -> Vec<(Bytes, Bytes)> {
 #[tokio::test]
 async fn snapshot_is_a_bbolt_file_with_all_acknowledged_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
     fill(&mut client, 600).await;
     client.delete_range(pb::DeleteRangeRequest { key: "big-3".into(), ..Default::default() }).await.unwrap();
-    let (file, version) = snapshot(&home).await;
+    let (file, version) = snapshot(&test_dir).await;
     assert_eq!(version, "3.7.0");
     // One row per put and one for the delete, including those that were still in the open batch.
     let keys = rows(&file, "key").await;
@@ -80,7 +80,7 @@ async fn snapshot_is_a_bbolt_file_with_all_acknowledged_writes() {
     assert_eq!(keys[600].0.last(), Some(&b't'));
     assert!(rows(&file, "meta").await.iter().any(|(key, _)| key == "consistent_index"));
     assert_eq!(rows(&file, "members").await.len(), 1);
-    let files: Vec<_> = std::fs::read_dir(home.data_dir().join("member/snap"))
+    let files: Vec<_> = std::fs::read_dir(test_dir.data_dir().join("member/snap"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
@@ -90,15 +90,16 @@ async fn snapshot_is_a_bbolt_file_with_all_acknowledged_writes() {
 #[tokio::test]
 async fn concurrent_snapshot_requests_are_all_served() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, mut client) = test_dir.start().await;
     fill(&mut client, 300).await;
     // Request more snapshots than can exist at once, and never read some of them.
     let mut stuck = Vec::new();
     for _ in 0..7 {
-        stuck.push(maintenance(&home).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner());
+        stuck.push(maintenance(&test_dir).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner());
     }
-    let downloads = async { tokio::join!(snapshot(&home), snapshot(&home), snapshot(&home), snapshot(&home)) };
+    let downloads =
+        async { tokio::join!(snapshot(&test_dir), snapshot(&test_dir), snapshot(&test_dir), snapshot(&test_dir)) };
     let snapshots = tokio::time::timeout(Duration::from_secs(20), downloads).await.unwrap();
     let snapshots = [snapshots.0, snapshots.1, snapshots.2, snapshots.3];
     assert!(snapshots.iter().all(|(file, _)| file == &snapshots[0].0), "nothing changed in between");
@@ -107,22 +108,23 @@ async fn concurrent_snapshot_requests_are_all_served() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn defragmentation_frees_space_under_load_and_survives_kills() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let mut load = Load::default();
-    let (mut member, mut client) = home.start().await;
+    let (mut member, mut client) = test_dir.start().await;
     fill(&mut client, 1_500).await;
     load.run(&client, Duration::from_millis(50), || ()).await;
     let size = |status: &pb::StatusResponse| (status.db_size, status.db_size_in_use);
     for kill_after_ms in [3, 30, 80, 150] {
         // Kill the member roughly in the middle of the defragmentation.
-        let mut maintenance_client = maintenance(&home).await;
+        let mut maintenance_client = maintenance(&test_dir).await;
         let task = tokio::spawn(async move { maintenance_client.defragment(pb::DefragmentRequest {}).await });
         load.run(&client, Duration::from_millis(kill_after_ms), || member.signal(Signal::SIGKILL)).await;
         member.wait();
         let _ = task.await.unwrap();
-        (member, client) = home.start().await;
+        (member, client) = test_dir.start().await;
         load.check(&client).await;
-        let names = std::fs::read_dir(home.data_dir().join("member")).unwrap().map(|entry| entry.unwrap().file_name());
+        let names =
+            std::fs::read_dir(test_dir.data_dir().join("member")).unwrap().map(|entry| entry.unwrap().file_name());
         let copies = names.filter(|name| name.to_string_lossy().contains("copy")).count();
         assert_eq!(copies, 0, "startup must remove leftover copies");
     }
@@ -131,7 +133,7 @@ async fn defragmentation_frees_space_under_load_and_survives_kills() {
     let first_big = client.range(pb::RangeRequest { key: "big-9".into(), ..Default::default() }).await.unwrap();
     let compacted = first_big.into_inner().kvs[0].mod_revision;
     client.compact(pb::CompactionRequest { revision: compacted, physical: true }).await.unwrap();
-    let mut maintenance_client = maintenance(&home).await;
+    let mut maintenance_client = maintenance(&test_dir).await;
     // The sizes are those of the last commit, and the sweep's last batch may still be in flight.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let before = maintenance_client.status(pb::StatusRequest {}).await.unwrap().into_inner();
@@ -146,13 +148,13 @@ async fn defragmentation_frees_space_under_load_and_survives_kills() {
     tokio::join!(defragmenting, load.run(&client, Duration::from_millis(200), || ()));
     let after = maintenance_client.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert!(after.db_size * 3 < before.db_size, "{} of {}", after.db_size, before.db_size);
-    let file = std::fs::metadata(home.data_dir().join("member/lmdb/data.mdb")).unwrap();
+    let file = std::fs::metadata(test_dir.data_dir().join("member/lmdb/data.mdb")).unwrap();
     assert!(file.len() < before.db_size.cast_unsigned() + (64 << 20), "the file has 64 MiB of reserve");
     assert_eq!(maintenance_client.hash_kv(hash(revision)).await.unwrap().into_inner().hash, expected.hash);
     member.signal(Signal::SIGKILL);
     member.wait();
-    let (_member, client) = home.start().await;
+    let (_member, client) = test_dir.start().await;
     load.check_since(&client, compacted).await;
-    let mut maintenance_client = maintenance(&home).await;
+    let mut maintenance_client = maintenance(&test_dir).await;
     assert_eq!(maintenance_client.hash_kv(hash(revision)).await.unwrap().into_inner().hash, expected.hash);
 }

@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member's directory, ports and command line. It outlives the member's processes.
-pub(crate) struct Home {
+pub(crate) struct TestDir {
     pub directory: PathBuf,
     pub client_port: u16,
     pub peer_port: u16,
@@ -50,7 +50,7 @@ pub(crate) fn free_port() -> u16 {
     }
 }
 
-impl Home {
+impl TestDir {
     pub(crate) fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_owned(),
@@ -155,7 +155,7 @@ impl Home {
         command
     }
 
-    /// Like [`Home::command`], but runs `script`, such as `ulimit -n 1024`, in a shell first.
+    /// Like [`TestDir::command`], but runs `script`, such as `ulimit -n 1024`, in a shell first.
     pub(crate) fn command_after_shell(&self, script: &str) -> Command {
         let (plain, log) = (self.command(), File::options().append(true).open(self.directory.join("log")).unwrap());
         let mut command = Command::new("sh");

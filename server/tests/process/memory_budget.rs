@@ -13,16 +13,16 @@ use detcd_proto::mvccpb::Event;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::member::{Home, Member};
+use crate::member::{Member, TestDir};
 use crate::watch::{Watcher, prefix};
 
 const MIB: usize = 1 << 20;
 
 /// Starts a member with the smallest budget: 19 MiB for responses, 8 for requests and 4 for watch events.
-async fn start(directory: &tempfile::TempDir) -> (Home, Member, KvClient<Channel>) {
-    let home = Home::new(directory.path()).with_args(&["--memory-budget=64MiB", "--max-txn-ops=1000"]);
-    let (member, client) = home.start().await;
-    (home, member, client.max_decoding_message_size(usize::MAX))
+async fn start(directory: &tempfile::TempDir) -> (TestDir, Member, KvClient<Channel>) {
+    let test_dir = TestDir::new(directory.path()).with_args(&["--memory-budget=64MiB", "--max-txn-ops=1000"]);
+    let (member, client) = test_dir.start().await;
+    (test_dir, member, client.max_decoding_message_size(usize::MAX))
 }
 
 /// The member's peak resident memory, which includes its mapped files.
@@ -74,7 +74,7 @@ async fn next_events(watcher: &mut Watcher) -> (Vec<Event>, usize) {
 #[tokio::test]
 async fn over_budget_response_is_rejected_but_write_is_applied() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, member, mut client) = start(&directory).await;
+    let (test_dir, member, mut client) = start(&directory).await;
     fill(&mut client, "a", 10, MIB).await;
     assert_eq!(client.range(range("a")).await.unwrap().into_inner().kvs.len(), 10);
     let before = peak_bytes(&member);
@@ -93,8 +93,8 @@ async fn over_budget_response_is_rejected_but_write_is_applied() {
     );
     assert_eq!(client.range(range("written")).await.unwrap().into_inner().count, 1);
     assert!(peak_bytes(&member) < before + 64 * MIB);
-    home.wait_for_metric("etcd_server_memory_refusals_total{consumer=\"responses\"} 2\n").await;
-    home.wait_for_metric("etcd_server_memory_used_bytes{consumer=\"responses\"} 0\n").await;
+    test_dir.wait_for_metric("etcd_server_memory_refusals_total{consumer=\"responses\"} 2\n").await;
+    test_dir.wait_for_metric("etcd_server_memory_used_bytes{consumer=\"responses\"} 0\n").await;
 }
 
 #[tokio::test]
@@ -128,12 +128,12 @@ async fn txn_operations_are_counted_before_decoding() {
 async fn large_delete_reaches_slow_watchers_completely() {
     const KEYS: usize = 10_000;
     let directory = tempfile::tempdir().unwrap();
-    let (home, member, mut client) = start(&directory).await;
+    let (test_dir, member, mut client) = start(&directory).await;
     fill(&mut client, "a", KEYS, 1_000).await;
     let mut watchers = Vec::new();
     let creates = (0..12).map(|nth| pb::WatchCreateRequest { prev_kv: true, fragment: nth == 1, ..prefix("a") });
     for create in creates.chain([prefix("a00500"), prefix("b")]) {
-        watchers.push(Watcher::open(&home).await);
+        watchers.push(Watcher::open(&test_dir).await);
         watchers.last_mut().unwrap().create(create).await;
     }
     let before = peak_bytes(&member);
@@ -157,7 +157,7 @@ async fn large_delete_reaches_slow_watchers_completely() {
 #[tokio::test]
 async fn large_delete_is_visible_in_its_txn_and_survives_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, mut member, mut client) = start(&directory).await;
+    let (test_dir, mut member, mut client) = start(&directory).await;
     fill(&mut client, "a", 10_000, 1).await;
     let revision = client.range(range("b")).await.unwrap().into_inner().header.unwrap().revision;
     let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
@@ -182,7 +182,7 @@ async fn large_delete_is_visible_in_its_txn_and_survives_restart() {
     assert_eq!(counts.collect::<Vec<_>>(), [10_000, 0, 0, 2]);
     member.signal(nix::sys::signal::Signal::SIGTERM);
     member.wait();
-    let (_member, mut client) = home.start().await;
+    let (_member, mut client) = test_dir.start().await;
     let remaining = client.range(range("a")).await.unwrap().into_inner().kvs;
     assert_eq!(
         remaining.iter().map(|kv| (&kv.key[..], kv.version)).collect::<Vec<_>>(),
@@ -195,8 +195,8 @@ async fn large_delete_is_visible_in_its_txn_and_survives_restart() {
 #[tokio::test]
 async fn over_budget_watchers_are_rejected_and_writes_continue() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, _member, _client) = start(&directory).await;
-    let mut watcher = Watcher::open(&home).await;
+    let (test_dir, _member, _client) = start(&directory).await;
+    let mut watcher = Watcher::open(&test_dir).await;
     let mut reasons = Vec::new();
     for _ in 0..5 {
         let create = pb::WatchCreateRequest { key: vec![b'k'; MIB].into(), ..Default::default() };
@@ -205,18 +205,18 @@ async fn over_budget_watchers_are_rejected_and_writes_continue() {
     assert_eq!(reasons, [false, false, false, true, true]);
     watcher.put("a", "1").await;
     drop(watcher);
-    home.wait_for_metric("etcd_server_memory_used_bytes{consumer=\"watchers\"} 0\n").await;
+    test_dir.wait_for_metric("etcd_server_memory_used_bytes{consumer=\"watchers\"} 0\n").await;
 }
 
 #[tokio::test]
 async fn incomplete_http_headers_are_charged_and_rejected_over_budget() {
     let directory = tempfile::tempdir().unwrap();
-    let (home, member, mut client) = start(&directory).await;
+    let (test_dir, member, mut client) = start(&directory).await;
     let before = peak_bytes(&member);
     let head = format!("GET /version HTTP/1.1\r\nCookie: {}", "c".repeat(300_000));
     let sockets: Vec<_> = (0..300)
         .map(|_| {
-            let mut socket = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
+            let mut socket = TcpStream::connect(("127.0.0.1", test_dir.client_port)).unwrap();
             // A rejected connection is reset.
             let _ = socket.write_all(head.as_bytes());
             socket

@@ -3,7 +3,7 @@
 
 use detcd_proto::etcdserverpb as pb;
 
-use crate::member::{Home, free_port};
+use crate::member::{TestDir, free_port};
 
 /// The value of one series in a scrape.
 pub(crate) fn value(scrape: &str, series: &str) -> Option<f64> {
@@ -18,13 +18,13 @@ fn put_series(family: &str, first: &str, last: &str) -> String {
 #[tokio::test]
 async fn request_and_disk_metrics_are_recorded() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--metrics=extensive"]);
-    let (_member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path()).with_args(&["--metrics=extensive"]);
+    let (_member, mut client) = test_dir.start().await;
     for key in ["a", "b", ""] {
         let request = pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
         assert_eq!(client.put(request).await.is_ok(), !key.is_empty());
     }
-    let scrape = home.get(home.client_port, "/metrics");
+    let scrape = test_dir.get(test_dir.client_port, "/metrics");
     let read = |series: &str| value(&scrape, series).unwrap_or_else(|| panic!("no {series} in {scrape}"));
     assert_eq!(read("etcd_mvcc_put_total"), 2.0);
     assert_eq!(read("etcd_debugging_mvcc_keys_total"), 2.0);
@@ -50,9 +50,9 @@ async fn request_and_disk_metrics_are_recorded() {
 #[tokio::test]
 async fn debug_vars_are_json_and_single_health_check_ignores_exclude() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let response = home.get(home.client_port, "/debug/vars");
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let response = test_dir.get(test_dir.client_port, "/debug/vars");
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.to_lowercase().contains("content-type: application/json; charset=utf-8"), "{head}");
     let vars: serde_json::Value = serde_json::from_str(body).unwrap();
@@ -62,31 +62,31 @@ async fn debug_vars_are_json_and_single_health_check_ignores_exclude() {
     assert_eq!(progress["next"].as_u64(), progress["match"].as_u64().map(|last| last + 1));
     assert!(vars["memstats"]["Sys"].as_u64() > Some(1 << 20));
     assert_eq!(vars["cmdline"][1], "--name");
-    let post_response = home.request(home.client_port, "POST /debug/vars", "", b"");
+    let post_response = test_dir.request(test_dir.client_port, "POST /debug/vars", "", b"");
     assert!(post_response.starts_with("HTTP/1.1 405 "), "{post_response}");
-    let one = home.get(home.client_port, "/readyz/non_learner?exclude=non_learner&verbose");
+    let one = test_dir.get(test_dir.client_port, "/readyz/non_learner?exclude=non_learner&verbose");
     assert!(one.ends_with("[+]non_learner ok\nok\n"), "{one}");
-    let all = home.get(home.client_port, "/readyz?exclude=non_learner&verbose");
+    let all = test_dir.get(test_dir.client_port, "/readyz?exclude=non_learner&verbose");
     assert!(!all.contains("non_learner"), "{all}");
 }
 
 #[tokio::test]
 async fn status_page_shows_escaped_members_alarms_and_slow_requests() {
     let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
-    let mut home = Home::cluster_member(directory.path(), "<script>", free_port(), free_port());
-    home.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}"), "--quota-backend-bytes=500000"]);
-    let (_member, mut kv) = home.start().await;
-    assert!(home.get(port, "/").contains("There is a leader, and no alarm."));
+    let mut test_dir = TestDir::cluster_member(directory.path(), "<script>", free_port(), free_port());
+    test_dir.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}"), "--quota-backend-bytes=500000"]);
+    let (_member, mut kv) = test_dir.start().await;
+    assert!(test_dir.get(port, "/").contains("There is a leader, and no alarm."));
     kv.put(pb::PutRequest { key: "secret".into(), value: vec![0; 600_000].into(), ..Default::default() })
         .await
         .unwrap_err();
-    home.request(
-        home.client_port,
+    test_dir.request(
+        test_dir.client_port,
         "POST /v3/cluster/member/add",
         "",
         br#"{"peerURLs":["unix://absent:1"],"isLearner":true}"#,
     );
-    let page = home.get(port, "/");
+    let page = test_dir.get(port, "/");
     for part in [
         "<td>&lt;script&gt;<td>",
         "leader<td>this member<td>0",

@@ -12,14 +12,14 @@ use socket2::{Domain, Socket, Type};
 
 use crate::cluster::Cluster;
 use crate::descriptors::raise_own_limit;
-use crate::member::Home;
+use crate::member::TestDir;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends a put on a new connection.
-async fn put(home: &Home) {
+async fn put(test_dir: &TestDir) {
     let request = async {
-        let url = format!("http://127.0.0.1:{}", home.client_port);
+        let url = format!("http://127.0.0.1:{}", test_dir.client_port);
         let mut client = pb::kv_client::KvClient::connect(url).await.unwrap();
         client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     };
@@ -75,9 +75,9 @@ fn keepalive_timers(is_relevant: impl Fn(u16, u16) -> bool) -> Vec<Option<Durati
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_connections_use_tcp_keepalive() {
     let cluster = Cluster::start(2).await;
-    let homes = || cluster.nodes.iter().map(|node| &node.home);
-    let peers: Vec<u16> = homes().map(|home| home.peer_port).collect();
-    let clients: Vec<u16> = homes().map(|home| home.client_port).collect();
+    let test_dirs = || cluster.nodes.iter().map(|node| &node.test_dir);
+    let peers: Vec<u16> = test_dirs().map(|test_dir| test_dir.peer_port).collect();
+    let clients: Vec<u16> = test_dirs().map(|test_dir| test_dir.client_port).collect();
     // Both ends of peer connections, and the server end of client connections.
     let is_relevant = |from: u16, to: u16| peers.contains(&from) || peers.contains(&to) || clients.contains(&from);
     let started = Instant::now();
@@ -97,14 +97,14 @@ async fn listen_backlog_holds_many_connections_while_member_is_paused() {
     let somaxconn: usize = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
     let connections = somaxconn.min(2_000).min(raise_own_limit().saturating_sub(500));
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (member, _client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (member, _client) = test_dir.start().await;
     member.pause();
-    let address = SocketAddr::from(([127, 0, 0, 1], home.client_port));
+    let address = SocketAddr::from(([127, 0, 0, 1], test_dir.client_port));
     let connect = |_| TcpStream::connect_timeout(&address, TIMEOUT).expect("the kernel should queue it");
     let open: Vec<TcpStream> = (0..connections).map(connect).collect();
     member.signal(Signal::SIGCONT);
-    put(&home).await;
+    put(&test_dir).await;
     drop(open);
 }
 
@@ -114,11 +114,11 @@ async fn wildcard_and_localhost_listeners_are_dual_stack() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let base = Home::new(directory.path());
+    let base = TestDir::new(directory.path());
     let urls =
         format!("http://0.0.0.0:7001,http://[::]:7002,http://localhost:7003,http://127.0.0.1:{}", base.client_port);
-    let home = base.with_args(&[&format!("--listen-client-urls={urls}")]);
-    let (_member, _client) = home.start().await;
+    let test_dir = base.with_args(&[&format!("--listen-client-urls={urls}")]);
+    let (_member, _client) = test_dir.start().await;
     for port in 7001..=7003 {
         for address in [format!("127.0.0.1:{port}"), format!("[::1]:{port}")] {
             let mut stream = TcpStream::connect(&address).unwrap_or_else(|error| panic!("{address}: {error}"));
@@ -133,19 +133,19 @@ async fn wildcard_and_localhost_listeners_are_dual_stack() {
 #[tokio::test]
 async fn port_is_shared_only_with_reuse_port() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let other = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     other.set_reuse_port(true).unwrap();
-    other.bind(&SocketAddr::from(([127, 0, 0, 1], home.client_port)).into()).unwrap();
+    other.bind(&SocketAddr::from(([127, 0, 0, 1], test_dir.client_port)).into()).unwrap();
     other.listen(1).unwrap();
-    assert_eq!(home.spawn().wait().code(), Some(1));
-    assert!(home.log().contains("bind: address already in use"), "{}", home.log());
-    assert!(home.log().contains("ss -tanp"), "missing hint: {}", home.log());
-    let home = home.with_args(&["--socket-reuse-port", "--socket-reuse-address"]);
-    let _member = home.spawn();
+    assert_eq!(test_dir.spawn().wait().code(), Some(1));
+    assert!(test_dir.log().contains("bind: address already in use"), "{}", test_dir.log());
+    assert!(test_dir.log().contains("ss -tanp"), "missing hint: {}", test_dir.log());
+    let test_dir = test_dir.with_args(&["--socket-reuse-port", "--socket-reuse-address"]);
+    let _member = test_dir.spawn();
     let started = Instant::now();
-    while !home.log().contains("ready to serve client requests") {
-        assert!(started.elapsed() < TIMEOUT, "{}", home.log());
+    while !test_dir.log().contains("ready to serve client requests") {
+        assert!(started.elapsed() < TIMEOUT, "{}", test_dir.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -156,9 +156,10 @@ async fn unresponsive_grpc_client_is_pinged_and_disconnected() {
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
     const PING: u8 = 6;
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"]);
-    let (_member, _client) = home.start().await;
-    let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
+    let test_dir =
+        TestDir::new(directory.path()).with_args(&["--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"]);
+    let (_member, _client) = test_dir.start().await;
+    let mut stream = TcpStream::connect(("127.0.0.1", test_dir.client_port)).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
     stream.write_all(SETTINGS).unwrap();
@@ -181,14 +182,14 @@ async fn unresponsive_grpc_client_is_pinged_and_disconnected() {
 #[tokio::test]
 async fn load_balancer_options_requests_succeed() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut stream = TcpStream::connect(("127.0.0.1", test_dir.client_port)).unwrap();
     stream.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.0 200 OK\r\n") && response.ends_with("\r\n\r\n"), "{response}");
-    let status = |port, line: &str| home.request(port, line, "", b"").split(' ').nth(1).unwrap().to_owned();
+    let status = |port, line: &str| test_dir.request(port, line, "", b"").split(' ').nth(1).unwrap().to_owned();
     for (line, client, peer) in [
         ("OPTIONS /health", "200", "404"),
         ("OPTIONS /nothing", "200", "404"),
@@ -200,7 +201,7 @@ async fn load_balancer_options_requests_succeed() {
         ("POST /metrics", "200", "404"),
         ("POST /health", "405", "404"),
     ] {
-        assert_eq!([status(home.client_port, line), status(home.peer_port, line)], [client, peer], "{line}");
+        assert_eq!([status(test_dir.client_port, line), status(test_dir.peer_port, line)], [client, peer], "{line}");
     }
 }
 
@@ -223,25 +224,25 @@ async fn unresponsive_dns_server_blocks_nothing() {
     }
     let server = UdpSocket::bind("127.0.0.1:53").unwrap();
     server.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, _client) = home.start().await;
-    let mut cluster = ClusterClient::connect(format!("http://127.0.0.1:{}", home.client_port)).await.unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, _client) = test_dir.start().await;
+    let mut cluster = ClusterClient::connect(format!("http://127.0.0.1:{}", test_dir.client_port)).await.unwrap();
     let peer_ur_ls = vec!["http://nobody.example:2380".to_owned()];
     cluster.member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: true }).await.unwrap();
     server.recv(&mut [0; 512]).expect("expected a DNS query");
-    put(&home).await;
+    put(&test_dir).await;
     member.signal(Signal::SIGTERM);
     member.wait();
-    let renamed = format!("--initial-cluster=a=http://nobody.example:{}", home.peer_port);
-    let (_member, _client) = home.with_args(&[&renamed]).start().await;
+    let renamed = format!("--initial-cluster=a=http://nobody.example:{}", test_dir.peer_port);
+    let (_member, _client) = test_dir.with_args(&[&renamed]).start().await;
 }
 
 #[tokio::test]
 async fn slow_peer_is_served_within_raft_read_timeout() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--raft-read-timeout=2m"]);
-    let _member = home.start().await;
-    let mut slow = TcpStream::connect(("127.0.0.1", home.peer_port)).unwrap();
+    let test_dir = TestDir::new(directory.path()).with_args(&["--raft-read-timeout=2m"]);
+    let _member = test_dir.start().await;
+    let mut slow = TcpStream::connect(("127.0.0.1", test_dir.peer_port)).unwrap();
     slow.write_all(b"GET /version HTTP/1.1\r\n").unwrap();
     tokio::time::sleep(Duration::from_secs(6)).await;
     slow.write_all(b"Host: h\r\nConnection: close\r\n\r\n").unwrap();

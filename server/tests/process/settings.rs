@@ -8,15 +8,15 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_server::flags::table::FLAGS;
 use nix::sys::signal::Signal;
 
-use crate::member::{Home, Member};
+use crate::member::{Member, TestDir};
 
-/// A config file with the settings that [`Home`] passes as flags, followed by `extra`.
-fn config_file(home: &Home, extra: &str) -> String {
-    let (client, peer) = (format!("http://127.0.0.1:{}", home.client_port), home.peer_url());
+/// A config file with the settings that [`TestDir`] passes as flags, followed by `extra`.
+fn config_file(test_dir: &TestDir, extra: &str) -> String {
+    let (client, peer) = (format!("http://127.0.0.1:{}", test_dir.client_port), test_dir.peer_url());
     format!(
         "Name: a\nDATA-DIR: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: {peer}\n\
          initial-advertise-peer-urls: {peer}\ninitial-cluster: a={peer}\n{extra}",
-        home.data_dir().display()
+        test_dir.data_dir().display()
     )
 }
 
@@ -46,7 +46,7 @@ fn file_names(directory: &Path) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn utf16_templated_config_file_behaves_as_in_etcd() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let logs = directory.path().join("logs");
     let extra = format!(
         "quota-backend-bytes: 8.589934592e+09\nmax-txn-ops: 1e+07\nmax-wals: 0x5\npre-vote: yes\n\
@@ -59,20 +59,20 @@ async fn utf16_templated_config_file_behaves_as_in_etcd() {
         logs.display()
     );
     let path = directory.path().join("etcd.conf.yml");
-    fs::write(&path, utf16(&config_file(&home, &extra))).unwrap();
+    fs::write(&path, utf16(&config_file(&test_dir, &extra))).unwrap();
     // The next line triggers a rotation.
     fs::create_dir(&logs).unwrap();
     fs::write(logs.join("detcd.log"), vec![b'\n'; 1 << 20]).unwrap();
 
-    let mut command = home.command();
+    let mut command = test_dir.command();
     command.arg("--config-file").arg(&path);
     let mut member = Member::run(command);
-    let mut client = home.wait_until_serving(&mut member).await;
+    let mut client = test_dir.wait_until_serving(&mut member).await;
     client.put(pb::PutRequest { key: "slow".into(), ..Default::default() }).await.unwrap();
-    let metrics = home.get(home.client_port, "/metrics");
+    let metrics = test_dir.get(test_dir.client_port, "/metrics");
     assert!(metrics.contains("\netcd_server_quota_backend_bytes 8589934592\n"), "{metrics}");
     for path in ["/debug/pprof/", "/debug/pprof/heap", "/debug/pprof/profile?seconds=1"] {
-        let response = home.get(home.client_port, path);
+        let response = test_dir.get(test_dir.client_port, path);
         assert!(response.starts_with("HTTP/1.1 501") && response.contains("perf record"), "{response}");
     }
 
@@ -83,7 +83,7 @@ async fn utf16_templated_config_file_behaves_as_in_etcd() {
         "apply request took too long",
         "\"msg\":\"request stats\"",
     ];
-    wait_for("an expected log line is missing", || expected.iter().all(|line| home.log().contains(line)));
+    wait_for("an expected log line is missing", || expected.iter().all(|line| test_dir.log().contains(line)));
     let is_compressed_backup = |name: &String| name.starts_with("detcd-") && name.ends_with(".log.gz");
     drop(client);
     wait_for("the rotated log was not compressed", || {
@@ -91,7 +91,7 @@ async fn utf16_templated_config_file_behaves_as_in_etcd() {
     });
     member.signal(Signal::SIGTERM);
     member.wait();
-    let log = home.log();
+    let log = test_dir.log();
     assert!(!log.contains("\"level\":\"info\""), "{log}");
     assert_eq!(fs::read_to_string(logs.join("detcd.log")).unwrap(), log, "both outputs have every line");
 }
@@ -100,8 +100,8 @@ async fn utf16_templated_config_file_behaves_as_in_etcd() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_flags_and_environment_variables_count_as_unset() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let mut command = home.command();
+    let test_dir = TestDir::new(directory.path());
+    let mut command = test_dir.command();
     let given_args: Vec<String> = command.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
     for flag in FLAGS {
         command.env(flag.env_var(), "");
@@ -110,15 +110,15 @@ async fn empty_flags_and_environment_variables_count_as_unset() {
         }
     }
     let mut member = Member::run(command);
-    home.wait_until_serving(&mut member).await;
-    assert!(!home.log().contains("environment variable"), "{}", home.log());
+    test_dir.wait_until_serving(&mut member).await;
+    assert!(!test_dir.log().contains("environment variable"), "{}", test_dir.log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn startup_defragmentation_and_memory_locking_work() {
     let directory = tempfile::tempdir().unwrap();
-    let mut home = Home::new(directory.path());
-    let (mut member, mut client) = home.start().await;
+    let mut test_dir = TestDir::new(directory.path());
+    let (mut member, mut client) = test_dir.start().await;
     for key in ["a", "b", "c"] {
         let put = pb::PutRequest { key: key.into(), value: vec![7; 1_000_000].into(), ..Default::default() };
         client.put(put).await.unwrap();
@@ -130,41 +130,41 @@ async fn startup_defragmentation_and_memory_locking_work() {
     member.signal(Signal::SIGTERM);
     member.wait();
 
-    home.add_args(&["--bootstrap-defrag-threshold-megabytes=1"]);
-    let (mut member, _) = home.start().await;
-    wait_for("not defragmented", || home.log().contains("finished defragmenting"));
+    test_dir.add_args(&["--bootstrap-defrag-threshold-megabytes=1"]);
+    let (mut member, _) = test_dir.start().await;
+    wait_for("not defragmented", || test_dir.log().contains("finished defragmenting"));
     member.signal(Signal::SIGTERM);
     member.wait();
 
-    home.add_args(&["--memory-mlock"]);
-    let mut member = home.spawn();
+    test_dir.add_args(&["--memory-mlock"]);
+    let mut member = test_dir.spawn();
     let locked = || {
         let status = fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix("VmLck:")).map(str::trim).unwrap_or_default();
         !line.is_empty() && line != "0 kB"
     };
     // Without the privilege to lock memory, the member logs a hint instead.
-    wait_for("neither locked nor refused", || locked() || home.log().contains("LimitMEMLOCK=infinity"));
-    if !home.log().contains("LimitMEMLOCK=infinity") {
-        home.wait_until_serving(&mut member).await;
+    wait_for("neither locked nor refused", || locked() || test_dir.log().contains("LimitMEMLOCK=infinity"));
+    if !test_dir.log().contains("LimitMEMLOCK=infinity") {
+        test_dir.wait_until_serving(&mut member).await;
     }
 }
 
 #[test]
 fn unopenable_log_file_is_reported_with_path_cause_and_hint() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    let test_dir = TestDir::new(directory.path());
     let missing = directory.path().join("gone/detcd.log");
     let rows = [
         (missing.as_path(), "No such file or directory", "create the directory"),
         (directory.path(), "Is a directory", "specify a file in this directory"),
     ];
     for (path, cause, hint) in rows {
-        let status = home.command().arg(format!("--log-outputs=stderr,{}", path.display())).status().unwrap();
-        let log = home.log();
+        let status = test_dir.command().arg(format!("--log-outputs=stderr,{}", path.display())).status().unwrap();
+        let log = test_dir.log();
         assert_eq!(status.code(), Some(1), "{log}");
         let last = log.lines().last().unwrap();
         assert!(last.contains(&path.display().to_string()) && last.contains(cause) && last.contains(hint), "{last}");
     }
-    assert!(!home.data_dir().exists(), "a refused start created the data directory");
+    assert!(!test_dir.data_dir().exists(), "a refused start created the data directory");
 }

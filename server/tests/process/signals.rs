@@ -10,7 +10,7 @@ use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 
 use crate::cluster::Cluster;
-use crate::member::{Home, Member, free_port};
+use crate::member::{Member, TestDir, free_port};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -26,10 +26,10 @@ fn put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() }
 }
 
-fn wait_until(message: &str, home: &Home, condition: impl Fn() -> bool) {
+fn wait_until(message: &str, test_dir: &TestDir, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{message}\n{}", home.log());
+        assert!(started.elapsed() < TIMEOUT, "{message}\n{}", test_dir.log());
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -37,8 +37,8 @@ fn wait_until(message: &str, home: &Home, condition: impl Fn() -> bool) {
 #[tokio::test]
 async fn member_survives_signals_that_etcd_ignores() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, mut client) = home.start().await;
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, mut client) = test_dir.start().await;
     for signal in IGNORED_SIGNALS {
         send(member.id(), signal);
         client.put(put(signal)).await.unwrap_or_else(|error| panic!("{signal}: {error}"));
@@ -69,31 +69,33 @@ fn signal_terminates_a_blocked_start() {
             return eprintln!("skipped: cannot create a PID namespace on this machine");
         }
         let directory = tempfile::tempdir().unwrap();
-        let mut home = Home::new(directory.path());
+        let mut test_dir = TestDir::new(directory.path());
         let cluster =
-            format!("{},b=http://127.0.0.1:{port},c=http://127.0.0.1:{closed_port}", home.initial_cluster_entry());
-        home.set_initial_cluster(&cluster, "new");
+            format!("{},b=http://127.0.0.1:{port},c=http://127.0.0.1:{closed_port}", test_dir.initial_cluster_entry());
+        test_dir.set_initial_cluster(&cluster, "new");
         let assert_terminated = |member: &mut Member| {
             let status = member.wait();
             // As PID 1 it exits with code 0, and so does its parent.
             let expected = if is_pid_1 { (Some(0), None) } else { (None, Some(Signal::SIGTERM as i32)) };
-            assert_eq!((status.code(), status.signal()), expected, "{}", home.log());
+            assert_eq!((status.code(), status.signal()), expected, "{}", test_dir.log());
         };
         let spawn = || {
-            let log = File::options().append(true).create(true).open(home.directory.join("log")).unwrap();
-            if is_pid_1 { Member::run(as_pid_1(&home.command(), log)) } else { home.spawn() }
+            let log = File::options().append(true).create(true).open(test_dir.directory.join("log")).unwrap();
+            if is_pid_1 { Member::run(as_pid_1(&test_dir.command(), log)) } else { test_dir.spawn() }
         };
 
         let mut member = spawn();
         let connection = silent.accept().unwrap();
         send(member_pid(&member, is_pid_1), "TERM");
         assert_terminated(&mut member);
-        assert!(!home.data_dir().exists(), "the data directory must not have been created yet");
+        assert!(!test_dir.data_dir().exists(), "the data directory must not have been created yet");
         drop(connection);
 
         let mut member = spawn();
         drop(silent.accept().unwrap());
-        wait_until("the member did not start", &home, || home.get(home.peer_port, "/members").contains("peerURLs"));
+        wait_until("the member did not start", &test_dir, || {
+            test_dir.get(test_dir.peer_port, "/members").contains("peerURLs")
+        });
         send(member_pid(&member, is_pid_1), "TERM");
         assert_terminated(&mut member);
     }
@@ -128,12 +130,12 @@ async fn first_start_can_be_interrupted_at_any_point() {
     for round in 0..12 {
         let path = directory.path().join(round.to_string());
         std::fs::create_dir(&path).unwrap();
-        let home = Home::new(&path);
-        let mut member = home.spawn();
+        let test_dir = TestDir::new(&path);
+        let mut member = test_dir.spawn();
         std::thread::sleep(Duration::from_millis(round * 4));
         member.signal(Signal::SIGTERM);
-        assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "{}", home.log());
-        let (_member, mut client) = home.start().await;
+        assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "{}", test_dir.log());
+        let (_member, mut client) = test_dir.start().await;
         client.put(put("k")).await.unwrap();
     }
 }
@@ -150,9 +152,9 @@ async fn signal_terminates_a_member_installing_a_snapshot() {
     }
     cluster.nodes[lagging].spawn();
     let node = &mut cluster.nodes[lagging];
-    wait_until("no snapshot was received", &node.home, || node.home.log().contains("applying snapshot"));
+    wait_until("no snapshot was received", &node.test_dir, || node.test_dir.log().contains("applying snapshot"));
     node.signal(Signal::SIGTERM);
-    assert_eq!(node.wait_for_exit().signal(), Some(Signal::SIGTERM as i32), "{}", node.home.log());
+    assert_eq!(node.wait_for_exit().signal(), Some(Signal::SIGTERM as i32), "{}", node.test_dir.log());
     node.start().await;
     cluster.wait_for_convergence().await;
 }
@@ -161,9 +163,9 @@ async fn signal_terminates_a_member_installing_a_snapshot() {
 #[tokio::test]
 async fn second_signal_does_not_interrupt_graceful_shutdown() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--election-timeout=100", "--heartbeat-interval=10"]);
-    let (mut member, mut client) = home.start().await;
-    let address = format!("http://127.0.0.1:{}", home.client_port);
+    let test_dir = TestDir::new(directory.path()).with_args(&["--election-timeout=100", "--heartbeat-interval=10"]);
+    let (mut member, mut client) = test_dir.start().await;
+    let address = format!("http://127.0.0.1:{}", test_dir.client_port);
     let mut watch = pb::watch_client::WatchClient::connect(address).await.unwrap();
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -172,7 +174,7 @@ async fn second_signal_does_not_interrupt_graceful_shutdown() {
     let _events = watch.watch(requests).await.unwrap();
     client.put(put("k")).await.unwrap();
     member.signal(Signal::SIGTERM);
-    wait_until("the signal was not logged", &home, || home.log().contains("received signal; shutting down"));
+    wait_until("the signal was not logged", &test_dir, || test_dir.log().contains("received signal; shutting down"));
     assert!(member.is_running());
     member.signal(Signal::SIGINT);
     member.signal(Signal::SIGTERM);

@@ -13,7 +13,7 @@ use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 
 use crate::cluster::Cluster;
-use crate::member::{Home, Member, free_port};
+use crate::member::{Member, TestDir, free_port};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,32 +38,33 @@ fn accept_members_request(listener: &TcpListener) -> TcpStream {
 #[tokio::test]
 async fn starting_member_queries_peers_concurrently_and_responds_to_them() {
     let directory = tempfile::tempdir().unwrap();
-    let mut home = Home::new(directory.path());
+    let mut test_dir = TestDir::new(directory.path());
     let (listeners, urls) = fake_peers(3);
-    home.set_initial_cluster(&format!("{},{urls}", home.initial_cluster_entry()), "new");
-    let _member = home.spawn();
+    test_dir.set_initial_cluster(&format!("{},{urls}", test_dir.initial_cluster_entry()), "new");
+    let _member = test_dir.spawn();
     // Every peer receives the request before any of them responds.
     let requests: Vec<TcpStream> = listeners.iter().map(accept_members_request).collect();
-    let response = home.get(home.peer_port, "/members");
+    let response = test_dir.get(test_dir.peer_port, "/members");
     assert!(response.starts_with("HTTP/1.1 503 ") && response.ends_with("starting for the first time\n"), "{response}");
-    assert!(!home.data_dir().exists(), "the member is still waiting for its peers");
+    assert!(!test_dir.data_dir().exists(), "the member is still waiting for its peers");
     for mut socket in requests {
         socket.write_all(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n").unwrap();
     }
     let started = Instant::now();
-    while !home.get(home.peer_port, "/members").contains("\"peerURLs\"") {
-        assert!(started.elapsed() < TIMEOUT, "startup did not continue: {}", home.log());
+    while !test_dir.get(test_dir.peer_port, "/members").contains("\"peerURLs\"") {
+        assert!(started.elapsed() < TIMEOUT, "startup did not continue: {}", test_dir.log());
     }
 }
 
 #[test]
 fn own_url_under_another_name_is_rejected_without_querying_peers() {
     let directory = tempfile::tempdir().unwrap();
-    let mut home = Home::new(directory.path());
+    let mut test_dir = TestDir::new(directory.path());
     let (listeners, urls) = fake_peers(1);
-    home.set_initial_cluster(&format!("a=http://127.0.0.1:{},b={},{urls}", free_port(), home.peer_url()), "new");
-    assert_eq!(home.spawn().wait().code(), Some(1), "{}", home.log());
-    assert!(home.log().contains("but missing from --initial-advertise-peer-urls"), "{}", home.log());
+    test_dir
+        .set_initial_cluster(&format!("a=http://127.0.0.1:{},b={},{urls}", free_port(), test_dir.peer_url()), "new");
+    assert_eq!(test_dir.spawn().wait().code(), Some(1), "{}", test_dir.log());
+    assert!(test_dir.log().contains("but missing from --initial-advertise-peer-urls"), "{}", test_dir.log());
     listeners[0].set_nonblocking(true).unwrap();
     assert!(listeners[0].accept().is_err(), "no peer was queried");
 }
@@ -80,16 +81,16 @@ async fn two_of_three_members_serve_after_restart() {
         node.wait_until_serving().await;
     }
     // One of them may be elected before the other has noticed the quorum.
-    let mut logs = cluster.nodes[..2].iter().map(|node| node.home.log());
+    let mut logs = cluster.nodes[..2].iter().map(|node| node.test_dir.log());
     assert!(logs.any(|log| log.contains("fast-forwarding initial election ticks")), "{}", cluster.logs());
 }
 
 #[tokio::test]
 async fn key_index_loads_from_file_after_clean_stop_and_from_rows_otherwise() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with_args(&["--max-txn-ops", "1024"]);
-    let (mut member, mut client) = home.start().await;
-    let (file, mut keys) = (home.data_dir().join("member/key-index"), 0);
+    let test_dir = TestDir::new(directory.path()).with_args(&["--max-txn-ops", "1024"]);
+    let (mut member, mut client) = test_dir.start().await;
+    let (file, mut keys) = (test_dir.data_dir().join("member/key-index"), 0);
     let put = |number: usize| pb::PutRequest { key: format!("k{number}").into(), ..Default::default() };
     while keys <= IndexLoader::ROWS_MAX {
         let puts = (keys..keys + 1024).map(|number| pb::request_op::Request::RequestPut(put(number)));
@@ -104,18 +105,19 @@ async fn key_index_loads_from_file_after_clean_stop_and_from_rows_otherwise() {
     {
         member.signal(signal);
         member.wait();
-        assert_eq!(file.exists(), signal == Signal::SIGTERM, "{}", home.log());
+        assert_eq!(file.exists(), signal == Signal::SIGTERM, "{}", test_dir.log());
         if file.exists() {
             std::fs::write(&file, first_index.get_or_insert_with(|| std::fs::read(&file).unwrap())).unwrap();
         }
-        (member, client) = home.start().await;
-        let loads =
-            || Vec::from_iter(home.log().lines().filter(|line| line.contains("loaded the store")).map(str::to_owned));
+        (member, client) = test_dir.start().await;
+        let loads = || {
+            Vec::from_iter(test_dir.log().lines().filter(|line| line.contains("loaded the store")).map(str::to_owned))
+        };
         let started = Instant::now();
         while loads().len() < restart + 2 && started.elapsed() < TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(loads()[restart + 1].contains(&format!(r#""index_from":"{source}""#)), "{}", home.log());
+        assert!(loads()[restart + 1].contains(&format!(r#""index_from":"{source}""#)), "{}", test_dir.log());
         let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), count_only: true, ..Default::default() };
         assert_eq!(client.range(all).await.unwrap().into_inner().count, keys as i64);
         client.put(put(keys)).await.unwrap();
@@ -124,8 +126,8 @@ async fn key_index_loads_from_file_after_clean_stop_and_from_rows_otherwise() {
 }
 
 /// Spawns a member with `NOTIFY_SOCKET` set to `socket`.
-fn spawn_with_notify_socket(home: &Home, socket: impl AsRef<OsStr>) -> Member {
-    let mut command = home.command();
+fn spawn_with_notify_socket(test_dir: &TestDir, socket: impl AsRef<OsStr>) -> Member {
+    let mut command = test_dir.command();
     command.env("NOTIFY_SOCKET", socket);
     Member::run(command)
 }
@@ -133,8 +135,8 @@ fn spawn_with_notify_socket(home: &Home, socket: impl AsRef<OsStr>) -> Member {
 /// Starts a member and returns its readiness notification.
 fn ready_notification(manager: &UnixDatagram, name: &OsStr) -> String {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let _member = spawn_with_notify_socket(&home, name);
+    let test_dir = TestDir::new(directory.path());
+    let _member = spawn_with_notify_socket(&test_dir, name);
     recv_until(manager, "READY=1").pop().unwrap()
 }
 
@@ -154,17 +156,17 @@ fn recv_until(manager: &UnixDatagram, last: &str) -> Vec<String> {
 fn systemd_is_notified_from_startup_to_shutdown() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let port = free_port;
-    let mut homes =
-        [0, 1].map(|index| Home::cluster_member(directories[index].path(), &format!("m{index}"), port(), port()));
-    let cluster = homes.each_ref().map(Home::initial_cluster_entry).join(",");
-    homes.iter_mut().for_each(|home| home.set_initial_cluster(&cluster, "new"));
+    let mut test_dirs =
+        [0, 1].map(|index| TestDir::cluster_member(directories[index].path(), &format!("m{index}"), port(), port()));
+    let cluster = test_dirs.each_ref().map(TestDir::initial_cluster_entry).join(",");
+    test_dirs.iter_mut().for_each(|test_dir| test_dir.set_initial_cluster(&cluster, "new"));
     let path = directories[0].path().join("manager");
-    let (manager, mut command) = (UnixDatagram::bind(&path).unwrap(), homes[0].command());
+    let (manager, mut command) = (UnixDatagram::bind(&path).unwrap(), test_dirs[0].command());
     command.env("NOTIFY_SOCKET", path).env("WATCHDOG_USEC", "400000");
     let member = Member::run(command);
     let before_quorum = recv_until(&manager, "STATUS=waiting for quorum\nEXTEND_TIMEOUT_USEC=");
     assert!(!before_quorum.concat().contains("READY"), "{before_quorum:?}");
-    let other = homes[1].spawn();
+    let other = test_dirs[1].spawn();
     recv_until(&manager, "READY=1");
     drop(other);
     for _ in 0..3 {
@@ -191,12 +193,12 @@ async fn unreachable_notify_socket_only_logs_a_warning() {
     let long = format!("/{}", "x".repeat(200));
     for name in ["/nonexistent/notify", "@nobody-listens-here", long.as_str()] {
         let directory = tempfile::tempdir().unwrap();
-        let home = Home::new(directory.path());
-        let mut member = spawn_with_notify_socket(&home, name);
-        home.wait_until_serving(&mut member).await;
+        let test_dir = TestDir::new(directory.path());
+        let mut member = spawn_with_notify_socket(&test_dir, name);
+        test_dir.wait_until_serving(&mut member).await;
         let started = Instant::now();
-        while !home.log().contains("failed to notify systemd for readiness") {
-            assert!(started.elapsed() < TIMEOUT, "{}", home.log());
+        while !test_dir.log().contains("failed to notify systemd for readiness") {
+            assert!(started.elapsed() < TIMEOUT, "{}", test_dir.log());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(member.is_running());
@@ -206,10 +208,10 @@ async fn unreachable_notify_socket_only_logs_a_warning() {
 #[tokio::test]
 async fn world_accessible_data_directory_logs_a_warning() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    drop(home.start().await);
-    assert!(!home.log().contains("check file permission"), "{}", home.log());
-    std::fs::set_permissions(home.data_dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    drop(home.start().await);
-    assert!(home.log().contains("has mode 755"), "{}", home.log());
+    let test_dir = TestDir::new(directory.path());
+    drop(test_dir.start().await);
+    assert!(!test_dir.log().contains("check file permission"), "{}", test_dir.log());
+    std::fs::set_permissions(test_dir.data_dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    drop(test_dir.start().await);
+    assert!(test_dir.log().contains("has mode 755"), "{}", test_dir.log());
 }

@@ -24,7 +24,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::{Cluster, Node};
-use crate::member::{Home, free_port};
+use crate::member::{TestDir, free_port};
 
 /// A test CA. It writes certificates and keys to its directory as `NAME.pem` and `NAME.key`.
 struct TestCa {
@@ -92,9 +92,9 @@ impl TestCa {
 }
 
 /// Adds the flags for a client port with mutual TLS.
-fn with_client_tls(home: Home, ca: &TestCa) -> Home {
-    let url = format!("https://127.0.0.1:{}", home.client_port);
-    home.with_args(&[
+fn with_client_tls(test_dir: TestDir, ca: &TestCa) -> TestDir {
+    let url = format!("https://127.0.0.1:{}", test_dir.client_port);
+    test_dir.with_args(&[
         &format!("--listen-client-urls={url}"),
         &format!("--advertise-client-urls={url}"),
         &format!("--cert-file={}", ca.path("server.pem")),
@@ -104,10 +104,10 @@ fn with_client_tls(home: Home, ca: &TestCa) -> Home {
     ])
 }
 
-async fn wait_until_ready(home: &Home) {
+async fn wait_until_ready(test_dir: &TestDir) {
     let started = Instant::now();
-    while !home.log().contains("ready to serve client requests") {
-        assert!(started.elapsed() < Duration::from_secs(30), "{}", home.log());
+    while !test_dir.log().contains("ready to serve client requests") {
+        assert!(started.elapsed() < Duration::from_secs(30), "{}", test_dir.log());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -118,10 +118,10 @@ async fn client_tls_works_and_certificates_reload_at_runtime() {
     let ca = Arc::new(TestCa::new(directory.path()));
     ca.issue("first", "server");
     ca.issue("anna", "anna");
-    let home = with_client_tls(Home::new(directory.path()), &ca);
-    let port = home.client_port;
-    let _member = home.spawn();
-    wait_until_ready(&home).await;
+    let test_dir = with_client_tls(TestDir::new(directory.path()), &ca);
+    let port = test_dir.client_port;
+    let _member = test_dir.spawn();
+    wait_until_ready(&test_dir).await;
 
     let connector_ca = Arc::clone(&ca);
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -169,7 +169,7 @@ async fn client_tls_works_and_certificates_reload_at_runtime() {
     let failure = "\netcd_network_tls_handshake_failures_total{cause=\"no certificate\",port=\"client\"} 1\n";
     assert!(metrics.contains(failure), "{metrics}");
     assert!(metrics.contains("subject=\"CN=second\""), "{metrics}");
-    let log = home.log();
+    let log = test_dir.log();
     assert!(log.contains("failed to reload certificates") && log.contains("the file contains no certificate"), "{log}");
 }
 
@@ -179,9 +179,9 @@ async fn member_starts_with_kubeadm_flags() {
     let directory = tempfile::tempdir().unwrap();
     let ca = TestCa::new(directory.path());
     ca.issue("server", "server");
-    let home = with_client_tls(Home::new(directory.path()), &ca);
-    let (metrics, peer) = (free_port(), format!("https://127.0.0.1:{}", home.peer_port));
-    let home = home.with_args(&[
+    let test_dir = with_client_tls(TestDir::new(directory.path()), &ca);
+    let (metrics, peer) = (free_port(), format!("https://127.0.0.1:{}", test_dir.peer_port));
+    let test_dir = test_dir.with_args(&[
         "--client-cert-auth=true",
         "--feature-gates=InitialCorruptCheck=true",
         &format!("--initial-advertise-peer-urls={peer}"),
@@ -196,14 +196,14 @@ async fn member_starts_with_kubeadm_flags() {
         "--watch-progress-notify-interval=5s",
     ]);
     for _ in 0..2 {
-        let mut member = home.spawn();
+        let mut member = test_dir.spawn();
         let started = Instant::now();
         let is_ready = || {
             let is_bound = std::net::TcpStream::connect(("127.0.0.1", metrics)).is_ok();
-            is_bound && home.get(metrics, "/readyz").starts_with("HTTP/1.1 200 ")
+            is_bound && test_dir.get(metrics, "/readyz").starts_with("HTTP/1.1 200 ")
         };
         while !is_ready() {
-            assert!(started.elapsed() < Duration::from_secs(30) && member.is_running(), "{}", home.log());
+            assert!(started.elapsed() < Duration::from_secs(30) && member.is_running(), "{}", test_dir.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         member.signal(Signal::SIGTERM);
@@ -217,13 +217,13 @@ fn mismatched_key_fails_startup_and_creates_no_directory() {
     let ca = TestCa::new(directory.path());
     ca.issue("server", "server");
     ca.issue("anna", "anna");
-    let home =
-        with_client_tls(Home::new(directory.path()), &ca).with_args(&[&format!("--key-file={}", ca.path("anna.key"))]);
-    assert_eq!(home.spawn().wait().code(), Some(1));
-    let log = home.log();
+    let test_dir = with_client_tls(TestDir::new(directory.path()), &ca)
+        .with_args(&[&format!("--key-file={}", ca.path("anna.key"))]);
+    assert_eq!(test_dir.spawn().wait().code(), Some(1));
+    let log = test_dir.log();
     assert!(log.contains("anna.key: the key does not match any certificate in"), "{log}");
     assert!(log.contains("use the key that the certificate was issued for"), "{log}");
-    assert!(!home.data_dir().exists());
+    assert!(!test_dir.data_dir().exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -242,13 +242,13 @@ async fn rolling_migration_to_peer_tls_and_back() {
     for scheme in ["", "https", "http"] {
         for index in 0..3 {
             let node = &mut cluster.nodes[index];
-            let url = format!("{scheme}://127.0.0.1:{}", node.home.peer_port);
+            let url = format!("{scheme}://127.0.0.1:{}", node.test_dir.peer_port);
             if scheme.is_empty() {
-                node.home.add_args(&flags.each_ref().map(String::as_str));
+                node.test_dir.add_args(&flags.each_ref().map(String::as_str));
             } else {
                 let update = pb::MemberUpdateRequest { id: node.id().await, peer_ur_ls: vec![url.clone()] };
                 node.cluster().member_update(update).await.unwrap();
-                node.home
+                node.test_dir
                     .add_args(&[&format!("--listen-peer-urls={url}"), &format!("--initial-advertise-peer-urls={url}")]);
             }
             node.signal(Signal::SIGTERM);
@@ -258,7 +258,7 @@ async fn rolling_migration_to_peer_tls_and_back() {
         }
         if scheme == "https" {
             let snapshots_received =
-                |node: &Node| node.home.log().matches("received and saved database snapshot").count();
+                |node: &Node| node.test_dir.log().matches("received and saved database snapshot").count();
             let lagging = cluster.follower().await;
             cluster.miss_entries(lagging, "a value").await;
             let before = snapshots_received(&cluster.nodes[lagging]);
@@ -268,8 +268,8 @@ async fn rolling_migration_to_peer_tls_and_back() {
         }
         cluster.wait_for_convergence().await;
     }
-    let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.home.client_port).collect();
+    let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.test_dir.client_port).collect();
     for (node, port) in cluster.nodes.iter().zip(ports) {
-        assert!(node.home.get(port, "/metrics").contains("etcd_network_tls_certificate_expiry_timestamp_seconds{"));
+        assert!(node.test_dir.get(port, "/metrics").contains("etcd_network_tls_certificate_expiry_timestamp_seconds{"));
     }
 }

@@ -8,7 +8,7 @@ use detcd_proto::otlp;
 use detcd_proto::otlp::trace_service_server::{TraceService, TraceServiceServer};
 use tonic::{Request, Response, Status};
 
-use crate::member::{Home, free_port};
+use crate::member::{TestDir, free_port};
 
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<otlp::Span>>>);
@@ -36,12 +36,12 @@ async fn sampled_spans_with_phases_reach_a_collector_started_late() {
     // An all-zero trace ID is invalid, so the sampling rate decides.
     for (rate, expected) in [("0", 1), ("1000000", 2)] {
         let (directory, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
-        let mut home = Home::new(directory.path())
+        let mut test_dir = TestDir::new(directory.path())
             .with_args(&["--enable-distributed-tracing", "--distributed-tracing-instance-id=m7"]);
-        home.add_args(&["--distributed-tracing-address", &address, "--distributed-tracing-sampling-rate", rate]);
-        let (_member, mut kv) = home.start().await;
+        test_dir.add_args(&["--distributed-tracing-address", &address, "--distributed-tracing-sampling-rate", rate]);
+        let (_member, mut kv) = test_dir.start().await;
         kv.put(put("09", "01")).await.unwrap();
-        home.wait_for_log("failed to export trace spans").await;
+        test_dir.wait_for_log("failed to export trace spans").await;
 
         let collector = Collector::default();
         let incoming = tonic::transport::server::TcpIncoming::bind(address.parse().unwrap()).unwrap();

@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
-use crate::member::Home;
+use crate::member::TestDir;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -28,8 +28,8 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) async fn open(home: &Home) -> Self {
-        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
+    pub(crate) async fn open(test_dir: &TestDir) -> Self {
+        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
         let channel = endpoint.connect().await.unwrap();
         let (sender, receiver) = mpsc::channel(100);
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
@@ -38,11 +38,11 @@ impl Watcher {
     }
 
     /// Like `open`, but retries until a starting member accepts connections.
-    async fn open_when_ready(home: &Home) -> Self {
+    async fn open_when_ready(test_dir: &TestDir) -> Self {
         loop {
-            let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
+            let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
             if endpoint.connect().await.is_ok() {
-                return Self::open(home).await;
+                return Self::open(test_dir).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -115,9 +115,9 @@ fn revision(response: &pb::WatchResponse) -> i64 {
 #[tokio::test]
 async fn watch_options_select_the_delivered_events() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut watcher = Watcher::open(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut watcher = Watcher::open(&test_dir).await;
     assert_eq!((watcher.put("a1", "x").await, watcher.put("b", "x").await, watcher.delete("a1").await), (2, 3, 4));
 
     // Historical events, with previous values.
@@ -157,7 +157,7 @@ async fn watch_options_select_the_delivered_events() {
     watcher.assert_no_response().await;
     assert_eq!(watcher.put("a3", "z").await, 7);
     assert_eq!(summarize(&watcher.next().await.events), [row(7, "a3", Some("z"), None)]);
-    let metrics = home.get(home.client_port, "/metrics");
+    let metrics = test_dir.get(test_dir.client_port, "/metrics");
     let assert_metric =
         |line: &str| assert!(metrics.contains(&format!("\netcd_debugging_mvcc_{line}\n")), "{line}:\n{metrics}");
     assert_metric("watch_stream_total 1");
@@ -196,9 +196,9 @@ async fn check_rejections_and_cancel(watcher: &mut Watcher) {
 #[tokio::test]
 async fn compacted_start_revision_cancels_only_that_watcher() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut watcher = Watcher::open(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut watcher = Watcher::open(&test_dir).await;
     watcher.create(prefix("a")).await;
     for value in ["1", "2", "3", "4"] {
         watcher.put("a", value).await;
@@ -228,9 +228,9 @@ async fn compacted_start_revision_cancels_only_that_watcher() {
 #[tokio::test]
 async fn large_responses_are_fragmented_on_request() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut watcher = Watcher::open(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut watcher = Watcher::open(&test_dir).await;
     for index in 0..3 {
         watcher.put(&format!("a{index}"), vec![b'v'; 1_200_000]).await;
     }
@@ -250,9 +250,9 @@ async fn large_responses_are_fragmented_on_request() {
 async fn stalled_client_delays_no_other_and_misses_no_events() {
     const WRITES: usize = 3_000;
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let (mut slow, mut fast) = (Watcher::open(&home).await, Watcher::open(&home).await);
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let (mut slow, mut fast) = (Watcher::open(&test_dir).await, Watcher::open(&test_dir).await);
     slow.create(prefix("k")).await;
     fast.create(prefix("k")).await;
     let mut writer = fast.kv.clone();
@@ -280,9 +280,9 @@ async fn stalled_client_delays_no_other_and_misses_no_events() {
 #[tokio::test]
 async fn idle_watcher_receives_progress_notifications() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let mut child = home.command().arg("--watch-progress-notify-interval=200ms").spawn().unwrap();
-    let mut watcher = Watcher::open_when_ready(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let mut child = test_dir.command().arg("--watch-progress-notify-interval=200ms").spawn().unwrap();
+    let mut watcher = Watcher::open_when_ready(&test_dir).await;
     watcher.create(prefix("a")).await;
     watcher.create(pb::WatchCreateRequest { progress_notify: true, ..prefix("b") }).await;
     let mut revisions = Vec::new();
@@ -306,9 +306,9 @@ async fn idle_watcher_receives_progress_notifications() {
 async fn progress_notifications_reach_all_of_many_watchers() {
     const WATCHERS: i64 = 1_500;
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let mut child = home.command().arg("--watch-progress-notify-interval=100ms").spawn().unwrap();
-    let mut watcher = Watcher::open_when_ready(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let mut child = test_dir.command().arg("--watch-progress-notify-interval=100ms").spawn().unwrap();
+    let mut watcher = Watcher::open_when_ready(&test_dir).await;
     let mut notified = std::collections::BTreeSet::new();
     for id in 1..=WATCHERS {
         let request = pb::WatchCreateRequest { progress_notify: true, watch_id: id, ..prefix("p") };
@@ -336,14 +336,14 @@ async fn progress_notifications_reach_all_of_many_watchers() {
 #[tokio::test]
 async fn requested_progress_follows_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let mut background = Watcher::open(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let mut background = Watcher::open(&test_dir).await;
     for _ in 0..400 {
         background.create(prefix("a")).await;
     }
     let drain_task = tokio::spawn(async move { while let Ok(Some(_)) = background.responses.message().await {} });
-    let mut watcher = Watcher::open(&home).await;
+    let mut watcher = Watcher::open(&test_dir).await;
     watcher.create(prefix("a")).await;
     for _ in 0..20 {
         watcher.put("a", "1").await;
@@ -370,12 +370,12 @@ async fn requested_progress_follows_earlier_writes() {
 #[tokio::test]
 async fn burst_of_small_create_requests_is_served() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (_member, _client) = home.start().await;
-    let socket = TcpStream::connect(("127.0.0.1", home.client_port)).await.unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (_member, _client) = test_dir.start().await;
+    let socket = TcpStream::connect(("127.0.0.1", test_dir.client_port)).await.unwrap();
     let (client, connection) = h2::client::handshake(socket).await.unwrap();
     let connection_task = tokio::spawn(connection);
-    let path = format!("http://127.0.0.1:{}/etcdserverpb.Watch/Watch", home.client_port);
+    let path = format!("http://127.0.0.1:{}/etcdserverpb.Watch/Watch", test_dir.client_port);
     let bursts: Vec<_> = (0..8).map(|_| tokio::spawn(create_burst(client.clone(), path.clone(), 5_000))).collect();
     for burst in bursts {
         burst.await.unwrap();
@@ -412,9 +412,9 @@ async fn create_burst(mut client: h2::client::SendRequest<Bytes>, path: String, 
 #[tokio::test]
 async fn graceful_shutdown_ends_watch_streams_with_unavailable() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
-    let (mut member, _client) = home.start().await;
-    let mut watcher = Watcher::open(&home).await;
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, _client) = test_dir.start().await;
+    let mut watcher = Watcher::open(&test_dir).await;
     watcher.create(prefix("a")).await;
     watcher.put("a", "1").await;
     assert_eq!(watcher.next().await.events.len(), 1);
@@ -429,15 +429,15 @@ async fn graceful_shutdown_ends_watch_streams_with_unavailable() {
 async fn catch_up_responses_shrink_while_stalled_watchers_hold_the_memory_share() {
     let directory = tempfile::tempdir().unwrap();
     // Watch events get 16 MiB of this budget, and a chunk is 4 MiB.
-    let home = Home::new(directory.path()).with_args(&["--memory-budget=256MiB"]);
-    let (_member, mut kv) = home.start().await;
+    let test_dir = TestDir::new(directory.path()).with_args(&["--memory-budget=256MiB"]);
+    let (_member, mut kv) = test_dir.start().await;
     for _ in 0..40 {
         let put = pb::PutRequest { key: "k".into(), value: vec![b'v'; 1 << 20].into(), ..Default::default() };
         kv.put(put).await.unwrap();
     }
     let (mut stalled, mut event_counts) = (Vec::new(), Vec::new());
     for _ in 0..8 {
-        let mut watcher = Watcher::open(&home).await;
+        let mut watcher = Watcher::open(&test_dir).await;
         watcher.create(pb::WatchCreateRequest { start_revision: 1, ..prefix("k") }).await;
         event_counts.push(watcher.next().await.events.len());
         stalled.push(watcher);

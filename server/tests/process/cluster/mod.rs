@@ -29,7 +29,7 @@ use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::member::{Home, Member, free_port};
+use crate::member::{Member, TestDir, free_port};
 
 /// General timeout, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One member, and a client channel that survives its restarts.
 pub(crate) struct Node {
-    pub home: Home,
+    pub test_dir: TestDir,
     pub channel: Channel,
     process: Option<Member>,
 }
@@ -46,9 +46,13 @@ pub(crate) struct Node {
 impl Node {
     fn new(directory: &TempDir, number: usize) -> Self {
         let name = format!("m{number}");
-        let home = Home::cluster_member(&directory.path().join(&name), &name, free_port(), free_port());
-        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
-        Self { home, channel: endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(TIMEOUT).connect_lazy(), process: None }
+        let test_dir = TestDir::cluster_member(&directory.path().join(&name), &name, free_port(), free_port());
+        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
+        Self {
+            test_dir,
+            channel: endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(TIMEOUT).connect_lazy(),
+            process: None,
+        }
     }
 
     pub(crate) fn kv(&self) -> KvClient<Channel> {
@@ -77,12 +81,12 @@ impl Node {
     }
 
     pub(crate) fn spawn(&mut self) {
-        self.process = Some(self.home.spawn());
+        self.process = Some(self.test_dir.spawn());
     }
 
     /// Waits until the member serves linearizable reads.
     pub(crate) async fn wait_until_serving(&mut self) {
-        self.home.wait_until_serving(self.process.as_mut().unwrap()).await;
+        self.test_dir.wait_until_serving(self.process.as_mut().unwrap()).await;
     }
 
     pub(crate) async fn start(&mut self) {
@@ -119,7 +123,7 @@ impl Node {
                 pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
             match tokio::time::timeout(REQUEST_TIMEOUT, client.put(put)).await {
                 Ok(Ok(response)) => return response.into_inner().header.unwrap().revision,
-                failure => assert!(started.elapsed() < TIMEOUT, "{failure:?}\n{}", self.home.log()),
+                failure => assert!(started.elapsed() < TIMEOUT, "{failure:?}\n{}", self.test_dir.log()),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -141,10 +145,11 @@ impl Cluster {
     pub(crate) async fn start_with_flags(count: usize, flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes: Vec<_> = (0..count).map(|number| Node::new(&directory, number)).collect();
-        let initial_cluster = nodes.iter().map(|node| node.home.initial_cluster_entry()).collect::<Vec<_>>().join(",");
+        let initial_cluster =
+            nodes.iter().map(|node| node.test_dir.initial_cluster_entry()).collect::<Vec<_>>().join(",");
         for node in &mut nodes {
-            node.home.set_initial_cluster(&initial_cluster, "new");
-            node.home.add_args(flags);
+            node.test_dir.set_initial_cluster(&initial_cluster, "new");
+            node.test_dir.add_args(flags);
             node.spawn();
         }
         for node in &mut nodes {
@@ -215,7 +220,7 @@ impl Cluster {
 
     /// Adds an existing node with an empty data directory to the cluster, and starts it.
     pub(crate) async fn join(&mut self, via: usize, joining: usize, is_learner: bool) -> u64 {
-        let request = pb::MemberAddRequest { peer_ur_ls: vec![self.nodes[joining].home.peer_url()], is_learner };
+        let request = pb::MemberAddRequest { peer_ur_ls: vec![self.nodes[joining].test_dir.peer_url()], is_learner };
         let started = Instant::now();
         let response = loop {
             // Rejected while another membership change is in progress or a member is not connected yet.
@@ -226,9 +231,9 @@ impl Cluster {
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         let urls: Vec<_> = response.members.iter().flat_map(|member| &member.peer_ur_ls).collect();
-        let listed = self.nodes.iter().filter(|node| urls.contains(&&node.home.peer_url()));
-        let initial_cluster = listed.map(|node| node.home.initial_cluster_entry()).collect::<Vec<_>>().join(",");
-        self.nodes[joining].home.set_initial_cluster(&initial_cluster, "existing");
+        let listed = self.nodes.iter().filter(|node| urls.contains(&&node.test_dir.peer_url()));
+        let initial_cluster = listed.map(|node| node.test_dir.initial_cluster_entry()).collect::<Vec<_>>().join(",");
+        self.nodes[joining].test_dir.set_initial_cluster(&initial_cluster, "existing");
         self.nodes[joining].spawn();
         response.member.unwrap().id
     }
@@ -247,7 +252,7 @@ impl Cluster {
         self.nodes
             .iter()
             .enumerate()
-            .map(|(i, node)| format!("m{i}, newest first:\n{}", tail(node.home.log())))
+            .map(|(i, node)| format!("m{i}, newest first:\n{}", tail(node.test_dir.log())))
             .collect()
     }
 }

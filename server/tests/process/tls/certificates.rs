@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::Endpoint;
 
-use crate::member::{Home, Member};
+use crate::member::{Member, TestDir};
 
 fn fixture(name: &str) -> String {
     format!("{}/tests/certificates/{name}", env!("CARGO_MANIFEST_DIR"))
@@ -55,33 +55,33 @@ async fn is_accepted(port: u16, config: ClientConfig) -> bool {
 }
 
 /// Both ports require client certificates.
-fn with_mutual_tls(directory: &Path, certificate: &str) -> Home {
-    let mut home = Home::new(directory);
-    let [client, peer] = [home.client_port, home.peer_port].map(|port| format!("https://127.0.0.1:{port}"));
-    home.add_args(&["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    home.add_args(&["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    home.add_args(&[&format!("--initial-cluster=a={peer}"), "--peer-skip-client-san-verification"]);
+fn with_mutual_tls(directory: &Path, certificate: &str) -> TestDir {
+    let mut test_dir = TestDir::new(directory);
+    let [client, peer] = [test_dir.client_port, test_dir.peer_port].map(|port| format!("https://127.0.0.1:{port}"));
+    test_dir.add_args(&["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    test_dir.add_args(&["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    test_dir.add_args(&[&format!("--initial-cluster=a={peer}"), "--peer-skip-client-san-verification"]);
     let (certificate, trusted) = (fixture(&format!("{certificate}.pem")), fixture("trusted.crt"));
     for port in ["", "peer-"] {
-        home.add_args(&[&format!("--{port}cert-file={certificate}"), &format!("--{port}key-file={certificate}")]);
-        home.add_args(&[&format!("--{port}trusted-ca-file={trusted}"), &format!("--{port}client-cert-auth")]);
+        test_dir.add_args(&[&format!("--{port}cert-file={certificate}"), &format!("--{port}key-file={certificate}")]);
+        test_dir.add_args(&[&format!("--{port}trusted-ca-file={trusted}"), &format!("--{port}client-cert-auth")]);
     }
-    home
+    test_dir
 }
 
 struct Server {
     _member: Member,
-    home: Home,
+    test_dir: TestDir,
     _directory: TempDir,
 }
 
 impl Server {
     async fn start(certificate: &str, args: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let home = with_mutual_tls(directory.path(), certificate).with_args(args);
-        let member = home.spawn();
-        home.wait_for_log("ready to serve client requests").await;
-        Self { _member: member, home, _directory: directory }
+        let test_dir = with_mutual_tls(directory.path(), certificate).with_args(args);
+        let member = test_dir.spawn();
+        test_dir.wait_for_log("ready to serve client requests").await;
+        Self { _member: member, test_dir, _directory: directory }
     }
 
     /// Has authentication enabled, and allows only peers named `root`.
@@ -96,7 +96,7 @@ impl Server {
     }
 
     async fn auth(&self, name: &str) -> Option<AuthClient<tonic::transport::Channel>> {
-        let (port, mut config) = (self.home.client_port, config(name));
+        let (port, mut config) = (self.test_dir.client_port, config(name));
         config.alpn_protocols = vec![b"h2".into()];
         let connector = tower::service_fn(move |_: http::Uri| {
             let config = config.clone();
@@ -111,17 +111,17 @@ impl Server {
             Some(mut auth) => auth.user_list(pb::AuthUserListRequest {}).await.is_ok(),
             None => false,
         };
-        [as_client, is_accepted(self.home.peer_port, config(name)).await]
+        [as_client, is_accepted(self.test_dir.peer_port, config(name)).await]
     }
 }
 
 #[tokio::test]
 async fn a_pinned_leaf_authenticates_itself_but_cannot_sign() {
     let server = Server::with_root().await;
-    assert!(is_accepted(server.home.client_port, config("pinned")).await);
+    assert!(is_accepted(server.test_dir.client_port, config("pinned")).await);
     assert_eq!(server.is_root("pinned").await, [false; 2]);
     assert_eq!(server.is_root("signed-by-pinned").await, [false; 2]);
-    server.home.wait_for_log("is not a CA, so it cannot sign certificates").await;
+    server.test_dir.wait_for_log("is not a CA, so it cannot sign certificates").await;
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn the_path_length_of_a_trusted_ca_applies() {
     let server = Server::with_root().await;
     assert_eq!(server.is_root("below-pathlen0").await, [true; 2]);
     assert_eq!(server.is_root("beyond-pathlen0").await, [false; 2]);
-    server.home.wait_for_log("exceeds the path length constraint").await;
+    server.test_dir.wait_for_log("exceeds the path length constraint").await;
 }
 
 #[tokio::test]
@@ -156,7 +156,7 @@ async fn a_bmpstring_common_name_is_a_user_name() {
 async fn a_wildcard_may_be_followed_by_a_single_label() {
     let flags = ["--client-cert-allowed-hostname=etcd-0.etcd", "--peer-cert-allowed-hostname=etcd-0.etcd"];
     let server = Server::start("server", &flags).await;
-    for port in [server.home.client_port, server.home.peer_port] {
+    for port in [server.test_dir.client_port, server.test_dir.peer_port] {
         assert!(is_accepted(port, config("wildcard")).await);
         assert!(!is_accepted(port, config("server")).await);
     }
@@ -176,7 +176,7 @@ async fn a_member_serves_with_a_version_1_certificate_or_an_unusual_rsa_key() {
         let server = Server::start(certificate, &["--tls-max-version", version]).await;
         // A version 1 certificate cannot name a host. The handshake signature is verified nonetheless.
         let config = client::config(Some(&key_files(certificate)), None, true).unwrap();
-        assert!(is_accepted(server.home.client_port, config).await, "{certificate} {version}");
+        assert!(is_accepted(server.test_dir.client_port, config).await, "{certificate} {version}");
     }
 }
 
@@ -189,7 +189,11 @@ async fn a_certificate_without_its_private_key_is_refused() {
             let mut config = config(certificate);
             let presented = CertifiedKey::new(identity(certificate).cert.clone(), identity(key).key.clone());
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(presented));
-            assert_eq!(is_accepted(server.home.client_port, config).await, is_valid, "{version} {certificate} {key}");
+            assert_eq!(
+                is_accepted(server.test_dir.client_port, config).await,
+                is_valid,
+                "{version} {certificate} {key}"
+            );
         }
     }
 }
@@ -211,7 +215,7 @@ async fn the_first_key_share_of_a_client_is_used_without_a_hello_retry_request()
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Verifier::accept_any()));
         let config = builder.with_client_cert_resolver(Arc::clone(&default_config.client_auth_cert_resolver));
-        let stream = connect(server.home.client_port, config).await.unwrap();
+        let stream = connect(server.test_dir.client_port, config).await.unwrap();
         let connection = stream.get_ref().1;
         assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), expected);
         assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
@@ -243,10 +247,10 @@ async fn a_rejected_peer_backs_off_and_logs_why() {
     let rejecting = Server::start("server", &[]).await;
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let mut home = with_mutual_tls(directory.path(), "signed-by-pinned");
-    let cluster = format!("a=https://127.0.0.1:{},b=https://{}", home.peer_port, relay.local_addr().unwrap());
-    home.add_args(&["--initial-cluster", &cluster]);
-    let (target, (count, counted)) = (rejecting.home.peer_port, tokio::sync::watch::channel(0));
+    let mut test_dir = with_mutual_tls(directory.path(), "signed-by-pinned");
+    let cluster = format!("a=https://127.0.0.1:{},b=https://{}", test_dir.peer_port, relay.local_addr().unwrap());
+    test_dir.add_args(&["--initial-cluster", &cluster]);
+    let (target, (count, counted)) = (rejecting.test_dir.peer_port, tokio::sync::watch::channel(0));
     tokio::spawn(async move {
         while let Ok((mut inbound, _)) = relay.accept().await {
             count.send_modify(|count| *count += 1);
@@ -254,8 +258,8 @@ async fn a_rejected_peer_backs_off_and_logs_why() {
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await });
         }
     });
-    let _member = home.spawn();
-    home.wait_for_log("the peer rejected our certificate").await;
+    let _member = test_dir.spawn();
+    test_dir.wait_for_log("the peer rejected our certificate").await;
     // Without backoff the two streams alone dial 20 times a second. A slow machine only lowers the count, and an
     // overslept wait raises the limit.
     let (start, before) = (std::time::Instant::now(), *counted.borrow());

@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use self::disk::LoopDisk;
 use self::workload::{compact, put};
-use crate::member::{Home, Member, free_port};
+use crate::member::{Member, TestDir, free_port};
 
 const SKIPPED: &str = "left out: cannot mount a loop device (needs root and mkfs)";
 /// Generous, for a debug build on a busy machine.
@@ -28,21 +28,21 @@ const MEBIBYTE: u64 = 1 << 20;
 struct Node {
     // Dropped before the disk.
     process: Option<Member>,
-    home: Home,
+    test_dir: TestDir,
     channel: Channel,
     disk: LoopDisk,
 }
 
 impl Node {
     fn new(directory: &Path, name: &str, mebibytes: u64) -> Option<Self> {
-        let home = Home::cluster_member(&directory.join(name), name, free_port(), free_port());
-        let disk = LoopDisk::mount(&home.directory, mebibytes)?;
-        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
-        Some(Self { process: None, home, channel: endpoint.timeout(TIMEOUT / 4).connect_lazy(), disk })
+        let test_dir = TestDir::cluster_member(&directory.join(name), name, free_port(), free_port());
+        let disk = LoopDisk::mount(&test_dir.directory, mebibytes)?;
+        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", test_dir.client_port)).unwrap();
+        Some(Self { process: None, test_dir, channel: endpoint.timeout(TIMEOUT / 4).connect_lazy(), disk })
     }
 
     fn spawn(&mut self) {
-        let mut command = self.home.command();
+        let mut command = self.test_dir.command();
         command.arg("--data-dir").arg(self.disk.path.join("data")).args(["--max-wals=2", "--snapshot-count=100"]);
         command.arg(format!("--log-outputs=stderr,{}", self.disk.path.join("detcd.log").display()));
         self.process = Some(Member::run(command));
@@ -57,7 +57,7 @@ impl Node {
     }
 
     fn log_tail(&self) -> String {
-        let log = self.home.log();
+        let log = self.test_dir.log();
         let lines: Vec<_> =
             log.lines().filter(|line| !line.contains("took too long") && !line.contains("request stats")).collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
@@ -101,7 +101,7 @@ impl Node {
     }
 
     fn gauge_is_set(&self, name: &str) -> bool {
-        self.home.get(self.home.client_port, "/metrics").contains(&format!("\n{name} 1\n"))
+        self.test_dir.get(self.test_dir.client_port, "/metrics").contains(&format!("\n{name} 1\n"))
     }
 
     /// Puts large values, with a compaction after each `compact_every`, until one is refused. Returns their number.
@@ -130,9 +130,9 @@ impl Node {
 }
 
 async fn start_cluster(nodes: &mut [Node]) {
-    let cluster = nodes.iter().map(|node| node.home.initial_cluster_entry()).collect::<Vec<_>>().join(",");
+    let cluster = nodes.iter().map(|node| node.test_dir.initial_cluster_entry()).collect::<Vec<_>>().join(",");
     for node in nodes.iter_mut() {
-        node.home.set_initial_cluster(&cluster, "new");
+        node.test_dir.set_initial_cluster(&cluster, "new");
         node.spawn();
     }
     for node in nodes {
@@ -153,7 +153,7 @@ async fn member_survives_wal_rotation_and_torn_tail_on_full_disk() {
     compact(&node.channel, true).await.unwrap();
     node.disk.fill();
     node.put_until_refused(|_| "k/0".to_owned(), 4).await;
-    assert!(node.home.log().contains("created a new WAL segment"), "{}", node.log_tail());
+    assert!(node.test_dir.log().contains("created a new WAL segment"), "{}", node.log_tail());
     assert_eq!(node.count(false).await, 1);
     assert!(node.gauge_is_set("etcd_disk_full"));
     assert_eq!(node.status().await.errors, ["etcdserver: disk is full"]);

@@ -2,7 +2,7 @@
 //! model.
 #![allow(clippy::unwrap_used)]
 
-mod twin;
+mod reference_wal;
 
 use std::path::Path;
 
@@ -143,9 +143,9 @@ fn run_history(ops: &[Op], segment_bytes: u64) {
         assert_eq!(recovered.entries, model.entries[newest.index.0 as usize..], "{hint:?}");
         drop(wal);
     }
-    let frames = twin::all_frames(&disk, dir);
+    let frames = reference_wal::all_frames(&disk, dir);
     for start in [LogPosition::ZERO, newest] {
-        let expected = twin::replay(&frames, start.index.0);
+        let expected = reference_wal::replay(&frames, start.index.0);
         let actual = ready(read(&disk, dir, start)).unwrap();
         assert_eq!((actual.hard_state, &actual.entries[..]), (model.state, &model.entries[start.index.0 as usize..]));
         assert_eq!((actual.hard_state, actual.entries), expected);

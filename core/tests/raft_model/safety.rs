@@ -4,7 +4,9 @@ use detcd_core::raft::Change;
 use stateright::{Checker, Model};
 
 use super::starts;
-use super::world::{Bounds, CHANGED, CLIENT_ENTRY, Cluster, TRANSFERRED, INSTALLED, INVARIANTS_HOLD, LATER_LEADER, id_of};
+use super::world::{
+    Bounds, CHANGED, CLIENT_ENTRY, Cluster, INSTALLED, INVARIANTS_HOLD, LATER_LEADER, TRANSFERRED, id_of,
+};
 
 /// Explores all states of a model. Each property in `reached` must hold in at least one of them.
 fn check_model(cluster: Cluster, reached: &[&'static str]) {
@@ -155,6 +157,7 @@ fn section_7_follower_catches_up_with_snapshot() {
 
 #[test]
 fn member_joins_with_snapshot() {
-    let bounds = Bounds { elections: 1, crashes: 1, changes: 1, proposals: 1, trims: 1, heartbeats: 1, ..Bounds::default() };
+    let bounds =
+        Bounds { elections: 1, crashes: 1, changes: 1, proposals: 1, trims: 1, heartbeats: 1, ..Bounds::default() };
     check_model(starts::joining(bounds).without_empty_appends(), &[CHANGED, INSTALLED, LATER_LEADER]);
 }

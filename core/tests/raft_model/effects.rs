@@ -5,8 +5,8 @@ use std::sync::Arc;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::{Cause, Effect, Entry, EntryKind, Input, LogPosition, Message, Snapshot, Sync, Timer};
 
-use super::promise::{Invariant, change_of, check_log_matching};
-use super::world::{Member, ApplyMode, Packet, World, id_of, index_of};
+use super::invariants::{Invariant, change_of, check_log_matching};
+use super::world::{ApplyMode, Member, Packet, World, id_of, index_of};
 
 /// A task for the state machine.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -116,7 +116,8 @@ impl World {
     pub(super) fn check_invariants(&mut self, at: usize) {
         let history = Arc::make_mut(&mut self.history);
         let members = self.members.iter().map(|member| &**member);
-        let result = history.observe(&self.members[at].raft, members.clone()).and_then(|()| check_log_matching(members));
+        let result =
+            history.observe(&self.members[at].raft, members.clone()).and_then(|()| check_log_matching(members));
         if let Err(invariant) = result {
             self.violated.get_or_insert(invariant);
         }
