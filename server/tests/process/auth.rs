@@ -177,7 +177,7 @@ async fn users_log_in_and_are_limited_by_their_roles() {
 #[tokio::test]
 async fn non_key_rpcs_require_a_user_or_root() {
     let directory = tempfile::tempdir().unwrap();
-    let (_home, _member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (_test_dir, _member, anonymous, root) = start_with_auth(directory.path()).await;
     let user = anonymous.log_in("u", "secret").await.unwrap();
     macro_rules! check {
         ($client:ident, $method:ident, $message:expr, $user:expr) => {
@@ -227,7 +227,7 @@ async fn non_key_rpcs_require_a_user_or_root() {
 #[tokio::test]
 async fn nested_txn_and_lease_operations_are_authorized() {
     let directory = tempfile::tempdir().unwrap();
-    let (_home, _member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (_test_dir, _member, anonymous, root) = start_with_auth(directory.path()).await;
     let user = anonymous.log_in("u", "secret").await.unwrap();
     anonymous.log_in("root", "top").await.unwrap().put(put("z")).await.unwrap();
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
@@ -293,7 +293,7 @@ async fn create_watch(session: &Session, key: &'static str, range_end: &'static 
 #[tokio::test]
 async fn watch_is_authorized_against_the_requested_range() {
     let directory = tempfile::tempdir().unwrap();
-    let (_home, _member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (_test_dir, _member, anonymous, root) = start_with_auth(directory.path()).await;
     let user = anonymous.log_in("u", "secret").await.unwrap();
     let reason = |code: &str, text: &str| format!("rpc error: code = {code} desc = {text}");
     for (session, key, range_end, expected) in [
@@ -352,7 +352,7 @@ async fn token_is_valid_on_all_members_until_password_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_password_flood_does_not_block_valid_logins() {
     let directory = tempfile::tempdir().unwrap();
-    let (_home, _member, anonymous, root) = start_with_auth(directory.path()).await;
+    let (_test_dir, _member, anonymous, root) = start_with_auth(directory.path()).await;
     let flood: Vec<_> = (0..400)
         .map(|number| {
             let anonymous = anonymous.clone();

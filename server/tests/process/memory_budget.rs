@@ -100,7 +100,7 @@ async fn over_budget_response_is_rejected_but_write_is_applied() {
 #[tokio::test]
 async fn range_stream_can_exceed_budget_even_after_small_values() {
     let directory = tempfile::tempdir().unwrap();
-    let (_home, _member, mut client) = start(&directory).await;
+    let (_test_dir, _member, mut client) = start(&directory).await;
     fill(&mut client, "a0", 100, 1).await;
     fill(&mut client, "a1", 30, MIB).await;
     let (mut chunks, mut keys) = (client.range_stream(range("a")).await.unwrap().into_inner(), Vec::new());
@@ -113,7 +113,7 @@ async fn range_stream_can_exceed_budget_even_after_small_values() {
 #[tokio::test]
 async fn txn_operations_are_counted_before_decoding() {
     let directory = tempfile::tempdir().unwrap();
-    let (_home, member, mut client) = start(&directory).await;
+    let (_test_dir, member, mut client) = start(&directory).await;
     let before = peak_bytes(&member);
     let empty = pb::TxnRequest { success: vec![pb::RequestOp::default(); 1_000_000], ..Default::default() };
     assert_eq!(client.txn(empty).await.unwrap_err().message(), "etcdserver: too many operations in txn request");

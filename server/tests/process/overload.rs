@@ -54,18 +54,18 @@ async fn flooding_clients_are_rejected_while_light_clients_are_served() {
     }
     let flooders = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for _ in 0..CONNECTIONS {
-        let url = format!("http://127.0.0.1:{}", node.home.client_port);
+        let url = format!("http://127.0.0.1:{}", node.test_dir.client_port);
         let client = flooders.spawn(KvClient::connect(url)).await.unwrap().unwrap();
         (0..REQUESTS_PER_CONNECTION).for_each(|_| drop(flooders.spawn(flood(client.clone(), Arc::clone(&rejections)))));
     }
     let (started, mut served, mut failures) = (Instant::now(), 0, Vec::new());
     while served < 2 && started.elapsed() < TIMEOUT {
         let before = rejections.load(Ordering::Relaxed);
-        let operator = KvClient::connect(format!("http://127.0.0.1:{}", node.home.client_port)).await.unwrap();
+        let operator = KvClient::connect(format!("http://127.0.0.1:{}", node.test_dir.client_port)).await.unwrap();
         let puts: JoinSet<_> = std::iter::repeat_n(operator, 4)
             .map(async |mut operator| operator.put(put("operator".to_owned())).await)
             .collect();
-        let probe = node.home.get(node.home.client_port, "/readyz");
+        let probe = node.test_dir.get(node.test_dir.client_port, "/readyz");
         failures.extend(Some(probe).filter(|probe| !probe.starts_with("HTTP/1.1 200")));
         failures.extend(puts.join_all().await.into_iter().filter_map(|put| Some(put.err()?.to_string())));
         served += usize::from(before < rejections.load(Ordering::Relaxed));
@@ -74,7 +74,7 @@ async fn flooding_clients_are_rejected_while_light_clients_are_served() {
     assert_eq!(failures, Vec::<String>::new());
     assert!(served > 0, "the member was never overloaded, so the test is inconclusive");
     let started = Instant::now();
-    while !node.home.get(node.home.client_port, "/metrics").contains("\netcd_server_proposals_pending 0\n") {
+    while !node.test_dir.get(node.test_dir.client_port, "/metrics").contains("\netcd_server_proposals_pending 0\n") {
         assert!(started.elapsed() < TIMEOUT, "requests of disconnected clients are still pending");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -91,7 +91,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
     for number in 0..200 {
         node.put(&format!("key{number}"), "").await;
     }
-    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.home.client_port)).unwrap();
+    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.test_dir.client_port)).unwrap();
     let (mut flooders, mut pairs) = (JoinSet::new(), JoinSet::new());
     let channel = endpoint.connect().await.unwrap();
     for _ in 0..CONNECTIONS * REQUESTS_PER_CONNECTION {

@@ -64,29 +64,30 @@ async fn wait_for(message: &str, cluster: &Cluster, condition: impl AsyncFn() ->
 async fn leader_identifies_corrupt_member_and_replacement_repairs_cluster() {
     let mut cluster = Cluster::start_with_flags(3, &["--corrupt-check-time=500ms"]).await;
     let (index, id, revision) = write_and_stop_follower(&mut cluster).await;
-    corrupt_store(&cluster.nodes[index].home.data_dir());
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir());
     cluster.nodes[index].start().await;
     let expected_alarms = vec![(id, pb::AlarmType::Corrupt.into())];
     wait_for("no CORRUPT alarm", &cluster, async || alarms(&cluster, index).await == expected_alarms).await;
     let leader = cluster.leader_except(Some(index)).await;
     let location = format!("\"revision\":{revision},\"first_key\":\"changed\",\"last_key\":\"changed\"");
-    wait_for("corrupt key not logged", &cluster, async || cluster.nodes[leader].home.log().contains(&location)).await;
-    let log = cluster.nodes[leader].home.log();
+    wait_for("corrupt key not logged", &cluster, async || cluster.nodes[leader].test_dir.log().contains(&location))
+        .await;
+    let log = cluster.nodes[leader].test_dir.log();
     assert!(
         log.contains("members' data differs from the majority") && log.contains(&format!("{id:x} (m{index})")),
         "{log}"
     );
-    let home = &cluster.nodes[leader].home;
+    let test_dir = &cluster.nodes[leader].test_dir;
     let metric = format!("\netcd_server_corrupt_revision{{server_id=\"{id:x}\"}} ");
     let series = format!("{{first_key=\"changed\",last_key=\"changed\",server_id=\"{id:x}\"}} {revision}\n");
-    home.wait_for_metric(&format!("\netcd_server_corrupt_revision{series}")).await;
+    test_dir.wait_for_metric(&format!("\netcd_server_corrupt_revision{series}")).await;
     let put = pb::PutRequest { key: "e".into(), ..Default::default() };
     assert_eq!(cluster.nodes[leader].kv().put(put).await.unwrap_err().message(), "etcdserver: corrupt cluster");
 
     // The documented repair procedure.
     cluster.remove(leader, id).await;
     cluster.nodes[index].wait_for_exit();
-    std::fs::remove_dir_all(cluster.nodes[index].home.data_dir()).unwrap();
+    std::fs::remove_dir_all(cluster.nodes[index].test_dir.data_dir()).unwrap();
     cluster.join(leader, index, false).await;
     let request = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Deactivate.into(),
@@ -99,8 +100,8 @@ async fn leader_identifies_corrupt_member_and_replacement_repairs_cluster() {
     cluster.wait_for_convergence().await;
     let cleared = format!("{metric}0\n");
     wait_for("the corruption metric is still set", &cluster, async || {
-        let home = &cluster.nodes[cluster.leader().await].home;
-        let metrics = home.get(home.client_port, "/metrics");
+        let test_dir = &cluster.nodes[cluster.leader().await].test_dir;
+        let metrics = test_dir.get(test_dir.client_port, "/metrics");
         !metrics.contains("\netcd_server_corrupt_revision{") || metrics.contains(&cleared)
     })
     .await;
@@ -112,7 +113,7 @@ async fn compact_hash_check_identifies_corrupt_member() {
     let flags = ["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=500ms"];
     let mut cluster = Cluster::start_with_flags(3, &flags).await;
     let (index, id, _) = write_and_stop_follower(&mut cluster).await;
-    corrupt_store(&cluster.nodes[index].home.data_dir());
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir());
     cluster.nodes[index].start().await;
     let leader = cluster.leader_except(Some(index)).await;
     let revision = cluster.nodes[leader].put("f", "x").await;
@@ -133,20 +134,20 @@ async fn initial_corrupt_check_stops_only_the_corrupt_member() {
         node.wait_until_serving().await;
     }
     stop(&mut cluster, index);
-    corrupt_store(&cluster.nodes[index].home.data_dir());
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir());
     cluster.nodes[index].spawn();
     assert_eq!(cluster.nodes[index].wait_for_exit().code(), Some(1));
-    let log = cluster.nodes[index].home.log();
+    let log = cluster.nodes[index].test_dir.log();
     let last = log.lines().last().unwrap();
     assert!(last.contains(&format!("{id:x} found data inconsistency with peers")), "{last}");
     assert!(last.contains("remove it from the cluster and re-add it"), "{last}");
 
     // Healthy members can still restart while a corrupt one is running.
     let flag = "--feature-gates=InitialCorruptCheck=false";
-    cluster.nodes[index].home.add_args(&[flag]);
+    cluster.nodes[index].test_dir.add_args(&[flag]);
     cluster.nodes[index].start().await;
     stop(&mut cluster, others[0]);
     cluster.nodes[others[0]].start().await;
-    let log = cluster.nodes[others[0]].home.log();
+    let log = cluster.nodes[others[0]].test_dir.log();
     assert!(log.contains("peer's data differs from the majority"), "{log}");
 }

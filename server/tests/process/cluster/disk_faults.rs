@@ -33,7 +33,7 @@ async fn torn_wal_is_repaired_and_corrupt_wal_is_rejected() {
     let load = Load::start(&cluster, 0);
 
     let lost = kill_follower(&mut cluster, &load).await;
-    let (torn, used) = wal_tail(&cluster.nodes[lost].home.data_dir());
+    let (torn, used) = wal_tail(&cluster.nodes[lost].test_dir.data_dir());
     // A partial record, as if the member was killed while writing it. It was never acknowledged.
     let wal = std::fs::File::options().write(true).open(&torn).unwrap();
     let end = used.next_multiple_of(8);
@@ -49,11 +49,11 @@ async fn torn_wal_is_repaired_and_corrupt_wal_is_rejected() {
         let via = cluster.leader_except(Some(lost)).await;
         let list =
             cluster.nodes[via].cluster().member_list(pb::MemberListRequest::default()).await.unwrap().into_inner();
-        let url = cluster.nodes[lost].home.peer_url();
+        let url = cluster.nodes[lost].test_dir.peer_url();
         list.members.iter().find(|member| member.peer_ur_ls.contains(&url)).unwrap().id
     };
     // Corrupt a key byte in the middle of the segment, which a checksum covers.
-    let (file, used) = wal_tail(&cluster.nodes[lost].home.data_dir());
+    let (file, used) = wal_tail(&cluster.nodes[lost].test_dir.data_dir());
     let bytes = std::fs::read(&file).unwrap();
     let half = usize::try_from(used / 2).unwrap();
     let offset = half + bytes[half..].windows(4).position(|bytes| bytes == b"key-").unwrap();
@@ -61,14 +61,14 @@ async fn torn_wal_is_repaired_and_corrupt_wal_is_rejected() {
     wal.write_all_at(b"K", offset as u64).unwrap();
     cluster.nodes[lost].spawn();
     assert_eq!(cluster.nodes[lost].wait_for_exit().code(), Some(1));
-    let log = cluster.nodes[lost].home.log();
+    let log = cluster.nodes[lost].test_dir.log();
     let last = log.lines().last().unwrap();
     assert!(last.contains("failed to read WAL, cannot be repaired") && last.contains(".wal"), "{last}");
     load.wait_for_writes(20).await;
 
     let via = cluster.leader_except(Some(lost)).await;
     cluster.remove(via, id).await;
-    std::fs::remove_dir_all(cluster.nodes[lost].home.data_dir()).unwrap();
+    std::fs::remove_dir_all(cluster.nodes[lost].test_dir.data_dir()).unwrap();
     cluster.join(via, lost, false).await;
     cluster.nodes[lost].wait_until_serving().await;
     load.wait_for_writes(20).await;
@@ -112,8 +112,8 @@ async fn member_with_full_disk_does_not_block_cluster_and_catches_up_later() {
     cluster.nodes[full].kill();
     let via = cluster.leader_except(Some(full)).await;
     cluster.remove(via, id).await;
-    std::fs::remove_dir_all(cluster.nodes[full].home.data_dir()).unwrap();
-    let Some(tmpfs) = Tmpfs::mount(&cluster.nodes[full].home.data_dir()) else {
+    std::fs::remove_dir_all(cluster.nodes[full].test_dir.data_dir()).unwrap();
+    let Some(tmpfs) = Tmpfs::mount(&cluster.nodes[full].test_dir.data_dir()) else {
         println!("SKIPPED: a file system cannot be mounted here");
         return;
     };
@@ -125,7 +125,7 @@ async fn member_with_full_disk_does_not_block_cluster_and_catches_up_later() {
     let mut written = 0;
     let message = "the reserve is used up";
     let started = Instant::now();
-    while !cluster.nodes[full].home.log().contains(message) {
+    while !cluster.nodes[full].test_dir.log().contains(message) {
         assert!(started.elapsed() < TIMEOUT, "{}", cluster.logs());
         cluster.nodes[via].put(&format!("big-{written}"), &"x".repeat(256 << 10)).await;
         written += 1;

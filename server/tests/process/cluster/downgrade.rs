@@ -18,10 +18,10 @@ async fn wait_for_version(cluster: &Cluster, version: &str, target: &str) {
     let started = Instant::now();
     for node in &cluster.nodes {
         loop {
-            let versions = node.home.get(node.home.client_port, "/version");
+            let versions = node.test_dir.get(node.test_dir.client_port, "/version");
             let status = node.status().await.unwrap();
             let info = status.downgrade_info.unwrap();
-            let enabled = node.home.get(node.home.peer_port, "/downgrade/enabled");
+            let enabled = node.test_dir.get(node.test_dir.peer_port, "/downgrade/enabled");
             if versions.contains(&format!("\"etcdcluster\":\"{version}\",\"storage\":\"{version}\""))
                 && status.storage_version == version
                 && (info.enabled, info.target_version.as_str()) == (!target.is_empty(), target)
@@ -47,7 +47,7 @@ async fn downgrade_is_replicated_survives_restarts_and_can_be_cancelled() {
     wait_for_version(&cluster, "3.6.0", "3.6.0").await;
     let snapshot_forced = "Cluster version downgrade detected, forcing snapshot";
     let started = Instant::now();
-    while !cluster.nodes.iter().all(|node| node.home.log().contains(snapshot_forced)) {
+    while !cluster.nodes.iter().all(|node| node.test_dir.log().contains(snapshot_forced)) {
         assert!(started.elapsed() < TIMEOUT, "{}", cluster.logs());
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
@@ -69,7 +69,7 @@ async fn downgrade_is_replicated_survives_restarts_and_can_be_cancelled() {
     assert_eq!(downgrade(&cluster, 1, DowngradeAction::Cancel, "").await.as_deref(), Ok("3.6"));
     wait_for_version(&cluster, "3.7.0", "").await;
     cluster.wait_for_convergence().await;
-    let metrics = cluster.nodes[0].home.get(cluster.nodes[0].home.client_port, "/metrics");
+    let metrics = cluster.nodes[0].test_dir.get(cluster.nodes[0].test_dir.client_port, "/metrics");
     for line in [
         "etcd_cluster_version{cluster_version=\"3.7\"} 1",
         "etcd_network_active_peers{Local=",

@@ -22,7 +22,7 @@ async fn force_new_cluster_keeps_acknowledged_writes_and_grows_again() {
     for node in [leader, survivor] {
         cluster.nodes[node].wait_for_exit();
     }
-    cluster.nodes[survivor].home.force_new_cluster();
+    cluster.nodes[survivor].test_dir.force_new_cluster();
     cluster.nodes[survivor].start().await;
     let after = cluster.nodes[survivor].status().await.unwrap().header.unwrap();
     assert_eq!((after.member_id, after.cluster_id), (before.member_id, before.cluster_id));
@@ -31,16 +31,16 @@ async fn force_new_cluster_keeps_acknowledged_writes_and_grows_again() {
 
     // A lost member that returns learns that it has been removed.
     cluster.nodes[first].spawn();
-    assert_eq!(cluster.nodes[first].wait_for_exit().code(), Some(0), "{}", cluster.nodes[first].home.log());
+    assert_eq!(cluster.nodes[first].wait_for_exit().code(), Some(0), "{}", cluster.nodes[first].test_dir.log());
     for lost in [leader, first] {
-        std::fs::remove_dir_all(cluster.nodes[lost].home.data_dir()).unwrap();
+        std::fs::remove_dir_all(cluster.nodes[lost].test_dir.data_dir()).unwrap();
         cluster.join(survivor, lost, false).await;
         cluster.nodes[lost].wait_until_serving().await;
     }
     load.wait_for_writes(30).await;
     // Without the flag, a restart keeps all three members.
     cluster.nodes[survivor].kill();
-    cluster.nodes[survivor].home.set_initial_cluster("", "existing");
+    cluster.nodes[survivor].test_dir.set_initial_cluster("", "existing");
     cluster.nodes[survivor].start().await;
     assert_eq!(members(&cluster, survivor).await.len(), 3);
     println!("{}", load.check(&cluster).await);

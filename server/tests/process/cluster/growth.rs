@@ -31,13 +31,13 @@ async fn cluster_grows_to_five_under_load_and_removed_member_stays_out() {
     let id = cluster.nodes[removed].id().await;
     cluster.remove(leader, id).await;
     let status = cluster.nodes[removed].wait_for_exit();
-    let log = cluster.nodes[removed].home.log();
+    let log = cluster.nodes[removed].test_dir.log();
     assert_eq!(status.code(), Some(0), "{log}");
     assert!(log.contains("the data-dir used by this member must be removed"), "{log}");
     // It may have learned of its removal from peers before the entry reached it. If so, it learns of it again.
     cluster.nodes[removed].spawn();
     let status = cluster.nodes[removed].wait_for_exit();
-    let log = cluster.nodes[removed].home.log();
+    let log = cluster.nodes[removed].test_dir.log();
     let is_refused = log.contains("the member has been permanently removed from the cluster");
     assert_eq!(status.code(), Some(i32::from(is_refused)), "{log}");
     assert_eq!(log.matches("ready to serve client requests").count(), 1, "{log}");
@@ -46,7 +46,7 @@ async fn cluster_grows_to_five_under_load_and_removed_member_stays_out() {
     // Remove the leader too: another member takes over and the load continues.
     let id = cluster.nodes[leader].id().await;
     cluster.remove(leader, id).await;
-    assert_eq!(cluster.nodes[leader].wait_for_exit().code(), Some(0), "{}", cluster.nodes[leader].home.log());
+    assert_eq!(cluster.nodes[leader].wait_for_exit().code(), Some(0), "{}", cluster.nodes[leader].test_dir.log());
     cluster.leader().await;
     load.wait_for_writes(30).await;
     load.check(&cluster).await;

@@ -50,7 +50,7 @@ async fn shutdown_stops_waiting_for_transfer_once_leadership_is_lost() {
     }
     cluster.nodes[leader].signal(Signal::SIGTERM);
     cluster.nodes[leader].wait_for_exit();
-    let log = cluster.nodes[leader].home.log();
+    let log = cluster.nodes[leader].test_dir.log();
     assert!(log.contains("failed to transfer leadership") && !log.contains("leadership: timed out"), "{log}");
 }
 

@@ -23,10 +23,10 @@ async fn renew(node: &Node, id: i64) -> Instant {
         if let Ok(responses) = client.lease_keep_alive(ReceiverStream::new(requests)).await
             && let Ok(Some(response)) = responses.into_inner().message().await
         {
-            assert_eq!((response.id, response.ttl), (id, TTL), "{}", node.home.log());
+            assert_eq!((response.id, response.ttl), (id, TTL), "{}", node.test_dir.log());
             return sent_at;
         }
-        assert!(started.elapsed() < TIMEOUT, "{}", node.home.log());
+        assert!(started.elapsed() < TIMEOUT, "{}", node.test_dir.log());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -72,7 +72,7 @@ async fn start_and_catch_up(node: &mut Node, puts: u64) -> Sampler {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    assert!(tokio::time::timeout(timeout, caught_up).await.is_ok(), "{}", node.home.log());
+    assert!(tokio::time::timeout(timeout, caught_up).await.is_ok(), "{}", node.test_dir.log());
     sampler
 }
 
@@ -89,8 +89,8 @@ async fn single_member(budget_mib: u64, puts: u64) {
     start_and_catch_up(node, puts).await.check("restart after SIGTERM", budget_mib);
     node.kill();
     // Without a snapshot record in the WAL, the store is rebuilt from the first entry.
-    if std::fs::read_dir(node.home.data_dir().join("member/snap")).unwrap().next().is_none() {
-        std::fs::remove_dir_all(node.home.data_dir().join("member/lmdb")).unwrap();
+    if std::fs::read_dir(node.test_dir.data_dir().join("member/snap")).unwrap().next().is_none() {
+        std::fs::remove_dir_all(node.test_dir.data_dir().join("member/lmdb")).unwrap();
         start_and_catch_up(node, puts).await.check("replay of the whole WAL", budget_mib);
     }
 }
@@ -110,7 +110,7 @@ async fn stopped_follower(budget_mib: u64, puts: u64, flags: &[&str]) -> bool {
         sampler.check(role, budget_mib);
     }
     cluster.wait_for_convergence().await;
-    cluster.nodes[stopped].home.log().contains(SNAPSHOT_RECEIVED)
+    cluster.nodes[stopped].test_dir.log().contains(SNAPSHOT_RECEIVED)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -24,14 +24,14 @@ async fn leader_removed_via_another_member_transfers_leadership() {
         cluster.remove(via, cluster.nodes[leader].id().await).await;
         let next = cluster.leader_except(Some(leader)).await;
         let term = cluster.nodes[next].status().await.unwrap().raft_term;
-        let log = cluster.nodes[next].home.log();
+        let log = cluster.nodes[next].test_dir.log();
         assert_eq!(
             campaign_cause(&log, term).as_deref(),
             Some("leadership transfer"),
             "term {term}\n{}",
             cluster.logs()
         );
-        assert_eq!(cluster.nodes[leader].wait_for_exit().code(), Some(0), "{}", cluster.nodes[leader].home.log());
+        assert_eq!(cluster.nodes[leader].wait_for_exit().code(), Some(0), "{}", cluster.nodes[leader].test_dir.log());
         let list = cluster.nodes[next].cluster().member_list(pb::MemberListRequest { linearizable: true }).await;
         assert_eq!(list.unwrap().into_inner().members.len(), voters);
         load.wait_for_writes(30).await;

@@ -44,7 +44,7 @@ async fn next_response(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchRe
 /// Runs serializable reads until `stop` is set. Every read must succeed, and the revision must never decrease.
 async fn spawn_reader(node: &Node, stop: Arc<AtomicBool>) -> JoinHandle<()> {
     // A connection without a timeout, because the member will be paused.
-    let address = format!("http://127.0.0.1:{}", node.home.client_port);
+    let address = format!("http://127.0.0.1:{}", node.test_dir.client_port);
     let (mut client, mut last_revision) = (pb::kv_client::KvClient::connect(address).await.unwrap(), 0);
     tokio::spawn(async move {
         while !stop.load(Ordering::Relaxed) {
@@ -59,8 +59,8 @@ async fn spawn_reader(node: &Node, stop: Arc<AtomicBool>) -> JoinHandle<()> {
 /// send it a snapshot of that early state.
 async fn pause(node: &Node) {
     let started = Instant::now();
-    while node.home.log().matches("established TCP streaming connection").count() < STREAMS {
-        assert!(started.elapsed() < TIMEOUT, "{}", node.home.log());
+    while node.test_dir.log().matches("established TCP streaming connection").count() < STREAMS {
+        assert!(started.elapsed() < TIMEOUT, "{}", node.test_dir.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     node.pause();
@@ -103,8 +103,8 @@ impl Fixture {
         let written = cluster.nodes[lagging].put("k", "last").await;
         stop.store(true, Ordering::Relaxed);
         reader.await.unwrap();
-        cluster.nodes[lagging].home.wait_for_log("applied snapshot").await;
-        cluster.nodes[lagging].home.wait_for_log(r#""format":"Rows""#).await;
+        cluster.nodes[lagging].test_dir.wait_for_log("applied snapshot").await;
+        cluster.nodes[lagging].test_dir.wait_for_log(r#""format":"Rows""#).await;
         assert!(
             0 < cluster.nodes[lagging].process.as_ref().unwrap().niceness("detcd-install"),
             "the install thread has low priority"
@@ -171,12 +171,12 @@ async fn truncated_snapshot_leaves_no_files_and_is_resent() {
     let lagging = cluster.follower().await;
     cluster.miss_entries(lagging, &"v".repeat(100_000)).await;
     let (node, port) = (&mut cluster.nodes[lagging], free_port());
-    tokio::spawn(truncating_proxy(TcpListener::bind(("127.0.0.1", node.home.peer_port)).await.unwrap(), port));
-    node.home.add_args(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    tokio::spawn(truncating_proxy(TcpListener::bind(("127.0.0.1", node.test_dir.peer_port)).await.unwrap(), port));
+    node.test_dir.add_args(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
     node.start().await;
-    node.home.wait_for_log("the stream is truncated").await;
+    node.test_dir.wait_for_log("the stream is truncated").await;
     cluster.wait_for_convergence().await;
-    let files = std::fs::read_dir(cluster.nodes[lagging].home.data_dir().join("member")).unwrap();
+    let files = std::fs::read_dir(cluster.nodes[lagging].test_dir.data_dir().join("member")).unwrap();
     let names: Vec<String> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
     assert!(!names.iter().any(|name| name.starts_with("lmdb.")), "{names:?}");
 }
@@ -211,7 +211,7 @@ async fn stream_whose_token_is_lost_in_snapshot_install_gets_unavailable() {
     }
     auth.role_add(with_token(&token, pb::AuthRoleAddRequest { name: "new".to_owned() })).await.unwrap();
     node.signal(Signal::SIGCONT);
-    node.home.wait_for_log("applied snapshot").await;
+    node.test_dir.wait_for_log("applied snapshot").await;
     sender.send(create_request()).await.unwrap();
     assert_eq!(stream.message().await.unwrap_err().code(), Code::Unavailable);
 }

@@ -42,7 +42,7 @@ async fn assert_usage(node: &Node) {
             kvs.iter().filter(|kv| kv.key.starts_with(prefix.as_bytes())).map(|kv| kv.key.len() + kv.value.len());
         for (resource, used) in [("keys", sizes.clone().count()), ("bytes", sizes.sum())] {
             let line = format!("etcd_server_prefix_used{{prefix=\"{prefix}\",resource=\"{resource}\"}} {used}\n");
-            while !node.home.get(node.home.client_port, "/metrics").contains(&line) {
+            while !node.test_dir.get(node.test_dir.client_port, "/metrics").contains(&line) {
                 assert!(started.elapsed() < Duration::from_secs(30), "no {line}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -113,6 +113,6 @@ async fn quotas_and_usage_are_restored_from_snapshot() {
     node.signal(Signal::SIGCONT);
     cluster.wait_for_convergence().await;
     assert_usage(node).await;
-    node.home.wait_for_log("applied snapshot").await;
-    assert!(!node.home.get(node.home.client_port, "/metrics").contains("prefix=\"gone/\""));
+    node.test_dir.wait_for_log("applied snapshot").await;
+    assert!(!node.test_dir.get(node.test_dir.client_port, "/metrics").contains("prefix=\"gone/\""));
 }

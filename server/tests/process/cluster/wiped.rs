@@ -43,15 +43,15 @@ async fn wiped_member_rejoins_via_log_or_snapshot_but_cannot_bootstrap() {
         let (leader, lost) = (cluster.leader().await, cluster.follower().await);
         let id = cluster.nodes[lost].id().await;
         cluster.nodes[lost].kill();
-        std::fs::remove_dir_all(cluster.nodes[lost].home.data_dir()).unwrap();
+        std::fs::remove_dir_all(cluster.nodes[lost].test_dir.data_dir()).unwrap();
         if !by_snapshot {
             for state in ["new", "existing"] {
-                let (home, mut command) = (&cluster.nodes[lost].home, cluster.nodes[lost].home.command());
+                let (test_dir, mut command) = (&cluster.nodes[lost].test_dir, cluster.nodes[lost].test_dir.command());
                 let status = command.arg(format!("--initial-cluster-state={state}")).status().unwrap();
-                let log = home.log();
+                let log = test_dir.log();
                 assert_eq!(status.code(), Some(1), "{log}");
                 assert!(log.contains(&format!("member {id:x} has already been bootstrapped")), "{log}");
-                assert!(!home.data_dir().exists(), "a failed start created the data directory");
+                assert!(!test_dir.data_dir().exists(), "a failed start created the data directory");
             }
         }
         cluster.remove(leader, id).await;
@@ -60,9 +60,9 @@ async fn wiped_member_rejoins_via_log_or_snapshot_but_cannot_bootstrap() {
         cluster.nodes[lost].wait_until_serving().await;
         assert_eq!(cluster.nodes[lost].id().await, new_id);
         if by_snapshot {
-            cluster.nodes[lost].home.wait_for_log(installed).await;
+            cluster.nodes[lost].test_dir.wait_for_log(installed).await;
         }
-        assert_eq!(cluster.nodes[lost].home.log().contains(installed), by_snapshot, "{}", cluster.logs());
+        assert_eq!(cluster.nodes[lost].test_dir.log().contains(installed), by_snapshot, "{}", cluster.logs());
         load.wait_for_writes(30).await;
     }
     load.check(&cluster).await;
@@ -75,7 +75,7 @@ async fn member_restarted_on_stale_data_dir_exits() {
     cluster.nodes[leader].put("before", "1").await;
     cluster.nodes[stale].kill();
     let (data_dir, copy) =
-        (cluster.nodes[stale].home.data_dir(), cluster.nodes[stale].home.data_dir().with_extension("copy"));
+        (cluster.nodes[stale].test_dir.data_dir(), cluster.nodes[stale].test_dir.data_dir().with_extension("copy"));
     let copied = std::process::Command::new("cp").arg("-r").args([&data_dir, &copy]).status().unwrap();
     assert!(copied.success());
     cluster.nodes[stale].start().await;
@@ -89,7 +89,7 @@ async fn member_restarted_on_stale_data_dir_exits() {
     std::fs::rename(&copy, &data_dir).unwrap();
     cluster.nodes[stale].spawn();
     let status = cluster.nodes[stale].wait_for_exit();
-    let log = cluster.nodes[stale].home.log();
+    let log = cluster.nodes[stale].test_dir.log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("its log was corrupted, truncated or lost"), "{log}");
 }
