@@ -18,10 +18,10 @@ attacked() {
       echo io/src/boot/{execute,force_new_cluster,data_dir,identity,import,inspect,plan,url}.rs io/src/boot/import \
         io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/bbolt/{page,read}.rs io/src/store/load.rs
       ;;
-    config) echo server/src/config ;;
-    json) echo server/src/json ;;
+    config) echo server/services/src/config ;;
+    json) echo server/services/src/json ;;
     peer) echo io/src/peer/{codec,msgappv2,fast_decode,size_check,stream}.rs io/src/codec/wire.rs ;;
-    requests) echo server/src/{http,gateway,grpc} server/src/transport/{grpc,shortcut,compression,deadline}.rs ;;
+    requests) echo server/node/src/{http,gateway,grpc} server/services/src/grpc ;;
     snap) echo io/src/snap.rs ;;
     snapshot) echo io/src/peer/{snapshot_head,snapshot_receiver}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;
     wal) echo io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/codec/wire.rs ;;

@@ -10,9 +10,8 @@ use clap::builder::{BoolishValueParser, PossibleValuesParser};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command, Subcommand, ValueEnum as _};
 use clap_complete::Shell;
-use detcd_server::context::VERSION;
-use detcd_server::flags::help::is_called_as_etcd;
-use detcd_server::flags::value::{parse_duration, parse_integer};
+use detcd_common::go_syntax::{parse_duration, parse_integer};
+use detcd_common::program::{VERSION, is_called_as_etcd};
 
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Format, print, print_line};

@@ -4,5 +4,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let _ = detcd_server::json::fuzz::check_input(input);
+    let _ = detcd_services::json::fuzz::check_input(input);
 });

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use detcd_server::fuzz_requests::Members;
+use detcd_node::fuzz::Members;
 use libfuzzer_sys::fuzz_target;
 
 static MEMBERS: LazyLock<Members> = LazyLock::new(Members::start);

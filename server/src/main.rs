@@ -8,37 +8,24 @@
 //!
 //! Otherwise, like etcd, a member stopped by a signal terminates by that signal.
 
-mod discovery;
-#[cfg(test)]
-#[expect(unreachable_pub, reason = "the library exports it in a fuzzing build")]
-mod fuzz_requests;
-mod gateway;
-mod http;
-mod metrics;
-mod peer;
-mod process;
-mod traces;
-mod transport;
-
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use detcd_common::log::{Format, Line, LineQueue, Log, Severity};
 use detcd_io::boot::machine::go_arch;
-use detcd_server::config::{self, Config, Logging, Request};
-use detcd_server::flags::help;
-use detcd_server::flags::redact::redacted_command_line;
-use detcd_server::grpc::diagnostics::ProcessInfo;
-use detcd_server::lifecycle::ExitReason;
-use detcd_server::log::{Format, Line, LineQueue, Log, Severity};
+use detcd_node::member::run::run;
+use detcd_node::platform::signals::ShutdownSignal;
+use detcd_services::config::{self, Config, Logging, Request};
+use detcd_services::flags::help;
+use detcd_services::flags::redact::redacted_command_line;
+use detcd_services::grpc::diagnostics::ProcessInfo;
+use detcd_services::lifecycle::ExitReason;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-use crate::process::run::run;
-use crate::process::signals::ShutdownSignal;
-
 fn main() -> ExitCode {
-    process::allocator::defer_purging();
+    detcd_node::platform::allocator::defer_purging();
     let shutdown = match ShutdownSignal::listen(exit_by_signal) {
         Ok(shutdown) => shutdown,
         Err(error) => {
@@ -72,7 +59,7 @@ fn print(stdout: &str, stderr: &str) -> ExitCode {
 }
 
 fn open_log(logging: &Logging) -> Option<Log> {
-    let (error, hint) = match detcd_server::log::open(&logging.outputs).map(LineQueue::start) {
+    let (error, hint) = match detcd_common::log::open(&logging.outputs).map(LineQueue::start) {
         Ok(Ok(queue)) => return Some(Log::new(logging.threshold, logging.format, Box::new(queue))),
         Ok(Err(error)) => (error.to_string(), "raise the thread and memory limits (ulimit -u, -v)".to_owned()),
         Err(fault) => (fault.to_string(), fault.hint()),
@@ -88,7 +75,7 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
     tracing::subscriber::set_global_default(subscriber).expect("the subscriber is set only once");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
-    peer::timeouts::configure(config.raft.timeouts);
+    detcd_node::configure_peer_timeouts(config.raft.timeouts);
     let info = ProcessInfo { settings, log: log.clone() };
     let prepared = check_mangled_data_dir(config).and_then(|()| lock_memory(config));
     let result = prepared.and_then(|()| run(config, shutdown, &info).map_err(|failure| failure.line()));
@@ -119,7 +106,7 @@ fn lock_memory(config: &Config) -> Result<(), Line> {
     if !config.store.memory_lock {
         return Ok(());
     }
-    process::memory_lock::lock_memory().map_err(|error| {
+    detcd_node::platform::memory_lock::lock_memory().map_err(|error| {
         let hint = "remove the memlock limit (ulimit -l unlimited, LimitMEMLOCK=infinity), or omit --memory-mlock";
         let line = Line::new(Severity::Fatal, "failed to lock process memory");
         line.with("error", error.to_string()).with("hint", hint)

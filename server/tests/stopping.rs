@@ -16,10 +16,10 @@ use detcd_io::memory::MemoryBudget;
 use detcd_io::peer::{Directory, NoPeers, inbox};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
-use detcd_server::auth::Caller;
-use detcd_server::cluster::forward::NoMembers;
-use detcd_server::compose::{Assembled, Dependencies, assemble, lease_settings};
-use detcd_server::config::{self, Config, Request};
+use detcd_services::auth::Caller;
+use detcd_services::cluster::forward::NoMembers;
+use detcd_services::compose::{Assembled, Dependencies, assemble, lease_settings};
+use detcd_services::config::{self, Config, Request};
 use tokio::time::timeout;
 
 fn config(directory: &Path) -> Box<Config> {

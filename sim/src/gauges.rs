@@ -7,7 +7,7 @@ use std::time::Duration;
 use detcd_core::memory::Consumer;
 use detcd_core::raft::Raft;
 use detcd_io::driver::EngineObserver;
-use detcd_server::context::ServerContext;
+use detcd_services::context::ServerContext;
 
 use crate::check::memory;
 use crate::cluster::net::Net;

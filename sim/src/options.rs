@@ -12,8 +12,8 @@ use detcd_io::memory::{Consumer, Shares};
 use detcd_io::store::history::ChunkSize;
 use detcd_io::store::online_copy::ChunkLimits;
 use detcd_io::store::overlay::OverlayLimits;
-use detcd_server::watch;
-use detcd_server::watch::outbox::OutboxSize;
+use detcd_services::watch;
+use detcd_services::watch::outbox::OutboxSize;
 
 use crate::clients::keys::LargeKeyspace;
 use crate::cluster::options::ClusterOptions;

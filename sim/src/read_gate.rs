@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::watch_server::Watch;
-use detcd_server::grpc::watch::{Responses, WatchService};
+use detcd_services::grpc::watch::{Responses, WatchService};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 

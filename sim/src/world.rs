@@ -17,8 +17,8 @@ use detcd_io::clock::wall_millis;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::wal::WalError;
-use detcd_server::compose::lease_settings;
-use detcd_server::config::{self, Config};
+use detcd_services::compose::lease_settings;
+use detcd_services::config::{self, Config};
 use madsim::runtime::{Handle, NodeHandle};
 use tokio::sync::mpsc;
 

@@ -149,24 +149,23 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         "thread::Builder",
         &["core", "io", "server"],
         &[
-            "server/src/fuzz_requests.rs",
-            "server/src/fuzz_requests.rs",
-            "server/src/log/queue.rs",
-            "server/src/log/rotate.rs",
-            "server/src/transport/resolver.rs",
-            "server/src/transport/tls/reload.rs",
-            "server/src/process/priority.rs",
-            "server/src/process/signals.rs",
-            "server/src/process/worker_threads.rs",
+            "server/node/src/fuzz.rs",
+            "server/common/src/log/queue.rs",
+            "server/common/src/log/rotate.rs",
+            "server/node/src/transport/resolver.rs",
+            "server/node/src/transport/tls/reload.rs",
+            "server/node/src/platform/priority.rs",
+            "server/node/src/platform/signals.rs",
+            "server/node/src/platform/worker_threads.rs",
         ],
     ),
-    ("runtime::Builder", &["core", "io", "server"], &["server/src/process/worker_threads.rs"]),
+    ("runtime::Builder", &["core", "io", "server"], &["server/node/src/platform/worker_threads.rs"]),
     ("process::exit", &["core", "io", "server", "sim", "ctl", "bench"], &[]),
     ("HashMap", &["core", "io"], &[]),
     ("HashSet", &["core", "io"], &[]),
     ("Instant::now", &["core"], &[]),
     ("SystemTime", &["core", "io"], &["io/src/clock.rs"]),
-    ("TcpStream", &["server"], &["server/src/transport/sockets.rs"]),
+    ("TcpStream", &["server"], &["server/node/src/transport/sockets.rs"]),
     ("thread_rng", &["core", "io", "server", "sim"], &[]),
     ("rand::random", &["core", "io", "server", "sim"], &[]),
     ("println!", &["core", "io", "server"], &["core/examples/explore.rs"]),
@@ -198,9 +197,12 @@ const EDGES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("core", &[]),
     ("io", &["core", "proto"]),
-    ("sim", &["core", "io", "proto", "server"]),
-    ("server", &["core", "io", "proto"]),
-    ("ctl", &["core", "io", "proto", "server"]),
+    ("server/common", &["core", "io"]),
+    ("server/services", &["common", "core", "io", "proto"]),
+    ("server/node", &["common", "core", "io", "proto", "services"]),
+    ("server", &["common", "io", "node", "services"]),
+    ("sim", &["core", "io", "proto", "services"]),
+    ("ctl", &["common", "core", "io", "proto"]),
     ("bench", &["proto"]),
 ];
 
@@ -291,7 +293,7 @@ fn expand_braces(pattern: &str) -> Vec<String> {
 
 #[test]
 fn coverage_scripts_mention_only_existing_sources() {
-    let packages = ["core/src", "io/src", "server/src"];
+    let packages = ["core/src", "io/src", "server/"];
     for script in ["fuzz/coverage.sh", "sim/tests/coverage.sh"] {
         let text = fs::read_to_string(root().join(script)).unwrap();
         let lines = text.lines().filter(|line| !line.starts_with('#'));

@@ -1,6 +1,6 @@
 //! Discovers client endpoints from the DNS SRV records of a domain.
 
-use detcd_server::resolv_conf::lookup_srv;
+use detcd_common::resolv_conf::lookup_srv;
 use domain::resolv::stub::conf::ResolvConf;
 
 use crate::failure::{Exit, Outcome};

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use detcd_common::status;
 use detcd_core::reply::Rejected;
-use detcd_server::status;
 use tonic::{Code, Status};
 
 use crate::failure::{Exit, Failure};

@@ -26,9 +26,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_common::status::Refused;
 use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
-use detcd_server::status::Refused;
 use futures_util::future::select_all;
 use futures_util::{StreamExt as _, stream};
 use prost::Message;

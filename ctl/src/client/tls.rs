@@ -5,10 +5,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use detcd_server::config::tls::KeyFiles;
-use detcd_server::tls::client;
-use detcd_server::tls::error::with_description;
-use detcd_server::tls::files::TlsFileError;
+use detcd_common::tls::client;
+use detcd_common::tls::error::with_description;
+use detcd_common::tls::files::TlsFileError;
+use detcd_common::tls::settings::KeyFiles;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;

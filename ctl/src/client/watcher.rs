@@ -2,9 +2,9 @@
 
 use std::marker::PhantomData;
 
+use detcd_common::status::{self, Refused};
 use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
-use detcd_server::status::{self, Refused};
 use futures_util::{StreamExt as _, stream};
 use pb::watch_request::RequestUnion;
 use tokio::sync::watch;

@@ -75,7 +75,7 @@ pub(super) fn findings(members: &[MemberState]) -> Vec<String> {
 }
 
 fn check_disk_full(status: &pb::StatusResponse) -> Option<String> {
-    status.errors.iter().any(|error| error == detcd_server::status::DISK_FULL).then(|| {
+    status.errors.iter().any(|error| error == detcd_common::status::DISK_FULL).then(|| {
         "has a full disk and refuses writes: free space on its file system. Deleting keys, compaction and defrag help only until its reserve is used up"
             .to_owned()
     })
@@ -146,7 +146,7 @@ mod tests {
             raft_index: 7,
             raft_applied_index: 7,
             db_size: 80,
-            errors: vec![detcd_server::status::DISK_FULL.to_owned()],
+            errors: vec![detcd_common::status::DISK_FULL.to_owned()],
             ..unhealthy.status
         };
         let problems = findings(&[member("a", 990, 1), unhealthy]);

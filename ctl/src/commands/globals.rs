@@ -6,10 +6,10 @@ use std::rc::Rc;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args};
+use detcd_common::resolv_conf;
+use detcd_common::tls::settings::KeyFiles;
 use detcd_io::boot::url::escape_non_utf8;
 use detcd_proto::etcdserverpb as pb;
-use detcd_server::config::tls::KeyFiles;
-use detcd_server::resolv_conf;
 
 use super::input;
 use crate::client::Client;

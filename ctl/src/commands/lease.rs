@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use detcd_common::status;
 use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
-use detcd_server::status;
 
 use super::Context;
 use crate::client::Client;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use detcd_common::status;
 use detcd_io::fault::Fault;
 use detcd_io::store::hash::{HashKeys, HashProgress, KeysHash};
 use detcd_io::store::lmdb::Lmdb;
-use detcd_server::status;
 
 use super::source::{Format, Source};
 use super::{checksum, lmdb_copy, load_store};

@@ -43,7 +43,7 @@ impl RevisionTimes {
 }
 
 pub(super) fn format_millis(millis: u64) -> String {
-    detcd_server::log::timestamp(UNIX_EPOCH + Duration::from_millis(millis)).replace("000Z", "Z")
+    detcd_common::log::timestamp(UNIX_EPOCH + Duration::from_millis(millis)).replace("000Z", "Z")
 }
 
 /// Parses a time into milliseconds since the Unix epoch. A time without a zone could be hours off, so it is rejected.

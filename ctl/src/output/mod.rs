@@ -14,8 +14,8 @@ pub(crate) mod text;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
 use clap::ValueEnum;
+use detcd_common::program::is_called_as_etcd;
 use detcd_proto::mvccpb::KeyValue;
-use detcd_server::flags::help::is_called_as_etcd;
 
 use self::fields::Fields;
 use crate::failure::{Exit, Outcome};

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use detcd_server::flags::help::is_called_as_etcd;
+use detcd_common::program::is_called_as_etcd;
 
 use super::text;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use detcd_server::flags::value::format_duration;
+use detcd_common::go_syntax::format_duration;
 
 /// Pairs of the character after a backslash and the byte that it represents.
 pub(crate) const ESCAPES: [(u8, u8); 9] =

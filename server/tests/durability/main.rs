@@ -15,9 +15,9 @@ use detcd_io::memory::Consumer;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
-use detcd_server::grpc::kv::KvService;
-use detcd_server::grpc::maintenance::MaintenanceService;
-use detcd_server::overload::BusyConnection;
+use detcd_services::grpc::kv::KvService;
+use detcd_services::grpc::maintenance::MaintenanceService;
+use detcd_services::overload::BusyConnection;
 use tonic::{Code, Request, Status};
 
 use crate::member::{Storage, TestMember, settle};

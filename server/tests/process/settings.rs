@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use detcd_proto::etcdserverpb as pb;
-use detcd_server::flags::table::FLAGS;
+use detcd_services::flags::table::FLAGS;
 use nix::sys::signal::Signal;
 
 use crate::member::{Member, TestDir};

@@ -29,7 +29,7 @@ use detcd_io::peer::limits::STREAM_MESSAGES_MAX;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, inbox};
 use detcd_io::wal::Metadata;
-use detcd_server::context::ServerContext;
+use detcd_services::context::ServerContext;
 use madsim::runtime::NodeHandle;
 use prost::Message as _;
 use tokio::sync::Notify;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use detcd_common::tls::client;
+use detcd_common::tls::settings::KeyFiles;
+use detcd_common::tls::verify::Verifier;
 use detcd_proto::etcdserverpb as pb;
-use detcd_server::config::tls::KeyFiles;
-use detcd_server::tls::client;
-use detcd_server::tls::verify::Verifier;
 use hyper_util::rt::TokioIo;
 use pb::auth_client::AuthClient;
 use rustls::client::danger::ServerCertVerifier as _;
@@ -161,7 +161,7 @@ async fn a_wildcard_may_be_followed_by_a_single_label() {
         assert!(!is_accepted(port, config("server")).await);
     }
     let trusted_ca = Some(fixture("trusted.crt").into());
-    let port = detcd_server::config::tls::PortTls { trusted_ca, ..Default::default() };
+    let port = detcd_common::tls::settings::PortTls { trusted_ca, ..Default::default() };
     let (verifier, _) = Verifier::new(&port).unwrap();
     let wildcard = CertificateDer::from_pem_file(fixture("wildcard.pem")).unwrap();
     for (host, is_valid) in [("etcd-0.etcd", true), ("etcd", false), ("a.etcd-0.etcd", false)] {
@@ -182,7 +182,7 @@ async fn a_member_serves_with_a_version_1_certificate_or_an_unusual_rsa_key() {
 
 #[tokio::test]
 async fn a_certificate_without_its_private_key_is_refused() {
-    let identity = |name| detcd_server::tls::files::load_identity(&key_files(name)).unwrap().certified;
+    let identity = |name| detcd_common::tls::files::load_identity(&key_files(name)).unwrap().certified;
     for version in ["TLS1.2", "TLS1.3"] {
         let server = Server::start("server", &["--tls-max-version", version]).await;
         for (certificate, key, is_valid) in [("bmp", "bmp", true), ("bmp", "pinned", false), ("v1", "rsa2560", false)] {
@@ -227,7 +227,7 @@ async fn the_first_key_share_of_a_client_is_used_without_a_hello_retry_request()
 fn corrupt_certificate_is_rejected_without_a_panic() {
     let trusted_ca = Some(fixture("trusted.crt").into());
     let (verifier, _) =
-        Verifier::new(&detcd_server::config::tls::PortTls { trusted_ca, ..Default::default() }).unwrap();
+        Verifier::new(&detcd_common::tls::settings::PortTls { trusted_ca, ..Default::default() }).unwrap();
     let is_valid = |der: &[u8]| verifier.verify_client_cert(&der.into(), &[], UnixTime::now()).is_ok();
     let intact = CertificateDer::from_pem_file(fixture("extensions.pem")).unwrap();
     assert!(is_valid(&intact));

@@ -100,5 +100,5 @@ var onlyEtcd = map[string]string{
 var elsewhere = map[string]struct{ file, test, expects string }{
 	"RequestTooManyRequests":    {"server/tests/durability/main.rs", "a_full_queue_is_an_answer", "etcdserver: too many requests"},
 	"Stopped":                   {"server/tests/stopping.rs", "nobody_waits_for_a_lease_once_the_driver_is_gone", "etcdserver: server stopped"},
-	"ClusterVersionUnavailable": {"server/src/cluster/downgrade.rs", "one_step_down_at_a_time_and_one_downgrade", "NoClusterVersion"},
+	"ClusterVersionUnavailable": {"server/services/src/cluster/downgrade.rs", "one_step_down_at_a_time_and_one_downgrade", "NoClusterVersion"},
 }

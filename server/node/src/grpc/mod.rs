@@ -1,0 +1,11 @@
+//! The gRPC server: client connections, request admission, deadlines and compression.
+
+mod authority;
+pub(crate) mod chunked_body;
+pub(crate) mod compression;
+pub(crate) mod connections;
+pub(crate) mod deadline;
+mod request_reader;
+pub(crate) mod services;
+mod shortcut;
+mod txn_shape;

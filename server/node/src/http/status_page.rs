@@ -1,0 +1,119 @@
+//! The HTML status page for the member and its cluster, served at `/` on the metrics port.
+//!
+//! It contacts no other member, so it works while the cluster is down. Because the port may be public, it has no
+//! scripts, loads no resources, and shows no keys, users or addresses.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY};
+use axum::response::{Html, IntoResponse};
+use detcd_common::program::VERSION;
+use detcd_core::ids::MemberId;
+use detcd_core::membership::Member;
+use detcd_io::store::backend::Backend;
+use detcd_services::context::ServerContext;
+use futures_util::future::join_all;
+
+use super::paths::escape_html;
+use super::{ClientState, alarm_name};
+
+/// Timeout for reading a member's replication progress from the driver.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+const HEAD: &str = r#"<!doctype html><html lang="en"><meta charset="utf-8">
+<meta name="viewport" content="width=device-width"><meta http-equiv="refresh" content="5">
+<style>
+:root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
+body { max-width: 64em; margin: 2em auto; padding: 0 1em }
+h2 { font-size: 1.1em; margin: 1.8em 0 .3em }
+table { border-collapse: collapse; width: 100% }
+th, td { text-align: left; padding: .25em 1em .25em 0; border-bottom: 1px solid #8884 }
+th { font-weight: normal; opacity: .7 }
+.trouble { background: #b3261e; color: white; padding: .5em 1em }
+</style>"#;
+
+pub(super) async fn page<B: Backend>(
+    State(ClientState { member, metrics }): State<ClientState<B>>,
+) -> impl IntoResponse {
+    let (identity, membership) = (member.identity(), member.store().membership());
+    let (name, cluster) = (escape_html(&identity.name), identity.cluster);
+    let members = join_all(membership.iter().map(|other| member_row(&member, other))).await;
+    let slowest = metrics.rpcs().slowest.recent().into_iter().map(|request| {
+        let method = request.path.rsplit('/').next().unwrap_or_default().to_owned();
+        let (ago, phases) = (request.ended.elapsed().as_secs(), request.timeline.explain(request.ended).0);
+        [format!("{ago} s ago"), method, request.result.to_owned(), format!("{:.1?}", request.duration), phases]
+    });
+    let parts = [
+        format!("{HEAD}<title>{name} · detcd</title><h1>{name}</h1>"),
+        format!("<p>detcd {}, as etcd {VERSION}, in cluster {cluster:x}.</p>", env!("CARGO_PKG_VERSION")),
+        health_summary(&member),
+        table("Members", ["name", "id", "role", "connection", "entries behind"], members),
+        table("Log", ["term", "committed", "not yet applied"], [log_row(&member)]),
+        table("Store", ["keys", "revision", "size", "in use", "quota"], [store_row(&member)]),
+        table("Slowest request per minute", ["when", "method", "result", "time", "spent in"], slowest),
+        r#"<p><a href="metrics">metrics</a> · <a href="readyz?verbose">readiness</a></p>"#.to_owned(),
+    ];
+    (
+        [(CONTENT_SECURITY_POLICY, "default-src 'none'; style-src 'unsafe-inline'"), (CACHE_CONTROL, "no-store")],
+        Html(parts.join("\n")),
+    )
+}
+
+fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
+    let (gauges, alarms) = (member.driver().gauges(), member.store().alarms());
+    let mut problems: Vec<_> =
+        alarms.iter().map(|alarm| format!("Alarm {} of member {}.", alarm_name(alarm.kind), alarm.member)).collect();
+    problems.extend(
+        gauges.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
+    );
+    problems.extend(gauges.is_disk_full().then(|| "The disk is full.".to_owned()));
+    if problems.is_empty() {
+        return "<p>There is a leader, and no alarm.</p>".to_owned();
+    }
+    format!(r#"<p class="trouble">{}</p>"#, problems.join("<br>"))
+}
+
+async fn member_row<B: Backend>(member: &ServerContext<B>, other: &Member) -> [String; 5] {
+    let role = match other.is_learner {
+        true => "learner",
+        false if member.driver().gauges().leader() == Some(other.id) => "leader",
+        false => "follower",
+    };
+    let connection = match member.transport().active_since(other.id) {
+        _ if other.id == member.identity().member => "this member",
+        Some(_) => "connected",
+        None => "NOT CONNECTED",
+    };
+    let lag = lag(member, other.id).await.map_or_else(|| "see the leader".to_owned(), |lag| lag.to_string());
+    [other.name.clone(), other.id.to_string(), role.to_owned(), connection.to_owned(), lag]
+}
+
+async fn lag<B: Backend>(member: &ServerContext<B>, member_id: MemberId) -> Option<u64> {
+    let progress = tokio::time::timeout(PROGRESS_TIMEOUT, member.driver().progress(member_id)).await.ok()?.ok()??;
+    Some(progress.leader_persisted.0.saturating_sub(progress.matched?.0))
+}
+
+fn log_row<B: Backend>(member: &ServerContext<B>) -> [String; 3] {
+    let gauges = member.driver().gauges();
+    let committed = gauges.committed().0;
+    [gauges.term().0, committed, committed.saturating_sub(gauges.applied().0)].map(|value| value.to_string())
+}
+
+fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
+    let (store, megabytes) = (member.store(), |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6));
+    let quota = u64::try_from(member.limits().quota_bytes).map_or_else(|_| "none".to_owned(), megabytes);
+    [
+        store.live_keys().to_string(),
+        store.current().to_string(),
+        megabytes(store.size().allocated),
+        megabytes(store.size().in_use),
+        quota,
+    ]
+}
+
+fn table<const N: usize>(title: &str, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let rows: Vec<_> =
+        rows.into_iter().map(|row| format!("<tr><td>{}", row.map(|cell| escape_html(&cell)).join("<td>"))).collect();
+    format!("<h2>{title}</h2><table><tr><th>{}\n{}</table>", head.join("<th>"), rows.join("\n"))
+}

@@ -1,0 +1,8 @@
+//! Starts a member, binds its listeners, and runs it until it stops.
+
+pub mod failure;
+mod listeners;
+mod revision_times;
+pub mod run;
+mod snap_note;
+mod start_lines;

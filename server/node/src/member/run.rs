@@ -1,0 +1,472 @@
+//! Runs a member as a process: binds the ports, boots, and gives [`run_member`] its threads, sockets and signals.
+//!
+//! Ports are bound before the data directory is touched. Clients are served only after the member has published its
+//! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use detcd_common::log::{Line, Log, Severity};
+use detcd_common::tls;
+use detcd_core::ids::MemberId;
+use detcd_core::mvcc::index::IndexLoader;
+use detcd_core::raft;
+use detcd_io::boot::execute::{BootConfig, BootError, Booted, boot};
+use detcd_io::boot::inspect::inspect;
+use detcd_io::boot::machine::{Machine, go_arch};
+use detcd_io::boot::options::{StartOptions, single_member_cluster};
+use detcd_io::boot::plan::{Plan, StartPlan, StartWarning, plan};
+use detcd_io::boot::refusal::StartRefusal;
+use detcd_io::boot::start_counters::{self, StartCounters};
+use detcd_io::boot::url;
+use detcd_io::clock::wall_millis;
+use detcd_io::disk::RealDisk;
+use detcd_io::driver::Peers;
+use detcd_io::entropy::Entropy;
+use detcd_io::memory::{Consumer, MemoryBudget};
+use detcd_io::peer::limits::ByteLimits;
+use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
+use detcd_io::peer::{Directory, Peer, Transport as _, inbox_with_budget};
+use detcd_io::snap::membership;
+use detcd_io::store::lmdb::Lmdb;
+use detcd_io::wal::SEGMENT_BYTES;
+use detcd_services::auth::passwords::{Lane, Verify, verify};
+use detcd_services::compose::{Dependencies, assemble, lease_settings};
+use detcd_services::config::Config;
+use detcd_services::config::discovery::{Discovery, Timeouts};
+use detcd_services::context::ServerContext;
+use detcd_services::grpc::diagnostics::ProcessInfo;
+use detcd_services::lifecycle::{ExitReason, Host, run_member};
+use nix::libc::c_int;
+use tokio::sync::watch;
+
+use crate::discovery::{DiscoveryError, discover};
+use crate::member::failure::Failure;
+use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
+use crate::member::{revision_times, snap_note, start_lines};
+use crate::peer::discovery::fetch_running_cluster;
+use crate::peer::member_client::HttpMemberClient;
+use crate::peer::starting::Starting;
+use crate::peer::{Membership, Network};
+use crate::platform::one_worker::{EventFdWaker, on_one_worker};
+use crate::platform::signals::ShutdownSignal;
+use crate::platform::systemd::{ServiceManager, Stage};
+use crate::platform::worker_threads::{Activity, Workers, spawn_with_runtime, spawn_without_runtime};
+use crate::platform::{allocator, descriptors, priority};
+use crate::telemetry::metrics::{Metrics, Sources};
+use crate::telemetry::peer_counters::PeerCounters;
+use crate::telemetry::traces::Tracer;
+use crate::transport::channel::channel;
+use crate::transport::connection_limit::{ConnectionSlots, Listener};
+use crate::transport::dialer::Dialer;
+use crate::transport::resolver::Resolver;
+
+/// Timeout for resolving the host names in this member's URLs, as in etcd.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for exporting the remaining spans at shutdown.
+const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The startup counters, stored next to the data directory. Writing them is best effort and never fails a start.
+struct Counters {
+    path: Option<PathBuf>,
+    journal: StartCounters,
+}
+
+impl Counters {
+    fn load(config: &Config) -> Self {
+        let path = start_counters::journal_path(&config.data.paths.data_dir);
+        let journal = path.as_deref().map(start_counters::load).unwrap_or_default();
+        Self { path, journal }
+    }
+
+    fn update(&mut self, update: impl FnOnce(&mut StartCounters)) {
+        update(&mut self.journal);
+        if let Some(path) = &self.path
+            && let Err(error) = start_counters::save(path, &self.journal)
+        {
+            tracing::warn!(%error, path = %path.display(), "failed to save startup counters");
+        }
+    }
+}
+
+/// Process-wide state that the member borrows.
+#[derive(Clone, Copy)]
+struct Shared<'a> {
+    shutdown: &'a ShutdownSignal,
+    info: &'a ProcessInfo,
+    manager: &'a ServiceManager,
+    workers: &'a Arc<Activity>,
+}
+
+/// Runs a member until a signal or a failure stops it.
+pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Result<ExitReason<c_int>, Failure> {
+    allocator::disable_huge_pages();
+    allocator::spawn_purge_thread().map_err(Failure::Process)?;
+    descriptors::raise_limit();
+    let manager = &ServiceManager::from_env().map_err(Failure::Process)?;
+    let started = Instant::now();
+    let runtime = Workers::start().map_err(Failure::Process)?;
+    let shared = Shared { shutdown, info, manager, workers: &runtime.activity() };
+    let mut counters = Counters::load(config);
+    let mut ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
+        counters.update(StartCounters::on_listener_failure);
+    })?;
+    let options = runtime.block_on(resolve_start_options(config, &mut ports)).map_err(|error| {
+        counters.update(|journal| {
+            journal.on_bootstrap_error(error.reason());
+            journal.discovery_token_reuses =
+                journal.discovery_token_reuses.saturating_add(error.is_token_reuse().into());
+        });
+        Failure::Discovery(error)
+    })?;
+    manager.enter(Stage::Starting("loading the store and the WAL"));
+    let booted = runtime.block_on(start(config, options)).map_err(|error| {
+        counters.update(|journal| journal.on_bootstrap_error(error.reason()));
+        info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
+        Failure::Boot(error)
+    })?;
+    if booted.warnings.iter().any(|notice| matches!(notice, StartWarning::UnsupportedArch { .. })) {
+        counters.update(StartCounters::on_unsupported_arch);
+    }
+    log_notices(&booted, &info.log);
+    check_mode(&config.data.paths.data_dir);
+    snap_note::write(&config.data.paths.snap());
+    allocator::purge();
+    manager.enter(Stage::Starting("waiting for quorum"));
+    let _running = shutdown.mark_running();
+    let (exit_reason, threads) =
+        runtime.block_on(assemble_and_run(config, shared, booted, ports, (counters, started)))?;
+    // Dropping the services drops the last copier handles. The copier then exits, and it is the last user of the store.
+    drop(runtime);
+    for thread in threads {
+        let _ = thread.join();
+    }
+    Ok(exit_reason)
+}
+
+/// The member's listeners. Peers are served immediately, and clients once the member has published its attributes.
+struct Ports {
+    clients: Vec<ClientListener>,
+    monitors: Vec<Listener>,
+    peers: ListenerTasks,
+    starting: Starting,
+    closing_peers: watch::Sender<bool>,
+    places: Vec<Arc<ConnectionSlots>>,
+    /// Dials peers.
+    dialer: Dialer,
+}
+
+impl Ports {
+    async fn open(config: &Config) -> Result<Self, Failure> {
+        let BoundListeners { clients, metrics, peers, slots, peer_tls } = listeners::bind(config).await?;
+        let dialer = Dialer::new(peer_tls, config.sockets.local_address);
+        let (closing_peers, closed) = watch::channel(false);
+        let starting = Starting::default();
+        let peers = listeners::serve_peers(peers, &starting.router(), &closed);
+        Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer })
+    }
+}
+
+async fn start(config: &Config, options: StartOptions) -> Result<Booted<RealDisk, Lmdb>, BootError> {
+    let start = BootConfig {
+        paths: config.data.paths.clone(),
+        options,
+        machine: machine(),
+        segment_bytes: SEGMENT_BYTES,
+        raft: raft_config(config),
+        leases: lease_settings(config),
+        index_batch_rows_max: IndexLoader::ROWS_MAX,
+    };
+    let disk = RealDisk { skips_fsync: config.data.unsafe_no_fsync };
+    if disk.skips_fsync {
+        tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
+    }
+    boot(&disk, &start, |directory| async move { Lmdb::open_on(disk, &directory) }).await
+}
+
+/// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
+/// cluster.
+async fn resolve_start_options(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
+    let (mut options, machine) = (config.start_options.clone(), machine());
+    let data_dir_state = inspect(&RealDisk::default(), &config.data.paths).await;
+    if let Ok(StartPlan { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&data_dir_state, &options, &machine) {
+        return Ok(options);
+    }
+    if let Some(discovery) = &config.urls.discovery {
+        // A member that could not even start alone must not take an initial member's slot in discovery.
+        options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
+        if !matches!(plan(&data_dir_state, &options, &machine), Ok(_) | Err(StartRefusal::NoPeersToJoin)) {
+            // Boot reports the reason. If the obstacle is gone by then, it must not bootstrap a single-member cluster.
+            options.initial_cluster.clear();
+            return Ok(options);
+        }
+        ports.starting.never_ran();
+        discover(discovery, &mut options).await?;
+        // An attacker who forges an SRV record can get a public certificate for some host, but not for this domain.
+        if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted_ca) {
+            ports.dialer.expect_domain(domain);
+        }
+    }
+    options.resolved = Resolver::default().resolve_all(options.hosts_to_resolve(), RESOLVE_TIMEOUT).await;
+    // Skip querying the peers if the start would be refused regardless of their responses.
+    if let Ok(StartPlan { plan: Plan::Create(_), .. }) | Err(StartRefusal::NoPeersToJoin) =
+        plan(&data_dir_state, &options, &machine)
+    {
+        ports.starting.never_ran();
+        options.running_cluster = fetch_running_cluster(&options, &ports.dialer).await;
+    }
+    match (&config.urls.discovery, plan(&data_dir_state, &options, &machine)) {
+        (Some(Discovery::Service(_)), Err(StartRefusal::AlreadyBootstrapped { .. })) => Err(DiscoveryError::TokenUsed),
+        _ => Ok(options),
+    }
+}
+
+fn machine() -> Machine {
+    Machine {
+        arch: go_arch(std::env::consts::ARCH).to_owned(),
+        unsupported_arch: std::env::var("ETCD_UNSUPPORTED_ARCH").ok(),
+        fd_limit: descriptors::limit(),
+    }
+}
+
+fn raft_config(config: &Config) -> raft::Config {
+    let ticks = u32::try_from(config.raft.election_ticks).unwrap_or(u32::MAX / 2);
+    let election = raft::Delay::between(ticks, ticks * 2 - 1);
+    let in_flight_bytes_max = ByteLimits::of_share(config.limits.memory.get(Consumer::Peers)).in_flight as u64;
+    let limits = raft::Limits { in_flight_bytes_max, ..raft::Limits::DEFAULT };
+    raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
+}
+
+fn log_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
+    for notice in &booted.warnings {
+        let line = Line::new(Severity::Warn, notice.message());
+        log.write(&match notice.field() {
+            Some((name, value)) => line.with(name, value),
+            None => line,
+        });
+    }
+}
+
+/// Warns, as etcd does, if other users can access the data directory.
+fn check_mode(directory: &Path) {
+    let mode = directory.metadata().map_or(0, |metadata| metadata.mode() & 0o777);
+    if mode & 0o077 != 0 {
+        let error = format!("directory {directory:?} has mode {mode:o}, which allows access by other users");
+        tracing::warn!(error, hint = "run chmod 700 on it", "check file permission");
+    }
+}
+
+/// Assembles the member and runs it. Also returns the threads that remain to be joined.
+async fn assemble_and_run(
+    config: &Config,
+    shared: Shared<'_>,
+    booted: Booted<RealDisk, Lmdb>,
+    ports: Ports,
+    (counters, started): (Counters, Instant),
+) -> Result<(ExitReason<c_int>, Vec<JoinHandle<()>>), Failure> {
+    let Ports { clients, monitors, peers, starting, closing_peers, places: connection_limits, dialer } = ports;
+    start_lines::starting(config, booted.metadata);
+    let memory = MemoryBudget::new(config.limits.memory);
+    let (network, receiver, driver_peers) = build_network(config, &booted, &dialer, memory.clone());
+    let surroundings = Dependencies {
+        entropy: entropy()?,
+        wall_millis: wall_millis(),
+        peers: driver_peers,
+        forward: Arc::new(HttpMemberClient::new(dialer)),
+        memory,
+    };
+    let parts = assemble(booted, config, surroundings);
+    let (tracer, exporter) = tracer(config, closing_peers.subscribe())?.unzip();
+    let sources =
+        Sources { disk: parts.disk_stats.clone(), peers: Arc::clone(network.counts()), connection_limits, tracer };
+    let metrics = Metrics::new(&parts.member, &counters.journal, sources, config);
+    let (router, transport) = (listeners::peer_router(parts.member.clone(), network.clone()), network.clone());
+    if config.features.initial_corrupt_check {
+        starting.serve_hashes(router.clone());
+    }
+    tokio::spawn(async move {
+        transport.wait_for_peer_list().await;
+        starting.finish(router);
+    });
+    // Serve monitoring immediately, since it is used to see whether the member comes up.
+    let monitors = listeners::serve_metrics(monitors, &parts.member, &metrics, config, &closing_peers.subscribe());
+    let mut process = Process {
+        config,
+        shared,
+        counters,
+        started,
+        metrics,
+        threads: Vec::new(),
+        clients: Clients::Bound(clients, shared.info.clone()),
+        closing_clients: watch::Sender::new(false),
+        monitors: Some(monitors),
+        peers: Some(peers),
+        closing_peers,
+        network,
+    };
+    process.spawn_password_threads(&parts.member).map_err(Failure::Process)?;
+    let record_times = revision_times::record(parts.member.clone(), config.data.paths.member());
+    process.run_blocking("detcd-times", record_times).map_err(Failure::Process)?;
+    let exit_reason = run_member(parts, receiver, config, &mut process).await?;
+    if let Some(exporter) = exporter {
+        // An unreachable collector must not delay shutdown.
+        let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, exporter).await;
+    }
+    Ok((exit_reason, process.threads))
+}
+
+fn entropy() -> Result<Entropy, Failure> {
+    let mut seed = [0; 32];
+    getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
+    Ok(Entropy::from_bytes(seed))
+}
+
+/// A tracer and the task that exports its spans.
+type Tracing = (Arc<Tracer>, tokio::task::JoinHandle<()>);
+
+fn tracer(config: &Config, closed: watch::Receiver<bool>) -> Result<Option<Tracing>, Failure> {
+    let Some(tracing_config) = &config.features.tracing else { return Ok(None) };
+    let tls = tracing_config.collector.scheme().is_secure().then(|| tls::client::config(None, None, false));
+    let collector = channel(&tracing_config.collector, tls.transpose().map_err(Failure::Tls)?, Timeouts::default());
+    let (tracer, exporter) = Tracer::new(tracing_config, collector, entropy()?, closed);
+    Ok(Some((tracer, tokio::spawn(exporter))))
+}
+
+/// The real process as the member's host.
+struct Process<'a> {
+    config: &'a Config,
+    shared: Shared<'a>,
+    counters: Counters,
+    started: Instant,
+    metrics: Metrics,
+    threads: Vec<JoinHandle<()>>,
+    clients: Clients,
+    closing_clients: watch::Sender<bool>,
+    monitors: Option<ListenerTasks>,
+    peers: Option<ListenerTasks>,
+    closing_peers: watch::Sender<bool>,
+    network: Network,
+}
+
+/// The state of the client listeners.
+enum Clients {
+    Bound(Vec<ClientListener>, ProcessInfo),
+    Served(ListenerTasks),
+    Closed,
+}
+
+impl Host<Lmdb> for Process<'_> {
+    type Signal = c_int;
+
+    fn run_blocking(&mut self, name: &str, worker: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        self.threads.push(spawn_with_runtime(name, worker)?);
+        Ok(())
+    }
+
+    fn run_wal_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        self.threads.push(spawn_without_runtime(name, writer)?);
+        Ok(())
+    }
+
+    fn lower_priority() {
+        priority::lower();
+    }
+
+    fn run_driver<T: Send + 'static>(
+        &mut self,
+        driver: impl Future<Output = T> + Send + 'static,
+    ) -> tokio::task::JoinHandle<T> {
+        let event_waker = EventFdWaker::new(Arc::clone(self.shared.workers)).inspect_err(
+            |error| tracing::warn!(%error, "failed to create an eventfd; unbatched writes will use more CPU"),
+        );
+        tokio::spawn(on_one_worker(driver, event_waker.ok()))
+    }
+
+    async fn signal(&mut self) -> c_int {
+        let signal = self.shared.shutdown.wait().await;
+        self.shared.manager.enter(Stage::Stopping);
+        signal
+    }
+
+    fn serve(&mut self, member: &ServerContext<Lmdb>) {
+        if let Clients::Bound(sockets, info) = std::mem::replace(&mut self.clients, Clients::Closed) {
+            let closed = self.closing_clients.subscribe();
+            let serving = listeners::serve_clients(sockets, member, (self.metrics.clone(), info), self.config, &closed);
+            self.clients = Clients::Served(serving);
+        }
+        self.report_ready();
+        self.shared.manager.enter(Stage::Serving(member.driver().clone()));
+    }
+
+    async fn drain(&mut self) {
+        self.closing_clients.send_replace(true);
+        if let Clients::Served(serving) = std::mem::replace(&mut self.clients, Clients::Closed) {
+            serving.finished().await;
+        }
+    }
+
+    async fn disconnect(&mut self) {
+        self.network.set_peers(&[]);
+        self.closing_peers.send_replace(true);
+        // Monitoring connections are not drained, since scrapers retry.
+        self.monitors = None;
+        if let Some(peers) = self.peers.take() {
+            peers.finished().await;
+        }
+    }
+}
+
+impl Process<'_> {
+    /// Starts the password hashing threads: one per two CPUs, plus one for suspected brute-force attempts. All run at a
+    /// lower priority than request handling.
+    fn spawn_password_threads(&mut self, member: &ServerContext<Lmdb>) -> std::io::Result<()> {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
+        for lane in std::iter::repeat_n(Lane::Normal, threads).chain([Lane::LowPriority]) {
+            let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
+            let worker = async move {
+                priority::lower();
+                let verify: Verify = match lane {
+                    Lane::Normal => verify,
+                    Lane::LowPriority => |password, hash| priority::when_idle(|| verify(password, hash)),
+                };
+                passwords.run_worker(lane, verify, driver.stopped()).await;
+            };
+            self.run_blocking("detcd-password", worker)?;
+        }
+        // The last thread is not joined: on a busy machine, its idle-priority hash can take many seconds.
+        self.threads.pop();
+        Ok(())
+    }
+
+    fn report_ready(&mut self) {
+        let seconds = self.started.elapsed().as_secs_f64();
+        self.counters.update(|journal| journal.on_ready(seconds));
+        self.metrics.ready(seconds);
+        tracing::info!(urls = url::join(&self.config.urls.listen_client), "ready to serve client requests");
+        start_lines::serving(self.config);
+    }
+}
+
+/// Builds the peer transport, the snapshot receiver, and the driver's connection to the transport.
+fn build_network(
+    config: &Config,
+    booted: &Booted<RealDisk, Lmdb>,
+    dialer: &Dialer,
+    memory: MemoryBudget,
+) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
+    let (inbox, arrivals) = inbox_with_budget(memory);
+    let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
+    let (receiver, receiver_handle) = receiver(*booted.wal.disk(), &config.data.paths.snap());
+    let store = booted.store.clone();
+    let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
+    let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
+    let counts = Arc::new(PeerCounters::default());
+    let network = Network::new(directory.clone(), inbox, receiver_handle, members, (&urls, dialer.clone()), counts);
+    let initial_peers =
+        booted.existing_members.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
+    let peers = Peers { transport: Arc::new(network.clone()), inbox: arrivals, directory, initial_peers };
+    (network, receiver, peers)
+}

@@ -1,0 +1,136 @@
+//! Receives Raft messages from a peer on the two streams that this member dials.
+//!
+//! A stream that fails, stays silent for too long or carries malformed data is closed and redialed after a delay,
+//! indefinitely.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::http::{Request, StatusCode};
+use bytes::Bytes;
+use detcd_common::log::repeats::LogLimiter;
+use detcd_io::memory::Consumer;
+use detcd_io::peer::Incoming;
+use detcd_io::peer::stream::{Decoder, Kind};
+use detcd_io::stats::add;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming as Body;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::client::{Connection, full_body, read_body, status_error};
+use super::remote::Remote;
+use super::{headers, timeouts};
+use crate::platform::one_worker::on_one_worker;
+
+/// Maximum number of distinct errors logged per stream and rate-limit interval.
+const LOGGED_ERRORS_MAX: usize = 8;
+
+/// Dials and reads one stream, reconnecting until the peer is stopped.
+pub(super) async fn run(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiver<bool>) {
+    let mut log_limiter = LogLimiter::new(LOGGED_ERRORS_MAX);
+    loop {
+        let earliest_redial = Instant::now() + timeouts::REDIAL;
+        let result = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = remote.shared.inbox.closed() => return,
+            result = dial_and_read(&remote, kind) => result,
+        };
+        if let Err(error) = result.map_err(|error| error.to_string())
+            && log_limiter.should_log(error.clone())
+        {
+            tracing::warn!("remote-peer-id" = %remote.id(), stream = kind.path(), error, "peer became inactive");
+        }
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            _ = async { tokio::join!(sleep_until(earliest_redial), remote.backoff().wait()) } => {}
+        }
+    }
+}
+
+async fn dial_and_read(remote: &Remote, kind: Kind) -> io::Result<()> {
+    let Some(url) = remote.url() else {
+        return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "peer has no usable URL"));
+    };
+    let result = Connection::open_without_task(&remote.dialer, &url).await;
+    let (mut connection, io_future) = result.inspect_err(|error| remote.on_failure(&url, error))?;
+    let read_stream = async {
+        let body = open(remote, kind, &mut connection).await.inspect_err(|error| remote.on_failure(&url, error))?;
+        remote.backoff().reset();
+        let _inbound = remote.track_inbound_stream();
+        tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
+        read_messages(remote, kind, body).await
+    };
+    // Both run on one task, because each wakes the other for every message. A connection error surfaces in the body.
+    let drive_io = async {
+        io_future.await;
+        std::future::pending().await
+    };
+    let both = async {
+        tokio::select! {
+            biased;
+            never = drive_io => never,
+            result = read_stream => result,
+        }
+    };
+    on_one_worker(both, None).await
+}
+
+/// Requests a stream from the peer.
+async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::Result<Body> {
+    let shared = &remote.shared;
+    let request = shared.with_identity(Request::get(format!("{}{:x}", kind.path(), remote.local().0)));
+    let request = request.header(headers::TO, headers::id_value(remote.id().0)).body(full_body(Bytes::new()));
+    let response = connection.send(request.map_err(io::Error::other)?, timeouts::read()).await?;
+    if !headers::supports_streams(response.headers()) {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, "peer reports no version that supports streams"));
+    }
+    match response.status() {
+        StatusCode::OK => Ok(response.into_body()),
+        StatusCode::GONE => {
+            // Delivery fails only if the driver has stopped.
+            let _ = shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, "peer reports that this member was removed"))
+        }
+        status => {
+            let text = read_body(response).await.unwrap_or_default();
+            let text = String::from_utf8_lossy(text.get(..200).unwrap_or(&text)).trim_end().to_owned();
+            Err(status_error(status, &text))
+        }
+    }
+}
+
+async fn read_messages(remote: &Remote, kind: Kind, mut body: Body) -> io::Result<()> {
+    let mut decoder = Decoder::new(kind, remote.id(), remote.local());
+    // A member has two streams, each with at most one frame in progress.
+    let mut charge = remote.shared.inbox.memory().open(Consumer::Peers);
+    loop {
+        charge.set(decoder.buffered_bytes());
+        let frame = match timeout(timeouts::read(), body.frame()).await {
+            Ok(Some(frame)) => frame.map_err(io::Error::other)?,
+            Ok(None) => return Ok(()),
+            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "stream read timed out")),
+        };
+        let Ok(bytes) = frame.into_data() else { continue };
+        decoder.feed(&bytes);
+        add(&remote.traffic.received_bytes, bytes.len() as u64);
+        let malformed = |error| {
+            add(&remote.traffic.received_failures, 1);
+            io::Error::new(io::ErrorKind::InvalidData, error)
+        };
+        while let Some(received) = decoder.read().map_err(malformed)? {
+            match received.accept_from(remote.id(), remote.local()) {
+                Ok(None) => remote.shared.counts.on_heartbeat(),
+                Ok(Some(message)) => {
+                    let incoming = Incoming::Message { from: remote.id(), message };
+                    if remote.shared.inbox.deliver(incoming).await.is_err() {
+                        return Ok(());
+                    }
+                }
+                Err(reason) => tracing::debug!("remote-peer-id" = %remote.id(), %reason, "dropped Raft message"),
+            }
+        }
+    }
+}

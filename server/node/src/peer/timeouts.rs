@@ -1,0 +1,45 @@
+//! Timeouts and intervals of the peer transport, modelled on etcd's.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use detcd_services::config::PeerTimeouts;
+
+/// Timeout for establishing a connection.
+pub(super) const DIAL: Duration = Duration::from_secs(2);
+/// Minimum interval between attempts to open a stream.
+pub(super) const REDIAL: Duration = Duration::from_millis(100);
+/// The longest backoff after a rejection.
+pub(super) const REDIAL_MAX: Duration = Duration::from_secs(5);
+/// Interval between stream heartbeats, short enough for the smallest allowed read timeout.
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(PeerTimeouts::MIN.read.as_millis() as u64 / 3);
+/// Timeout for the response to a posted message.
+pub(super) const POST: Duration = Duration::from_secs(10);
+/// Timeout for the response after a snapshot's last byte. The receiver writes and fsyncs everything before it responds.
+pub(super) const SNAPSHOT_RESPONSE: Duration = Duration::from_secs(5 * 60);
+/// Timeout for a response from a peer's member API.
+pub(super) const RESPONSE: Duration = Duration::from_secs(5);
+/// Timeout for a peer to hash its keys.
+pub(super) const HASH: Duration = Duration::from_secs(60);
+/// Timeout for this member to apply everything that was committed when a lease query arrived, as in etcd.
+pub(super) const LEASE: Duration = Duration::from_secs(1);
+/// Timeout for flushing the messages queued for a peer that is being stopped.
+pub(super) const FINAL_FLUSH: Duration = Duration::from_secs(1);
+
+/// Applies to every connection of the process.
+static CONFIGURED: OnceLock<PeerTimeouts> = OnceLock::new();
+
+/// Sets the timeouts from the flags. Must be called before the first connection.
+pub fn configure(timeouts: PeerTimeouts) {
+    CONFIGURED.set(timeouts).expect("a process is configured once");
+}
+
+/// Timeout for any data to arrive on a stream, or for more of a body.
+pub(super) fn read() -> Duration {
+    CONFIGURED.get().unwrap_or(&PeerTimeouts::MIN).read
+}
+
+/// Timeout for a write to make progress.
+pub(super) fn write() -> Duration {
+    CONFIGURED.get().unwrap_or(&PeerTimeouts::MIN).write
+}

@@ -1,0 +1,11 @@
+//! Process-level concerns: threads, signals, memory, file descriptors and systemd.
+
+pub mod allocator;
+pub(crate) mod descriptors;
+pub mod memory_lock;
+mod monitor_timer;
+pub(crate) mod one_worker;
+pub(crate) mod priority;
+pub mod signals;
+pub(crate) mod systemd;
+pub(crate) mod worker_threads;

@@ -1,0 +1,115 @@
+//! Signal handling.
+//!
+//! A dedicated thread handles SIGTERM, SIGINT and SIGHUP from the start of the process. A running member is notified
+//! and shuts down gracefully; further signals have no effect. A member that is still starting or restarting may be
+//! blocked on anything, so the process exits immediately, as it always does on SIGQUIT. This is safe because startup
+//! tolerates an interruption at any point, as by a power loss.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nix::libc::{self, c_int};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::iterator::Signals;
+use tokio::sync::watch;
+
+/// Signals sent by log rotation, timers and resource limits. They terminate a process by default, but the Go runtime
+/// ignores them, and so etcd does.
+const IGNORED: [c_int; 9] = [
+    libc::SIGUSR1,
+    libc::SIGUSR2,
+    libc::SIGALRM,
+    libc::SIGVTALRM,
+    libc::SIGPROF,
+    libc::SIGXCPU,
+    libc::SIGXFSZ,
+    libc::SIGIO,
+    libc::SIGPWR,
+];
+
+/// Ignores a signal from now on. Returns whether it was already ignored.
+#[expect(unsafe_code, reason = "no safe API ignores a signal, and a handler would interrupt system calls")]
+fn ignore(signal: c_int) -> bool {
+    // SAFETY: no code runs when an ignored signal arrives.
+    unsafe { libc::signal(signal, libc::SIG_IGN) == libc::SIG_IGN }
+}
+
+/// Tracks whether a shutdown signal has arrived. Clones share the state.
+#[derive(Clone, Debug)]
+pub struct ShutdownSignal {
+    received: watch::Receiver<Option<c_int>>,
+    is_running: Arc<AtomicBool>,
+}
+
+/// While this guard exists, a signal triggers a graceful shutdown instead of an immediate exit.
+#[derive(Debug)]
+pub(crate) struct RunningGuard<'a>(&'a ShutdownSignal);
+
+impl ShutdownSignal {
+    /// Starts the signal thread, and ignores the signals that etcd ignores. `exit` terminates the process with a
+    /// signal.
+    ///
+    /// # Errors
+    /// The thread cannot be spawned.
+    pub fn listen(exit: fn(c_int)) -> io::Result<Self> {
+        // The first real-time signal is left out because it also terminates etcd.
+        for signal in IGNORED.into_iter().chain(libc::SIGRTMIN() + 1..=libc::SIGRTMAX()) {
+            ignore(signal);
+        }
+        let mut signals = Signals::new([SIGINT, SIGTERM, SIGQUIT])?;
+        // Under `nohup`, SIGHUP stays ignored.
+        if !ignore(SIGHUP) {
+            signals.add_signal(SIGHUP)?;
+        }
+        let (sender, received) = watch::channel(None);
+        let shutdown = Self { received, is_running: Arc::default() };
+        let is_running = Arc::clone(&shutdown.is_running);
+        let handle_signals = move || {
+            for signal in signals.forever() {
+                if signal == SIGQUIT {
+                    // The sender wants to inspect the process in its current state, so skip the graceful shutdown.
+                    exit(signal);
+                }
+                let is_first = sender.send_if_modified(|current| current.replace(signal).is_none());
+                if is_first {
+                    tracing::info!(signal, "received signal; shutting down...");
+                }
+                if !is_running.load(Ordering::SeqCst) {
+                    exit(signal);
+                }
+            }
+        };
+        std::thread::Builder::new().name("detcd-signals".to_owned()).spawn(handle_signals)?;
+        Ok(shutdown)
+    }
+
+    /// Takes signals from the returned sender instead of the system, for a member that shares its process.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn from_channel() -> (watch::Sender<Option<c_int>>, Self) {
+        let (sender, received) = watch::channel(None);
+        (sender, Self { received, is_running: Arc::default() })
+    }
+
+    /// Marks the member as running until the guard is dropped.
+    pub(crate) fn mark_running(&self) -> RunningGuard<'_> {
+        self.is_running.store(true, Ordering::SeqCst);
+        RunningGuard(self)
+    }
+
+    /// Waits for a shutdown signal and returns it.
+    pub(crate) async fn wait(&self) -> c_int {
+        let received = self.received.clone().wait_for(Option::is_some).await.ok().and_then(|signal| *signal);
+        match received {
+            Some(signal) => signal,
+            // Not reached in practice: the signal thread never exits.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for RunningGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_running.store(false, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,28 @@
+//! Memory budget metrics, by consumer.
+
+use detcd_io::memory::{Consumer, MemoryBudget};
+use detcd_io::store::backend::Backend;
+use detcd_services::context::ServerContext;
+
+use super::families::Families;
+
+pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
+    let budget = member.driver().memory();
+    // These two enforce their limits themselves.
+    budget.record(Consumer::Apply, member.store().pending().1);
+    budget.record(Consumer::WatchCache, member.store().recent_bytes());
+    let mut gauges = |name, help, bytes: fn(&MemoryBudget, Consumer) -> usize| {
+        let mut series = out.gauges(name, help);
+        for consumer in Consumer::ALL {
+            series.gauge(&[("consumer", consumer.name())], bytes(budget, consumer) as f64);
+        }
+    };
+    gauges("etcd_server_memory_budget_bytes", "A consumer's share of --memory-budget.", MemoryBudget::limit);
+    gauges("etcd_server_memory_used_bytes", "Bytes currently held by a consumer.", MemoryBudget::used);
+    gauges("etcd_server_memory_peak_bytes", "Peak bytes held by a consumer.", MemoryBudget::peak);
+    let help = "Requests and watches refused because a consumer's share was exhausted.";
+    let mut series = out.counters("etcd_server_memory_refusals_total", help);
+    for consumer in Consumer::ALL {
+        series.count(&[("consumer", consumer.name())], budget.refusals(consumer));
+    }
+}

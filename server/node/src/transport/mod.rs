@@ -1,0 +1,16 @@
+//! Sockets and the protocols on top of them. Only [`sockets`] knows the underlying type of a connection.
+
+pub(crate) mod channel;
+pub(crate) mod connection_limit;
+pub(crate) mod dialer;
+pub(crate) mod http1_head;
+pub(crate) mod local;
+mod pings;
+pub(crate) mod resolver;
+pub(crate) mod sockets;
+pub(crate) mod streams;
+pub(crate) mod takeover;
+pub(crate) mod tls;
+pub(crate) mod unread_body;
+pub(crate) mod upload;
+pub(crate) mod write_buffer;

@@ -1,0 +1,391 @@
+//! JSON Web Tokens: stateless tokens that identify a user by a signature.
+//!
+//! Signing methods, claims and options match etcd's, so detcd and etcd members accept each other's tokens.
+//!
+//! Invariant: a token is accepted only if it is signed with the configured method, whatever its `alg` header claims.
+
+use std::fmt::{self, Debug, Display, Formatter};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use detcd_common::tls::files::parse_lenient;
+use detcd_core::auth::AuthInfo;
+use p256::pkcs8::spki::SubjectPublicKeyInfoRef;
+use ring::hmac;
+use ring::rand::SystemRandom;
+use ring::signature::{self as signatures, Ed25519KeyPair, KeyPair as _, RsaEncoding, RsaKeyPair, RsaParameters};
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use x509_parser::pem::Pem;
+
+/// An error loading the signing or verification keys.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum KeyError {
+    /// Unknown signing method.
+    #[error("auth: invalid auth signature method")]
+    Method,
+    /// No key file was given, or it is empty.
+    #[error("auth: missing key data")]
+    Missing,
+    /// The public and private keys are not a pair.
+    #[error("auth: public and private keys don't match")]
+    Mismatch,
+    /// `priv-key` has no readable key for this method.
+    #[error("auth: priv-key holds no private key for this sign-method (PEM, not encrypted; RSA from 2048 bits on)")]
+    Private,
+    /// `pub-key` has no readable key for this method.
+    #[error("auth: pub-key holds no public key for this sign-method (PEM: a public key or a certificate)")]
+    Public,
+}
+
+type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
+type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
+
+/// Signing and verification functions. `sign` is `None` without a private key.
+struct Keys {
+    sign: Option<Sign>,
+    verify: Verify,
+}
+
+/// Signs and verifies tokens.
+pub struct Jwt {
+    method: String,
+    ttl: Duration,
+    keys: Keys,
+    /// SHA-256 of the key files, for equality checks.
+    digest: [u8; 32],
+}
+
+impl Debug for Jwt {
+    /// Omits the keys.
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Jwt").field("method", &self.method).field("ttl", &self.ttl).finish_non_exhaustive()
+    }
+}
+
+impl PartialEq for Jwt {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.method, self.ttl, self.digest) == (&other.method, other.ttl, other.digest)
+    }
+}
+
+impl Eq for Jwt {}
+
+impl Jwt {
+    /// Creates a provider from the contents of the key files. Pass an empty slice for a key that was not given.
+    ///
+    /// # Errors
+    /// [`KeyError`].
+    pub fn new(method: &str, ttl: Duration, (public, private): (&[u8], &[u8])) -> Result<Self, KeyError> {
+        let keys = load_keys(method, public, private)?;
+        let mut digest = Sha256::new();
+        for part in [public, private] {
+            digest.update((part.len() as u64).to_le_bytes());
+            digest.update(part);
+        }
+        Ok(Self { method: method.to_owned(), ttl, keys, digest: digest.finalize().into() })
+    }
+
+    /// Signs a token for a user. Returns `None` if this member has no signing key.
+    #[must_use]
+    pub fn sign(&self, info: &AuthInfo, now: Duration) -> Option<String> {
+        let sign = self.keys.sign.as_ref()?;
+        let expires_at = (now + self.ttl).as_secs();
+        let header = json!({ "alg": self.method, "typ": "JWT" });
+        let claims = json!({ "exp": expires_at, "revision": info.revision, "username": info.username });
+        let message = format!("{}.{}", encode_segment(&header), encode_segment(&claims));
+        let signature = sign(message.as_bytes())?;
+        Some(format!("{message}.{}", BASE64.encode(signature)))
+    }
+
+    /// Verifies a token. Returns its user and the auth revision at which it was issued.
+    #[must_use]
+    pub fn verify(&self, token: &str, now: Duration) -> Option<AuthInfo> {
+        let (message, signature) = token.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        if decode_segment(header)?.get("alg")?.as_str() != Some(self.method.as_str()) {
+            return None;
+        }
+        if !(self.keys.verify)(message.as_bytes(), &BASE64.decode(signature).ok()?) {
+            return None;
+        }
+        let claims = decode_segment(claims)?;
+        let now = now.as_secs_f64();
+        // Both claims are optional, but must be numbers if present.
+        let expires_at = claims.get("exp").map_or(Some(f64::INFINITY), Value::as_f64)?;
+        let not_before = claims.get("nbf").map_or(Some(0.0), Value::as_f64)?;
+        if expires_at <= now || now < not_before {
+            return None;
+        }
+        let revision = claims.get("revision")?.as_f64()?;
+        // Real revisions never exceed 2^53, and the cast saturates negative values to zero.
+        Some(AuthInfo { username: claims.get("username")?.as_str()?.to_owned(), revision: revision as u64 })
+    }
+}
+
+fn encode_segment(value: &impl Display) -> String {
+    BASE64.encode(value.to_string())
+}
+
+fn decode_segment(part: &str) -> Option<Value> {
+    serde_json::from_slice(&BASE64.decode(part).ok()?).ok()
+}
+
+fn load_keys(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+    match method {
+        "HS256" => hmac_keys(hmac::HMAC_SHA256, private),
+        "HS384" => hmac_keys(hmac::HMAC_SHA384, private),
+        "HS512" => hmac_keys(hmac::HMAC_SHA512, private),
+        "RS256" => rsa(&signatures::RSA_PKCS1_SHA256, &signatures::RSA_PKCS1_2048_8192_SHA256, public, private),
+        "RS384" => rsa(&signatures::RSA_PKCS1_SHA384, &signatures::RSA_PKCS1_2048_8192_SHA384, public, private),
+        "RS512" => rsa(&signatures::RSA_PKCS1_SHA512, &signatures::RSA_PKCS1_2048_8192_SHA512, public, private),
+        "PS256" => rsa(&signatures::RSA_PSS_SHA256, &signatures::RSA_PSS_2048_8192_SHA256, public, private),
+        "PS384" => rsa(&signatures::RSA_PSS_SHA384, &signatures::RSA_PSS_2048_8192_SHA384, public, private),
+        "PS512" => rsa(&signatures::RSA_PSS_SHA512, &signatures::RSA_PSS_2048_8192_SHA512, public, private),
+        "ES256" => p256(public, private),
+        "ES384" => p384(public, private),
+        "ES512" => p521(public, private),
+        "EdDSA" => ed25519(public, private),
+        _ => Err(KeyError::Method),
+    }
+}
+
+fn hmac_keys(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<Keys, KeyError> {
+    if secret.is_empty() {
+        return Err(KeyError::Missing);
+    }
+    let key = hmac::Key::new(algorithm, secret);
+    let signing_key = key.clone();
+    Ok(Keys {
+        sign: Some(Box::new(move |message| Some(hmac::sign(&signing_key, message).as_ref().to_vec()))),
+        verify: Box::new(move |message, signature| hmac::verify(&key, message, signature).is_ok()),
+    })
+}
+
+/// Parses the private key of a PEM file. Returns `None` if no file was given.
+fn private_key<K>(pem: &[u8], parse: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K>) -> Result<Option<K>, KeyError> {
+    if pem.is_empty() {
+        return Ok(None);
+    }
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| KeyError::Private)?;
+    parse(&key).ok_or(KeyError::Private).map(Some)
+}
+
+/// Extracts the raw public key (a curve point or the RSA modulus and exponent) from a PEM file. Returns `None` if no
+/// file was given.
+fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
+    if pem.is_empty() {
+        return Ok(None);
+    }
+    let key_info = match (SubjectPublicKeyInfoDer::from_pem_slice(pem), CertificateDer::from_pem_slice(pem)) {
+        (Ok(key_info), _) => key_info.to_vec(),
+        (_, Ok(certificate)) => parse_lenient(&certificate).ok_or(KeyError::Public)?.public_key().raw.to_vec(),
+        (Err(_), Err(_)) => {
+            let mut blocks = Pem::iter_from_buffer(pem).map_while(Result::ok);
+            let pkcs1 = blocks.find(|block| block.label == "RSA PUBLIC KEY").ok_or(KeyError::Public)?;
+            // Some tools put a SubjectPublicKeyInfo under this label, and Go accepts that.
+            let wrapped = SubjectPublicKeyInfoRef::try_from(pkcs1.contents.as_slice());
+            return Ok(Some(wrapped.map_or(&pkcs1.contents[..], |info| info.subject_public_key.raw_bytes()).to_vec()));
+        }
+    };
+    let info = SubjectPublicKeyInfoRef::try_from(key_info.as_slice()).map_err(|_| KeyError::Public)?;
+    Ok(Some(info.subject_public_key.raw_bytes().to_vec()))
+}
+
+/// Selects the verification key. If both are present, the key derived from the private key must equal the given one.
+fn verification_key(derived: Option<Vec<u8>>, given: Option<Vec<u8>>) -> Result<Vec<u8>, KeyError> {
+    match (derived, given) {
+        (None, None) => Err(KeyError::Missing),
+        (Some(derived), Some(given)) if derived != given => Err(KeyError::Mismatch),
+        (Some(derived), _) => Ok(derived),
+        (None, Some(given)) => Ok(given),
+    }
+}
+
+fn rsa(
+    encoding: &'static dyn RsaEncoding,
+    parameters: &'static RsaParameters,
+    public: &[u8],
+    private: &[u8],
+) -> Result<Keys, KeyError> {
+    let pair = private_key(private, |key| match key {
+        PrivateKeyDer::Pkcs1(der) => RsaKeyPair::from_der(der.secret_pkcs1_der()).ok(),
+        PrivateKeyDer::Pkcs8(der) => RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok(),
+        _ => None,
+    })?;
+    let derived = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let key = signatures::UnparsedPublicKey::new(parameters, verification_key(derived, public_key(public)?)?);
+    let sign = pair.map(|pair| -> Sign {
+        Box::new(move |message| {
+            let mut signature = vec![0; pair.public().modulus_len()];
+            pair.sign(encoding, &SystemRandom::new(), message, &mut signature).ok()?;
+            Some(signature)
+        })
+    });
+    Ok(Keys { sign, verify: Box::new(move |message, signature| key.verify(message, signature).is_ok()) })
+}
+
+fn ed25519(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+    let pair = private_key(private, |key| match key {
+        PrivateKeyDer::Pkcs8(der) => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok(),
+        _ => None,
+    })?;
+    let derived = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let public = verification_key(derived, public_key(public)?)?;
+    if public.len() != signatures::ED25519_PUBLIC_KEY_LEN {
+        return Err(KeyError::Public);
+    }
+    let key = signatures::UnparsedPublicKey::new(&signatures::ED25519, public);
+    let sign = pair.map(|pair| -> Sign { Box::new(move |message| Some(pair.sign(message).as_ref().to_vec())) });
+    Ok(Keys { sign, verify: Box::new(move |message, signature| key.verify(message, signature).is_ok()) })
+}
+
+/// Defines the key loader for one ECDSA curve.
+macro_rules! curve {
+    ($name:ident) => {
+        fn $name(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+            use $name::ecdsa::signature::{Signer as _, Verifier as _};
+            use $name::ecdsa::{Signature, SigningKey, VerifyingKey};
+            use $name::pkcs8::DecodePrivateKey as _;
+
+            let pair = private_key(private, |key| {
+                let secret = match key {
+                    PrivateKeyDer::Sec1(der) => $name::SecretKey::from_sec1_der(der.secret_sec1_der()).ok()?,
+                    PrivateKeyDer::Pkcs8(der) => $name::SecretKey::from_pkcs8_der(der.secret_pkcs8_der()).ok()?,
+                    _ => return None,
+                };
+                SigningKey::from_slice(&secret.to_bytes()).ok()
+            })?;
+            let own = pair.as_ref().map(|pair| VerifyingKey::from(pair).to_encoded_point(false).as_bytes().to_vec());
+            let public = verification_key(own, public_key(public)?)?;
+            let key = VerifyingKey::from_sec1_bytes(&public).map_err(|_| KeyError::Public)?;
+            let sign = pair.map(|pair| -> Sign {
+                Box::new(move |said| {
+                    let signature: Signature = pair.try_sign(said).ok()?;
+                    Some(signature.to_bytes().to_vec())
+                })
+            });
+            let verify = move |said: &[u8], signature: &[u8]| {
+                Signature::from_slice(signature).is_ok_and(|signature| key.verify(said, &signature).is_ok())
+            };
+            Ok(Keys { sign, verify: Box::new(verify) })
+        }
+    };
+}
+
+curve!(p256);
+curve!(p384);
+curve!(p521);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Duration = Duration::from_secs(1_000_000);
+
+    /// Reads a key file generated by openssl.
+    fn key_file(name: &str) -> Vec<u8> {
+        std::fs::read(format!("{}/tests/jwt/{name}.pem", env!("CARGO_MANIFEST_DIR"))).expect("the key file exists")
+    }
+
+    fn info() -> AuthInfo {
+        AuthInfo { username: "u".to_owned(), revision: 7 }
+    }
+
+    fn jwt(method: &str, public: &[u8], private: &[u8]) -> Result<Jwt, KeyError> {
+        Jwt::new(method, Duration::from_mins(5), (public, private))
+    }
+
+    /// Each method is tested with its key files and with a token that etcd 3.7.4 signed using the same keys.
+    #[test]
+    fn every_method_signs_and_verifies_tokens() {
+        let etcd_tokens = include_str!("../../tests/jwt/tokens.txt");
+        for (method, key) in [
+            ("HS256", "secret"),
+            ("HS384", "secret"),
+            ("HS512", "secret"),
+            ("RS256", "rsa"),
+            ("RS384", "rsa"),
+            ("RS512", "rsa-pkcs1"),
+            ("PS256", "rsa"),
+            ("PS384", "rsa"),
+            ("PS512", "rsa"),
+            ("ES256", "p256"),
+            ("ES384", "p384"),
+            ("ES512", "p521"),
+            ("EdDSA", "ed25519"),
+        ] {
+            let private = key_file(key);
+            let signer = jwt(method, b"", &private).expect(method);
+            let token = signer.sign(&info(), NOW).expect(method);
+            let mut verifiers = vec![jwt(method, b"", &private).expect(method)];
+            if key != "secret" {
+                let public = key_file(&format!("{}-public", key.trim_end_matches("-pkcs1")));
+                assert!(jwt(method, &public, &private).is_ok(), "{method}: the keys match");
+                let verify_only = jwt(method, &public, b"").expect(method);
+                assert_eq!(verify_only.sign(&info(), NOW), None, "{method}");
+                verifiers.push(verify_only);
+            }
+            let line = etcd_tokens.lines().find_map(|line| line.strip_prefix(&format!("{method} ")));
+            for verifier in verifiers {
+                assert_eq!(verifier.verify(&token, NOW), Some(info()), "{method}");
+                assert_eq!(verifier.verify(&token, NOW + Duration::from_mins(5)), None, "{method}: expired");
+                let signed = token.rsplit_once('.').expect("three parts").0;
+                assert_eq!(verifier.verify(&format!("{signed}."), NOW), None, "{method}: without a signature");
+                let tampered = token.replacen("eyJ", "eyK", 2);
+                assert_eq!(verifier.verify(&tampered, NOW), None, "{method}: tampered");
+                let root = AuthInfo { username: "root".to_owned(), revision: 6 };
+                let etcd_token = line.expect("tokens.txt has the method");
+                assert!(
+                    verifier.verify(etcd_token, NOW).is_some_and(|info| info.username == root.username),
+                    "{method}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn public_key_may_be_certificate_or_pkcs1() {
+        for (method, public, private) in [
+            ("RS256", "rsa-certificate", "rsa"),
+            ("RS256", "rsa-public-pkcs1", "rsa"),
+            ("ES256", "p256-certificate", "p256"),
+        ] {
+            let token = jwt(method, &key_file(public), &key_file(private)).expect(public).sign(&info(), NOW).unwrap();
+            assert_eq!(jwt(method, &key_file(public), b"").expect(public).verify(&token, NOW), Some(info()));
+        }
+    }
+
+    #[test]
+    fn invalid_or_mismatched_keys_are_rejected() {
+        let error = |method, public: &[u8], private: &[u8]| jwt(method, public, private).err();
+        let (rsa, ec_public, ec_private) = (key_file("rsa"), key_file("p256-public"), key_file("p256"));
+        assert_eq!(error("none", b"", b"x"), Some(KeyError::Method));
+        assert_eq!(error("HS256", b"", b""), Some(KeyError::Missing));
+        assert_eq!(error("RS256", b"", b""), Some(KeyError::Missing));
+        assert_eq!(error("RS256", b"", b"x"), Some(KeyError::Private));
+        assert_eq!(error("RS256", b"x", b""), Some(KeyError::Public));
+        assert_eq!(error("RS256", b"", &ec_private), Some(KeyError::Private));
+        assert_eq!(error("ES384", b"", &ec_private), Some(KeyError::Private));
+        assert_eq!(error("RS256", &ec_public, &rsa), Some(KeyError::Mismatch));
+        assert_eq!(error("ES384", &ec_public, b""), Some(KeyError::Public));
+    }
+
+    /// Algorithm confusion: a token signed with the public key as an HMAC secret must be rejected.
+    #[test]
+    fn token_cannot_choose_signing_method() {
+        let public = key_file("rsa-public");
+        let forged = jwt("HS256", b"", &public).expect("valid HMAC secret").sign(&info(), NOW).expect("signed");
+        let verifier = jwt("RS256", &public, b"").expect("a key");
+        assert_eq!(verifier.verify(&forged, NOW), None);
+        let none = format!(
+            "{}.{}.",
+            encode_segment(&json!({"alg": "none"})),
+            encode_segment(&json!({"username": "root", "revision": 1}))
+        );
+        assert_eq!(verifier.verify(&none, NOW), None);
+    }
+}

@@ -1,0 +1,271 @@
+//! The server configuration: complete, validated, and independent of the source it came from.
+//!
+//! Invariant: a [`Config`] has passed every check that does not need the disk, and all its defaults are resolved.
+//! Reading it has no side effects: warnings are returned as log lines and errors as values.
+//!
+//! - [`mod@read`]: merges flags, environment variables and the config file
+//! - [`validate`]: etcd's validation rules and error texts
+//! - [`logging`], [`tls`], [`discovery`]: the options of each area
+//! - [`features`]: feature gates
+//! - [`build`]: converts flag values into a `Config`, and rejects unsupported options
+//! - [`refused`]: configuration errors and their exit codes
+
+pub mod build;
+pub mod discovery;
+pub mod features;
+pub mod fuzz;
+pub mod logging;
+mod memory;
+pub mod read;
+pub mod refused;
+mod strict;
+pub mod tls;
+mod tokens;
+pub mod validate;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use detcd_common::log::{Format, Line, Output, Severity};
+use detcd_core::memory::Shares;
+use detcd_core::mvcc::auto_compact::Retention;
+use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::options::StartOptions;
+use detcd_io::boot::url::Url;
+use detcd_io::store::online_copy::ChunkLimits;
+use detcd_io::store::overlay::OverlayLimits;
+use detcd_io::workers::apply::ApplyBudget;
+use detcd_io::workers::compact::CompactionPace;
+
+use crate::auth::authenticator::TokenKind;
+use crate::watch;
+
+pub use features::Features;
+pub use read::{read, read_bytes};
+pub use refused::Refused;
+pub use tls::Tls;
+
+/// Everything that the operator configures for a member.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Config {
+    /// The member's identity and cluster bootstrap options.
+    pub start_options: StartOptions,
+    pub data: Data,
+    pub urls: Urls,
+    pub sockets: Sockets,
+    pub raft: Raft,
+    pub limits: Limits,
+    pub store: Store,
+    pub watch: Watch,
+    pub logging: Logging,
+    pub warnings: Warnings,
+    pub auth: Auth,
+    pub features: Features,
+}
+
+/// Data directories and file retention.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Data {
+    /// The data directory and the WAL directory.
+    pub paths: MemberPaths,
+    /// Whether a graceful shutdown leaves a database that etcd opens in place.
+    pub exports_on_stop: bool,
+    /// The number of applied entries between snapshots.
+    pub snapshot_entries: u64,
+    /// The number of entries retained for slow followers to catch up.
+    pub catch_up_entries: u64,
+    /// The number of WAL segments to retain; 0 is unlimited.
+    pub wals_max: u64,
+    /// The number of snapshot files to retain; 0 is unlimited.
+    pub snapshots_max: u64,
+    /// Disables fsync. A machine crash can then lose acknowledged writes.
+    pub unsafe_no_fsync: bool,
+}
+
+/// Listen and advertise URLs. Every list is sorted and deduplicated.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Urls {
+    pub listen_peer: Vec<Url>,
+    pub listen_client: Vec<Url>,
+    /// If not empty, HTTP is served here instead of on the gRPC listeners.
+    pub listen_client_http: Vec<Url>,
+    /// Listeners that serve only metrics and health.
+    pub listen_metrics: Vec<Url>,
+    pub advertise_peer: Vec<Url>,
+    pub advertise_client: Vec<Url>,
+    /// The discovery service that finds the other initial members, if they are not listed.
+    pub discovery: Option<discovery::Discovery>,
+}
+
+/// Socket and TLS options.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Sockets {
+    /// `SO_REUSEPORT`: several processes may listen on one address.
+    pub reuse_port: bool,
+    /// `SO_REUSEADDR`: an address can be bound while connections of its previous owner are still closing.
+    pub reuse_address: bool,
+    pub tls: Tls,
+    /// The source address for peer connections. With `None`, the OS chooses.
+    pub local_address: Option<IpAddr>,
+}
+
+/// gRPC keepalive settings for client connections. All durations are non-zero.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Keepalive {
+    /// The idle time after which the server pings the client.
+    pub interval: Duration,
+    /// How long to wait for the ping response before closing the connection.
+    pub timeout: Duration,
+    /// The minimum interval between pings from a client with an open request.
+    pub client_interval: Duration,
+}
+
+/// Thresholds for logging slow requests, and the metrics level.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Warnings {
+    /// The threshold for applying a request or executing a read.
+    pub apply: Duration,
+    /// The threshold for a whole unary request.
+    pub unary_request: Duration,
+    /// Whether per-method request latency metrics are exported.
+    pub extensive_metrics: bool,
+}
+
+/// Settings that apply while authentication is enabled.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Auth {
+    pub tokens: TokenKind,
+    /// How long an unused simple token stays valid.
+    pub token_ttl: Duration,
+    /// The base-2 logarithm of the number of bcrypt rounds.
+    pub bcrypt_cost: u32,
+}
+
+/// Raft timing and election settings.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Raft {
+    /// The heartbeat interval, which is one tick.
+    pub heartbeat: Duration,
+    /// The minimum election timeout.
+    pub election: Duration,
+    /// The election timeout in ticks, rounded down.
+    pub election_ticks: u64,
+    /// Whether a member runs a pre-vote before it campaigns.
+    pub pre_vote: bool,
+    /// Whether the first election timeout after a start is shortened.
+    pub initial_election_tick_advance: bool,
+    pub timeouts: PeerTimeouts,
+}
+
+/// How long a peer connection may stall before it is closed.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct PeerTimeouts {
+    pub read: Duration,
+    pub write: Duration,
+}
+
+impl PeerTimeouts {
+    /// The default and the minimum. Lower values are raised to it, as in etcd.
+    pub const MIN: Self = Self { read: Duration::from_secs(5), write: Duration::from_secs(5) };
+}
+
+/// Limits on clients and their requests.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Limits {
+    /// Whether membership changes that risk quorum loss are rejected.
+    pub strict_reconfig: bool,
+    /// The maximum number of operations in a transaction.
+    pub txn_ops_max: u64,
+    /// The maximum request size in bytes.
+    pub request_bytes_max: u64,
+    /// The maximum number of concurrent streams per connection.
+    pub streams_max: u32,
+    /// The backend size in bytes at which writes are rejected. A negative value disables the quota.
+    pub quota_bytes: i64,
+    /// The memory budget, by consumer.
+    pub memory: Shares,
+    pub keepalive: Keepalive,
+    pub http_access: HttpAccess,
+    /// Whether the gRPC JSON gateway is enabled.
+    pub json_gateway: bool,
+}
+
+/// CORS origins and the host allowlist for HTTP requests. `*` in a list allows everything.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct HttpAccess {
+    /// The allowed CORS origins (`--cors`).
+    pub origins: Vec<String>,
+    /// The allowed `Host` header values (`--host-whitelist`).
+    pub hosts: Vec<String>,
+}
+
+/// Backend settings: write batching, compaction and defragmentation.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Store {
+    /// The maximum time between commits.
+    pub batch_interval: Duration,
+    /// The maximum number of operations between commits.
+    pub batch_ops_max: u64,
+    /// The limit on applied data that is not yet durable. Has no flag.
+    pub overlay_max: OverlayLimits,
+    /// How much the driver applies before it yields to other work. Has no flag.
+    pub apply_budget: ApplyBudget,
+    /// The rate at which compaction deletes rows.
+    pub compaction_pace: CompactionPace,
+    /// The chunk size for copying the store. Has no flag.
+    pub copy_chunk: ChunkLimits,
+    /// The auto-compaction retention; `None` keeps all history.
+    pub retention: Option<Retention>,
+    /// Defragment after startup if at least this many bytes can be reclaimed; `None` disables this.
+    pub defragment_free_bytes: Option<u64>,
+    /// Whether the process's memory is locked into RAM.
+    pub memory_lock: bool,
+}
+
+/// Watch settings.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Watch {
+    /// The interval between progress notifications.
+    pub progress_interval: Duration,
+    /// Resource limits of the watch subsystem. Has no flag.
+    pub limits: watch::Limits,
+}
+
+/// Server log settings.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Logging {
+    /// The minimum severity that is logged.
+    pub threshold: Severity,
+    pub format: Format,
+    /// Every line is written to all of these.
+    pub outputs: Vec<Output>,
+}
+
+impl Default for Logging {
+    /// The settings used before the configuration is read, or if reading it fails.
+    fn default() -> Self {
+        Self { threshold: Severity::Info, format: Format::Json, outputs: vec![Output::Stderr] }
+    }
+}
+
+/// The action that the command line requests.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Request {
+    /// Print the help and exit successfully.
+    Help,
+    /// Print the version and exit successfully.
+    Version,
+    /// Start a member.
+    Start(Box<Config>),
+}
+
+/// The result of reading the configuration. `lines` must be logged whether or not it succeeded.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Outcome {
+    /// Messages to log once the logger is set up.
+    pub lines: Vec<Line>,
+    /// The flags that were set, with secrets removed.
+    pub settings: Vec<String>,
+    /// The action to take, or the configuration error.
+    pub result: Result<Request, Refused>,
+}

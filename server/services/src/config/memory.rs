@@ -1,0 +1,106 @@
+//! Resolves `--memory-budget`, which defaults to half of the memory available to the process.
+//!
+//! The other half is for the key index, allocator overhead and the store's page cache.
+
+use std::io;
+use std::path::Path;
+
+use detcd_common::log::{Line, Severity};
+use detcd_common::size;
+use detcd_core::memory::{BUDGET_BYTES_MIN, Shares};
+
+use super::validate::Invalid;
+use crate::flags::settings::Settings;
+
+/// Divides the budget among its consumers. `open` reads a file.
+pub(super) fn build(
+    settings: &Settings,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
+    lines: &mut Vec<Line>,
+) -> Result<Shares, Invalid> {
+    let text = settings.text("memory-budget");
+    let configured = if text.is_empty() { Some(0) } else { size::parse(text) };
+    let configured = configured.and_then(|bytes| usize::try_from(bytes).ok());
+    let configured = configured.filter(|bytes| *bytes == 0 || BUDGET_BYTES_MIN <= *bytes);
+    let configured = configured.ok_or_else(|| Invalid::MemoryBudget(text.to_owned()))?;
+    let available = available_memory(|path| String::from_utf8(open(path).ok()?).ok());
+    if configured == 0 {
+        return Ok(available.map_or_else(Shares::default, |bytes| Shares::of((bytes / 2).max(BUDGET_BYTES_MIN))));
+    }
+    if let Some(available) = available.filter(|available| *available < configured) {
+        let line = Line::new(Severity::Warn, "--memory-budget exceeds the memory available to the process");
+        let hint = "lower or remove the flag, or the member may be OOM-killed";
+        lines.push(line.with("available-bytes", available.to_string()).with("hint", hint));
+    }
+    Ok(Shares::of(configured))
+}
+
+/// The smallest of the machine's memory and the limits of the process's cgroup and its ancestors.
+fn available_memory(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
+    let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
+    let mut limits = Vec::from_iter(total.and_then(|kib| kib.parse::<usize>().ok()?.checked_mul(1024)));
+    for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
+        let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')) else {
+            continue;
+        };
+        let (root, files) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..]),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..])
+            }
+            _ => continue,
+        };
+        // The ancestors end with the mount point, which is a container's own cgroup if it has no cgroup namespace.
+        for directory in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit = |file: &&str| read(&Path::new(root).join(directory).join(file))?.trim().parse::<usize>().ok();
+            limits.extend(files.iter().filter_map(limit));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Request, read};
+
+    const MIB: usize = 1 << 20;
+    const MEMINFO: (&str, &str) = ("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n");
+
+    /// The budget in MiB, or the error.
+    fn budget(flag: &str, files: &[(&str, &str)]) -> Result<usize, String> {
+        let open = |path: &Path| {
+            let file = files.iter().find(|(name, _)| Path::new(name) == path);
+            file.map(|(_, text)| text.as_bytes().to_vec()).ok_or_else(|| io::ErrorKind::NotFound.into())
+        };
+        match read(&[format!("--memory-budget={flag}")], &[], open).result {
+            Ok(Request::Start(config)) => Ok(config.limits.memory.total() / MIB),
+            other => Err(format!("{other:?}")),
+        }
+    }
+
+    #[test]
+    fn default_budget_is_half_of_lowest_limit() {
+        assert_eq!(budget("", &[]), Ok(2048));
+        assert_eq!(budget("0", &[MEMINFO]), Ok(4096));
+        let v2 = ("/proc/self/cgroup", "0::/kubepods/pod/etcd\n");
+        let unlimited = ("/sys/fs/cgroup/kubepods/pod/etcd/memory.max", "max\n");
+        assert_eq!(budget("", &[MEMINFO, v2, unlimited]), Ok(4096));
+        let pod = ("/sys/fs/cgroup/kubepods/pod/memory.max", "1073741824\n");
+        assert_eq!(budget("", &[MEMINFO, v2, unlimited, pod]), Ok(512));
+        assert_eq!(budget("", &[MEMINFO, v2, ("/sys/fs/cgroup/memory.high", "1000\n")]), Ok(64));
+        let v1 = ("/proc/self/cgroup", "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n");
+        assert_eq!(budget("", &[MEMINFO, v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912")]), Ok(256));
+    }
+
+    #[test]
+    fn flag_overrides_default_budget_and_invalid_sizes_are_rejected() {
+        assert_eq!(budget("256MiB", &[MEMINFO]), Ok(256));
+        assert_eq!(budget("16Gi", &[MEMINFO]), Ok(16_384));
+        assert_eq!(budget("1.073741824e+09", &[MEMINFO]), Ok(1024));
+        for invalid in ["256", "-1", "much"] {
+            assert!(budget(invalid, &[]).unwrap_err().contains("MemoryBudget"), "{invalid}");
+        }
+    }
+}

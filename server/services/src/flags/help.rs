@@ -1,0 +1,97 @@
+//! The output of `--help` and `--version`, and the usage text for flag errors.
+//!
+//! Invariant: the help is generated from the flag table, so no flag can be missing. clap only formats it;
+//! `command_line.rs` explains why it does not parse.
+
+use std::fmt::Write as _;
+
+use clap::{Arg, Command};
+use detcd_common::program::VERSION;
+
+use super::table::{FLAGS, Flag, Support};
+
+/// The help text with all flags, for stdout.
+#[must_use]
+pub fn help() -> String {
+    let listed = FLAGS.iter().filter(|flag| !flag.help.is_empty());
+    let mut command = Command::new("detcd")
+        .about("Runs a member of an etcd cluster")
+        .after_help("Every flag except --version has an environment variable, such as ETCD_DATA_DIR for --data-dir.")
+        .override_usage("detcd [flags]")
+        .disable_help_flag(true)
+        .disable_version_flag(true)
+        .term_width(120)
+        .args(listed.map(argument));
+    command.render_help().to_string()
+}
+
+/// The short usage text, for stderr after a flag error.
+#[must_use]
+pub fn usage() -> &'static str {
+    "Usage:
+
+  detcd [flags]
+    Start a member.
+
+  detcd --version
+    Show the version.
+
+  detcd -h | --help
+    Show the flags.
+
+  detcd --config-file
+    Path to the configuration file. If one is given, other flags and environment variables are ignored.
+"
+}
+
+/// The four lines of `--version`, in etcd's format. `arch` is Go's name for the architecture.
+#[must_use]
+pub fn version(arch: &str) -> String {
+    let mut text = format!("etcd Version: {VERSION}\n");
+    let sha = option_env!("DETCD_GIT_SHA").unwrap_or("unknown");
+    let os = match std::env::consts::OS {
+        "macos" => "darwin",
+        os => os,
+    };
+    let detcd_version = env!("CARGO_PKG_VERSION");
+    writeln!(text, "Git SHA: {sha}\nGo Version: none (detcd {detcd_version}, Rust)\nGo OS/Arch: {os}/{arch}")
+        .expect("writing to a String cannot fail");
+    text
+}
+
+fn argument(flag: &'static Flag) -> Arg {
+    let help = match flag.support {
+        Support::Supported => flag.help.to_owned(),
+        Support::NoEffect(reason) => format!("has no effect: {reason}"),
+    };
+    let argument = Arg::new(flag.name).long(flag.name).help(help).help_heading(flag.group.title());
+    let argument = argument.value_name(if flag.is_boolean() { "true|false" } else { "value" });
+    if flag.default.is_empty() { argument } else { argument.default_value(flag.default) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn help_lists_every_flag_once() {
+        let help = help();
+        for flag in FLAGS.iter().filter(|flag| !flag.help.is_empty()) {
+            let option = format!("--{} <", flag.name);
+            assert_eq!(help.matches(&option).count(), 1, "{option}");
+        }
+        assert!(!help.contains("--cluster-active-size"));
+        assert!(help.contains("[default: http://localhost:2379]"));
+    }
+
+    #[test]
+    fn version_output_matches_etcd_format() {
+        let text = version("amd64");
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(lines.len(), 4);
+        assert_eq!(lines[0], "etcd Version: 3.7.5");
+        assert!(lines[1].starts_with("Git SHA: "));
+        assert!(lines[2].starts_with("Go Version: "));
+        assert!(lines[3].ends_with("/amd64") && lines[3].starts_with("Go OS/Arch: "));
+    }
+}

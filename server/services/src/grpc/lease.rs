@@ -1,0 +1,170 @@
+//! The Lease gRPC service.
+
+use detcd_common::status;
+use detcd_core::apply::permit::Action;
+use detcd_core::ids::LeaseId;
+use detcd_core::reply::Reply;
+use detcd_io::codec::entry::Field;
+use detcd_io::mutants::mutated;
+use detcd_io::store::backend::Backend;
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::lease_server::Lease;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::auth::Caller;
+use crate::context::{ServerContext, respond};
+use crate::lease::LeaseInfo;
+use crate::quota::Cost;
+
+/// The number of responses that may be queued on a keep-alive stream. Beyond that, its requests are no longer read.
+const KEEP_ALIVES_MAX: usize = 16;
+
+/// Implements the Lease service for a member.
+pub struct LeaseService<B> {
+    member: ServerContext<B>,
+}
+
+impl<B: Backend> LeaseService<B> {
+    #[must_use]
+    pub const fn new(member: ServerContext<B>) -> Self {
+        Self { member }
+    }
+
+    /// Proposes a request for an authenticated caller. The header has the revision at which the entry was applied,
+    /// because clients use a revoke's header as the revision of its deletes.
+    async fn apply(
+        &self,
+        caller: &Caller,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<(Option<pb::ResponseHeader>, Reply), Status> {
+        let _permit = self.member.permit(caller, Action::Authenticated).await?;
+        let applied = self.member.propose(caller, field, message).await?;
+        let reply = applied.reply.map_err(|reason| status::status(status::rejected(reason)))?;
+        if mutated!(LeaseHeaderCurrent) {
+            return Ok((self.header(), reply));
+        }
+        Ok((Some(self.member.header(applied.revision)), reply))
+    }
+
+    /// Grants a lease on behalf of `caller`.
+    pub(super) async fn grant(
+        &self,
+        caller: &Caller,
+        mut request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
+        self.member.check_quota(Cost::LEASE).await?;
+        if request.id == 0 {
+            request.id = self.generate_lease_id();
+        }
+        let (header, reply) = self.apply(caller, Field::LeaseGrant, &request).await?;
+        let Reply::LeaseGrant(granted) = reply else { unreachable!("expected a LeaseGrant reply, got {reply:?}") };
+        self.member.recheck_quota(Cost::LEASE).await?;
+        Ok(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
+    }
+
+    /// A header with the current revision, for requests that do not go through the Raft log.
+    fn header(&self) -> Option<pb::ResponseHeader> {
+        header(&self.member)
+    }
+
+    /// Generates a positive lease ID from the request ID generator, for a grant that specifies none.
+    fn generate_lease_id(&self) -> i64 {
+        loop {
+            let id = (self.member.driver().ticket().0 & (u64::MAX >> 1)).cast_signed();
+            if id != 0 {
+                return id;
+            }
+        }
+    }
+}
+
+fn header<B: Backend>(member: &ServerContext<B>) -> Option<pb::ResponseHeader> {
+    Some(member.header(member.store().current()))
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Lease for LeaseService<B> {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        respond(self.grant(&caller, request.into_inner()).await?)
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        let (header, _) = self.apply(&caller, Field::LeaseRevoke, request.get_ref()).await?;
+        respond(pb::LeaseRevokeResponse { header })
+    }
+
+    type LeaseKeepAliveStream = ReceiverStream<Result<pb::LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        let (responses, stream) = mpsc::channel(KEEP_ALIVES_MAX);
+        let member = self.member.clone();
+        let requests = request.into_inner();
+        tokio::spawn(async move {
+            if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &responses)).await {
+                // The client may have disconnected.
+                let _ = responses.send(Err(status)).await;
+            }
+        });
+        respond(ReceiverStream::new(stream))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<pb::LeaseTimeToLiveRequest>,
+    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        let lease = self.member.lease_time_to_live(&caller, LeaseId(id), keys).await?;
+        let response = pb::LeaseTimeToLiveResponse { header: self.header(), id, ..Default::default() };
+        let response = match lease {
+            None => pb::LeaseTimeToLiveResponse { ttl: -1, ..response },
+            Some(LeaseInfo { remaining_ttl, ttl, keys }) => {
+                pb::LeaseTimeToLiveResponse { ttl: remaining_ttl, granted_ttl: ttl, keys, ..response }
+            }
+        };
+        self.member.reply_budget().respond(response).await
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        let leases =
+            self.member.list_leases(&caller).await?.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+        self.member.reply_budget().respond(pb::LeaseLeasesResponse { header: self.header(), leases }).await
+    }
+}
+
+/// Responds to each keep-alive in order until the client ends the stream. As in etcd, the header is taken before the
+/// renewal.
+async fn keep_alive<B: Backend>(
+    member: &ServerContext<B>,
+    caller: &Caller,
+    mut requests: Streaming<pb::LeaseKeepAliveRequest>,
+    responses: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
+) -> Result<(), Status> {
+    while let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? {
+        let header = header(member);
+        let ttl = member.renew_lease(caller, LeaseId(id)).await?;
+        if responses.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
+            return Ok(());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Streams a snapshot to a client: etcd's database file in chunks, followed by its SHA-256.
+//!
+//! The file is complete before the first chunk is sent, so a slow client holds only a file on disk and one chunk in
+//! memory.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_common::status::{self, Refused};
+use detcd_io::copier::{CopyError, StoreCopy};
+use detcd_io::store::backend::Backend;
+use detcd_proto::etcdserverpb as pb;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use crate::auth::Administrator;
+use crate::context::ServerContext;
+
+/// Same chunk size as in etcd.
+const CHUNK_BYTES: usize = 32 * 1024;
+/// Size of one file read.
+const READ_BYTES: usize = 8 * CHUNK_BYTES;
+
+/// Pause after each read, so that a fast client does not monopolize the CPU. Limits throughput to about 100 MB/s.
+const READ_PAUSE: Duration = Duration::from_millis(2);
+
+/// How long a client may stall. Its snapshot file is then dropped, to free disk space and make way for waiting clients.
+const SEND_TIMEOUT: Duration = Duration::from_mins(5);
+
+pub(super) type ChunkSender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
+
+/// Creates a snapshot file that includes everything applied so far.
+pub(super) async fn create<B: Backend>(member: &ServerContext<B>, _: &Administrator) -> Result<StoreCopy, Status> {
+    let flushed = tokio::time::timeout(member.limits().timeout, member.driver().flush()).await;
+    match flushed {
+        Ok(flushed) => flushed.map_err(|error| status::status(status::propose_error(error)))?,
+        // The store cannot commit the applied entries because the disk is full.
+        Err(_) => return Err(Refused::Timeout.into()),
+    }
+    member.maintenance().copier.create().await.map_err(to_status)
+}
+
+fn to_status(error: CopyError) -> Status {
+    match error {
+        CopyError::Stopping => Refused::Stopped.into(),
+        CopyError::TooMany => status::status(status::propose_error(detcd_io::handle::ProposeError::TooManyRequests)),
+        CopyError::TooSlow => unreachable!("client snapshots are written to files"),
+        CopyError::Failed(fault) => {
+            tracing::error!(%fault, "failed to create a snapshot of the store");
+            Status::unknown(fault.to_string())
+        }
+    }
+}
+
+/// Streams the snapshot until it is complete or the client stops reading.
+pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSender) {
+    let mut hash = Sha256::new();
+    let (size, mut sent) = (snapshot.size_bytes(), 0);
+    while sent < size {
+        let bytes = match snapshot.read(sent, READ_BYTES).await {
+            Ok(bytes) if bytes.is_empty() => {
+                let message = format!("snapshot file is truncated at byte {sent} of {size}");
+                return drop(sender.send(Err(Status::internal(message))).await);
+            }
+            Ok(bytes) => bytes,
+            Err(error) => return drop(sender.send(Err(to_status(error))).await),
+        };
+        hash.update(&bytes);
+        for blob in split_chunks(bytes) {
+            sent += blob.len() as u64;
+            let chunk =
+                pb::SnapshotResponse { header: None, remaining_bytes: size - sent, blob, version: version.clone() };
+            match tokio::time::timeout(SEND_TIMEOUT, sender.send(Ok(chunk))).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return,
+                Err(_) => {
+                    tracing::warn!(sent, size, "aborted snapshot stream: client is not reading");
+                    drop(snapshot);
+                    let status = Status::deadline_exceeded("snapshot aborted: the client stopped reading for too long");
+                    return drop(sender.send(Err(status)).await);
+                }
+            }
+        }
+        tokio::time::sleep(READ_PAUSE).await;
+    }
+    // Free the disk space now, in case the client never reads the final message.
+    drop(snapshot);
+    let blob = Bytes::copy_from_slice(&hash.finalize());
+    let _ = sender.send(Ok(pb::SnapshotResponse { header: None, remaining_bytes: 0, blob, version })).await;
+}
+
+fn split_chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let next = bytes.split_to(bytes.len().min(CHUNK_BYTES));
+        (!next.is_empty()).then_some(next)
+    })
+}

@@ -1,0 +1,347 @@
+//! Lease renewal and TTL queries, shared by the Lease service and other users of leases.
+//!
+//! A renewal does not go through the Raft log. The lessor either responds immediately or names a prerequisite:
+//! confirming leadership, or clearing a checkpointed TTL. It is then called again, because state observed before a wait
+//! is stale after it (etcd issue 20590).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_common::status::{self, Refused};
+use detcd_core::apply::permit::Action;
+use detcd_core::auth::AuthInfo;
+use detcd_core::ids::{LeaseId, MemberId, Term};
+use detcd_core::lease::Renewal;
+use detcd_io::codec::entry::{self, Field};
+use detcd_io::handle::ProposeError;
+use detcd_io::limits;
+use detcd_io::mutants::mutated;
+use detcd_io::store::backend::Backend;
+use detcd_io::workers::leases;
+use detcd_proto::etcdserverpb as pb;
+use tonic::Status;
+
+use crate::auth::{Caller, Permit};
+use crate::cluster::forward::ForwardFuture;
+use crate::context::ServerContext;
+use crate::respond::reply_budget::ReplyPermit;
+
+/// Interval for polling the local lessor.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Delay before retrying a request that the leader did not answer.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeouts for checking whether the other members clear checkpoints, and for committing the TTL checkpoint.
+const PEER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The leader's view of a lease.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct LeaseInfo {
+    /// Remaining TTL in whole seconds. Zero if the lease has expired but is not revoked yet.
+    pub remaining_ttl: i64,
+    /// Granted TTL in seconds.
+    pub ttl: i64,
+    /// The attached keys in key order, if requested.
+    pub keys: Vec<Bytes>,
+}
+
+impl<B: Backend> ServerContext<B> {
+    /// Renews a lease and returns its TTL in seconds, or zero if the lease does not exist. Forwards the request if
+    /// another member is the leader.
+    ///
+    /// # Errors
+    /// The caller lacks permission for the lease's keys, or there is no confirmed leader within the request timeout.
+    pub async fn renew_lease(&self, caller: &Caller, id: LeaseId) -> Result<i64, Status> {
+        let renewal = async {
+            loop {
+                let _permit = self.permit_lease(caller, Action::RenewLease(id), id).await?;
+                match self.remote_leader() {
+                    Some((leader, urls)) => {
+                        match self.unless_leader_changes(leader, self.forward().renew_lease(urls, id)).await {
+                            Some(ttl) => return Ok(ttl.unwrap_or(0)),
+                            None => tokio::time::sleep(RETRY_DELAY).await,
+                        }
+                    }
+                    None => match self.try_renewal(id).await? {
+                        Some(ttl) => return Ok(ttl),
+                        None => tokio::time::sleep(POLL_INTERVAL).await,
+                    },
+                }
+            }
+        };
+        self.with_request_timeout(renewal).await.unwrap_or_else(|| Err(self.lessor_timeout_error()))
+    }
+
+    /// Applies the request timeout, and returns `None` if it expires. Fails early if the driver stops, since no
+    /// response can arrive then.
+    async fn with_request_timeout<T>(
+        &self,
+        future: impl Future<Output = Result<T, Status>>,
+    ) -> Option<Result<T, Status>> {
+        tokio::select! {
+            biased;
+            result = tokio::time::timeout(self.limits().timeout, future) => result.ok(),
+            () = self.driver().stopped() => Some(Err(Refused::Stopped.into())),
+        }
+    }
+
+    /// Renews a lease for a peer that believes this member is the leader. Never forwards the request.
+    ///
+    /// # Errors
+    /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.
+    pub async fn renew_lease_locally(&self, id: LeaseId) -> Result<i64, Status> {
+        let renewal = async {
+            while self.driver().gauges().leader_term().is_some() {
+                match self.try_renewal(id).await? {
+                    Some(ttl) => return Ok(ttl),
+                    None => tokio::time::sleep(POLL_INTERVAL).await,
+                }
+            }
+            Err(Refused::NotPrimary.into())
+        };
+        self.with_request_timeout(renewal).await.unwrap_or_else(|| Err(Refused::NotPrimary.into()))
+    }
+
+    /// Makes one attempt on the local lessor. `None` means that the caller should retry.
+    async fn try_renewal(&self, id: LeaseId) -> Result<Option<i64>, Status> {
+        match self.store().renew_lease(id) {
+            Renewal::Renewed { ttl } => return Ok(Some(ttl)),
+            // The lease may have been granted through a member that applies faster than this one.
+            Renewal::Missing => match self.driver().read_barrier_urgently().await {
+                Ok(_) => {}
+                Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
+                Err(_) => return Ok(None),
+            },
+            Renewal::ConfirmLeadership(term) => self.confirm_leadership(term).await?,
+            Renewal::ClearCheckpoint(term) => self.clear_checkpoint(term, id).await?,
+            Renewal::Revoking | Renewal::NotLeading => return Ok(None),
+        }
+        // The state observed before the wait is stale, so check again.
+        Ok(match self.store().renew_lease(id) {
+            Renewal::Renewed { ttl } => Some(ttl),
+            Renewal::Missing => Some(0),
+            Renewal::ConfirmLeadership(_) | Renewal::ClearCheckpoint(_) | Renewal::Revoking | Renewal::NotLeading => {
+                None
+            }
+        })
+    }
+
+    /// The leader's ID and peer URLs, if another member is the leader.
+    fn remote_leader(&self) -> Option<(MemberId, Vec<String>)> {
+        let leader = self.driver().gauges().leader().filter(|&leader| leader != self.identity().member)?;
+        self.store().membership().get(leader).map(|member| (leader, member.peer_urls.clone()))
+    }
+
+    /// Waits for the response from `leader`. Returns `None` if the request fails or the leader changes: a hung or
+    /// partitioned leader could otherwise block the caller until the lease expires.
+    async fn unless_leader_changes<T>(&self, leader: MemberId, request: ForwardFuture<T>) -> Option<T> {
+        let leader_changed = async {
+            while self.driver().gauges().leader() == Some(leader) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = request => result.ok(),
+            () = leader_changed => None,
+        }
+    }
+
+    /// Returns a lease's TTL and optionally its keys, or `None` if the lease does not exist. Forwards the request if
+    /// another member is the leader.
+    ///
+    /// # Errors
+    /// The caller lacks permission for the requested keys, there is no leader within the request timeout, or the leader
+    /// changed.
+    pub async fn lease_time_to_live(
+        &self,
+        caller: &Caller,
+        id: LeaseId,
+        wants_keys: bool,
+    ) -> Result<Option<LeaseInfo>, Status> {
+        let action = if wants_keys { Action::ReadLease(id) } else { Action::Authenticated };
+        let permit = self.permit_lease(caller, action, id).await?;
+        let info = self.lease_time_to_live_from_leader(id, wants_keys).await?;
+        if wants_keys {
+            self.recheck(&permit)?;
+        }
+        if let Some(LeaseInfo { keys, .. }) = &info
+            && !keys.is_empty()
+        {
+            // The leader may know of keys that were attached after the check, or that this member has not applied yet.
+            let _permit = self.permit(caller, Action::ReadKeys(keys)).await?;
+        }
+        Ok(info)
+    }
+
+    /// Lists all leases. The caller needs read permission for the keys of each.
+    ///
+    /// # Errors
+    /// The caller lacks that permission.
+    pub async fn list_leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, Status> {
+        let identity_permit = self.permit(caller, Action::Authenticated).await?;
+        let leases = self.store().leases();
+        if self.store().is_auth_enabled() {
+            for &id in &leases {
+                let _permit = self.permit(caller, Action::ReadLease(id)).await?;
+            }
+        }
+        self.recheck(&identity_permit)?;
+        Ok(leases)
+    }
+
+    /// Checks a permission that depends on a lease's keys. If the lease is unknown, first catches up with the leader,
+    /// since it may have been granted through a faster member.
+    async fn permit_lease(&self, caller: &Caller, action: Action<'_>, id: LeaseId) -> Result<Permit, Status> {
+        if self.store().is_auth_enabled() && self.store().lease(id).is_none() {
+            self.read_barrier(caller).await?;
+        }
+        self.permit(caller, action).await
+    }
+
+    async fn lease_time_to_live_from_leader(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseInfo>, Status> {
+        let query = async {
+            while !self.store().is_primary_lessor() {
+                if let Some((leader, urls)) = self.remote_leader() {
+                    match self
+                        .unless_leader_changes(leader, self.forward().lease_time_to_live(urls, id, wants_keys))
+                        .await
+                    {
+                        Some(info) => return Ok(info),
+                        None => tokio::time::sleep(RETRY_DELAY).await,
+                    }
+                } else {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            }
+            self.lease_time_to_live_locally(id, wants_keys).await
+        };
+        self.with_request_timeout(query).await.unwrap_or_else(|| Err(self.lessor_timeout_error()))
+    }
+
+    /// Queries the local lessor only, without forwarding.
+    ///
+    /// # Errors
+    /// This member is no longer the leader, or is stopping.
+    pub async fn lease_time_to_live_locally(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseInfo>, Status> {
+        let barrier = self.driver().read_barrier_urgently().await;
+        barrier.map_err(|error| status::status(status::propose_error(error)))?;
+        let Some(row) = self.store().lease(id) else { return Ok(None) };
+        let mut reply_permit = self.reply_budget().permit();
+        let mut keys = if wants_keys { self.lease_keys(id, &mut reply_permit).await? } else { Vec::new() };
+        if mutated!(LastKeyUntold) {
+            keys.pop();
+        }
+        match self.store().lease_remaining_millis(id) {
+            Some(remaining_millis) => {
+                Ok(Some(LeaseInfo { remaining_ttl: whole_seconds(remaining_millis), ttl: row.ttl, keys }))
+            }
+            None if self.store().is_primary_lessor() => Ok(None),
+            None => Err(status::status(status::propose_error(ProposeError::LeaderChanged))),
+        }
+    }
+
+    async fn lease_keys(&self, id: LeaseId, reply_permit: &mut ReplyPermit<'_>) -> Result<Vec<Bytes>, Status> {
+        let mut keys: Vec<Bytes> = Vec::new();
+        let mut bytes = 0;
+        loop {
+            let after = keys.last().cloned();
+            let chunk = self.store().lease_keys(id, after.as_deref(), limits::READ_KEYS_PER_STEP);
+            let is_last = chunk.len() < limits::READ_KEYS_PER_STEP;
+            bytes += chunk.iter().map(|key| key.len() + size_of::<Bytes>()).sum::<usize>();
+            reply_permit.grow_to(bytes).await.map_err(|error| self.reply_budget().refuse(error, None))?;
+            keys.extend(chunk);
+            if is_last {
+                return Ok(keys);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Confirms with a ReadIndex request that this member is the leader in `term`, and notifies the lessor.
+    async fn confirm_leadership(&self, term: Term) -> Result<(), Status> {
+        let started = self.store().lease_time();
+        match self.driver().read_barrier_urgently().await {
+            Ok(_) if self.driver().gauges().leader_term() == Some(term) => {
+                self.store().on_leadership_confirmed(term, started)
+            }
+            Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
+            Ok(_) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+        Ok(())
+    }
+
+    /// Proposes clearing the lease's checkpointed TTL, in `term`. The next call to the lessor shows whether that
+    /// succeeded.
+    async fn clear_checkpoint(&self, term: Term, id: LeaseId) -> Result<(), Status> {
+        let checkpoints = vec![pb::LeaseCheckpoint { id: id.0, remaining_ttl: 0 }];
+        let message = pb::LeaseCheckpointRequest { checkpoints };
+        let ticket = self.driver().ticket();
+        let payload = entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message);
+        match self.driver().propose_urgently(ticket, payload, Some(term)).await {
+            Ok(_) => {}
+            Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+        Ok(())
+    }
+
+    /// Checkpoints the remaining TTL of every lease in the Raft log, if this member is the leader. Called before a
+    /// graceful shutdown or a leadership transfer. The next leader grants no more than the checkpointed TTL, so leases
+    /// expire however often the leader changes. Best effort, with a timeout.
+    ///
+    /// Skipped while any member runs etcd. Unless its `LeaseCheckpoint` feature gate is on, an etcd leader renews a
+    /// lease only for the checkpointed TTL, so a holder that expects the full TTL would lose the lease.
+    pub async fn checkpoint_leases(&self) {
+        let (store, driver) = (self.store().clone(), self.driver().clone());
+        let has_leases_to_checkpoint =
+            !driver.is_closed() && driver.gauges().leader_term().is_some() && !store.leases().is_empty();
+        if has_leases_to_checkpoint && self.others_clear_checkpoints().await {
+            // A separate task, because the caller may be cancelled.
+            let task = tokio::spawn(leases::checkpoint_all(store, driver, CHECKPOINT_TIMEOUT));
+            task.await.expect("a panic aborts the process");
+        }
+    }
+
+    /// Whether all other members report that they clear a lease's checkpoint before renewing it.
+    async fn others_clear_checkpoints(&self) -> bool {
+        let membership = self.store().membership();
+        let others = membership.iter().filter(|member| member.id != self.identity().member);
+        let check = async {
+            for other in others {
+                if self.forward().clears_checkpoints(other.peer_urls.clone()).await != Ok(true) {
+                    tracing::info!(member = %other.id, "skipped lease TTL checkpoint: peer may not clear it on renewal");
+                    return false;
+                }
+            }
+            true
+        };
+        tokio::time::timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(false)
+    }
+
+    /// The error to return when no lessor responded in time.
+    fn lessor_timeout_error(&self) -> Status {
+        let gauges = self.driver().gauges();
+        match gauges.leader() {
+            None => Refused::NoLeader.into(),
+            Some(_) if gauges.leader_term().is_some() => Refused::NotPrimary.into(),
+            Some(_) => Refused::Timeout.into(),
+        }
+    }
+}
+
+/// Rounds a remaining TTL down to whole seconds. Only the leader rounds, and only once. Some time has always passed
+/// since the last renewal, so a fresh 10-second lease reports 9.
+fn whole_seconds(millis: u64) -> i64 {
+    i64::try_from(millis.saturating_sub(1) / 1000).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_ttl_rounds_down_like_etcd() {
+        assert_eq!([0, 1, 999, 1_000, 1_001, 10_000].map(whole_seconds), [0, 0, 0, 0, 1, 9]);
+    }
+}

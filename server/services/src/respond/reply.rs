@@ -1,0 +1,309 @@
+//! Converts the engine's replies into etcd responses: revisions are resolved to rows, and ranges inside transactions
+//! are evaluated at their read points.
+//!
+//! Rows are read here, outside apply and only on the responding member, in bounded batches with a yield between them.
+
+use std::sync::Arc;
+
+use detcd_common::status;
+use detcd_core::apply::permit::Action;
+use detcd_core::command::RangeRequest;
+use detcd_core::ids::Revision;
+use detcd_core::mvcc::range::{RESULT_OVERHEAD_BYTES, STEP_BYTES};
+use detcd_core::mvcc::{KeyValue, Progress, RangeRead, RangeReply, ReadPoint, View as _};
+use detcd_core::reply::{DeleteRangeReply, OpReply, PutReply, RangeAt, Rejected, TxnReply};
+use detcd_io::clock::Instant;
+use detcd_io::coop;
+use detcd_io::limits;
+use detcd_io::mutants::mutated;
+use detcd_io::stats::{add, slow};
+use detcd_io::store::ReadView;
+use detcd_io::store::backend::Backend;
+use detcd_io::store::compaction::Pin;
+use detcd_proto::{etcdserverpb as pb, mvccpb};
+use tonic::{Response, Status};
+
+use crate::auth::Caller;
+use crate::context::ServerContext;
+use crate::respond::chunked_reply::{AcceptsChunks, CHUNKING_THRESHOLD_BYTES, EncodedLists, HasLists, ListKind};
+use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
+use crate::timeline::Phase;
+
+/// The fixed cost that a previous key-value adds to a batch: reading a row is as much work as copying this many bytes.
+const ROW_COST_BYTES: usize = 8 << 10;
+
+/// Converts a stored key-value to its protobuf form.
+#[must_use]
+pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
+    mvccpb::KeyValue {
+        key: kv.key,
+        create_revision: kv.created,
+        mod_revision: kv.modified,
+        version: kv.version,
+        value: kv.value,
+        lease: kv.lease.0,
+    }
+}
+
+fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
+}
+
+/// Builds the response to one request, and holds its memory charge until dropped.
+pub struct ReplyBuilder<'a, B> {
+    member: &'a ServerContext<B>,
+    view: ReadView<B>,
+    permit: ReplyPermit<'a>,
+    /// The revision of the write being responded to; `None` for a read.
+    applied_revision: Option<i64>,
+    held_bytes: usize,
+    /// Bytes read since the last yield, not counting the intermediate steps of a range.
+    bytes_since_yield: usize,
+    chunks: Option<AcceptsChunks>,
+    lists: EncodedLists,
+}
+
+impl<'a, B: Backend> ReplyBuilder<'a, B> {
+    /// Creates a builder over the current store view. With `chunks`, a large response is complete only after
+    /// [`Self::respond`].
+    #[must_use]
+    pub fn new(member: &'a ServerContext<B>, chunks: Option<AcceptsChunks>) -> Self {
+        let (view, permit) = (member.store().view(), member.reply_budget().permit());
+        Self {
+            member,
+            view,
+            permit,
+            applied_revision: None,
+            held_bytes: 0,
+            bytes_since_yield: 0,
+            chunks,
+            lists: EncodedLists::default(),
+        }
+    }
+
+    /// Marks this as the response to a write that was applied at `revision`.
+    #[must_use]
+    pub const fn after_write(mut self, revision: i64) -> Self {
+        self.applied_revision = Some(revision);
+        self
+    }
+
+    /// Finishes the response, which keeps its memory charge until the client has read it.
+    ///
+    /// # Errors
+    /// The response exceeds the maximum gRPC message size.
+    pub fn respond<T: HasLists>(self, mut message: T) -> Result<Response<T>, Status> {
+        let chunked = self.lists.finish(&mut message)?;
+        let mut response = Response::new(message);
+        let charge = self.permit.into_charge();
+        if let Some(chunked) = chunked {
+            chunked.hold(charge, self.member.reply_budget().clone());
+            response.extensions_mut().insert(chunked);
+        } else if let Some(shared_permit) = charge.map(|charge| SharedPermit::new(charge.into())) {
+            if mutated!(ReplyRoomKept) {
+                std::mem::forget(Arc::clone(&shared_permit));
+            }
+            response.extensions_mut().insert(shared_permit);
+        }
+        Ok(response)
+    }
+
+    #[must_use]
+    pub const fn view(&self) -> &ReadView<B> {
+        &self.view
+    }
+
+    /// Runs a range read to completion.
+    async fn range(&mut self, mut read: RangeRead) -> Result<RangeReply, Status> {
+        add(&self.member.store().stats().ranges, 1);
+        let base_bytes = self.held_bytes;
+        loop {
+            let progress = read.advance(&self.view, limits::READ_KEYS_PER_STEP);
+            self.charge_to(base_bytes + read.memory_bytes()).await?;
+            match progress.map_err(|fault| self.member.fail(fault))? {
+                Progress::Done(mut reply) => {
+                    self.encode_if_large(ListKind::Range, || std::mem::take(&mut reply.kvs));
+                    self.lists.end_list();
+                    self.maybe_yield(read.held_bytes()).await;
+                    return Ok(reply);
+                }
+                Progress::Rejected(reason) => return Err(status::status(status::rejected(reason))),
+                Progress::More => {
+                    self.encode_if_large(ListKind::Range, || read.take_results());
+                    coop::yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// Moves the key-values read so far out of the reply and encodes them, if the response is chunked.
+    fn encode_if_large(&mut self, kind: ListKind, take: impl FnOnce() -> Vec<KeyValue>) {
+        if self.chunks.is_some() && CHUNKING_THRESHOLD_BYTES <= self.held_bytes {
+            self.lists.extend(kind, &take().into_iter().map(key_value).collect::<Vec<_>>());
+        }
+    }
+
+    /// Counts `bytes` as read, and yields once a full batch has been read.
+    async fn maybe_yield(&mut self, bytes: usize) {
+        self.bytes_since_yield += bytes;
+        if STEP_BYTES <= self.bytes_since_yield {
+            self.bytes_since_yield = 0;
+            coop::yield_now().await;
+        }
+    }
+
+    async fn charge_to(&mut self, bytes: usize) -> Result<(), Status> {
+        self.held_bytes = bytes;
+        let result = self.permit.grow_to(bytes).await;
+        result.map_err(|reason| self.member.reply_budget().refuse(reason, self.applied_revision))
+    }
+
+    /// Evaluates a range of a transaction at its read point. The response header has only a revision.
+    async fn range_at(&mut self, range_at: &RangeAt) -> Result<pb::RangeResponse, Status> {
+        let read = RangeRead::new(&range_at.request, &range_at.point)
+            .map_err(|reason| status::status(status::rejected(reason)))?;
+        let mut response = range_response(self.range(read).await?);
+        let revision = response.header.take().map_or(0, |header| header.revision);
+        response.header = revision_header(revision);
+        Ok(response)
+    }
+
+    /// Builds the response to a put, standalone or in a transaction.
+    ///
+    /// # Errors
+    /// A fatal local error, or the previous value exceeds the memory budget.
+    pub async fn put(&mut self, reply: &PutReply) -> Result<pb::PutResponse, Status> {
+        let prev_kv = self.previous_kvs(ListKind::PutPrev, reply.prev.as_slice()).await?.pop();
+        Ok(pb::PutResponse { header: revision_header(reply.revision), prev_kv })
+    }
+
+    /// Reads the row that a command replaced. It is missing only if a compaction timed out waiting for this response.
+    fn previous_row(&self, revision: Revision) -> Result<KeyValue, Status> {
+        self.view.row(revision).map_err(|fault| {
+            let is_swept = revision <= Revision::end_of(self.view.physically_compacted());
+            if is_swept { status::status(status::rejected(Rejected::Compacted)) } else { self.member.fail(fault) }
+        })
+    }
+
+    /// Reads the rows that a command replaced, and returns those that were not already encoded into chunks.
+    async fn previous_kvs(&mut self, kind: ListKind, rows: &[Revision]) -> Result<Vec<mvccpb::KeyValue>, Status> {
+        let mut kvs = Vec::new();
+        for row in rows {
+            let kv = self.previous_row(*row)?;
+            let bytes = kv.key.len() + kv.value.len();
+            self.charge_to(self.held_bytes + bytes + RESULT_OVERHEAD_BYTES).await?;
+            kvs.push(kv);
+            if STEP_BYTES <= self.bytes_since_yield + bytes + ROW_COST_BYTES {
+                self.encode_if_large(kind, || std::mem::take(&mut kvs));
+            }
+            self.maybe_yield(bytes + ROW_COST_BYTES).await;
+        }
+        self.encode_if_large(kind, || std::mem::take(&mut kvs));
+        self.lists.end_list();
+        Ok(kvs.into_iter().map(key_value).collect())
+    }
+
+    /// Builds the response to a range delete.
+    ///
+    /// # Errors
+    /// A fatal local error, or the response exceeds the memory budget.
+    pub async fn delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, Status> {
+        let prev_kvs = self.previous_kvs(ListKind::DeletePrev, &reply.prev).await?;
+        Ok(pb::DeleteRangeResponse { header: revision_header(reply.revision), deleted: reply.deleted, prev_kvs })
+    }
+
+    /// Builds the response to a transaction, including nested transactions.
+    ///
+    /// # Errors
+    /// A fatal local error, or the response exceeds the memory budget.
+    pub async fn txn(&mut self, reply: &TxnReply) -> Result<pb::TxnResponse, Status> {
+        let mut responses = Vec::with_capacity(reply.responses.len());
+        for op in &reply.responses {
+            responses.push(self.op(op).await?);
+        }
+        Ok(pb::TxnResponse { header: revision_header(reply.revision), succeeded: reply.succeeded, responses })
+    }
+
+    async fn op(&mut self, op: &OpReply) -> Result<pb::ResponseOp, Status> {
+        use pb::response_op::Response;
+        let response = match op {
+            OpReply::Range(at) => Some(Response::ResponseRange(self.range_at(at).await?)),
+            OpReply::Put(reply) => Some(Response::ResponsePut(self.put(reply).await?)),
+            OpReply::DeleteRange(reply) => Some(Response::ResponseDeleteRange(self.delete_range(reply).await?)),
+            OpReply::Txn(reply) => Some(Response::ResponseTxn(Box::pin(self.txn(reply)).await?)),
+            OpReply::Empty => None,
+        };
+        Ok(pb::ResponseOp { response })
+    }
+}
+
+impl<B: Backend> ServerContext<B> {
+    /// Serves a validated range request and records its metrics. The returned builder holds the response's memory
+    /// charge. For `chunks`, see [`ReplyBuilder::new`].
+    ///
+    /// # Errors
+    /// No leader within the timeout, permission denied, an unavailable revision, or a fatal local error.
+    pub async fn range(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+        chunks: Option<AcceptsChunks>,
+    ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
+        let started = Instant::now();
+        let result = self.range_inner(caller, request, chunks).await;
+        let elapsed = started.elapsed();
+        self.counters().ranges.observe(result.is_ok(), elapsed);
+        self.store().stats().slow.observe(elapsed, || slow::describe_range(&request.key, &request.range_end));
+        result
+    }
+
+    /// Waits until a read may start. A linearizable read waits for ReadIndex; a serializable read waits only for a
+    /// snapshot installation in progress.
+    pub(crate) async fn wait_until_readable(
+        &self,
+        caller: &Caller,
+        is_serializable: bool,
+    ) -> Result<Option<Pin>, Status> {
+        if is_serializable {
+            return Ok(Some(self.store().pin_installed().await));
+        }
+        self.read_barrier(caller).await.map(|()| None)
+    }
+
+    async fn range_inner(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+        chunks: Option<AcceptsChunks>,
+    ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
+        let _pin = self.wait_until_readable(caller, request.serializable).await?;
+        let permit = self.permit(caller, Action::Range(request)).await?;
+        caller.enter(Phase::Store);
+        let started = Instant::now();
+        let mut builder = ReplyBuilder::new(self, chunks);
+        let mut point = ReadPoint::now(builder.view());
+        if request.serializable && mutated!(SerializableBehind) {
+            point.revision = point.compacted.max(point.revision - 1).max(1);
+            point.at = Revision::end_of(point.revision);
+        }
+        let result = match RangeRead::new(request, &point) {
+            Ok(read) => builder.range(read).await,
+            Err(reason) => Err(status::status(status::rejected(reason))),
+        };
+        self.store().stats().range.observe(result.is_ok(), started.elapsed());
+        caller.enter(Phase::Other);
+        self.recheck(&permit)?;
+        result.map(|reply| (reply, builder))
+    }
+}
+
+/// Converts a range result to its protobuf form. The header has only a revision.
+#[must_use]
+pub fn range_response(reply: RangeReply) -> pb::RangeResponse {
+    pb::RangeResponse {
+        header: revision_header(reply.revision),
+        kvs: reply.kvs.into_iter().map(key_value).collect(),
+        more: reply.more,
+        count: reply.count,
+    }
+}
