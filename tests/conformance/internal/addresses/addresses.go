@@ -1,4 +1,5 @@
-// Package addresses compares what both servers serve at each of their addresses, and to whom: gRPC, HTTP, metrics, pages in browsers.
+// Package addresses compares what etcd and detcd serve on each listen address, and to which clients: gRPC, HTTP,
+// metrics and cross-origin browser requests.
 package addresses
 
 import (
@@ -29,58 +30,58 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-const patience = 30 * time.Second
+const timeout = 30 * time.Second
 
-// setting is one way to start both servers, and what they are asked then.
+// setting is a set of flags for both servers, and the requests to send to them.
 type setting struct {
 	name string
-	// flags get the ports for HTTP and for metrics.
-	flags   func(http, metrics string) []string
-	answers func(server) []string
+	// flags receives the addresses for HTTP and for metrics.
+	flags func(http, metrics string) []string
+	probe func(server) []string
 }
 
-// server is one that runs.
+// server holds the addresses of a running server.
 type server struct {
 	client, http, metrics string
-	path                  string      // of a socket in the file system
-	secure                *tls.Config // of its clients; nil without TLS
+	path                  string      // path of the Unix socket
+	tlsConfig             *tls.Config // client configuration; nil without TLS
 }
 
 var settings = []setting{
 	{"apart", func(http, metrics string) []string {
 		return []string{"--listen-client-http-urls=http://" + http, "--listen-metrics-urls=http://" + metrics}
 	}, func(s server) []string {
-		return slices.Concat(s.paths(s.client), s.paths(s.http), s.paths(s.metrics), s.grpc(s.client), s.grpc(s.http), s.grpc(s.metrics))
+		return slices.Concat(s.probePaths(s.client), s.probePaths(s.http), s.probePaths(s.metrics), s.probeGRPC(s.client), s.probeGRPC(s.http), s.probeGRPC(s.metrics))
 	}},
 	{"together", func(_, metrics string) []string {
 		return []string{"--listen-metrics-urls=http://" + metrics}
 	}, func(s server) []string {
-		return slices.Concat(s.browsers(s.client), s.browsers(s.metrics), s.grpc(s.client))
+		return slices.Concat(s.probeBrowsers(s.client), s.probeBrowsers(s.metrics), s.probeGRPC(s.client))
 	}},
 	{"browsers", func(_, metrics string) []string {
 		return []string{"--listen-metrics-urls=http://" + metrics, "--cors=http://a.example:80,http://b.example:80", "--host-whitelist=localhost,a.example"}
 	}, func(s server) []string {
-		return slices.Concat(s.browsers(s.client), s.browsers(s.metrics), s.grpc(s.client))
+		return slices.Concat(s.probeBrowsers(s.client), s.probeBrowsers(s.metrics), s.probeGRPC(s.client))
 	}},
 	{"socket", func(http, _ string) []string {
 		return []string{"--listen-client-urls=unix://socket,http://" + http, "--advertise-client-urls=unix://socket"}
 	}, func(s server) []string {
-		return slices.Concat(s.paths("unix:"+s.path), s.grpc("unix:"+s.path))
+		return slices.Concat(s.probePaths("unix:"+s.path), s.probeGRPC("unix:"+s.path))
 	}},
 	{secureSocket, func(_, _ string) []string {
 		return []string{"--listen-client-urls=unixs://socket", "--advertise-client-urls=unixs://socket"}
 	}, func(s server) []string {
-		socket, plain, stranger := "unix:"+s.path, s, s
-		plain.secure, stranger.secure = nil, s.secure.Clone()
-		stranger.secure.Certificates = nil
-		return slices.Concat(s.paths(socket), s.grpc(socket), plain.grpc(socket), stranger.grpc(socket))
+		socket, plain, noCert := "unix:"+s.path, s, s
+		plain.tlsConfig, noCert.tlsConfig = nil, s.tlsConfig.Clone()
+		noCert.tlsConfig.Certificates = nil
+		return slices.Concat(s.probePaths(socket), s.probeGRPC(socket), plain.probeGRPC(socket), noCert.probeGRPC(socket))
 	}},
 }
 
-// secureSocket is the setting in which servers have a certificate, and ask for one.
+// secureSocket names the setting with TLS and client certificate authentication.
 const secureSocket = "unixs"
 
-// Run starts both servers in each setting and returns how many answers agreed, and the others.
+// Run starts both servers in each setting and returns the number of matching responses, and the differences.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
 	dir, err := os.MkdirTemp(root, "addresses-")
 	if err != nil {
@@ -91,77 +92,79 @@ func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, 
 		if ctx.Err() != nil {
 			break
 		}
-		var theirs, ours []string
-		var theirErr, ourErr error
-		var both sync.WaitGroup
-		both.Go(func() {
-			theirs, theirErr = setting.ask("etcd", binaries.Etcd, filepath.Join(dir, setting.name, "etcd"))
+		var etcdResults, detcdResults []string
+		var etcdErr, detcdErr error
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			etcdResults, etcdErr = setting.run("etcd", binaries.Etcd, filepath.Join(dir, setting.name, "etcd"))
 		})
-		both.Go(func() { ours, ourErr = setting.ask("detcd", binaries.Detcd, filepath.Join(dir, setting.name, "detcd")) })
-		both.Wait()
-		if err := errors.Join(theirErr, ourErr); err != nil {
+		wg.Go(func() {
+			detcdResults, detcdErr = setting.run("detcd", binaries.Detcd, filepath.Join(dir, setting.name, "detcd"))
+		})
+		wg.Wait()
+		if err := errors.Join(etcdErr, detcdErr); err != nil {
 			differences = append(differences, fmt.Sprintf("%s: %v", setting.name, err))
 			continue
 		}
-		for i, answer := range theirs {
-			if answer == ours[i] {
+		for i, result := range etcdResults {
+			if result == detcdResults[i] {
 				passed++
 			} else {
-				differences = append(differences, fmt.Sprintf("%s\netcd:  %s\ndetcd: %s", setting.name, answer, ours[i]))
+				differences = append(differences, fmt.Sprintf("%s\netcd:  %s\ndetcd: %s", setting.name, result, detcdResults[i]))
 			}
 		}
 	}
 	return passed, differences
 }
 
-func (s setting) ask(name, binary, dir string) ([]string, error) {
+func (s setting) run(name, binary, dir string) ([]string, error) {
 	ports, err := process.Ports(2)
 	if err != nil {
 		return nil, err
 	}
 	m := process.New(name, binary, dir)
 	m.Flags = s.flags(ports[0], ports[1])
-	var secure *tls.Config
+	var tlsConfig *tls.Config
 	if s.name == secureSocket {
 		if m.Authority, err = certificates.New(filepath.Join(dir, "tls")); err != nil {
 			return nil, err
 		}
-		if secure, err = m.Authority.Client(""); err != nil {
+		if tlsConfig, err = m.Authority.Client(""); err != nil {
 			return nil, err
 		}
-		secure.ServerName = "localhost"
+		tlsConfig.ServerName = "localhost"
 	}
 	defer m.Kill()
 	if err := m.Launch(); err != nil {
 		return nil, err
 	}
-	server := server{client: m.Addr(), http: ports[0], metrics: ports[1], path: filepath.Join(dir, "socket"), secure: secure}
-	deadline := time.Now().Add(patience)
+	server := server{client: m.Addr(), http: ports[0], metrics: ports[1], path: filepath.Join(dir, "socket"), tlsConfig: tlsConfig}
+	deadline := time.Now().Add(timeout)
 	for m.Logged("ready to serve client requests") == 0 {
 		if time.Now().After(deadline) || !m.Running() {
-			return nil, fmt.Errorf("%s does not serve\n%s", name, m.Tail())
+			return nil, fmt.Errorf("%s did not become ready\n%s", name, m.Tail())
 		}
 		time.Sleep(20 * time.Millisecond)
 	}
-	// Its versions are among the answers, and come a little later.
+	// The cluster and storage versions are compared too, and are set shortly after the server is ready.
 	for !server.hasVersions() {
 		if time.Now().After(deadline) {
-			return nil, fmt.Errorf("%s does not tell its versions\n%s", name, m.Tail())
+			return nil, fmt.Errorf("%s did not report its cluster and storage versions\n%s", name, m.Tail())
 		}
 		time.Sleep(20 * time.Millisecond)
 	}
-	return s.answers(server), nil
+	return s.probe(server), nil
 }
 
 func (s server) hasVersions() bool {
 	return slices.ContainsFunc([]string{"unix:" + s.path, s.http, s.client}, func(address string) bool {
-		said := s.ask(address, http.MethodGet, "/version", "localhost", "")
-		return strings.Contains(said, `etcdcluster\":\"3.7.`) && strings.Contains(said, `storage\":\"3.7.`)
+		result := s.request(address, http.MethodGet, "/version", "localhost", "")
+		return strings.Contains(result, `etcdcluster\":\"3.7.`) && strings.Contains(result, `storage\":\"3.7.`)
 	})
 }
 
-// paths asks for everything that any address has.
-func (s server) paths(address string) []string {
+// probePaths requests every path that any listener serves.
+func (s server) probePaths(address string) []string {
 	var all []string
 	for _, path := range []string{"/version", "/health", "/livez", "/readyz", "/readyz/non_learner", "/metrics", "/debug/vars", "/", "/members", "//health"} {
 		for _, method := range []string{http.MethodGet, http.MethodOptions, http.MethodPost} {
@@ -169,19 +172,19 @@ func (s server) paths(address string) []string {
 			if address == s.metrics && path == "/" {
 				continue
 			}
-			all = append(all, s.ask(address, method, path, "localhost", ""))
+			all = append(all, s.request(address, method, path, "localhost", ""))
 		}
 	}
 	return all
 }
 
-// browsers asks as pages would that come from somewhere, by the name of some host.
-func (s server) browsers(address string) []string {
+// probeBrowsers sends browser-like requests with various Host and Origin headers.
+func (s server) probeBrowsers(address string) []string {
 	var all []string
 	for _, host := range []string{"localhost", "localhost:2379", "a.example:1", "127.0.0.1:2379", "evil.example", "[::1]:2379"} {
 		for _, origin := range []string{"", "http://a.example:80", "http://a.example", "http://evil.example:80"} {
 			for _, method := range []string{http.MethodGet, http.MethodOptions} {
-				all = append(all, s.ask(address, method, "/health", host, origin))
+				all = append(all, s.request(address, method, "/health", host, origin))
 			}
 		}
 	}
@@ -190,45 +193,45 @@ func (s server) browsers(address string) []string {
 
 func dial(address string) (net.Conn, error) {
 	if path, ok := strings.CutPrefix(address, "unix:"); ok {
-		return net.DialTimeout("unix", path, patience)
+		return net.DialTimeout("unix", path, timeout)
 	}
-	return net.DialTimeout("tcp", address, patience)
+	return net.DialTimeout("tcp", address, timeout)
 }
 
-// ask tells what matters of an answer, which ports have names in.
-func (s server) ask(address, method, path, host, origin string) string {
+// request sends an HTTP request and summarizes the response. Addresses are replaced by names, since ports differ.
+func (s server) request(address, method, path, host, origin string) string {
 	names := strings.NewReplacer(s.client, "client", s.http, "http", s.metrics, "metrics", "unix:"+s.path, "socket")
-	what := fmt.Sprintf("%s %s%s as %q from %q: ", method, names.Replace(address), path, host, origin)
+	label := fmt.Sprintf("%s %s%s, Host %q, Origin %q: ", method, names.Replace(address), path, host, origin)
 	connection, err := dial(address)
 	if err != nil {
-		return what + "nobody listens"
+		return label + "dial failed"
 	}
-	if s.secure != nil {
-		connection = tls.Client(connection, s.secure)
+	if s.tlsConfig != nil {
+		connection = tls.Client(connection, s.tlsConfig)
 	}
 	defer connection.Close()
-	_ = connection.SetDeadline(time.Now().Add(patience))
+	_ = connection.SetDeadline(time.Now().Add(timeout))
 	request, err := http.NewRequest(method, "http://"+host+path, nil)
 	if err != nil {
-		return what + err.Error()
+		return label + err.Error()
 	}
 	request.Close = true
 	if origin != "" {
 		request.Header.Set("Origin", origin)
 	}
 	if err := request.Write(connection); err != nil {
-		return what + "cut off"
+		return label + "no response"
 	}
 	response, err := http.ReadResponse(bufio.NewReader(connection), request)
 	if err != nil {
-		return what + "cut off"
+		return label + "no response"
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
 	if err != nil {
-		return what + err.Error()
+		return label + err.Error()
 	}
-	out := fmt.Sprintf("%s%d", what, response.StatusCode)
+	out := fmt.Sprintf("%s%d", label, response.StatusCode)
 	if !strings.Contains(path, "metrics") && !strings.Contains(path, "vars") {
 		out += fmt.Sprintf(" %q", body)
 	}
@@ -240,16 +243,16 @@ func (s server) ask(address, method, path, host, origin string) string {
 	return out
 }
 
-// grpc says whether an address takes gRPC, in the clear and packed.
-func (s server) grpc(address string) []string {
+// probeGRPC reports whether an address serves gRPC, with and without compression.
+func (s server) probeGRPC(address string) []string {
 	var all []string
 	transport := insecure.NewCredentials()
-	if s.secure != nil {
-		transport = credentials.NewTLS(s.secure)
+	if s.tlsConfig != nil {
+		transport = credentials.NewTLS(s.tlsConfig)
 	}
-	for _, packed := range []bool{false, true} {
+	for _, compressed := range []bool{false, true} {
 		options := []grpc.DialOption{grpc.WithTransportCredentials(transport)}
-		if packed {
+		if compressed {
 			options = append(options, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
 		}
 		client, err := grpc.NewClient(address, options...)
@@ -264,7 +267,7 @@ func (s server) grpc(address string) []string {
 			read, err = pb.NewKVClient(client).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 		}
 		isSame := err == nil && len(read.Kvs) == 1 && string(read.Kvs[0].Value) == value
-		all = append(all, fmt.Sprintf("gRPC, packed %v: %v, %v", packed, err == nil, isSame))
+		all = append(all, fmt.Sprintf("gRPC, compressed %v: %v, %v", compressed, err == nil, isSame))
 		cancel()
 		_ = client.Close()
 	}

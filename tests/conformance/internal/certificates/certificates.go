@@ -1,4 +1,4 @@
-// Package certificates makes an authority, what it signs for servers and clients, and the keys of tokens.
+// Package certificates generates a test CA, server and client certificates, and JWT signing keys.
 package certificates
 
 import (
@@ -17,10 +17,10 @@ import (
 	"time"
 )
 
-// usualLifetime is longer than any run. It begins earlier, since clocks differ.
-const usualLifetime = 24 * time.Hour
+// defaultLifetime outlasts any test run. Certificates are also backdated, to allow for clock skew.
+const defaultLifetime = 24 * time.Hour
 
-// Authority signs the certificates of one run.
+// Authority is the certificate authority (CA) of one test run.
 type Authority struct {
 	dir         string
 	key         *ecdsa.PrivateKey
@@ -32,10 +32,10 @@ type Authority struct {
 	clients  map[string]*tls.Config
 }
 
-// New makes an authority, and a certificate for servers on this machine, in a directory.
-func New(dir string) (*Authority, error) { return NewLasting(dir, usualLifetime) }
+// New creates a CA and a server certificate for localhost in dir.
+func New(dir string) (*Authority, error) { return NewLasting(dir, defaultLifetime) }
 
-// NewLasting does the same with certificates that end after this time.
+// NewLasting is like New, but the certificates expire after lifetime.
 func NewLasting(dir string, lifetime time.Duration) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -60,7 +60,7 @@ func NewLasting(dir string, lifetime time.Duration) (*Authority, error) {
 	return a, a.Renew(lifetime)
 }
 
-// Renew replaces the servers' key and certificate. This one and all later ones end after this time.
+// Renew replaces the server key and certificate. This and all later certificates expire after lifetime.
 func (a *Authority) Renew(lifetime time.Duration) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -79,12 +79,13 @@ func (a *Authority) Renew(lifetime time.Duration) error {
 	return a.write("server.key", "PRIVATE KEY", private)
 }
 
-// Files are for programs that read theirs from disk. The servers' certificate is good for clients, too.
+// Files returns the paths of the CA certificate, the server certificate and its key. The server certificate is also
+// valid for client authentication.
 func (a *Authority) Files() (authority, certificate, key string) {
 	return a.path("authority.pem"), a.path("server.pem"), a.path("server.key")
 }
 
-// Flags let a server show its certificate and ask clients for theirs.
+// Flags returns the server flags for client TLS with client certificate authentication.
 func (a *Authority) Flags() []string {
 	return []string{
 		"--cert-file", a.path("server.pem"), "--key-file", a.path("server.key"),
@@ -92,7 +93,7 @@ func (a *Authority) Flags() []string {
 	}
 }
 
-// PeerFlags do the same between members.
+// PeerFlags returns the equivalent of Flags for peer TLS.
 func (a *Authority) PeerFlags() []string {
 	return []string{
 		"--peer-cert-file", a.path("server.pem"), "--peer-key-file", a.path("server.key"),
@@ -100,12 +101,12 @@ func (a *Authority) PeerFlags() []string {
 	}
 }
 
-// Client is the side of a client whose certificate has this common name; it may be empty.
+// Client returns a client TLS configuration whose certificate has the given common name, which may be empty.
 func (a *Authority) Client(name string) (*tls.Config, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if known := a.clients[name]; known != nil {
-		return known.Clone(), nil
+	if cached := a.clients[name]; cached != nil {
+		return cached.Clone(), nil
 	}
 	der, key, err := a.issue(name)
 	if err != nil {
@@ -121,7 +122,7 @@ func (a *Authority) Client(name string) (*tls.Config, error) {
 	return config.Clone(), nil
 }
 
-// issue signs a new key for a name, good for clients and for servers on this machine.
+// issue generates a key and a certificate for a common name, valid for clients and for servers on localhost.
 func (a *Authority) issue(name string) ([]byte, *ecdsa.PrivateKey, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -154,7 +155,7 @@ func write(path, kind string, der []byte) error {
 	return os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600)
 }
 
-// TokenKeys writes the two keys of signed tokens into a directory and returns their paths.
+// TokenKeys writes a JWT signing key pair to dir and returns the paths.
 func TokenKeys(dir string) (public, private string, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -164,7 +165,7 @@ func TokenKeys(dir string) (public, private string, err error) {
 	if err != nil {
 		return "", "", err
 	}
-	secret, err := x509.MarshalPKCS8PrivateKey(key)
+	privateDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return "", "", err
 	}
@@ -175,5 +176,5 @@ func TokenKeys(dir string) (public, private string, err error) {
 	if err := write(public, "PUBLIC KEY", der); err != nil {
 		return "", "", err
 	}
-	return public, private, write(private, "PRIVATE KEY", secret)
+	return public, private, write(private, "PRIVATE KEY", privateDER)
 }

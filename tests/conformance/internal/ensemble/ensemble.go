@@ -1,4 +1,4 @@
-// Package ensemble runs members of both kinds in one cluster.
+// Package ensemble runs clusters of etcd members, detcd members, or a mix of both.
 package ensemble
 
 import (
@@ -18,18 +18,18 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-const patience = 30 * time.Second
+const retryTimeout = 30 * time.Second
 
-// Kind says what a member is.
+// Kind is the implementation that a member runs.
 type Kind byte
 
-// The kinds, as the text of a cluster has them: "edd" is one etcd and two detcd.
+// A cluster is described by one letter per member: "edd" is one etcd and two detcd.
 const (
 	Etcd  Kind = 'e'
 	Detcd Kind = 'd'
 )
 
-// Member is one member and a client of it.
+// Member is a member process and a client connected to it.
 type Member struct {
 	*process.Member
 	Kind   Kind
@@ -37,10 +37,10 @@ type Member struct {
 	login  *Login
 }
 
-// Login is who asks members for what the cluster is led and compared by; nobody, if it is empty.
+// Login holds the credentials for managing and comparing members. If it is empty, clients do not authenticate.
 type Login struct{ User, Password string }
 
-// Cluster is the members that are in it now.
+// Cluster tracks the current members of a cluster.
 type Cluster struct {
 	Members []*Member
 	Login   Login
@@ -48,49 +48,49 @@ type Cluster struct {
 	binaries  pair.Binaries
 	authority *certificates.Authority
 	dir       string
-	made      int
+	nextIndex int
 }
 
-// Found starts a new cluster with an etcd for each `e` and a detcd for each `d`, all with these flags.
+// Found bootstraps a cluster with an etcd for each `e` and a detcd for each `d`, all with the given flags.
 func Found(binaries pair.Binaries, kinds, dir string, flags ...string) (*Cluster, error) {
 	return FoundWith(binaries, nil, kinds, dir, flags...)
 }
 
-// FoundWith does the same with TLS for clients and between members, if there is an authority.
+// FoundWith is like Found, but enables client and peer TLS if authority is not nil.
 func FoundWith(binaries pair.Binaries, authority *certificates.Authority, kinds, dir string, flags ...string) (*Cluster, error) {
 	c := &Cluster{binaries: binaries, authority: authority, dir: dir}
 	for _, kind := range kinds {
-		if _, err := c.member(Kind(kind)); err != nil {
+		if _, err := c.newMember(Kind(kind)); err != nil {
 			return nil, err
 		}
 	}
-	initial := c.initial()
+	initialCluster := c.initialCluster()
 	started := make(chan error)
 	for _, member := range c.Members {
-		member.Place.Initial, member.Place.State = initial, "new"
+		member.Place.Initial, member.Place.State = initialCluster, "new"
 		member.Flags = flags
 		go func() { started <- member.Restart() }()
 	}
-	var all []error
+	var errs []error
 	for range c.Members {
-		all = append(all, <-started)
+		errs = append(errs, <-started)
 	}
-	if err := errors.Join(all...); err != nil {
+	if err := errors.Join(errs...); err != nil {
 		c.End()
 		return nil, err
 	}
 	return c, nil
 }
 
-// member makes one that is not started.
-func (c *Cluster) member(kind Kind) (*Member, error) {
+// newMember appends a member to c.Members without starting it.
+func (c *Cluster) newMember(kind Kind) (*Member, error) {
 	ports, err := process.Ports(1)
 	if err != nil {
 		return nil, err
 	}
 	name, binary := c.program(kind)
-	id := fmt.Sprintf("m%d", c.made)
-	c.made++
+	id := fmt.Sprintf("m%d", c.nextIndex)
+	c.nextIndex++
 	member := &Member{Member: process.New(name+" "+id, binary, filepath.Join(c.dir, id)), Kind: kind, login: &c.Login}
 	member.Place = &process.Place{Name: id, Peer: ports[0]}
 	member.Authority = c.authority
@@ -105,7 +105,7 @@ func (c *Cluster) program(kind Kind) (name, binary string) {
 	return "etcd", c.binaries.Etcd
 }
 
-func (c *Cluster) initial() string {
+func (c *Cluster) initialCluster() string {
 	var all []string
 	for _, member := range c.Members {
 		all = append(all, member.Place.Name+"="+member.PeerURL())
@@ -113,7 +113,7 @@ func (c *Cluster) initial() string {
 	return strings.Join(all, ",")
 }
 
-// Restart starts the member (again) and connects to it.
+// Restart starts or restarts the member and connects to it.
 func (m *Member) Restart() error {
 	if err := m.Start(); err != nil {
 		return err
@@ -121,34 +121,34 @@ func (m *Member) Restart() error {
 	return m.Connect()
 }
 
-// Connect gives the member a new client.
+// Connect replaces the member's client.
 func (m *Member) Connect() error {
 	if m.Client != nil {
 		_ = m.Client.Close()
 	}
-	var secure *tls.Config
+	var tlsConfig *tls.Config
 	if m.Authority != nil {
 		var err error
-		if secure, err = m.Authority.Client(""); err != nil {
+		if tlsConfig, err = m.Authority.Client(""); err != nil {
 			return err
 		}
 	}
-	// Who logs in does so at once, for which somebody must lead.
+	// A client with credentials authenticates immediately, which requires a leader.
 	return Until(context.Background(), "connect to "+m.Name, func(context.Context) (err error) {
 		m.Client, err = clientv3.New(clientv3.Config{
-			Endpoints: []string{m.URL()}, TLS: secure, DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
+			Endpoints: []string{m.URL()}, TLS: tlsConfig, DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
 			Username: m.login.User, Password: m.login.Password,
 		})
 		return err
 	})
 }
 
-// Status is what the member says of itself.
+// Status returns the member's endpoint status.
 func (m *Member) Status(ctx context.Context) (*clientv3.StatusResponse, error) {
 	return m.Client.Status(ctx, m.URL())
 }
 
-// KeepAddresses lets every member come back where it serves clients now, and returns these URLs.
+// KeepAddresses pins each member's client address across restarts, and returns the client URLs.
 func (c *Cluster) KeepAddresses() []string {
 	var urls []string
 	for _, member := range c.Members {
@@ -158,7 +158,7 @@ func (c *Cluster) KeepAddresses() []string {
 	return urls
 }
 
-// End kills everyone.
+// End kills all members and closes their clients.
 func (c *Cluster) End() {
 	for _, member := range c.Members {
 		member.Kill()
@@ -168,9 +168,9 @@ func (c *Cluster) End() {
 	}
 }
 
-// Until repeats what may fail while the cluster finds itself.
-func Until(ctx context.Context, what string, try func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// Until retries an operation that may fail while the cluster converges, until it succeeds or times out.
+func Until(ctx context.Context, operation string, try func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, retryTimeout)
 	defer cancel()
 	for {
 		attempt, done := context.WithTimeout(ctx, 5*time.Second)
@@ -181,13 +181,13 @@ func Until(ctx context.Context, what string, try func(context.Context) error) er
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%s: %w", what, err)
+			return fmt.Errorf("%s: %w", operation, err)
 		case <-time.After(50 * time.Millisecond):
 		}
 	}
 }
 
-// Leader returns the running member that says that it leads.
+// Leader returns the running member that reports itself as leader.
 func (c *Cluster) Leader(ctx context.Context) (*Member, error) {
 	for _, member := range c.Members {
 		if !member.Running() {
@@ -198,12 +198,12 @@ func (c *Cluster) Leader(ctx context.Context) (*Member, error) {
 			return member, nil
 		}
 	}
-	return nil, errors.New("nobody leads")
+	return nil, errors.New("no leader")
 }
 
-// Lead makes a member the leader.
+// Lead transfers leadership to next.
 func (c *Cluster) Lead(ctx context.Context, next *Member) error {
-	return Until(ctx, "move", func(ctx context.Context) error {
+	return Until(ctx, "transfer leadership", func(ctx context.Context) error {
 		status, err := next.Status(ctx)
 		if err != nil || status.Leader == status.Header.MemberId {
 			return err
@@ -215,13 +215,13 @@ func (c *Cluster) Lead(ctx context.Context, next *Member) error {
 		if _, err := leader.Client.MoveLeader(ctx, status.Header.MemberId); err != nil {
 			return err
 		}
-		return errors.New("not seen yet")
+		return errors.New("leadership transfer not yet observed")
 	})
 }
 
-// Settle waits until everyone who runs follows one leader and reads through it.
+// Settle waits until all running members agree on the leader and term, and serve linearizable reads.
 func (c *Cluster) Settle(ctx context.Context) error {
-	return Until(ctx, "settle", func(ctx context.Context) error {
+	return Until(ctx, "wait for a stable leader", func(ctx context.Context) error {
 		leader, err := c.Leader(ctx)
 		if err != nil {
 			return err
@@ -242,18 +242,18 @@ func (c *Cluster) Settle(ctx context.Context) error {
 				return err
 			}
 			if status.Leader != first.Leader || status.RaftTerm != first.RaftTerm {
-				return fmt.Errorf("%s follows %x in %d, %s leads in %d", member.Name, status.Leader, status.RaftTerm, leader.Name, first.RaftTerm)
+				return fmt.Errorf("%s follows %x in term %d, %s leads in term %d", member.Name, status.Leader, status.RaftTerm, leader.Name, first.RaftTerm)
 			}
 		}
 		return nil
 	})
 }
 
-// Agree waits until everyone has applied the same, and compares hashes and membership.
+// Agree waits until all running members report the same revision, KV hash and member list.
 func (c *Cluster) Agree(ctx context.Context) error {
-	return Until(ctx, "agree", func(ctx context.Context) error {
+	return Until(ctx, "wait for matching hashes and member lists", func(ctx context.Context) error {
 		var first *clientv3.HashKVResponse
-		var members, by string
+		var members, firstName string
 		for _, member := range c.Members {
 			if !member.Running() {
 				continue
@@ -268,41 +268,41 @@ func (c *Cluster) Agree(ctx context.Context) error {
 			}
 			list := fmt.Sprint(listed.Members)
 			if first == nil {
-				first, members, by = hash, list, member.Name
+				first, members, firstName = hash, list, member.Name
 			}
 			if hash.Hash != first.Hash || hash.HashRevision != first.HashRevision || hash.CompactRevision != first.CompactRevision {
-				return fmt.Errorf("%s has %v, %s has %v", by, first, member.Name, hash)
+				return fmt.Errorf("%s has %v, %s has %v", firstName, first, member.Name, hash)
 			}
 			if list != members {
-				return fmt.Errorf("%s lists %s, %s lists %s", by, members, member.Name, list)
+				return fmt.Errorf("%s lists %s, %s lists %s", firstName, members, member.Name, list)
 			}
 		}
 		return nil
 	})
 }
 
-// Join adds a member by way of another and waits until it serves; as a learner first, if asked to.
-func (c *Cluster) Join(ctx context.Context, by *Member, kind Kind, isLearner bool) (*Member, error) {
-	joining, id, err := c.add(ctx, by, kind, isLearner)
+// Join adds a member through via and waits until it serves. With isLearner, it joins as a learner and is then promoted.
+func (c *Cluster) Join(ctx context.Context, via *Member, kind Kind, isLearner bool) (*Member, error) {
+	joining, id, err := c.add(ctx, via, kind, isLearner)
 	if err != nil {
 		return nil, err
 	}
 	if !isLearner {
 		return joining, joining.Restart()
 	}
-	// A learner is not healthy by etcd's own measure: it is promoted while its start waits for that.
+	// etcd reports a learner as unhealthy, so it is promoted while Restart waits for it to become healthy.
 	started := make(chan error, 1)
 	go func() { started <- joining.Restart() }()
 	err = Until(ctx, "promote "+joining.Name, func(ctx context.Context) error {
-		_, err := by.Client.MemberPromote(ctx, id)
+		_, err := via.Client.MemberPromote(ctx, id)
 		return err
 	})
 	return joining, errors.Join(err, <-started)
 }
 
-// Learn adds a learner that stays one.
-func (c *Cluster) Learn(ctx context.Context, by *Member, kind Kind) (*Member, error) {
-	learner, _, err := c.add(ctx, by, kind, true)
+// Learn adds a learner and waits for it to catch up, without promoting it.
+func (c *Cluster) Learn(ctx context.Context, via *Member, kind Kind) (*Member, error) {
+	learner, _, err := c.add(ctx, via, kind, true)
 	if err != nil {
 		return nil, err
 	}
@@ -310,29 +310,29 @@ func (c *Cluster) Learn(ctx context.Context, by *Member, kind Kind) (*Member, er
 	if err := learner.Restart(); err != nil {
 		return nil, err
 	}
-	return learner, Until(ctx, learner.Name+" learns", func(ctx context.Context) error {
-		theirs, err := by.Status(ctx)
+	return learner, Until(ctx, "wait for "+learner.Name+" to catch up", func(ctx context.Context) error {
+		viaStatus, err := via.Status(ctx)
 		if err != nil {
 			return err
 		}
 		status, err := learner.Status(ctx)
-		if err == nil && (!status.IsLearner || status.RaftAppliedIndex < theirs.RaftAppliedIndex) {
-			err = fmt.Errorf("it has applied %d of %d", status.RaftAppliedIndex, theirs.RaftAppliedIndex)
+		if err == nil && (!status.IsLearner || status.RaftAppliedIndex < viaStatus.RaftAppliedIndex) {
+			err = fmt.Errorf("applied index is %d, want %d", status.RaftAppliedIndex, viaStatus.RaftAppliedIndex)
 		}
 		return err
 	})
 }
 
-// add makes a member of one that is not started yet.
-func (c *Cluster) add(ctx context.Context, by *Member, kind Kind, isLearner bool) (joining *Member, id uint64, err error) {
-	if joining, err = c.member(kind); err != nil {
+// add registers a new member with the cluster, without starting it.
+func (c *Cluster) add(ctx context.Context, via *Member, kind Kind, isLearner bool) (joining *Member, id uint64, err error) {
+	if joining, err = c.newMember(kind); err != nil {
 		return nil, 0, err
 	}
 	urls := []string{joining.PeerURL()}
 	err = Until(ctx, "add "+joining.Name, func(ctx context.Context) error {
-		add := by.Client.MemberAdd
+		add := via.Client.MemberAdd
 		if isLearner {
-			add = by.Client.MemberAddAsLearner
+			add = via.Client.MemberAddAsLearner
 		}
 		added, err := add(ctx, urls)
 		if err == nil {
@@ -340,11 +340,11 @@ func (c *Cluster) add(ctx context.Context, by *Member, kind Kind, isLearner bool
 		}
 		return err
 	})
-	joining.Place.Initial, joining.Place.State = c.initial(), "existing"
+	joining.Place.Initial, joining.Place.State = c.initialCluster(), "existing"
 	return joining, id, err
 }
 
-// Exchange lets a program of another kind go on in the place of a stopped member, on the directory that it left.
+// Exchange restarts a stopped member as the given kind, on the data directory that it left.
 func (c *Cluster) Exchange(member *Member, kind Kind, dataDir string) error {
 	name, binary := c.program(kind)
 	member.Kind = kind
@@ -352,30 +352,30 @@ func (c *Cluster) Exchange(member *Member, kind Kind, dataDir string) error {
 	return member.Restart()
 }
 
-// Remove takes a member out by way of another; it must end by itself.
-func (c *Cluster) Remove(ctx context.Context, by, gone *Member) error {
-	status, err := gone.Status(ctx)
+// Remove removes a member through via. The removed member must exit by itself.
+func (c *Cluster) Remove(ctx context.Context, via, removed *Member) error {
+	status, err := removed.Status(ctx)
 	if err != nil {
 		return err
 	}
-	err = Until(ctx, "remove "+gone.Name, func(ctx context.Context) error {
-		_, err := by.Client.MemberRemove(ctx, status.Header.MemberId)
+	err = Until(ctx, "remove "+removed.Name, func(ctx context.Context) error {
+		_, err := via.Client.MemberRemove(ctx, status.Header.MemberId)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	var left []*Member
+	var remaining []*Member
 	for _, member := range c.Members {
-		if member != gone {
-			left = append(left, member)
+		if member != removed {
+			remaining = append(remaining, member)
 		}
 	}
-	c.Members = left
-	how, err := gone.Ended()
-	if err != nil || how != "exit status 0" {
-		gone.Kill()
-		return fmt.Errorf("%s was removed and ended with %q: %w\n%s", gone.Name, how, err, gone.Tail())
+	c.Members = remaining
+	exitStatus, err := removed.Ended()
+	if err != nil || exitStatus != "exit status 0" {
+		removed.Kill()
+		return fmt.Errorf("%s was removed and exited with %q: %w\n%s", removed.Name, exitStatus, err, removed.Tail())
 	}
-	return gone.Client.Close()
+	return removed.Client.Close()
 }
