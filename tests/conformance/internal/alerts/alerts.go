@@ -1,6 +1,6 @@
-// Package alerts shows that rules fire when their fault is really made, and are quiet before.
+// Package alerts verifies that alerting rules are silent on a healthy cluster and fire when their fault is injected.
 //
-// Each fault gets a cluster and a Prometheus of its own, so that no alert is left over from another.
+// Each fault gets its own cluster and Prometheus, so that no alert carries over from another fault.
 package alerts
 
 import (
@@ -16,20 +16,20 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// Config says what is drilled, and where.
+// Config configures the drill.
 type Config struct {
 	Binaries pair.Binaries
 	// Shipped is the directory of the rules, the dashboard and the sample configuration.
 	Shipped string
 	Dir     string
-	// Only names one fault.
+	// Only restricts the drill to the named fault.
 	Only string
 	Jobs int
 }
 
-// Run makes each fault in each of its clusters. One that fails does not hold up the others.
+// Run injects each fault into each of its clusters. A failure does not stop the other runs.
 func Run(ctx context.Context, config Config) error {
-	chosen, err := choose(config.Only)
+	selected, err := selectFaults(config.Only)
 	if err != nil {
 		return err
 	}
@@ -47,7 +47,7 @@ func Run(ctx context.Context, config Config) error {
 		failures []error
 	)
 	slots := make(chan struct{}, max(config.Jobs, 1))
-	for _, fault := range chosen {
+	for _, fault := range selected {
 		for _, kinds := range fault.clusters {
 			if slots <- struct{}{}; ctx.Err() != nil {
 				running.Wait()
@@ -55,7 +55,7 @@ func Run(ctx context.Context, config Config) error {
 			}
 			running.Go(func() {
 				defer func() { <-slots }()
-				outcome, err := play(ctx, config, fault, kinds)
+				outcome, err := runFault(ctx, config, fault, kinds)
 				mu.Lock()
 				defer mu.Unlock()
 				if err != nil {
@@ -70,41 +70,41 @@ func Run(ctx context.Context, config Config) error {
 	return errors.Join(failures...)
 }
 
-func choose(only string) ([]fault, error) {
+func selectFaults(only string) ([]fault, error) {
 	if only == "" {
 		return faults, nil
 	}
 	var names []string
-	for _, one := range faults {
-		if one.name == only {
-			return []fault{one}, nil
+	for _, f := range faults {
+		if f.name == only {
+			return []fault{f}, nil
 		}
-		names = append(names, one.name)
+		names = append(names, f.name)
 	}
-	return nil, fmt.Errorf("there is no fault %q, only %v", only, names)
+	return nil, fmt.Errorf("unknown fault %q; valid faults are %v", only, names)
 }
 
-func play(ctx context.Context, config Config, fault fault, kinds string) (string, error) {
+func runFault(ctx context.Context, config Config, fault fault, kinds string) (string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	s, err := newStage(ctx, config, filepath.Join(config.Dir, fault.name+"-"+kinds), kinds, fault.flags)
+	s, err := newTestEnv(ctx, config, filepath.Join(config.Dir, fault.name+"-"+kinds), kinds, fault.flags)
 	if err != nil {
 		return "", err
 	}
-	defer s.end()
+	defer s.close()
 	if err := s.awaitQuiet(ctx); err != nil {
-		return "", fmt.Errorf("while all is well: %w", err)
+		return "", fmt.Errorf("before injecting the fault: %w", err)
 	}
-	if fault.make == nil {
+	if fault.inject == nil {
 		queries, err := s.checkDashboard(ctx, filepath.Join(config.Shipped, "dashboard.json"))
-		return fmt.Sprintf("quiet; %d queries of the dashboard have data", queries), err
+		return fmt.Sprintf("no alerts; %d dashboard queries have data", queries), err
 	}
-	if err := fault.make(ctx, s); err != nil {
+	if err := fault.inject(ctx, s); err != nil {
 		return "", err
 	}
-	expected := fault.ours
-	if s.isOfDetcd() { // that etcd's rules fit etcd is not ours to show
-		expected = slices.Concat(expected, fault.etcds)
+	expected := fault.detcdAlerts
+	if s.targetIsDetcd() { // etcd's rules are not tested against etcd itself
+		expected = slices.Concat(expected, fault.etcdAlerts)
 	}
 	return strings.Join(expected, " "), s.awaitAlerts(ctx, expected)
 }

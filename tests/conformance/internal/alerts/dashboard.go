@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// checkDashboard asks what Grafana would ask, and returns how many queries that were.
-func (s *stage) checkDashboard(ctx context.Context, path string) (queries int, err error) {
+// checkDashboard verifies that the Grafana dashboard's queries return data, and returns the number of queries.
+func (s *testEnv) checkDashboard(ctx context.Context, path string) (queries int, err error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return 0, err
@@ -25,11 +25,11 @@ func (s *stage) checkDashboard(ctx context.Context, path string) (queries int, e
 	}
 	variables := strings.NewReplacer("$job", s.prometheus.job, "$__rate_interval", "1m")
 	for _, panel := range dashboard.Panels {
-		if !s.isOfDetcd() && strings.HasSuffix(panel.Title, "(detcd only)") {
+		if !s.targetIsDetcd() && strings.HasSuffix(panel.Title, "(detcd only)") {
 			continue
 		}
-		for _, target := range panel.Targets {
-			if err := s.awaitData(ctx, variables.Replace(target.Expr)); err != nil {
+		for _, query := range panel.Targets {
+			if err := s.awaitData(ctx, variables.Replace(query.Expr)); err != nil {
 				return 0, fmt.Errorf("panel %q: %w", panel.Title, err)
 			}
 			queries++

@@ -2,60 +2,60 @@ package alerts
 
 import "context"
 
-// fault is something that goes wrong, and the alerts that must tell of it.
+// fault is a failure to inject, and the alerts that it must raise.
 type fault struct {
 	name string
-	// clusters are those it is made in, as package ensemble spells them.
+	// clusters lists the clusters to inject it into, in the notation of package ensemble.
 	clusters []string
 	flags    []string
-	make     func(context.Context, *stage) error
-	// ours are rules of deploy/monitoring, etcds those of etcd's mixin.
-	ours, etcds []string
+	inject   func(context.Context, *testEnv) error
+	// detcdAlerts are rules from deploy/monitoring; etcdAlerts are rules from etcd's mixin.
+	detcdAlerts, etcdAlerts []string
 }
 
 var (
-	// eitherKind lets a detcd have the fault under a leader of etcd, and the other way round.
-	eitherKind = []string{"dde", "eed"}
-	oneDetcd   = []string{"d"}
+	// mixedClusters inject the fault into a detcd member under an etcd leader, and vice versa.
+	mixedClusters = []string{"dde", "eed"}
+	singleDetcd   = []string{"d"}
 )
 
 var faults = []fault{
 	{name: "none", clusters: []string{"ddd", "eee"}},
 	{
-		name: "member-down", clusters: eitherKind, make: kill(0),
-		ours: []string{"DetcdMemberDown"}, etcds: []string{"etcdMembersDown"},
+		name: "member-down", clusters: mixedClusters, inject: kill(0),
+		detcdAlerts: []string{"DetcdMemberDown"}, etcdAlerts: []string{"etcdMembersDown"},
 	},
-	{name: "cluster-down", clusters: []string{"dde"}, make: kill(0, 1, 2), ours: []string{"DetcdClusterDown"}},
+	{name: "cluster-down", clusters: []string{"dde"}, inject: kill(0, 1, 2), detcdAlerts: []string{"DetcdClusterDown"}},
 	{
-		name: "no-leader", clusters: eitherKind, make: kill(1, 2),
-		ours:  []string{"DetcdNoLeader", "DetcdRequestsFail"},
-		etcds: []string{"etcdNoLeader", "etcdInsufficientMembers", "etcdHighNumberOfFailedProposals"},
-	},
-	{
-		name: "leader-changes", clusters: []string{"ddd", "eee"}, make: changeLeaders,
-		ours: []string{"DetcdLeaderChangesOften"}, etcds: []string{"etcdHighNumberOfLeaderChanges"},
+		name: "no-leader", clusters: mixedClusters, inject: kill(1, 2),
+		detcdAlerts: []string{"DetcdNoLeader", "DetcdRequestsFail"},
+		etcdAlerts:  []string{"etcdNoLeader", "etcdInsufficientMembers", "etcdHighNumberOfFailedProposals"},
 	},
 	{
-		name: "slow-disk", clusters: eitherKind, flags: []string{"--metrics=extensive"}, make: slowDisk,
-		ours:  []string{"DetcdSlowLog", "DetcdSlowStore"},
-		etcds: []string{"etcdHighFsyncDurations", "etcdHighCommitDurations", "etcdGRPCRequestsSlow"},
+		name: "leader-changes", clusters: []string{"ddd", "eee"}, inject: changeLeaders,
+		detcdAlerts: []string{"DetcdLeaderChangesOften"}, etcdAlerts: []string{"etcdHighNumberOfLeaderChanges"},
 	},
-	{name: "lagging-member", clusters: eitherKind, make: stallDisk, ours: []string{"DetcdMemberLags"}},
-	{name: "slow-network", clusters: []string{"dde"}, make: slowNetwork, etcds: []string{"etcdMemberCommunicationSlow"}},
 	{
-		name: "quota", clusters: []string{"d", "e"}, flags: []string{"--quota-backend-bytes=67108864"}, make: fillStore,
-		ours:  []string{"DetcdStoreNearQuota", "DetcdStoreFull", "DetcdRequestsFail"},
-		etcds: []string{"etcdDatabaseQuotaLowSpace", "etcdExcessiveDatabaseGrowth", "etcdHighNumberOfFailedGRPCRequests"},
+		name: "slow-disk", clusters: mixedClusters, flags: []string{"--metrics=extensive"}, inject: slowDisk,
+		detcdAlerts: []string{"DetcdSlowLog", "DetcdSlowStore"},
+		etcdAlerts:  []string{"etcdHighFsyncDurations", "etcdHighCommitDurations", "etcdGRPCRequestsSlow"},
 	},
-	{name: "full-disk", clusters: oneDetcd, make: fillDisk, ours: []string{"DetcdDiskFull"}},
-	{name: "fragmentation", clusters: oneDetcd, make: fragmentStore, etcds: []string{"etcdDatabaseHighFragmentationRatio"}},
+	{name: "lagging-member", clusters: mixedClusters, inject: stallDisk, detcdAlerts: []string{"DetcdMemberLags"}},
+	{name: "slow-network", clusters: []string{"dde"}, inject: slowNetwork, etcdAlerts: []string{"etcdMemberCommunicationSlow"}},
 	{
-		name: "corruption", clusters: []string{"ddd", "eee"}, flags: []string{"--corrupt-check-time=2s"}, make: spoilStore,
-		ours: []string{"DetcdMembersDiffer"},
+		name: "quota", clusters: []string{"d", "e"}, flags: []string{"--quota-backend-bytes=67108864"}, inject: fillStore,
+		detcdAlerts: []string{"DetcdStoreNearQuota", "DetcdStoreFull", "DetcdRequestsFail"},
+		etcdAlerts:  []string{"etcdDatabaseQuotaLowSpace", "etcdExcessiveDatabaseGrowth", "etcdHighNumberOfFailedGRPCRequests"},
 	},
-	{name: "crashes", clusters: []string{"d", "e"}, make: crashOften, ours: []string{"DetcdRestartsOften"}},
-	{name: "start-without-log", clusters: oneDetcd, make: failStart(hideLog), ours: []string{"DetcdStartsFailed"}},
-	{name: "start-without-port", clusters: oneDetcd, make: failStart(takePort), ours: []string{"DetcdStartsFailed"}},
-	{name: "certificate-ends", clusters: oneDetcd, make: shortCertificate, ours: []string{"DetcdCertificateEndsSoon"}},
-	{name: "certificate-damaged", clusters: oneDetcd, make: damageKey, ours: []string{"DetcdCertificateUnusable"}},
+	{name: "full-disk", clusters: singleDetcd, inject: fillDisk, detcdAlerts: []string{"DetcdDiskFull"}},
+	{name: "fragmentation", clusters: singleDetcd, inject: fragmentStore, etcdAlerts: []string{"etcdDatabaseHighFragmentationRatio"}},
+	{
+		name: "corruption", clusters: []string{"ddd", "eee"}, flags: []string{"--corrupt-check-time=2s"}, inject: corruptStore,
+		detcdAlerts: []string{"DetcdMembersDiffer"},
+	},
+	{name: "crashes", clusters: []string{"d", "e"}, inject: crashLoop, detcdAlerts: []string{"DetcdRestartsOften"}},
+	{name: "start-without-log", clusters: singleDetcd, inject: failStart(hideWAL), detcdAlerts: []string{"DetcdStartsFailed"}},
+	{name: "start-without-port", clusters: singleDetcd, inject: failStart(occupyPeerPort), detcdAlerts: []string{"DetcdStartsFailed"}},
+	{name: "certificate-ends", clusters: singleDetcd, inject: expiringCertificate, detcdAlerts: []string{"DetcdCertificateEndsSoon"}},
+	{name: "certificate-damaged", clusters: singleDetcd, inject: truncateKey, detcdAlerts: []string{"DetcdCertificateUnusable"}},
 }

@@ -1,4 +1,4 @@
-// Faults of disks and stores: slow, full, or wrong.
+// Disk and backend faults: latency, lack of space, and corruption.
 
 package alerts
 
@@ -20,47 +20,47 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// slowDisk is beyond the highest threshold, which is a second.
-func slowDisk(_ context.Context, s *stage) error { return s.delaySyncs(1100 * time.Millisecond) }
+// slowDisk exceeds the highest latency threshold, which is one second.
+func slowDisk(_ context.Context, s *testEnv) error { return s.delaySyncs(1100 * time.Millisecond) }
 
-// stallDisk holds a follower back for much longer than a shortened minute, while the others go on.
-func stallDisk(_ context.Context, s *stage) error { return s.delaySyncs(15 * time.Second) }
+// stallDisk stalls a follower for much longer than a shortened minute, while the other members make progress.
+func stallDisk(_ context.Context, s *testEnv) error { return s.delaySyncs(15 * time.Second) }
 
-// delaySyncs starts the subject again under strace, which needs no privileges and works for Go and Rust alike.
+// delaySyncs restarts the target under strace, which needs no privileges and works for both Go and Rust.
 //
-// On such a disk a start may never end. So strace delays only the files of another directory,
-// and the subject's directory gets that name once it serves.
-func (s *stage) delaySyncs(by time.Duration) error {
-	usual, err := filepath.EvalSymlinks(s.subject.DataDir())
+// On such a slow disk, startup may never finish. So strace delays only files in another directory, and the target's
+// data directory is renamed to that once the target serves.
+func (s *testEnv) delaySyncs(delay time.Duration) error {
+	dataDir, err := filepath.EvalSymlinks(s.target.DataDir())
 	if err != nil {
 		return err
 	}
-	slow := usual + "-slow"
+	slow := dataDir + "-slow"
 	program := s.config.Binaries.Etcd
-	if s.isOfDetcd() {
+	if s.targetIsDetcd() {
 		program = s.config.Binaries.Detcd
 	}
-	// With --daemonize the member stays our child, and so ends with us.
+	// With --daemonize the member remains a child of this process, and so exits with it.
 	strace := []string{
 		"--daemonize", "--follow-forks", "--seccomp-bpf", "--output=syncs.txt",
-		"--trace=fsync,fdatasync", fmt.Sprint("--inject=fsync,fdatasync:delay_exit=", by.Microseconds()),
+		"--trace=fsync,fdatasync", fmt.Sprint("--inject=fsync,fdatasync:delay_exit=", delay.Microseconds()),
 		"--trace-path", filepath.Join(slow, "member", "wal", "0000000000000000-0000000000000000.wal"),
-		"--trace-path", s.storeIn(slow),
+		"--trace-path", s.backendPath(slow),
 	}
-	s.subject.Kill()
-	s.subject.Become(s.subject.Name, "strace", s.subject.DataDir())
-	s.subject.Words = func(_ *process.Member, words []string) ([]string, error) {
-		return slices.Concat(strace, []string{program}, words), nil
+	s.target.Kill()
+	s.target.Become(s.target.Name, "strace", s.target.DataDir())
+	s.target.Words = func(_ *process.Member, args []string) ([]string, error) {
+		return slices.Concat(strace, []string{program}, args), nil
 	}
-	if err := s.subject.Restart(); err != nil {
+	if err := s.target.Restart(); err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(usual, slow), os.Symlink(slow, usual))
+	return errors.Join(os.Rename(dataDir, slow), os.Symlink(slow, dataDir))
 }
 
-// fillDisk restarts the subject under strace, which fails the allocation of the next WAL segment with ENOSPC.
-func fillDisk(_ context.Context, s *stage) error {
-	dir, err := filepath.EvalSymlinks(s.subject.DataDir())
+// fillDisk restarts the target under strace, which fails the allocation of the next WAL segment with ENOSPC.
+func fillDisk(_ context.Context, s *testEnv) error {
+	dir, err := filepath.EvalSymlinks(s.target.DataDir())
 	if err != nil {
 		return err
 	}
@@ -69,26 +69,26 @@ func fillDisk(_ context.Context, s *stage) error {
 		"--daemonize", "--follow-forks", "--seccomp-bpf", "--output=allocations.txt",
 		"--trace=fallocate", "--inject=fallocate:error=ENOSPC", "--trace-path", spare,
 	}
-	s.subject.Kill()
+	s.target.Kill()
 	if err := os.Remove(spare); err != nil {
 		return err
 	}
-	s.subject.Become(s.subject.Name, "strace", s.subject.DataDir())
-	s.subject.Words = func(_ *process.Member, words []string) ([]string, error) {
-		return slices.Concat(strace, []string{s.config.Binaries.Detcd}, words), nil
+	s.target.Become(s.target.Name, "strace", s.target.DataDir())
+	s.target.Words = func(_ *process.Member, args []string) ([]string, error) {
+		return slices.Concat(strace, []string{s.config.Binaries.Detcd}, args), nil
 	}
-	return s.subject.Launch()
+	return s.target.Launch()
 }
 
-// storeIn is the file of the subject's store in a data directory.
-func (s *stage) storeIn(dir string) string {
-	if s.isOfDetcd() {
+// backendPath returns the path of the target's backend file in a data directory.
+func (s *testEnv) backendPath(dir string) string {
+	if s.targetIsDetcd() {
 		return filepath.Join(dir, "member", "lmdb", "data.mdb")
 	}
 	return filepath.Join(dir, "member", "snap", "db")
 }
 
-func fillStore(ctx context.Context, s *stage) error {
+func fillStore(ctx context.Context, s *testEnv) error {
 	err := s.putMegabytes(ctx, "filling/", 128)
 	if errors.Is(err, rpctypes.ErrNoSpace) {
 		return nil
@@ -97,52 +97,52 @@ func fillStore(ctx context.Context, s *stage) error {
 }
 
 // fragmentStore leaves more than 100 MiB in use, and more than that free: etcd's rule ignores smaller stores.
-func fragmentStore(ctx context.Context, s *stage) error {
+func fragmentStore(ctx context.Context, s *testEnv) error {
 	if err := errors.Join(s.putMegabytes(ctx, "deleted/", 120), s.putMegabytes(ctx, "kept/", 102)); err != nil {
 		return err
 	}
 	return ensemble.Until(ctx, "delete and compact", func(ctx context.Context) error {
-		deleted, err := s.subject.Client.Delete(ctx, "deleted/", clientv3.WithPrefix())
+		deleted, err := s.target.Client.Delete(ctx, "deleted/", clientv3.WithPrefix())
 		if err == nil {
-			_, err = s.subject.Client.Compact(ctx, deleted.Header.Revision)
+			_, err = s.target.Client.Compact(ctx, deleted.Header.Revision)
 		}
 		return err
 	})
 }
 
-func (s *stage) putMegabytes(ctx context.Context, prefix string, count int) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func (s *testEnv) putMegabytes(ctx context.Context, prefix string, count int) error {
+	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
 	value := strings.Repeat("x", 1<<20)
 	for i := range count {
-		if _, err := s.subject.Client.Put(ctx, fmt.Sprint(prefix, i), value); err != nil {
+		if _, err := s.target.Client.Put(ctx, fmt.Sprint(prefix, i), value); err != nil {
 			return err
 		}
-		time.Sleep(pace)
+		time.Sleep(requestInterval)
 	}
 	return nil
 }
 
-// spoilStore changes one letter of a value behind the subject's back.
-func spoilStore(ctx context.Context, s *stage) error {
-	const written, rotten = "what was written", "what was w~itten"
+// corruptStore stops the target, changes one byte of a value in its backend file, and restarts it.
+func corruptStore(ctx context.Context, s *testEnv) error {
+	const written, corrupted = "what was written", "what was w~itten"
 	err := ensemble.Until(ctx, "put", func(ctx context.Context) error {
-		_, err := s.subject.Client.Put(ctx, "spoiled", written)
+		_, err := s.target.Client.Put(ctx, "spoiled", written)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	if _, err := s.subject.Stop(); err != nil {
+	if _, err := s.target.Stop(); err != nil {
 		return err
 	}
-	path := s.storeIn(s.subject.DataDir())
+	path := s.backendPath(s.target.DataDir())
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return err
 	}
-	if err := os.WriteFile(path, bytes.ReplaceAll(data, []byte(written), []byte(rotten)), 0o600); err != nil {
+	if err := os.WriteFile(path, bytes.ReplaceAll(data, []byte(written), []byte(corrupted)), 0o600); err != nil {
 		return err
 	}
-	return s.subject.Launch()
+	return s.target.Launch()
 }

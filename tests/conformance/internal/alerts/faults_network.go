@@ -1,4 +1,4 @@
-// Faults of connections: slow ones, and their certificates.
+// Connection faults: latency and TLS certificates.
 
 package alerts
 
@@ -15,71 +15,71 @@ import (
 
 const latency = 300 * time.Millisecond
 
-// slowNetwork moves the subject's neighbour behind a relay that takes its time.
-func slowNetwork(ctx context.Context, s *stage) error {
-	far := s.Members[1]
-	behind, err := process.Ports(1)
+// slowNetwork puts one of the target's peers behind a relay that adds latency.
+func slowNetwork(ctx context.Context, s *testEnv) error {
+	peer := s.Members[1]
+	backend, err := process.Ports(1)
 	if err != nil {
 		return err
 	}
-	far.Kill()
-	listener, err := net.Listen("tcp", far.PeerAddr())
+	peer.Kill()
+	listener, err := net.Listen("tcp", peer.PeerAddr())
 	if err != nil {
 		return err
 	}
 	context.AfterFunc(ctx, func() { listener.Close() })
 	go func() {
 		for {
-			caller, err := listener.Accept()
+			downstream, err := listener.Accept()
 			if err != nil {
 				return
 			}
-			go relay(caller, behind[0])
+			go relay(downstream, backend[0])
 		}
 	}()
-	far.Flags = slices.Concat(far.Flags, []string{"--listen-peer-urls", "https://" + behind[0]})
-	return far.Restart()
+	peer.Flags = slices.Concat(peer.Flags, []string{"--listen-peer-urls", "https://" + backend[0]})
+	return peer.Restart()
 }
 
-func relay(caller net.Conn, to string) {
-	defer caller.Close()
-	called, err := net.Dial("tcp", to)
+func relay(downstream net.Conn, to string) {
+	defer downstream.Close()
+	upstream, err := net.Dial("tcp", to)
 	if err != nil {
 		return
 	}
 	go func() {
-		defer called.Close()
-		_, _ = io.Copy(called, caller)
+		defer upstream.Close()
+		_, _ = io.Copy(upstream, downstream)
 	}()
-	_, _ = io.Copy(late{caller}, called)
+	_, _ = io.Copy(delayedWriter{downstream}, upstream)
 }
 
-type late struct{ to io.Writer }
+type delayedWriter struct{ to io.Writer }
 
-func (l late) Write(data []byte) (int, error) {
+func (w delayedWriter) Write(data []byte) (int, error) {
 	time.Sleep(latency)
-	return l.to.Write(data)
+	return w.to.Write(data)
 }
 
-func shortCertificate(_ context.Context, s *stage) error { return s.authority.Renew(13 * day) }
+func expiringCertificate(_ context.Context, s *testEnv) error { return s.authority.Renew(13 * day) }
 
-// damageKey first gives the subject a copy of its own, since Prometheus reads the usual file, too.
-func damageKey(_ context.Context, s *stage) error {
-	_, _, usual := s.authority.Files()
-	key, err := os.ReadFile(usual)
+// truncateKey corrupts the target's private key. It works on a copy, since Prometheus reads the shared key file too.
+func truncateKey(_ context.Context, s *testEnv) error {
+	_, _, shared := s.authority.Files()
+	key, err := os.ReadFile(shared)
 	if err != nil {
 		return err
 	}
-	own := usual + ".own"
-	if err := os.WriteFile(own, key, 0o600); err != nil {
+	private := shared + ".own"
+	if err := os.WriteFile(private, key, 0o600); err != nil {
 		return err
 	}
-	s.subject.Kill()
-	s.subject.Words = func(_ *process.Member, words []string) ([]string, error) {
-		return append(words, "--key-file", own), nil
+	s.target.Kill()
+	s.target.Words = func(_ *process.Member, args []string) ([]string, error) {
+		return append(args, "--key-file", private), nil
 	}
-	if err := s.subject.Restart(); err != nil {
+	if err := s.target.Restart(); err != nil {
 		return err
 	}
-	return os.WriteFile(own, key[:len(key)/2], 0o600)
+	return os.WriteFile(private, key[:len(key)/2], 0o600)
 }

@@ -1,4 +1,4 @@
-// Faults of processes: they end, do not start, or do not stay in the lead.
+// Process faults: crashes, failed starts and leader changes.
 
 package alerts
 
@@ -12,16 +12,16 @@ import (
 	"detcd.io/conformance/internal/ensemble"
 )
 
-func kill(places ...int) func(context.Context, *stage) error {
-	return func(_ context.Context, s *stage) error {
-		for _, place := range places {
-			s.Members[place].Kill()
+func kill(indexes ...int) func(context.Context, *testEnv) error {
+	return func(_ context.Context, s *testEnv) error {
+		for _, index := range indexes {
+			s.Members[index].Kill()
 		}
 		return nil
 	}
 }
 
-func changeLeaders(ctx context.Context, s *stage) error {
+func changeLeaders(ctx context.Context, s *testEnv) error {
 	for i := range 9 {
 		if err := s.Lead(ctx, s.Members[i%len(s.Members)]); err != nil {
 			return err
@@ -30,13 +30,13 @@ func changeLeaders(ctx context.Context, s *stage) error {
 	return nil
 }
 
-func crashOften(ctx context.Context, s *stage) error {
+func crashLoop(ctx context.Context, s *testEnv) error {
 	for crashes := 1; crashes <= 5; crashes++ {
-		s.subject.Kill()
-		if err := s.subject.Restart(); err != nil {
+		s.target.Kill()
+		if err := s.target.Restart(); err != nil {
 			return err
 		}
-		// A life between two scrapes would not count.
+		// A process that starts and exits between two scrapes would not be counted.
 		if err := s.awaitData(ctx, fmt.Sprint("changes(process_start_time_seconds[1h]) >= ", crashes)); err != nil {
 			return err
 		}
@@ -44,22 +44,22 @@ func crashOften(ctx context.Context, s *stage) error {
 	return nil
 }
 
-// failStart has one start refused, takes the obstacle away, and starts again.
-func failStart(obstruct func(*ensemble.Member) (undo func() error, err error)) func(context.Context, *stage) error {
-	return func(_ context.Context, s *stage) error {
-		s.subject.Kill()
-		undo, err := obstruct(s.subject)
+// failStart makes one start fail, removes the cause, and starts the target again.
+func failStart(obstruct func(*ensemble.Member) (undo func() error, err error)) func(context.Context, *testEnv) error {
+	return func(_ context.Context, s *testEnv) error {
+		s.target.Kill()
+		undo, err := obstruct(s.target)
 		if err != nil {
 			return err
 		}
-		if err := errors.Join(startInVain(s.subject), undo()); err != nil {
+		if err := errors.Join(startAndAwaitExit(s.target), undo()); err != nil {
 			return err
 		}
-		return s.subject.Restart()
+		return s.target.Restart()
 	}
 }
 
-func startInVain(member *ensemble.Member) error {
+func startAndAwaitExit(member *ensemble.Member) error {
 	if err := member.Launch(); err != nil {
 		return err
 	}
@@ -67,12 +67,12 @@ func startInVain(member *ensemble.Member) error {
 	return err
 }
 
-func hideLog(member *ensemble.Member) (func() error, error) {
-	aside := member.DataDir() + "-wal"
-	return func() error { return os.Rename(aside, member.WALDir()) }, os.Rename(member.WALDir(), aside)
+func hideWAL(member *ensemble.Member) (func() error, error) {
+	hidden := member.DataDir() + "-wal"
+	return func() error { return os.Rename(hidden, member.WALDir()) }, os.Rename(member.WALDir(), hidden)
 }
 
-func takePort(member *ensemble.Member) (func() error, error) {
+func occupyPeerPort(member *ensemble.Member) (func() error, error) {
 	listener, err := net.Listen("tcp", member.PeerAddr())
 	if err != nil {
 		return nil, err

@@ -17,16 +17,17 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// interval is that of scrapes and of evaluations.
+// interval is the scrape and rule evaluation interval.
 const interval = time.Second
 
-// prometheus is a real one. It is run like a member, for a port, a log and an end with the drill.
+// prometheus is a real Prometheus server. It runs as a process.Member, which gives it a port and a log and kills it
+// when the drill exits.
 type prometheus struct {
 	*process.Member
 	job string
 }
 
-// rule is an alerting rule as Prometheus tells it.
+// rule is an alerting rule as returned by the Prometheus API.
 type rule struct {
 	Name, Health, LastError string
 	Alerts                  []struct {
@@ -38,7 +39,7 @@ type rule struct {
 
 type object = map[string]any
 
-// startPrometheus takes the job of the sample configuration, so the rules must fit that.
+// startPrometheus uses the scrape job from the sample configuration, so the rules must work with that job.
 func startPrometheus(config Config, dir string, targets []string, authority *certificates.Authority) (*prometheus, error) {
 	text, err := os.ReadFile(filepath.Join(config.Shipped, "prometheus.yml"))
 	if err != nil {
@@ -57,7 +58,8 @@ func startPrometheus(config Config, dir string, targets []string, authority *cer
 	trusted, certificate, key := authority.Files()
 	job["static_configs"] = []object{{"targets": targets}}
 	job["scheme"], job["tls_config"] = "https", object{"ca_file": trusted, "cert_file": certificate, "key_file": key}
-	// Most series are zeros of services that the load never calls. At this interval they would keep a processor busy.
+	// Most series are zeros for services that the load never calls. Scraping them at this interval would saturate a
+	// CPU.
 	job["metric_relabel_configs"] = []object{{"source_labels": []string{"grpc_service"}, "regex": "|etcdserverpb.KV", "action": "keep"}}
 	text, err = yaml.Marshal(object{
 		"global":         object{"scrape_interval": interval.String(), "evaluation_interval": interval.String()},
@@ -78,21 +80,21 @@ func startPrometheus(config Config, dir string, targets []string, authority *cer
 	return p, p.Launch()
 }
 
-func (p *prometheus) ask(path string, data any) error {
+func (p *prometheus) getJSON(path string, data any) error {
 	code, body, err := p.Get("/api/v1/" + path)
 	if err != nil {
 		return err
 	}
 	if code != http.StatusOK {
-		return fmt.Errorf("prometheus answers %d %s", code, body)
+		return fmt.Errorf("prometheus returned %d %s", code, body)
 	}
 	return json.Unmarshal([]byte(body), &struct{ Data any }{data})
 }
 
-// hasData fails unless a query gives a number. The quantile of nothing is a series, but none.
+// hasData fails unless the query returns a finite number. The quantile of an empty histogram is a series, but NaN.
 func (p *prometheus) hasData(query string) error {
 	var data struct{ Result model.Vector }
-	if err := p.ask("query?query="+url.QueryEscape("("+query+") > -Inf < +Inf"), &data); err != nil {
+	if err := p.getJSON("query?query="+url.QueryEscape("("+query+") > -Inf < +Inf"), &data); err != nil {
 		return err
 	}
 	if len(data.Result) == 0 {
@@ -101,7 +103,7 @@ func (p *prometheus) hasData(query string) error {
 	return nil
 }
 
-// rules fails unless all of them could be evaluated.
+// rules returns all rules, and fails if any could not be evaluated.
 func (p *prometheus) rules() ([]rule, error) {
 	var data struct {
 		Groups []struct {
@@ -109,14 +111,14 @@ func (p *prometheus) rules() ([]rule, error) {
 			Rules []rule
 		}
 	}
-	if err := p.ask("rules", &data); err != nil {
+	if err := p.getJSON("rules", &data); err != nil {
 		return nil, err
 	}
 	var all []rule
 	for _, group := range data.Groups {
 		for _, rule := range group.Rules {
 			if rule.Health != "ok" {
-				return nil, fmt.Errorf("the health of %s is %s %s", rule.Name, rule.Health, rule.LastError)
+				return nil, fmt.Errorf("rule %s has health %s: %s", rule.Name, rule.Health, rule.LastError)
 			}
 			rule.file = filepath.Base(group.File)
 			all = append(all, rule)

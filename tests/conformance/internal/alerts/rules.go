@@ -16,49 +16,51 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// mixinModule has the rules that etcd publishes, in contrib/mixin.
+// mixinModule contains etcd's published rules, in contrib/mixin.
 const mixinModule = "go.etcd.io/etcd/v3@v3.7.3"
 
-// The files of rules that every Prometheus loads.
+// The rule files that every Prometheus loads.
 const (
-	oursShortened  = "ours-shortened.yml"
-	etcdsShortened = "etcds-shortened.yml"
-	etcdsUnchanged = "etcds-unchanged.yml"
+	detcdShortened = "ours-shortened.yml"
+	etcdShortened  = "etcds-shortened.yml"
+	etcdUnchanged  = "etcds-unchanged.yml"
 )
 
-// Windows must still hold several scrapes. What a rule waits for can shrink more.
+// Range windows must still span several scrapes. `for` durations can shrink further.
 const (
-	windowsBy = 30
-	waitsBy   = 150
+	windowDivisor = 30
+	forDivisor    = 150
 )
 
 var (
-	windows   = regexp.MustCompile(`\[[0-9smhd:]+\]|offset \w+`)
-	waits     = regexp.MustCompile(`(?m)^[ -]*for: \w+$`)
-	durations = regexp.MustCompile(`(\d+[smhd])+`)
-	names     = regexp.MustCompile(`(?m)^[ -]*alert: (\w+)$`)
+	windows    = regexp.MustCompile(`\[[0-9smhd:]+\]|offset \w+`)
+	forClauses = regexp.MustCompile(`(?m)^[ -]*for: \w+$`)
+	durations  = regexp.MustCompile(`(\d+[smhd])+`)
+	names      = regexp.MustCompile(`(?m)^[ -]*alert: (\w+)$`)
 )
 
 func writeRules(ctx context.Context, shipped, dir string) error {
-	ours, err := os.ReadFile(filepath.Join(shipped, "alerts.yml"))
+	detcdRules, err := os.ReadFile(filepath.Join(shipped, "alerts.yml"))
 	if err != nil {
 		return err
 	}
-	etcds, err := mixin(ctx, dir)
+	etcdRules, err := mixin(ctx, dir)
 	if err != nil {
 		return err
 	}
 	write := func(name, text string) error { return os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600) }
 	return errors.Join(
-		allHaveFaults(string(ours)), allHaveFaults(etcds),
-		write(oursShortened, shorten(string(ours))), write(etcdsShortened, shorten(etcds)), write(etcdsUnchanged, etcds),
+		checkFaultCoverage(string(detcdRules)), checkFaultCoverage(etcdRules),
+		write(detcdShortened, shorten(string(detcdRules))), write(etcdShortened, shorten(etcdRules)), write(etcdUnchanged, etcdRules),
 	)
 }
 
-// allHaveFaults keeps a rule from being shipped that nobody has seen fire.
-func allHaveFaults(rules string) error {
+// checkFaultCoverage fails if a rule has no fault that raises it, so that no untested rule is shipped.
+func checkFaultCoverage(rules string) error {
 	for _, match := range names.FindAllStringSubmatch(rules, -1) {
-		raises := func(f fault) bool { return slices.Contains(f.ours, match[1]) || slices.Contains(f.etcds, match[1]) }
+		raises := func(f fault) bool {
+			return slices.Contains(f.detcdAlerts, match[1]) || slices.Contains(f.etcdAlerts, match[1])
+		}
 		if !slices.ContainsFunc(faults, raises) {
 			return fmt.Errorf("no fault raises %s: add one to internal/alerts/faults.go", match[1])
 		}
@@ -66,32 +68,32 @@ func allHaveFaults(rules string) error {
 	return nil
 }
 
-// shorten changes times of looking back and of waiting, and no threshold.
+// shorten scales down range windows, offsets and `for` durations. Thresholds are unchanged.
 func shorten(rules string) string {
-	return divide(divide(rules, windows, windowsBy), waits, waitsBy)
+	return divide(divide(rules, windows, windowDivisor), forClauses, forDivisor)
 }
 
-func divide(text string, places *regexp.Regexp, by time.Duration) string {
-	return places.ReplaceAllStringFunc(text, func(place string) string {
-		return durations.ReplaceAllStringFunc(place, func(written string) string {
-			long, err := model.ParseDuration(written)
+func divide(text string, pattern *regexp.Regexp, divisor time.Duration) string {
+	return pattern.ReplaceAllStringFunc(text, func(match string) string {
+		return durations.ReplaceAllStringFunc(match, func(literal string) string {
+			duration, err := model.ParseDuration(literal)
 			if err != nil {
-				return written // Prometheus says what is wrong with it
+				return literal // Prometheus reports the syntax error
 			}
-			return model.Duration(max(time.Duration(long)/by, interval)).String()
+			return model.Duration(max(time.Duration(duration)/divisor, interval)).String()
 		})
 	})
 }
 
-// mixin fetches etcd's rules and renders them with their own defaults.
+// mixin downloads etcd's rules and renders them with their default configuration.
 func mixin(ctx context.Context, dir string) (string, error) {
-	// Outside of our module, whose go.sum is to stay as it is.
-	told, err := output(ctx, dir, "go", "mod", "download", "-json", mixinModule)
+	// Run outside this module, so that its go.sum is not modified.
+	moduleJSON, err := output(ctx, dir, "go", "mod", "download", "-json", mixinModule)
 	if err != nil {
 		return "", err
 	}
 	var module struct{ Dir string }
-	if err := json.Unmarshal(told, &module); err != nil {
+	if err := json.Unmarshal(moduleJSON, &module); err != nil {
 		return "", err
 	}
 	const program = `((import "config.libsonnet") + (import "alerts/alerts.libsonnet")).prometheusAlerts`
@@ -103,8 +105,8 @@ func mixin(ctx context.Context, dir string) (string, error) {
 	return string(rules), err
 }
 
-func output(ctx context.Context, dir, program string, words ...string) ([]byte, error) {
-	command := exec.CommandContext(ctx, program, words...)
+func output(ctx context.Context, dir, program string, args ...string) ([]byte, error) {
+	command := exec.CommandContext(ctx, program, args...)
 	command.Dir, command.Stderr = dir, os.Stderr
 	out, err := command.Output()
 	if err != nil {

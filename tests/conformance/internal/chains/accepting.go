@@ -58,8 +58,8 @@ func (c *comparison) prepare(chains []*chain, flags ...string) (m members, err e
 	if err != nil {
 		return m, err
 	}
-	own, _, _ := c.authority.Files()
-	trusted, err := os.ReadFile(own)
+	caFile, _, _ := c.authority.Files()
+	trusted, err := os.ReadFile(caFile)
 	if err != nil {
 		return m, err
 	}
@@ -78,9 +78,9 @@ func (c *comparison) prepare(chains []*chain, flags ...string) (m members, err e
 		m[i] = process.New(name, []string{c.binaries.Etcd, c.binaries.Detcd}[i], filepath.Join(dir, name))
 		m[i].Authority = c.authority
 		m[i].Place = &process.Place{Name: "a", Peer: peers[i], Initial: "a=https://" + peers[i], State: "new"}
-		m[i].Words = func(_ *process.Member, usual []string) ([]string, error) {
+		m[i].Words = func(_ *process.Member, defaults []string) ([]string, error) {
 			common := []string{"--trusted-ca-file", path, "--peer-trusted-ca-file", path, "--log-level=error", "--unsafe-no-fsync"}
-			return slices.Concat(usual, common, flags), nil
+			return slices.Concat(defaults, common, flags), nil
 		}
 	}
 	return m, nil
@@ -120,7 +120,7 @@ func (c *comparison) compareNames(chains []*chain) error {
 	return nil
 }
 
-// needsDNS says whether the peer address check would query a name server.
+// needsDNS reports whether the peer address check would query a name server.
 func needsDNS(one *chain) bool {
 	return one.leaf != nil && one.leaf.VerifyHostname("127.0.0.1") != nil &&
 		slices.ContainsFunc(one.leaf.DNSNames, func(name string) bool { return name != "localhost" })

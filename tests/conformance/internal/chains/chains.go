@@ -28,7 +28,7 @@ const DefaultRandom = 180
 // A server lists its trusted CAs in the handshake, where they must fit in 64 KiB.
 const chainsPerMember = 600
 
-// Config says what to compare.
+// Config configures the comparison.
 type Config struct {
 	Etcdctl string
 	Seed    uint64
@@ -51,7 +51,7 @@ type comparison struct {
 
 type tally struct{ accepted, refused, excepted int }
 
-// Run returns how many verdicts agree, and the others.
+// Run returns the number of matching verdicts, and the differences.
 func (config Config) Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
 	dir, err := os.MkdirTemp(root, "chains-")
 	if err != nil {

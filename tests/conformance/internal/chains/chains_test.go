@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestTheExceptionIsDocumented(t *testing.T) {
+func TestShortRSAKeyExceptionIsDocumented(t *testing.T) {
 	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil {
 		t.Fatal(err)

@@ -18,11 +18,11 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// The roles in which the chain is a server's.
+// The roles in which a server presents the chain.
 const (
 	roleDialing = "dialing a peer: allowed CN"
-	roleTool    = "detcdctl beside etcd's client"
-	roleEtcdctl = "detcdctl beside etcdctl"
+	roleTool    = "detcdctl vs. etcd's client"
+	roleEtcdctl = "detcdctl vs. etcdctl"
 )
 
 // server presents a chain, and reports the first handshake that a client completes or aborts with an alert.
@@ -52,7 +52,7 @@ func serve(one *chain) (*server, error) {
 			if !done {
 				_ = socket.SetDeadline(time.Now().Add(timeout))
 				err = tls.Server(socket, config).Handshake()
-				// A client that just leaves has timed out, and will retry.
+				// A client that disconnects without an alert has timed out, and will retry.
 				if done = !errors.Is(err, io.EOF) && !errors.Is(err, syscall.ECONNRESET) && !errors.Is(err, syscall.EPIPE); done {
 					s.verdicts <- verdict{refusal: err}
 				}
@@ -123,10 +123,10 @@ func (c *comparison) compareTools(one *chain) {
 		c.check(err)
 		return
 	}
-	ours := c.runTool(filepath.Join(filepath.Dir(c.binaries.Detcd), "detcdctl"), one, trusted)
-	c.record(roleTool, one, dialAsEtcdClient(one, trusted), ours)
+	detcdctl := c.runTool(filepath.Join(filepath.Dir(c.binaries.Detcd), "detcdctl"), one, trusted)
+	c.record(roleTool, one, dialAsEtcdClient(one, trusted), detcdctl)
 	if one.id%23 == 0 {
-		c.record(roleEtcdctl, one, c.runTool(c.Etcdctl, one, trusted), ours)
+		c.record(roleEtcdctl, one, c.runTool(c.Etcdctl, one, trusted), detcdctl)
 	}
 }
 

@@ -68,7 +68,7 @@ func (c *chain) trustedPEM() (text []byte) {
 	return text
 }
 
-// isTrustable says whether etcd starts with the chain's trusted certificates.
+// isTrustable reports whether etcd starts with the chain's trusted certificates.
 func (c *chain) isTrustable() bool {
 	return !slices.ContainsFunc(c.trusted, func(der []byte) bool {
 		_, err := x509.ParseCertificate(der)
@@ -78,12 +78,12 @@ func (c *chain) isTrustable() bool {
 
 // config presents the chain as a client or a server, whatever the other side asks for. One in five uses TLS 1.2.
 func (c *chain) config() *tls.Config {
-	own := &tls.Certificate{Certificate: c.presented, PrivateKey: keys[c.templates[0].key]()}
+	certificate := &tls.Certificate{Certificate: c.presented, PrivateKey: keys[c.templates[0].key]()}
 	config := &tls.Config{
 		InsecureSkipVerify:     true,
 		SessionTicketsDisabled: true,
-		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return own, nil },
-		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return own, nil },
+		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return certificate, nil },
+		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return certificate, nil },
 	}
 	if c.id%5 == 0 {
 		config.MaxVersion = tls.VersionTLS12
@@ -174,7 +174,7 @@ func (g *generator) addConstrained() {
 	}
 	var v variations
 	v.addValues("name constraints", nameConstraints, true, sequence(element(pick(g, []byte{permitted, excluded}), constraints)))
-	// The other form keeps the leaf valid for this machine.
+	// The other form keeps the leaf valid for localhost.
 	local := ip("127.0.0.1")
 	if form == 1 {
 		local = dns("localhost")
@@ -220,15 +220,15 @@ func (c *chain) arrange(l layout) *chain {
 	return c
 }
 
-// twin encodes a changed copy of the certificate at a position.
-func (c *chain) twin(position int, change func(*template)) []byte {
-	twin := *c.templates[position]
-	twin.extensions = slices.Clone(twin.extensions)
-	change(&twin)
+// variant encodes a modified copy of the certificate at a position.
+func (c *chain) variant(position int, change func(*template)) []byte {
+	variant := *c.templates[position]
+	variant.extensions = slices.Clone(variant.extensions)
+	change(&variant)
 	if position == len(c.templates)-1 {
-		return twin.encode(&twin)
+		return variant.encode(&variant)
 	}
-	return twin.encode(c.templates[position+1])
+	return variant.encode(c.templates[position+1])
 }
 
 func expire(t *template) { t.notAfter = utcTime(-time.Minute) }
@@ -243,16 +243,16 @@ var layouts = []layout{
 	{"only the leaf is trusted", func(c *chain) { c.trusted = c.presented[:1] }},
 	{"only the last presented certificate is trusted", func(c *chain) { c.trusted = c.presented[len(c.presented)-1:] }},
 	{"all are trusted", func(c *chain) { c.trusted = slices.Concat(c.trusted, c.presented[1:]) }},
-	{"an expired twin of the root is trusted too", func(c *chain) {
-		c.trusted = append([][]byte{c.twin(len(c.templates)-1, expire)}, c.trusted...)
+	{"an expired copy of the root is trusted too", func(c *chain) {
+		c.trusted = append([][]byte{c.variant(len(c.templates)-1, expire)}, c.trusted...)
 	}},
 	{"a rekeyed root is trusted too", func(c *chain) {
-		c.trusted = append([][]byte{c.twin(len(c.templates)-1, rekey)}, c.trusted...)
+		c.trusted = append([][]byte{c.variant(len(c.templates)-1, rekey)}, c.trusted...)
 	}},
 	{"the root is presented, a rekeyed one is trusted", func(c *chain) {
-		c.presented, c.trusted = append(c.presented, c.trusted...), [][]byte{c.twin(len(c.templates)-1, rekey)}
+		c.presented, c.trusted = append(c.presented, c.trusted...), [][]byte{c.variant(len(c.templates)-1, rekey)}
 	}},
-	{"an expired twin of the issuer comes first", func(c *chain) { c.presented = slices.Insert(c.presented, 1, c.twin(1, expire)) }},
+	{"an expired copy of the issuer comes first", func(c *chain) { c.presented = slices.Insert(c.presented, 1, c.variant(1, expire)) }},
 	{"the root is cross-signed by the trusted CA", func(c *chain) {
 		root := c.templates[len(c.templates)-1]
 		other := *root

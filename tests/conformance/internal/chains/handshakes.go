@@ -14,7 +14,7 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// TimeHandshakes reports how long a Go client's TLS 1.3 handshake takes with each server, taking turns between them.
+// TimeHandshakes reports how long a Go client's TLS 1.3 handshake takes with each server, alternating between them.
 // All certificates are ECDSA P-256, and the client presents one.
 func TimeHandshakes(ctx context.Context, binaries pair.Binaries, root string, out io.Writer) error {
 	const rounds = 1000
