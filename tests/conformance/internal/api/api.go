@@ -1,6 +1,7 @@
-// Package api has both servers carry out every method and every route of the gateway, and answer with every error.
+// Package api exercises every gRPC method, gateway route and client-visible error on both etcd and detcd.
 //
-// Only what running servers have answered counts. Methods and routes come from etcd's own descriptors, so a new one fails the run.
+// Only responses from running servers count as coverage. Methods and routes come from etcd's protobuf descriptors, so a
+// new one fails the run until it is covered.
 package api
 
 import (
@@ -18,68 +19,68 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// story is what happens to a new cluster of one kind.
-type story struct {
+// scenario is a sequence of steps run on a new cluster of a single kind.
+type scenario struct {
 	name    string
 	members int
 	flags   []string
-	// tries are more than one where a race must be won.
-	tries int
-	play  func(*visit)
+	// attempts is more than one for scenarios that depend on winning a race.
+	attempts int
+	steps    func(*session)
 }
 
 const (
-	raceTries = 8
-	moveTries = 3 // a leader gives up on handing over to a member that is slow
+	raceAttempts     = 8
+	transferAttempts = 3 // leadership transfer times out if the transferee is slow
 )
 
-var stories = []story{
-	{"methods", 1, pair.UserFlags(), moveTries, tour},
-	{"routes", 1, pair.UserFlags(), moveTries, func(v *visit) { v.isJSON = true; tour(v) }},
-	{"mistakes", 1, []string{"--max-request-bytes=10000", "--max-txn-ops=2"}, 1, mistakes},
-	{"steps aside", 1, []string{"--feature-gates=StopGRPCServiceOnDefrag=true"}, 1, stepsAside},
-	{"no majority", 1, nil, raceTries, noMajority},
-	{"leader lost", 3, nil, raceTries, leaderLost},
-	{"leader back", 2, nil, raceTries, leaderBack},
+var scenarios = []scenario{
+	{"methods", 1, pair.UserFlags(), transferAttempts, callAllMethods},
+	{"routes", 1, pair.UserFlags(), transferAttempts, func(v *session) { v.useGateway = true; callAllMethods(v) }},
+	{"mistakes", 1, []string{"--max-request-bytes=10000", "--max-txn-ops=2"}, 1, invalidRequests},
+	{"steps aside", 1, []string{"--feature-gates=StopGRPCServiceOnDefrag=true"}, 1, healthDuringDefrag},
+	{"no majority", 1, nil, raceAttempts, quorumLoss},
+	{"leader lost", 3, nil, raceAttempts, leaderFailover},
+	{"leader back", 2, nil, raceAttempts, leaderRestart},
 }
 
-// Run plays all stories on both kinds. It fails, too, for each method, route and row that none of them came to.
+// Run runs all scenarios on etcd and detcd. It also reports each method, route and error that no scenario covered.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	seen := map[string]bool{}
-	for _, story := range stories {
-		var theirs, ours *visit
-		var both sync.WaitGroup
-		both.Go(func() { theirs = story.on(ctx, binaries, root, ensemble.Etcd) })
-		both.Go(func() { ours = story.on(ctx, binaries, root, ensemble.Detcd) })
-		both.Wait()
-		same, difference := lines.Compare(theirs.told, ours.told)
-		if err := errors.Join(theirs.err, ours.err); err != nil {
+	covered := map[string]bool{}
+	for _, scenario := range scenarios {
+		var etcd, detcd *session
+		var wg sync.WaitGroup
+		wg.Go(func() { etcd = scenario.run(ctx, binaries, root, ensemble.Etcd) })
+		wg.Go(func() { detcd = scenario.run(ctx, binaries, root, ensemble.Detcd) })
+		wg.Wait()
+		same, difference := lines.Compare(etcd.transcript, detcd.transcript)
+		if err := errors.Join(etcd.err, detcd.err); err != nil {
 			difference = err.Error()
 		}
 		if passed += same; difference != "" {
-			differences = append(differences, story.name+": "+difference)
+			differences = append(differences, scenario.name+": "+difference)
 		}
-		maps.Copy(seen, ours.seen)
+		maps.Copy(covered, detcd.covered)
 	}
 	if len(differences) > 0 {
-		return passed, differences // what is missing would be their echo
+		return passed, differences // coverage gaps would only be a consequence of these
 	}
-	return passed, missing(seen)
+	return passed, missing(covered)
 }
 
-func (s story) on(ctx context.Context, binaries pair.Binaries, root string, kind ensemble.Kind) (v *visit) {
-	for range s.tries {
-		if v = s.once(ctx, binaries, root, kind); v.err == nil || ctx.Err() != nil {
+func (s scenario) run(ctx context.Context, binaries pair.Binaries, root string, kind ensemble.Kind) (v *session) {
+	for range s.attempts {
+		if v = s.runOnce(ctx, binaries, root, kind); v.err == nil || ctx.Err() != nil {
 			break
 		}
 	}
 	return v
 }
 
-func (s story) once(ctx context.Context, binaries pair.Binaries, root string, kind ensemble.Kind) *visit {
+func (s scenario) runOnce(ctx context.Context, binaries pair.Binaries, root string, kind ensemble.Kind) *session {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	v := &visit{ctx: ctx, seen: map[string]bool{}}
+	v := &session{ctx: ctx, covered: map[string]bool{}}
 	dir, err := os.MkdirTemp(root, "api-")
 	if !v.check(err) {
 		return v
@@ -90,22 +91,22 @@ func (s story) once(ctx context.Context, binaries pair.Binaries, root string, ki
 	}
 	defer v.End()
 	v.member = v.Members[0]
-	if s.play(v); v.err != nil {
+	if s.steps(v); v.err != nil {
 		v.err = fmt.Errorf("%s: %w", v.member.Name, v.err)
 	}
 	return v
 }
 
-// missing says what was not seen and has no reason for it, and what has one and was seen.
-func missing(seen map[string]bool) (all []string) {
-	names := slices.Collect(maps.Keys(rows))
+// missing lists items that are neither covered nor exempt, and items that are exempt but were covered.
+func missing(covered map[string]bool) (all []string) {
+	names := slices.Collect(maps.Keys(wireErrors))
 	for name, method := range methods {
 		names = append(append(names, name), routes(method)...)
 	}
 	slices.Sort(names)
 	for _, name := range names {
-		if hasReason := never[name]+onlyEtcd[name]+elsewhere[name].test != ""; seen[name] == hasReason {
-			all = append(all, name+" must have either a case, or a reason why there is none")
+		if hasReason := neverSent[name]+onlyEtcd[name]+coveredByRustTests[name].test != ""; covered[name] == hasReason {
+			all = append(all, name+" must have either a test case or an exemption in rows.go, but not both")
 		}
 	}
 	return all

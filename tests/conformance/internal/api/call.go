@@ -23,7 +23,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 )
 
-// methods are all that etcd has, by names like "KV/Put".
+// methods holds all of etcd's gRPC methods, keyed by names such as "KV/Put".
 var methods = func() map[string]protoreflect.MethodDescriptor {
 	all := map[string]protoreflect.MethodDescriptor{}
 	for _, file := range []protoreflect.FileDescriptor{pb.File_rpc_proto, v3lockpb.File_v3lock_proto, v3electionpb.File_v3election_proto} {
@@ -38,7 +38,7 @@ var methods = func() map[string]protoreflect.MethodDescriptor {
 	return all
 }()
 
-// routes are the gateway's paths to a method.
+// routes returns the gateway paths of a method.
 func routes(method protoreflect.MethodDescriptor) []string {
 	rule, _ := proto.GetExtension(method.Options(), annotations.E_Http).(*annotations.HttpRule)
 	if rule == nil {
@@ -51,19 +51,19 @@ func routes(method protoreflect.MethodDescriptor) []string {
 	return all
 }
 
-// answer is a message as JSON has it, or the error instead.
-type answer struct {
-	row
+// result is a response decoded from JSON, or an error.
+type result struct {
+	wireError
 	message map[string]any
 }
 
-func failure(err error) answer {
-	said := status.Convert(err)
-	return answer{row: row{said.Code(), said.Message()}}
+func failure(err error) result {
+	st := status.Convert(err)
+	return result{wireError: wireError{st.Code(), st.Message()}}
 }
 
-// field is the text at the end of these names, or empty.
-func (a answer) field(names ...string) string {
+// field returns the string at the given path, or "".
+func (a result) field(names ...string) string {
 	var value any = a.message
 	for _, name := range names {
 		object, _ := value.(map[string]any)
@@ -73,9 +73,10 @@ func (a answer) field(names ...string) string {
 	return text
 }
 
-// byGRPC sends each line as a message, and returns the answer to the last. It does without the official client, which would ask again.
-func byGRPC(ctx context.Context, address, name, requests string) answer {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// callGRPC sends each line of requests as a message and returns the last response. It bypasses the official client,
+// which would retry.
+func callGRPC(ctx context.Context, address, name, requests string) result {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	connection, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
 	if err != nil {
@@ -93,29 +94,29 @@ func byGRPC(ctx context.Context, address, name, requests string) answer {
 		if err := protojson.Unmarshal([]byte(line), request); err != nil {
 			return failure(err)
 		}
-		_ = stream.SendMsg(request) // why it failed is told to who receives
+		_ = stream.SendMsg(request) // RecvMsg reports the cause of a failure
 		if err := stream.RecvMsg(response); err != nil {
-			if ctx.Err() != nil { // our own deadline has the words of a row
-				err = fmt.Errorf("no answer: %w", ctx.Err())
+			if ctx.Err() != nil { // the client's deadline must not be mistaken for ContextDeadline
+				err = fmt.Errorf("no response: %w", ctx.Err())
 			}
 			return failure(err)
 		}
 	}
-	var said answer
+	var res result
 	text, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(response)
 	if err == nil {
-		err = json.Unmarshal(text, &said.message)
+		err = json.Unmarshal(text, &res.message)
 	}
 	if err != nil {
 		return failure(err)
 	}
-	said.text = said.field("cancel_reason")
-	return said
+	res.text = res.field("cancel_reason")
+	return res
 }
 
-// byGateway returns the first message that a route answers with.
-func byGateway(ctx context.Context, url, body string) answer {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// callGateway returns the first response message from a gateway route.
+func callGateway(ctx context.Context, url, body string) result {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
 	if err != nil {
@@ -128,19 +129,19 @@ func byGateway(ctx context.Context, url, body string) answer {
 		return failure(err)
 	}
 	defer response.Body.Close()
-	var said answer
-	if err := json.NewDecoder(response.Body).Decode(&said.message); err != nil {
+	var res result
+	if err := json.NewDecoder(response.Body).Decode(&res.message); err != nil {
 		return failure(err)
 	}
-	if response.StatusCode != http.StatusOK || said.message["error"] != nil {
-		return failure(fmt.Errorf("%s %v", response.Status, said.message))
+	if response.StatusCode != http.StatusOK || res.message["error"] != nil {
+		return failure(fmt.Errorf("%s %v", response.Status, res.message))
 	}
-	return said
+	return res
 }
 
-// withHeader asks for the status in plain HTTP/2, with a header that gRPC's library would not send.
-func withHeader(ctx context.Context, url, name, value string) answer {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// statusWithHeader calls Status over raw HTTP/2, with a header that the gRPC library would refuse to send.
+func statusWithHeader(ctx context.Context, url, name, value string) result {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	const emptyMessage = "\x00\x00\x00\x00\x00"
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url+"/etcdserverpb.Maintenance/Status", strings.NewReader(emptyMessage))
@@ -162,5 +163,5 @@ func withHeader(ctx context.Context, url, name, value string) answer {
 	if err := code.UnmarshalJSON([]byte(get("Grpc-Status"))); err != nil {
 		return failure(err)
 	}
-	return answer{row: row{code, strings.ReplaceAll(get("Grpc-Message"), "%20", " ")}}
+	return result{wireError: wireError{code, strings.ReplaceAll(get("Grpc-Message"), "%20", " ")}}
 }

@@ -11,29 +11,30 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// electionTimeout is that of members who are told none.
+// electionTimeout is the members' default election timeout.
 const electionTimeout = time.Second
 
-// noMajority gives a single member a second one that never starts.
-func noMajority(v *visit) {
+// quorumLoss adds a second voter, which never starts, to a single-member cluster.
+func quorumLoss(v *session) {
 	v.ok("Lease/LeaseGrant", `{"ID":1,"TTL":1000}`)
-	v.ok("Cluster/MemberAdd", `{"peerURLs":[%q]}`, v.nowhere())
-	proposed := v.begin(v.member, "KV/Put", key)
-	v.gets("MemberNotEnoughStarted", "Cluster/MemberAdd", `{"peerURLs":[%q]}`, v.nowhere())
-	v.gets("Unhealthy", "Cluster/MemberAdd", addLearner, v.nowhere())
-	patient := v.ctx
-	v.ctx = clientv3.WithRequireLeader(patient)
-	v.comesTo("NoLeader", "KV/Range", `{"key":"YQ==","serializable":true}`)
-	v.ctx = patient
+	v.ok("Cluster/MemberAdd", `{"peerURLs":[%q]}`, v.unusedPeerURL())
+	proposed := v.callAsync(v.member, "KV/Put", key)
+	v.expect("MemberNotEnoughStarted", "Cluster/MemberAdd", `{"peerURLs":[%q]}`, v.unusedPeerURL())
+	v.expect("Unhealthy", "Cluster/MemberAdd", addLearner, v.unusedPeerURL())
+	original := v.ctx
+	v.ctx = clientv3.WithRequireLeader(original)
+	v.eventually("NoLeader", "KV/Range", `{"key":"YQ==","serializable":true}`)
+	v.ctx = original
 	notPrimary(v)
-	v.gets("ContextDeadline", "KV/Put", key)
-	v.oneGets("Timeout", proposed)
+	v.expect("ContextDeadline", "KV/Put", key)
+	v.expectAny("Timeout", proposed)
 }
 
-// notPrimary renews a lease as other members do, at one who does not lead. Clients hear the same words only from a leader that is stuck.
-func notPrimary(v *visit) {
+// notPrimary sends a peer lease renewal to a member that is not the leader. Clients get the same error only from a
+// stuck leader.
+func notPrimary(v *session) {
 	const leaseOne = "\x08\x01"
-	client := http.Client{Timeout: patience, Transport: &http.Transport{DisableKeepAlives: true}}
+	client := http.Client{Timeout: timeout, Transport: &http.Transport{DisableKeepAlives: true}}
 	response, err := client.Post(v.member.PeerURL()+"/leases", "application/protobuf", strings.NewReader(leaseOne))
 	if !v.check(err) {
 		return
@@ -41,36 +42,36 @@ func notPrimary(v *visit) {
 	defer response.Body.Close()
 	text, err := io.ReadAll(response.Body)
 	v.check(err)
-	v.note("NotPrimary", "/leases", answer{row{codes.Unknown, strings.TrimSpace(string(text))}, map[string]any{"status": response.StatusCode}})
+	v.record("NotPrimary", "/leases", result{wireError{codes.Unknown, strings.TrimSpace(string(text))}, map[string]any{"status": response.StatusCode}})
 }
 
-// leaderLost asks followers who do not know yet that their leader hangs.
-func leaderLost(v *visit) {
-	lost := v.member
-	if !v.check(v.Lead(v.ctx, lost)) || !v.check(v.Settle(v.ctx)) || !v.check(lost.Signal(syscall.SIGSTOP)) {
+// leaderFailover sends requests to followers that have not yet noticed that the leader hangs.
+func leaderFailover(v *session) {
+	leader := v.member
+	if !v.check(v.Lead(v.ctx, leader)) || !v.check(v.Settle(v.ctx)) || !v.check(leader.Signal(syscall.SIGSTOP)) {
 		return
 	}
-	var reads, writes []<-chan answer
-	for range 4 { // only those count that came shortly before the election, to who wins it
+	var reads, writes []<-chan result
+	for range 4 { // only requests sent to the winner shortly before the election get these errors
 		for _, member := range v.Members[1:] {
-			reads, writes = append(reads, v.begin(member, "KV/Range", key)), append(writes, v.begin(member, "KV/Put", key))
+			reads, writes = append(reads, v.callAsync(member, "KV/Range", key)), append(writes, v.callAsync(member, "KV/Put", key))
 		}
 		time.Sleep(electionTimeout / 4)
 	}
-	v.oneGets("LeaderChanged", reads...)
-	v.oneGets("TimeoutDueToLeaderFail", writes...)
+	v.expectAny("LeaderChanged", reads...)
+	v.expectAny("TimeoutDueToLeaderFail", writes...)
 }
 
-// leaderBack loses a write with one of two members, who is back before the write's time is up.
-func leaderBack(v *visit) {
-	lost := v.Members[1]
-	if !v.check(v.Lead(v.ctx, lost)) || !v.check(v.Settle(v.ctx)) || !v.check(lost.Signal(syscall.SIGSTOP)) {
+// leaderRestart loses a write along with the leader of a two-member cluster, which restarts before the write times out.
+func leaderRestart(v *session) {
+	leader := v.Members[1]
+	if !v.check(v.Lead(v.ctx, leader)) || !v.check(v.Settle(v.ctx)) || !v.check(leader.Signal(syscall.SIGSTOP)) {
 		return
 	}
-	time.Sleep(electionTimeout / 10) // a signal takes a moment
-	write := v.begin(v.member, "KV/Put", key)
-	time.Sleep(2 * electionTimeout) // an earlier election would be blamed instead
-	lost.Kill()
-	v.check(lost.Launch())
-	v.oneGets("TimeoutDueToConnectionLost", write)
+	time.Sleep(electionTimeout / 10) // signal delivery is asynchronous
+	write := v.callAsync(v.member, "KV/Put", key)
+	time.Sleep(2 * electionTimeout) // otherwise the timeout is attributed to an earlier election
+	leader.Kill()
+	v.check(leader.Launch())
+	v.expectAny("TimeoutDueToConnectionLost", write)
 }

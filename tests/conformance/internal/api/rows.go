@@ -2,14 +2,15 @@ package api
 
 import "google.golang.org/grpc/codes"
 
-// row is an error as it is on the wire. With the code OK it is the reason why a watcher is refused; the empty one is a success.
-type row struct {
+// wireError is an error as sent on the wire. With code OK, text is a watch cancel reason. The zero value is success.
+type wireError struct {
 	code codes.Code
 	text string
 }
 
-// rows are all that etcd has for clients, but for those of the package refusals: first those of its table, then the others.
-var rows = map[string]row{
+// wireErrors lists all of etcd's client-visible errors, except those covered by package refusals: first those in etcd's
+// error table, then the rest.
+var wireErrors = map[string]wireError{
 	"EmptyKey":                      {codes.InvalidArgument, "etcdserver: key is not provided"},
 	"KeyNotFound":                   {codes.InvalidArgument, "etcdserver: key not found"},
 	"ValueProvided":                 {codes.InvalidArgument, "etcdserver: value is provided"},
@@ -75,30 +76,31 @@ var rows = map[string]row{
 	"NoLeaderKey":                   {codes.Unknown, "\"leader\" field must be provided"},
 }
 
-const gone = "it ends a call that its client has given up, or whose deadline is over"
+const clientGone = "sent only after the client has canceled the call or its deadline has passed"
 
-// never are rows that etcd sends to no client who still waits, and why.
-var never = map[string]string{
-	"ClusterIDMismatch":     "only members tell it to each other",
+// neverSent lists errors that etcd never sends to a client that is still waiting, with the reason.
+var neverSent = map[string]string{
+	"ClusterIDMismatch":     "sent only between peers",
 	"NotCapable":            "clusters of every version from 3.0 to 3.7 are capable",
-	"NoInflightDowngrade":   "etcd logs it, and answers that all went well",
+	"NoInflightDowngrade":   "etcd logs it, but returns success",
 	"DeadlineExceeded":      "ContextDeadline is sent in its place",
-	"WatchCanceled":         gone,
-	"Canceled":              gone,
-	"ContextCanceled":       gone,
-	"TimeoutLeaderTransfer": gone,
+	"WatchCanceled":         clientGone,
+	"Canceled":              clientGone,
+	"ContextCanceled":       clientGone,
+	"TimeoutLeaderTransfer": clientGone,
 }
 
-// onlyEtcd are rows that detcd does not have, and when etcd sends them.
+// onlyEtcd lists errors that detcd does not have, and when etcd sends them.
 var onlyEtcd = map[string]string{
-	"TimeoutWaitAppliedIndex": "a leader is asked about a lease, and takes more than a second to apply what is committed",
-	"ProposalDropped":         "a proposal comes during a leadership transfer, which detcd waits out",
-	"RaftStopped":             "a proposal comes after Raft has ended and before the server has",
+	"TimeoutWaitAppliedIndex": "a leader receives a lease request and takes more than a second to apply committed entries",
+	"ProposalDropped":         "a proposal arrives during a leadership transfer, which detcd waits out",
+	"RaftStopped":             "a proposal arrives after Raft has stopped but before the server has",
 }
 
-// elsewhere are rows of moments that cannot be brought about from outside, and detcd's own tests that do it from inside.
-var elsewhere = map[string]struct{ file, test, expects string }{
-	"RequestTooManyRequests":    {"server/tests/durability/main.rs", "a_full_queue_is_an_answer", "etcdserver: too many requests"},
-	"Stopped":                   {"server/tests/stopping.rs", "nobody_waits_for_a_lease_once_the_driver_is_gone", "etcdserver: server stopped"},
-	"ClusterVersionUnavailable": {"server/services/src/cluster/downgrade.rs", "one_step_down_at_a_time_and_one_downgrade", "NoClusterVersion"},
+// coveredByRustTests lists errors that cannot be triggered externally, and the detcd tests that trigger them
+// internally.
+var coveredByRustTests = map[string]struct{ file, test, expects string }{
+	"RequestTooManyRequests":    {"server/tests/durability/main.rs", "full_queue_rejects_only_busy_connections", "etcdserver: too many requests"},
+	"Stopped":                   {"server/tests/stopping.rs", "lease_requests_fail_promptly_after_driver_is_dropped", "etcdserver: server stopped"},
+	"ClusterVersionUnavailable": {"server/services/src/cluster/downgrade.rs", "downgrade_requires_previous_minor_and_none_in_progress", "NoClusterVersion"},
 }

@@ -7,11 +7,11 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// key is a request about the key a; Yg== is b.
+// key is a request for the key "a". In base64, YQ== is "a" and Yg== is "b".
 const key = `{"key":"YQ=="}`
 
-// tour lets every method succeed.
-func tour(v *visit) {
+// callAllMethods calls every method successfully.
+func callAllMethods(v *session) {
 	v.ok("KV/Put", `{"key":"YQ==","value":"Yg=="}`)
 	v.ok("KV/Range", key)
 	v.ok("KV/RangeStream", key)
@@ -28,21 +28,21 @@ func tour(v *visit) {
 	}
 	v.ok("Lease/LeaseGrant", `{"ID":1,"TTL":1000}`)
 	v.ok("Lock/Unlock", `{"key":%q}`, v.ok("Lock/Lock", `{"name":"YQ==","lease":1}`).field("key"))
-	won := v.ok("Election/Campaign", `{"name":"YQ==","lease":1}`)
+	campaign := v.ok("Election/Campaign", `{"name":"YQ==","lease":1}`)
 	const leader = `"leader":{"name":"YQ==","lease":1,"key":%q,"rev":%q}`
-	v.ok("Election/Proclaim", `{`+leader+`,"value":"Yg=="}`, won.field("leader", "key"), won.field("leader", "rev"))
+	v.ok("Election/Proclaim", `{`+leader+`,"value":"Yg=="}`, campaign.field("leader", "key"), campaign.field("leader", "rev"))
 	v.ok("Election/Leader", `{"name":"YQ=="}`)
 	v.ok("Election/Observe", `{"name":"YQ=="}`)
-	v.ok("Election/Resign", `{`+leader+`}`, won.field("leader", "key"), won.field("leader", "rev"))
+	v.ok("Election/Resign", `{`+leader+`}`, campaign.field("leader", "key"), campaign.field("leader", "rev"))
 	for _, method := range []string{"Alarm", "Status", "Defragment", "Hash", "HashKV", "Snapshot"} {
 		v.ok("Maintenance/"+method, `{}`)
 	}
 	v.ok("Maintenance/Downgrade", `{"version":"3.6"}`)
-	tourOfUsers(v)
-	tourOfMembers(v)
+	callAuthMethods(v)
+	callMembershipMethods(v)
 }
 
-func tourOfUsers(v *visit) {
+func callAuthMethods(v *session) {
 	v.ok("Auth/UserAdd", `{"name":"root","password":"a"}`)
 	v.ok("Auth/UserChangePassword", `{"name":"root","password":"b"}`)
 	v.ok("Auth/RoleAdd", `{"name":"some"}`)
@@ -53,11 +53,11 @@ func tourOfUsers(v *visit) {
 	v.ok("Auth/UserList", `{}`)
 	v.ok("Auth/RoleList", `{}`)
 	v.ok("Auth/AuthEnable", `{}`)
-	nobody := v.ctx
-	v.ctx = metadata.AppendToOutgoingContext(nobody, "token", v.ok("Auth/Authenticate", `{"name":"root","password":"b"}`).field("token"))
+	anonymous := v.ctx
+	v.ctx = metadata.AppendToOutgoingContext(anonymous, "token", v.ok("Auth/Authenticate", `{"name":"root","password":"b"}`).field("token"))
 	v.ok("Auth/AuthStatus", `{}`)
 	v.ok("Auth/AuthDisable", `{}`)
-	v.ctx = nobody
+	v.ctx = anonymous
 	v.ok("Auth/RoleRevokePermission", `{"role":"some","key":"YQ=="}`)
 	v.ok("Auth/UserRevokeRole", `{"name":"root","role":"root"}`)
 	v.ok("Auth/RoleDelete", `{"role":"some"}`)
@@ -66,9 +66,9 @@ func tourOfUsers(v *visit) {
 
 const addLearner = `{"peerURLs":[%q],"isLearner":true}`
 
-func tourOfMembers(v *visit) {
-	id := v.ok("Cluster/MemberAdd", addLearner, v.nowhere()).field("member", "ID")
-	v.ok("Cluster/MemberUpdate", `{"ID":%q,"peerURLs":[%q]}`, id, v.nowhere())
+func callMembershipMethods(v *session) {
+	id := v.ok("Cluster/MemberAdd", addLearner, v.unusedPeerURL()).field("member", "ID")
+	v.ok("Cluster/MemberUpdate", `{"ID":%q,"peerURLs":[%q]}`, id, v.unusedPeerURL())
 	v.ok("Cluster/MemberList", `{}`)
 	v.ok("Cluster/MemberRemove", `{"ID":%q}`, id)
 	if v.err != nil {
@@ -79,34 +79,35 @@ func tourOfMembers(v *visit) {
 		return
 	}
 	id = v.id(second)
-	v.oneGets("NotSupportedForLearner", v.begin(second, "KV/Put", key))
-	v.comesTo("", "Cluster/MemberPromote", `{"ID":%q}`, id)
+	v.expectAny("NotSupportedForLearner", v.callAsync(second, "KV/Put", key))
+	v.eventually("", "Cluster/MemberPromote", `{"ID":%q}`, id)
 	v.check(v.Settle(v.ctx))
 	v.check(v.Lead(v.ctx, v.member))
-	v.oneGets("NotLeader", v.begin(second, "Maintenance/MoveLeader", `{"targetID":"`+id+`"}`))
+	v.expectAny("NotLeader", v.callAsync(second, "Maintenance/MoveLeader", `{"targetID":"`+id+`"}`))
 	v.ok("Maintenance/MoveLeader", `{"targetID":%q}`, id)
 }
 
-// stepsAside watches a member's health while it is defragmented, again and again: a short change may be over before it is told.
-func stepsAside(v *visit) {
-	watching, err := healthpb.NewHealthClient(v.member.Client.ActiveConnection()).Watch(v.ctx, &healthpb.HealthCheckRequest{})
+// healthDuringDefrag watches a member's health while defragmenting it repeatedly: a brief change may be over before it
+// is reported.
+func healthDuringDefrag(v *session) {
+	stream, err := healthpb.NewHealthClient(v.member.Client.ActiveConnection()).Watch(v.ctx, &healthpb.HealthCheckRequest{})
 	if !v.check(err) {
 		return
 	}
-	first, err := watching.Recv()
+	first, err := stream.Recv()
 	if !v.check(err) {
 		return
 	}
 	next := make(chan string, 2)
 	go func() {
 		for range cap(next) {
-			said, _ := watching.Recv()
-			next <- said.GetStatus().String()
+			res, _ := stream.Recv()
+			next <- res.GetStatus().String()
 		}
 	}()
-	if !v.until(func() bool { v.ask("Maintenance/Defragment", `{}`); return len(next) == cap(next) }) {
-		v.check(errors.New("its health does not change and come back"))
+	if !v.until(func() bool { v.call("Maintenance/Defragment", `{}`); return len(next) == cap(next) }) {
+		v.check(errors.New("health status did not change and recover during defragmentation"))
 		return
 	}
-	v.told = append(v.told, first.Status.String(), <-next, <-next)
+	v.transcript = append(v.transcript, first.Status.String(), <-next, <-next)
 }

@@ -10,112 +10,112 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-const patience = 30 * time.Second
+const timeout = 30 * time.Second
 
-// visit is one run of a story. After its first error it asks nothing more.
-type visit struct {
+// session is one run of a scenario. After the first error it sends no more requests.
+type session struct {
 	*ensemble.Cluster
-	ctx    context.Context
-	member *ensemble.Member // who is asked
-	isJSON bool             // by the gateway
-	told   []string
-	seen   map[string]bool // methods and routes that succeeded, and rows
-	err    error
+	ctx        context.Context
+	member     *ensemble.Member // receives the requests
+	useGateway bool             // send requests through the gateway
+	transcript []string
+	covered    map[string]bool // methods and routes that succeeded, and errors observed
+	err        error
 }
 
-// check keeps the first error, and says whether there is none.
-func (v *visit) check(err error) bool {
+// check records the first error, and reports whether the session is still free of errors.
+func (v *session) check(err error) bool {
 	if v.err == nil {
 		v.err = err
 	}
 	return v.err == nil
 }
 
-// ask calls a method; with the gateway, by a route that has not been taken yet if there is one.
-func (v *visit) ask(method, request string) (way string, said answer) {
+// call invokes a method. Through the gateway, it prefers a route that is not yet covered.
+func (v *session) call(method, request string) (endpoint string, res result) {
 	if v.err != nil {
 		return method, failure(v.err)
 	}
 	all := routes(methods[method])
-	if !v.isJSON || len(all) == 0 {
-		return method, byGRPC(v.ctx, v.member.Addr(), method, request)
+	if !v.useGateway || len(all) == 0 {
+		return method, callGRPC(v.ctx, v.member.Addr(), method, request)
 	}
-	route := all[max(0, slices.IndexFunc(all, func(route string) bool { return !v.seen[route] }))]
-	return route, byGateway(v.ctx, v.member.URL()+route, request)
+	route := all[max(0, slices.IndexFunc(all, func(route string) bool { return !v.covered[route] }))]
+	return route, callGateway(v.ctx, v.member.URL()+route, request)
 }
 
-// note writes down an answer, which must be the row of this name; without a name, a success.
-func (v *visit) note(name, way string, said answer) {
-	wanted, isRow := rows[name]
-	if said.row != wanted || !isRow && name != "" {
-		v.check(fmt.Errorf("%s answers %v %q, not %s %v %q", way, said.code, said.text, name, wanted.code, wanted.text))
+// record adds a result to the transcript. The result must be the named error, or a success if name is empty.
+func (v *session) record(name, endpoint string, res result) {
+	want, isKnown := wireErrors[name]
+	if res.wireError != want || !isKnown && name != "" {
+		v.check(fmt.Errorf("%s returned %v %q, want %s %v %q", endpoint, res.code, res.text, name, want.code, want.text))
 		return
 	}
 	if name == "" {
-		name = way
+		name = endpoint
 	}
-	v.seen[name] = true
-	v.told = append(v.told, fmt.Sprint(name, " ", level(said.message)))
+	v.covered[name] = true
+	v.transcript = append(v.transcript, fmt.Sprint(name, " ", normalize(res.message)))
 }
 
-func (v *visit) ok(method, request string, values ...any) answer {
-	return v.gets("", method, request, values...)
+func (v *session) ok(method, request string, values ...any) result {
+	return v.expect("", method, request, values...)
 }
 
-func (v *visit) gets(name, method, request string, values ...any) answer {
-	way, said := v.ask(method, fmt.Sprintf(request, values...))
-	v.note(name, way, said)
-	return said
+func (v *session) expect(name, method, request string, values ...any) result {
+	endpoint, res := v.call(method, fmt.Sprintf(request, values...))
+	v.record(name, endpoint, res)
+	return res
 }
 
-// comesTo asks until the answer is the wanted one.
-func (v *visit) comesTo(name, method, request string, values ...any) {
-	var way string
-	var said answer
+// eventually retries a request until it returns the expected result.
+func (v *session) eventually(name, method, request string, values ...any) {
+	var endpoint string
+	var res result
 	v.until(func() bool {
-		way, said = v.ask(method, fmt.Sprintf(request, values...))
-		return said.row == rows[name]
+		endpoint, res = v.call(method, fmt.Sprintf(request, values...))
+		return res.wireError == wireErrors[name]
 	})
-	v.note(name, way, said)
+	v.record(name, endpoint, res)
 }
 
-// until repeats something, and says whether it came true in time.
-func (v *visit) until(is func() bool) bool {
-	for began := time.Now(); v.check(v.ctx.Err()) && time.Since(began) < patience; time.Sleep(20 * time.Millisecond) {
-		if is() {
+// until polls condition, and reports whether it became true before the timeout.
+func (v *session) until(condition func() bool) bool {
+	for start := time.Now(); v.check(v.ctx.Err()) && time.Since(start) < timeout; time.Sleep(20 * time.Millisecond) {
+		if condition() {
 			return true
 		}
 	}
 	return false
 }
 
-// begin makes a call that will wait.
-func (v *visit) begin(member *ensemble.Member, method, request string) <-chan answer {
-	said, ctx, address := make(chan answer, 1), v.ctx, member.Addr()
-	go func() { said <- byGRPC(ctx, address, method, request) }()
-	return said
+// callAsync starts a call that is expected to block.
+func (v *session) callAsync(member *ensemble.Member, method, request string) <-chan result {
+	res, ctx, address := make(chan result, 1), v.ctx, member.Addr()
+	go func() { res <- callGRPC(ctx, address, method, request) }()
+	return res
 }
 
-// oneGets waits for calls until one of them is answered with a row.
-func (v *visit) oneGets(name string, calls ...<-chan answer) {
-	var said answer
-	for _, call := range calls {
+// expectAny waits for calls in order until one returns the named error.
+func (v *session) expectAny(name string, calls ...<-chan result) {
+	var res result
+	for _, ch := range calls {
 		if v.err != nil {
 			return
 		}
-		if said = <-call; said.row == rows[name] {
+		if res = <-ch; res.wireError == wireErrors[name] {
 			break
 		}
 	}
-	v.note(name, "a call that waited", said)
+	v.record(name, "asynchronous call", res)
 }
 
-func (v *visit) id(member *ensemble.Member) string {
-	return byGRPC(v.ctx, member.Addr(), "Maintenance/Status", `{}`).field("header", "member_id")
+func (v *session) id(member *ensemble.Member) string {
+	return callGRPC(v.ctx, member.Addr(), "Maintenance/Status", `{}`).field("header", "member_id")
 }
 
-// nowhere is the URL of a member that never starts.
-func (v *visit) nowhere() string {
+// unusedPeerURL returns the peer URL of a member that never starts.
+func (v *session) unusedPeerURL() string {
 	ports, err := process.Ports(1)
 	if !v.check(err) {
 		return ""
@@ -123,29 +123,29 @@ func (v *visit) nowhere() string {
 	return "http://" + ports[0]
 }
 
-// own are the values that are a cluster's own affair, or the clock's.
-var own = []string{
+// volatileFields differ between clusters, or depend on timing.
+var volatileFields = []string{
 	"cluster_id", "member_id", "ID", "peerURLs", "clientURLs", "raft_term", "raftTerm", "raftIndex", "raftAppliedIndex",
 	"dbSize", "dbSizeInUse", "hash", "blob", "token", "TTL",
 }
 
-// level is a value without them, and with its lists sorted: members come in the order of their ids.
-func level(value any) any {
+// normalize masks volatileFields and sorts lists, since members are listed in ID order.
+func normalize(value any) any {
 	switch value := value.(type) {
 	case map[string]any:
 		out := map[string]any{}
-		for name, inside := range value {
-			out[name] = level(inside)
-			if _, isText := inside.(string); slices.Contains(own, name) || name == "leader" && isText {
+		for name, child := range value {
+			out[name] = normalize(child)
+			if _, isString := child.(string); slices.Contains(volatileFields, name) || name == "leader" && isString {
 				out[name] = "*"
 			}
 		}
-		delete(out, "remaining_bytes") // left out where a snapshot fits one message
+		delete(out, "remaining_bytes") // omitted when a snapshot fits in one message
 		return out
 	case []any:
 		var out []string
-		for _, inside := range value {
-			out = append(out, fmt.Sprint(level(inside)))
+		for _, child := range value {
+			out = append(out, fmt.Sprint(normalize(child)))
 		}
 		slices.Sort(out)
 		return out
