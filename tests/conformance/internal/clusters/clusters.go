@@ -1,4 +1,5 @@
-// Package clusters plays the same story on a cluster of real etcd members, on one of detcd members and on one of both, and compares what an operator is answered.
+// Package clusters runs the same scenario on etcd, detcd and mixed clusters, and compares the responses that an
+// operator gets.
 package clusters
 
 import (
@@ -16,78 +17,80 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// Config says what to run.
+// Config selects the scenarios to run, and where.
 type Config struct {
 	Binaries pair.Binaries
 	Root     string
-	Only     string // one story; empty is all
-	Keep     bool   // the directories of what agreed, too
+	Only     string // name of one scenario; empty runs all
+	Keep     bool   // also keep the directories of passing scenarios
 	Out      io.Writer
 }
 
-// Run plays all stories and returns how many answers agreed.
+// Run runs the selected scenarios and returns the number of matching responses, and the differences.
 func Run(ctx context.Context, config Config) (passed int, differences []string) {
-	for _, story := range stories {
-		if config.Only != "" && config.Only != story.name {
+	for _, scenario := range scenarios {
+		if config.Only != "" && config.Only != scenario.name {
 			continue
 		}
-		began := time.Now()
-		count, err := compare(ctx, config, story)
+		start := time.Now()
+		count, err := compare(ctx, config, scenario)
 		passed += count
 		if err == nil && !config.Keep {
-			err = os.RemoveAll(config.dir(story))
+			err = os.RemoveAll(config.dir(scenario))
 		}
 		if err != nil {
-			differences = append(differences, fmt.Sprintf("%s: %v", story.name, err))
+			differences = append(differences, fmt.Sprintf("%s: %v", scenario.name, err))
 		}
-		fmt.Fprintf(config.Out, "clusters: %s: %d answers agree, %v\n", story.name, count, time.Since(began).Round(time.Second))
+		fmt.Fprintf(config.Out, "clusters: %s: %d responses match, %v\n", scenario.name, count, time.Since(start).Round(time.Second))
 	}
 	return passed, differences
 }
 
-// Stories are the names of all.
+// Stories returns the names of all scenarios.
 func Stories() []string {
 	var names []string
-	for _, story := range stories {
-		names = append(names, story.name)
+	for _, scenario := range scenarios {
+		names = append(names, scenario.name)
 	}
 	return names
 }
 
-func (c *Config) dir(story story) string { return filepath.Join(c.Root, "clusters", story.name) }
-
-// atOnce is how many clusters of a story there are at a time.
-const atOnce = 2
-
-// said is what came of a story on one kind of cluster.
-type said struct {
-	told  []string
-	tails string
-	err   error
+func (c *Config) dir(scenario scenario) string {
+	return filepath.Join(c.Root, "clusters", scenario.name)
 }
 
-func compare(ctx context.Context, config Config, story story) (passed int, err error) {
-	all := make([]said, len(story.kinds))
-	places := make(chan struct{}, atOnce)
-	var playing sync.WaitGroup
-	for i, kinds := range story.kinds {
-		places <- struct{}{}
-		playing.Go(func() {
-			defer func() { <-places }()
-			all[i] = play(ctx, config, story, kinds)
+// maxParallel limits how many clusters of a scenario run concurrently.
+const maxParallel = 2
+
+// result is the outcome of a scenario on one kind of cluster.
+type result struct {
+	transcript []string
+	logTails   string
+	err        error
+}
+
+func compare(ctx context.Context, config Config, scenario scenario) (passed int, err error) {
+	all := make([]result, len(scenario.kinds))
+	slots := make(chan struct{}, maxParallel)
+	var wg sync.WaitGroup
+	for i, kinds := range scenario.kinds {
+		slots <- struct{}{}
+		wg.Go(func() {
+			defer func() { <-slots }()
+			all[i] = runScenario(ctx, config, scenario, kinds)
 		})
 	}
-	playing.Wait()
-	expected := all[0].told
-	for i, one := range all {
-		kinds := story.kinds[i]
-		if one.err != nil {
-			return passed, fmt.Errorf("%s: %w\n%s", kinds, one.err, one.tails)
+	wg.Wait()
+	expected := all[0].transcript
+	for i, res := range all {
+		kinds := scenario.kinds[i]
+		if res.err != nil {
+			return passed, fmt.Errorf("%s: %w\n%s", kinds, res.err, res.logTails)
 		}
-		for line := range max(len(expected), len(one.told)) {
-			if at(expected, line) != at(one.told, line) {
-				return passed, fmt.Errorf("%s says\n  %s\n%s says\n  %s\n%s",
-					story.kinds[0], at(expected, line), kinds, at(one.told, line), one.tails)
+		for line := range max(len(expected), len(res.transcript)) {
+			if lineAt(expected, line) != lineAt(res.transcript, line) {
+				return passed, fmt.Errorf("%s returned\n  %s\n%s returned\n  %s\n%s",
+					scenario.kinds[0], lineAt(expected, line), kinds, lineAt(res.transcript, line), res.logTails)
 			}
 			if i > 0 {
 				passed++
@@ -97,46 +100,46 @@ func compare(ctx context.Context, config Config, story story) (passed int, err e
 	return passed, nil
 }
 
-func play(ctx context.Context, config Config, story story, kinds string) (one said) {
-	t := &telling{dir: filepath.Join(config.dir(story), kinds)}
-	if t.Cluster, one.err = ensemble.Found(config.Binaries, kinds, t.dir, story.flags...); one.err != nil {
-		return one
+func runScenario(ctx context.Context, config Config, scenario scenario, kinds string) (res result) {
+	t := &recorder{dir: filepath.Join(config.dir(scenario), kinds)}
+	if t.Cluster, res.err = ensemble.Found(config.Binaries, kinds, t.dir, scenario.flags...); res.err != nil {
+		return res
 	}
 	defer t.End()
-	one.err = story.play(ctx, t)
-	one.told = t.told
+	res.err = scenario.run(ctx, t)
+	res.transcript = t.transcript
 	for _, member := range t.Members {
-		one.tails += member.Tail() + "\n"
+		res.logTails += member.Tail() + "\n"
 	}
-	return one
+	return res
 }
 
-func at(lines []string, i int) string {
+func lineAt(lines []string, i int) string {
 	if i < len(lines) {
 		return lines[i]
 	}
-	return "nothing"
+	return "(end of transcript)"
 }
 
-// telling is a cluster and what it answered so far.
-type telling struct {
+// recorder is a cluster and the transcript of its responses.
+type recorder struct {
 	*ensemble.Cluster
-	dir  string
-	told []string
+	dir        string
+	transcript []string
 }
 
-// tell notes an answer: what was asked, and how it ended.
-func (t *telling) tell(asked string, err error, more ...any) {
-	how := status.Convert(err)
-	t.told = append(t.told, fmt.Sprintf("%s: %v %s %v", asked, how.Code(), how.Message(), more))
+// record adds a request and its outcome to the transcript.
+func (t *recorder) record(request string, err error, details ...any) {
+	st := status.Convert(err)
+	t.transcript = append(t.transcript, fmt.Sprintf("%s: %v %s %v", request, st.Code(), st.Message(), details))
 }
 
-// until waits for something that comes by itself.
-func (t *telling) until(ctx context.Context, what string, is func(context.Context) (bool, error)) error {
-	return ensemble.Until(ctx, what, func(ctx context.Context) error {
-		there, err := is(ctx)
-		if err == nil && !there {
-			err = fmt.Errorf("not yet")
+// until polls condition until it holds.
+func (t *recorder) until(ctx context.Context, operation string, condition func(context.Context) (bool, error)) error {
+	return ensemble.Until(ctx, operation, func(ctx context.Context) error {
+		ok, err := condition(ctx)
+		if err == nil && !ok {
+			err = fmt.Errorf("condition not met")
 		}
 		return err
 	})

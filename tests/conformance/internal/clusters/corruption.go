@@ -14,17 +14,18 @@ import (
 	"detcd.io/conformance/internal/ensemble"
 )
 
-// Of the same length: only a value changes, as on a disk that returns other bytes than were written.
+// Both have the same length, so only a value changes, as with silent disk corruption.
 var (
-	written = []byte("what was written")
-	rotten  = []byte("what was w~itten")
+	written   = []byte("what was written")
+	corrupted = []byte("what was w~itten")
 )
 
-// comparisons is the time in which a leader compares members a few times.
-const comparisons = 5 * time.Second
+// hashCheckWait is long enough for the leader to run several corruption checks.
+const hashCheckWait = 5 * time.Second
 
-// corruption has a leader of the first kind compare members that hold the same, and then one of the last kind that does not.
-func corruption(ctx context.Context, t *telling) error {
+// corruption makes the first member the leader. Its corruption check must pass on consistent members, and then detect
+// that the last member is corrupt.
+func corruption(ctx context.Context, t *recorder) error {
 	if err := t.Lead(ctx, t.Members[0]); err != nil {
 		return err
 	}
@@ -40,66 +41,66 @@ func corruption(ctx context.Context, t *telling) error {
 			}
 		}
 	}
-	time.Sleep(comparisons)
-	accused, err := t.accused(ctx)
-	t.tell("accused of holding the same", err, accused)
+	time.Sleep(hashCheckWait)
+	corruptMembers, err := t.corruptMembers(ctx)
+	t.record("CORRUPT alarms with consistent data", err, corruptMembers)
 
 	last := t.Members[2]
 	if _, err := last.Stop(); err != nil {
 		return err
 	}
-	if err := spoil(last); err != nil {
+	if err := corruptStore(last); err != nil {
 		return err
 	}
 	if err := last.Restart(); err != nil {
 		return err
 	}
-	// From now on the alarm may come at any moment, and refuse these.
+	// From here on, the alarm may be raised at any moment and reject these requests.
 	if put, err := client.Put(ctx, "another", "one"); err == nil {
 		_, _ = client.Compact(ctx, put.Header.Revision)
 	}
-	// Right at a compaction members tell what that has counted, which is not what they hold.
+	// At the compaction revision, members report the hash computed by the compaction, not that of their current data.
 	_, _ = client.Put(ctx, "another", "two")
-	err = ensemble.Until(ctx, "accuse the last member", func(ctx context.Context) error {
-		accused, err := t.accused(ctx)
-		if err == nil && len(accused) == 0 {
-			err = errors.New("nobody is accused")
+	err = ensemble.Until(ctx, "wait for a CORRUPT alarm on the last member", func(ctx context.Context) error {
+		corruptMembers, err := t.corruptMembers(ctx)
+		if err == nil && len(corruptMembers) == 0 {
+			err = errors.New("no CORRUPT alarm")
 		}
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	accused, err = t.accused(ctx)
-	t.tell("accused of holding something else", err, accused)
+	corruptMembers, err = t.corruptMembers(ctx)
+	t.record("CORRUPT alarms with inconsistent data", err, corruptMembers)
 	_, err = client.Put(ctx, "another", "three")
-	t.tell("put", err)
+	t.record("put", err)
 	return nil
 }
 
-// accused are the members with an alarm, by their places.
-func (t *telling) accused(ctx context.Context) ([]int, error) {
+// corruptMembers returns the indexes of the members with a CORRUPT alarm.
+func (t *recorder) corruptMembers(ctx context.Context) ([]int, error) {
 	list, err := pb.NewMaintenanceClient(t.Members[0].Client.ActiveConnection()).Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_GET})
 	if err != nil {
 		return nil, err
 	}
-	var places []int
+	var indexes []int
 	for _, alarm := range list.Alarms {
-		for place := range t.Members {
-			id, err := t.id(ctx, place)
+		for index := range t.Members {
+			id, err := t.id(ctx, index)
 			if err != nil {
 				return nil, err
 			}
 			if id == alarm.MemberID && alarm.Alarm == pb.AlarmType_CORRUPT {
-				places = append(places, place)
+				indexes = append(indexes, index)
 			}
 		}
 	}
-	return places, nil
+	return indexes, nil
 }
 
-// spoil changes a value in the store of a stopped member.
-func spoil(member *ensemble.Member) error {
+// corruptStore changes a value in the backend file of a stopped member.
+func corruptStore(member *ensemble.Member) error {
 	path := filepath.Join(member.DataDir(), "member", "snap", "db")
 	if member.Kind == ensemble.Detcd {
 		path = filepath.Join(member.DataDir(), "member", "lmdb", "data.mdb")
@@ -109,7 +110,7 @@ func spoil(member *ensemble.Member) error {
 		return err
 	}
 	if !bytes.Contains(data, written) {
-		return fmt.Errorf("%s does not have the value", path)
+		return fmt.Errorf("%s does not contain the value", path)
 	}
-	return os.WriteFile(path, bytes.ReplaceAll(data, written, rotten), 0o600)
+	return os.WriteFile(path, bytes.ReplaceAll(data, written, corrupted), 0o600)
 }

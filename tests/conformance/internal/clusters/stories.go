@@ -11,15 +11,15 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// story is a sequence of an operator's requests; the first kind of cluster is the one that is right.
-type story struct {
+// scenario is a sequence of operator requests. The first entry of kinds is the reference cluster.
+type scenario struct {
 	name  string
 	kinds []string
 	flags []string
-	play  func(context.Context, *telling) error
+	run   func(context.Context, *recorder) error
 }
 
-var stories = []story{
+var scenarios = []scenario{
 	{"strict", []string{"eee", "ddd"}, nil, strict},
 	{"lax", []string{"eee", "ddd"}, []string{"--strict-reconfig-check=false"}, lax},
 	{"learners", []string{"eee", "ddd", "edd"}, []string{"--max-learners=2"}, learners},
@@ -31,24 +31,25 @@ var stories = []story{
 	{"downgrade-of-three", []string{"eee", "ddd", "edd", "dee"}, nil, downgrade},
 }
 
-// connected is longer than the time after which members count as connected.
-const connected = 5500 * time.Millisecond
+// connectedDelay exceeds the time for which peers must be connected to count as active.
+const connectedDelay = 5500 * time.Millisecond
 
-func (t *telling) clusterOf(i int) pb.ClusterClient {
+func (t *recorder) clusterClient(i int) pb.ClusterClient {
 	return pb.NewClusterClient(t.Members[i].Client.ActiveConnection())
 }
 
-// add asks a member for one more. Each judges by the members that it knows of, so it hears of the changes that others made first.
-func (t *telling) add(ctx context.Context, by int, url string, isLearner bool) {
-	_, err := t.clusterOf(by).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+// add sends MemberAdd to a member. A member validates the request against its local membership, so a linearizable
+// MemberList first makes it apply earlier changes.
+func (t *recorder) add(ctx context.Context, via int, url string, isLearner bool) {
+	_, err := t.clusterClient(via).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
 	if err != nil {
-		t.tell(fmt.Sprintf("list of %d", by), err)
+		t.record(fmt.Sprintf("member list via %d", via), err)
 	}
-	_, err = t.clusterOf(by).MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{url}, IsLearner: isLearner})
-	t.tell(fmt.Sprintf("add %s, learner %v, by %d", url, isLearner, by), err)
+	_, err = t.clusterClient(via).MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{url}, IsLearner: isLearner})
+	t.record(fmt.Sprintf("add %s, learner %v, via %d", url, isLearner, via), err)
 }
 
-func (t *telling) id(ctx context.Context, i int) (uint64, error) {
+func (t *recorder) id(ctx context.Context, i int) (uint64, error) {
 	status, err := t.Members[i].Status(ctx)
 	if err != nil {
 		return 0, err
@@ -56,13 +57,13 @@ func (t *telling) id(ctx context.Context, i int) (uint64, error) {
 	return status.Header.MemberId, nil
 }
 
-// strict asks for changes that would cost the majority, with everybody there and with one member down.
-func strict(ctx context.Context, t *telling) error {
-	lost, err := t.id(ctx, 2)
+// strict requests membership changes that would lose quorum, with all members up and with one member down.
+func strict(ctx context.Context, t *recorder) error {
+	down, err := t.id(ctx, 2)
 	if err != nil {
 		return err
 	}
-	time.Sleep(connected)
+	time.Sleep(connectedDelay)
 	t.Members[2].Kill()
 	if err := t.Settle(ctx); err != nil {
 		return err
@@ -73,27 +74,27 @@ func strict(ctx context.Context, t *telling) error {
 	if err != nil {
 		return err
 	}
-	_, err = t.clusterOf(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: alive})
-	t.tell("remove one of the two that are left", err)
-	_, err = t.clusterOf(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: 7})
-	t.tell("remove nobody", err)
-	_, err = t.clusterOf(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: lost})
-	t.tell("remove the one that is down", err)
-	_, err = t.clusterOf(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: lost})
-	t.tell("remove it again", err)
+	_, err = t.clusterClient(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: alive})
+	t.record("remove one of the two running members", err)
+	_, err = t.clusterClient(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: 7})
+	t.record("remove an unknown member", err)
+	_, err = t.clusterClient(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: down})
+	t.record("remove the member that is down", err)
+	_, err = t.clusterClient(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: down})
+	t.record("remove it again", err)
 	t.add(ctx, 1, "http://127.0.0.1:9", true)
-	_, err = t.clusterOf(1).MemberPromote(ctx, &pb.MemberPromoteRequest{ID: alive})
-	t.tell("promote a voter", err)
+	_, err = t.clusterClient(1).MemberPromote(ctx, &pb.MemberPromoteRequest{ID: alive})
+	t.record("promote a voter", err)
 	t.add(ctx, 1, "http://127.0.0.1:10", true)
 	t.add(ctx, 1, "http://127.0.0.1:10", false)
 	t.add(ctx, 0, "http://127.0.0.1:11", false)
-	_, err = t.clusterOf(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: alive})
-	t.tell("remove one of two that have started", err)
+	_, err = t.clusterClient(0).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: alive})
+	t.record("remove one of two started members", err)
 	return nil
 }
 
-// lax gets what it asks for, even if that is the end of the majority.
-func lax(ctx context.Context, t *telling) error {
+// lax checks that, without the strict reconfiguration check, a change is accepted even if it loses quorum.
+func lax(ctx context.Context, t *recorder) error {
 	t.Members[2].Kill()
 	if err := t.Settle(ctx); err != nil {
 		return err
@@ -102,20 +103,20 @@ func lax(ctx context.Context, t *telling) error {
 	return nil
 }
 
-func learners(ctx context.Context, t *telling) error {
-	time.Sleep(connected)
+func learners(ctx context.Context, t *recorder) error {
+	time.Sleep(connectedDelay)
 	for i := range 3 {
 		t.add(ctx, i, fmt.Sprintf("http://127.0.0.1:%d", 9+i), true)
 	}
-	list, err := t.clusterOf(0).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
-	t.tell("list", err, len(list.GetMembers()))
+	list, err := t.clusterClient(0).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+	t.record("list", err, len(list.GetMembers()))
 	return nil
 }
 
-func (t *telling) downgrade(ctx context.Context, by int, action pb.DowngradeRequest_DowngradeAction, version string) {
-	client := pb.NewMaintenanceClient(t.Members[by].Client.ActiveConnection())
-	answer, err := client.Downgrade(ctx, &pb.DowngradeRequest{Action: action, Version: version})
-	t.tell(fmt.Sprintf("%v %q by %d", action, version, by), err, answer.GetVersion(), answer.GetHeader().GetRevision())
+func (t *recorder) downgrade(ctx context.Context, via int, action pb.DowngradeRequest_DowngradeAction, version string) {
+	client := pb.NewMaintenanceClient(t.Members[via].Client.ActiveConnection())
+	response, err := client.Downgrade(ctx, &pb.DowngradeRequest{Action: action, Version: version})
+	t.record(fmt.Sprintf("%v %q via %d", action, version, via), err, response.GetVersion(), response.GetHeader().GetRevision())
 }
 
 const (
@@ -124,10 +125,11 @@ const (
 	cancel   = pb.DowngradeRequest_CANCEL
 )
 
-// downgrade looks, sets out, is seen by everybody before and after a restart, and gives up.
-func downgrade(ctx context.Context, t *telling) error {
+// downgrade validates and enables a downgrade, checks that all members report it before and after a restart, and
+// cancels it.
+func downgrade(ctx context.Context, t *recorder) error {
 	last := len(t.Members) - 1
-	if err := t.agreeOn(ctx, "3.7.0", "3.7.0"); err != nil {
+	if err := t.awaitVersions(ctx, "3.7.0", "3.7.0"); err != nil {
 		return err
 	}
 	for _, version := range []string{"", "3", "3.6", "3.6.0", "3.6.99", "v3.6", "3.5", "3.5.0", "3.7", "3.8.0", "4.6", "3.6.0-rc.1", "3.6.0+x", "03.6", "3.6.0.0", "x"} {
@@ -137,16 +139,16 @@ func downgrade(ctx context.Context, t *telling) error {
 	t.downgrade(ctx, 0, cancel, "")
 	t.downgrade(ctx, 0, enable, "3.5.0")
 	t.downgrade(ctx, 0, enable, "now")
-	if err := t.look(ctx); err != nil {
+	if err := t.recordDowngradeStatus(ctx); err != nil {
 		return err
 	}
 	t.downgrade(ctx, last, enable, "3.6.1")
 	t.downgrade(ctx, 0, enable, "3.6.0")
 	t.downgrade(ctx, 0, validate, "3.6.0")
-	if err := t.agreeOn(ctx, "3.6.0", "3.6.0"); err != nil {
+	if err := t.awaitVersions(ctx, "3.6.0", "3.6.0"); err != nil {
 		return err
 	}
-	if err := t.look(ctx); err != nil {
+	if err := t.recordDowngradeStatus(ctx); err != nil {
 		return err
 	}
 	t.downgrade(ctx, 0, validate, "3.5.0")
@@ -158,14 +160,14 @@ func downgrade(ctx context.Context, t *telling) error {
 	if err := t.Settle(ctx); err != nil {
 		return err
 	}
-	if err := t.look(ctx); err != nil {
+	if err := t.recordDowngradeStatus(ctx); err != nil {
 		return err
 	}
 	t.downgrade(ctx, last, cancel, "")
-	if err := t.agreeOn(ctx, "3.7.0", "3.7.0"); err != nil {
+	if err := t.awaitVersions(ctx, "3.7.0", "3.7.0"); err != nil {
 		return err
 	}
-	return t.look(ctx)
+	return t.recordDowngradeStatus(ctx)
 }
 
 type versions struct {
@@ -173,16 +175,16 @@ type versions struct {
 	Storage string `json:"storage"`
 }
 
-// agreeOn waits until every member tells these versions.
-func (t *telling) agreeOn(ctx context.Context, cluster, storage string) error {
+// awaitVersions waits until every member reports these cluster and storage versions.
+func (t *recorder) awaitVersions(ctx context.Context, cluster, storage string) error {
 	for _, member := range t.Members {
-		err := t.until(ctx, member.Name+" is of "+cluster, func(ctx context.Context) (bool, error) {
-			var told versions
+		err := t.until(ctx, "wait for "+member.Name+" to report version "+cluster, func(ctx context.Context) (bool, error) {
+			var reported versions
 			text, err := get(ctx, member.Addr(), "/version")
 			if err == nil {
-				err = json.Unmarshal([]byte(text), &told)
+				err = json.Unmarshal([]byte(text), &reported)
 			}
-			return told.Cluster == cluster && told.Storage == storage, err
+			return reported.Cluster == cluster && reported.Storage == storage, err
 		})
 		if err != nil {
 			return err
@@ -191,8 +193,8 @@ func (t *telling) agreeOn(ctx context.Context, cluster, storage string) error {
 	return nil
 }
 
-// look notes what every member says of the downgrade.
-func (t *telling) look(ctx context.Context) error {
+// recordDowngradeStatus records each member's downgrade status.
+func (t *recorder) recordDowngradeStatus(ctx context.Context) error {
 	for i, member := range t.Members {
 		status, err := pb.NewMaintenanceClient(member.Client.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
 		if err != nil {
@@ -200,7 +202,7 @@ func (t *telling) look(ctx context.Context) error {
 		}
 		info := status.GetDowngradeInfo()
 		enabled, err := get(ctx, member.PeerAddr(), "/downgrade/enabled")
-		t.tell(fmt.Sprintf("status of %d", i), err, info.GetEnabled(), info.GetTargetVersion(), status.StorageVersion, status.Version, enabled)
+		t.record(fmt.Sprintf("status of %d", i), err, info.GetEnabled(), info.GetTargetVersion(), status.StorageVersion, status.Version, enabled)
 	}
 	return nil
 }

@@ -17,45 +17,45 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// ownValue lists the fields whose value is a server's own affair, by message.
-// They are compared as "set" or "not set". Ids are not among them: both servers
-// advertise the same, so they must compute the same.
-var ownValue = map[protoreflect.FullName][]protoreflect.Name{
+// serverSpecificFields lists, by message, the fields whose values differ between servers. They are compared only as set
+// or unset. IDs are not listed: both servers advertise the same URLs, so they must compute the same IDs.
+var serverSpecificFields = map[protoreflect.FullName][]protoreflect.Name{
 	"etcdserverpb.ResponseHeader": {"raft_term"},
 	"etcdserverpb.StatusResponse": {"dbSize", "dbSizeInUse", "raftIndex", "raftAppliedIndex", "raftTerm"},
-	"etcdserverpb.HashResponse":   {"hash"}, // of the file, which is each one's own
+	"etcdserverpb.HashResponse":   {"hash"}, // hash of the backend file, which differs between servers
 }
 
-// canonical returns a copy of the answer in which all that may differ is levelled.
+// canonical returns a copy of the outcome in which everything that may legitimately differ is normalized.
 func canonical(op script.Op, outcome Outcome) Outcome {
 	out := outcome
 	out.Responses = nil
 	if len(outcome.Responses) > 0 && op.Kind == "Maintenance/Snapshot" {
-		return out // the copies are compared row by row (internal/snapshots)
+		return out // snapshots are compared row by row in internal/snapshots
 	}
 	for _, response := range outcome.Responses {
-		levelled := proto.Clone(response)
+		normalized := proto.Clone(response)
 		switch request := op.Request.(type) {
 		case *pb.RangeRequest:
-			if ranged, ok := levelled.(*pb.RangeResponse); ok && op.Kind == script.Range {
-				levelTies(request, ranged)
+			if ranged, ok := normalized.(*pb.RangeResponse); ok && op.Kind == script.Range {
+				normalizeTies(request, ranged)
 			}
 		case *pb.TxnRequest:
-			if txn, ok := levelled.(*pb.TxnResponse); ok {
-				levelTxn(request, txn)
+			if txn, ok := normalized.(*pb.TxnResponse); ok {
+				normalizeTxn(request, txn)
 			}
 		}
-		levelLease(levelled)
-		levelAlarms(levelled)
-		levelToken(levelled)
-		levelOwn(levelled.ProtoReflect())
-		out.Responses = append(out.Responses, levelled)
+		normalizeLease(normalized)
+		normalizeAlarms(normalized)
+		normalizeToken(normalized)
+		normalizeServerSpecific(normalized.ProtoReflect())
+		out.Responses = append(out.Responses, normalized)
 	}
 	return out
 }
 
-// levelAlarms puts alarms in one order: etcd keeps them in a map, and its text form has one space or two between fields.
-func levelAlarms(message proto.Message) {
+// normalizeAlarms sorts alarms and collapses whitespace: etcd keeps them in a map, and its text format has one or two
+// spaces between fields.
+func normalizeAlarms(message proto.Message) {
 	switch response := message.(type) {
 	case *pb.AlarmResponse:
 		sort.Slice(response.Alarms, func(i, j int) bool {
@@ -70,8 +70,8 @@ func levelAlarms(message proto.Message) {
 	}
 }
 
-func levelOwn(message protoreflect.Message) {
-	for _, name := range ownValue[message.Descriptor().FullName()] {
+func normalizeServerSpecific(message protoreflect.Message) {
+	for _, name := range serverSpecificFields[message.Descriptor().FullName()] {
 		field := message.Descriptor().Fields().ByName(name)
 		if field == nil || !message.Has(field) {
 			continue
@@ -84,7 +84,7 @@ func levelOwn(message protoreflect.Message) {
 		case protoreflect.Int64Kind:
 			message.Set(field, protoreflect.ValueOfInt64(1))
 		default:
-			panic("no level is known for field " + string(field.FullName()))
+			panic("cannot normalize field " + string(field.FullName()))
 		}
 	}
 	message.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
@@ -92,58 +92,58 @@ func levelOwn(message protoreflect.Message) {
 		case field.Message() == nil || field.IsMap():
 		case field.IsList():
 			for i := range value.List().Len() {
-				levelOwn(value.List().Get(i).Message())
+				normalizeServerSpecific(value.List().Get(i).Message())
 			}
 		default:
-			levelOwn(value.Message())
+			normalizeServerSpecific(value.Message())
 		}
 		return true
 	})
 }
 
-// withoutIDs levels who answered, in answers that are canonical already.
+// withoutIDs normalizes cluster and member IDs in an outcome that is already canonical.
 func withoutIDs(outcome Outcome) Outcome {
 	for _, response := range outcome.Responses {
-		levelIDs(response.ProtoReflect())
+		normalizeIDs(response.ProtoReflect())
 	}
 	return outcome
 }
 
-func levelIDs(message protoreflect.Message) {
+func normalizeIDs(message protoreflect.Message) {
 	if header, ok := message.Interface().(*pb.ResponseHeader); ok {
 		header.ClusterId, header.MemberId = min(header.ClusterId, 1), min(header.MemberId, 1)
 		return
 	}
 	message.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
 		if field.Message() != nil && !field.IsMap() && !field.IsList() {
-			levelIDs(value.Message())
+			normalizeIDs(value.Message())
 		}
 		return true
 	})
 }
 
-func levelTxn(request *pb.TxnRequest, response *pb.TxnResponse) {
+func normalizeTxn(request *pb.TxnRequest, response *pb.TxnResponse) {
 	branch := request.Failure
 	if response.Succeeded {
 		branch = request.Success
 	}
-	for i, answer := range response.Responses {
+	for i, responseOp := range response.Responses {
 		if i >= len(branch) {
-			return // more answers than requests: left as it is, to differ
+			return // more responses than requests: left unchanged, so that it shows as a difference
 		}
-		if inner := answer.GetResponseRange(); inner != nil && branch[i].GetRequestRange() != nil {
-			levelTies(branch[i].GetRequestRange(), inner)
+		if inner := responseOp.GetResponseRange(); inner != nil && branch[i].GetRequestRange() != nil {
+			normalizeTies(branch[i].GetRequestRange(), inner)
 		}
-		if inner := answer.GetResponseTxn(); inner != nil && branch[i].GetRequestTxn() != nil {
-			levelTxn(branch[i].GetRequestTxn(), inner)
+		if inner := responseOp.GetResponseTxn(); inner != nil && branch[i].GetRequestTxn() != nil {
+			normalizeTxn(branch[i].GetRequestTxn(), inner)
 		}
 	}
 }
 
-// levelTies puts keys with equal sort values in key order, which etcd's sort leaves open.
-// If a limit cut the answer, the last group may hold any of the tied keys: only
-// its sort values stay. It returns the keys that were blanked.
-func levelTies(request *pb.RangeRequest, response *pb.RangeResponse) []*mvccpb.KeyValue {
+// normalizeTies orders keys with equal sort values by key, since etcd leaves their order unspecified. If a limit
+// truncated the response, the last group may hold any of the tied keys, so only its sort values are kept. It returns
+// the keys that were blanked.
+func normalizeTies(request *pb.RangeRequest, response *pb.RangeResponse) []*mvccpb.KeyValue {
 	if request.SortTarget == pb.RangeRequest_KEY {
 		return nil // keys differ, so there are no ties
 	}
@@ -161,15 +161,15 @@ func levelTies(request *pb.RangeRequest, response *pb.RangeResponse) []*mvccpb.K
 	if !response.More || len(kvs) == 0 {
 		return nil
 	}
-	cut := append([]*mvccpb.KeyValue(nil), kvs[last:]...)
+	truncated := append([]*mvccpb.KeyValue(nil), kvs[last:]...)
 	for i := last; i < len(kvs); i++ {
 		kvs[i] = onlySortValue(request, kvs[i])
 	}
-	return cut
+	return truncated
 }
 
-// sortValue is what etcd sorted this key by, as far as the answer still shows it:
-// the values of a keys-only range are gone, so all of its keys may be tied.
+// sortValue returns the value that etcd sorted kv by, as far as the response shows it: a keys-only range omits values,
+// so all of its keys may be tied.
 func sortValue(request *pb.RangeRequest, kv *mvccpb.KeyValue) string {
 	switch request.SortTarget {
 	case pb.RangeRequest_VERSION:
@@ -199,11 +199,11 @@ func onlySortValue(request *pb.RangeRequest, kv *mvccpb.KeyValue) *mvccpb.KeyVal
 	return out
 }
 
-// simpleToken is how a token looks that members remember.
+// simpleToken matches a simple (non-JWT) auth token.
 var simpleToken = regexp.MustCompile(`^[a-zA-Z]{16}\.[0-9]+$`)
 
-// levelToken leaves of a token what it says: of a random one its form, of a signed one all but its end and the signature.
-func levelToken(message proto.Message) {
+// normalizeToken reduces a simple token to its format, and a JWT to its header and claims without the expiry time.
+func normalizeToken(message proto.Message) {
 	response, ok := message.(*pb.AuthenticateResponse)
 	if !ok {
 		return
@@ -212,17 +212,17 @@ func levelToken(message proto.Message) {
 		response.Token = "16 letters and a number"
 		return
 	}
-	var said []string
+	var parts []string
 	for _, part := range strings.Split(response.Token, ".")[:min(2, strings.Count(response.Token, ".")+1)] {
 		text, err := base64.RawURLEncoding.DecodeString(part)
 		var claims map[string]any
 		if err != nil || json.Unmarshal(text, &claims) != nil {
-			return // left as it is, to differ
+			return // left unchanged, so that it shows as a difference
 		}
-		if _, ends := claims["exp"]; ends {
+		if _, expires := claims["exp"]; expires {
 			claims["exp"] = "some time"
 		}
-		said = append(said, fmt.Sprint(claims))
+		parts = append(parts, fmt.Sprint(claims))
 	}
-	response.Token = strings.Join(said, " ")
+	response.Token = strings.Join(parts, " ")
 }

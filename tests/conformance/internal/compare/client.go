@@ -10,7 +10,7 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// clientOp turns a request into an operation of the official client, if that can express it.
+// clientOp converts a request to an operation of the official client, if the client can express it.
 func clientOp(request proto.Message) (clientv3.Op, bool) {
 	switch request := request.(type) {
 	case *pb.RangeRequest:
@@ -130,13 +130,13 @@ func (s *Session) callByClient(ctx context.Context, op clientv3.Op) Outcome {
 	case response.Txn() != nil:
 		return one((*pb.TxnResponse)(response.Txn()), nil)
 	}
-	panic("the client answered with neither a response nor an error")
+	panic("the client returned neither a response nor an error")
 }
 
 func (s *Session) streamByClient(ctx context.Context, op script.Op) Outcome {
 	request, ok := op.Request.(*pb.RangeRequest)
 	if !ok {
-		panic("a stream that is no range")
+		panic("stream operation is not a range request")
 	}
 	stream, err := s.client.GetStream(ctx, string(request.Key), rangeOptions(request)...)
 	if err != nil {

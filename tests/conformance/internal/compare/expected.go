@@ -7,22 +7,22 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// Expected is one difference that is there on purpose. Its name is a row of
-// docs/reference/compatibility.md, where the reason is given; a test holds the two together.
+// Expected is an intentional difference. Its name is a row of docs/reference/compatibility.md, which gives the reason.
+// A test keeps the two in sync.
 type Expected struct {
 	Name    string
 	Matches func(op script.Op, etcd, detcd Outcome) bool
 }
 
-// OnPurpose lists every difference that is not a failure. (Differences that concern
-// requests which crash the real etcd are not generated, as it could not answer the next one.)
-var OnPurpose = []Expected{
+// Intentional lists every difference that is not a failure. Requests that crash etcd are not generated, since etcd
+// could not serve the next one.
+var Intentional = []Expected{
 	{Name: "range-stream-sort-target", Matches: streamsUnsorted},
 	{Name: "range-stream-negative-limit", Matches: streamsInChunks},
 }
 
-// streamsInChunks holds for a stream with a negative limit, which etcd answers with one
-// message of any size; detcd sends the same keys in chunks.
+// streamsInChunks matches a stream with a negative limit. etcd responds with one message of unbounded size; detcd sends
+// the same keys in chunks.
 func streamsInChunks(op script.Op, etcd, detcd Outcome) bool {
 	request, ok := op.Request.(*pb.RangeRequest)
 	if !ok || op.Kind != script.RangeStream || request.Limit >= 0 {
@@ -31,7 +31,7 @@ func streamsInChunks(op script.Op, etcd, detcd Outcome) bool {
 	return proto.Equal(merged(etcd), merged(detcd))
 }
 
-// merged is the range response that the chunks of a stream make, without its header.
+// merged combines the chunks of a stream into one range response, without a header.
 func merged(outcome Outcome) *pb.RangeResponse {
 	whole := &pb.RangeResponse{}
 	for _, response := range outcome.Responses {
@@ -43,9 +43,9 @@ func merged(outcome Outcome) *pb.RangeResponse {
 	return whole
 }
 
-// streamsUnsorted holds for a stream without an order but with a target: etcd sorts each
-// chunk by the target and goes on after the chunk's last key, so that it can repeat or
-// skip keys; detcd also sorts each chunk, but returns each key once.
+// streamsUnsorted matches a stream with a sort target but no sort order. etcd sorts each chunk by the target and
+// resumes after the chunk's last key, so it can repeat or skip keys. detcd also sorts each chunk, but returns each key
+// once.
 func streamsUnsorted(op script.Op, _, detcd Outcome) bool {
 	request, ok := op.Request.(*pb.RangeRequest)
 	return ok && op.Kind == script.RangeStream && !detcd.Failed() &&
@@ -53,7 +53,7 @@ func streamsUnsorted(op script.Op, _, detcd Outcome) bool {
 }
 
 func explain(op script.Op, etcd, detcd Outcome) string {
-	for _, expected := range OnPurpose {
+	for _, expected := range Intentional {
 		if expected.Matches(op, etcd, detcd) {
 			return expected.Name
 		}

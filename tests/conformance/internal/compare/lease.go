@@ -13,7 +13,7 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// leaseByStub sends a lease operation; false says that it is none.
+// leaseByStub sends a lease operation through the gRPC stub. It returns false if op is not one.
 func (s *Session) leaseByStub(ctx context.Context, op script.Op) (Outcome, bool) {
 	switch request := op.Request.(type) {
 	case *pb.LeaseGrantRequest:
@@ -30,35 +30,35 @@ func (s *Session) leaseByStub(ctx context.Context, op script.Op) (Outcome, bool)
 	return Outcome{}, false
 }
 
-// keepAlive sends the request twice on one stream, with an unknown lease in between, and ends its side of it.
+// keepAlive sends the request twice on one stream, with an unknown lease in between, and half-closes the stream.
 func (s *Session) keepAlive(ctx context.Context, request *pb.LeaseKeepAliveRequest) Outcome {
 	stream, err := s.lease.LeaseKeepAlive(ctx)
 	if err != nil {
 		return failure(nil, err)
 	}
-	var answers []proto.Message
+	var responses []proto.Message
 	const unknown = 0x7eaf
-	for _, one := range []*pb.LeaseKeepAliveRequest{request, {ID: unknown}, request} {
-		if err := stream.Send(one); err != nil {
-			return failure(answers, err)
+	for _, next := range []*pb.LeaseKeepAliveRequest{request, {ID: unknown}, request} {
+		if err := stream.Send(next); err != nil {
+			return failure(responses, err)
 		}
-		answer, err := stream.Recv()
+		response, err := stream.Recv()
 		if err != nil {
-			return failure(answers, err)
+			return failure(responses, err)
 		}
-		answers = append(answers, answer)
+		responses = append(responses, response)
 	}
 	if err := stream.CloseSend(); err != nil {
-		return failure(answers, err)
+		return failure(responses, err)
 	}
 	if extra, err := stream.Recv(); !errors.Is(err, io.EOF) {
-		return failure(append(answers, extra), err)
+		return failure(append(responses, extra), err)
 	}
-	return Outcome{Responses: answers}
+	return Outcome{Responses: responses}
 }
 
-// leaseByClient sends a lease operation through the official client; false says that it is none.
-// What the client hides of an answer is put back where it is the same by definition.
+// leaseByClient sends a lease operation through the official client. It returns false if op is not one. Response fields
+// that the client hides are restored where they are equal by definition.
 func (s *Session) leaseByClient(ctx context.Context, op script.Op) (Outcome, bool) {
 	switch request := op.Request.(type) {
 	case *pb.LeaseRevokeRequest:
@@ -74,11 +74,11 @@ func (s *Session) leaseByClient(ctx context.Context, op script.Op) (Outcome, boo
 	return Outcome{}, false
 }
 
-// levelLease levels what two clocks make of one lease, and orders that etcd leaves open.
-func levelLease(response proto.Message) {
+// normalizeLease normalizes the remaining TTL, which depends on timing, and orderings that etcd leaves unspecified.
+func normalizeLease(response proto.Message) {
 	switch response := response.(type) {
 	case *pb.LeaseTimeToLiveResponse:
-		if response.TTL > 0 && response.TTL <= response.GrantedTTL+leaderSeconds {
+		if response.TTL > 0 && response.TTL <= response.GrantedTTL+leaderExtensionSeconds {
 			response.TTL = 1
 		}
 		sort.Slice(response.Keys, func(i, j int) bool { return string(response.Keys[i]) < string(response.Keys[j]) })
@@ -87,5 +87,5 @@ func levelLease(response proto.Message) {
 	}
 }
 
-// leaderSeconds is what a new leader adds to every lease: an election timeout.
-const leaderSeconds = 1
+// leaderExtensionSeconds is the time by which a new leader extends every lease: one election timeout.
+const leaderExtensionSeconds = 1

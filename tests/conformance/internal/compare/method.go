@@ -14,11 +14,11 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// callMethod calls what an operation's kind names, like "Auth/UserAdd".
+// callMethod calls the gRPC method named by the operation's kind, such as "Auth/UserAdd".
 func (s *Session) callMethod(ctx context.Context, op script.Op) Outcome {
 	method := op.Kind.Method()
 	if method == nil || method.IsStreamingClient() {
-		panic(fmt.Sprintf("an operation that is no call: %v", op))
+		panic(fmt.Sprintf("operation is not a unary or server-streaming call: %v", op))
 	}
 	path := fmt.Sprintf("/%s/%s", method.Parent().FullName(), method.Name())
 	if method.IsStreamingServer() {
@@ -31,8 +31,8 @@ func (s *Session) callMethod(ctx context.Context, op script.Op) Outcome {
 	if err := s.conn.Invoke(ctx, path, op.Request, response); err != nil {
 		return failure(nil, err)
 	}
-	if given, ok := response.(*pb.AuthenticateResponse); ok {
-		s.Tokens.given(op.Request.(*pb.AuthenticateRequest).Name, given.Token)
+	if authenticated, ok := response.(*pb.AuthenticateResponse); ok {
+		s.Tokens.record(op.Request.(*pb.AuthenticateRequest).Name, authenticated.Token)
 	}
 	return Outcome{Responses: []proto.Message{response}}
 }
@@ -48,9 +48,9 @@ func (s *Session) streamMethod(ctx context.Context, path string, method protoref
 	}
 	var all []proto.Message
 	for err == nil {
-		response, unknown := script.NewMessage(method.Output())
-		if unknown != nil {
-			return failure(all, unknown)
+		response, newErr := script.NewMessage(method.Output())
+		if newErr != nil {
+			return failure(all, newErr)
 		}
 		if err = stream.RecvMsg(response); err == nil {
 			all = append(all, response)

@@ -1,9 +1,7 @@
-// Package compare gives one operation to both servers and says whether a client
-// could tell their answers apart.
+// Package compare sends one operation to etcd and detcd and reports whether a client could distinguish the responses.
 //
-// Every field of every message counts, unknown ones included. What two correct
-// servers may answer differently is listed in canonical.go, field by field, and
-// nowhere else; what they answer differently on purpose is in expected.go.
+// Every field of every message is compared, including unknown fields. canonical.go is the only place that lists, field
+// by field, what may differ between two correct servers. expected.go lists the intentional differences.
 package compare
 
 import (
@@ -32,20 +30,20 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// callWithin bounds one operation; etcd's own limit for a request is 7 s.
-const callWithin = 20 * time.Second
+// callTimeout limits one operation. etcd's own request timeout is 7 s.
+const callTimeout = 20 * time.Second
 
-// Outcome is all that a client sees of one operation. A stream has a response per message.
+// Outcome is the client-visible result of one operation. A stream has one response per message.
 type Outcome struct {
 	Responses []proto.Message
 	Code      codes.Code
 	Text      string
 }
 
-// Failed says whether the operation was answered with an error.
+// Failed reports whether the operation returned an error.
 func (o Outcome) Failed() bool { return o.Code != codes.OK }
 
-// Revision is the store revision that the answer's header names, 0 if it names none.
+// Revision returns the highest revision in the response headers, or 0 if there is none.
 func (o Outcome) Revision() int64 {
 	var revision int64
 	for _, response := range o.Responses {
@@ -56,13 +54,13 @@ func (o Outcome) Revision() int64 {
 	return revision
 }
 
-// Access is how the members of a cluster are reached.
+// Access holds the TLS and authentication settings for connecting to a cluster.
 type Access struct {
-	// Authority signs the certificates of clients; nil without TLS.
+	// Authority is the CA that signs client certificates; nil without TLS.
 	Authority *certificates.Authority
-	// HasUsers says that authentication may be on.
+	// HasUsers is true if authentication may be enabled.
 	HasUsers bool
-	// Tokens are those of all members.
+	// Tokens is shared by the sessions of all members.
 	Tokens *Tokens
 }
 
@@ -73,13 +71,13 @@ type Session struct {
 	http   *http.Client
 	conn   *grpc.ClientConn
 	client *clientv3.Client
-	others map[script.As]*Session // for those whose connections are their own
+	others map[script.As]*Session // for identities that need their own connections
 
 	kv          pb.KVClient
 	cluster     pb.ClusterClient
 	maintenance pb.MaintenanceClient
 	health      healthpb.HealthClient
-	watches     []*watching
+	watches     []*watchStream
 	lease       pb.LeaseClient
 	auth        pb.AuthClient
 }
@@ -92,16 +90,16 @@ func Dial(addr string, access Access) (*Session, error) {
 	return dial(addr, access, script.As{})
 }
 
-// dial connects with a certificate, and with a client that logs in, if there is a name to do it with.
+// dial connects using the identity's client certificate and credentials, if it has any.
 func dial(addr string, access Access, as script.As) (*Session, error) {
 	transport, scheme := insecure.NewCredentials(), "http://"
-	var secure *tls.Config
+	var tlsConfig *tls.Config
 	if access.Authority != nil {
 		var err error
-		if secure, err = access.Authority.Client(as.Certificate); err != nil {
+		if tlsConfig, err = access.Authority.Client(as.Certificate); err != nil {
 			return nil, err
 		}
-		transport, scheme = credentials.NewTLS(secure), "https://"
+		transport, scheme = credentials.NewTLS(tlsConfig), "https://"
 	}
 	conn, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithTransportCredentials(transport),
@@ -112,10 +110,10 @@ func dial(addr string, access Access, as script.As) (*Session, error) {
 	}
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints:          []string{scheme + addr},
-		DialTimeout:        callWithin,
+		DialTimeout:        callTimeout,
 		MaxCallSendMsgSize: math.MaxInt32,
 		Logger:             zap.NewNop(),
-		TLS:                secure,
+		TLS:                tlsConfig,
 		Username:           as.User,
 		Password:           as.Password,
 	})
@@ -126,7 +124,7 @@ func dial(addr string, access Access, as script.As) (*Session, error) {
 	return &Session{
 		Access: access,
 		addr:   scheme + addr, conn: conn, client: client,
-		http:        &http.Client{Timeout: callWithin, Transport: &http.Transport{TLSClientConfig: secure}},
+		http:        &http.Client{Timeout: callTimeout, Transport: &http.Transport{TLSClientConfig: tlsConfig}},
 		others:      map[script.As]*Session{},
 		kv:          pb.NewKVClient(conn),
 		cluster:     pb.NewClusterClient(conn),
@@ -137,7 +135,7 @@ func dial(addr string, access Access, as script.As) (*Session, error) {
 	}, nil
 }
 
-// Close ends the connections.
+// Close closes all connections.
 func (s *Session) Close() {
 	for _, other := range s.others {
 		other.Close()
@@ -148,7 +146,7 @@ func (s *Session) Close() {
 	_ = s.conn.Close()
 }
 
-// LogOut ends the connections of one who has their own, and with them the token that their client holds.
+// LogOut closes the identity's own connections, if any, which discards the token that its client holds.
 func (s *Session) LogOut(as script.As) {
 	as.Token = ""
 	if other := s.others[as]; other != nil {
@@ -157,8 +155,8 @@ func (s *Session) LogOut(as script.As) {
 	}
 }
 
-// of returns the connections of whoever has a certificate or a client of their own.
-func (s *Session) of(as script.As) (*Session, error) {
+// sessionFor returns the session for an identity. One with a certificate or credentials gets its own connections.
+func (s *Session) sessionFor(as script.As) (*Session, error) {
 	if as.Token = ""; as == (script.As{}) {
 		return s, nil
 	}
@@ -172,15 +170,15 @@ func (s *Session) of(as script.As) (*Session, error) {
 	return other, err
 }
 
-// Call sends one operation and collects what comes back.
+// Call sends one operation and collects its responses.
 func (s *Session) Call(ctx context.Context, op script.Op) Outcome {
-	ctx, cancel := context.WithTimeout(ctx, callWithin)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	s, err := s.of(op.As)
+	s, err := s.sessionFor(op.As)
 	if err != nil {
 		return failure(nil, err)
 	}
-	ctx = s.Tokens.named(ctx, op.As.Token)
+	ctx = s.Tokens.withToken(ctx, op.As.Token)
 	if op.Via == script.Client {
 		if op.Kind == script.RangeStream {
 			return s.streamByClient(ctx, op)
@@ -254,12 +252,13 @@ func one[M proto.Message](response M, err error) Outcome {
 	return Outcome{Responses: []proto.Message{response}}
 }
 
-// failure reads code and text from either family: the client wraps etcd's errors in its own type.
-func failure(before []proto.Message, err error) Outcome {
-	var known rpctypes.EtcdError
-	if errors.As(err, &known) {
-		return Outcome{Responses: before, Code: known.Code(), Text: known.Error()}
+// failure extracts the code and text from a gRPC status, or from the type in which the official client wraps etcd's
+// errors.
+func failure(responses []proto.Message, err error) Outcome {
+	var etcdErr rpctypes.EtcdError
+	if errors.As(err, &etcdErr) {
+		return Outcome{Responses: responses, Code: etcdErr.Code(), Text: etcdErr.Error()}
 	}
-	seen := status.Convert(err)
-	return Outcome{Responses: before, Code: seen.Code(), Text: seen.Message()}
+	st := status.Convert(err)
+	return Outcome{Responses: responses, Code: st.Code(), Text: st.Message()}
 }

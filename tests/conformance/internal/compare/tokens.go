@@ -13,79 +13,81 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// lost stands for a token that no server has given.
-const lost = "aaaaaaaaaaaaaaaa.1"
+// unknownToken is a token that no server has issued.
+const unknownToken = "aaaaaaaaaaaaaaaa.1"
 
-// Tokens are what the members of a cluster have given to users, by name.
+// Tokens holds the auth tokens that a cluster has issued, by user name.
 type Tokens struct {
-	mu     sync.Mutex
-	newest map[string]string
-	before map[string]string
+	mu       sync.Mutex
+	latest   map[string]string
+	previous map[string]string
 }
 
-// NewTokens returns none.
-func NewTokens() *Tokens { return &Tokens{newest: map[string]string{}, before: map[string]string{}} }
+// NewTokens returns an empty set of tokens.
+func NewTokens() *Tokens { return &Tokens{latest: map[string]string{}, previous: map[string]string{}} }
 
-// Forget takes away all tokens: members that start again do not know them.
+// Forget discards all tokens, since restarted members no longer recognize them.
 func (t *Tokens) Forget() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	clear(t.newest)
-	clear(t.before)
+	clear(t.latest)
+	clear(t.previous)
 }
 
-func (t *Tokens) given(name, token string) {
+func (t *Tokens) record(name, token string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if old := t.newest[name]; old != "" {
-		t.before[name] = old
+	if old := t.latest[name]; old != "" {
+		t.previous[name] = old
 	}
-	t.newest[name] = token
+	t.latest[name] = token
 }
 
-// named returns the context with the token that a script means, in the header that it means, and no other.
-func (t *Tokens) named(ctx context.Context, token string) context.Context {
+// withToken returns a context whose only outgoing metadata is the token that a script refers to, in the header that the
+// script specifies.
+func (t *Tokens) withToken(ctx context.Context, token string) context.Context {
 	if token == "" {
 		return ctx
 	}
-	if literal, is := strings.CutPrefix(token, "="); is {
+	if literal, ok := strings.CutPrefix(token, "="); ok {
 		return metadata.NewOutgoingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, literal))
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	header, scheme, from := rpctypes.TokenFieldNameGRPC, "", t.newest
-	if name, is := strings.CutPrefix(token, "before "); is {
-		token, from = name, t.before
-	} else if name, is := strings.CutPrefix(token, "bearer "); is {
+	header, scheme, from := rpctypes.TokenFieldNameGRPC, "", t.latest
+	if name, ok := strings.CutPrefix(token, "before "); ok {
+		token, from = name, t.previous
+	} else if name, ok := strings.CutPrefix(token, "bearer "); ok {
 		token, header, scheme = name, rpctypes.TokenFieldNameSwagger, "Bearer "
 	}
 	known := from[token]
 	if known == "" {
-		known = lost
+		known = unknownToken
 	}
 	return metadata.NewOutgoingContext(ctx, metadata.Pairs(header, scheme+known))
 }
 
-// byKeeper does what a comparison needs for itself in the keeper's name, who logs in (again) when the token is not taken.
-func (s *Session) byKeeper(ctx context.Context, call func(context.Context) error) error {
+// asAdmin makes a call that the comparison itself needs, as the user script.Keeper. If the token is rejected, it
+// authenticates and retries.
+func (s *Session) asAdmin(ctx context.Context, call func(context.Context) error) error {
 	if !s.HasUsers {
 		return call(ctx)
 	}
-	err := call(s.Tokens.named(ctx, script.Keeper))
-	if seen := failure(nil, err); err == nil || seen.Code != codes.Unauthenticated && seen.Text != rpctypes.ErrorDesc(rpctypes.ErrGRPCAuthOldRevision) {
+	err := call(s.Tokens.withToken(ctx, script.Keeper))
+	if outcome := failure(nil, err); err == nil || outcome.Code != codes.Unauthenticated && outcome.Text != rpctypes.ErrorDesc(rpctypes.ErrGRPCAuthOldRevision) {
 		return err
 	}
-	answer, err := s.auth.Authenticate(ctx, &pb.AuthenticateRequest{Name: script.Keeper, Password: script.KeeperPassword})
+	response, err := s.auth.Authenticate(ctx, &pb.AuthenticateRequest{Name: script.Keeper, Password: script.KeeperPassword})
 	if err != nil {
 		return err
 	}
-	s.Tokens.given(script.Keeper, answer.Token)
-	return call(s.Tokens.named(ctx, script.Keeper))
+	s.Tokens.record(script.Keeper, response.Token)
+	return call(s.Tokens.withToken(ctx, script.Keeper))
 }
 
-// CatchUp waits until the server answers with all that was written before.
+// CatchUp waits until the server has applied all earlier writes.
 func (s *Session) CatchUp(ctx context.Context) error {
-	return s.byKeeper(ctx, func(ctx context.Context) error {
+	return s.asAdmin(ctx, func(ctx context.Context) error {
 		_, err := s.kv.Range(ctx, &pb.RangeRequest{Key: []byte("caught up"), CountOnly: true})
 		return err
 	})

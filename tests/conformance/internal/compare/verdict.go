@@ -13,71 +13,71 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// Verdict says whether the two answers agree. Why is empty if they do.
+// Verdict is the result of comparing two outcomes. Why is empty if they match.
 type Verdict struct {
 	Why      string
-	Expected string  // name of the on-purpose difference that explains Why, or empty
-	Revision int64   // newest revision that the real etcd named
-	Failed   bool    // the real etcd answered with an error
-	Answer   Outcome // what the real etcd answered
+	Expected string  // name of the intentional difference that explains Why, or empty
+	Revision int64   // highest revision that etcd returned
+	Failed   bool    // etcd returned an error
+	Answer   Outcome // etcd's outcome
 }
 
-// Differs says whether there is an unexplained difference.
+// Differs reports whether there is an unexplained difference.
 func (v Verdict) Differs() bool { return v.Why != "" && v.Expected == "" }
 
-// Run gives the operation to both servers at the same time and compares what they answer.
+// Run sends the operation to both servers concurrently and compares the outcomes.
 func Run(ctx context.Context, etcd, detcd *Session, op script.Op) Verdict {
 	return run(ctx, etcd, detcd, op, func(outcome Outcome) Outcome { return outcome })
 }
 
-// RunElsewhere does the same with a member of another cluster, whose ids are its own.
+// RunElsewhere is like Run, but for a member of a different cluster, so it ignores cluster and member IDs.
 func RunElsewhere(ctx context.Context, etcd, member *Session, op script.Op) Verdict {
 	return run(ctx, etcd, member, op, withoutIDs)
 }
 
-func run(ctx context.Context, etcd, detcd *Session, op script.Op, level func(Outcome) Outcome) Verdict {
-	var theirs, ours Outcome
-	var both sync.WaitGroup
-	both.Go(func() { theirs = etcd.Call(ctx, op) })
-	both.Go(func() { ours = detcd.Call(ctx, op) })
-	both.Wait()
+func run(ctx context.Context, etcd, detcd *Session, op script.Op, normalize func(Outcome) Outcome) Verdict {
+	var etcdOutcome, detcdOutcome Outcome
+	var wg sync.WaitGroup
+	wg.Go(func() { etcdOutcome = etcd.Call(ctx, op) })
+	wg.Go(func() { detcdOutcome = detcd.Call(ctx, op) })
+	wg.Wait()
 
-	verdict := Verdict{Revision: theirs.Revision(), Failed: theirs.Failed(), Answer: theirs}
-	verdict.Why = difference(level(canonical(op, theirs)), level(canonical(op, ours)))
+	verdict := Verdict{Revision: etcdOutcome.Revision(), Failed: etcdOutcome.Failed(), Answer: etcdOutcome}
+	verdict.Why = difference(normalize(canonical(op, etcdOutcome)), normalize(canonical(op, detcdOutcome)))
 	if verdict.Why == "" {
-		verdict.Why = cutDifference(ctx, etcd, op, ours)
+		verdict.Why = truncatedTieDifference(ctx, etcd, op, detcdOutcome)
 	}
 	if verdict.Why != "" {
-		verdict.Expected = explain(op, theirs, ours)
+		verdict.Expected = explain(op, etcdOutcome, detcdOutcome)
 	}
 	return verdict
 }
 
-// difference describes the first difference of two canonical answers, or nothing.
-func difference(theirs, ours Outcome) string {
-	if theirs.Code != ours.Code || theirs.Text != ours.Text {
-		return fmt.Sprintf("etcd answers %s\ndetcd answers %s", ending(theirs), ending(ours))
+// difference describes the first difference between two canonical outcomes, or returns "".
+func difference(etcd, detcd Outcome) string {
+	if etcd.Code != detcd.Code || etcd.Text != detcd.Text {
+		return fmt.Sprintf("etcd returns %s\ndetcd returns %s", formatStatus(etcd), formatStatus(detcd))
 	}
-	if len(theirs.Responses) != len(ours.Responses) {
+	if len(etcd.Responses) != len(detcd.Responses) {
 		return fmt.Sprintf("etcd sends %d messages %s\ndetcd sends %d messages %s",
-			len(theirs.Responses), sizes(theirs), len(ours.Responses), sizes(ours))
+			len(etcd.Responses), sizes(etcd), len(detcd.Responses), sizes(detcd))
 	}
-	for i := range theirs.Responses {
-		if !proto.Equal(theirs.Responses[i], ours.Responses[i]) {
-			return fmt.Sprintf("message %d\n%s", i, textDifference(theirs.Responses[i], ours.Responses[i]))
+	for i := range etcd.Responses {
+		if !proto.Equal(etcd.Responses[i], detcd.Responses[i]) {
+			return fmt.Sprintf("message %d\n%s", i, textDifference(etcd.Responses[i], detcd.Responses[i]))
 		}
 	}
 	return ""
 }
 
-func ending(outcome Outcome) string {
+func formatStatus(outcome Outcome) string {
 	if !outcome.Failed() {
 		return "OK"
 	}
 	return fmt.Sprintf("%v %q", outcome.Code, outcome.Text)
 }
 
-// sizes tells how many keys each message of a stream carries.
+// sizes formats the number of keys in each message of a stream.
 func sizes(outcome Outcome) string {
 	var keys []int
 	for _, response := range outcome.Responses {
@@ -93,16 +93,16 @@ func sizes(outcome Outcome) string {
 	return fmt.Sprintf("with %v keys", keys)
 }
 
-// textDifference shows both messages from shortly before the place where they part.
-func textDifference(theirs, ours proto.Message) string {
+// textDifference shows both messages, starting shortly before their first difference.
+func textDifference(etcd, detcd proto.Message) string {
 	const before, after = 160, 400
-	a, b := compactText(theirs), compactText(ours)
-	part := 0
-	for part < len(a) && part < len(b) && a[part] == b[part] {
-		part++
+	a, b := compactText(etcd), compactText(detcd)
+	offset := 0
+	for offset < len(a) && offset < len(b) && a[offset] == b[offset] {
+		offset++
 	}
 	window := func(text []byte) string {
-		start, end := max(0, part-before), min(len(text), part+after)
+		start, end := max(0, offset-before), min(len(text), offset+after)
 		out := string(text[start:end])
 		if start > 0 {
 			out = "…" + out
@@ -115,7 +115,7 @@ func textDifference(theirs, ours proto.Message) string {
 	return fmt.Sprintf("etcd:  %s\ndetcd: %s", window(a), window(b))
 }
 
-// compactText undoes the random spaces that the text encoder puts in on purpose.
+// compactText formats a message without the random spaces that prototext deliberately inserts.
 func compactText(message proto.Message) []byte {
 	text, err := prototext.MarshalOptions{EmitUnknown: true}.Marshal(message)
 	if err != nil {
@@ -124,37 +124,37 @@ func compactText(message proto.Message) []byte {
 	return bytes.ReplaceAll(text, []byte("  "), []byte(" "))
 }
 
-// cutDifference looks behind a limit that cut a group of tied keys: whichever of
-// them detcd chose, each must be a key that the real etcd has in that range too.
-func cutDifference(ctx context.Context, etcd *Session, op script.Op, ours Outcome) string {
+// truncatedTieDifference checks a response whose limit truncated a group of tied keys: whichever keys detcd chose, etcd
+// must have each of them in the same range.
+func truncatedTieDifference(ctx context.Context, etcd *Session, op script.Op, detcd Outcome) string {
 	request, ok := op.Request.(*pb.RangeRequest)
-	if !ok || op.Kind != script.Range || ours.Failed() || len(ours.Responses) != 1 {
+	if !ok || op.Kind != script.Range || detcd.Failed() || len(detcd.Responses) != 1 {
 		return ""
 	}
-	response, ok := proto.Clone(ours.Responses[0]).(*pb.RangeResponse)
+	response, ok := proto.Clone(detcd.Responses[0]).(*pb.RangeResponse)
 	if !ok {
 		return ""
 	}
-	cut := levelTies(request, response)
-	if len(cut) == 0 {
+	truncated := normalizeTies(request, response)
+	if len(truncated) == 0 {
 		return ""
 	}
-	whole, ok := proto.Clone(request).(*pb.RangeRequest)
+	unlimited, ok := proto.Clone(request).(*pb.RangeRequest)
 	if !ok {
 		return ""
 	}
-	whole.Limit = 0
-	answer := etcd.Call(ctx, script.Op{Kind: script.Range, Via: op.Via, As: op.As, Request: whole})
-	if answer.Failed() {
-		return fmt.Sprintf("the same range without its limit fails: %s", ending(answer))
+	unlimited.Limit = 0
+	outcome := etcd.Call(ctx, script.Op{Kind: script.Range, Via: op.Via, As: op.As, Request: unlimited})
+	if outcome.Failed() {
+		return fmt.Sprintf("the same range without its limit fails: %s", formatStatus(outcome))
 	}
-	there := map[string]proto.Message{}
-	for _, kv := range answer.Responses[0].(*pb.RangeResponse).Kvs {
-		there[string(kv.Key)] = kv
+	etcdKVs := map[string]proto.Message{}
+	for _, kv := range outcome.Responses[0].(*pb.RangeResponse).Kvs {
+		etcdKVs[string(kv.Key)] = kv
 	}
-	for _, kv := range cut {
-		if !proto.Equal(there[string(kv.Key)], kv) {
-			return fmt.Sprintf("detcd returns %s\netcd has     %s", compactText(kv), compactText(there[string(kv.Key)]))
+	for _, kv := range truncated {
+		if !proto.Equal(etcdKVs[string(kv.Key)], kv) {
+			return fmt.Sprintf("detcd returns %s\netcd has     %s", compactText(kv), compactText(etcdKVs[string(kv.Key)]))
 		}
 	}
 	return ""

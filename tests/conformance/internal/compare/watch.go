@@ -17,128 +17,128 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// A watch operation is one request on one of a few streams, between two barriers: what
-// arrived before the request, what it caused, and nothing still under way.
+// A watch operation is one request on one of a few streams, between two barriers. Its outcome is the responses that
+// arrived before the request and those that it caused, with nothing left in flight.
 //
-// A barrier writes a key that a watcher of its own waits for: then everything that was told
-// live has arrived. It then asks for progress until it is told, which means that every
-// watcher of the stream has caught up; a watcher that starts in the future, or was ended by
-// a compaction, keeps both servers silent, and that is compared too. etcd answers requests on
-// a way of their own, which events and progress may overtake: so each request is followed by
-// the creation of one more watcher, and its answer is waited for.
+// A barrier writes a key that a dedicated watcher waits for. Once that event arrives, so have all events for synced
+// watchers. The barrier then requests progress until it gets a notification, which means that every watcher on the
+// stream has caught up. A watcher that starts at a future revision, or was canceled by a compaction, suppresses the
+// notification on both servers; that is compared too. etcd sends responses to requests on a separate channel, which
+// events and progress notifications may overtake. So each request is followed by a fence: one more watcher is created,
+// and its response is awaited.
 //
-// Who may not read the barrier's key is refused these watchers. That is an answer, too, and
-// creations are answered in order; how far such a stream is, only progress tells.
+// A user without read permission on the barrier key is denied these watchers. The denial is still a response, and
+// create responses arrive in order. Only progress notifications show how far such a stream has advanced.
 const (
 	barrierKey = "\xff\xffbarrier"
 	barrierID  = int64(1) << 40
 
-	arrivesWithin = 10 * time.Second
-	silentAfter   = 200 * time.Millisecond
-	// Questions for progress that a server without laggards leaves unanswered, before it is silent.
-	silencesEnough = 4
-	askAgain       = 15 * time.Millisecond
+	arrivalTimeout   = 10 * time.Second
+	silenceThreshold = 200 * time.Millisecond
+	// Progress requests that a server without unsynced watchers must ignore before it counts as silent.
+	maxSilences           = 4
+	progressRetryInterval = 15 * time.Millisecond
 
-	// Streams of one session; the oldest one makes room.
-	streamsMax = 24
+	// Streams per session. At the limit, the oldest is closed.
+	maxStreams = 24
 )
 
-// watching is one stream and what came on it.
-type watching struct {
+// watchStream is one watch stream and the responses received on it.
+type watchStream struct {
 	number int
 	as     script.As
 	stream pb.Watch_WatchClient
 	cancel context.CancelFunc
-	news   chan struct{}
+	notify chan struct{}
 
-	mu       sync.Mutex
-	arrived  []*pb.WatchResponse // since the last barrier, barriers and progress apart
-	asked    int64               // newest watcher of a barrier that was asked for
-	answered int64               // newest watcher of a barrier that was created, or refused
-	creates  int                 // creations that were asked for
-	created  int                 // and those that were answered
-	fences   map[int]int64       // which of them are watchers of a barrier
-	living   int                 // watchers that are there
-	isBlind  bool                // the barrier's watcher was refused
-	barrier  int64               // newest revision that the barrier's watcher was told
-	progress int64               // newest progress of all watchers
-	err      error
+	mu             sync.Mutex
+	arrived        []*pb.WatchResponse // since the last barrier, excluding barrier and progress responses
+	requestedID    int64               // latest barrier watcher requested
+	ackedID        int64               // latest barrier watcher created or denied
+	createsSent    int                 // create requests sent
+	createsAcked   int                 // create responses received
+	fences         map[int]int64       // barrier watcher IDs, by create request number
+	activeWatchers int
+	barrierDenied  bool  // the barrier watcher was denied
+	barrier        int64 // latest revision delivered to the barrier watcher
+	progress       int64 // revision of the latest stream-wide progress notification
+	err            error
 }
 
-func (s *Session) watching(number int, as script.As) (*watching, error) {
+func (s *Session) streamFor(number int, as script.As) (*watchStream, error) {
 	for _, w := range s.watches {
 		if w.number == number && w.as == as {
 			return w, nil
 		}
 	}
-	ctx, cancel := context.WithCancel(s.Tokens.named(context.Background(), as.Token))
+	ctx, cancel := context.WithCancel(s.Tokens.withToken(context.Background(), as.Token))
 	stream, err := pb.NewWatchClient(s.conn).Watch(ctx)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	w := &watching{number: number, as: as, stream: stream, cancel: cancel, news: make(chan struct{}, 1), fences: map[int]int64{}}
-	if len(s.watches) == streamsMax {
+	w := &watchStream{number: number, as: as, stream: stream, cancel: cancel, notify: make(chan struct{}, 1), fences: map[int]int64{}}
+	if len(s.watches) == maxStreams {
 		s.watches[0].cancel()
 		s.watches = s.watches[1:]
 	}
 	s.watches = append(s.watches, w)
 	go w.receive()
-	return w, w.answer(barrierID)
+	return w, w.createBarrierWatcher(barrierID)
 }
 
-func (w *watching) send(request *pb.WatchRequest) error {
+func (w *watchStream) send(request *pb.WatchRequest) error {
 	if request.GetCreateRequest() != nil {
 		w.mu.Lock()
-		w.creates++
+		w.createsSent++
 		w.mu.Unlock()
 	}
 	return w.stream.Send(request)
 }
 
-// answer creates a watcher of the barrier and waits until that is answered.
-func (w *watching) answer(id int64) error {
+// createBarrierWatcher creates a watcher on the barrier key and waits for the create response.
+func (w *watchStream) createBarrierWatcher(id int64) error {
 	create := &pb.WatchCreateRequest{Key: []byte(barrierKey), WatchId: id}
 	w.mu.Lock()
-	w.asked = id
-	w.fences[w.creates+1] = id
+	w.requestedID = id
+	w.fences[w.createsSent+1] = id
 	w.mu.Unlock()
 	if err := w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
 		return err
 	}
-	there, err := w.until(arrivesWithin, func() bool { return w.answered == id })
-	if err == nil && !there {
-		err = errors.New("a watcher of the barrier is not created")
+	acked, err := w.until(arrivalTimeout, func() bool { return w.ackedID == id })
+	if err == nil && !acked {
+		err = errors.New("timed out creating a barrier watcher")
 	}
 	return err
 }
 
-// ask sends a request and waits until it and all before it are answered.
-func (w *watching) ask(request *pb.WatchRequest) error {
+// sendAndFence sends a request and waits until the server has responded to it and to all earlier ones.
+func (w *watchStream) sendAndFence(request *pb.WatchRequest) error {
 	if err := w.send(request); err != nil {
 		return err
 	}
 	return w.fence()
 }
 
-// fence waits until all requests so far are answered.
-func (w *watching) fence() error {
-	if err := w.answer(w.asked + 1); err != nil {
+// fence waits until the server has responded to all requests sent so far.
+func (w *watchStream) fence() error {
+	if err := w.createBarrierWatcher(w.requestedID + 1); err != nil {
 		return err
 	}
-	cancel := &pb.WatchCancelRequest{WatchId: w.asked}
+	cancel := &pb.WatchCancelRequest{WatchId: w.requestedID}
 	return w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: cancel}})
 }
 
-func (w *watching) receive() {
+func (w *watchStream) receive() {
 	for {
 		response, err := w.stream.Recv()
 		w.mu.Lock()
 		switch {
 		case err != nil:
 			w.err = err
-		case w.isFence(response):
-		case response.WatchId >= barrierID && response.WatchId <= w.asked:
+		case w.consumeFence(response):
+		case response.WatchId >= barrierID && response.WatchId <= w.requestedID:
 			for _, event := range response.Events {
 				w.barrier = event.Kv.ModRevision
 			}
@@ -149,7 +149,7 @@ func (w *watching) receive() {
 		}
 		w.mu.Unlock()
 		select {
-		case w.news <- struct{}{}:
+		case w.notify <- struct{}{}:
 		default:
 		}
 		if err != nil {
@@ -158,69 +158,71 @@ func (w *watching) receive() {
 	}
 }
 
-// isFence counts watchers, and takes the answer to the creation of a barrier's one.
-func (w *watching) isFence(response *pb.WatchResponse) bool {
+// consumeFence updates the watcher counts, and reports whether response is the create response of a barrier watcher.
+func (w *watchStream) consumeFence(response *pb.WatchResponse) bool {
 	switch {
 	case !response.Created && response.Canceled:
-		w.living--
+		w.activeWatchers--
 		return false
 	case !response.Created:
 		return false
 	case !response.Canceled:
-		w.living++
+		w.activeWatchers++
 	}
-	w.created++
-	id, is := w.fences[w.created]
-	if is {
-		delete(w.fences, w.created)
-		w.answered = id
-		w.isBlind = w.isBlind || id == barrierID && response.Canceled
+	w.createsAcked++
+	id, ok := w.fences[w.createsAcked]
+	if ok {
+		delete(w.fences, w.createsAcked)
+		w.ackedID = id
+		w.barrierDenied = w.barrierDenied || id == barrierID && response.Canceled
 	}
-	return is
+	return ok
 }
 
-// until waits for something that arrives.
-func (w *watching) until(within time.Duration, arrived func() bool) (bool, error) {
-	deadline := time.After(within)
+// until waits for condition, checking it under w.mu after each response. It returns false on timeout.
+func (w *watchStream) until(timeout time.Duration, condition func() bool) (bool, error) {
+	deadline := time.After(timeout)
 	for {
 		w.mu.Lock()
-		is, err := arrived(), w.err
+		ok, err := condition(), w.err
 		w.mu.Unlock()
-		if is || err != nil {
-			return is, err
+		if ok || err != nil {
+			return ok, err
 		}
 		select {
-		case <-w.news:
+		case <-w.notify:
 		case <-deadline:
 			return false, nil
 		}
 	}
 }
 
-// pass goes through a barrier: what arrived before it, and how far the stream's watchers are (0 if that is not told).
-func (s *Session) pass(ctx context.Context, w *watching) ([]*pb.WatchResponse, *pb.PutResponse, bool, error) {
+// passBarrier runs a barrier. It returns the responses that arrived before it, the response to the barrier's put, and
+// whether a progress notification confirmed that all watchers have caught up.
+func (s *Session) passBarrier(ctx context.Context, w *watchStream) ([]*pb.WatchResponse, *pb.PutResponse, bool, error) {
 	var put *pb.PutResponse
-	err := s.byKeeper(ctx, func(ctx context.Context) (err error) {
+	err := s.asAdmin(ctx, func(ctx context.Context) (err error) {
 		put, err = s.kv.Put(ctx, &pb.PutRequest{Key: []byte(barrierKey)})
 		return err
 	})
 	if err != nil {
 		return nil, nil, false, err
 	}
-	at := put.Header.Revision
-	there, err := w.until(arrivesWithin, func() bool { return w.barrier >= at || w.isBlind })
-	if err == nil && !there {
-		err = fmt.Errorf("the watcher of the barrier does not learn of revision %d", at)
+	revision := put.Header.Revision
+	reached, err := w.until(arrivalTimeout, func() bool { return w.barrier >= revision || w.barrierDenied })
+	if err == nil && !reached {
+		err = fmt.Errorf("the barrier watcher did not receive revision %d", revision)
 	}
-	there = false
+	reached = false
 	silences := 0
-	for begin := time.Now(); err == nil && !there; {
-		gone := time.Since(begin)
-		if gone > arrivesWithin || silences == silencesEnough || !w.hasWatchers() {
+	for start := time.Now(); err == nil && !reached; {
+		elapsed := time.Since(start)
+		if elapsed > arrivalTimeout || silences == maxSilences || !w.hasWatchers() {
 			break
 		}
-		if gone > silentAfter && !s.hasLaggards(ctx) {
-			// Silence counts only of a server that has seen the question: on a busy machine that takes its time.
+		if elapsed > silenceThreshold && !s.hasUnsyncedWatchers(ctx) {
+			// Silence counts only once the server has processed the progress request, which can be slow on a busy
+			// machine.
 			silences++
 			if err = w.fence(); err != nil {
 				break
@@ -230,23 +232,23 @@ func (s *Session) pass(ctx context.Context, w *watching) ([]*pb.WatchResponse, *
 		if err = w.send(&pb.WatchRequest{RequestUnion: request}); err != nil {
 			break
 		}
-		there, err = w.until(askAgain, func() bool { return w.progress >= at })
+		reached, err = w.until(progressRetryInterval, func() bool { return w.progress >= revision })
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	arrived := w.arrived
 	w.arrived = nil
-	return arrived, put, there, err
+	return arrived, put, reached, err
 }
 
-func (w *watching) hasWatchers() bool {
+func (w *watchStream) hasWatchers() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.living > 0
+	return w.activeWatchers > 0
 }
 
-// hasLaggards asks the server's metrics whether some watcher is still behind. No answer counts as yes.
-func (s *Session) hasLaggards(ctx context.Context) bool {
+// hasUnsyncedWatchers checks the server's metrics for unsynced watchers. A failed scrape counts as true.
+func (s *Session) hasUnsyncedWatchers(ctx context.Context) bool {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.addr+"/metrics", nil)
 	if err != nil {
 		return true
@@ -262,32 +264,32 @@ func (s *Session) hasLaggards(ctx context.Context) bool {
 
 // watch sends one request between two barriers.
 func (s *Session) watch(ctx context.Context, op script.Op, request *pb.WatchRequest) Outcome {
-	w, err := s.watching(op.Stream, op.As)
+	w, err := s.streamFor(op.Stream, op.As)
 	if err != nil {
 		return failure(nil, err)
 	}
-	before, _, synced, err := s.pass(ctx, w)
+	before, _, synced, err := s.passBarrier(ctx, w)
 	if err != nil {
 		return failure(nil, err)
 	}
-	if err := w.ask(request); err != nil {
+	if err := w.sendAndFence(request); err != nil {
 		return failure(nil, err)
 	}
-	after, put, syncedAfter, err := s.pass(ctx, w)
+	after, put, syncedAfter, err := s.passBarrier(ctx, w)
 	if err != nil {
 		return failure(nil, err)
 	}
 	if hasHuge(before) {
-		before = mergePast(before)
+		before = mergeHistory(before)
 	}
 	responses := byWatcher(before)
-	responses = append(responses, byWatcher(mergePast(after))...)
+	responses = append(responses, byWatcher(mergeHistory(after))...)
 	responses = append(responses, put,
 		&pb.WatchResponse{WatchId: -1, Created: synced, Canceled: syncedAfter})
 	return Outcome{Responses: responses}
 }
 
-// byWatcher puts the responses of each watcher together: etcd leaves the order of different watchers open.
+// byWatcher groups responses by watcher, since etcd does not specify the order across watchers.
 func byWatcher(responses []*pb.WatchResponse) []proto.Message {
 	sort.SliceStable(responses, func(i, j int) bool { return responses[i].WatchId < responses[j].WatchId })
 	var out []proto.Message
@@ -297,7 +299,8 @@ func byWatcher(responses []*pb.WatchResponse) []proto.Message {
 	return out
 }
 
-// hugeBytes is a value of which a few fill what a server keeps for one stream: its watchers then read the past (watch-slow-stream).
+// hugeBytes is the value size at which a few events fill a server's per-stream buffer. The stream's watchers then
+// become unsynced and catch up from history (watch-slow-stream).
 const hugeBytes = 256 << 10
 
 func hasHuge(responses []*pb.WatchResponse) bool {
@@ -311,9 +314,10 @@ func hasHuge(responses []*pb.WatchResponse) bool {
 	return false
 }
 
-// mergePast makes one response of all that a watcher was told of the past: how it is cut into batches, and at which revision
-// each was read, is a matter of timing. What is told live, between a barrier and the next operation, stays as it came.
-func mergePast(responses []*pb.WatchResponse) []*pb.WatchResponse {
+// mergeHistory merges each watcher's historical events into one response, since batch boundaries and the revision at
+// which each batch was read depend on timing. Events delivered live, between a barrier and the next operation, are not
+// merged.
+func mergeHistory(responses []*pb.WatchResponse) []*pb.WatchResponse {
 	var out []*pb.WatchResponse
 	last := map[int64]*pb.WatchResponse{}
 	for _, response := range responses {
