@@ -1,5 +1,5 @@
-// Package ctl drives both servers with the real etcdctl and plain HTTP, as people
-// and probes do, and compares what these print.
+// Package ctl drives etcd and detcd with the real etcdctl and plain HTTP, as operators and probes do, and compares the
+// output.
 package ctl
 
 import (
@@ -19,9 +19,9 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-const commandWithin = 30 * time.Second
+const commandTimeout = 30 * time.Second
 
-// step is one call of etcdctl. The arguments come behind the endpoint.
+// step is one etcdctl invocation. The arguments follow --endpoints.
 type step struct {
 	args  []string
 	stdin string
@@ -66,45 +66,45 @@ var steps = []step{
 	{args: []string{"endpoint", "hashkv"}},
 	{args: []string{"endpoint", "hashkv", "--rev", "3", "-w", "json"}},
 	{args: []string{"endpoint", "hashkv", "--rev", "999"}},
-	// Last: its keys are named after leases that each server draws, so the hashes differ from here on.
+	// These come last: lock keys contain lease IDs that each server generates, so the hashes differ from here on.
 	{args: []string{"lock", "job", "--ttl", "60", "--", "sh", "-c", "echo $ETCD_LOCK_REV; exit 3"}},
 	{args: []string{"lock", "job", "--", "echo", "has it"}},
 }
 
-// paths are what probes ask for over plain HTTP on the client port.
+// paths are the endpoints that probes request over plain HTTP on the client port.
 var paths = []string{"/version", "/health", "/health?serializable=true", "/livez", "/readyz", "/livez/serializable_read"}
 
-// Smoke takes all steps on both servers and returns how many agreed and what differed.
+// Smoke runs all steps on both servers and returns the number of matching outputs, and the differences.
 func Smoke(ctx context.Context, etcdctl string, p *pair.Pair) (passed int, differences []string) {
-	note := func(what, theirs, ours string) {
-		if theirs == ours {
+	record := func(label, etcd, detcd string) {
+		if etcd == detcd {
 			passed++
 			return
 		}
-		differences = append(differences, fmt.Sprintf("%s\n--- etcd\n%s\n--- detcd\n%s", what, theirs, ours))
+		differences = append(differences, fmt.Sprintf("%s\n--- etcd\n%s\n--- detcd\n%s", label, etcd, detcd))
 	}
-	theirs, ours := onBoth(p, func(member *process.Member) []string { return watchAll(ctx, etcdctl, member) })
-	for i, one := range watches {
-		note(fmt.Sprintf("etcdctl %q", one.args), theirs[i], ours[i])
+	etcd, detcd := onBoth(p, func(member *process.Member) []string { return watchAll(ctx, etcdctl, member) })
+	for i, s := range watches {
+		record(fmt.Sprintf("etcdctl %q", s.args), etcd[i], detcd[i])
 	}
-	for _, one := range steps {
-		what := fmt.Sprintf("etcdctl %q", one.args)
-		theirs, ours := onBoth(p, func(member *process.Member) string { return run(ctx, etcdctl, member, one) })
-		note(what, theirs, ours)
+	for _, s := range steps {
+		label := fmt.Sprintf("etcdctl %q", s.args)
+		etcd, detcd := onBoth(p, func(member *process.Member) string { return run(ctx, etcdctl, member, s) })
+		record(label, etcd, detcd)
 	}
 	for _, path := range paths {
-		note("GET "+path, get(p.Etcd, path), get(p.Detcd, path))
+		record("GET "+path, get(p.Etcd, path), get(p.Detcd, path))
 	}
 	return passed, differences
 }
 
-// onBoth does the same with both at the same time.
-func onBoth[T any](p *pair.Pair, do func(*process.Member) T) (theirs, ours T) {
-	var both sync.WaitGroup
-	both.Go(func() { theirs = do(p.Etcd) })
-	both.Go(func() { ours = do(p.Detcd) })
-	both.Wait()
-	return theirs, ours
+// onBoth calls do on both servers concurrently.
+func onBoth[T any](p *pair.Pair, do func(*process.Member) T) (etcd, detcd T) {
+	var wg sync.WaitGroup
+	wg.Go(func() { etcd = do(p.Etcd) })
+	wg.Go(func() { detcd = do(p.Detcd) })
+	wg.Wait()
+	return etcd, detcd
 }
 
 func get(member *process.Member, path string) string {
@@ -115,26 +115,26 @@ func get(member *process.Member, path string) string {
 	return fmt.Sprintf("%d %q", code, body)
 }
 
-// run returns exit status, standard output and the error line, without what differs by nature.
-func run(ctx context.Context, etcdctl string, member *process.Member, one step) string {
-	ctx, cancel := context.WithTimeout(ctx, commandWithin)
+// run returns the exit status, standard output and error line, with server-specific values normalized.
+func run(ctx context.Context, etcdctl string, member *process.Member, s step) string {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	command := exec.CommandContext(ctx, etcdctl, append([]string{"--endpoints", member.Addr()}, one.args...)...)
+	command := exec.CommandContext(ctx, etcdctl, append([]string{"--endpoints", member.Addr()}, s.args...)...)
 	command.Env = process.CleanEnv()
 	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	command.Stdin = strings.NewReader(one.stdin)
+	command.Stdin = strings.NewReader(s.stdin)
 	var stdout, stderr bytes.Buffer
 	command.Stdout, command.Stderr = &stdout, &stderr
 	err := command.Run()
-	var ended *exec.ExitError
-	if err != nil && !errors.As(err, &ended) {
+	var exitErr *exec.ExitError
+	if err != nil && !errors.As(err, &exitErr) {
 		return err.Error()
 	}
-	out := fmt.Sprintf("exit %d\n%s%s", command.ProcessState.ExitCode(), level(stdout.Bytes()), errorLine(stderr.String()))
+	out := fmt.Sprintf("exit %d\n%s%s", command.ProcessState.ExitCode(), normalize(stdout.Bytes()), errorLine(stderr.String()))
 	return strings.ReplaceAll(out, member.Addr(), "ENDPOINT")
 }
 
-// errorLine leaves out the client's own log lines: they carry times and addresses.
+// errorLine drops the client's log lines, which contain timestamps and addresses.
 func errorLine(stderr string) string {
 	var kept []string
 	for _, line := range strings.Split(stderr, "\n") {
@@ -145,21 +145,21 @@ func errorLine(stderr string) string {
 	return strings.Join(kept, "\n")
 }
 
-// ownValue names the numbers that are a server's own affair in etcdctl's JSON and fields.
-var ownValue = map[string]bool{
+// serverSpecificFields names the numbers in etcdctl's JSON and `fields` output that differ between servers.
+var serverSpecificFields = map[string]bool{
 	"raft_term": true, "raftTerm": true, "raftIndex": true, "raftAppliedIndex": true, "dbSize": true, "dbSizeInUse": true,
 }
 
-// leaseID is how etcdctl prints a lease's id; the server may have chosen it.
+// leaseID matches a lease ID in etcdctl's output. The server may have generated it.
 var leaseID = regexp.MustCompile(`lease [0-9a-f]{16}`)
 
-// level replaces such numbers in JSON and in the `fields` form.
-func level(stdout []byte) string {
+// normalize masks server-specific numbers in JSON and `fields` output.
+func normalize(stdout []byte) string {
 	decoder := json.NewDecoder(bytes.NewReader(stdout))
 	decoder.UseNumber()
 	var tree any
 	if len(stdout) > 0 && (stdout[0] == '{' || stdout[0] == '[') && decoder.Decode(&tree) == nil {
-		levelTree(tree)
+		normalizeTree(tree)
 		if text, err := json.Marshal(tree); err == nil {
 			return string(text) + "\n"
 		}
@@ -173,22 +173,22 @@ func level(stdout []byte) string {
 	return leaseID.ReplaceAllString(strings.Join(lines, ""), "lease ID")
 }
 
-func levelTree(tree any) {
+func normalizeTree(tree any) {
 	switch tree := tree.(type) {
 	case map[string]any:
 		if _, isLease := tree["TTL"]; isLease {
-			tree["ID"] = "set" // the server chose it
+			tree["ID"] = "set" // generated by the server
 		}
 		for name, value := range tree {
-			if ownValue[name] {
+			if serverSpecificFields[name] {
 				tree[name] = "set"
 			} else {
-				levelTree(value)
+				normalizeTree(value)
 			}
 		}
 	case []any:
 		for _, value := range tree {
-			levelTree(value)
+			normalizeTree(value)
 		}
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// watches are calls of etcdctl that never end by themselves. They are started on an empty store and see the same writes.
+// watches are etcdctl invocations that never exit by themselves. They start on an empty store and see the same writes.
 var watches = []step{
 	{args: []string{"watch", "a", "--rev", "2", "--prev-kv"}},
 	{args: []string{"watch", "a", "--rev", "2", "--prefix", "-w", "json"}},
@@ -24,7 +24,7 @@ var watches = []step{
 	{args: []string{"watch", "a", "--rev", "2", "--", "sh", "-c", "echo $ETCD_WATCH_REVISION $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY"}},
 }
 
-// writes are what they see; the last one ends the wait.
+// writes generate the watched events. The last one marks the end of the output.
 var writes = []step{
 	{args: []string{"put", "a", "1"}},
 	{args: []string{"put", "ab", "2"}},
@@ -33,15 +33,15 @@ var writes = []step{
 	{args: []string{"txn"}, stdin: "\nput a END\nput b END\n\n\n"},
 }
 
-// The last write makes this revision; every form of output shows it.
-var lastRevision = []string{"END", "RU5E", `"Revision" : 6`, `\x45\x4e\x44`, `6 PUT "a"`}
+// lastWriteMarkers holds, for each output format, text that shows that the last write (revision 6) was printed.
+var lastWriteMarkers = []string{"END", "RU5E", `"Revision" : 6`, `\x45\x4e\x44`, `6 PUT "a"`}
 
 const (
-	watchersStartIn = 700 * time.Millisecond
-	watchersEndIn   = 10 * time.Second
+	watchStartDelay    = 700 * time.Millisecond
+	watchOutputTimeout = 10 * time.Second
 )
 
-// output is what a running command has printed.
+// output collects a running command's standard output.
 type output struct {
 	mu   sync.Mutex
 	text bytes.Buffer
@@ -61,8 +61,8 @@ func (o *output) String() string {
 
 func (o *output) isComplete() bool {
 	text := o.String()
-	for _, last := range lastRevision {
-		if strings.Contains(text, last) && strings.HasSuffix(text, "\n") {
+	for _, marker := range lastWriteMarkers {
+		if strings.Contains(text, marker) && strings.HasSuffix(text, "\n") {
 			return true
 		}
 	}
@@ -71,42 +71,42 @@ func (o *output) isComplete() bool {
 
 // watchAll runs all watches against one member while the writes are made, and returns what each printed.
 func watchAll(ctx context.Context, etcdctl string, member *process.Member) []string {
-	ctx, cancel := context.WithTimeout(ctx, commandWithin)
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	printed := make([]*output, len(watches))
-	for i, one := range watches {
+	for i, s := range watches {
 		printed[i] = &output{}
-		command := exec.CommandContext(ctx, etcdctl, append([]string{"--endpoints", member.Addr()}, one.args...)...)
+		command := exec.CommandContext(ctx, etcdctl, append([]string{"--endpoints", member.Addr()}, s.args...)...)
 		command.Env = process.CleanEnv()
 		command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 		command.Stdout = printed[i]
-		// An interactive watch ends with its input, so the input stays open.
+		// An interactive watch exits at the end of its input, so stdin stays open.
 		stdin, err := command.StdinPipe()
 		if err == nil {
 			err = command.Start()
 		}
 		if err != nil {
-			return slices.Repeat([]string{fmt.Sprintf("%q: %v", one.args, err)}, len(watches))
+			return slices.Repeat([]string{fmt.Sprintf("%q: %v", s.args, err)}, len(watches))
 		}
-		_, _ = stdin.Write([]byte(one.stdin))
+		_, _ = stdin.Write([]byte(s.stdin))
 		defer func() {
 			_ = syscall.Kill(-command.Process.Pid, syscall.SIGKILL)
 			_ = command.Wait()
 		}()
 	}
-	time.Sleep(watchersStartIn)
-	for _, one := range writes {
-		run(ctx, etcdctl, member, one)
+	time.Sleep(watchStartDelay)
+	for _, s := range writes {
+		run(ctx, etcdctl, member, s)
 	}
-	deadline := time.Now().Add(watchersEndIn)
+	deadline := time.Now().Add(watchOutputTimeout)
 	var texts []string
-	for _, one := range printed {
-		for !one.isComplete() && time.Now().Before(deadline) {
+	for _, out := range printed {
+		for !out.isComplete() && time.Now().Before(deadline) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		var lines []string
-		for _, line := range strings.SplitAfter(one.String(), "\n") {
-			lines = append(lines, level([]byte(line)))
+		for _, line := range strings.SplitAfter(out.String(), "\n") {
+			lines = append(lines, normalize([]byte(line)))
 		}
 		texts = append(texts, strings.Join(lines, ""))
 	}

@@ -18,7 +18,7 @@ import (
 )
 
 // authorities sends what grpcio and the Go client 3.5.0 send as :authority.
-func authorities(ctx context.Context, s stage) error {
+func authorities(ctx context.Context, s testEnv) error {
 	if err := s.member.Start(); err != nil {
 		return err
 	}
@@ -28,7 +28,7 @@ func authorities(ctx context.Context, s stage) error {
 			return err
 		}
 		defer connection.Close()
-		// Ever new metadata evicts the authority from the HPACK table, so it is sent again.
+		// Unique metadata on each request evicts :authority from the HPACK table, so it is sent again.
 		for number := range 60 {
 			tagged := metadata.AppendToOutgoingContext(ctx, "tag", fmt.Sprint(number, strings.Repeat("x", 10*number)))
 			if _, err := pb.NewKVClient(connection).Range(tagged, &pb.RangeRequest{Key: []byte("k")}); err != nil {
@@ -40,7 +40,7 @@ func authorities(ctx context.Context, s stage) error {
 }
 
 // gatewayChunks reads a watch as etcd3gw does: every HTTP chunk that is not blank is one JSON message.
-func gatewayChunks(ctx context.Context, s stage) error {
+func gatewayChunks(ctx context.Context, s testEnv) error {
 	if err := s.member.Start(); err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func gatewayChunks(ctx context.Context, s stage) error {
 	return withClient(func(client *clientv3.Client) error {
 		for _, size := range []int{49_200, 1, 1_000_000, 0} {
 			if chunk, err := nextChunk(reader); err != nil || !json.Valid(chunk) {
-				return fmt.Errorf("a chunk of %d bytes is no JSON message: %v", len(chunk), err)
+				return fmt.Errorf("a chunk of %d bytes is not a JSON message: %v", len(chunk), err)
 			}
 			if _, err := client.Put(ctx, "k", strings.Repeat("v", size)); err != nil {
 				return err

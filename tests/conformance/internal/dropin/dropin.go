@@ -1,4 +1,4 @@
-// Package dropin plays what etcd's users do with their clients, start lines and runbooks.
+// Package dropin checks that detcd works with the clients, command lines and runbooks of existing etcd users.
 package dropin
 
 import (
@@ -16,8 +16,8 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// stage is what one case runs on.
-type stage struct {
+// testEnv is the environment of one scenario.
+type testEnv struct {
 	pair.Binaries
 	member *process.Member // not started
 	dir    string
@@ -25,15 +25,15 @@ type stage struct {
 
 type scenario struct {
 	name string
-	// onEtcdToo proves that the case asks nothing that etcd does not do.
-	onEtcdToo bool
-	play      func(context.Context, stage) error
+	// alsoOnEtcd runs the scenario on etcd too, to prove that it requires nothing that etcd does not do.
+	alsoOnEtcd bool
+	fn         func(context.Context, testEnv) error
 }
 
 var scenarios = []scenario{
 	{"authorities", true, authorities},
 	{"gateway chunks", true, gatewayChunks},
-	{"generous start line", true, generousStartLine},
+	{"generous start line", true, permissiveFlags},
 	{"shared port", true, sharedPort},
 	{"log texts", true, logTexts},
 	{"first start", false, firstStart},
@@ -45,16 +45,16 @@ var scenarios = []scenario{
 	{"maintenance", false, maintenance},
 }
 
-// Run returns how many cases passed, and what went wrong in the others.
+// Run returns the number of scenarios that passed, and the failures.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	for _, one := range scenarios {
+	for _, sc := range scenarios {
 		servers := [][2]string{{"detcd", binaries.Detcd}}
-		if one.onEtcdToo {
+		if sc.alsoOnEtcd {
 			servers = append(servers, [2]string{"etcd", binaries.Etcd})
 		}
 		for _, server := range servers {
-			if err := one.run(ctx, binaries, server[0], server[1], root); err != nil {
-				differences = append(differences, fmt.Sprintf("%s on %s: %v", one.name, server[0], err))
+			if err := sc.run(ctx, binaries, server[0], server[1], root); err != nil {
+				differences = append(differences, fmt.Sprintf("%s on %s: %v", sc.name, server[0], err))
 			} else {
 				passed++
 			}
@@ -71,7 +71,7 @@ func (s scenario) run(ctx context.Context, binaries pair.Binaries, name, binary,
 	ctx, cancel := context.WithTimeout(ctx, 4*time.Minute)
 	defer cancel()
 	member := process.New(name, binary, dir)
-	err = s.play(ctx, stage{binaries, member, dir})
+	err = s.fn(ctx, testEnv{binaries, member, dir})
 	member.Kill()
 	if err != nil {
 		return err
@@ -79,7 +79,7 @@ func (s scenario) run(ctx context.Context, binaries pair.Binaries, name, binary,
 	return os.RemoveAll(dir)
 }
 
-// withClient calls use with a client of these endpoints.
+// withClient calls use with a client for the given endpoints.
 func withClient(use func(*clientv3.Client) error, endpoints ...string) error {
 	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(), MaxCallSendMsgSize: 1 << 30})
 	if err != nil {
@@ -89,16 +89,16 @@ func withClient(use func(*clientv3.Client) error, endpoints ...string) error {
 	return use(client)
 }
 
-// tool is detcdctl or detcdutl under etcd's name for it, such as "ctl".
-func (s stage) tool(ctx context.Context, suffix string, words ...string) *exec.Cmd {
+// tool returns a command that runs detcdctl or detcdutl under the name of etcd's tool. suffix is "ctl" or "utl".
+func (s testEnv) tool(ctx context.Context, suffix string, args ...string) *exec.Cmd {
 	link := filepath.Join(s.dir, "etcd"+suffix)
 	_ = os.Symlink(s.Detcd+suffix, link) // it may exist; otherwise the command fails
-	command := exec.CommandContext(ctx, link, words...)
+	command := exec.CommandContext(ctx, link, args...)
 	command.Env = process.CleanEnv()
 	return command
 }
 
-// steps runs them until one fails.
+// steps runs the functions in order and stops at the first error.
 func steps(all ...func() error) error {
 	for number, step := range all {
 		if err := step(); err != nil {

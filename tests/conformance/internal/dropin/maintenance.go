@@ -20,7 +20,7 @@ const (
 
 // maintenance transfers leadership and restarts every member under load. No write may fail or be applied twice, and a
 // watcher must see each of them.
-func maintenance(ctx context.Context, s stage) error {
+func maintenance(ctx context.Context, s testEnv) error {
 	cluster, err := ensemble.Found(s.Binaries, "ddd", s.dir)
 	if err != nil {
 		return err
@@ -43,7 +43,7 @@ func maintenance(ctx context.Context, s stage) error {
 				}
 			})
 		}
-		err := disturb(ctx, cluster)
+		err := transferAndRestart(ctx, cluster)
 		stopping.Store(true)
 		writing.Wait()
 		if err = errors.Join(err, errors.Join(failures...)); err != nil {
@@ -56,22 +56,22 @@ func maintenance(ctx context.Context, s stage) error {
 		if applied := found.Kvs[0].Version; applied != acknowledged.Load() {
 			return fmt.Errorf("%d puts were acknowledged, and %d applied", acknowledged.Load(), applied)
 		}
-		return sawAll(events, acknowledged.Load())
+		return expectAllEvents(events, acknowledged.Load())
 	}, cluster.KeepAddresses()...)
 }
 
-func disturb(ctx context.Context, cluster *ensemble.Cluster) error {
+func transferAndRestart(ctx context.Context, cluster *ensemble.Cluster) error {
 	for number := range transfers {
 		if err := cluster.Lead(ctx, cluster.Members[number%3]); err != nil {
 			return err
 		}
 	}
 	for _, member := range cluster.Members {
-		began := time.Now()
+		start := time.Now()
 		if _, err := member.Stop(); err != nil {
 			return err
 		}
-		fmt.Printf("dropin: %s stopped in %d ms\n", member.Name, time.Since(began).Milliseconds())
+		fmt.Printf("dropin: %s stopped in %d ms\n", member.Name, time.Since(start).Milliseconds())
 		if err := member.Restart(); err != nil {
 			return err
 		}
@@ -79,7 +79,7 @@ func disturb(ctx context.Context, cluster *ensemble.Cluster) error {
 	return nil
 }
 
-func sawAll(events clientv3.WatchChan, puts int64) error {
+func expectAllEvents(events clientv3.WatchChan, puts int64) error {
 	for seen := int64(0); seen < puts; {
 		response, isOpen := <-events
 		if !isOpen || response.Err() != nil {

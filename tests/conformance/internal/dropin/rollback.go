@@ -13,14 +13,14 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// swaps runs both programs in turn on one directory. Each must find all that the earlier runs wrote.
-type swaps struct {
-	stage
+// swapper alternates etcd and detcd on one data directory. Each run must find every key that earlier runs wrote.
+type swapper struct {
+	testEnv
 	ctx     context.Context
 	written int64
 }
 
-func (s *swaps) run(binary string) func() error {
+func (s *swapper) run(binary string) func() error {
 	return func() error {
 		s.member.Become(filepath.Base(binary), binary, "")
 		if err := s.member.Start(); err != nil {
@@ -42,17 +42,17 @@ func (s *swaps) run(binary string) func() error {
 	}
 }
 
-func (s *swaps) stop() error {
+func (s *swapper) stop() error {
 	_, err := s.member.Stop()
 	return err
 }
 
-func (s *swaps) kill() error {
+func (s *swapper) kill() error {
 	s.member.Kill()
 	return nil
 }
 
-func (s *swaps) etcdFails() error {
+func (s *swapper) etcdFails() error {
 	s.member.Become("etcd", s.Etcd, "")
 	outcome, err := s.member.Attempt()
 	if outcome == process.Serves {
@@ -61,7 +61,7 @@ func (s *swaps) etcdFails() error {
 	return err
 }
 
-func (s *swaps) has(name string, expected bool) func() error {
+func (s *swapper) expectFile(name string, expected bool) func() error {
 	return func() error {
 		if _, err := os.Stat(filepath.Join(s.member.DataDir(), "member", name)); (err == nil) != expected {
 			return fmt.Errorf("member/%s exists: %v", name, err == nil)
@@ -70,34 +70,34 @@ func (s *swaps) has(name string, expected bool) func() error {
 	}
 }
 
-func rollback(ctx context.Context, stage stage) error {
-	s := &swaps{stage: stage, ctx: ctx}
+func rollback(ctx context.Context, env testEnv) error {
+	s := &swapper{testEnv: env, ctx: ctx}
 	s.member.Flags, s.member.Env = []string{"--snapshot-count=5"}, []string{"DETCD_EXPORT_ON_STOP=true"}
 	detcd, etcd := s.run(s.Detcd), s.run(s.Etcd)
-	export := s.says(ctx, "in place", "utl", "export", "--in-place", "--data-dir", s.member.DataDir())
+	export := s.expectOutput(ctx, "in place", "utl", "export", "--in-place", "--data-dir", s.member.DataDir())
 	return steps(
-		detcd, s.has("snap/README", true), s.stop,
+		detcd, s.expectFile("snap/README", true), s.stop,
 		// An export that etcd has not used is retired without an import.
-		detcd, s.has("snap/db", false), s.has("snap/db.imported", false), s.stop,
-		etcd, s.stop, detcd, s.has("lmdb.stale", false), s.stop,
+		detcd, s.expectFile("snap/db", false), s.expectFile("snap/db.imported", false), s.stop,
+		etcd, s.stop, detcd, s.expectFile("lmdb.stale", false), s.stop,
 		etcd, s.kill, detcd, s.kill,
-		// After a crash there is no export, and etcd's attempt does no harm.
+		// After a crash there is no export, and etcd's failed start leaves the directory usable.
 		s.etcdFails, detcd, s.kill, s.etcdFails, export, export, etcd, s.stop, detcd,
 	)
 }
 
-// rollbackWithoutExport has a WAL without a snapshot, from which etcd rebuilds everything.
-func rollbackWithoutExport(ctx context.Context, stage stage) error {
-	s := &swaps{stage: stage, ctx: ctx}
-	return steps(s.run(s.Detcd), s.stop, s.has("snap/db", false), s.run(s.Etcd), s.stop, s.run(s.Detcd), s.has("lmdb.stale", true))
+// rollbackWithoutExport leaves a WAL without a snapshot, from which etcd rebuilds its entire state.
+func rollbackWithoutExport(ctx context.Context, env testEnv) error {
+	s := &swapper{testEnv: env, ctx: ctx}
+	return steps(s.run(s.Detcd), s.stop, s.expectFile("snap/db", false), s.run(s.Etcd), s.stop, s.run(s.Detcd), s.expectFile("lmdb.stale", true))
 }
 
-func rollbackAfterDowngrade(ctx context.Context, stage stage) error {
-	s := &swaps{stage: stage, ctx: ctx}
+func rollbackAfterDowngrade(ctx context.Context, env testEnv) error {
+	s := &swapper{testEnv: env, ctx: ctx}
 	enable := func() error {
 		return ensemble.Until(ctx, "enable the downgrade", func(ctx context.Context) error {
-			return s.says(ctx, "success", "ctl", "--endpoints", s.member.URL(), "downgrade", "enable", "3.6")()
+			return s.expectOutput(ctx, "success", "ctl", "--endpoints", s.member.URL(), "downgrade", "enable", "3.6")()
 		})
 	}
-	return steps(s.run(s.Detcd), enable, s.stop, s.has("snap/db", true), s.run(s.Etcd))
+	return steps(s.run(s.Detcd), enable, s.stop, s.expectFile("snap/db", true), s.run(s.Etcd))
 }

@@ -16,8 +16,8 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// generousStartLine has every setting that is unwise, but that etcd starts with.
-func generousStartLine(ctx context.Context, s stage) error {
+// permissiveFlags starts a member with settings that are unwise, but that etcd accepts.
+func permissiveFlags(ctx context.Context, s testEnv) error {
 	expired, err := certificates.NewLasting(filepath.Join(s.dir, "expired"), -time.Minute)
 	if err != nil {
 		return err
@@ -37,19 +37,19 @@ func generousStartLine(ctx context.Context, s stage) error {
 	}, s.member.URL())
 }
 
-func sharedPort(ctx context.Context, s stage) error {
+func sharedPort(ctx context.Context, s testEnv) error {
 	authority, err := certificates.New(filepath.Join(s.dir, "ca"))
 	if err != nil {
 		return err
 	}
-	s.member.Words = func(m *process.Member, usual []string) ([]string, error) {
-		return append(append(usual, authority.Flags()...), "--listen-client-urls", m.URL()+",https://"+m.Addr()), nil
+	s.member.Words = func(m *process.Member, defaults []string) ([]string, error) {
+		return append(append(defaults, authority.Flags()...), "--listen-client-urls", m.URL()+",https://"+m.Addr()), nil
 	}
-	secure, err := authority.Client("")
+	tlsConfig, err := authority.Client("")
 	if err = errors.Join(err, s.member.Start()); err != nil {
 		return err
 	}
-	for _, config := range []clientv3.Config{{Endpoints: []string{s.member.URL()}}, {Endpoints: []string{"https://" + s.member.Addr()}, TLS: secure}} {
+	for _, config := range []clientv3.Config{{Endpoints: []string{s.member.URL()}}, {Endpoints: []string{"https://" + s.member.Addr()}, TLS: tlsConfig}} {
 		config.Logger = zap.NewNop()
 		client, err := clientv3.New(config)
 		if err != nil {
@@ -63,32 +63,32 @@ func sharedPort(ctx context.Context, s stage) error {
 	return nil
 }
 
-// logTexts looks for the messages that entry scripts wait for.
-func logTexts(ctx context.Context, s stage) error {
+// logTexts checks for the log messages that entrypoint scripts wait for.
+func logTexts(ctx context.Context, s testEnv) error {
 	cluster, err := ensemble.Found(s.Binaries, strings.Repeat(s.member.Name[:1], 3), s.dir, "--strict-reconfig-check=false")
 	if err != nil {
 		return err
 	}
 	defer cluster.End()
-	stays, leaves := cluster.Members[0], cluster.Members[1]
-	status, err := leaves.Status(ctx)
+	remaining, removed := cluster.Members[0], cluster.Members[1]
+	status, err := removed.Status(ctx)
 	if err != nil {
 		return err
 	}
-	// The removal may end the request, if the member led.
-	_, _ = stays.Client.MemberRemove(ctx, status.Header.MemberId)
-	if _, err := leaves.Ended(); err != nil {
+	// The request may fail if the removed member was the leader.
+	_, _ = remaining.Client.MemberRemove(ctx, status.Header.MemberId)
+	if _, err := removed.Ended(); err != nil {
 		return err
 	}
 	for member, texts := range map[*ensemble.Member][]string{
-		leaves: {"the member has been permanently removed from the cluster"},
-		stays: {
+		removed: {"the member has been permanently removed from the cluster"},
+		remaining: {
 			"starting an etcd server", "serving peer traffic", "published local member to cluster through raft",
 			"ready to serve client requests", "serving client traffic insecurely", "added member", "removed member",
 		},
 	} {
 		for _, text := range texts {
-			if err := logs(ctx, member.Member, text); err != nil {
+			if err := awaitLog(ctx, member.Member, text); err != nil {
 				return err
 			}
 		}
@@ -96,8 +96,8 @@ func logTexts(ctx context.Context, s stage) error {
 	return rejectedCertificate(ctx, s)
 }
 
-// rejectedCertificate has a client that does not trust the member's CA.
-func rejectedCertificate(ctx context.Context, s stage) (err error) {
+// rejectedCertificate checks the log message for a client that does not trust the member's CA.
+func rejectedCertificate(ctx context.Context, s testEnv) (err error) {
 	if s.member.Authority, err = certificates.New(filepath.Join(s.dir, "ca")); err != nil {
 		return err
 	}
@@ -108,14 +108,14 @@ func rejectedCertificate(ctx context.Context, s stage) (err error) {
 		attempt, cancel := context.WithCancel(ctx)
 		defer cancel()
 		go func() { _, _ = client.Get(attempt, "k") }()
-		err = logs(ctx, s.member, "remote error: tls: bad certificate")
+		err = awaitLog(ctx, s.member, "remote error: tls: bad certificate")
 		return nil
 	}, s.member.URL())
 	return err
 }
 
-func logs(ctx context.Context, member *process.Member, text string) error {
-	return ensemble.Until(ctx, "log "+text, func(context.Context) error {
+func awaitLog(ctx context.Context, member *process.Member, text string) error {
+	return ensemble.Until(ctx, "wait for log message "+text, func(context.Context) error {
 		if member.Logged(text) == 0 {
 			return errors.New(member.Tail())
 		}
@@ -124,7 +124,7 @@ func logs(ctx context.Context, member *process.Member, text string) error {
 }
 
 // firstStart does what scripts do as soon as a new cluster is ready.
-func firstStart(ctx context.Context, s stage) error {
+func firstStart(ctx context.Context, s testEnv) error {
 	cluster, err := ensemble.Found(s.Binaries, "ddd", s.dir)
 	if err != nil {
 		return err

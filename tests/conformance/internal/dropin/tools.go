@@ -14,35 +14,35 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// says runs a tool, which must succeed and print the text.
-func (s stage) says(ctx context.Context, text, suffix string, words ...string) func() error {
+// expectOutput returns a step that runs a tool, which must succeed and print text.
+func (s testEnv) expectOutput(ctx context.Context, text, suffix string, args ...string) func() error {
 	return func() error {
-		command := s.tool(ctx, suffix, words...)
+		command := s.tool(ctx, suffix, args...)
 		if output, err := command.CombinedOutput(); err != nil || !strings.Contains(string(output), text) {
-			return fmt.Errorf("%s does not say %q: %v\n%s", command, text, err, output)
+			return fmt.Errorf("%s did not print %q: %v\n%s", command, text, err, output)
 		}
 		return nil
 	}
 }
 
-// tools follows the backup and restore of Kubernetes' guide.
-func tools(ctx context.Context, s stage) error {
+// tools follows the backup and restore procedure in the Kubernetes documentation.
+func tools(ctx context.Context, s testEnv) error {
 	if err := s.member.Start(); err != nil {
 		return err
 	}
 	backup, endpoints := filepath.Join(s.dir, "backup.db"), "--endpoints="+s.member.URL()
 	return steps(
-		s.says(ctx, "etcdctl version: "+version.Version+"\nAPI version: 3.7\n", "ctl", "version"),
-		s.says(ctx, "etcdutl version: "+version.Version+"\nAPI version: 3.7\n", "utl", "version"),
-		s.says(ctx, "OK", "ctl", endpoints, "put", "key", "value"),
-		s.says(ctx, "value", "ctl", "--limit", "1", endpoints, "--prefix=true", "get", "k"),
-		s.says(ctx, "Snapshot saved", "ctl", endpoints, "snapshot", "save", backup),
-		s.says(ctx, "added member", "utl", "--data-dir", filepath.Join(s.dir, "restored"), "snapshot", "restore", backup),
+		s.expectOutput(ctx, "etcdctl version: "+version.Version+"\nAPI version: 3.7\n", "ctl", "version"),
+		s.expectOutput(ctx, "etcdutl version: "+version.Version+"\nAPI version: 3.7\n", "utl", "version"),
+		s.expectOutput(ctx, "OK", "ctl", endpoints, "put", "key", "value"),
+		s.expectOutput(ctx, "value", "ctl", "--limit", "1", endpoints, "--prefix=true", "get", "k"),
+		s.expectOutput(ctx, "Snapshot saved", "ctl", endpoints, "snapshot", "save", backup),
+		s.expectOutput(ctx, "added member", "utl", "--data-dir", filepath.Join(s.dir, "restored"), "snapshot", "restore", backup),
 	)
 }
 
 // throughProxy uses streams through etcd's grpc-proxy.
-func throughProxy(ctx context.Context, s stage) error {
+func throughProxy(ctx context.Context, s testEnv) error {
 	if err := s.member.Start(); err != nil {
 		return err
 	}
@@ -79,6 +79,6 @@ func throughProxy(ctx context.Context, s stage) error {
 		if err != nil {
 			return err
 		}
-		return s.says(ctx, "keepalived", "ctl", "--endpoints", addresses[0], "lease", "keep-alive", "--once", fmt.Sprintf("%x", lease.ID))()
+		return s.expectOutput(ctx, "keepalived", "ctl", "--endpoints", addresses[0], "lease", "keep-alive", "--once", fmt.Sprintf("%x", lease.ID))()
 	}, s.member.URL())
 }
