@@ -1,28 +1,28 @@
 // Command conformance compares detcd with the real etcd.
 //
-//	conformance [flags]                  seeds of random operations, etcdctl, the logs
-//	conformance -replay FILE [flags]     repeats a script that an earlier run wrote
+//	conformance [flags]                  the full suite: random operations, etcdctl, WALs
+//	conformance -replay FILE [flags]     replays a script saved by an earlier run
 //	conformance monitor [flags]          metrics, health checks and variables
-//	conformance addresses [flags]        what each address serves, and to whom
-//	conformance starts [flags]           what comes of flags, variables and files
-//	conformance dropin [flags]           clients, start lines, runbooks, rollback and maintenance
-//	conformance signals [flags]          what signals do
-//	conformance quota [flags]            requests that are wrong in more than one way
-//	conformance locks [flags]            locks, elections, and the client's package for both
-//	conformance packages [flags]         what the client's other packages tell
-//	conformance gateway [flags]          requests in JSON, over HTTP and WebSocket
+//	conformance addresses [flags]        endpoints and access checks of each listener
+//	conformance starts [flags]           startup with flags, environment variables and config files
+//	conformance dropin [flags]           clients, command lines, runbooks, rollback and maintenance
+//	conformance signals [flags]          signal handling
+//	conformance quota [flags]            error precedence for requests with several errors
+//	conformance locks [flags]            locks, elections, and clientv3/concurrency
+//	conformance packages [flags]         the other clientv3 helper packages
+//	conformance gateway [flags]          JSON requests over HTTP and WebSocket
 //	conformance api [flags]              every method, every route, every error
-//	conformance move [flags]             data directories from etcd to detcd and back
-//	conformance peers [flags]            the peers' port, and clusters of both
-//	conformance mixed [flags]            operations through clusters of both
-//	conformance users [flags]            operations by users with different rights
-//	conformance tools [flags]            detcdctl and detcdutl beside etcdctl and etcdutl
-//	conformance certificates [flags]     verdicts on generated certificate chains
+//	conformance move [flags]             data directory migration from etcd to detcd and back
+//	conformance peers [flags]            the peer port, and mixed clusters
+//	conformance mixed [flags]            random operations on mixed clusters
+//	conformance users [flags]            operations by users with different permissions
+//	conformance tools [flags]            detcdctl and detcdutl against etcdctl and etcdutl
+//	conformance certificates [flags]     verification of generated certificate chains
 //	conformance handshakes [flags]       the duration of a TLS 1.3 handshake
-//	conformance make-corpus -out DIR     logs for detcd's own tests, judged by etcd's code
+//	conformance make-corpus -out DIR     WALs for detcd's own tests, with expected results from etcd's code
 //	conformance make-directories -out DIR  data directories for detcd's own tests
-//	conformance make-peer-corpus -out DIR  messages and streams of members for detcd's own tests
-//	conformance read-wal DIR             what etcd's code reads from one log
+//	conformance make-peer-corpus -out DIR  peer messages and streams for detcd's own tests
+//	conformance read-wal DIR             prints a WAL as etcd's code reads it
 //
 // Run it in tests/conformance. Its last line is `N passed, M failed`; the exit
 // status is 0 if nothing failed, 1 if something did, 2 if it could not start.
@@ -59,11 +59,11 @@ import (
 )
 
 const (
-	scripts      = "bin" // where differences are written
-	shrinkWithin = 2 * time.Minute
+	scripts       = "bin" // directory for mismatch scripts
+	shrinkTimeout = 2 * time.Minute
 )
 
-// The version of the oracle. go.mod pins it; a binary given by a flag must agree.
+// etcdVersion is the version of the reference server. go.mod pins it; a binary passed by flag must match.
 const etcdVersion = "3.7.5"
 
 func main() {
@@ -82,8 +82,8 @@ func start(args []string) int {
 		err = readWAL(args[1:])
 	case len(args) > 0 && args[0] == "move":
 		failed, err = moveOnly(args[1:])
-	case len(args) > 0 && alone[args[0]] != nil:
-		failed, err = onlyOne(args[0], args[1:])
+	case len(args) > 0 && subcommands[args[0]] != nil:
+		failed, err = runSubcommand(args[0], args[1:])
 	case len(args) > 0 && args[0] == "clusters":
 		failed, err = clustersOnly(args[1:])
 	case len(args) > 0 && args[0] == "mixed":
@@ -99,7 +99,7 @@ func start(args []string) int {
 	case len(args) > 0 && args[0] == "make-directories":
 		err = makeDirectories(args[1:])
 	default:
-		failed, err = conform(args)
+		failed, err = runSuite(args)
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "conformance:", err)
@@ -111,8 +111,8 @@ func start(args []string) int {
 	return 0
 }
 
-// alone are comparisons that a word asks for.
-var alone = map[string]comparison{
+// subcommands are the comparisons that take no flag other than -detcd, by name.
+var subcommands = map[string]comparison{
 	"addresses": addresses.Run, "dropin": dropin.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
 	"packages": packages.Run, "gateway": gateway.Run, "api": api.Run, "handshakes": timeHandshakes,
 }
@@ -137,56 +137,56 @@ type options struct {
 func parse(args []string) (options, error) {
 	var o options
 	flags := flag.NewFlagSet("conformance", flag.ContinueOnError)
-	flags.StringVar(&o.detcd, "detcd", "../../target/release/detcd", "the server to compare")
-	flags.StringVar(&o.etcd, "etcd", "", "the real etcd; empty builds it from the module's dependencies")
-	flags.StringVar(&o.etcdctl, "etcdctl", "", "the real etcdctl; empty builds it")
-	flags.StringVar(&o.detcdutl, "detcdutl", "", "detcd's offline tool; empty is the one beside detcd")
-	flags.StringVar(&o.etcdutl, "etcdutl", "", "the real etcdutl; empty builds it")
-	flags.BoolVar(&o.move, "move", true, "take data directories from etcd to detcd and back")
+	flags.StringVar(&o.detcd, "detcd", "../../target/release/detcd", "path to detcd")
+	flags.StringVar(&o.etcd, "etcd", "", "path to etcd (default: built from the module's dependencies)")
+	flags.StringVar(&o.etcdctl, "etcdctl", "", "path to etcdctl (default: built from the module's dependencies)")
+	flags.StringVar(&o.detcdutl, "detcdutl", "", "path to detcdutl (default: in the directory of detcd)")
+	flags.StringVar(&o.etcdutl, "etcdutl", "", "path to etcdutl (default: built from the module's dependencies)")
+	flags.BoolVar(&o.move, "move", true, "migrate data directories from etcd to detcd and back")
 	flags.Uint64Var(&o.seed, "seed", 1, "first seed")
 	flags.IntVar(&o.seeds, "seeds", 1, "number of seeds")
-	flags.IntVar(&o.ops, "ops", 2000, "drawn operations per seed")
-	flags.DurationVar(&o.shrink, "shrink", shrinkWithin, "longest search for a smaller sequence, per difference; 0 does not search")
-	flags.DurationVar(&o.timeout, "timeout", time.Hour, "longest time for everything")
+	flags.IntVar(&o.ops, "ops", 2000, "random operations per seed")
+	flags.DurationVar(&o.shrink, "shrink", shrinkTimeout, "time limit for shrinking each failing sequence; 0 disables shrinking")
+	flags.DurationVar(&o.timeout, "timeout", time.Hour, "time limit for the whole run")
 	flags.BoolVar(&o.keep, "keep", false, "keep the data directories of a seed that failed")
-	flags.BoolVar(&o.ctl, "ctl", true, "compare what etcdctl and HTTP probes print")
+	flags.BoolVar(&o.ctl, "ctl", true, "compare the output of etcdctl and HTTP probes")
 	flags.BoolVar(&o.monitor, "monitor", true, "compare metrics, health checks and variables")
-	flags.BoolVar(&o.peers, "peers", true, "compare the peers' port, and run clusters of both")
-	flags.BoolVar(&o.mixed, "mixed", true, "run clusters of both kinds")
-	flags.BoolVar(&o.clusters, "clusters", true, "compare what operators of clusters are answered")
-	flags.BoolVar(&o.starts, "starts", true, "compare what comes of flags, variables, files and signals")
-	flags.BoolVar(&o.quota, "quota", true, "compare errors of requests that are wrong in more than one way")
+	flags.BoolVar(&o.peers, "peers", true, "compare the peer port, and run peer protocol tests in mixed clusters")
+	flags.BoolVar(&o.mixed, "mixed", true, "run mixed clusters of etcd and detcd")
+	flags.BoolVar(&o.clusters, "clusters", true, "compare responses to cluster administration requests")
+	flags.BoolVar(&o.starts, "starts", true, "compare the handling of flags, environment variables, config files and signals")
+	flags.BoolVar(&o.quota, "quota", true, "compare error precedence for requests with several errors")
 	flags.BoolVar(&o.locks, "locks", true, "compare locks and elections")
-	flags.BoolVar(&o.packages, "packages", true, "compare what the client's helper packages tell")
-	flags.BoolVar(&o.gateway, "gateway", true, "compare answers in JSON")
-	flags.BoolVar(&o.api, "api", true, "call every method and route, and bring about every error")
+	flags.BoolVar(&o.packages, "packages", true, "compare the results of the clientv3 helper packages")
+	flags.BoolVar(&o.gateway, "gateway", true, "compare JSON gateway responses")
+	flags.BoolVar(&o.api, "api", true, "call every method and route, and trigger every error")
 	flags.BoolVar(&o.tools, "tools", true, "compare detcdctl and detcdutl with etcdctl and etcdutl")
-	flags.BoolVar(&o.certificates, "certificates", true, "compare verdicts on generated certificate chains")
-	flags.BoolVar(&o.users, "users", true, "give half as many operations in the names of users with different rights, too")
-	flags.IntVar(&o.jobs, "jobs", 4, "comparisons at a time")
-	flags.StringVar(&o.replay, "replay", "", "repeat this script instead of drawing operations")
-	flags.StringVar(&o.dir, "dir", "", "where to put data directories; empty is the system's temporary directory")
+	flags.BoolVar(&o.certificates, "certificates", true, "compare the verification of generated certificate chains")
+	flags.BoolVar(&o.users, "users", true, "also run half as many operations as users with different permissions")
+	flags.IntVar(&o.jobs, "jobs", 4, "number of concurrent comparisons")
+	flags.StringVar(&o.replay, "replay", "", "replay this script instead of generating operations")
+	flags.StringVar(&o.dir, "dir", "", "parent directory for data directories (default: the system's temporary directory)")
 	if err := flags.Parse(args); err != nil {
 		return o, err
 	}
 	if flags.NArg() > 0 {
-		return o, fmt.Errorf("what is %q?", flags.Arg(0))
+		return o, fmt.Errorf("unexpected argument %q", flags.Arg(0))
 	}
 	return o, nil
 }
 
-func conform(args []string) (failed int, err error) {
+func runSuite(args []string) (failed int, err error) {
 	o, err := parse(args)
 	if err != nil {
 		return 0, err
 	}
-	ctx, cancel := bounded(o.timeout)
+	ctx, cancel := runContext(o.timeout)
 	defer cancel()
 	if o.detcd, err = filepath.Abs(o.detcd); err != nil {
 		return 0, err
 	}
 	if _, err := os.Stat(o.detcd); err != nil {
-		return 0, fmt.Errorf("no detcd to compare: %w", err)
+		return 0, fmt.Errorf("detcd binary not found: %w", err)
 	}
 	if o.etcd, err = tool(ctx, o.etcd, "etcd", "go.etcd.io/etcd/server/v3", "--version"); err != nil {
 		return 0, err
@@ -209,7 +209,7 @@ func conform(args []string) (failed int, err error) {
 	if !o.keep || score.Failed == 0 {
 		_ = os.RemoveAll(root)
 	}
-	out.sum(score.Passed, score.Failed)
+	out.printSummary(score.Passed, score.Failed)
 	return score.Failed, nil
 }
 
@@ -221,32 +221,32 @@ func score(ctx context.Context, o options, config run.Config) (total run.Score, 
 		}
 		return run.Replay(ctx, config, script), nil
 	}
-	if o.monitor { // counts what was slow, so it comes alone
-		total.Add(told(ctx, "monitor", monitor.Run, config.Binaries, config.Root))
+	if o.monitor { // counts slow operations, so it runs alone
+		total.Add(runComparison(ctx, "monitor", monitor.Run, config.Binaries, config.Root))
 	}
 	all, err := units(ctx, o, config)
 	if err != nil {
 		return total, err
 	}
-	total.Add(sideBySide(ctx, all, max(o.jobs, 1)))
+	total.Add(runParallel(ctx, all, max(o.jobs, 1)))
 	return total, nil
 }
 
-// onlyOne makes one comparison of both servers.
-func onlyOne(name string, args []string) (failed int, err error) {
+// runSubcommand runs one comparison from subcommands.
+func runSubcommand(name string, args []string) (failed int, err error) {
 	flags := flag.NewFlagSet(name, flag.ContinueOnError)
-	detcd := flags.String("detcd", "../../target/release/detcd", "the server to compare")
+	detcd := flags.String("detcd", "../../target/release/detcd", "path to detcd")
 	if err := flags.Parse(args); err != nil {
 		return 0, err
 	}
-	return paired(false, *detcd, func(ctx context.Context, binaries pair.Binaries, root string) run.Score {
-		return told(ctx, name, alone[name], binaries, root)
+	return withBinaries(false, *detcd, func(ctx context.Context, binaries pair.Binaries, root string) run.Score {
+		return runComparison(ctx, name, subcommands[name], binaries, root)
 	})
 }
 
-// paired finds both servers, makes one comparison of them in a directory of its own, and sums it up.
-func paired(keep bool, detcd string, compare func(context.Context, pair.Binaries, string) run.Score) (failed int, err error) {
-	return inTemporary(keep, func(ctx context.Context, root string) (int, error) {
+// withBinaries locates both servers, runs one comparison in a temporary directory and prints the summary.
+func withBinaries(keep bool, detcd string, compare func(context.Context, pair.Binaries, string) run.Score) (failed int, err error) {
+	return inTempDir(keep, func(ctx context.Context, root string) (int, error) {
 		binary, err := filepath.Abs(detcd)
 		if err != nil {
 			return 0, err
@@ -256,12 +256,12 @@ func paired(keep bool, detcd string, compare func(context.Context, pair.Binaries
 			return 0, err
 		}
 		score := compare(ctx, pair.Binaries{Etcd: etcd, Detcd: binary}, root)
-		out.sum(score.Passed, score.Failed)
+		out.printSummary(score.Passed, score.Failed)
 		return score.Failed, nil
 	})
 }
 
-// moveConfig finds the tools that only moving needs.
+// moveConfig locates the tools that only the migration tests need.
 func moveConfig(ctx context.Context, o options, root string) (move.Config, error) {
 	config := move.Config{Etcd: o.etcd, Detcd: o.detcd, Detcdutl: o.detcdutl, Root: root, Out: out}
 	if config.Detcdutl == "" {
@@ -274,14 +274,14 @@ func moveConfig(ctx context.Context, o options, root string) (move.Config, error
 
 func moveOnly(args []string) (failed int, err error) {
 	flags := flag.NewFlagSet("move", flag.ContinueOnError)
-	detcd := flags.String("detcd", "../../target/release/detcd", "the server to compare")
-	only := flags.String("only", "", "one kind of directory; empty is all")
+	detcd := flags.String("detcd", "../../target/release/detcd", "path to detcd")
+	only := flags.String("only", "", "only this kind of data directory (default all)")
 	keep := flags.Bool("keep", false, "keep the data directories")
 	older := olderFlag(flags)
 	if err := flags.Parse(args); err != nil {
 		return 0, err
 	}
-	return inTemporary(*keep, func(ctx context.Context, root string) (int, error) {
+	return inTempDir(*keep, func(ctx context.Context, root string) (int, error) {
 		binary, err := filepath.Abs(*detcd)
 		if err != nil {
 			return 0, err
@@ -296,19 +296,19 @@ func moveOnly(args []string) (failed int, err error) {
 		}
 		config.Only, config.Keep, config.Older = *only, *keep, *older
 		passed, failed := move.Run(ctx, config)
-		out.sum(passed, failed)
+		out.printSummary(passed, failed)
 		return failed, nil
 	})
 }
 
 func olderFlag(flags *flag.FlagSet) *string {
-	return flags.String("older", "", "an etcd of an earlier version, by its whole path, that writes the directories")
+	return flags.String("older", "", "absolute path to an older etcd that writes the data directories")
 }
 
 func makeDirectories(args []string) error {
 	flags := flag.NewFlagSet("make-directories", flag.ContinueOnError)
 	out := flags.String("out", "", "directory to write the cases to")
-	only := flags.String("only", "", "one kind of directory; empty is all")
+	only := flags.String("only", "", "only this kind of data directory (default all)")
 	older := olderFlag(flags)
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -316,7 +316,7 @@ func makeDirectories(args []string) error {
 	if *out == "" {
 		return fmt.Errorf("make-directories needs -out")
 	}
-	_, err := inTemporary(false, func(ctx context.Context, root string) (int, error) {
+	_, err := inTempDir(false, func(ctx context.Context, root string) (int, error) {
 		etcd, err := tool(ctx, "", "etcd", "go.etcd.io/etcd/server/v3", "--version")
 		if err != nil {
 			return 0, err
@@ -340,13 +340,13 @@ func makePeerCorpus(args []string) error {
 	if *out == "" {
 		return fmt.Errorf("make-peer-corpus needs -out")
 	}
-	ctx, cancel := bounded(time.Minute)
+	ctx, cancel := runContext(time.Minute)
 	defer cancel()
 	return peers.Golden(ctx, *out)
 }
 
-func inTemporary(keep bool, work func(context.Context, string) (int, error)) (int, error) {
-	ctx, cancel := bounded(time.Hour)
+func inTempDir(keep bool, work func(context.Context, string) (int, error)) (int, error) {
+	ctx, cancel := runContext(time.Hour)
 	defer cancel()
 	root, err := os.MkdirTemp("", "conformance-")
 	if err != nil {
@@ -360,21 +360,21 @@ func inTemporary(keep bool, work func(context.Context, string) (int, error)) (in
 	return work(ctx, root)
 }
 
-// bounded is a context that ends with the time or with a signal. Then no server
-// may live on: what waits for one sees it end.
-func bounded(limit time.Duration) (context.Context, context.CancelFunc) {
+// runContext returns a context that is canceled on timeout, SIGINT or SIGTERM. Cancellation kills all servers, which
+// unblocks any code waiting for one.
+func runContext(limit time.Duration) (context.Context, context.CancelFunc) {
 	timed, cancel := context.WithTimeout(context.Background(), limit)
 	ctx, stop := signal.NotifyContext(timed, os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, process.KillAll)
 	return ctx, func() { stop(); cancel() }
 }
 
-// tool returns the path of a real etcd program: the given one, the one built before, or a new one.
-func tool(ctx context.Context, given, name, source, versionFlag string) (string, error) {
-	path := given
+// tool returns the path of an etcd binary: the override, a previously built one, or a fresh build.
+func tool(ctx context.Context, override, name, source, versionFlag string) (string, error) {
+	path := override
 	if path == "" {
 		path = filepath.Join("bin", name)
-		if !rightVersion(ctx, path, versionFlag) {
+		if !hasPinnedVersion(ctx, path, versionFlag) {
 			fmt.Printf("building %s %s\n", name, etcdVersion)
 			build := exec.CommandContext(ctx, "go", "build", "-o", path, source)
 			build.Stdout, build.Stderr = os.Stdout, os.Stderr
@@ -383,13 +383,13 @@ func tool(ctx context.Context, given, name, source, versionFlag string) (string,
 			}
 		}
 	}
-	if !rightVersion(ctx, path, versionFlag) {
-		return "", fmt.Errorf("%s is not of version %s", path, etcdVersion)
+	if !hasPinnedVersion(ctx, path, versionFlag) {
+		return "", fmt.Errorf("%s is not version %s", path, etcdVersion)
 	}
 	return filepath.Abs(path)
 }
 
-func rightVersion(ctx context.Context, path, versionFlag string) bool {
+func hasPinnedVersion(ctx context.Context, path, versionFlag string) bool {
 	absolute, err := filepath.Abs(path)
 	if err != nil {
 		return false
@@ -401,7 +401,7 @@ func rightVersion(ctx context.Context, path, versionFlag string) bool {
 func makeCorpus(args []string) error {
 	flags := flag.NewFlagSet("make-corpus", flag.ContinueOnError)
 	out := flags.String("out", "", "directory to write the cases to")
-	serverWAL := flags.String("server-wal", "", "the log of a stopped real etcd, to add as one more case")
+	serverWAL := flags.String("server-wal", "", "WAL directory of a stopped etcd, added as an extra case")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -418,7 +418,7 @@ func makeCorpus(args []string) error {
 
 func readWAL(args []string) error {
 	if len(args) != 1 {
-		return fmt.Errorf("read-wal needs the directory of one log")
+		return fmt.Errorf("read-wal needs one WAL directory")
 	}
 	log, err := files.Read(args[0])
 	if err != nil {

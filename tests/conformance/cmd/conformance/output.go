@@ -8,33 +8,33 @@ import (
 	"sync"
 )
 
-// What is repeated at the end: so many differences, so many bytes of each.
+// Limits for the differences repeated in the summary: their number, and the bytes of each.
 const (
-	repeated      = 12
-	repeatedBytes = 2000
+	maxRepeated      = 12
+	maxRepeatedBytes = 2000
 )
 
-// out is standard output that remembers differences, since the end of a long output is all that is often kept.
-var out = &remembering{to: os.Stdout}
+// out writes to stdout and records differences for the summary, because often only the tail of a long output is kept.
+var out = &recordingWriter{to: os.Stdout}
 
-type remembering struct {
+type recordingWriter struct {
 	mu          sync.Mutex
 	to          io.Writer
 	differences []string
 }
 
-// Write takes a difference in one piece.
-func (r *remembering) Write(piece []byte) (int, error) {
+// Write expects each difference in a single call.
+func (r *recordingWriter) Write(p []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if text := string(piece); strings.Contains(text, ": DIFFERENCE\n") && len(r.differences) < repeated {
-		r.differences = append(r.differences, text[:min(len(text), repeatedBytes)])
+	if text := string(p); strings.Contains(text, ": DIFFERENCE\n") && len(r.differences) < maxRepeated {
+		r.differences = append(r.differences, text[:min(len(text), maxRepeatedBytes)])
 	}
-	return r.to.Write(piece)
+	return r.to.Write(p)
 }
 
-// sum prints the last line, and before it the differences once more.
-func (r *remembering) sum(passed, failed int) {
+// printSummary repeats the recorded differences, then prints the totals.
+func (r *recordingWriter) printSummary(passed, failed int) {
 	for _, difference := range r.differences {
 		fmt.Fprintf(r.to, "again: %s\n", strings.TrimRight(difference, "\n"))
 	}

@@ -11,23 +11,23 @@ import (
 
 func toolsOnly(args []string) (failed int, err error) {
 	flags := flag.NewFlagSet("tools", flag.ContinueOnError)
-	detcd := flags.String("detcd", "../../target/release/detcd", "the server beside which the tools lie")
-	only := flags.String("only", "", "one story; empty is all")
+	detcd := flags.String("detcd", "../../target/release/detcd", "path to detcd; detcdctl and detcdutl must be in the same directory")
+	only := flags.String("only", "", "run only this scenario (default all)")
 	keep := flags.Bool("keep", false, "keep the directories")
 	if err := flags.Parse(args); err != nil {
 		return 0, err
 	}
-	compare, err := sameTools(context.Background(), options{}, *only)
+	compare, err := toolComparison(context.Background(), options{}, *only)
 	if err != nil {
 		return 0, err
 	}
-	return paired(*keep, *detcd, func(ctx context.Context, binaries pair.Binaries, root string) run.Score {
-		return told(ctx, "tools", compare, binaries, root)
+	return withBinaries(*keep, *detcd, func(ctx context.Context, binaries pair.Binaries, root string) run.Score {
+		return runComparison(ctx, "tools", compare, binaries, root)
 	})
 }
 
-// sameTools finds etcd's tools, and returns their comparison with ours.
-func sameTools(ctx context.Context, o options, only string) (compare comparison, err error) {
+// toolComparison locates etcdctl and etcdutl, and returns their comparison with detcdctl and detcdutl.
+func toolComparison(ctx context.Context, o options, only string) (compare comparison, err error) {
 	config := tools.Config{Golden: "../golden/etcd", Only: only}
 	if config.Etcdctl, err = tool(ctx, o.etcdctl, "etcdctl", "go.etcd.io/etcd/etcdctl/v3", "version"); err != nil {
 		return nil, err

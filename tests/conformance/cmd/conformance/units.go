@@ -27,48 +27,50 @@ import (
 	"detcd.io/conformance/internal/starts"
 )
 
-// unit is one comparison that shares nothing with the others, so that several can be made side by side: each waits more than it works.
+// unit is a comparison that shares no state with the others. Units mostly wait, so several run concurrently.
 type unit struct {
 	name    string
 	compare func(context.Context) run.Score
 }
 
-// units are the comparisons that are asked for, those that take long first.
+// units returns the enabled comparisons, slowest first.
 func units(ctx context.Context, o options, config run.Config) (all []unit, err error) {
 	add := func(name string, compare func(context.Context) run.Score) { all = append(all, unit{name, compare}) }
-	onBoth := func(name string, isWanted bool, compare comparison) {
-		if isWanted {
-			add(name, func(ctx context.Context) run.Score { return told(ctx, name, compare, config.Binaries, config.Root) })
+	addComparison := func(name string, enabled bool, compare comparison) {
+		if enabled {
+			add(name, func(ctx context.Context) run.Score {
+				return runComparison(ctx, name, compare, config.Binaries, config.Root)
+			})
 		}
 	}
 	if o.tools {
-		compare, err := sameTools(ctx, o, "")
+		compare, err := toolComparison(ctx, o, "")
 		if err != nil {
 			return nil, err
 		}
-		onBoth("tools", true, compare)
+		addComparison("tools", true, compare)
 	}
 	if o.certificates {
-		compare, err := sameCertificates(ctx, o.etcdctl, o.seed, chains.DefaultRandom)
+		compare, err := certificateComparison(ctx, o.etcdctl, o.seed, chains.DefaultRandom)
 		if err != nil {
 			return nil, err
 		}
-		onBoth("certificates", true, compare)
+		addComparison("certificates", true, compare)
 	}
-	onBoth("starts", o.starts, starts.Run)
-	onBoth("dropin", o.starts, dropin.Run)
-	onBoth("api", o.api, api.Run)
-	onBoth("addresses", o.starts, addresses.Run)
-	for _, story := range when(o.mixed, mixed.Stories()) {
-		add("mixed "+story, func(ctx context.Context) run.Score {
+	addComparison("starts", o.starts, starts.Run)
+	addComparison("dropin", o.starts, dropin.Run)
+	addComparison("api", o.api, api.Run)
+	addComparison("addresses", o.starts, addresses.Run)
+	for _, scenario := range when(o.mixed, mixed.Stories()) {
+		add("mixed "+scenario, func(ctx context.Context) run.Score {
 			root := filepath.Join(config.Root, "mixed")
-			return mixedClusters(ctx, mixed.Config{Binaries: config.Binaries, Root: root, Seed: o.seed, Ops: mixedOps, Only: story, Out: out})
+			return compareMixed(ctx, mixed.Config{Binaries: config.Binaries, Root: root, Seed: o.seed, Ops: mixedOps, Only: scenario, Out: out})
 		})
 	}
-	onBoth("peers", o.peers, peers.Run)
-	for _, story := range when(o.clusters, clusters.Stories()) {
-		add("clusters "+story, func(ctx context.Context) run.Score {
-			return sameClusters(ctx, clusters.Config{Binaries: config.Binaries, Root: config.Root, Only: story, Out: out})
+	addComparison("peers", o.peers, peers.Run)
+	for _, scenario := range when(o.clusters, clusters.Stories()) {
+		add("clusters "+scenario, func(ctx context.Context) run.Score {
+			return compareClusters(ctx, clusters.Config{Binaries: config.Binaries, Root: config.Root, Only: scenario, Out: out})
 		})
 	}
 	for i := range o.seeds {
@@ -78,20 +80,20 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 			all = append(all, users(config, seed)...)
 		}
 	}
-	onBoth("refusals", o.users, refusals.Run)
-	onBoth("signals", o.starts, signals.Run)
-	onBoth("locks", o.locks, locks.Run)
-	onBoth("packages", o.packages, packages.Run)
+	addComparison("refusals", o.users, refusals.Run)
+	addComparison("signals", o.starts, signals.Run)
+	addComparison("locks", o.locks, locks.Run)
+	addComparison("packages", o.packages, packages.Run)
 	if o.move {
-		moving, err := moveConfig(ctx, o, config.Root)
+		base, err := moveConfig(ctx, o, config.Root)
 		if err != nil {
 			return nil, err
 		}
 		for _, kind := range move.Kinds() {
 			add("move "+kind, func(ctx context.Context) run.Score {
-				one := moving
-				one.Only = kind
-				passed, failed := move.Run(ctx, one)
+				kindConfig := base
+				kindConfig.Only = kind
+				passed, failed := move.Run(ctx, kindConfig)
 				return run.Score{Passed: passed, Failed: failed}
 			})
 		}
@@ -102,38 +104,38 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 		}
 		add("etcdctl", func(ctx context.Context) run.Score { return run.Smoke(ctx, config) })
 	}
-	onBoth("quota", o.quota, run.Quota)
-	onBoth("gateway", o.gateway, gateway.Run)
+	addComparison("quota", o.quota, run.Quota)
+	addComparison("gateway", o.gateway, gateway.Run)
 	return all, nil
 }
 
-func when(isWanted bool, names []string) []string {
-	if isWanted {
+func when(enabled bool, names []string) []string {
+	if enabled {
 		return names
 	}
 	return nil
 }
 
-// sideBySide makes the comparisons, so many at a time, and says which took longest.
-func sideBySide(ctx context.Context, all []unit, jobs int) (total run.Score) {
-	type took struct {
+// runParallel runs up to jobs units at a time and prints the slowest ones.
+func runParallel(ctx context.Context, all []unit, jobs int) (total run.Score) {
+	type timing struct {
 		name string
 		time time.Duration
 	}
 	var (
 		mu      sync.Mutex
-		longest []took
-		working sync.WaitGroup
+		longest []timing
+		workers sync.WaitGroup
 	)
-	waiting := make(chan unit)
+	queue := make(chan unit)
 	for range jobs {
-		working.Go(func() {
-			for unit := range waiting {
-				began := time.Now()
+		workers.Go(func() {
+			for unit := range queue {
+				started := time.Now()
 				score := unit.compare(ctx)
 				mu.Lock()
 				total.Add(score)
-				longest = append(longest, took{unit.name, time.Since(began)})
+				longest = append(longest, timing{unit.name, time.Since(started)})
 				mu.Unlock()
 			}
 		})
@@ -142,24 +144,24 @@ func sideBySide(ctx context.Context, all []unit, jobs int) (total run.Score) {
 		if ctx.Err() != nil {
 			break
 		}
-		waiting <- unit
+		queue <- unit
 	}
-	close(waiting)
-	working.Wait()
-	slices.SortFunc(longest, func(one, other took) int { return int(other.time - one.time) })
+	close(queue)
+	workers.Wait()
+	slices.SortFunc(longest, func(a, b timing) int { return int(b.time - a.time) })
 	var text []string
-	for _, one := range longest[:min(len(longest), 8)] {
-		text = append(text, fmt.Sprintf("%s %.0f s", one.name, one.time.Seconds()))
+	for _, entry := range longest[:min(len(longest), 8)] {
+		text = append(text, fmt.Sprintf("%s %.0f s", entry.name, entry.time.Seconds()))
 	}
 	fmt.Fprintf(out, "took longest: %s\n", strings.Join(text, ", "))
 	return total
 }
 
-// comparison starts both servers below a directory and returns how much agreed, and what did not.
+// comparison starts both servers under root and returns the number of passed checks and the differences.
 type comparison func(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string)
 
-// told makes a comparison and prints what came of it.
-func told(ctx context.Context, name string, compare comparison, binaries pair.Binaries, root string) run.Score {
+// runComparison runs a comparison and prints its result.
+func runComparison(ctx context.Context, name string, compare comparison, binaries pair.Binaries, root string) run.Score {
 	passed, differences := compare(ctx, binaries, root)
 	for _, difference := range differences {
 		fmt.Fprintf(out, "%s: DIFFERENCE\n  %s\n", name, strings.ReplaceAll(difference, "\n", "\n  "))

@@ -8,11 +8,11 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-func alertDrill(flags *flag.FlagSet) func(context.Context, setting) error {
-	shipped := flags.String("monitoring", "../../deploy/monitoring", "the `directory` of rules, dashboard and configuration")
-	jobs := flags.Int("jobs", 2, "clusters at a time; they mostly wait")
-	return func(ctx context.Context, s setting) error {
-		binaries := pair.Binaries{Etcd: s.etcd, Detcd: s.detcd}
-		return alerts.Run(ctx, alerts.Config{Binaries: binaries, Shipped: *shipped, Dir: s.dir, Only: s.only, Jobs: *jobs})
+func alertDrill(flags *flag.FlagSet) func(context.Context, config) error {
+	monitoringDir := flags.String("monitoring", "../../deploy/monitoring", "the `directory` with the rules, dashboard and configuration")
+	jobs := flags.Int("jobs", 2, "number of concurrent clusters; they are mostly idle")
+	return func(ctx context.Context, cfg config) error {
+		binaries := pair.Binaries{Etcd: cfg.etcd, Detcd: cfg.detcd}
+		return alerts.Run(ctx, alerts.Config{Binaries: binaries, Shipped: *monitoringDir, Dir: cfg.dir, Only: cfg.only, Jobs: *jobs})
 	}
 }

@@ -1,5 +1,5 @@
-// Command drill plays what operators do with real members: upgrades, faults that must raise alerts, and requests
-// that strain memory. It also runs etcd's own tests.
+// Command drill runs operational scenarios against real members: upgrades, faults that must raise alerts, and
+// memory-intensive requests. It also runs etcd's own tests.
 //
 // It runs in tests/conformance, and builds the real etcd into bin/.
 package main
@@ -18,11 +18,11 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// setting is what every drill is given. Paths are absolute, since members run in directories of their own.
-type setting struct{ detcd, etcd, dir, only string }
+// config holds the options common to all drills. Paths are absolute, because each member has its own working directory.
+type config struct{ detcd, etcd, dir, only string }
 
-// A drill adds its own flags, and returns what plays it once they are read.
-type drill func(*flag.FlagSet) func(context.Context, setting) error
+// A drill registers its own flags and returns the function to run after they are parsed.
+type drill func(*flag.FlagSet) func(context.Context, config) error
 
 var drills = map[string]drill{
 	"upgrade":  upgradeDrill,
@@ -42,50 +42,50 @@ func main() {
 	}
 }
 
-func run(name string, words []string) (err error) {
-	var s setting
+func run(name string, args []string) (err error) {
+	var cfg config
 	flags := flag.NewFlagSet(name, flag.ExitOnError)
-	flags.Func("detcd", "the `path` of detcd, with detcdctl and detcdutl beside it", program(&s.detcd))
-	flags.StringVar(&s.only, "only", "", "play only the story or fault of this `name`")
-	keep := flags.Bool("keep", false, "leave logs and data directories, as after a failure")
-	play := drills[name](flags)
-	_ = flags.Parse(words) // exits by itself
+	flags.Func("detcd", "the `path` of detcd, with detcdctl and detcdutl in the same directory", executableFlag(&cfg.detcd))
+	flags.StringVar(&cfg.only, "only", "", "run only the scenario or fault with this `name`")
+	keep := flags.Bool("keep", false, "keep logs and data directories even on success")
+	runDrill := drills[name](flags)
+	_ = flags.Parse(args) // exits on error
 	if flags.NArg() > 0 {
-		return fmt.Errorf("%q is no flag", flags.Arg(0))
+		return fmt.Errorf("unexpected argument %q", flags.Arg(0))
 	}
-	if s.detcd == "" {
-		return errors.New("name the program to drill with -detcd")
+	if cfg.detcd == "" {
+		return errors.New("-detcd is required")
 	}
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	defer process.KillAll()
-	if s.etcd, err = buildEtcd(ctx, ".", "etcd"); err != nil {
+	if cfg.etcd, err = buildEtcd(ctx, ".", "etcd"); err != nil {
 		return err
 	}
-	if s.dir, err = os.MkdirTemp("", "detcd-drill-"); err != nil {
+	if cfg.dir, err = os.MkdirTemp("", "detcd-drill-"); err != nil {
 		return err
 	}
-	if err = play(ctx, s); err == nil && !*keep {
-		return os.RemoveAll(s.dir)
+	if err = runDrill(ctx, cfg); err == nil && !*keep {
+		return os.RemoveAll(cfg.dir)
 	}
-	if os.Remove(s.dir) != nil { // only an empty one goes
-		fmt.Println("logs and data directories are in", s.dir)
+	if os.Remove(cfg.dir) != nil { // succeeds only if the directory is empty
+		fmt.Println("logs and data directories are in", cfg.dir)
 	}
 	return err
 }
 
-// program reads a flag that names one.
-func program(path *string) func(string) error {
-	return func(given string) (err error) {
-		if *path, err = filepath.Abs(given); err == nil {
+// executableFlag returns a flag parser that stores the absolute path of an executable.
+func executableFlag(path *string) func(string) error {
+	return func(value string) (err error) {
+		if *path, err = filepath.Abs(value); err == nil {
 			_, err = exec.LookPath(*path)
 		}
 		return err
 	}
 }
 
-// buildEtcd builds the etcd that a module pins. Go leaves a program alone that is up to date.
+// buildEtcd builds the etcd version that a module pins. The build is a no-op if the binary is up to date.
 func buildEtcd(ctx context.Context, module, name string) (string, error) {
 	path, err := filepath.Abs(filepath.Join("bin", name))
 	if err != nil {

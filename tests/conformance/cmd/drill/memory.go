@@ -7,13 +7,13 @@ import (
 	"detcd.io/conformance/internal/memory"
 )
 
-func memoryDrill(flags *flag.FlagSet) func(context.Context, setting) error {
+func memoryDrill(flags *flag.FlagSet) func(context.Context, config) error {
 	scale := flags.Int("scale", 1, "multiplies the size of each scenario")
-	withEtcd := flags.Bool("with-etcd", true, "play each scenario against etcd, too")
-	return func(ctx context.Context, s setting) error {
-		options := memory.Options{Detcd: s.detcd, Dir: s.dir, Only: s.only, Scale: *scale}
+	withEtcd := flags.Bool("with-etcd", true, "also run each scenario against etcd")
+	return func(ctx context.Context, cfg config) error {
+		options := memory.Options{Detcd: cfg.detcd, Dir: cfg.dir, Only: cfg.only, Scale: *scale}
 		if *withEtcd {
-			options.Etcd = s.etcd
+			options.Etcd = cfg.etcd
 		}
 		return memory.Run(ctx, options)
 	}

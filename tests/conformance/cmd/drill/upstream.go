@@ -10,11 +10,11 @@ import (
 	"detcd.io/conformance/internal/upstream"
 )
 
-func upstreamDrill(flags *flag.FlagSet) func(context.Context, setting) error {
-	jobs := flags.Int("jobs", 4, "how many tests run at a time")
-	timeout := flags.Duration("timeout", 10*time.Minute, "the limit for one test")
-	return func(ctx context.Context, s setting) error {
-		only, err := regexp.Compile(s.only)
+func upstreamDrill(flags *flag.FlagSet) func(context.Context, config) error {
+	jobs := flags.Int("jobs", 4, "number of concurrent tests")
+	timeout := flags.Duration("timeout", 10*time.Minute, "time limit per test")
+	return func(ctx context.Context, cfg config) error {
+		only, err := regexp.Compile(cfg.only)
 		if err != nil {
 			return err
 		}
@@ -27,7 +27,7 @@ func upstreamDrill(flags *flag.FlagSet) func(context.Context, setting) error {
 			return err
 		}
 		return upstream.Run(ctx, upstream.Config{
-			Detcd: s.detcd, LastRelease: older, Dir: s.dir, Only: only, Jobs: *jobs, Timeout: *timeout,
+			Detcd: cfg.detcd, LastRelease: older, Dir: cfg.dir, Only: only, Jobs: *jobs, Timeout: *timeout,
 			Exceptions: upstream.ParseExceptions(string(page)),
 		})
 	}

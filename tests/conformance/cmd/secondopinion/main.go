@@ -1,11 +1,11 @@
-// Command secondopinion judges histories that the simulator wrote, by Porcupine
-// and rules of its own: package opinion.
+// Command secondopinion checks the simulator's histories for linearizability, using Porcupine and the independent model
+// in package opinion.
 //
 //	secondopinion [-patience 20s] DIRECTORY...       no history may be contradicted
 //	secondopinion -bugs [-patience 20s] DIRECTORY... in each directory at least one must be
 //
-// Its last line is `N accepted, C contradicted, U unknown`. Unknown is one for
-// which time was up: it is no pass, and more than a quarter of such fail.
+// Its last line is `N accepted, C contradicted, U unknown`. A history is unknown if its search timed out. That is not a
+// pass, and the run fails if more than a quarter are unknown.
 package main
 
 import (
@@ -22,27 +22,27 @@ import (
 )
 
 func main() {
-	patience := flag.Duration("patience", 20*time.Second, "the longest search for one history")
-	areBugs := flag.Bool("bugs", false, "histories of known bugs: at least one of a directory is contradicted")
+	timeout := flag.Duration("patience", 20*time.Second, "search timeout per history")
+	injectedBugs := flag.Bool("bugs", false, "histories come from injected bugs: at least one per directory must be contradicted")
 	flag.Parse()
 	score := map[opinion.Verdict]int{}
 	failed := flag.NArg() == 0
 	for _, directory := range flag.Args() {
-		found, err := judgeAll(directory, *patience)
+		counts, err := checkAll(directory, *timeout)
 		if err != nil {
 			fmt.Fprintln(os.Stderr, "secondopinion:", err)
 			os.Exit(2)
 		}
-		for verdict, count := range found {
+		for verdict, count := range counts {
 			score[verdict] += count
 		}
-		if *areBugs && found[opinion.Contradicted] == 0 {
-			fmt.Printf("%s: a known bug, and none of its histories is contradicted\n", directory)
+		if *injectedBugs && counts[opinion.Contradicted] == 0 {
+			fmt.Printf("%s: injected bug not detected: no history is contradicted\n", directory)
 			failed = true
 		}
 	}
 	all := score[opinion.Accepted] + score[opinion.Contradicted] + score[opinion.Unknown]
-	if !*areBugs {
+	if !*injectedBugs {
 		failed = failed || score[opinion.Contradicted] > 0 || 4*score[opinion.Unknown] > all
 	}
 	fmt.Printf("%d accepted, %d contradicted, %d unknown\n", score[opinion.Accepted], score[opinion.Contradicted], score[opinion.Unknown])
@@ -51,8 +51,8 @@ func main() {
 	}
 }
 
-// judgeAll judges as many histories at a time as there are processors.
-func judgeAll(directory string, patience time.Duration) (map[opinion.Verdict]int, error) {
+// checkAll checks the histories in a directory, GOMAXPROCS at a time.
+func checkAll(directory string, timeout time.Duration) (map[opinion.Verdict]int, error) {
 	paths, err := filepath.Glob(filepath.Join(directory, "*.jsonl"))
 	if err != nil {
 		return nil, err
@@ -61,20 +61,20 @@ func judgeAll(directory string, patience time.Duration) (map[opinion.Verdict]int
 		return nil, fmt.Errorf("%s: no histories", directory)
 	}
 	var (
-		mu      sync.Mutex
-		found   = map[opinion.Verdict]int{}
-		errs    error
-		judging sync.WaitGroup
+		mu     sync.Mutex
+		counts = map[opinion.Verdict]int{}
+		errs   error
+		wg     sync.WaitGroup
 	)
-	places := make(chan struct{}, runtime.GOMAXPROCS(0))
+	slots := make(chan struct{}, runtime.GOMAXPROCS(0))
 	for _, path := range paths {
-		places <- struct{}{}
-		judging.Go(func() {
-			defer func() { <-places }()
+		slots <- struct{}{}
+		wg.Go(func() {
+			defer func() { <-slots }()
 			history, err := opinion.Read(path)
 			verdict, begin := opinion.Unknown, time.Now()
 			if err == nil {
-				verdict = opinion.Judge(history, patience)
+				verdict = opinion.Judge(history, timeout)
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -82,10 +82,10 @@ func judgeAll(directory string, patience time.Duration) (map[opinion.Verdict]int
 				errs = errors.Join(errs, err)
 				return
 			}
-			found[verdict]++
+			counts[verdict]++
 			fmt.Printf("%s: %d operations, %s in %.1f s\n", path, len(history.Operations), verdict, time.Since(begin).Seconds())
 		})
 	}
-	judging.Wait()
-	return found, errs
+	wg.Wait()
+	return counts, errs
 }
