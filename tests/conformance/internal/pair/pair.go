@@ -1,6 +1,6 @@
 // Package pair runs the real etcd and detcd side by side through one sequence of operations.
 //
-// The first difference ends a run: what follows it would be its echo.
+// A run stops at the first difference, because later ones would only be its consequences.
 package pair
 
 import (
@@ -20,7 +20,7 @@ import (
 // Binaries are the two servers to compare.
 type Binaries struct{ Etcd, Detcd string }
 
-// Pair is one member of each kind, started with empty data directories.
+// Pair is one etcd and one detcd member, started with empty data directories.
 type Pair struct {
 	Etcd, Detcd *process.Member
 
@@ -29,15 +29,15 @@ type Pair struct {
 	sessions []*compare.Session
 }
 
-// bcryptCost is the least that there is: passwords are compared here, not guarded.
+// bcryptCost is the minimum cost: test passwords need no protection.
 const bcryptCost = "4"
 
-// Start starts both under a new directory inside root, with these flags behind the usual ones.
+// Start starts both servers in a new directory under root, with flags appended to the defaults.
 func Start(binaries Binaries, root string, flags ...string) (*Pair, error) {
 	return StartIn(binaries, root, "", flags...)
 }
 
-// StartIn does the same in a setting.
+// StartIn is like Start, with an authentication setting.
 func StartIn(binaries Binaries, root string, setting script.Setting, flags ...string) (*Pair, error) {
 	dir, err := os.MkdirTemp(root, "pair-")
 	if err != nil {
@@ -48,12 +48,12 @@ func StartIn(binaries Binaries, root string, setting script.Setting, flags ...st
 		Detcd: process.New("detcd", binaries.Detcd, filepath.Join(dir, "detcd")),
 		dir:   dir,
 	}
-	authority, more, err := Prepare(setting, dir)
+	authority, settingFlags, err := Prepare(setting, dir)
 	if err != nil {
 		return nil, err
 	}
 	for _, member := range p.members() {
-		member.Flags, member.Authority = slices.Concat(more, flags), authority
+		member.Flags, member.Authority = slices.Concat(settingFlags, flags), authority
 		p.access = append(p.access, compare.Access{Authority: authority, HasUsers: setting != "", Tokens: compare.NewTokens()})
 	}
 	if err := p.start(); err != nil {
@@ -63,10 +63,10 @@ func StartIn(binaries Binaries, root string, setting script.Setting, flags ...st
 	return p, nil
 }
 
-// UserFlags are those of servers with users.
+// UserFlags returns the flags for servers that use authentication.
 func UserFlags() []string { return []string{"--bcrypt-cost", bcryptCost} }
 
-// Prepare writes the files that a setting needs, and names its flags.
+// Prepare writes the files that a setting needs, and returns its CA, if any, and its flags.
 func Prepare(setting script.Setting, dir string) (*certificates.Authority, []string, error) {
 	flags := UserFlags()
 	switch setting {
@@ -91,18 +91,18 @@ func Prepare(setting script.Setting, dir string) (*certificates.Authority, []str
 // Dir holds both data directories and logs.
 func (p *Pair) Dir() string { return p.dir }
 
-// Remove deletes all that the pair wrote.
+// Remove kills both servers and deletes their files.
 func (p *Pair) Remove() {
 	p.Kill()
 	_ = os.RemoveAll(p.dir)
 }
 
 func (p *Pair) start() error {
-	failed := make(chan error)
+	errs := make(chan error)
 	for _, member := range p.members() {
-		go func() { failed <- member.Start() }()
+		go func() { errs <- member.Start() }()
 	}
-	if err := errors.Join(<-failed, <-failed); err != nil {
+	if err := errors.Join(<-errs, <-errs); err != nil {
 		return err
 	}
 	for i, member := range p.members() {
@@ -125,7 +125,7 @@ func (p *Pair) disconnect() {
 	p.sessions = nil
 }
 
-// Kill ends both at once, as a crash would.
+// Kill kills both servers, simulating a crash.
 func (p *Pair) Kill() {
 	p.disconnect()
 	for _, member := range p.members() {
@@ -133,7 +133,7 @@ func (p *Pair) Kill() {
 	}
 }
 
-// Stop ends both by SIGTERM and compares how they end.
+// Stop sends SIGTERM to both servers and compares their exit statuses.
 func (p *Pair) Stop() error {
 	p.disconnect()
 	theirs, err := p.Etcd.Stop()
@@ -142,12 +142,12 @@ func (p *Pair) Stop() error {
 		return err
 	}
 	if theirs != ours {
-		return fmt.Errorf("after SIGTERM etcd ends with %q, detcd with %q", theirs, ours)
+		return fmt.Errorf("after SIGTERM etcd exited with %q, detcd with %q", theirs, ours)
 	}
 	return nil
 }
 
-// Do gives both the operation. A server that does not come back is a difference like any other.
+// Do runs the operation on both servers. A failed restart is reported as a difference.
 func (p *Pair) Do(ctx context.Context, op script.Op) compare.Verdict {
 	var err error
 	switch op.Kind {
@@ -161,7 +161,7 @@ func (p *Pair) Do(ctx context.Context, op script.Op) compare.Verdict {
 	default:
 		verdict := compare.Run(ctx, p.sessions[0], p.sessions[1], op)
 		if verdict.Differs() {
-			verdict.Why += p.dead()
+			verdict.Why += p.crashReport()
 		}
 		return verdict
 	}
@@ -171,12 +171,12 @@ func (p *Pair) Do(ctx context.Context, op script.Op) compare.Verdict {
 	return compare.Verdict{}
 }
 
-// dead tells of a member that is gone: then the difference is its crash.
-func (p *Pair) dead() string {
+// crashReport describes any member that has exited, since the crash then explains the difference.
+func (p *Pair) crashReport() string {
 	var out string
 	for _, member := range p.members() {
 		if !member.Running() {
-			out += "\n" + member.Name + " is gone\n" + member.Tail()
+			out += "\n" + member.Name + " has exited\n" + member.Tail()
 		}
 	}
 	return out
@@ -184,7 +184,7 @@ func (p *Pair) dead() string {
 
 // Mismatch is the first difference of a run.
 type Mismatch struct {
-	At      int // position of the operation that shows it
+	At      int // index of the operation that differs
 	Verdict compare.Verdict
 }
 

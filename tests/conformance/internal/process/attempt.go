@@ -9,12 +9,12 @@ import (
 	"time"
 )
 
-// Serves is what Attempt says of a member that serves clients.
+// Serves is the outcome that Attempt returns for a member that serves clients.
 const Serves = "serves"
 
-// Attempt starts a member that may be refused, and says what came of it: that it serves, or how it ended.
+// Attempt starts a member that may refuse to start. It returns Serves or the exit status.
 func (m *Member) Attempt() (string, error) {
-	const attempts = 3 // another program may take a port between its choice and its use
+	const attempts = 3 // another process may take a port before the member binds it
 	for range attempts {
 		if err := m.launch(); err != nil {
 			return "", err
@@ -24,23 +24,23 @@ func (m *Member) Attempt() (string, error) {
 			return outcome, err
 		}
 	}
-	return "", errors.New("no port stays free")
+	return "", errors.New("address already in use on every attempt")
 }
 
 // Launch starts a member and does not wait for it.
 func (m *Member) Launch() error { return m.launch() }
 
 func (m *Member) awaitOutcome() (string, error) {
-	deadline := time.After(readyWithin)
+	deadline := time.After(readyTimeout)
 	for {
 		select {
-		case <-m.ended:
-			return m.how(), nil
+		case <-m.exited:
+			return m.exitStatus(), nil
 		case <-deadline:
 			tail := m.Tail()
 			m.Kill()
-			return "", fmt.Errorf("%s neither serves nor ends within %v\n%s", m.Name, readyWithin, tail)
-		case <-time.After(pollEvery):
+			return "", fmt.Errorf("%s neither served nor exited within %v\n%s", m.Name, readyTimeout, tail)
+		case <-time.After(pollInterval):
 		}
 		code, _, err := m.Get("/health")
 		switch {
@@ -48,10 +48,10 @@ func (m *Member) awaitOutcome() (string, error) {
 		case code == http.StatusOK:
 			return Serves, nil
 		default:
-			return fmt.Sprintf("%s, and answers %d", Serves, code), nil
+			return fmt.Sprintf("%s, with HTTP status %d", Serves, code), nil
 		}
 	}
 }
 
-// Signal sends a signal to the member's process alone.
+// Signal sends a signal to the member's process, not to its process group.
 func (m *Member) Signal(signal os.Signal) error { return m.command.Process.Signal(signal) }

@@ -8,24 +8,25 @@ import (
 	"sync"
 )
 
-// Ports are below those that systems give to outgoing connections, which would take one between its choice and its use. Each is chosen once.
+// The range is below the ephemeral ports, where an outgoing connection could take a port before the member binds it.
+// Ports are allocated in sequence, so none is handed out twice.
 const (
-	portsFrom = 13_000
-	portsTo   = 32_000
+	firstPort = 13_000
+	portLimit = 32_000
 )
 
 var (
 	portsMu  sync.Mutex
-	lastPort = portsFrom + rand.IntN(portsTo-portsFrom) // elsewhere than another run on this machine
+	lastPort = firstPort + rand.IntN(portLimit-firstPort) // random start, to avoid other runs on this machine
 )
 
 func freePorts(n int) ([]int, error) {
 	portsMu.Lock()
 	defer portsMu.Unlock()
 	var ports []int
-	for range portsTo - portsFrom {
-		if lastPort++; lastPort >= portsTo {
-			lastPort = portsFrom
+	for range portLimit - firstPort {
+		if lastPort++; lastPort >= portLimit {
+			lastPort = firstPort
 		}
 		listener, err := net.Listen("tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(lastPort)))
 		if err != nil {
@@ -36,5 +37,5 @@ func freePorts(n int) ([]int, error) {
 			return ports, nil
 		}
 	}
-	return nil, errors.New("no port is free")
+	return nil, errors.New("no free port")
 }

@@ -1,10 +1,9 @@
-// Package process starts, watches and ends one server, the real etcd or detcd.
+// Package process starts, monitors and stops one server, either etcd or detcd.
 //
-// Both get the same command line: only the ports they listen on and the data
-// directory differ. What they advertise is fixed and the same, so both compute
-// the same member and cluster ids, and the entries they log at bootstrap can be
-// compared byte for byte. Nothing outlives the run: children die with their
-// parent, with KillAll, and with the process group they lead.
+// Both get the same command line except for the listen ports and the data directory. Their advertised URLs are fixed
+// and identical, so both compute the same member and cluster IDs, and their bootstrap entries can be compared byte for
+// byte. No process outlives the run: children are killed when the parent dies, by KillAll, and with the process group
+// they lead.
 package process
 
 import (
@@ -22,7 +21,7 @@ import (
 	"detcd.io/conformance/internal/certificates"
 )
 
-// What both servers advertise. Nobody connects there: a single member calls no peer.
+// The identity that both servers advertise. The URLs are never dialed: a single member has no peers.
 const (
 	MemberName   = "conformance"
 	PeerURL      = "http://127.0.0.1:12380"
@@ -30,47 +29,49 @@ const (
 	ClusterToken = "detcd-conformance"
 )
 
-// stopWithin bounds a graceful stop.
-const stopWithin = 20 * time.Second
+// stopTimeout limits a graceful shutdown.
+const stopTimeout = 20 * time.Second
 
-// Member is one server and its data directory, over any number of starts.
+// Member is one server and its data directory, across restarts.
 type Member struct {
 	Name string
-	// Flags come behind the usual ones.
+	// Flags are appended to the default flags.
 	Flags []string
-	// Words, if set, makes the whole command line instead: the usual one may be its beginning.
-	Words func(m *Member, usual []string) ([]string, error)
+	// Words, if set, builds the whole command line. It receives the default one and may extend it.
+	Words func(m *Member, defaults []string) ([]string, error)
 	// Env is added to a clean environment.
 	Env []string
-	// Place is set for one of several members; otherwise it is alone.
+	// Place is set for a member of a multi-member cluster, and nil for a standalone member.
 	Place *Place
-	// Authority, if set, has signed the server's certificate, and clients and other members must have one of it.
+	// Authority, if set, is the CA that signed the server's certificate. Clients and peers must present a certificate
+	// that it signed.
 	Authority *certificates.Authority
 
 	binary string
 	dir    string
-	data   string // where it is not in dir
+	data   string // data directory, if outside dir
 	starts int
 
 	client  string
 	peer    string
 	command *exec.Cmd
-	ended   chan struct{}
+	exited  chan struct{}
 }
 
-// Place is a member's place in a cluster of several. Unlike that of one which is alone, its peers' address is the same at each start.
+// Place configures a member of a multi-member cluster. Unlike a standalone member, it keeps its peer address across
+// restarts.
 type Place struct {
 	Name    string
 	Peer    string // host:port
-	Initial string // of the whole cluster, as the flag has it
+	Initial string // value of --initial-cluster
 	State   string // new or existing
-	// Client, if set, is host:port for clients at each start, so that they find the member again.
+	// Client, if set, is a fixed client host:port, so that clients can reconnect after a restart.
 	Client string
-	// IsLearner says that it stays one.
+	// IsLearner marks a member that stays a learner.
 	IsLearner bool
 }
 
-// Ports returns free addresses for the peers of n members.
+// Ports returns free peer addresses for n members.
 func Ports(n int) ([]string, error) {
 	ports, err := freePorts(n)
 	if err != nil {
@@ -83,20 +84,20 @@ func Ports(n int) ([]string, error) {
 	return addresses, nil
 }
 
-// New returns a member that is not started. Everything it writes lies under dir.
+// New returns a member that is not yet started. It writes all its files under dir.
 func New(name, binary, dir string) *Member {
 	return &Member{Name: name, binary: binary, dir: dir}
 }
 
-// Become lets another program go on with the directory of a member that is stopped.
+// Become switches a stopped member to another binary and data directory.
 func (m *Member) Become(name, binary, dataDir string) {
 	m.Name, m.binary, m.data = name, binary, dataDir
 }
 
-// Addr is where the running member serves clients.
+// Addr is the client host:port of the running member.
 func (m *Member) Addr() string { return m.client }
 
-// URL is the same with its scheme.
+// URL is Addr with its scheme.
 func (m *Member) URL() string { return m.withScheme("http://" + m.client) }
 
 func (m *Member) withScheme(url string) string {
@@ -106,10 +107,10 @@ func (m *Member) withScheme(url string) string {
 	return strings.Replace(url, "http:", "https:", 1)
 }
 
-// PeerAddr is where the running member serves other members.
+// PeerAddr is the peer host:port of the running member.
 func (m *Member) PeerAddr() string { return m.peer }
 
-// PeerURL is the same with its scheme; that of one of several is known before it starts.
+// PeerURL is PeerAddr with its scheme. For a member with a Place it is known before the start.
 func (m *Member) PeerURL() string {
 	if m.Place == nil {
 		return "http://" + m.peer
@@ -125,14 +126,14 @@ func (m *Member) DataDir() string {
 	return filepath.Join(m.dir, "data")
 }
 
-// WALDir is where the member's write-ahead log lies.
+// WALDir is the member's WAL directory.
 func (m *Member) WALDir() string { return filepath.Join(m.DataDir(), "member", "wal") }
 
 func (m *Member) logPath() string { return filepath.Join(m.dir, "log.txt") }
 
 // Start runs the member and returns when it serves clients.
 func (m *Member) Start() error {
-	const attempts = 3 // another program may take a port between its choice and its use
+	const attempts = 3 // another process may take a port before the member binds it
 	var err error
 	for range attempts {
 		if err = m.launch(); err != nil {
@@ -151,7 +152,7 @@ func (m *Member) Start() error {
 
 func (m *Member) launch() error {
 	if m.Running() {
-		return fmt.Errorf("%s runs already", m.Name)
+		return fmt.Errorf("%s is already running", m.Name)
 	}
 	if err := os.MkdirAll(m.dir, 0o700); err != nil {
 		return err
@@ -176,7 +177,7 @@ func (m *Member) launch() error {
 		m.peer, clientURL = m.Place.Peer, "http://"+m.client
 		name, peerURL, initial, state = m.Place.Name, m.PeerURL(), m.Place.Initial, m.Place.State
 	}
-	words := append([]string{
+	args := append([]string{
 		"--name", name,
 		"--data-dir", m.DataDir(),
 		"--listen-client-urls", m.URL(),
@@ -188,83 +189,83 @@ func (m *Member) launch() error {
 		"--initial-cluster-token", ClusterToken,
 	}, m.Flags...)
 	if m.Authority != nil {
-		words = append(words, m.Authority.Flags()...)
+		args = append(args, m.Authority.Flags()...)
 		if m.Place != nil {
-			words = append(words, m.Authority.PeerFlags()...)
+			args = append(args, m.Authority.PeerFlags()...)
 		}
 	}
 	if m.Words != nil {
-		if words, err = m.Words(m, words); err != nil {
+		if args, err = m.Words(m, args); err != nil {
 			return err
 		}
 	}
-	command := exec.Command(m.binary, words...)
+	command := exec.Command(m.binary, args...)
 	command.Env = append(CleanEnv(), m.Env...)
-	command.Dir = m.dir // where what has no path of its own goes
+	command.Dir = m.dir // base for relative paths
 	command.Stdout, command.Stderr = log, log
 	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if err := onLauncher(command.Start); err != nil {
 		return fmt.Errorf("%s: %w", m.Name, err)
 	}
-	m.command, m.ended = command, make(chan struct{})
+	m.command, m.exited = command, make(chan struct{})
 	register(command.Process.Pid)
-	go func(ended chan struct{}) {
+	go func(exited chan struct{}) {
 		_ = command.Wait()
-		forget(command.Process.Pid)
-		close(ended)
-	}(m.ended)
+		unregister(command.Process.Pid)
+		close(exited)
+	}(m.exited)
 	return nil
 }
 
-// Running says whether the member has been started and has not ended.
+// Running reports whether the member has been started and has not exited.
 func (m *Member) Running() bool {
 	if m.command == nil {
 		return false
 	}
 	select {
-	case <-m.ended:
+	case <-m.exited:
 		return false
 	default:
 		return true
 	}
 }
 
-// Kill ends the member at once, as a crash would.
+// Kill sends SIGKILL to the member, simulating a crash.
 func (m *Member) Kill() {
 	if m.Running() {
 		_ = syscall.Kill(-m.command.Process.Pid, syscall.SIGKILL)
-		<-m.ended
+		<-m.exited
 	}
 }
 
-// Stop asks the member to end and returns how it ended.
+// Stop sends SIGTERM to the member and returns its exit status.
 func (m *Member) Stop() (string, error) {
 	if !m.Running() {
-		return "", fmt.Errorf("%s had ended before it was asked to: %s\n%s", m.Name, m.how(), m.Tail())
+		return "", fmt.Errorf("%s exited before SIGTERM: %s\n%s", m.Name, m.exitStatus(), m.Tail())
 	}
 	if err := m.command.Process.Signal(syscall.SIGTERM); err != nil {
 		return "", err
 	}
 	select {
-	case <-m.ended:
-		return m.how(), nil
-	case <-time.After(stopWithin):
+	case <-m.exited:
+		return m.exitStatus(), nil
+	case <-time.After(stopTimeout):
 		m.Kill()
-		return "", fmt.Errorf("%s did not stop within %v of SIGTERM\n%s", m.Name, stopWithin, m.Tail())
+		return "", fmt.Errorf("%s did not stop within %v of SIGTERM\n%s", m.Name, stopTimeout, m.Tail())
 	}
 }
 
-// Ended waits until the member ends by itself and returns how.
+// Ended waits for the member to exit on its own and returns its exit status.
 func (m *Member) Ended() (string, error) {
 	select {
-	case <-m.ended:
-		return m.how(), nil
-	case <-time.After(stopWithin):
-		return "", fmt.Errorf("%s still runs", m.Name)
+	case <-m.exited:
+		return m.exitStatus(), nil
+	case <-time.After(stopTimeout):
+		return "", fmt.Errorf("%s is still running", m.Name)
 	}
 }
 
-// Log returns all that the member has logged.
+// Log returns the whole server log.
 func (m *Member) Log() string {
 	text, err := os.ReadFile(m.logPath())
 	if err != nil {
@@ -273,14 +274,14 @@ func (m *Member) Log() string {
 	return string(text)
 }
 
-func (m *Member) how() string {
+func (m *Member) exitStatus() string {
 	if m.command == nil || m.command.ProcessState == nil {
 		return "never started"
 	}
 	return m.command.ProcessState.String()
 }
 
-// Logged counts the lines of the member's log that contain a text.
+// Logged counts the occurrences of text in the server log.
 func (m *Member) Logged(text string) int {
 	data, err := os.ReadFile(m.logPath())
 	if err != nil {
@@ -289,7 +290,7 @@ func (m *Member) Logged(text string) int {
 	return strings.Count(string(data), text)
 }
 
-// Tail returns the last lines of the member's log.
+// Tail returns the last lines of the server log.
 func (m *Member) Tail() string {
 	const lines = 12
 	data, err := os.ReadFile(m.logPath())
@@ -300,7 +301,7 @@ func (m *Member) Tail() string {
 	return fmt.Sprintf("[end of the log of %s]\n%s", m.Name, strings.Join(all[max(0, len(all)-lines):], "\n"))
 }
 
-// CleanEnv is our environment without what would configure etcd or etcdctl.
+// CleanEnv returns the current environment without the variables that configure etcd or etcdctl.
 func CleanEnv() []string {
 	var kept []string
 	for _, entry := range os.Environ() {
@@ -311,8 +312,8 @@ func CleanEnv() []string {
 	return kept
 }
 
-// The parent-death signal is sent when the *thread* that started the child ends,
-// so one thread that never ends starts them all.
+// The parent-death signal is sent when the *thread* that started the child exits, so all children are started from one
+// thread that never exits.
 var (
 	launcherOnce sync.Once
 	launcherJobs chan func()
@@ -344,13 +345,13 @@ func register(pid int) {
 	children[pid] = struct{}{}
 }
 
-func forget(pid int) {
+func unregister(pid int) {
 	childrenMu.Lock()
 	defer childrenMu.Unlock()
 	delete(children, pid)
 }
 
-// KillAll ends every process group that this program started and that still runs.
+// KillAll kills every running process group that this program started.
 func KillAll() {
 	childrenMu.Lock()
 	defer childrenMu.Unlock()

@@ -10,22 +10,22 @@ import (
 	"time"
 )
 
-// readyWithin bounds a start, replay of the log included.
-const readyWithin = 30 * time.Second
+// readyTimeout limits a start, including WAL replay.
+const readyTimeout = 30 * time.Second
 
-// settleWithin bounds the wait for the versions. They come from entries that a
-// member logs by itself: waiting keeps those apart from the entries of clients.
-// A server that never gets there is not refused here: the comparison will tell.
-const settleWithin = 8 * time.Second
+// versionTimeout limits the wait for the cluster and storage versions. They come from entries that the member proposes
+// itself, and waiting keeps those from interleaving with client entries. A timeout is not an error here: the comparison
+// reports it.
+const versionTimeout = 8 * time.Second
 
-const pollEvery = 20 * time.Millisecond
+const pollInterval = 20 * time.Millisecond
 
 var pollClient = &http.Client{
 	Timeout:   10 * time.Second,
 	Transport: &http.Transport{DisableKeepAlives: true},
 }
 
-// Get fetches a path of the member's client port and returns status and body.
+// Get fetches a path from the member's client port and returns the status code and body.
 func (m *Member) Get(path string) (int, string, error) {
 	client := pollClient
 	if m.Authority != nil {
@@ -47,31 +47,31 @@ func (m *Member) Get(path string) (int, string, error) {
 func (m *Member) awaitReady() error {
 	path := "/health"
 	if m.Place != nil && m.Place.IsLearner {
-		path = "/version" // by etcd's own measure a learner is never healthy
+		path = "/version" // etcd never reports a learner as healthy
 	}
-	deadline := time.Now().Add(readyWithin)
-	last := errors.New("never asked")
+	deadline := time.Now().Add(readyTimeout)
+	lastErr := errors.New("never polled")
 	for time.Now().Before(deadline) {
 		if !m.Running() {
-			return fmt.Errorf("it ended: %s", m.how())
+			return fmt.Errorf("process exited: %s", m.exitStatus())
 		}
 		code, body, err := m.Get(path)
 		switch {
 		case err != nil:
-			last = err
-		case code == http.StatusOK, strings.Contains(body, "ALARM"): // an alarm is no reason to wait
+			lastErr = err
+		case code == http.StatusOK, strings.Contains(body, "ALARM"): // a member with an alarm is ready too
 			m.awaitVersions()
 			return nil
 		default:
-			last = fmt.Errorf("%s answers %d %s", path, code, body)
+			lastErr = fmt.Errorf("%s returned %d %s", path, code, body)
 		}
-		time.Sleep(pollEvery)
+		time.Sleep(pollInterval)
 	}
-	return fmt.Errorf("not ready within %v: %w", readyWithin, last)
+	return fmt.Errorf("not ready within %v: %w", readyTimeout, lastErr)
 }
 
 func (m *Member) awaitVersions() {
-	deadline := time.Now().Add(settleWithin)
+	deadline := time.Now().Add(versionTimeout)
 	for time.Now().Before(deadline) && m.Running() {
 		var versions struct {
 			Cluster string `json:"etcdcluster"`
@@ -79,11 +79,11 @@ func (m *Member) awaitVersions() {
 		}
 		_, body, err := m.Get("/version")
 		if err == nil && json.Unmarshal([]byte(body), &versions) == nil && versions.Storage == versions.Cluster {
-			// One of several may come back to a cluster that is being downgraded.
+			// A cluster member may rejoin during a downgrade.
 			if strings.HasPrefix(versions.Cluster, "3.7.") || m.Place != nil && strings.HasPrefix(versions.Cluster, "3.6.") {
 				return
 			}
 		}
-		time.Sleep(pollEvery)
+		time.Sleep(pollInterval)
 	}
 }

@@ -12,15 +12,15 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// Quota gives both servers requests that are wrong in more than one way, before and after the quota is reached: which error comes first?
+// Quota compares error precedence: it sends requests with several errors, before and after the quota is exceeded.
 func Quota(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	const quota = "1000000" // more than an empty store has, less than the largest request
+	const quota = "1000000" // larger than an empty store, smaller than the request size limit
 	p, err := pair.Start(binaries, root, "--quota-backend-bytes", quota)
 	if err != nil {
 		return 0, []string{err.Error()}
 	}
 	defer p.Remove()
-	for _, op := range overTheQuota() {
+	for _, op := range quotaOps() {
 		if verdict := p.Do(ctx, op); verdict.Differs() {
 			differences = append(differences, fmt.Sprintf("%v\n%s", op, verdict.Why))
 		} else {
@@ -30,12 +30,12 @@ func Quota(ctx context.Context, binaries pair.Binaries, root string) (passed int
 	return passed, differences
 }
 
-func overTheQuota() []script.Op {
+func quotaOps() []script.Op {
 	huge := []byte(strings.Repeat("v", 1_200_000))
 	put := func(request *pb.PutRequest) *pb.RequestOp {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: request}}
 	}
-	by := func(kind script.Kind, request proto.Message) script.Op {
+	stubOp := func(kind script.Kind, request proto.Message) script.Op {
 		return script.Op{Kind: kind, Via: script.Stub, Request: request}
 	}
 	requests := func(value []byte) []script.Op {
@@ -45,34 +45,34 @@ func overTheQuota() []script.Op {
 		}
 		many.Success[0] = put(&pb.PutRequest{Key: []byte("k0"), Value: value})
 		return []script.Op{
-			by(script.Put, &pb.PutRequest{Value: value}),
-			by(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value, IgnoreValue: true}),
-			by(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value, Lease: 5, IgnoreLease: true}),
-			by(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value, Lease: 77}),
-			by(script.Put, &pb.PutRequest{Key: []byte("nothing"), IgnoreLease: true, Value: value}),
-			by(script.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{put(&pb.PutRequest{Value: value})}}),
-			by(script.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{
+			stubOp(script.Put, &pb.PutRequest{Value: value}),
+			stubOp(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value, IgnoreValue: true}),
+			stubOp(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value, Lease: 5, IgnoreLease: true}),
+			stubOp(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value, Lease: 77}),
+			stubOp(script.Put, &pb.PutRequest{Key: []byte("nothing"), IgnoreLease: true, Value: value}),
+			stubOp(script.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{put(&pb.PutRequest{Value: value})}}),
+			stubOp(script.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{
 				put(&pb.PutRequest{Key: []byte("k"), Value: value}), put(&pb.PutRequest{Key: []byte("k")}),
 			}}),
-			by(script.Txn, &pb.TxnRequest{Failure: []*pb.RequestOp{put(&pb.PutRequest{Key: []byte("k"), Value: value})}}),
-			by(script.Txn, &pb.TxnRequest{Compare: []*pb.Compare{{}}, Success: []*pb.RequestOp{put(&pb.PutRequest{Key: []byte("k"), Value: value})}}),
-			by(script.Txn, many),
-			by(script.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{{}, put(&pb.PutRequest{Key: []byte("k"), Value: value})}}),
-			by(script.LeaseGrant, &pb.LeaseGrantRequest{ID: 9, TTL: 1 << 40}),
-			by(script.LeaseGrant, &pb.LeaseGrantRequest{ID: 9}),
-			by(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value}),
-			by(script.Alarm, &pb.AlarmRequest{}),
-			by(script.Range, &pb.RangeRequest{Key: []byte("k")}),
-			by(script.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("k")}),
-			by(script.Txn, &pb.TxnRequest{}),
+			stubOp(script.Txn, &pb.TxnRequest{Failure: []*pb.RequestOp{put(&pb.PutRequest{Key: []byte("k"), Value: value})}}),
+			stubOp(script.Txn, &pb.TxnRequest{Compare: []*pb.Compare{{}}, Success: []*pb.RequestOp{put(&pb.PutRequest{Key: []byte("k"), Value: value})}}),
+			stubOp(script.Txn, many),
+			stubOp(script.Txn, &pb.TxnRequest{Success: []*pb.RequestOp{{}, put(&pb.PutRequest{Key: []byte("k"), Value: value})}}),
+			stubOp(script.LeaseGrant, &pb.LeaseGrantRequest{ID: 9, TTL: 1 << 40}),
+			stubOp(script.LeaseGrant, &pb.LeaseGrantRequest{ID: 9}),
+			stubOp(script.Put, &pb.PutRequest{Key: []byte("k"), Value: value}),
+			stubOp(script.Alarm, &pb.AlarmRequest{}),
+			stubOp(script.Range, &pb.RangeRequest{Key: []byte("k")}),
+			stubOp(script.DeleteRange, &pb.DeleteRangeRequest{Key: []byte("k")}),
+			stubOp(script.Txn, &pb.TxnRequest{}),
 		}
 	}
-	tooLarge := []byte(strings.Repeat("v", 2_000_000)) // for a request of any kind
+	tooLarge := []byte(strings.Repeat("v", 2_000_000)) // exceeds the request size limit
 	ops := requests([]byte("small"))
 	ops = append(ops, requests(huge)...)
 	ops = append(ops, requests([]byte("small"))...) // with the alarm raised
 	ops = append(ops, requests(tooLarge)...)
-	ops = append(ops, by(script.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE}))
+	ops = append(ops, stubOp(script.Alarm, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE}))
 	ops = append(ops, requests(tooLarge)...)
 	return append(ops, requests([]byte("small"))...)
 }

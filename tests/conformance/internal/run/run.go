@@ -1,8 +1,8 @@
-// Package run takes both servers through whole seeds and keeps the score.
+// Package run runs seeds against both servers and counts the results.
 //
-// A seed is a fresh pair, a sequence of drawn operations with a crash, a restart
-// and hashes in between, then a look at everything, and at last a comparison of
-// the snapshots that both give away and of the logs that both wrote. Its first difference ends it and is shrunk.
+// A seed starts a fresh pair and runs a sequence of random operations, interleaved with a crash, a restart and hash
+// checks. It then reads the whole state, and finally compares the snapshots and WALs of both servers. The first
+// difference ends the seed, and the sequence is shrunk.
 package run
 
 import (
@@ -28,20 +28,20 @@ const (
 	progressEvery = 1000
 )
 
-// Config says what to run and where.
+// Config configures a run.
 type Config struct {
 	Binaries pair.Binaries
 	Etcdctl  string
 	Root     string // temporary data directories
-	Scripts  string // where a shrunk mismatch is written
+	Scripts  string // output directory for shrunk mismatch scripts
 	Setting  script.Setting
-	Ops      int           // drawn operations per seed
-	Shrink   time.Duration // longest search for a smaller sequence; 0 does not search
-	Keep     bool          // leave the data directories of a failed seed in place
+	Ops      int           // random operations per seed
+	Shrink   time.Duration // time limit for shrinking; 0 disables it
+	Keep     bool          // keep the data directories of a failed seed
 	Out      io.Writer
 }
 
-// Score counts comparisons. One failed comparison ends its seed, so that there is at most one per seed.
+// Score counts comparisons. A failed comparison ends its seed, so a seed has at most one failure.
 type Score struct{ Passed, Failed int }
 
 // Add adds another score.
@@ -52,22 +52,22 @@ func (s *Score) Add(other Score) {
 
 type seedRun struct {
 	Config
-	seed     uint64
-	name     string
-	pair     *pair.Pair
-	draw     *generate.Generator
-	played   []script.Op
-	revision int64
-	refused  int // operations that both servers answered with an error
-	score    Score
+	seed      uint64
+	name      string
+	pair      *pair.Pair
+	generator *generate.Generator
+	history   []script.Op
+	revision  int64
+	rejected  int // operations that failed on both servers
+	score     Score
 }
 
 // Seed runs one seed to its end or to its first difference.
 func Seed(ctx context.Context, config Config, seed uint64) Score {
-	r := &seedRun{Config: config, seed: seed, revision: 1, name: fmt.Sprint("seed ", seed), draw: generate.New(seed)}
+	r := &seedRun{Config: config, seed: seed, revision: 1, name: fmt.Sprint("seed ", seed), generator: generate.New(seed)}
 	if config.Setting != "" {
 		r.name = fmt.Sprintf("%s, seed %d", config.Setting, seed)
-		r.draw = generate.WithUsers(seed, config.Setting)
+		r.generator = generate.WithUsers(seed, config.Setting)
 	}
 	p, err := pair.StartIn(config.Binaries, config.Root, config.Setting)
 	if err != nil {
@@ -75,8 +75,8 @@ func Seed(ctx context.Context, config Config, seed uint64) Score {
 		return r.score
 	}
 	r.pair = p
-	if r.play(ctx) && r.snapshots(ctx) {
-		r.logs()
+	if r.runOps(ctx) && r.compareSnapshots(ctx) {
+		r.compareWALs()
 	}
 	if r.score.Failed > 0 && r.Keep {
 		r.pair.Kill()
@@ -87,32 +87,32 @@ func Seed(ctx context.Context, config Config, seed uint64) Score {
 	return r.score
 }
 
-// play draws and runs the operations; false says that there was a difference.
-func (r *seedRun) play(ctx context.Context) bool {
+// runOps generates and runs the operations. It returns false on a difference.
+func (r *seedRun) runOps(ctx context.Context) bool {
 	for i := range r.Ops {
 		switch {
-		case i > 0 && i == r.Ops/3 && !r.all(ctx, r.restart(script.Kill)):
+		case i > 0 && i == r.Ops/3 && !r.steps(ctx, r.restart(script.Kill)):
 			return false
-		case i > 0 && i == r.Ops*2/3 && !r.all(ctx, r.restart(script.Stop)):
+		case i > 0 && i == r.Ops*2/3 && !r.steps(ctx, r.restart(script.Stop)):
 			return false
-		case i > 0 && i%hashEvery == 0 && !r.all(ctx, r.draw.Sweep(0)):
+		case i > 0 && i%hashEvery == 0 && !r.steps(ctx, r.generator.Sweep(0)):
 			return false
 		}
-		if !r.step(ctx, r.draw.Next(r.revision)) {
+		if !r.step(ctx, r.generator.Next(r.revision)) {
 			return false
 		}
 		if (i+1)%progressEvery == 0 {
 			fmt.Fprintf(r.Out, "%s: %d of %d operations, revision %d\n", r.name, i+1, r.Ops, r.revision)
 		}
 	}
-	return r.all(ctx, r.draw.Sweep(r.revision))
+	return r.steps(ctx, r.generator.Sweep(r.revision))
 }
 
 func (r *seedRun) restart(kind script.Kind) []script.Op {
-	return append([]script.Op{{Kind: kind, Via: script.Stub}}, r.draw.Sweep(r.revision)...)
+	return append([]script.Op{{Kind: kind, Via: script.Stub}}, r.generator.Sweep(r.revision)...)
 }
 
-func (r *seedRun) all(ctx context.Context, ops []script.Op) bool {
+func (r *seedRun) steps(ctx context.Context, ops []script.Op) bool {
 	for _, op := range ops {
 		if !r.step(ctx, op) {
 			return false
@@ -123,73 +123,72 @@ func (r *seedRun) all(ctx context.Context, ops []script.Op) bool {
 
 func (r *seedRun) step(ctx context.Context, op script.Op) bool {
 	if err := ctx.Err(); err != nil {
-		r.fail(fmt.Sprintf("after %d operations: %v", len(r.played), err))
+		r.fail(fmt.Sprintf("after %d operations: %v", len(r.history), err))
 		return false
 	}
-	r.played = append(r.played, op)
+	r.history = append(r.history, op)
 	verdict := r.pair.Do(ctx, op)
 	r.revision = max(r.revision, verdict.Revision)
 	if verdict.Differs() {
 		if ctx.Err() != nil {
 			verdict.Why = fmt.Sprintf("%v\n%s", ctx.Err(), verdict.Why)
 		}
-		r.fail(fmt.Sprintf("operation %d %v\n%s", len(r.played), op, verdict.Why))
+		r.fail(fmt.Sprintf("operation %d %v\n%s", len(r.history), op, verdict.Why))
 		r.shrink(ctx)
 		return false
 	}
 	r.score.Passed++
 	if verdict.Failed {
-		r.refused++
+		r.rejected++
 	}
 	if verdict.Expected != "" {
-		fmt.Fprintf(r.Out, "%s: operation %d differs on purpose: %s\n", r.name, len(r.played), verdict.Expected)
+		fmt.Fprintf(r.Out, "%s: operation %d is a known difference: %s\n", r.name, len(r.history), verdict.Expected)
 	}
 	return true
 }
 
-// snapshots compares what both give away.
-func (r *seedRun) snapshots(ctx context.Context) bool {
-	agreed, err := snapshots.Compare(ctx, r.pair.Etcd, r.pair.Detcd, r.Binaries.Etcd, r.pair.Dir(), r.Setting != "")
-	r.score.Passed += agreed
+func (r *seedRun) compareSnapshots(ctx context.Context) bool {
+	passed, err := snapshots.Compare(ctx, r.pair.Etcd, r.pair.Detcd, r.Binaries.Etcd, r.pair.Dir(), r.Setting != "")
+	r.score.Passed += passed
 	if err != nil {
 		r.fail("the snapshots differ: " + err.Error())
-		r.save(r.played)
+		r.save(r.history)
 		return false
 	}
 	return true
 }
 
-// logs ends both servers and lets etcd's code read what they wrote.
-func (r *seedRun) logs() {
+// compareWALs stops both servers and compares their WALs, as read by etcd's code.
+func (r *seedRun) compareWALs() {
 	if err := r.pair.Stop(); err != nil {
 		r.fail(err.Error())
 		return
 	}
-	agreed, err := files.Compare(r.pair.Etcd.WALDir(), r.pair.Detcd.WALDir())
-	r.score.Passed += agreed
+	passed, err := files.Compare(r.pair.Etcd.WALDir(), r.pair.Detcd.WALDir())
+	r.score.Passed += passed
 	if err != nil {
-		r.fail("the logs differ: " + err.Error())
-		r.save(r.played)
+		r.fail("the WALs differ: " + err.Error())
+		r.save(r.history)
 		return
 	}
-	fmt.Fprintf(r.Out, "%s: %d operations (%d of them refused) and %d entries of the logs agree\n",
-		r.name, len(r.played), r.refused, agreed)
+	fmt.Fprintf(r.Out, "%s: %d operations (%d of them rejected) and %d WAL entries agree\n",
+		r.name, len(r.history), r.rejected, passed)
 }
 
-func (r *seedRun) fail(why string) {
+func (r *seedRun) fail(reason string) {
 	r.score.Failed++
-	fmt.Fprintf(r.Out, "%s: DIFFERENCE\n%s\n", r.name, indent(why))
+	fmt.Fprintf(r.Out, "%s: DIFFERENCE\n%s\n", r.name, indent(reason))
 }
 
-// shrink looks for a smaller sequence that differs, and writes it down.
+// shrink searches for a shorter sequence that still differs, and saves it.
 func (r *seedRun) shrink(ctx context.Context) {
-	small := r.played
+	shrunk := r.history
 	if r.Shrink > 0 && ctx.Err() == nil {
 		r.pair.Kill()
-		bounded, cancel := context.WithTimeout(ctx, r.Shrink)
+		shrinkCtx, cancel := context.WithTimeout(ctx, r.Shrink)
 		defer cancel()
 		attempts := 0
-		small = shrink.Shrink(bounded, r.played, func(ctx context.Context, ops []script.Op) (int, error) {
+		shrunk = shrink.Shrink(shrinkCtx, r.history, func(ctx context.Context, ops []script.Op) (int, error) {
 			attempts++
 			mismatch, err := pair.Replay(ctx, r.Binaries, r.Root, script.Script{Setting: r.Setting, Ops: ops})
 			if err != nil || mismatch == nil {
@@ -197,13 +196,13 @@ func (r *seedRun) shrink(ctx context.Context) {
 			}
 			return mismatch.At, nil
 		})
-		fmt.Fprintf(r.Out, "%s: %d operations are left of %d, after %d attempts\n", r.name, len(small), len(r.played), attempts)
+		fmt.Fprintf(r.Out, "%s: shrunk to %d of %d operations in %d attempts\n", r.name, len(shrunk), len(r.history), attempts)
 		const shown = 40
-		for i, op := range small[:min(shown, len(small))] {
+		for i, op := range shrunk[:min(shown, len(shrunk))] {
 			fmt.Fprintf(r.Out, "  %d. %v\n", i+1, op)
 		}
 	}
-	r.save(small)
+	r.save(shrunk)
 }
 
 func (r *seedRun) save(ops []script.Op) {
@@ -220,10 +219,10 @@ func (r *seedRun) save(ops []script.Op) {
 		fmt.Fprintln(r.Out, err)
 		return
 	}
-	fmt.Fprintf(r.Out, "%s: repeat with -replay %s\n", r.name, path)
+	fmt.Fprintf(r.Out, "%s: reproduce with -replay %s\n", r.name, path)
 }
 
-// Replay repeats a script.
+// Replay runs a saved script.
 func Replay(ctx context.Context, config Config, script script.Script) Score {
 	ops := script.Ops
 	mismatch, err := pair.Replay(ctx, config.Binaries, config.Root, script)

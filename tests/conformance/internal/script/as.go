@@ -2,28 +2,29 @@ package script
 
 import "fmt"
 
-// Keeper is a user with all rights, whom a run leaves as they are: comparisons do by them what they need for themselves.
+// Keeper is a user with all permissions that a run never modifies. Comparisons use it for their own requests.
 const (
 	Keeper         = "keeper"
 	KeeperPassword = "kept"
 )
 
-// Root is the user, and the role, that may do everything.
+// Root is the name of both the superuser and its role.
 const Root = "root"
 
-// As says in whose name a request is sent. Tokens and certificates differ from server to server and from run to run, so that they are named, not given.
+// As is the identity that a request is sent with. Tokens and certificates differ between servers and runs, so As refers
+// to them by name.
 type As struct {
-	// Token is a user whose newest token goes with the request. "before NAME" is the one that they had before, "bearer NAME" the newest one in the header that
-	// gateways use, and what begins with "=" is a token itself.
+	// Token names the user whose latest token is sent. "before NAME" selects the previous token, "bearer NAME" sends
+	// the latest one in the header that gateways use, and a value that starts with "=" is a literal token.
 	Token string `json:"token,omitempty"`
-	// Certificate is the common name in the client's certificate, where there is TLS.
+	// Certificate is the common name of the client certificate, if TLS is enabled.
 	Certificate string `json:"certificate,omitempty"`
-	// User and Password are given to the official client, which gets its tokens by itself.
+	// User and Password are passed to the official client, which fetches its own tokens.
 	User     string `json:"user,omitempty"`
 	Password string `json:"password,omitempty"`
 }
 
-// String begins with a space, or is empty.
+// String returns a description with a leading space, or "".
 func (a As) String() string {
 	var out string
 	if a.Token != "" {
@@ -33,7 +34,7 @@ func (a As) String() string {
 		out += fmt.Sprintf(" with certificate %q", a.Certificate)
 	}
 	if a.User != "" {
-		out += fmt.Sprintf(" as %q by password %q", a.User, a.Password)
+		out += fmt.Sprintf(" as %q with password %q", a.User, a.Password)
 	}
 	return out
 }

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 )
 
-// Method is what a kind like "Auth/UserAdd" names, or nil.
+// Method returns the gRPC method for a kind such as "Auth/UserAdd", or nil.
 func (k Kind) Method() protoreflect.MethodDescriptor {
 	service, method, _ := strings.Cut(string(k), "/")
 	if found := pb.File_rpc_proto.Services().ByName(protoreflect.Name(service)); found != nil {
@@ -18,14 +18,14 @@ func (k Kind) Method() protoreflect.MethodDescriptor {
 	return nil
 }
 
-// Call returns the kind that names a method.
+// Call returns the kind for a gRPC method.
 func Call(method protoreflect.MethodDescriptor) Kind {
 	return Kind(string(method.Parent().Name()) + "/" + string(method.Name()))
 }
 
-// NewMessage returns an empty message of a type.
-func NewMessage(of protoreflect.MessageDescriptor) (proto.Message, error) {
-	found, err := protoregistry.GlobalTypes.FindMessageByName(of.FullName())
+// NewMessage returns an empty message of the given type.
+func NewMessage(descriptor protoreflect.MessageDescriptor) (proto.Message, error) {
+	found, err := protoregistry.GlobalTypes.FindMessageByName(descriptor.FullName())
 	if err != nil {
 		return nil, err
 	}

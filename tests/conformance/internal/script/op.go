@@ -1,9 +1,8 @@
-// Package script holds the operations that both servers are given, as data.
+// Package script represents the operations that run on both servers as data.
 //
-// An operation is a request message of etcd's own API and the way it is sent,
-// or something done to the servers themselves (a kill, a stop). It depends on
-// nothing but itself, so that any subsequence of a run is a run: that is what
-// lets a mismatch be shrunk, written to a file and repeated.
+// An operation is either an etcd API request together with how it is sent, or an action on the servers (kill, stop).
+// Operations are self-contained, so any subsequence of a run is a valid run. This allows a mismatch to be shrunk, saved
+// to a file and replayed.
 package script
 
 import (
@@ -21,7 +20,7 @@ import (
 // Kind names what an operation does.
 type Kind string
 
-// The kinds. Kill and Stop end both servers (SIGKILL, SIGTERM) and start them again.
+// The operation kinds. Kill and Stop terminate both servers (SIGKILL, SIGTERM) and restart them.
 const (
 	Range           Kind = "range"
 	RangeStream     Kind = "range-stream"
@@ -44,7 +43,7 @@ const (
 	Stop            Kind = "stop"
 )
 
-// Via names the road a request takes.
+// Via selects the client that sends a request.
 type Via string
 
 // Stub is the generated gRPC client; Client is the official Go client on top of it.
@@ -53,7 +52,7 @@ const (
 	Client Via = "client"
 )
 
-// Op is one operation. Request is nil for Kill and Stop. Stream says which of the open watch streams a watch request goes to.
+// Op is one operation. Request is nil for Kill and Stop. Stream selects the open watch stream for a watch request.
 type Op struct {
 	Kind    Kind
 	Via     Via
@@ -106,8 +105,8 @@ func NewRequest(kind Kind) (proto.Message, error) {
 	return nil, fmt.Errorf("unknown kind of operation %q", kind)
 }
 
-// noteBytes bounds the readable copy of a request in a script: big values stay in the request alone.
-const noteBytes = 400
+// maxNoteBytes limits the readable copy of a request in a script. Large values appear in full only in the request.
+const maxNoteBytes = 400
 
 // String shows the operation on one line, shortened.
 func (op Op) String() string {
@@ -115,8 +114,8 @@ func (op Op) String() string {
 		return string(op.Kind)
 	}
 	text := prototext.MarshalOptions{}.Format(op.Request)
-	if len(text) > noteBytes {
-		text = fmt.Sprintf("%s… (%d bytes)", text[:noteBytes], len(text))
+	if len(text) > maxNoteBytes {
+		text = fmt.Sprintf("%s… (%d bytes)", text[:maxNoteBytes], len(text))
 	}
 	if op.Kind == Watch {
 		return fmt.Sprintf("%s on stream %d%v {%s}", op.Kind, op.Stream, op.As, text)
@@ -133,7 +132,7 @@ type line struct {
 	Request json.RawMessage `json:"request,omitempty"`
 }
 
-// MarshalJSON writes the operation with a readable note beside the exact request.
+// MarshalJSON encodes the exact request together with a readable note.
 func (op Op) MarshalJSON() ([]byte, error) {
 	out := line{Kind: op.Kind, Via: op.Via, Stream: op.Stream}
 	if op.As != (As{}) {
@@ -175,10 +174,10 @@ func (op *Op) UnmarshalJSON(data []byte) error {
 	return nil
 }
 
-// Setting names how both servers are started; "" is without anything.
+// Setting selects the authentication setup of both servers; "" means none.
 type Setting string
 
-// The settings in which there are users: with random tokens, with signed ones, with signed ones that others make, and with certificates.
+// The authentication settings: simple tokens, JWTs, verify-only JWTs, and client certificates.
 const (
 	Users        Setting = "users"
 	UsersSigned  Setting = "users-signed"
@@ -186,14 +185,14 @@ const (
 	UsersTLS     Setting = "users-tls"
 )
 
-// Script is what a run did, to be done again.
+// Script is a recorded run that can be replayed.
 type Script struct {
 	Setting Setting
 	Ops     []Op
 }
 
-// heading comes before the operations of a script whose servers are started in some other way.
-type heading struct {
+// header precedes the operations in a script with a non-empty Setting.
+type header struct {
 	Setting Setting `json:"setting,omitempty"`
 }
 
@@ -201,7 +200,7 @@ type heading struct {
 func Write(path string, script Script) error {
 	var lines []any
 	if script.Setting != "" {
-		lines = append(lines, heading{script.Setting})
+		lines = append(lines, header{script.Setting})
 	}
 	for _, op := range script.Ops {
 		lines = append(lines, op)
@@ -231,7 +230,7 @@ func Read(path string) (script Script, err error) {
 	if err := json.Unmarshal(data, &lines); err != nil {
 		return script, fmt.Errorf("%s: %w", path, err)
 	}
-	var first heading
+	var first header
 	if len(lines) > 0 && json.Unmarshal(lines[0], &first) == nil && first.Setting != "" {
 		script.Setting, lines = first.Setting, lines[1:]
 	}

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-func TestAScriptReadsBackAsItWasWritten(t *testing.T) {
+func TestScriptRoundTrip(t *testing.T) {
 	ops := []Op{
 		{Kind: Put, Via: Client, Request: &pb.PutRequest{Key: []byte("a\x00\xff"), Value: []byte{0, 1, 2}, Lease: -3}},
 		{Kind: Kill, Via: Stub},
@@ -30,18 +30,18 @@ func TestAScriptReadsBackAsItWasWritten(t *testing.T) {
 	if read.Setting != "tls" {
 		t.Errorf("the setting is %q", read.Setting)
 	}
-	back := read.Ops
-	if len(back) != len(ops) {
-		t.Fatalf("wrote %d operations, read %d", len(ops), len(back))
+	got := read.Ops
+	if len(got) != len(ops) {
+		t.Fatalf("wrote %d operations, read %d", len(ops), len(got))
 	}
 	for i := range ops {
-		if back[i].Kind != ops[i].Kind || back[i].Via != ops[i].Via || back[i].As != ops[i].As || !proto.Equal(back[i].Request, ops[i].Request) {
-			t.Errorf("operation %d: wrote %v, read %v", i, ops[i], back[i])
+		if got[i].Kind != ops[i].Kind || got[i].Via != ops[i].Via || got[i].As != ops[i].As || !proto.Equal(got[i].Request, ops[i].Request) {
+			t.Errorf("operation %d: wrote %v, read %v", i, ops[i], got[i])
 		}
 	}
 }
 
-func TestAnUnknownKindIsRefused(t *testing.T) {
+func TestUnmarshalRejectsUnknownKind(t *testing.T) {
 	for _, kind := range []string{"juggle", "Auth/Juggle", "Circus/UserAdd"} {
 		var op Op
 		if err := op.UnmarshalJSON([]byte(`{"kind":"` + kind + `"}`)); err == nil {

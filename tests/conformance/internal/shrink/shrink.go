@@ -1,9 +1,8 @@
 // Package shrink finds a small sequence of operations that still shows a difference.
 //
-// It is delta debugging: leave out ever smaller pieces while what is left still
-// fails, then leave out parts of the transactions that remain. Every attempt
-// starts both servers anew, so it is bounded by its context and returns the
-// smallest sequence found by then.
+// It uses delta debugging: remove ever smaller chunks while the rest still fails, then remove parts of the remaining
+// transactions. Every attempt restarts both servers, so the search is limited by its context and returns the smallest
+// sequence found so far.
 package shrink
 
 import (
@@ -15,15 +14,15 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// Test runs a sequence and returns the position of the operation that shows a
-// difference, or -1 if none does. It may fail; the attempt then counts for nothing.
+// Test runs a sequence and returns the index of the operation that differs, or -1 if none does. If it returns an error,
+// the attempt is ignored.
 type Test func(ctx context.Context, ops []script.Op) (int, error)
 
 // Shrink returns the smallest failing subsequence that it finds. The last of ops must show the difference.
 func Shrink(ctx context.Context, ops []script.Op, test Test) []script.Op {
 	s := &shrinker{ctx: ctx, test: test, best: ops}
 	s.dropOps()
-	s.thinRequests()
+	s.shrinkTxns()
 	s.dropOps()
 	return s.best
 }
@@ -34,7 +33,7 @@ type shrinker struct {
 	best []script.Op
 }
 
-// try keeps the candidate if it fails too, cut behind the operation that shows it.
+// try keeps the candidate if it also fails, truncated after the failing operation.
 func (s *shrinker) try(candidate []script.Op) bool {
 	if s.ctx.Err() != nil || len(candidate) == 0 {
 		return false
@@ -47,8 +46,8 @@ func (s *shrinker) try(candidate []script.Op) bool {
 	return true
 }
 
-// dropOps leaves out chunks of operations, from half of them down to one, front to back:
-// what lies right before the failure is the likeliest cause and is tried last.
+// dropOps removes chunks of operations, from half the sequence down to one, front to back. The operations just before
+// the failure are its likeliest cause, so they are tried last.
 func (s *shrinker) dropOps() {
 	for size := max(1, len(s.best)/2); ; size = max(1, size/2) {
 		shorter := s.dropChunks(size)
@@ -72,16 +71,16 @@ func (s *shrinker) dropChunks(size int) bool {
 	return shorter
 }
 
-// thinRequests leaves out parts of transactions, one at a time.
-func (s *shrinker) thinRequests() {
+// shrinkTxns removes parts of transactions, one at a time.
+func (s *shrinker) shrinkTxns() {
 	for i := 0; i < len(s.best); i++ {
 		for part := 0; s.ctx.Err() == nil && i < len(s.best); {
-			thinner, ok := without(s.best[i], part)
+			smaller, ok := without(s.best[i], part)
 			if !ok {
 				break
 			}
 			candidate := append([]script.Op(nil), s.best...)
-			candidate[i] = thinner
+			candidate[i] = smaller
 			if !s.try(candidate) {
 				part++
 			}
@@ -89,17 +88,17 @@ func (s *shrinker) thinRequests() {
 	}
 }
 
-// without returns the operation with the given part of its transaction left out; ok is false behind the last part.
+// without returns the operation with the given part of its transaction removed, or false if there is no such part.
 func without(op script.Op, part int) (script.Op, bool) {
 	txn, isTxn := op.Request.(*pb.TxnRequest)
 	if !isTxn {
 		return op, false
 	}
-	thinner, isTxn := proto.Clone(txn).(*pb.TxnRequest)
-	if !isTxn || !cut(thinner, &part) {
+	smaller, isTxn := proto.Clone(txn).(*pb.TxnRequest)
+	if !isTxn || !cut(smaller, &part) {
 		return op, false
 	}
-	return script.Op{Kind: op.Kind, Via: op.Via, Request: thinner}, true
+	return script.Op{Kind: op.Kind, Via: op.Via, Request: smaller}, true
 }
 
 // cut removes the part-th element of the transaction, counted depth-first, outer elements first.

@@ -21,7 +21,7 @@ func keyOf(op script.Op) string {
 	return ""
 }
 
-func TestOnlyWhatMattersIsLeft(t *testing.T) {
+func TestShrinkKeepsOnlyRelevantOps(t *testing.T) {
 	var ops []script.Op
 	for i := range 300 {
 		ops = append(ops, put(fmt.Sprint(i)))
@@ -48,7 +48,7 @@ func TestOnlyWhatMattersIsLeft(t *testing.T) {
 	}
 }
 
-func TestATransactionIsThinnedAtEveryDepth(t *testing.T) {
+func TestShrinkReducesNestedTxns(t *testing.T) {
 	op := func(key string) *pb.RequestOp {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key)}}}
 	}
@@ -60,7 +60,7 @@ func TestATransactionIsThinnedAtEveryDepth(t *testing.T) {
 	}
 	fails := func(_ context.Context, ops []script.Op) (int, error) {
 		for i, op := range ops {
-			if txn, ok := op.Request.(*pb.TxnRequest); ok && guilty(txn) {
+			if txn, ok := op.Request.(*pb.TxnRequest); ok && hasFailingPut(txn) {
 				return i, nil
 			}
 		}
@@ -73,19 +73,19 @@ func TestATransactionIsThinnedAtEveryDepth(t *testing.T) {
 	}
 }
 
-func guilty(txn *pb.TxnRequest) bool {
+func hasFailingPut(txn *pb.TxnRequest) bool {
 	for _, op := range append(append([]*pb.RequestOp(nil), txn.Success...), txn.Failure...) {
 		if string(op.GetRequestPut().GetKey()) == "guilty" {
 			return true
 		}
-		if inner := op.GetRequestTxn(); inner != nil && guilty(inner) {
+		if inner := op.GetRequestTxn(); inner != nil && hasFailingPut(inner) {
 			return true
 		}
 	}
 	return false
 }
 
-func TestAnEndedContextKeepsWhatWasFound(t *testing.T) {
+func TestShrinkWithCanceledContextKeepsSequence(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	ops := []script.Op{put("a"), put("b")}

@@ -1,5 +1,4 @@
-// Package snapshots compares the copies that both servers give away: row by row, by their hashes,
-// and by what etcd's own tool makes of detcd's.
+// Package snapshots compares the snapshots of both servers: row by row, by hash, and by restoring detcd's with etcdutl.
 package snapshots
 
 import (
@@ -27,8 +26,8 @@ import (
 )
 
 const (
-	callWithin = 60 * time.Second
-	revisions  = 17 // bytes of a revision in bucket key
+	timeout       = 60 * time.Second
+	revisionBytes = 17 // length of a revision in the "key" bucket
 )
 
 // side is one of the two servers.
@@ -37,15 +36,16 @@ type side struct {
 	client *clientv3.Client
 	file   string
 	rows   map[string][]byte
-	users  map[string]string // and roles, and the switch
+	users  map[string]string // users, roles and the auth status
 	leases int
 	hash   uint32
 }
 
-// Compare makes both servers compact, copies and defragments them, and starts an etcd (binary) on detcd's copy.
-// It answers how many facts agree. Both servers are compacted and have a key more after it. With users it is the keeper who asks.
+// Compare compacts, snapshots and defragments both servers, then starts an etcd (binary) on detcd's snapshot. It
+// returns the number of passed checks. Afterwards both servers are compacted and have one more key. If hasUsers is set,
+// it authenticates as script.Keeper.
 func Compare(ctx context.Context, etcd, detcd *process.Member, binary, dir string, hasUsers bool) (int, error) {
-	ctx, cancel := context.WithTimeout(ctx, callWithin)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	sides := []*side{{name: "etcd"}, {name: "detcd"}}
 	for i, member := range []*process.Member{etcd, detcd} {
@@ -64,30 +64,30 @@ func Compare(ctx context.Context, etcd, detcd *process.Member, binary, dir strin
 		return 0, err
 	}
 	if !maps.Equal(theirs.users, ours.users) {
-		return 0, fmt.Errorf("users and roles of etcd's copy\n%v\nof detcd's\n%v", theirs.users, ours.users)
+		return 0, fmt.Errorf("users and roles in etcd's snapshot\n%v\nin detcd's\n%v", theirs.users, ours.users)
 	}
 	if theirs.leases != ours.leases {
-		return 0, fmt.Errorf("etcd's copy has %d leases, detcd's %d", theirs.leases, ours.leases)
+		return 0, fmt.Errorf("etcd's snapshot has %d leases, detcd's %d", theirs.leases, ours.leases)
 	}
 	if theirs.hash != ours.hash {
 		return 0, fmt.Errorf("after defragmentation etcd's hash is %d, detcd's %d", theirs.hash, ours.hash)
 	}
-	hash, err := restored(ctx, ours, binary, dir, hasUsers)
+	hash, err := restoredHash(ctx, ours, binary, dir, hasUsers)
 	if err == nil && hash != ours.hash {
-		// A start can change what etcd counts, also on its own copy.
+		// A restart can change what etcd hashes, even on its own snapshot.
 		var own uint32
-		if own, err = restored(ctx, theirs, binary, dir, hasUsers); err == nil && hash != own {
-			err = fmt.Errorf("the hash is %d, that of etcd's own copy %d, and detcd's was %d", hash, own, ours.hash)
+		if own, err = restoredHash(ctx, theirs, binary, dir, hasUsers); err == nil && hash != own {
+			err = fmt.Errorf("the hash is %d, that of etcd's own snapshot %d, and detcd's was %d", hash, own, ours.hash)
 		}
 	}
 	if err != nil {
-		return 0, fmt.Errorf("detcd's copy restored by etcd: %w", err)
+		return 0, fmt.Errorf("detcd's snapshot restored by etcd: %w", err)
 	}
 	return len(ours.rows) + len(ours.users) + 3, nil
 }
 
 func connect(member *process.Member, hasUsers bool) (*clientv3.Client, error) {
-	config := clientv3.Config{Endpoints: []string{member.URL()}, DialTimeout: callWithin, Logger: zap.NewNop()}
+	config := clientv3.Config{Endpoints: []string{member.URL()}, DialTimeout: timeout, Logger: zap.NewNop()}
 	if hasUsers {
 		config.Username, config.Password = script.Keeper, script.KeeperPassword
 	}
@@ -100,12 +100,12 @@ func connect(member *process.Member, hasUsers bool) (*clientv3.Client, error) {
 	return clientv3.New(config)
 }
 
-// take compacts, copies, reads the copy, and defragments.
+// take compacts, saves and reads a snapshot, and defragments.
 func (s *side) take(ctx context.Context) error {
 	if _, err := s.client.AlarmDisarm(ctx, &clientv3.AlarmMember{}); err != nil {
 		return err
 	}
-	// A compaction at a plain put is one that etcd survives with all values.
+	// Compact at a plain put: at such a revision etcd keeps all values.
 	put, err := s.client.Put(ctx, "\xff\xffsnapshot", "taken")
 	if err != nil {
 		return err
@@ -175,7 +175,7 @@ func (s *side) read() error {
 	})
 }
 
-// readUsers reads users and roles as etcd keeps them, but for the salt in a password's hash.
+// readUsers reads users and roles as etcd stores them, ignoring the salt of password hashes.
 func readUsers(tx *bolt.Tx, into map[string]string) error {
 	for _, bucket := range []string{"auth", "authUsers", "authRoles"} {
 		err := tx.Bucket([]byte(bucket)).ForEach(func(k, v []byte) error {
@@ -200,30 +200,30 @@ func readUsers(tx *bolt.Tx, into map[string]string) error {
 
 func equalRows(theirs, ours map[string][]byte) error {
 	for key, value := range theirs {
-		if our, there := ours[key]; !there || !bytes.Equal(our, value) {
-			return fmt.Errorf("row %s of etcd's copy is %q in detcd's (there: %v), not %q", revision(key), our, there, value)
+		if our, present := ours[key]; !present || !bytes.Equal(our, value) {
+			return fmt.Errorf("row %s of etcd's snapshot is %q in detcd's (present: %v), not %q", revision(key), our, present, value)
 		}
 	}
 	for key := range ours {
-		if _, there := theirs[key]; !there {
-			return fmt.Errorf("row %s of detcd's copy is not in etcd's", revision(key))
+		if _, present := theirs[key]; !present {
+			return fmt.Errorf("row %s of detcd's snapshot is not in etcd's", revision(key))
 		}
 	}
 	return nil
 }
 
 func revision(key string) string {
-	if len(key) < revisions {
+	if len(key) < revisionBytes {
 		return fmt.Sprintf("%q", key)
 	}
-	return fmt.Sprintf("%d.%d%s", binary.BigEndian.Uint64([]byte(key[:8])), binary.BigEndian.Uint64([]byte(key[9:revisions])), key[revisions:])
+	return fmt.Sprintf("%d.%d%s", binary.BigEndian.Uint64([]byte(key[:8])), binary.BigEndian.Uint64([]byte(key[9:revisionBytes])), key[revisionBytes:])
 }
 
-// restored lets etcd's tool make a data directory of a copy, and etcd start on it, whose hash is returned.
-func restored(ctx context.Context, copied *side, binary, dir string, hasUsers bool) (uint32, error) {
-	member := process.New("etcd on the copy of "+copied.name, binary, filepath.Join(dir, "restored-"+copied.name))
+// restoredHash restores a snapshot with etcdutl's code, starts etcd on the result and returns its hash.
+func restoredHash(ctx context.Context, source *side, binary, dir string, hasUsers bool) (uint32, error) {
+	member := process.New("etcd on the snapshot of "+source.name, binary, filepath.Join(dir, "restored-"+source.name))
 	err := snapshot.NewV3(zap.NewNop()).Restore(snapshot.RestoreConfig{
-		SnapshotPath: copied.file, Name: process.MemberName, OutputDataDir: member.DataDir(),
+		SnapshotPath: source.file, Name: process.MemberName, OutputDataDir: member.DataDir(),
 		PeerURLs: []string{process.PeerURL}, InitialCluster: process.MemberName + "=" + process.PeerURL,
 		InitialClusterToken: process.ClusterToken,
 	})
