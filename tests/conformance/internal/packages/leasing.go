@@ -7,52 +7,52 @@ import (
 )
 
 const (
-	leased     = "/leased/" // who holds a key
-	holdsOnFor = 5          // seconds after a reader went away
+	leasingPrefix = "/leased/" // prefix of the ownership keys
+	sessionTTL    = 5          // seconds that a reader's keys stay owned after it disconnects
 )
 
-// reader keeps what it has read until somebody else wants to write it.
+// reader caches the keys it has read until another client writes them.
 type reader struct {
 	user
 	client *clientv3.Client
 	close  func()
 }
 
-func (t *teller) reader(name string) reader {
+func (t *recorder) reader(name string) reader {
 	client := t.connect(clientv3.Config{})
-	kv, end, err := leasing.NewKV(client, leased, concurrency.WithTTL(holdsOnFor))
-	t.write(name+" begins", err)
-	return reader{user{t, name, kv}, client, end}
+	kv, closeKV, err := leasing.NewKV(client, leasingPrefix, concurrency.WithTTL(sessionTTL))
+	t.record(name+" starts", err)
+	return reader{user{t, name, kv}, client, closeKV}
 }
 
-// holds reads a key until the reader may keep it, which it may not in the first seconds after it lost it.
-func (r reader) holds(key string) {
-	r.until(r.name+" holds "+key, func() bool {
+// acquire reads a key until the reader owns it. A reader cannot reacquire a key in the first seconds after losing it.
+func (r reader) acquire(key string) {
+	r.until(r.name+" acquires "+key, func() bool {
 		if _, err := r.kv.Get(r.ctx, key); err != nil {
 			return false
 		}
-		return r.teller.lease(key) != 0
+		return r.recorder.lease(key) != 0
 	})
 	r.get(key)
 }
 
-// lease is that of whoever holds a key.
-func (t *teller) lease(key string) clientv3.LeaseID {
-	answer, err := t.client.Get(t.ctx, leased+key)
-	if err != nil || len(answer.Kvs) == 0 {
+// lease returns the lease of the key's owner, or 0.
+func (t *recorder) lease(key string) clientv3.LeaseID {
+	resp, err := t.client.Get(t.ctx, leasingPrefix+key)
+	if err != nil || len(resp.Kvs) == 0 {
 		return 0
 	}
-	return clientv3.LeaseID(answer.Kvs[0].Lease)
+	return clientv3.LeaseID(resp.Kvs[0].Lease)
 }
 
-func leasingStory(t *teller) {
+func leasingScenario(t *recorder) {
 	plain := user{t, "plain", t.client}
 	one, two := t.reader("one"), t.reader("two")
 	defer two.close()
 
 	plain.put("k", "1")
 	one.get("k")
-	plain.put("k", "2") // one is not asked for the key
+	plain.put("k", "2") // bypasses leasing, so one keeps its cached value
 	one.get("k")
 	one.get("k", clientv3.WithKeysOnly())
 	one.get("k", clientv3.WithCountOnly())
@@ -68,40 +68,40 @@ func leasingStory(t *teller) {
 
 	two.put("k", "4")
 	t.keys()
-	one.holds("k")
+	one.acquire("k")
 	two.put("k", "5", clientv3.WithPrevKV())
-	one.holds("k")
+	one.acquire("k")
 	two.delete("k", clientv3.WithPrevKV())
-	one.holds("k")
+	one.acquire("k")
 	one.put("k", "6", clientv3.WithLease(0x77))
-	one.holds("k")
+	one.acquire("k")
 	t.keys()
 
-	is := func(key, value string) []clientv3.Cmp {
+	valueIs := func(key, value string) []clientv3.Cmp {
 		return []clientv3.Cmp{clientv3.Compare(clientv3.Value(key), "=", value)}
 	}
 	puts := []clientv3.Op{clientv3.OpPut("k", "7"), clientv3.OpPut("l", "1"), clientv3.OpGet("k")}
 	reads := []clientv3.Op{clientv3.OpGet("k")}
-	one.txn("reads what it holds", is("k", "6"), reads, reads)
-	one.txn("writes what it holds", nil, puts, nil)
+	one.txn("reads its own key", valueIs("k", "6"), reads, reads)
+	one.txn("writes its own key", nil, puts, nil)
 	one.get("k")
-	two.holds("l")
-	two.txn("writes what one holds", is("l", "1"), puts, reads)
-	two.txn("does not write", is("l", "2"), puts, reads)
-	one.holds("k")
+	two.acquire("l")
+	two.txn("writes a key that one owns", valueIs("l", "1"), puts, reads)
+	two.txn("does not write", valueIs("l", "2"), puts, reads)
+	one.acquire("k")
 	two.txn("deletes all", nil, []clientv3.Op{clientv3.OpDelete("k", clientv3.WithRange("m")), clientv3.OpPut("n", "1")}, nil)
 	t.keys()
 
-	one.holds("n")
+	one.acquire("n")
 	two.delete("a", clientv3.WithRange("z"))
 	one.put("n", "2")
-	one.holds("n")
+	one.acquire("n")
 	_, err := t.client.Revoke(t.ctx, t.lease("n"))
-	t.write("one's lease ends", err)
+	t.record("revoke one's lease", err)
 	two.put("n", "3")
-	one.holds("n")
+	one.acquire("n")
 	one.close()
 	_ = one.client.Close()
-	two.put("n", "4") // waits for the end of one's lease
+	two.put("n", "4") // waits for one's lease to expire
 	t.keys()
 }

@@ -11,7 +11,7 @@ import (
 	"detcd.io/conformance/internal/lines"
 )
 
-func mirrorStory(t *teller) {
+func mirrorScenario(t *recorder) {
 	const transactions, each = 30, 100
 	for i := range transactions {
 		var puts []clientv3.Op
@@ -20,7 +20,7 @@ func mirrorStory(t *teller) {
 			puts = append(puts, clientv3.OpPut(fmt.Sprintf("%c/%04d", "abc"[n%3], n), fmt.Sprint("value ", n)))
 		}
 		if _, err := t.client.Txn(t.ctx).Then(puts...).Commit(); err != nil {
-			t.note("fill", nil, err)
+			t.recordResponse("fill", nil, err)
 			return
 		}
 	}
@@ -28,8 +28,8 @@ func mirrorStory(t *teller) {
 	all := t.base("all", "", 0)
 	some := t.base("some", "b/", 0)
 	t.base("nothing", "d/", 0)
-	old := t.base("the past", "", 12)
-	t.base("the future", "", 1_000)
+	old := t.base("past revision", "", 12)
+	t.base("future revision", "", 1_000)
 
 	plain.put("a/new", "1")
 	plain.put("b/new", "1")
@@ -40,19 +40,19 @@ func mirrorStory(t *teller) {
 	t.events("updates since then", old.SyncUpdates(t.ctx), 1_936)
 
 	_, err := t.client.Compact(t.ctx, 20)
-	t.write("compact", err)
-	t.base("what is gone", "", 12)
-	t.events("updates that are gone", old.SyncUpdates(t.ctx), 1)
+	t.record("compact", err)
+	t.base("compacted revision", "", 12)
+	t.events("compacted updates", old.SyncUpdates(t.ctx), 1)
 }
 
-// base writes down how everything was at a revision, 0 being the latest.
-func (t *teller) base(what, prefix string, revision int64) mirror.Syncer {
+// base records the keyspace at a revision; 0 means the latest.
+func (t *recorder) base(label, prefix string, revision int64) mirror.Syncer {
 	syncer := mirror.NewSyncer(t.client, prefix, revision)
-	answers, failed := syncer.SyncBase(t.ctx)
-	for answer := range answers {
-		text := lines.Text((*pb.RangeResponse)(answer), nil)
-		t.write(what, len(answer.Kvs), "of", answer.Count, "more:", answer.More, "at", answer.Header.Revision, fmt.Sprintf("%x", sha256.Sum256([]byte(text))))
+	responses, errs := syncer.SyncBase(t.ctx)
+	for resp := range responses {
+		text := lines.Text((*pb.RangeResponse)(resp), nil)
+		t.record(label, len(resp.Kvs), "of", resp.Count, "more:", resp.More, "at", resp.Header.Revision, fmt.Sprintf("%x", sha256.Sum256([]byte(text))))
 	}
-	t.write(what, "ends with", <-failed)
+	t.record(label, "ends with", <-errs)
 	return syncer
 }

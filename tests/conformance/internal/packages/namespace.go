@@ -9,15 +9,15 @@ import (
 	"go.etcd.io/etcd/client/v3/namespace"
 )
 
-func namespaceStory(t *teller) {
+func namespaceScenario(t *recorder) {
 	const lease = 0x10
 	_, err := pb.NewLeaseClient(t.client.ActiveConnection()).LeaseGrant(t.ctx, &pb.LeaseGrantRequest{ID: lease, TTL: 600})
-	t.write("grant", err)
+	t.record("grant", err)
 	plain := user{t, "plain", t.client}
 	for _, key := range []string{"app", "app.", "app0", "\xff", "\xffz"} {
 		plain.put(key, "outside", clientv3.WithLease(lease))
 	}
-	// Nothing comes behind the keys of the last one.
+	// The second prefix is at the very end of the keyspace.
 	for _, prefix := range []string{"app/", "\xff\xff"} {
 		inside := user{t, fmt.Sprintf("inside %q", prefix), namespace.NewKV(t.client.KV, prefix)}
 		for _, key := range []string{"a", "b", "c", "\xff", ""} {
@@ -36,19 +36,19 @@ func namespaceStory(t *teller) {
 			[]clientv3.Op{clientv3.OpGet("a")},
 			[]clientv3.Op{clientv3.OpGet("a", clientv3.WithFromKey(), clientv3.WithKeysOnly()), clientv3.OpDelete("c", clientv3.WithPrevKV())},
 		)
-		inside.txn("asks for all", []clientv3.Cmp{
+		inside.txn("runs a nested txn", []clientv3.Cmp{
 			clientv3.Compare(clientv3.CreateRevision("a").WithPrefix(), ">", 0),
 			clientv3.Compare(clientv3.Value("b"), "=", "2"),
 		}, []clientv3.Op{clientv3.OpPut("d", "1", clientv3.WithPrevKV()), clientv3.OpPut("e", "1"), nested}, nil)
 		inside.txn("writes twice", nil, []clientv3.Op{clientv3.OpPut("d", "2"), clientv3.OpPut("d", "3")}, nil)
 
-		answer, err := namespace.NewLease(t.client.Lease, prefix).TimeToLive(t.ctx, lease, clientv3.WithAttachedKeys())
+		resp, err := namespace.NewLease(t.client.Lease, prefix).TimeToLive(t.ctx, lease, clientv3.WithAttachedKeys())
 		if err != nil {
-			t.note("lease", nil, err)
+			t.recordResponse("lease", nil, err)
 			return
 		}
-		slices.SortFunc(answer.Keys, slices.Compare) // etcd keeps them in no order
-		t.write("lease", answer.GrantedTTL, fmt.Sprintf("%q", answer.Keys))
+		slices.SortFunc(resp.Keys, slices.Compare) // etcd returns them unordered
+		t.record("lease", resp.GrantedTTL, fmt.Sprintf("%q", resp.Keys))
 
 		inside.delete("d", clientv3.WithFromKey(), clientv3.WithPrevKV())
 		inside.delete("", clientv3.WithPrefix())
@@ -60,7 +60,7 @@ func namespaceStory(t *teller) {
 		t.events("one key", watcher.Watch(t.ctx, "b", clientv3.WithRev(1), clientv3.WithFilterPut()), 1)
 		live := watcher.Watch(t.ctx, "", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 		created := <-live
-		t.write("created", created.Created, created.Header.GetRevision(), created.Err())
+		t.record("created", created.Created, created.Header.GetRevision(), created.Err())
 		plain.put("app0", "outside")
 		inside.put("a", "live")
 		t.events("live", live, 1)

@@ -17,38 +17,38 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// ordered tells the story of a client that moves between members, to a cluster of each kind.
-func ordered(ctx context.Context, binaries pair.Binaries, root string) (same int, difference string) {
-	ctx, cancel := context.WithTimeout(ctx, within)
+// compareOrdering runs a client that switches between members, once on an etcd cluster and once on a detcd cluster.
+func compareOrdering(ctx context.Context, binaries pair.Binaries, root string) (same int, difference string) {
+	ctx, cancel := context.WithTimeout(ctx, scenarioTimeout)
 	defer cancel()
-	var told [2][]string
-	var both sync.WaitGroup
+	var transcripts [2][]string
+	var wg sync.WaitGroup
 	for i, kind := range []string{"e", "d"} {
-		both.Go(func() {
-			t := &teller{ctx: ctx}
+		wg.Go(func() {
+			t := &recorder{ctx: ctx}
 			defer t.close()
-			err := orderingStory(t, binaries, kind, filepath.Join(root, "ordering", kind))
+			err := orderingScenario(t, binaries, kind, filepath.Join(root, "ordering", kind))
 			if err = errors.Join(err, ctx.Err()); err != nil {
-				t.write("story of "+kind, err)
+				t.record("scenario for "+kind, err)
 			}
-			told[i] = t.lines
+			transcripts[i] = t.lines
 		})
 	}
-	both.Wait()
-	return lines.Compare(told[0], told[1])
+	wg.Wait()
+	return lines.Compare(transcripts[0], transcripts[1])
 }
 
-// place is where a client reads.
-type place struct{ clientv3.KV }
+// switchableKV lets the scenario redirect a client to another server.
+type switchableKV struct{ clientv3.KV }
 
-func orderingStory(t *teller, binaries pair.Binaries, kind, dir string) error {
+func orderingScenario(t *recorder, binaries pair.Binaries, kind, dir string) error {
 	defer os.RemoveAll(dir)
 	cluster, err := ensemble.Found(binaries, kind+kind+kind, filepath.Join(dir, "cluster"))
 	if err != nil {
 		return err
 	}
 	defer cluster.End()
-	// It plays a member that is behind: real ones serve only when they have caught up after a start.
+	// A separate cluster stands in for a lagging member: a restarted member serves only after it has caught up.
 	behind, err := ensemble.Found(binaries, kind, filepath.Join(dir, "behind"))
 	if err != nil {
 		return err
@@ -57,51 +57,51 @@ func orderingStory(t *teller, binaries pair.Binaries, kind, dir string) error {
 	if err := cluster.Settle(t.ctx); err != nil {
 		return err
 	}
-	var everyone []string
+	var urls []string
 	for _, member := range cluster.Members {
-		everyone = append(everyone, "http://"+member.Addr())
+		urls = append(urls, "http://"+member.Addr())
 	}
-	client := t.connect(clientv3.Config{Endpoints: everyone}) // asks them in turn
-	at := &place{client.KV}
-	isOlder := errors.New("older than before")
-	asksAgain := ordering.NewKV(at, func(clientv3.Op, clientv3.OpResponse, int64) error {
+	client := t.connect(clientv3.Config{Endpoints: urls}) // round robin
+	target := &switchableKV{client.KV}
+	errStale := errors.New("stale revision")
+	retrying := ordering.NewKV(target, func(clientv3.Op, clientv3.OpResponse, int64) error {
 		time.Sleep(time.Millisecond)
 		return t.ctx.Err()
 	})
-	givesUp := ordering.NewKV(at, func(clientv3.Op, clientv3.OpResponse, int64) error { return isOlder })
-	triesOthers := ordering.NewKV(at, ordering.NewOrderViolationSwitchEndpointClosure(client))
-	read := func(what string, kv clientv3.KV) {
-		answer, err := kv.Get(t.ctx, "k", clientv3.WithSerializable())
+	failing := ordering.NewKV(target, func(clientv3.Op, clientv3.OpResponse, int64) error { return errStale })
+	switching := ordering.NewKV(target, ordering.NewOrderViolationSwitchEndpointClosure(client))
+	read := func(label string, kv clientv3.KV) {
+		resp, err := kv.Get(t.ctx, "k", clientv3.WithSerializable())
 		if err != nil {
-			t.write(what, err)
+			t.record(label, err)
 			return
 		}
-		t.write(what, answer.Header.Revision, answer.Kvs)
+		t.record(label, resp.Header.Revision, resp.Kvs)
 	}
 
 	for i := range 30 {
-		if _, err := asksAgain.Txn(t.ctx).Then(clientv3.OpPut("k", fmt.Sprint(i))).Commit(); err != nil {
+		if _, err := retrying.Txn(t.ctx).Then(clientv3.OpPut("k", fmt.Sprint(i))).Commit(); err != nil {
 			return err
 		}
-		read("after a write", asksAgain)
+		read("after a write", retrying)
 	}
 	if err := cluster.Agree(t.ctx); err != nil {
 		return err
 	}
 	cluster.Members[0].Kill()
 	for range 6 {
-		read("without a member", asksAgain)
+		read("without a member", retrying)
 	}
-	read("gives up, at first", givesUp)
-	read("tries others, at first", triesOthers)
+	read("failing client, first read", failing)
+	read("switching client, first read", switching)
 
-	at.KV = behind.Members[0].Client.KV
-	for _, kv := range []clientv3.KV{givesUp, triesOthers} {
-		read("behind", kv)
+	target.KV = behind.Members[0].Client.KV
+	for _, kv := range []clientv3.KV{failing, switching} {
+		read("read from a lagging member", kv)
 		_, err := kv.Txn(t.ctx).Then(clientv3.OpGet("k", clientv3.WithSerializable())).Commit()
-		t.write("a transaction behind", err)
+		t.record("txn on a lagging member", err)
 	}
-	at.KV = client.KV
-	read("back", givesUp)
+	target.KV = client.KV
+	read("read from the cluster again", failing)
 	return nil
 }

@@ -1,4 +1,4 @@
-// Package packages uses the helper packages of the unmodified Go client on both servers, and compares all that they tell.
+// Package packages runs the helper packages of the unmodified Go client against both servers and compares the results.
 package packages
 
 import (
@@ -18,43 +18,44 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// within bounds a story. Its requests have no times of their own: `leasing` goes on with the context of a read after its answer.
-const within = 2 * time.Minute
+// scenarioTimeout limits a whole scenario. Requests have no timeouts of their own, because `leasing` keeps using a
+// read's context after the response.
+const scenarioTimeout = 2 * time.Minute
 
-// story is what clients do to one server. Both servers are told the same at the same time.
-type story struct {
+// scenario is a sequence of client actions on one server. It runs against both servers concurrently.
+type scenario struct {
 	name  string
 	flags []string
-	tell  func(*teller)
+	run   func(*recorder)
 }
 
-var stories = []story{
-	{"leasing", nil, leasingStory},
-	{"namespace", nil, namespaceStory},
-	{"mirror", nil, mirrorStory},
-	{"naming", nil, namingStory},
-	{"long history", []string{"--max-request-bytes=1572864"}, historyStory},
+var scenarios = []scenario{
+	{"leasing", nil, leasingScenario},
+	{"namespace", nil, namespaceScenario},
+	{"mirror", nil, mirrorScenario},
+	{"naming", nil, namingScenario},
+	{"long history", []string{"--max-request-bytes=1572864"}, historyScenario},
 }
 
-// Run tells all stories.
+// Run runs all scenarios.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	note := func(name string, same int, difference string) {
+	add := func(name string, same int, difference string) {
 		passed += same
 		if difference != "" {
 			differences = append(differences, name+", "+difference)
 		}
 	}
-	for _, story := range stories {
-		same, difference := lines.OfBoth(binaries, root, "", func(member *process.Member) []string { return tell(ctx, story, member) }, story.flags...)
-		note(story.name, same, difference)
+	for _, scenario := range scenarios {
+		same, difference := lines.OfBoth(binaries, root, "", func(member *process.Member) []string { return runScenario(ctx, scenario, member) }, scenario.flags...)
+		add(scenario.name, same, difference)
 	}
-	same, difference := ordered(ctx, binaries, root)
-	note("ordering", same, difference)
+	same, difference := compareOrdering(ctx, binaries, root)
+	add("ordering", same, difference)
 	return passed, differences
 }
 
-// teller writes down what a server says.
-type teller struct {
+// recorder records a server's responses as lines of text.
+type recorder struct {
 	ctx     context.Context
 	addr    string
 	client  *clientv3.Client
@@ -62,122 +63,122 @@ type teller struct {
 	lines   []string
 }
 
-func tell(ctx context.Context, story story, member *process.Member) []string {
-	ctx, cancel := context.WithTimeout(ctx, within)
+func runScenario(ctx context.Context, scenario scenario, member *process.Member) []string {
+	ctx, cancel := context.WithTimeout(ctx, scenarioTimeout)
 	defer cancel()
-	t := &teller{ctx: ctx, addr: member.Addr()}
+	t := &recorder{ctx: ctx, addr: member.Addr()}
 	defer t.close()
 	t.client = t.connect(clientv3.Config{})
-	story.tell(t)
+	scenario.run(t)
 	if ctx.Err() != nil {
-		t.write(member.Name, ctx.Err()) // also where the other has no time left either
+		t.record(member.Name, ctx.Err()) // the name makes this a difference even if both servers time out
 	}
 	return t.lines
 }
 
-// connect makes one more client.
-func (t *teller) connect(config clientv3.Config) *clientv3.Client {
+// connect creates an additional client.
+func (t *recorder) connect(config clientv3.Config) *clientv3.Client {
 	config.Logger = zap.NewNop()
 	if config.Endpoints == nil {
 		config.Endpoints = []string{"http://" + t.addr}
 	}
 	client, err := clientv3.New(config)
 	if err != nil {
-		panic(err) // nobody is asked yet: the configuration is wrong
+		panic(err) // nothing is dialed yet, so the configuration is invalid
 	}
 	t.clients = append(t.clients, client)
 	return client
 }
 
-func (t *teller) close() {
+func (t *recorder) close() {
 	for _, client := range t.clients {
 		_ = client.Close()
 	}
 }
 
-// write writes down what was said. A server's address is its own affair.
-func (t *teller) write(what string, said ...any) {
-	line := what + ": " + strings.TrimSpace(fmt.Sprintln(said...))
+// record appends a line. It masks the server's address, which differs between the servers.
+func (t *recorder) record(label string, values ...any) {
+	line := label + ": " + strings.TrimSpace(fmt.Sprintln(values...))
 	if t.addr != "" {
 		line = strings.ReplaceAll(line, t.addr, "ADDRESS")
 	}
 	t.lines = append(t.lines, line)
 }
 
-// note writes down an answer, or the error instead.
-func (t *teller) note(what string, answer proto.Message, err error) {
-	t.write(what, lines.Text(answer, err))
+// recordResponse records a response or its error.
+func (t *recorder) recordResponse(label string, resp proto.Message, err error) {
+	t.record(label, lines.Text(resp, err))
 }
 
-// until repeats what comes by itself.
-func (t *teller) until(what string, is func() bool) {
-	for !is() {
+// until polls a condition until it holds or the scenario times out.
+func (t *recorder) until(label string, done func() bool) {
+	for !done() {
 		select {
 		case <-t.ctx.Done():
-			t.write(what, "never")
+			t.record(label, "never")
 			return
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }
 
-// events writes down so many events, a line for each revision. How they are cut into responses is a matter of timing.
-func (t *teller) events(what string, watch clientv3.WatchChan, count int) {
+// events records count events, one line per revision. Their batching into responses depends on timing.
+func (t *recorder) events(label string, watch clientv3.WatchChan, count int) {
 	var revision int64
-	said := ""
+	text := ""
 	for count > 0 {
 		response, open := <-watch
 		if err := response.Err(); err != nil || !open {
-			t.write(what, said, "ends:", err, response.CompactRevision)
+			t.record(label, text, "ends:", err, response.CompactRevision)
 			return
 		}
 		for _, event := range response.Events[:min(count, len(response.Events))] {
-			if event.Kv.ModRevision != revision && said != "" {
-				t.write(what, said)
-				said = ""
+			if event.Kv.ModRevision != revision && text != "" {
+				t.record(label, text)
+				text = ""
 			}
 			revision = event.Kv.ModRevision
-			said += "\n" + lines.Text((*mvccpb.Event)(event), nil)
+			text += "\n" + lines.Text((*mvccpb.Event)(event), nil)
 		}
 		count -= len(response.Events)
 	}
-	t.write(what, said)
+	t.record(label, text)
 }
 
-// user asks through one of the packages, or without any.
+// user sends requests through one of the helper packages, or directly.
 type user struct {
-	*teller
+	*recorder
 	name string
 	kv   clientv3.KV
 }
 
 func (u user) get(key string, options ...clientv3.OpOption) {
-	answer, err := u.kv.Get(u.ctx, key, options...)
-	u.note(u.name+" gets "+key, (*pb.RangeResponse)(answer), err)
+	resp, err := u.kv.Get(u.ctx, key, options...)
+	u.recordResponse(u.name+" gets "+key, (*pb.RangeResponse)(resp), err)
 }
 
 func (u user) put(key, value string, options ...clientv3.OpOption) {
-	answer, err := u.kv.Put(u.ctx, key, value, options...)
-	u.note(u.name+" puts "+key, (*pb.PutResponse)(answer), err)
+	resp, err := u.kv.Put(u.ctx, key, value, options...)
+	u.recordResponse(u.name+" puts "+key, (*pb.PutResponse)(resp), err)
 }
 
 func (u user) delete(key string, options ...clientv3.OpOption) {
-	answer, err := u.kv.Delete(u.ctx, key, options...)
-	u.note(u.name+" deletes "+key, (*pb.DeleteRangeResponse)(answer), err)
+	resp, err := u.kv.Delete(u.ctx, key, options...)
+	u.recordResponse(u.name+" deletes "+key, (*pb.DeleteRangeResponse)(resp), err)
 }
 
-func (u user) txn(what string, compares []clientv3.Cmp, then, otherwise []clientv3.Op) {
-	answer, err := u.kv.Txn(u.ctx).If(compares...).Then(then...).Else(otherwise...).Commit()
-	u.note(u.name+" "+what, (*pb.TxnResponse)(answer), err)
+func (u user) txn(label string, compares []clientv3.Cmp, then, otherwise []clientv3.Op) {
+	resp, err := u.kv.Txn(u.ctx).If(compares...).Then(then...).Else(otherwise...).Commit()
+	u.recordResponse(u.name+" "+label, (*pb.TxnResponse)(resp), err)
 }
 
-// keys writes down everything there is. Which lease a key has was drawn by the server, but not whether it has one.
-func (t *teller) keys() {
-	answer, err := t.client.Get(t.ctx, "", clientv3.WithPrefix())
+// keys records all keys. The server picks lease IDs, so only the presence of a lease is recorded.
+func (t *recorder) keys() {
+	resp, err := t.client.Get(t.ctx, "", clientv3.WithPrefix())
 	if err == nil {
-		for _, kv := range answer.Kvs {
+		for _, kv := range resp.Kvs {
 			kv.Lease = min(kv.Lease, 1)
 		}
 	}
-	t.note("keys", (*pb.RangeResponse)(answer), err)
+	t.recordResponse("keys", (*pb.RangeResponse)(resp), err)
 }

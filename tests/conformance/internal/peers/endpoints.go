@@ -16,18 +16,18 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// asked is one request to a member's peers' port.
-type asked struct {
+// peerRequest is one request to a member's peer port.
+type peerRequest struct {
 	name    string
 	line    string
 	headers map[string]string
 	body    []byte
-	// Fields of the answer that differ from start to start.
-	loose bool
+	// truncate compares only the start of the response body; the rest differs between runs.
+	truncate bool
 }
 
-// introduction is what every member says of itself.
-func introduction(cluster, to string, change ...string) map[string]string {
+// peerHeaders returns the headers that every peer sends, with the given name/value pairs changed.
+func peerHeaders(cluster, to string, change ...string) map[string]string {
 	headers := map[string]string{
 		"X-Server-From": "2", "X-Server-Version": "3.7.5", "X-Min-Cluster-Version": "3.0.0",
 		"X-Etcd-Cluster-ID": cluster, "X-Raft-To": to,
@@ -42,7 +42,7 @@ func introduction(cluster, to string, change ...string) map[string]string {
 	return headers
 }
 
-func wire(message proto.Message) []byte {
+func mustMarshal(message proto.Message) []byte {
 	text, err := proto.Marshal(message)
 	if err != nil {
 		panic(err)
@@ -50,13 +50,14 @@ func wire(message proto.Message) []byte {
 	return text
 }
 
-// requests are all that a member may be asked, well and badly. Of a member that is alone nothing changes the log.
-func requests(cluster, member string, id uint64) []asked {
-	all := []asked{}
+// requests returns valid and invalid requests to every peer endpoint. On a standalone member, none changes the Raft
+// log.
+func requests(cluster, member string, id uint64) []peerRequest {
+	all := []peerRequest{}
 	add := func(line string, headers map[string]string, body []byte) {
-		all = append(all, asked{name: line, line: line, headers: headers, body: body})
+		all = append(all, peerRequest{name: line, line: line, headers: headers, body: body})
 	}
-	ok := introduction(cluster, member)
+	ok := peerHeaders(cluster, member)
 	paths := []string{"/raft", "/raft/", "/raft/snapshot", "/raft/stream", "/raft/stream/", "/raft/stream/msgapp", "/raft/stream/msgapp/",
 		"/raft/stream/msgapp/2", "/raft/stream/msgapp/2/", "/raft/stream/message/2", "/raft/stream/message/xyz", "/raft/stream/message/+2",
 		"/raft/stream/message/" + member, "/raft/stream/message/10000000000000000", "/raft/stream/other/2", "/members", "/members/", "/members/x",
@@ -78,71 +79,72 @@ func requests(cluster, member string, id uint64) []asked {
 		{"X-Server-Version", "2.0.0", "X-Etcd-Cluster-ID", "1"}, {"X-Server-From", "xyz"},
 	} {
 		for _, line := range []string{"POST /raft", "POST /raft/snapshot", "GET /raft/stream/message/2", "GET /members/hashkv", "GET /members"} {
-			all = append(all, asked{name: line + " with " + strings.Join(change, " "), line: line, headers: introduction(cluster, member, change...)})
+			all = append(all, peerRequest{name: line + " with " + strings.Join(change, " "), line: line, headers: peerHeaders(cluster, member, change...)})
 		}
 	}
 	message := func(kind rpb.MessageType, to uint64) []byte {
-		return wire(&rpb.Message{Type: kind.Enum(), From: proto.Uint64(2), To: proto.Uint64(to), Term: proto.Uint64(1)})
+		return mustMarshal(&rpb.Message{Type: kind.Enum(), From: proto.Uint64(2), To: proto.Uint64(to), Term: proto.Uint64(1)})
 	}
-	posted := func(name string, body []byte) {
-		all = append(all, asked{name: "POST /raft " + name, line: "POST /raft", headers: ok, body: body})
+	post := func(name string, body []byte) {
+		all = append(all, peerRequest{name: "POST /raft " + name, line: "POST /raft", headers: ok, body: body})
 	}
-	posted("a heartbeat of the past", message(rpb.MsgHeartbeat, id))
-	posted("for another", message(rpb.MsgHeartbeat, id+1))
-	posted("of a local kind", message(rpb.MsgHup, id))
-	posted("of an unknown kind", message(99, id))
-	posted("nonsense", []byte{0xff})
-	snapshot := func(name string, length uint64, rest []byte) {
+	post("with a stale heartbeat", message(rpb.MsgHeartbeat, id))
+	post("for another member", message(rpb.MsgHeartbeat, id+1))
+	post("with a local message type", message(rpb.MsgHup, id))
+	post("with an unknown message type", message(99, id))
+	post("malformed", []byte{0xff})
+	snapshot := func(name string, length uint64, payload []byte) {
 		head := []byte{byte(length >> 56), byte(length >> 48), byte(length >> 40), byte(length >> 32), byte(length >> 24), byte(length >> 16), byte(length >> 8), byte(length)}
-		all = append(all, asked{name: "POST /raft/snapshot " + name, line: "POST /raft/snapshot", headers: ok, body: append(head, rest...)})
+		all = append(all, peerRequest{name: "POST /raft/snapshot " + name, line: "POST /raft/snapshot", headers: ok, body: append(head, payload...)})
 	}
 	heartbeat := message(rpb.MsgHeartbeat, id)
-	snapshot("of no length", 0, nil)
-	snapshot("of another kind", uint64(len(heartbeat)), heartbeat)
-	snapshot("cut off", 100, heartbeat)
-	snapshot("of a giant length", 1<<40, heartbeat)
+	snapshot("with zero length", 0, nil)
+	snapshot("with another message type", uint64(len(heartbeat)), heartbeat)
+	snapshot("truncated", 100, heartbeat)
+	snapshot("with a huge length", 1<<40, heartbeat)
 	snapshot("without a snapshot", uint64(len(message(rpb.MsgSnap, id))), message(rpb.MsgSnap, id))
-	stray := wire(&rpb.Message{Type: rpb.MsgSnap.Enum(), From: proto.Uint64(2), To: proto.Uint64(id + 1), Term: proto.Uint64(1), Snapshot: &rpb.Snapshot{
+	stray := mustMarshal(&rpb.Message{Type: rpb.MsgSnap.Enum(), From: proto.Uint64(2), To: proto.Uint64(id + 1), Term: proto.Uint64(1), Snapshot: &rpb.Snapshot{
 		Metadata: &rpb.SnapshotMetadata{Index: proto.Uint64(1), Term: proto.Uint64(1), ConfState: &rpb.ConfState{Voters: []uint64{id}}},
 	}})
-	snapshot("for another", uint64(len(stray)), stray)
+	snapshot("for another member", uint64(len(stray)), stray)
 	for _, body := range []string{"{}", "null", `{"revision":1}`, `{"revision":0}`, `{"revision":-1}`, `{"revision":9999}`, `{"Revision":2,"x":[1]}`, `{"revision":"1"}`, `{"revision":1.5}`, "[]", "7", "x"} {
-		all = append(all, asked{name: "GET /members/hashkv " + body, line: "GET /members/hashkv", headers: map[string]string{}, body: []byte(body)})
+		all = append(all, peerRequest{name: "GET /members/hashkv " + body, line: "GET /members/hashkv", headers: map[string]string{}, body: []byte(body)})
 	}
 	lease := func(line, name string, body []byte) {
-		all = append(all, asked{name: line + " " + name, line: line, headers: map[string]string{}, body: body})
+		all = append(all, peerRequest{name: line + " " + name, line: line, headers: map[string]string{}, body: body})
 	}
-	for _, lent := range []int64{leaseID, 999} {
-		lease("POST /leases", fmt.Sprint(lent), wire(&pb.LeaseKeepAliveRequest{ID: lent}))
+	for _, requestedID := range []int64{leaseID, 999} {
+		lease("POST /leases", fmt.Sprint(requestedID), mustMarshal(&pb.LeaseKeepAliveRequest{ID: requestedID}))
 		for _, keys := range []bool{false, true} {
-			lease("POST /leases/internal", fmt.Sprint(lent, keys), wire(&leasepb.LeaseInternalRequest{LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: lent, Keys: keys}}))
+			lease("POST /leases/internal", fmt.Sprint(requestedID, keys), mustMarshal(&leasepb.LeaseInternalRequest{LeaseTimeToLiveRequest: &pb.LeaseTimeToLiveRequest{ID: requestedID, Keys: keys}}))
 		}
 	}
 	for _, line := range []string{"POST /leases", "POST /leases/internal"} {
-		lease(line, "nonsense", []byte{0xff})
+		lease(line, "malformed", []byte{0xff})
 		lease(line, "too long", bytes.Repeat([]byte{0}, 64<<10+1))
 	}
-	all = append(all, asked{name: "a probe", line: "GET /raft/probing", headers: map[string]string{}, loose: true})
+	all = append(all, peerRequest{name: "a probe", line: "GET /raft/probing", headers: map[string]string{}, truncate: true})
 	return all
 }
 
 // leaseID is a lease that both members have.
 const leaseID = 7
 
-// withoutTimeLeft levels how much a lease has left: both are asked a moment after it was lent.
-func withoutTimeLeft(body []byte) []byte {
-	const moment = 60
+// normalizeTTL masks a lease's remaining TTL if it is close to the granted one: both servers are queried shortly after
+// the grant.
+func normalizeTTL(body []byte) []byte {
+	const toleranceSeconds = 60
 	var response leasepb.LeaseInternalResponse
-	left := func() *pb.LeaseTimeToLiveResponse { return response.GetLeaseTimeToLiveResponse() }
-	if proto.Unmarshal(body, &response) != nil || left() == nil || left().TTL <= left().GrantedTTL-moment || left().TTL > left().GrantedTTL {
+	ttl := func() *pb.LeaseTimeToLiveResponse { return response.GetLeaseTimeToLiveResponse() }
+	if proto.Unmarshal(body, &response) != nil || ttl() == nil || ttl().TTL <= ttl().GrantedTTL-toleranceSeconds || ttl().TTL > ttl().GrantedTTL {
 		return body
 	}
-	left().TTL = left().GrantedTTL
-	return wire(&response)
+	ttl().TTL = ttl().GrantedTTL
+	return mustMarshal(&response)
 }
 
-// answer is what a member says to one request, as far as members look at it.
-func answer(address string, request asked) string {
+// send sends one request and returns the parts of the response that peers use.
+func send(address string, request peerRequest) string {
 	connection, err := net.DialTimeout("tcp", address, 5*time.Second)
 	if err != nil {
 		return err.Error()
@@ -159,24 +161,24 @@ func answer(address string, request asked) string {
 	}
 	text.WriteString("\r\n")
 	text.Write(request.body)
-	// It may be refused before it was read.
+	// The server may reject the request before reading all of it.
 	_, _ = connection.Write(text.Bytes())
 	response, err := http.ReadResponse(bufio.NewReader(connection), nil)
 	if err != nil {
-		return "cut off"
+		return "no response"
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
-	ended := ""
+	suffix := ""
 	if err != nil {
-		ended = " and breaks off"
+		suffix = " (truncated)"
 	}
 	if strings.HasSuffix(request.line, "/leases/internal") {
-		body = withoutTimeLeft(body)
+		body = normalizeTTL(body)
 	}
-	said := string(body)
-	if request.loose && len(said) > 25 {
-		said = said[:25]
+	bodyText := string(body)
+	if request.truncate && len(bodyText) > 25 {
+		bodyText = bodyText[:25]
 	}
 	var headers []string
 	for _, name := range []string{"Content-Type", "X-Etcd-Cluster-Id", "X-Server-Version", "X-Content-Type-Options", "Allow", "Location"} {
@@ -184,5 +186,5 @@ func answer(address string, request asked) string {
 			headers = append(headers, name+": "+strings.Join(values, " | "))
 		}
 	}
-	return fmt.Sprintf("%d %q%s, %s", response.StatusCode, said, ended, strings.Join(headers, ", "))
+	return fmt.Sprintf("%d %q%s, %s", response.StatusCode, bodyText, suffix, strings.Join(headers, ", "))
 }

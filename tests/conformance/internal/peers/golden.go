@@ -22,13 +22,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A connection that says nothing shows a sign of life within this time, and a second one after it.
-const untilHeartbeat = 4 * time.Second
+// An idle stream sends a link heartbeat within heartbeatWait, and a second one only after it.
+const heartbeatWait = 4 * time.Second
 
-// Golden writes what etcd's own code says: `messages.txt`, one message per line with its kind, and the two streams from the first
-// member to the second, in the bytes that etcd's transport writes.
+// Golden writes the output of etcd's own code: `messages.txt`, with one message and its type per line, and the two
+// streams from member 1 to member 2, as encoded by etcd's transport.
 func Golden(ctx context.Context, out string) error {
-	all, err := conversation()
+	all, err := generateMessages()
 	if err != nil {
 		return err
 	}
@@ -59,19 +59,19 @@ func Golden(ctx context.Context, out string) error {
 	)
 }
 
-// streams lets etcd's transport send the first member's messages to the second.
-func streams(ctx context.Context, all []said) (appends, others []byte, err error) {
+// streams sends member 1's messages to member 2 through etcd's transport and captures both streams.
+func streams(ctx context.Context, all []sentMessage) (appends, others []byte, err error) {
 	transport := &rafthttp.Transport{
-		Logger: zap.NewNop(), ID: 1, ClusterID: 0x1000, Raft: nobody{},
+		Logger: zap.NewNop(), ID: 1, ClusterID: 0x1000, Raft: nopRaft{},
 		ServerStats: stats.NewServerStats("", "1"), LeaderStats: stats.NewLeaderStats(zap.NewNop(), "1"),
 		ErrorC: make(chan error, 1),
 	}
 	if err := transport.Start(); err != nil {
 		return nil, nil, err
 	}
-	deaf := httptest.NewServer(http.NotFoundHandler())
-	defer deaf.Close()
-	transport.AddPeer(types.ID(2), []string{deaf.URL})
+	stubPeer := httptest.NewServer(http.NotFoundHandler())
+	defer stubPeer.Close()
+	transport.AddPeer(types.ID(2), []string{stubPeer.URL})
 	server := httptest.NewServer(transport.Handler())
 	defer server.Close()
 	read := map[string]chan []byte{}
@@ -83,7 +83,7 @@ func streams(ctx context.Context, all []said) (appends, others []byte, err error
 		done := make(chan []byte, 1)
 		read[name] = done
 		go func() {
-			// It ends when the transport stops.
+			// The read returns when the transport stops.
 			bytes, _ := io.ReadAll(body)
 			done <- bytes
 		}()
@@ -99,9 +99,9 @@ func streams(ctx context.Context, all []said) (appends, others []byte, err error
 		}
 	}
 	transport.Send(messages[:len(messages)/2])
-	time.Sleep(untilHeartbeat)
+	time.Sleep(heartbeatWait)
 	transport.Send(messages[len(messages)/2:])
-	time.Sleep(untilHeartbeat)
+	time.Sleep(heartbeatWait)
 	transport.Stop()
 	return <-read["msgapp"], <-read["message"], nil
 }
@@ -127,10 +127,10 @@ func open(ctx context.Context, url string) (io.ReadCloser, error) {
 	return response.Body, nil
 }
 
-// nobody takes what arrives and does nothing with it.
-type nobody struct{}
+// nopRaft discards everything it receives.
+type nopRaft struct{}
 
-func (nobody) Process(context.Context, *pb.Message) error { return nil }
-func (nobody) IsIDRemoved(uint64) bool                    { return false }
-func (nobody) ReportUnreachable(uint64)                   {}
-func (nobody) ReportSnapshot(uint64, raft.SnapshotStatus) {}
+func (nopRaft) Process(context.Context, *pb.Message) error { return nil }
+func (nopRaft) IsIDRemoved(uint64) bool                    { return false }
+func (nopRaft) ReportUnreachable(uint64)                   {}
+func (nopRaft) ReportSnapshot(uint64, raft.SnapshotStatus) {}

@@ -12,21 +12,21 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-func TestAKindThatNoEntryHasIsNamed(t *testing.T) {
+func TestCheckEveryKindReportsMissingKinds(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "wal")
-	log, err := wal.Create(zap.NewNop(), dir, wire(&pb.Metadata{NodeID: proto.Uint64(1), ClusterID: proto.Uint64(1)}))
+	log, err := wal.Create(zap.NewNop(), dir, mustMarshal(&pb.Metadata{NodeID: proto.Uint64(1), ClusterID: proto.Uint64(1)}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	entry := &rpb.Entry{Term: proto.Uint64(1), Index: proto.Uint64(1), Data: wire(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a")}})}
+	entry := &rpb.Entry{Term: proto.Uint64(1), Index: proto.Uint64(1), Data: mustMarshal(&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte("a")}})}
 	if err := log.Save(&rpb.HardState{Term: proto.Uint64(1), Vote: proto.Uint64(1), Commit: proto.Uint64(1)}, []*rpb.Entry{entry}); err != nil {
 		t.Fatal(err)
 	}
 	if err := log.Close(); err != nil {
 		t.Fatal(err)
 	}
-	missing := holdsEveryKind(dir)
+	missing := checkEveryKind(dir)
 	if missing == nil || !strings.Contains(missing.Error(), "auth_status") || strings.Contains(missing.Error(), "with put;") {
-		t.Errorf("of a log with one put it says: %v", missing)
+		t.Errorf("unexpected result for a WAL with one put: %v", missing)
 	}
 }

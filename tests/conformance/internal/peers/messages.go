@@ -1,4 +1,4 @@
-// Package peers makes and judges what members of etcd say to each other.
+// Package peers generates and checks the traffic of etcd's peer protocol.
 package peers
 
 import (
@@ -11,22 +11,22 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// said is one message as etcd's raft library made it, in the bytes that travel.
-type said struct {
+// sentMessage is a message from etcd's raft library, with its wire encoding.
+type sentMessage struct {
 	message *pb.Message
 	bytes   []byte
 }
 
-// cluster is etcd's raft library without a network: messages go where they are let.
+// cluster runs etcd's raft library in memory. Messages from or to an isolated node are dropped.
 type cluster struct {
 	nodes    map[uint64]*raft.RawNode
 	storages map[uint64]*raft.MemoryStorage
-	cut      map[uint64]bool
-	said     []said
+	isolated map[uint64]bool
+	sent     []sentMessage
 }
 
 func newCluster(ids ...uint64) (*cluster, error) {
-	c := &cluster{nodes: map[uint64]*raft.RawNode{}, storages: map[uint64]*raft.MemoryStorage{}, cut: map[uint64]bool{}}
+	c := &cluster{nodes: map[uint64]*raft.RawNode{}, storages: map[uint64]*raft.MemoryStorage{}, isolated: map[uint64]bool{}}
 	for _, id := range ids {
 		storage := raft.NewMemoryStorage()
 		start := &pb.Snapshot{Metadata: &pb.SnapshotMetadata{
@@ -37,7 +37,7 @@ func newCluster(ids ...uint64) (*cluster, error) {
 		}
 		node, err := raft.NewRawNode(&raft.Config{
 			ID: id, ElectionTick: 10, HeartbeatTick: 1, Storage: storage, MaxSizePerMsg: 1 << 20,
-			MaxInflightMsgs: 512, CheckQuorum: true, PreVote: true, Logger: quiet{},
+			MaxInflightMsgs: 512, CheckQuorum: true, PreVote: true, Logger: nopLogger{},
 		})
 		if err != nil {
 			return nil, err
@@ -47,14 +47,14 @@ func newCluster(ids ...uint64) (*cluster, error) {
 	return c, nil
 }
 
-// settle works until nobody has anything to do.
+// settle processes Ready batches until no node has any.
 func (c *cluster) settle() error {
 	for busy := true; busy; {
 		busy = false
 		for id := uint64(1); id <= uint64(len(c.nodes)); id++ {
 			for c.nodes[id].HasReady() {
 				busy = true
-				if err := c.work(id); err != nil {
+				if err := c.processReady(id); err != nil {
 					return err
 				}
 			}
@@ -63,7 +63,7 @@ func (c *cluster) settle() error {
 	return nil
 }
 
-func (c *cluster) work(id uint64) error {
+func (c *cluster) processReady(id uint64) error {
 	node, storage := c.nodes[id], c.storages[id]
 	ready := node.Ready()
 	if ready.HardState != nil && !raft.IsEmptyHardState(ready.HardState) {
@@ -96,15 +96,15 @@ func (c *cluster) work(id uint64) error {
 		if err != nil {
 			return err
 		}
-		c.said = append(c.said, said{message, text})
-		if c.cut[message.GetFrom()] || c.cut[message.GetTo()] {
+		c.sent = append(c.sent, sentMessage{message, text})
+		if c.isolated[message.GetFrom()] || c.isolated[message.GetTo()] {
 			continue
 		}
 		var arrived pb.Message
 		if err := proto.Unmarshal(text, &arrived); err != nil {
 			return err
 		}
-		// Refusals, such as a dropped proposal, are no failure of the network.
+		// Step errors, such as a dropped proposal, are not transport failures.
 		_ = c.nodes[message.GetTo()].Step(&arrived)
 		if message.GetType() == pb.MsgSnap {
 			node.ReportSnapshot(message.GetTo(), raft.SnapshotFinish)
@@ -123,8 +123,8 @@ func (c *cluster) tick(id uint64, times int) error {
 	return nil
 }
 
-// conversation lets three members say everything that members of etcd say.
-func conversation() ([]said, error) {
+// generateMessages drives three nodes through every message type that etcd members send.
+func generateMessages() ([]sentMessage, error) {
 	c, err := newCluster(1, 2, 3)
 	if err != nil {
 		return nil, err
@@ -140,40 +140,40 @@ func conversation() ([]said, error) {
 		func() error { c.nodes[1].ReadIndex([]byte{0, 0, 0, 0, 0, 0, 0, 1}); return nil },
 		func() error { c.nodes[2].ReadIndex([]byte{1, 2, 3, 4, 5, 6, 7, 8}); return nil },
 		func() error { return c.tick(1, 1) },
-		// A change of the configuration, proposed by a follower.
+		// A configuration change, proposed by a follower.
 		func() error {
 			return c.nodes[3].ProposeConfChange(change(pb.ConfChangeUpdateNode, 3, `{"id":3,"peerURLs":["http://h:1"]}`))
 		},
 		func() error { return c.tick(1, 2) },
-		// The third falls behind, but not so far that it needs a snapshot.
-		func() error { c.cut[3] = true; return c.nodes[1].Propose([]byte("missed")) },
+		// Node 3 falls behind, but not far enough to need a snapshot.
+		func() error { c.isolated[3] = true; return c.nodes[1].Propose([]byte("missed")) },
 		func() error { return c.nodes[1].Propose([]byte("missed too")) },
-		func() error { c.nodes[1].ReportUnreachable(3); c.cut[3] = false; return c.tick(1, 2) },
-		// It stands for election while it is behind: refused, first in advance and then by lease.
-		func() error { c.cut[3] = true; return c.nodes[1].Propose([]byte("missed again")) },
+		func() error { c.nodes[1].ReportUnreachable(3); c.isolated[3] = false; return c.tick(1, 2) },
+		// It campaigns while behind and is rejected, first in pre-vote and then by the leader lease.
+		func() error { c.isolated[3] = true; return c.nodes[1].Propose([]byte("missed again")) },
 		func() error { return c.tick(3, 25) },
-		func() error { c.cut[3] = false; return c.tick(1, 3) },
+		func() error { c.isolated[3] = false; return c.tick(1, 3) },
 		func() error { c.nodes[2].ReportUnreachable(1); c.nodes[1].TransferLeader(2); return nil },
 		func() error { return c.tick(2, 2) },
-		// Now so far behind that its entries are gone.
-		func() error { c.cut[3] = true; return c.nodes[2].Propose([]byte("lost")) },
+		// It falls so far behind that the entries it needs are compacted.
+		func() error { c.isolated[3] = true; return c.nodes[2].Propose([]byte("lost")) },
 		func() error { return c.nodes[2].Propose([]byte("lost too")) },
 		func() error { return c.compact(2) },
-		func() error { c.nodes[2].ReportUnreachable(3); c.cut[3] = false; return c.tick(2, 4) },
+		func() error { c.nodes[2].ReportUnreachable(3); c.isolated[3] = false; return c.tick(2, 4) },
 		func() error { return c.nodes[2].Propose([]byte("after the snapshot")) },
-		// A deposed leader is told the newer term.
-		func() error { c.cut[2] = true; return c.nodes[2].Propose([]byte("alone")) },
+		// A deposed leader learns of the newer term.
+		func() error { c.isolated[2] = true; return c.nodes[2].Propose([]byte("alone")) },
 		func() error { return c.tick(1, 40) },
-		func() error { c.cut[2] = false; return c.tick(2, 1) },
+		func() error { c.isolated[2] = false; return c.tick(2, 1) },
 		func() error { return c.tick(1, 3) },
 		func() error { return c.tick(3, 3) },
-		// Nobody hears anybody for a while; then one that is behind asks first, and is refused for its log.
+		// All nodes are isolated for a while. Then a lagging one starts a pre-vote and is rejected for its stale log.
 		func() error {
-			c.cut = map[uint64]bool{1: true, 2: true, 3: true}
+			c.isolated = map[uint64]bool{1: true, 2: true, 3: true}
 			return c.nodes[2].Propose([]byte("only for the second"))
 		},
 		func() error { return errors.Join(c.tick(1, 30), c.tick(2, 30), c.tick(3, 30)) },
-		func() error { c.cut = map[uint64]bool{}; return c.tick(3, 25) },
+		func() error { c.isolated = map[uint64]bool{}; return c.tick(3, 25) },
 		func() error {
 			return c.nodes[1].Step(&pb.Message{
 				Type: pb.MsgVote.Enum(), From: proto.Uint64(2), To: proto.Uint64(1),
@@ -190,7 +190,7 @@ func conversation() ([]said, error) {
 			return nil, fmt.Errorf("after step %d: %w", i, err)
 		}
 	}
-	return c.said, nil
+	return c.sent, nil
 }
 
 func (c *cluster) compact(id uint64) error {
@@ -202,19 +202,19 @@ func (c *cluster) compact(id uint64) error {
 	return storage.Compact(applied)
 }
 
-// quiet is a log that nobody reads; what ends a member ends here as well.
-type quiet struct{}
+// nopLogger discards log output, but panics on Fatal and Panic, which would terminate a member.
+type nopLogger struct{}
 
-func (quiet) Debug(...any)            {}
-func (quiet) Debugf(string, ...any)   {}
-func (quiet) Info(...any)             {}
-func (quiet) Infof(string, ...any)    {}
-func (quiet) Warning(...any)          {}
-func (quiet) Warningf(string, ...any) {}
-func (quiet) Error(...any)            {}
-func (quiet) Errorf(string, ...any)   {}
+func (nopLogger) Debug(...any)            {}
+func (nopLogger) Debugf(string, ...any)   {}
+func (nopLogger) Info(...any)             {}
+func (nopLogger) Infof(string, ...any)    {}
+func (nopLogger) Warning(...any)          {}
+func (nopLogger) Warningf(string, ...any) {}
+func (nopLogger) Error(...any)            {}
+func (nopLogger) Errorf(string, ...any)   {}
 
-func (quiet) Fatal(v ...any)                 { panic(fmt.Sprint(v...)) }
-func (quiet) Fatalf(format string, v ...any) { panic(fmt.Sprintf(format, v...)) }
-func (quiet) Panic(v ...any)                 { panic(fmt.Sprint(v...)) }
-func (quiet) Panicf(format string, v ...any) { panic(fmt.Sprintf(format, v...)) }
+func (nopLogger) Fatal(v ...any)                 { panic(fmt.Sprint(v...)) }
+func (nopLogger) Fatalf(format string, v ...any) { panic(fmt.Sprintf(format, v...)) }
+func (nopLogger) Panic(v ...any)                 { panic(fmt.Sprint(v...)) }
+func (nopLogger) Panicf(format string, v ...any) { panic(fmt.Sprintf(format, v...)) }

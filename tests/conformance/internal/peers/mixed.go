@@ -10,33 +10,33 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// users write to and read from a cluster of both kinds.
-type users struct {
+// workload reads from and writes to a mixed cluster.
+type workload struct {
 	*ensemble.Cluster
 	puts int
 }
 
-// together runs a cluster with an etcd for each `e` and a detcd for each `d`, lets everyone lead, and loses everyone once. It
-// returns how many steps went well.
-func together(ctx context.Context, binaries pair.Binaries, kinds, dir string) (steps int, err error) {
-	found, err := ensemble.Found(binaries, kinds, dir)
+// runMixedCluster runs a cluster with an etcd for each `e` and a detcd for each `d` in kinds. Each member becomes
+// leader, and each is killed once. It returns the number of successful steps.
+func runMixedCluster(ctx context.Context, binaries pair.Binaries, kinds, dir string) (steps int, err error) {
+	bootstrapped, err := ensemble.Found(binaries, kinds, dir)
 	if err != nil {
 		return 0, err
 	}
-	c := &users{Cluster: found}
+	c := &workload{Cluster: bootstrapped}
 	defer c.End()
 	for _, member := range c.Members {
 		if err := c.Lead(ctx, member); err != nil {
-			return steps, fmt.Errorf("%s leads: %w", member.Name, err)
+			return steps, fmt.Errorf("transfer leadership to %s: %w", member.Name, err)
 		}
-		if err := c.use(ctx); err != nil {
+		if err := c.exercise(ctx); err != nil {
 			return steps, fmt.Errorf("while %s leads: %w", member.Name, err)
 		}
 		steps++
 	}
 	for i, member := range c.Members {
 		if err := c.Lead(ctx, member); err != nil {
-			return steps, fmt.Errorf("%s leads again: %w", member.Name, err)
+			return steps, fmt.Errorf("transfer leadership to %s again: %w", member.Name, err)
 		}
 		member.Kill()
 		if err := c.write(ctx, (i+1)%len(c.Members), 200); err != nil {
@@ -46,28 +46,28 @@ func together(ctx context.Context, binaries pair.Binaries, kinds, dir string) (s
 			return steps, err
 		}
 		if err := c.Agree(ctx); err != nil {
-			return steps, fmt.Errorf("after %s came back: %w", member.Name, err)
+			return steps, fmt.Errorf("after %s restarted: %w", member.Name, err)
 		}
 		steps++
 	}
-	more, err := c.everyKind(ctx)
+	more, err := c.proposeEveryKind(ctx)
 	return steps + more, err
 }
 
-func (c *users) write(ctx context.Context, by, count int) error {
+func (c *workload) write(ctx context.Context, via, count int) error {
 	return ensemble.Until(ctx, "write", func(ctx context.Context) error {
 		for range count {
 			c.puts++
-			if _, err := c.Members[by].Client.Put(ctx, fmt.Sprint("key ", c.puts%100), fmt.Sprint("value ", c.puts)); err != nil {
-				return fmt.Errorf("by %s: %w", c.Members[by].Name, err)
+			if _, err := c.Members[via].Client.Put(ctx, fmt.Sprint("key ", c.puts%100), fmt.Sprint("value ", c.puts)); err != nil {
+				return fmt.Errorf("via %s: %w", c.Members[via].Name, err)
 			}
 		}
 		return nil
 	})
 }
 
-// use writes, reads and lends by every member.
-func (c *users) use(ctx context.Context) error {
+// exercise writes, reads, and grants and renews leases through every member.
+func (c *workload) exercise(ctx context.Context) error {
 	for i := range c.Members {
 		if err := c.write(ctx, i, 100); err != nil {
 			return err
@@ -80,18 +80,18 @@ func (c *users) use(ctx context.Context) error {
 		if err != nil || len(read.Kvs) != 1 || string(read.Kvs[0].Value) != fmt.Sprint(c.puts) {
 			return fmt.Errorf("%s reads %v: %w", c.Members[i].Name, read, err)
 		}
-		lent, err := c.Members[i].Client.Grant(ctx, 100)
+		granted, err := c.Members[i].Client.Grant(ctx, 100)
 		if err != nil {
 			return err
 		}
 		for j := range c.Members {
-			renewed, err := c.Members[j].Client.KeepAliveOnce(ctx, lent.ID)
+			renewed, err := c.Members[j].Client.KeepAliveOnce(ctx, granted.ID)
 			if err != nil || renewed.TTL != 100 {
-				return fmt.Errorf("%s renews what %s lent: %v: %w", c.Members[j].Name, c.Members[i].Name, renewed, err)
+				return fmt.Errorf("keep-alive via %s of a lease granted via %s: %v: %w", c.Members[j].Name, c.Members[i].Name, renewed, err)
 			}
-			seen, err := c.Members[j].Client.TimeToLive(ctx, lent.ID, clientv3.WithAttachedKeys())
+			seen, err := c.Members[j].Client.TimeToLive(ctx, granted.ID, clientv3.WithAttachedKeys())
 			if err != nil || seen.GrantedTTL != 100 || seen.TTL < 90 {
-				return fmt.Errorf("%s looks at what %s lent: %v: %w", c.Members[j].Name, c.Members[i].Name, seen, err)
+				return fmt.Errorf("TimeToLive via %s of a lease granted via %s: %v: %w", c.Members[j].Name, c.Members[i].Name, seen, err)
 			}
 		}
 	}

@@ -21,10 +21,10 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// Run compares the peers' ports of both servers, and lets them be members of one cluster.
+// Run compares the peer ports of both servers, and runs them in mixed clusters.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
 	var mu sync.Mutex
-	note := func(count int, found ...string) {
+	record := func(count int, found ...string) {
 		mu.Lock()
 		defer mu.Unlock()
 		passed += count
@@ -33,18 +33,18 @@ func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, 
 	var all sync.WaitGroup
 	all.Go(func() {
 		same, found := endpoints(ctx, binaries, root)
-		note(same, found...)
+		record(same, found...)
 	})
 	for _, kinds := range []string{"eed", "edd"} {
 		all.Go(func() {
 			dir := filepath.Join(root, kinds)
-			steps, err := together(ctx, binaries, kinds, dir)
-			note(steps)
+			steps, err := runMixedCluster(ctx, binaries, kinds, dir)
+			record(steps)
 			if err == nil {
 				err = os.RemoveAll(dir)
 			}
 			if err != nil {
-				note(0, fmt.Sprintf("a cluster of %s: %v", kinds, err))
+				record(0, fmt.Sprintf("cluster %s: %v", kinds, err))
 			}
 		})
 	}
@@ -88,7 +88,7 @@ func endpoints(ctx context.Context, binaries pair.Binaries, root string) (passed
 		return fail(err)
 	}
 	all := requests(cluster, strconv.FormatUint(id, 16), id)
-	theirs, ours := answers(servers.Etcd.PeerAddr(), all, len(all)), answers(servers.Detcd.PeerAddr(), all, 1)
+	theirs, ours := sendAll(servers.Etcd.PeerAddr(), all, len(all)), sendAll(servers.Detcd.PeerAddr(), all, 1)
 	for i, request := range all {
 		if etcd, detcd := <-theirs[i], <-ours[i]; etcd == detcd {
 			passed++
@@ -99,24 +99,25 @@ func endpoints(ctx context.Context, binaries pair.Binaries, root string) (passed
 	return passed, differences
 }
 
-// answers asks for everything at once, since etcd may take five seconds to end a connection, but sends no more than so many snapshots at a time.
-func answers(address string, all []asked, snapshots int) []chan string {
-	said := make([]chan string, len(all))
-	sending := make(chan struct{}, snapshots)
+// sendAll sends all requests concurrently, because etcd may take five seconds to close a connection. At most
+// maxSnapshots snapshot requests are in flight.
+func sendAll(address string, all []peerRequest, maxSnapshots int) []chan string {
+	responses := make([]chan string, len(all))
+	sending := make(chan struct{}, maxSnapshots)
 	for i, request := range all {
-		said[i] = make(chan string, 1)
+		responses[i] = make(chan string, 1)
 		go func() {
 			if strings.HasPrefix(request.line, "POST /raft/snapshot") {
 				sending <- struct{}{}
 				defer func() { <-sending }()
 			}
-			said[i] <- answer(address, request)
+			responses[i] <- send(address, request)
 		}()
 	}
-	return said
+	return responses
 }
 
-// identity asks a member who it is.
+// identity returns a member's cluster ID and member ID.
 func identity(address string) (cluster string, id uint64, err error) {
 	response, err := http.Get("http://" + address + "/members")
 	if err != nil {

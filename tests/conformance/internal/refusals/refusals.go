@@ -1,4 +1,4 @@
-// Package refusals has both servers answer with each error that there is about users, roles and tokens.
+// Package refusals triggers every error about users, roles and tokens on both servers.
 package refusals
 
 import (
@@ -14,16 +14,16 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// step is a request, and the row that answers it; none if it succeeds.
+// step is a request and the name of the row with its expected error. The name is empty if the request succeeds.
 type step struct {
-	refused string
+	wantErr string
 	kind    script.Kind
 	token   string
 	request proto.Message
 }
 
-// story is what happens on one pair of servers.
-type story struct {
+// scenario is a sequence of steps on one pair of servers.
+type scenario struct {
 	setting script.Setting
 	steps   []step
 }
@@ -31,16 +31,16 @@ type story struct {
 const user = "alice"
 
 var (
-	enable   = &pb.AuthEnableRequest{}
-	login    = &pb.AuthenticateRequest{Name: user, Password: "a"}
-	put      = &pb.PutRequest{Key: []byte("b")}
-	watching = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("b")}}}
-	asRoot   = &pb.AuthenticateRequest{Name: script.Root, Password: "r"}
-	asKeeper = &pb.AuthenticateRequest{Name: script.Keeper, Password: script.KeeperPassword}
+	enable      = &pb.AuthEnableRequest{}
+	login       = &pb.AuthenticateRequest{Name: user, Password: "a"}
+	put         = &pb.PutRequest{Key: []byte("b")}
+	watchCreate = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("b")}}}
+	asRoot      = &pb.AuthenticateRequest{Name: script.Root, Password: "r"}
+	asKeeper    = &pb.AuthenticateRequest{Name: script.Keeper, Password: script.KeeperPassword}
 )
 
-// founding makes users, lets one of them have the key a, and asks for authentication.
-var founding = []step{
+// enableAuthSteps create the users, grant the root role to two of them, and enable authentication.
+var enableAuthSteps = []step{
 	{"", "Auth/UserAdd", "", &pb.AuthUserAddRequest{Name: script.Root, Password: "r"}},
 	{"", "Auth/UserAdd", "", &pb.AuthUserAddRequest{Name: script.Keeper, Password: script.KeeperPassword}},
 	{"", "Auth/UserAdd", "", &pb.AuthUserAddRequest{Name: user, Password: "a"}},
@@ -49,7 +49,7 @@ var founding = []step{
 	{"", "Auth/AuthEnable", "", enable},
 }
 
-var stories = []story{
+var scenarios = []scenario{
 	{script.Users, []step{
 		{"AuthNotEnabled", "Auth/Authenticate", "", login},
 		{"RootUserNotExist", "Auth/AuthEnable", "", enable},
@@ -67,7 +67,7 @@ var stories = []story{
 		{"PermissionNotGranted", "Auth/RoleRevokePermission", "", &pb.AuthRoleRevokePermissionRequest{Role: "readers", Key: []byte("a")}},
 		{"RoleNotGranted", "Auth/UserRevokeRole", "", &pb.AuthUserRevokeRoleRequest{Name: script.Root, Role: "readers"}},
 	}},
-	{script.Users, append(founding[:len(founding):len(founding)], []step{
+	{script.Users, append(enableAuthSteps[:len(enableAuthSteps):len(enableAuthSteps)], []step{
 		{"AuthFailed", "Auth/Authenticate", "", &pb.AuthenticateRequest{Name: user, Password: "b"}},
 		{"AuthFailed", "Auth/Authenticate", "", &pb.AuthenticateRequest{Name: "nobody", Password: "a"}},
 		{"", "Auth/Authenticate", "", login},
@@ -78,39 +78,39 @@ var stories = []story{
 		{"UserEmpty", script.Put, "", put},
 		{"InvalidAuthToken", script.Put, "=nonsense", put},
 		{"InvalidAuthMgmt", "Auth/UserDelete", script.Root, &pb.AuthUserDeleteRequest{Name: script.Root}},
-		{"watch: PermissionDenied", script.Watch, user, watching},
-		{"watch: UserEmpty", script.Watch, "", watching},
-		{"watch: InvalidAuthToken", script.Watch, "=nonsense", watching},
+		{"watch: PermissionDenied", script.Watch, user, watchCreate},
+		{"watch: UserEmpty", script.Watch, "", watchCreate},
+		{"watch: InvalidAuthToken", script.Watch, "=nonsense", watchCreate},
 	}...)},
-	{script.UsersSigned, append(founding[:len(founding):len(founding)], []step{
+	{script.UsersSigned, append(enableAuthSteps[:len(enableAuthSteps):len(enableAuthSteps)], []step{
 		{"", "Auth/Authenticate", "", login},
 		{"", "Auth/Authenticate", "", asKeeper},
 		{"PermissionDenied", script.Put, user, put},
 		{"", "Auth/RoleAdd", script.Keeper, &pb.AuthRoleAddRequest{Name: "more"}},
 		{"AuthOldRevision", script.Put, user, put},
-		{"watch: AuthOldRevision", script.Watch, user, watching},
+		{"watch: AuthOldRevision", script.Watch, user, watchCreate},
 		{"InvalidAuthToken", script.Put, "=nonsense", put},
 	}...)},
-	{script.UsersChecked, append(founding[:len(founding):len(founding)], []step{
+	{script.UsersChecked, append(enableAuthSteps[:len(enableAuthSteps):len(enableAuthSteps)], []step{
 		{"VerifyOnly", "Auth/Authenticate", "", login},
 	}...)},
 }
 
-// Run tells all stories. It fails, too, if a row has no case.
+// Run runs all scenarios. It also fails if a row has no test case.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	if err := missing(); err != nil {
+	if err := checkCoverage(); err != nil {
 		return 0, []string{err.Error()}
 	}
-	for _, story := range stories {
-		p, err := pair.StartIn(binaries, root, story.setting)
+	for _, scenario := range scenarios {
+		p, err := pair.StartIn(binaries, root, scenario.setting)
 		if err != nil {
 			return passed, append(differences, err.Error())
 		}
-		for _, step := range story.steps {
+		for _, step := range scenario.steps {
 			op := script.Op{Kind: step.kind, Via: script.Stub, As: script.As{Token: step.token}, Request: step.request}
 			verdict := p.Do(ctx, op)
-			if why := step.judge(verdict); why != "" {
-				differences = append(differences, fmt.Sprintf("%v\n%s", op, why))
+			if problem := step.check(verdict); problem != "" {
+				differences = append(differences, fmt.Sprintf("%v\n%s", op, problem))
 			} else {
 				passed++
 			}
@@ -120,26 +120,27 @@ func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, 
 	return passed, differences
 }
 
-// judge says what is wrong: a difference, or another answer than the row's by both.
-func (s step) judge(verdict compare.Verdict) string {
+// check describes a difference between the servers, or a shared response that does not match the row. It returns "" if
+// the step passed.
+func (s step) check(verdict compare.Verdict) string {
 	if verdict.Differs() {
 		return verdict.Why
 	}
-	var wanted row
+	var want row
 	for _, row := range rows {
-		if row.name == s.refused {
-			wanted = row
+		if row.name == s.wantErr {
+			want = row
 		}
 	}
-	said := verdict.Answer
-	text := said.Text
-	for _, response := range said.Responses {
+	result := verdict.Answer
+	text := result.Text
+	for _, response := range result.Responses {
 		if watched, ok := response.(*pb.WatchResponse); ok && watched.CancelReason != "" {
 			text = watched.CancelReason
 		}
 	}
-	if said.Code != wanted.code || text != wanted.text {
-		return fmt.Sprintf("both answer %v %q, not %v %q", said.Code, text, wanted.code, wanted.text)
+	if result.Code != want.code || text != want.text {
+		return fmt.Sprintf("both returned %v %q, want %v %q", result.Code, text, want.code, want.text)
 	}
 	return ""
 }

@@ -2,18 +2,18 @@ package refusals
 
 import "testing"
 
-func TestEveryRowHasACase(t *testing.T) {
-	if err := missing(); err != nil {
+func TestEveryAuthErrorHasACase(t *testing.T) {
+	if err := checkCoverage(); err != nil {
 		t.Fatal(err)
 	}
 	all := rows
 	defer func() { rows = all }()
 	rows = append(all[:len(all):len(all)], row{name: "something new"})
-	if missing() == nil {
-		t.Error("a row without a case is not missed")
+	if checkCoverage() == nil {
+		t.Error("a row without a case was not reported")
 	}
 	rows = all[1:]
-	if missing() == nil {
-		t.Error("a case without a row is not seen")
+	if checkCoverage() == nil {
+		t.Error("a case without a row was not reported")
 	}
 }

@@ -6,14 +6,14 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// row is an error that clients can be answered with where there are users, roles and tokens.
+// row is an error about users, roles or tokens that clients can receive.
 type row struct {
 	name string
 	code codes.Code
 	text string
 }
 
-// rows are all of them: those of etcd's table, then those that it answers without one, then the reasons why a watcher is refused.
+// rows lists them all: those in etcd's error table, those that etcd returns unmapped, and the watch cancel reasons.
 var rows = []row{
 	{"RootUserNotExist", codes.FailedPrecondition, "etcdserver: root user does not exist"},
 	{"RootRoleNotExist", codes.FailedPrecondition, "etcdserver: root user does not have root role"},
@@ -41,28 +41,28 @@ var rows = []row{
 	{"watch: UserEmpty", codes.OK, "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"},
 }
 
-// never are rows that no request leads to, and why.
-var never = map[string]string{
-	"failed to assign": "etcd answers it to a request for a token that has no place in the log, and each has one",
+// unreachable lists the rows that no request can trigger, with the reason.
+var unreachable = map[string]string{
+	"failed to assign": "etcd returns it for a token request without a Raft index, and every request has one",
 }
 
-// missing says which row has no case.
-func missing() error {
+// checkCoverage returns an error if a row has no test case, or a test case has no row.
+func checkCoverage() error {
 	known := map[string]bool{}
-	for _, story := range stories {
-		for _, step := range story.steps {
-			known[step.refused] = true
+	for _, scenario := range scenarios {
+		for _, step := range scenario.steps {
+			known[step.wantErr] = true
 		}
 	}
 	for _, row := range rows {
-		if known[row.name] == (never[row.name] != "") {
+		if known[row.name] == (unreachable[row.name] != "") {
 			return fmt.Errorf("%s must have a case, or a reason why there is none", row.name)
 		}
 		delete(known, row.name)
 	}
 	delete(known, "")
 	if len(known) > 0 {
-		return fmt.Errorf("cases of no row: %v", known)
+		return fmt.Errorf("cases without a row: %v", known)
 	}
 	return nil
 }

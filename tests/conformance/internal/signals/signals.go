@@ -1,4 +1,4 @@
-// Package signals sends every signal to both servers and compares who lives on, and how the others end.
+// Package signals sends every signal to both servers and compares whether they keep running or how they exit.
 package signals
 
 import (
@@ -19,21 +19,21 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// ending are signals that etcd ends with, each in its way. It lives on with all others.
-var ending = []syscall.Signal{syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM, syscall.SIGQUIT, syscall.SIGABRT}
+// terminating are the signals that terminate etcd, each with its own exit status. It survives all others.
+var terminating = []syscall.Signal{syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM, syscall.SIGQUIT, syscall.SIGABRT}
 
-// left out: nobody can take the first two otherwise, and the others tell of a fault of the process itself.
-var unsent = map[syscall.Signal]bool{
+// skipped are not sent: the first two cannot be caught, and the others indicate a fault in the process itself.
+var skipped = map[syscall.Signal]bool{
 	syscall.SIGKILL: true, syscall.SIGSTOP: true,
 	syscall.SIGILL: true, syscall.SIGTRAP: true, syscall.SIGBUS: true, syscall.SIGFPE: true, syscall.SIGSEGV: true, syscall.SIGSYS: true, syscall.SIGSTKFLT: true,
-	32: true, 33: true, 34: true, // those of the C library
+	32: true, 33: true, 34: true, // reserved by libc
 }
 
-const last = syscall.Signal(64)
+const maxSignal = syscall.Signal(64)
 
-// Run returns how many signals did the same to both, and the others.
+// Run returns the number of signals with the same outcome on both servers, and the differences.
 func Run(_ context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	// Who was started without a terminal may ignore it, and with it all that it starts.
+	// A process started without a terminal may ignore SIGHUP, and its children would inherit that.
 	hangups := make(chan os.Signal, 1)
 	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
@@ -43,18 +43,18 @@ func Run(_ context.Context, binaries pair.Binaries, root string) (passed int, di
 	}
 	defer os.RemoveAll(dir)
 	names := []string{"etcd", "detcd"}
-	told := make([]map[syscall.Signal]string, len(names))
+	outcomes := make([]map[syscall.Signal]string, len(names))
 	errs := make([]error, len(names))
-	var both sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, binary := range []string{binaries.Etcd, binaries.Detcd} {
-		both.Go(func() { told[i], errs[i] = all(process.New(names[i], binary, filepath.Join(dir, names[i]))) })
+		wg.Go(func() { outcomes[i], errs[i] = sendAll(process.New(names[i], binary, filepath.Join(dir, names[i]))) })
 	}
-	both.Wait()
+	wg.Wait()
 	if err := errors.Join(errs...); err != nil {
 		return 0, []string{err.Error()}
 	}
-	for sent := syscall.Signal(1); sent <= last; sent++ {
-		if theirs, ours := told[0][sent], told[1][sent]; theirs != ours && !isDefault(sent, theirs, ours) {
+	for sent := syscall.Signal(1); sent <= maxSignal; sent++ {
+		if theirs, ours := outcomes[0][sent], outcomes[1][sent]; theirs != ours && !isKnownDifference(sent, theirs, ours) {
 			differences = append(differences, fmt.Sprintf("signal %d %s: etcd %s, detcd %s", sent, unix.SignalName(sent), theirs, ours))
 		} else if theirs != "" {
 			passed++
@@ -63,21 +63,23 @@ func Run(_ context.Context, binaries pair.Binaries, root string) (passed int, di
 	return passed, differences
 }
 
-// OnPurpose is the row of docs/reference/compatibility.md that isDefault stands for.
-const OnPurpose = "signals"
+// KnownDifference names the row of docs/reference/compatibility.md that isKnownDifference implements.
+const KnownDifference = "signals"
 
-// isDefault holds for signals that ask for a look at the process: etcd prints stacks and ends with 2, detcd leaves it to the system.
-func isDefault(sent syscall.Signal, etcd, detcd string) bool {
-	isAsked := sent == syscall.SIGQUIT || sent == syscall.SIGABRT
-	return isAsked && etcd == "ends with exit status 2" && strings.HasPrefix(detcd, "ends with signal: "+sent.String())
+// isKnownDifference matches the signals that request a dump: etcd prints its stacks and exits with status 2, while
+// detcd keeps the default action.
+func isKnownDifference(sent syscall.Signal, etcd, detcd string) bool {
+	requestsDump := sent == syscall.SIGQUIT || sent == syscall.SIGABRT
+	return requestsDump && etcd == "exits with exit status 2" && strings.HasPrefix(detcd, "exits with signal: "+sent.String())
 }
 
-// all says of each signal what it did to the member. Some make it pause, as a shell does with Ctrl-Z: it is told to go on.
-func all(m *process.Member) (map[syscall.Signal]string, error) {
+// sendAll returns the outcome of each signal. Some signals suspend the process, like Ctrl-Z in a shell, so each is
+// followed by SIGCONT.
+func sendAll(m *process.Member) (map[syscall.Signal]string, error) {
 	defer m.Kill()
-	told := map[syscall.Signal]string{}
-	for signal := syscall.Signal(1); signal <= last; signal++ {
-		if unsent[signal] {
+	outcomes := map[syscall.Signal]string{}
+	for signal := syscall.Signal(1); signal <= maxSignal; signal++ {
+		if skipped[signal] {
 			continue
 		}
 		if !m.Running() {
@@ -88,34 +90,35 @@ func all(m *process.Member) (map[syscall.Signal]string, error) {
 		if err := m.Signal(signal); err != nil {
 			return nil, err
 		}
-		_ = m.Signal(syscall.SIGCONT) // it may have ended
-		told[signal] = after(m, signal)
+		_ = m.Signal(syscall.SIGCONT) // it may have exited
+		outcomes[signal] = outcomeAfter(m, signal)
 	}
-	return told, nil
+	return outcomes, nil
 }
 
-// after waits for the end where there is to be one. Elsewhere an answer shows that there was none yet; a late one shows with the next signal.
-func after(m *process.Member, signal syscall.Signal) string {
-	for _, one := range ending {
-		if one == signal {
-			how, err := m.Ended()
+// outcomeAfter waits for the exit if the signal should terminate the member. Otherwise a response shows that it is
+// still running; a late exit is detected with the next signal.
+func outcomeAfter(m *process.Member, signal syscall.Signal) string {
+	for _, candidate := range terminating {
+		if candidate == signal {
+			status, err := m.Ended()
 			if err != nil {
 				m.Kill()
 				return err.Error()
 			}
-			return "ends with " + how
+			return "exits with " + status
 		}
 	}
-	time.Sleep(settle)
+	time.Sleep(exitDelay)
 	if _, _, err := m.Get("/health"); err == nil {
-		return "lives on"
+		return "keeps running"
 	}
-	how, err := m.Ended()
+	status, err := m.Ended()
 	if err != nil {
-		return "does not answer"
+		return "does not respond"
 	}
-	return "ends with " + how
+	return "exits with " + status
 }
 
-// settle is more than a process takes to end by a signal that it does not know.
-const settle = 20 * time.Millisecond
+// exitDelay is longer than a process takes to die from an unhandled signal.
+const exitDelay = 20 * time.Millisecond

@@ -8,19 +8,19 @@ import (
 	"testing"
 )
 
-func TestOnlyTheDocumentedDifferenceIsLeftOut(t *testing.T) {
+func TestOnlyDocumentedSignalDifferenceIsAllowed(t *testing.T) {
 	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
-	if !strings.Contains(string(text), "`"+OnPurpose+"`") {
-		t.Errorf("docs/reference/compatibility.md does not list `%s`", OnPurpose)
+	if !strings.Contains(string(text), "`"+KnownDifference+"`") {
+		t.Errorf("docs/reference/compatibility.md does not list `%s`", KnownDifference)
 	}
-	const stacks = "ends with exit status 2"
-	if !isDefault(syscall.SIGQUIT, stacks, "ends with signal: quit (core dumped)") {
-		t.Error("a core file instead of stacks was a difference")
+	const stacks = "exits with exit status 2"
+	if !isKnownDifference(syscall.SIGQUIT, stacks, "exits with signal: quit (core dumped)") {
+		t.Error("a core dump instead of a stack dump was reported as a difference")
 	}
-	if isDefault(syscall.SIGQUIT, stacks, "lives on") || isDefault(syscall.SIGUSR1, stacks, "ends with signal: user defined signal 1") {
-		t.Error("another end, or one by another signal, was none")
+	if isKnownDifference(syscall.SIGQUIT, stacks, "keeps running") || isKnownDifference(syscall.SIGUSR1, stacks, "exits with signal: user defined signal 1") {
+		t.Error("another outcome or signal was accepted as the known difference")
 	}
 }

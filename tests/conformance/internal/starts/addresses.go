@@ -10,7 +10,7 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// addresses are hosts to listen on, for clients and for members.
+// addresses are attempts with different hosts in the client and peer listen URLs.
 var addresses = []attempt{
 	listening("0.0.0.0"), listening("[::]"), listening("localhost"), listening("127.0.0.1"), listening(""), listening("vm.invalid"),
 }
@@ -18,22 +18,22 @@ var addresses = []attempt{
 func listening(host string) attempt {
 	return attempt{
 		name: fmt.Sprintf("listening on %q", host),
-		words: func(_ *process.Member, usual []string) ([]string, error) {
-			words := make([]string, len(usual))
-			for i, word := range usual {
-				if i > 0 && strings.HasPrefix(usual[i-1], "--listen-") {
-					word = strings.Replace(word, "127.0.0.1", host, 1)
+		args: func(_ *process.Member, defaults []string) ([]string, error) {
+			out := make([]string, len(defaults))
+			for i, arg := range defaults {
+				if i > 0 && strings.HasPrefix(defaults[i-1], "--listen-") {
+					arg = strings.Replace(arg, "127.0.0.1", host, 1)
 				}
-				words[i] = word
+				out[i] = arg
 			}
-			return words, nil
+			return out, nil
 		},
-		tell: reached,
+		describe: reachability,
 	}
 }
 
-// reached says over which families a member is reached.
-func reached(ctx context.Context, m *process.Member) (string, error) {
+// reachability reports whether the member's ports accept IPv4 and IPv6 connections.
+func reachability(ctx context.Context, m *process.Member) (string, error) {
 	var out strings.Builder
 	dialer := net.Dialer{Timeout: 5 * time.Second}
 	for _, address := range []string{m.Addr(), m.PeerAddr()} {

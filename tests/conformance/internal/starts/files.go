@@ -17,10 +17,10 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// settings are what a file must say for a member that can be reached.
+// settings are the values that a configuration file needs for the member to be reachable.
 type settings struct{ data, client, peer string }
 
-// sample is a configuration file like the one that etcd's users begin with: every section, comments, and much that is not used.
+// sample is like etcd's sample configuration file: every section, comments, and many unused keys.
 func sample(s settings) string {
 	return fmt.Sprintf(`# A member of one.
 
@@ -87,117 +87,117 @@ tls-max-version: 'TLS1.3'
 `, s.data, s.peer, s.client, process.PeerURL, process.ClientURL, process.MemberName, process.PeerURL)
 }
 
-// short is as little as a member needs.
-func short(s settings) string {
+// minimal is the smallest working configuration file.
+func minimal(s settings) string {
 	return fmt.Sprintf("name: conformance\ndata-dir: %s\nlisten-peer-urls: http://%s\nlisten-client-urls: http://%s\n"+
 		"initial-advertise-peer-urls: %s\nadvertise-client-urls: %s\ninitial-cluster: %s=%s\n",
 		s.data, s.peer, s.client, process.PeerURL, process.ClientURL, process.MemberName, process.PeerURL)
 }
 
-// saved is the sample as an editor on some machine saves it.
-func saved(how string, change func(text string) []byte) attempt {
-	return attempt{name: "a configuration file " + how, tell: made, file: func(s settings) []byte { return change(sample(s)) }}
+// reformatted is the sample as some editor or platform would save it.
+func reformatted(variant string, change func(text string) []byte) attempt {
+	return attempt{name: "a configuration file " + variant, describe: effectiveConfig, file: func(s settings) []byte { return change(sample(s)) }}
 }
 
-// with is the short file and some lines more, which may say things again.
-func with(lines string) attempt {
-	return attempt{name: fmt.Sprintf("a configuration file with %q", lines), tell: made, file: func(s settings) []byte {
-		return []byte(short(s) + lines)
+// withLines is the minimal file plus extra lines, which may repeat keys.
+func withLines(lines string) attempt {
+	return attempt{name: fmt.Sprintf("a configuration file with %q", lines), describe: effectiveConfig, file: func(s settings) []byte {
+		return []byte(minimal(s) + lines)
 	}}
 }
 
-// nothing is such a line that sets something to an empty text.
-func nothing(line string) attempt {
-	one := with(line)
-	one.isEmpty = true
-	return one
+// withEmptyValue is withLines for a line that sets a key to an empty string.
+func withEmptyValue(line string) attempt {
+	a := withLines(line)
+	a.isEmpty = true
+	return a
 }
 
-// loose marks what has only one meaning, and is refused by etcd all the same.
-func loose(one attempt) attempt {
-	one.isLoose = true
-	return one
+// lenient marks input that is unambiguous, but that etcd rejects anyway.
+func lenient(a attempt) attempt {
+	a.isLenient = true
+	return a
 }
 
 var lineBegin = regexp.MustCompile(`(?m)^[a-z-]+:`)
 
 var files = []attempt{
-	saved("as it is", func(text string) []byte { return []byte(text) }),
-	saved("with a byte order mark", func(text string) []byte { return []byte("\ufeff" + text) }),
-	saved("in UTF-16, low byte first", func(text string) []byte { return wide(binary.LittleEndian, text) }),
-	saved("in UTF-16, high byte first", func(text string) []byte { return wide(binary.BigEndian, text) }),
-	saved("in UTF-16 without a mark", func(text string) []byte { return wide(binary.LittleEndian, text)[2:] }),
-	saved("in Latin-1", func(text string) []byte { return []byte(strings.Replace(text, "Human-readable", "Lesbar f\xfcr", 1)) }),
-	saved("with line ends of Windows", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\r\n")) }),
-	saved("with line ends of old Macs", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\r")) }),
-	saved("with a mark and line ends of Windows", func(text string) []byte {
+	reformatted("unchanged", func(text string) []byte { return []byte(text) }),
+	reformatted("with a byte order mark", func(text string) []byte { return []byte("\ufeff" + text) }),
+	reformatted("in UTF-16LE", func(text string) []byte { return encodeUTF16(binary.LittleEndian, text) }),
+	reformatted("in UTF-16BE", func(text string) []byte { return encodeUTF16(binary.BigEndian, text) }),
+	reformatted("in UTF-16 without a byte order mark", func(text string) []byte { return encodeUTF16(binary.LittleEndian, text)[2:] }),
+	reformatted("in Latin-1", func(text string) []byte { return []byte(strings.Replace(text, "Human-readable", "Lesbar f\xfcr", 1)) }),
+	reformatted("with CRLF line endings", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\r\n")) }),
+	reformatted("with CR line endings", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\r")) }),
+	reformatted("with a byte order mark and CRLF line endings", func(text string) []byte {
 		return []byte("\ufeff" + strings.ReplaceAll(text, "\n", "\r\n"))
 	}),
-	saved("with keys in capitals", func(text string) []byte {
+	reformatted("with uppercase keys", func(text string) []byte {
 		return lineBegin.ReplaceAllFunc([]byte(text), bytes.ToUpper)
 	}),
-	saved("with keys that begin with a capital", func(text string) []byte {
+	reformatted("with capitalized keys", func(text string) []byte {
 		return lineBegin.ReplaceAllFunc([]byte(text), bytes.Title) //nolint:staticcheck // ASCII
 	}),
-	saved("with empty lines between all", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\n\n")) }),
-	saved("with blanks behind all lines", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "  \n")) }),
-	loose(saved("with tabs behind all lines", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\t\n")) })),
-	saved("without its last line end", func(text string) []byte { return []byte(strings.TrimRight(text, "\n")) }),
-	saved("with a line for documents before it", func(text string) []byte { return []byte("---\n" + text) }),
-	saved("with a line for documents behind it", func(text string) []byte { return []byte(text + "---\n") }),
-	saved("with an end of the document", func(text string) []byte { return []byte(text + "...\n") }),
-	saved("with a second document", func(text string) []byte { return []byte(text + "---\nname: other\nquota-backend-bytes: 5\n") }),
-	saved("with a second document that is none", func(text string) []byte { return []byte(text + "---\n{{ nothing\n") }),
-	saved("with a directive", func(text string) []byte { return []byte("%YAML 1.1\n---\n" + text) }),
-	with("quota-backend-bytes: 8.589934592e+09\n"),
-	with("quota-backend-bytes: 8589934592.0\n"),
-	with("quota-backend-bytes: 8589934592.5\n"),
-	with("quota-backend-bytes: \"8589934592\"\n"),
-	with("quota-backend-bytes: 8_589_934_592\n"),
-	with("quota-backend-bytes: 0x200000000\n"),
-	with("quota-backend-bytes: 1e+07\n"),
-	with("quota-backend-bytes: 1e7\n"),
-	with("quota-backend-bytes: 1e30\n"),
-	with("quota-backend-bytes: -1\n"),
-	with("quota-backend-bytes: 8GB\n"),
-	with("quota-backend-bytes: true\n"),
-	with("quota-backend-bytes:\n"),
-	with("quota-backend-bytes: ~\n"),
-	with("quota-backend-bytes: null\n"),
-	with("quota-backend-bytes: 5000000\nquota-backend-bytes: 6000000\n"),
-	with("Quota-Backend-Bytes: 5000000\n"),
-	with("snapshot-count: 1e+04\n"),
-	with("snapshot-count: 1e-04\n"),
-	with("max-request-bytes: 1.048576e+07\n"),
-	with("watch-progress-notify-interval: 6e+11\n"),
-	with("watch-progress-notify-interval: 10m\n"),
-	with("strict-reconfig-check: \"true\"\n"),
-	with("strict-reconfig-check: yes\n"),
-	with("strict-reconfig-check: on\n"),
-	with("strict-reconfig-check: True\n"),
-	with("strict-reconfig-check: 1\n"),
-	loose(with("initial-cluster-token: 123\n")),
-	loose(with("auto-compaction-retention: 1\n")),
-	with("auto-compaction-retention: 1.5\n"),
-	with("auto-compaction-retention: 1h\n"),
-	with("log-outputs: stderr\n"),
-	with("log-outputs: []\n"),
-	with("log-level: warning\n"),
-	with("client-transport-security: {}\n"),
-	with("client-transport-security:\n"),
-	with("peer-transport-security: {}\n"),
-	with("unknown-key: 5\n"),
-	with("data_dir: x\n"),
-	with("- a list\n"),
-	with("\tname: x\n"),
-	with("{{ .Values.more }}\n"),
+	reformatted("with a blank line after every line", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\n\n")) }),
+	reformatted("with trailing spaces", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "  \n")) }),
+	lenient(reformatted("with trailing tabs", func(text string) []byte { return []byte(strings.ReplaceAll(text, "\n", "\t\n")) })),
+	reformatted("without a final newline", func(text string) []byte { return []byte(strings.TrimRight(text, "\n")) }),
+	reformatted("with a leading document marker", func(text string) []byte { return []byte("---\n" + text) }),
+	reformatted("with a trailing document marker", func(text string) []byte { return []byte(text + "---\n") }),
+	reformatted("with a document end marker", func(text string) []byte { return []byte(text + "...\n") }),
+	reformatted("with a second document", func(text string) []byte { return []byte(text + "---\nname: other\nquota-backend-bytes: 5\n") }),
+	reformatted("with a malformed second document", func(text string) []byte { return []byte(text + "---\n{{ nothing\n") }),
+	reformatted("with a directive", func(text string) []byte { return []byte("%YAML 1.1\n---\n" + text) }),
+	withLines("quota-backend-bytes: 8.589934592e+09\n"),
+	withLines("quota-backend-bytes: 8589934592.0\n"),
+	withLines("quota-backend-bytes: 8589934592.5\n"),
+	withLines("quota-backend-bytes: \"8589934592\"\n"),
+	withLines("quota-backend-bytes: 8_589_934_592\n"),
+	withLines("quota-backend-bytes: 0x200000000\n"),
+	withLines("quota-backend-bytes: 1e+07\n"),
+	withLines("quota-backend-bytes: 1e7\n"),
+	withLines("quota-backend-bytes: 1e30\n"),
+	withLines("quota-backend-bytes: -1\n"),
+	withLines("quota-backend-bytes: 8GB\n"),
+	withLines("quota-backend-bytes: true\n"),
+	withLines("quota-backend-bytes:\n"),
+	withLines("quota-backend-bytes: ~\n"),
+	withLines("quota-backend-bytes: null\n"),
+	withLines("quota-backend-bytes: 5000000\nquota-backend-bytes: 6000000\n"),
+	withLines("Quota-Backend-Bytes: 5000000\n"),
+	withLines("snapshot-count: 1e+04\n"),
+	withLines("snapshot-count: 1e-04\n"),
+	withLines("max-request-bytes: 1.048576e+07\n"),
+	withLines("watch-progress-notify-interval: 6e+11\n"),
+	withLines("watch-progress-notify-interval: 10m\n"),
+	withLines("strict-reconfig-check: \"true\"\n"),
+	withLines("strict-reconfig-check: yes\n"),
+	withLines("strict-reconfig-check: on\n"),
+	withLines("strict-reconfig-check: True\n"),
+	withLines("strict-reconfig-check: 1\n"),
+	lenient(withLines("initial-cluster-token: 123\n")),
+	lenient(withLines("auto-compaction-retention: 1\n")),
+	withLines("auto-compaction-retention: 1.5\n"),
+	withLines("auto-compaction-retention: 1h\n"),
+	withLines("log-outputs: stderr\n"),
+	withLines("log-outputs: []\n"),
+	withLines("log-level: warning\n"),
+	withLines("client-transport-security: {}\n"),
+	withLines("client-transport-security:\n"),
+	withLines("peer-transport-security: {}\n"),
+	withLines("unknown-key: 5\n"),
+	withLines("data_dir: x\n"),
+	withLines("- a list\n"),
+	withLines("\tname: x\n"),
+	withLines("{{ .Values.more }}\n"),
 	{name: "a configuration file that is a number", file: func(settings) []byte { return []byte("7\n") }},
-	nothing("log-outputs: ['']\n"),
-	nothing("client-transport-security: ''\n"),
-	nothing("peer-transport-security:\n"),
+	withEmptyValue("log-outputs: ['']\n"),
+	withEmptyValue("client-transport-security: ''\n"),
+	withEmptyValue("peer-transport-security:\n"),
 }
 
-func wide(order binary.AppendByteOrder, text string) []byte {
+func encodeUTF16(order binary.AppendByteOrder, text string) []byte {
 	out := order.AppendUint16(nil, 0xfeff)
 	for _, unit := range utf16.Encode([]rune(text)) {
 		out = order.AppendUint16(out, unit)
@@ -205,34 +205,34 @@ func wide(order binary.AppendByteOrder, text string) []byte {
 	return out
 }
 
-// emptyKeys has each flag's name as a key with nothing behind it, and with an empty text.
+// emptyKeys uses each flag name as a configuration key, with an empty string and with no value.
 func emptyKeys(names []string) []attempt {
 	var all []attempt
 	for _, name := range names {
-		if !slices.Contains(byDefault, name) {
-			all = append(all, nothing(name+": \"\"\n"))
+		if !slices.Contains(defaultPortFlags, name) {
+			all = append(all, withEmptyValue(name+": \"\"\n"))
 		}
 	}
 	keys := ""
 	for _, name := range names {
 		keys += name + ":\n"
 	}
-	return append(all, attempt{name: "a configuration file with all keys and no values", tell: made, file: func(s settings) []byte {
-		return []byte(keys + short(s))
+	return append(all, attempt{name: "a configuration file with all keys and no values", describe: effectiveConfig, file: func(s settings) []byte {
+		return []byte(keys + minimal(s))
 	}})
 }
 
 var quota = regexp.MustCompile(`(?m)^etcd_server_quota_backend_bytes (.*)$`)
 
-// made says what a member makes of its configuration, as far as it shows.
-func made(ctx context.Context, m *process.Member) (string, error) {
+// effectiveConfig reports the observable parts of a member's configuration: its quota and member list.
+func effectiveConfig(ctx context.Context, m *process.Member) (string, error) {
 	_, metrics, err := m.Get("/metrics")
 	if err != nil {
 		return "", err
 	}
 	found := quota.FindStringSubmatch(metrics)
 	if found == nil {
-		return "", fmt.Errorf("%s tells no quota", m.Name)
+		return "", fmt.Errorf("%s exports no quota metric", m.Name)
 	}
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+m.PeerAddr()+"/members", nil)
 	if err != nil {

@@ -9,17 +9,17 @@ func flags(values ...string) []attempt {
 	return all
 }
 
-// rotating turns the log over, with this configuration.
-func rotating(config string) attempt {
+// withRotation enables log rotation with the given configuration.
+func withRotation(config string) attempt {
 	return attempt{name: "log rotation with " + config, flags: []string{"--log-outputs=log.txt", "--enable-log-rotation", "--log-rotation-config-json=" + config}}
 }
 
 var rotations = []attempt{
-	rotating(`{"maxsize": 1, "maxage": 2, "maxbackups": 3, "localtime": true, "compress": true}`), rotating("{"), rotating(`{"maxsize": "1"}`),
-	rotating(`{"MaxSize": 5, "unknown": 1}`), rotating("null"),
+	withRotation(`{"maxsize": 1, "maxage": 2, "maxbackups": 3, "localtime": true, "compress": true}`), withRotation("{"), withRotation(`{"maxsize": "1"}`),
+	withRotation(`{"MaxSize": 5, "unknown": 1}`), withRotation("null"),
 }
 
-// spellings are values as people write them.
+// spellings are flag values as users write them, valid or not.
 var spellings = flags(
 	"--log-level=debug", "--log-level=info", "--log-level=warn", "--log-level=warning", "--log-level=error", "--log-level=dpanic",
 	"--log-level=panic", "--log-level=fatal", "--log-level=WARN", "--log-level=WARNING", "--log-level=Warning", "--log-level=iNfO",

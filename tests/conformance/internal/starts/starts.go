@@ -1,5 +1,5 @@
-// Package starts lets both servers start with the same flags, variables and files, as people and templates write them, and compares
-// what comes of it: whether they start, and what they make of it.
+// Package starts launches both servers with the same flags, environment variables and configuration files, as users and
+// templates write them. It compares whether the servers start, and their effective configuration.
 package starts
 
 import (
@@ -15,28 +15,28 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// atOnce is how many attempts are made side by side: a start waits more than it works.
-const atOnce = 6
+// parallelism is the number of concurrent attempts. A start mostly waits.
+const parallelism = 6
 
 // attempt is one way to start a server.
 type attempt struct {
 	name  string
-	flags []string // behind the usual ones
+	flags []string // appended to the default flags
 	env   []string
-	// file makes a configuration file, which then is all that the server is told.
+	// file builds a configuration file, which then is the server's only configuration.
 	file func(settings) []byte
-	// words replaces the usual command line.
-	words func(m *process.Member, usual []string) ([]string, error)
-	// cluster is a list of members to begin with, see `listed`.
+	// args replaces the default command line.
+	args func(m *process.Member, defaults []string) ([]string, error)
+	// cluster is the --initial-cluster value; see invalidClusters.
 	cluster string
-	// isEmpty says that something is set to an empty text.
-	isEmpty bool
-	isLoose bool // see `loose`
-	// tell adds what a member that serves makes of it.
-	tell func(context.Context, *process.Member) (string, error)
+	// isEmpty marks an attempt that sets an option to an empty string.
+	isEmpty   bool
+	isLenient bool // see lenient
+	// describe adds details to the outcome of a member that serves.
+	describe func(context.Context, *process.Member) (string, error)
 }
 
-// Run makes all attempts with both servers and returns how many had the same outcome, and the others.
+// Run runs all attempts on both servers and returns the number with the same outcome, and the differences.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
 	dir, err := os.MkdirTemp(root, "starts-")
 	if err != nil {
@@ -48,16 +48,16 @@ func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, 
 		return 0, []string{err.Error()}
 	}
 	found := make([]string, len(all))
-	var running sync.WaitGroup
-	places := make(chan struct{}, atOnce)
-	for i, one := range all {
-		places <- struct{}{}
-		running.Go(func() {
-			defer func() { <-places }()
-			found[i] = one.compare(ctx, binaries, filepath.Join(dir, fmt.Sprint(i)))
+	var wg sync.WaitGroup
+	slots := make(chan struct{}, parallelism)
+	for i, a := range all {
+		slots <- struct{}{}
+		wg.Go(func() {
+			defer func() { <-slots }()
+			found[i] = a.compare(ctx, binaries, filepath.Join(dir, fmt.Sprint(i)))
 		})
 	}
-	running.Wait()
+	wg.Wait()
 	for _, difference := range found {
 		if difference == "" {
 			passed++
@@ -68,7 +68,7 @@ func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, 
 	return passed, differences
 }
 
-// attempts are all that there are. The flags are those that etcd's help lists, so that a new one is not forgotten.
+// attempts returns all attempts. The flags come from etcd --help, so that new ones are covered automatically.
 func attempts(ctx context.Context, etcd string) ([]attempt, error) {
 	names, err := flagsOf(ctx, etcd)
 	if err != nil {
@@ -81,25 +81,25 @@ func attempts(ctx context.Context, etcd string) ([]attempt, error) {
 	all = append(all, rotations...)
 	all = append(all, files...)
 	all = append(all, addresses...)
-	all = append(all, listed...)
+	all = append(all, invalidClusters...)
 	return all, nil
 }
 
-// compare returns how the outcomes differ, or nothing.
+// compare describes how the outcomes differ, or returns "".
 func (a attempt) compare(ctx context.Context, binaries pair.Binaries, dir string) string {
 	var theirs, ours, theirTail, ourTail string
 	var theirErr, ourErr error
-	var both sync.WaitGroup
-	both.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		theirs, theirTail, theirErr = a.outcome(ctx, "etcd", binaries.Etcd, filepath.Join(dir, "etcd"))
 	})
-	both.Go(func() { ours, ourTail, ourErr = a.outcome(ctx, "detcd", binaries.Detcd, filepath.Join(dir, "detcd")) })
-	both.Wait()
+	wg.Go(func() { ours, ourTail, ourErr = a.outcome(ctx, "detcd", binaries.Detcd, filepath.Join(dir, "detcd")) })
+	wg.Wait()
 	_ = os.RemoveAll(dir)
 	if err := errors.Join(theirErr, ourErr, ctx.Err()); err != nil {
 		return fmt.Sprintf("%s: %v", a.name, err)
 	}
-	if theirs == ours || onPurpose(a, theirs, ours) != "" {
+	if theirs == ours || matchKnownDifference(a, theirs, ours) != "" {
 		return ""
 	}
 	return fmt.Sprintf("%s\netcd:  %s\n%s\ndetcd: %s\n%s", a.name, theirs, theirTail, ours, ourTail)
@@ -107,51 +107,51 @@ func (a attempt) compare(ctx context.Context, binaries pair.Binaries, dir string
 
 func (a attempt) outcome(ctx context.Context, name, binary, dir string) (outcome, tail string, err error) {
 	m := process.New(name, binary, dir)
-	m.Flags, m.Env, m.Words = a.flags, a.env, a.words
+	m.Flags, m.Env, m.Words = a.flags, a.env, a.args
 	if a.file != nil {
-		m.Words = a.byFile
+		m.Words = a.configFileArgs
 	}
 	defer m.Kill()
 	if a.cluster != "" {
-		how, err := a.inCluster(m)
-		return how, lastWords(m), err
+		status, err := a.inCluster(m)
+		return status, logTail(m), err
 	}
-	how, err := m.Attempt()
+	status, err := m.Attempt()
 	if err != nil {
 		return "", "", err
 	}
-	if how != process.Serves {
-		return refused(how), lastWords(m), nil
+	if status != process.Serves {
+		return normalizeExit(status), logTail(m), nil
 	}
-	if a.tell != nil {
-		told, err := a.tell(ctx, m)
-		return how + told, lastWords(m), err
+	if a.describe != nil {
+		details, err := a.describe(ctx, m)
+		return status + details, logTail(m), err
 	}
-	return how, lastWords(m), nil
+	return status, logTail(m), nil
 }
 
-// lastWords are the end of a member's log.
-func lastWords(m *process.Member) string {
-	const lines, letters = 2, 400
+// logTail returns the last lines of the server log, shortened.
+func logTail(m *process.Member) string {
+	const lines, maxLineBytes = 2, 400
 	all := strings.Split(m.Tail(), "\n")
 	for i, line := range all {
-		all[i] = "  " + line[:min(len(line), letters)]
+		all[i] = "  " + line[:min(len(line), maxLineBytes)]
 	}
 	return strings.Join(all[max(0, len(all)-lines):], "\n")
 }
 
-// refused levels how a start was refused: etcd ends with 1 or 2, and now and then in a panic.
-func refused(how string) string {
-	if how == "exit status 0" {
-		return how
+// normalizeExit maps all failure statuses to "refused": etcd exits with 1 or 2, and sometimes panics.
+func normalizeExit(status string) string {
+	if status == "exit status 0" {
+		return status
 	}
-	if strings.HasPrefix(how, "exit status ") {
+	if strings.HasPrefix(status, "exit status ") {
 		return "refused"
 	}
-	return how
+	return status
 }
 
-func (a attempt) byFile(m *process.Member, _ []string) ([]string, error) {
+func (a attempt) configFileArgs(m *process.Member, _ []string) ([]string, error) {
 	path := filepath.Join(filepath.Dir(m.DataDir()), "etcd.yaml")
 	text := a.file(settings{data: m.DataDir(), client: m.Addr(), peer: m.PeerAddr()})
 	return []string{"--config-file", path}, os.WriteFile(path, text, 0o600)

@@ -7,14 +7,14 @@ import (
 	"testing"
 )
 
-func TestEveryOnPurposeDifferenceIsDocumented(t *testing.T) {
+func TestKnownDifferencesAreDocumented(t *testing.T) {
 	text, err := os.ReadFile("../../../../docs/reference/compatibility.md")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
-	for _, expected := range purposes {
-		if !strings.Contains(string(text), "`"+expected.name+"`") {
-			t.Errorf("docs/reference/compatibility.md does not list `%s`", expected.name)
+	for _, known := range knownDifferences {
+		if !strings.Contains(string(text), "`"+known.name+"`") {
+			t.Errorf("docs/reference/compatibility.md does not list `%s`", known.name)
 		}
 	}
 }
