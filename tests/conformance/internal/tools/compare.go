@@ -7,7 +7,7 @@ import (
 )
 
 type result struct {
-	exit           int // -1 by a signal
+	exit           int // -1 if killed by a signal
 	stdout, stderr string
 }
 
@@ -22,26 +22,26 @@ func (r result) String() string {
 	return fmt.Sprintf("exit %d, stdout %.1500q, stderr %.300q", r.exit, r.stdout, logLine.ReplaceAllString(r.stderr, ""))
 }
 
-// mask hides what differs by nature. It holds only for the cases that name it.
+// mask hides output that inherently differs. It applies only to the cases that pass it.
 type mask func(string) string
 
-func hide(pattern, with string) mask {
+func hide(pattern, replacement string) mask {
 	compiled := regexp.MustCompile(pattern)
-	return func(text string) string { return compiled.ReplaceAllString(text, with) }
+	return func(text string) string { return compiled.ReplaceAllString(text, replacement) }
 }
 
 var (
 	times       = hide(`\b\d+(\.\d+)?(µs|ms|s)\b`, "TIME")
-	widths      = hide(`( ) +|(-)-+|(─)─+`, "$1$2$3") // of a table with a masked cell
+	widths      = hide(`( ) +|(-)-+|(─)─+`, "$1$2$3") // column widths of a table with a masked cell
 	remaining   = hide(`(remaining\(|"ttl":|"TTL" : )[89]\d{3}`, "${1}SECONDS")
 	freshLease  = hide(`(lease |"ID" ?: ?|"[Ll]ease" ?: ?|queue/)(\d{15,19}|[0-9a-f]{13,16})\b`, "${1}ID")
 	freshKey    = hide(`"cXVldWUv[^"]+"`, "KEY") // queue/ and a lease, in base64
-	alarmGap    = hide(` +alarm:`, " alarm:")    // Go's protobuf chooses one or two spaces with each build
+	alarmGap    = hide(` +alarm:`, " alarm:")    // Go's protobuf prints one or two spaces, depending on the build
 	freshMember = hide(`(Member )[ 0-9a-f]{16}`, "${1}ID")
 )
 
-// play runs a line on one side after the other; `finish` brings it to its end.
-func (s *stage) play(line string, finish func(*job) result) (theirs, ours result) {
+// runBoth runs a shell line on each side in turn. finish drives the job to completion.
+func (s *harness) runBoth(line string, finish func(*job) result) (theirs, ours result) {
 	s.lines = append(s.lines, line)
 	return finish(s.start(s.theirs, line)), finish(s.start(s.ours, line))
 }
@@ -54,63 +54,64 @@ func agree(theirs, ours result, masks ...mask) bool {
 	return theirs.exit == ours.exit && theirs.stdout == ours.stdout && theirs.errors() == ours.errors()
 }
 
-func (s *stage) judge(isGood bool, line string, theirs, ours result) {
-	s.verdict(isGood, "%s\netcd's: %v\nours:   %v", line, theirs, ours)
+func (s *harness) recordCase(passes bool, line string, theirs, ours result) {
+	s.record(passes, "%s\netcd's: %v\nours:   %v", line, theirs, ours)
 }
 
-// each has a case on every line of a text.
-func (s *stage) each(text string, isGood func(theirs, ours result) bool) {
+// each runs every line of text as a case.
+func (s *harness) each(text string, passes func(theirs, ours result) bool) {
 	for line := range strings.Lines(strings.TrimSpace(text)) {
 		line = strings.TrimSpace(line)
-		theirs, ours := s.play(line, (*job).wait)
-		s.judge(isGood(theirs, ours), line, theirs, ours)
+		theirs, ours := s.runBoth(line, (*job).wait)
+		s.recordCase(passes(theirs, ours), line, theirs, ours)
 	}
 }
 
-// ok are cases that succeed.
-func (s *stage) ok(text string, masks ...mask) {
+// ok runs cases that must succeed.
+func (s *harness) ok(text string, masks ...mask) {
 	s.each(text, func(theirs, ours result) bool { return theirs.exit == 0 && agree(theirs, ours, masks...) })
 }
 
-// fails are cases that fail in the same words.
-func (s *stage) fails(text string, masks ...mask) {
+// fails runs cases that must fail with the same error message.
+func (s *harness) fails(text string, masks ...mask) {
 	s.each(text, func(theirs, ours result) bool { return theirs.exit > 0 && agree(theirs, ours, masks...) })
 }
 
-// wrong are cases that fail for a reason which the tool finds, and tells in its own words.
-func (s *stage) wrong(text string) {
+// failsLocally runs cases where the tool itself detects the error, so the message may differ.
+func (s *harness) failsLocally(text string) {
 	s.each(text, func(theirs, ours result) bool {
 		return theirs.exit > 0 && theirs.exit == ours.exit && theirs.stdout == ours.stdout && ours.errors() != ""
 	})
 }
 
-// during is a case that goes on until `finish` ends it.
-func (s *stage) during(line string, finish func(*job) result, masks ...mask) {
-	theirs, ours := s.play("exec "+line, finish)
-	s.judge(agree(theirs, ours, masks...), line, theirs, ours)
+// longRunning runs a case that continues until finish stops it.
+func (s *harness) longRunning(line string, finish func(*job) result, masks ...mask) {
+	theirs, ours := s.runBoth("exec "+line, finish)
+	s.recordCase(agree(theirs, ours, masks...), line, theirs, ours)
 }
 
-// Sets of formats, with + for --hex.
+// Sets of output formats. A trailing + adds --hex.
 const (
-	texts    = "simple fields json table"
-	five     = texts + " protobuf"
-	hexTexts = texts + " simple+ fields+ json+"
-	every    = hexTexts + " protobuf"
+	textFormats    = "simple fields json table"
+	allFormats     = textFormats + " protobuf"
+	hexTextFormats = textFormats + " simple+ fields+ json+"
+	allHexFormats  = hexTextFormats + " protobuf"
 )
 
-// in makes the cases of a text in each format, whose flags stand in the place of %w. A format may be refused.
-func (s *stage) in(formats, text string, masks ...mask) {
+// inFormats runs the cases once per format, replacing %w with the format's flags. A format may be unsupported.
+func (s *harness) inFormats(formats, text string, masks ...mask) {
 	for format := range strings.FieldsSeq(formats) {
 		s.each(strings.ReplaceAll(text, "%w", "-w "+strings.Replace(format, "+", " --hex", 1)), func(theirs, ours result) bool {
-			isRefused := format != "simple" && strings.Contains(theirs.errors(), "not supported as output format")
-			return (theirs.exit == 0 || isRefused) && agree(theirs, ours, masks...)
+			unsupported := format != "simple" && strings.Contains(theirs.errors(), "not supported as output format")
+			return (theirs.exit == 0 || unsupported) && agree(theirs, ours, masks...)
 		})
 	}
 }
 
-// differs is a difference on purpose: ours must end with this code, and its stdout and stderr together match the pattern.
-func (s *stage) differs(why purpose, line string, exit int, pattern string) {
-	theirs, ours := s.play(line, (*job).wait)
+// differs runs an intentional difference: our tool must exit with this code, and its stdout followed by its stderr must
+// match the pattern.
+func (s *harness) differs(cause reason, line string, exit int, pattern string) {
+	theirs, ours := s.runBoth(line, (*job).wait)
 	isPinned := ours.exit == exit && regexp.MustCompile(pattern).MatchString(ours.stdout+ours.stderr)
-	s.judge(isPinned && !agree(theirs, ours), fmt.Sprintf("%s\nis to differ, with exit %d and %q: %s", line, exit, pattern, why), theirs, ours)
+	s.recordCase(isPinned && !agree(theirs, ours), fmt.Sprintf("%s\nmust differ, with exit %d and %q: %s", line, exit, pattern, cause), theirs, ours)
 }

@@ -17,35 +17,35 @@ var (
 	flagName     = regexp.MustCompile(`(?m)^ +(?:(-\w), )?(--[a-z-]+)`)
 )
 
-// uncovered names the commands and flags in a tool's help, from this command down, that no case uses.
+// uncovered returns the commands and flags in a tool's help, from this command down, that no case uses.
 func uncovered(ctx context.Context, tool string, path, lines []string) (missing []string) {
-	name, words := strings.Join(path, " "), append(slices.Clone(path[1:]), "--help")
+	name, args := strings.Join(path, " "), append(slices.Clone(path[1:]), "--help")
 	if !isUsed(lines, name, "") {
-		missing = append(missing, "no case has "+name)
+		missing = append(missing, "no case uses "+name)
 	}
 	if name == "ctl options" { // prints the flags of all commands
-		name, words = "ctl", path[1:]
+		name, args = "ctl", path[1:]
 	}
-	command := exec.CommandContext(ctx, tool, words...)
+	command := exec.CommandContext(ctx, tool, args...)
 	command.Env = process.CleanEnv()
 	help, err := command.CombinedOutput()
-	commands, flags := offered(string(help))
+	commands, flags := parseHelp(string(help))
 	if err != nil || len(path) == 1 && len(commands) == 0 {
-		return []string{fmt.Sprintf("the help of %s cannot be read: %v\n%s", name, err, help)}
+		return []string{fmt.Sprintf("failed to read the help of %s: %v\n%s", name, err, help)}
 	}
 	for _, flag := range flags {
 		if !isUsed(lines, name, flag) {
-			missing = append(missing, fmt.Sprintf("no case has %s %s", name, flag))
+			missing = append(missing, fmt.Sprintf("no case uses %s %s", name, flag))
 		}
 	}
-	for _, below := range commands {
-		missing = append(missing, uncovered(ctx, tool, append(slices.Clone(path), below), lines)...)
+	for _, subcommand := range commands {
+		missing = append(missing, uncovered(ctx, tool, append(slices.Clone(path), subcommand), lines)...)
 	}
 	return missing
 }
 
-// offered leaves out inherited flags, which count where they come from.
-func offered(help string) (commands, flags []string) {
+// parseHelp omits inherited flags, which count for the command that defines them.
+func parseHelp(help string) (commands, flags []string) {
 	help, _, _ = strings.Cut(help, "Global Flags:")
 	for _, found := range commandName.FindAllStringSubmatch(strings.Join(commandLists.FindAllString(help, -1), ""), -1) {
 		commands = append(commands, found[1])

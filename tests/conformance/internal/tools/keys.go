@@ -7,27 +7,27 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// fill makes the revisions 2 to 9, with what is hard to print, and the lease abc.
-func (s *stage) fill() {
+// fill writes revisions 2 to 9, with keys and values that need escaping, and grants lease abc.
+func (s *harness) fill() {
 	s.put("a", "3", "c", "1", "b", "2", "a", "4", "ключ/🔑", "<&>\u2028\u00a0\u200b\"\\", "bin\x00\xff", "\x00\x1b\x7f\x80\n\t", "\xff\xff", "", "z", "last")
 	s.grant(0xabc)
 }
 
-func (s *stage) grant(id int64) {
+func (s *harness) grant(id int64) {
 	for _, side := range s.sides() {
 		must(clientv3.RetryLeaseClient(side.client).LeaseGrant(s.ctx, &pb.LeaseGrantRequest{ID: id, TTL: 9000}))
 	}
 }
 
-func keys(s *stage) {
-	s.twins(s.Detcd, nil)
+func keys(s *harness) {
+	s.startServers(s.Detcd, nil)
 	s.fill()
-	s.in(every, `
+	s.inFormats(allHexFormats, `
 		ctl put $'k\xfe' $'é\x01' --lease abc --prev-kv %w
 		ctl get "" --prefix %w
 		ctl put $'k\xfe' again --prev-kv %w
 		ctl del k --prefix --prev-kv %w`)
-	s.in(five, `
+	s.inFormats(allFormats, `
 		ctl get none %w
 		ctl get a --from-key --stream --limit 3 %w`)
 	s.ok(`
@@ -78,7 +78,7 @@ func keys(s *stage) {
 		ctl del ""
 		ctl compaction 3
 		ctl compaction 999`)
-	s.wrong(`
+	s.failsLocally(`
 		ctl get
 		ctl get a b --prefix
 		ctl get a --prefix --from-key
@@ -102,10 +102,10 @@ func keys(s *stage) {
 	s.ok(`ctl del "" --prefix --prev-kv`)
 }
 
-func transactions(s *stage) {
-	s.twins(s.Detcd, nil)
+func transactions(s *harness) {
+	s.startServers(s.Detcd, nil)
 	s.fill()
-	s.in(every, `printf 'value("a") = "4"\n\nput t 1 --prev-kv\nget b --prefix\ndel none\n\nget a\n\n' | ctl txn %w`)
+	s.inFormats(allHexFormats, `printf 'value("a") = "4"\n\nput t 1 --prev-kv\nget b --prefix\ndel none\n\nget a\n\n' | ctl txn %w`)
 	s.ok(`
 		printf '\n\n\n' | ctl txn -w json
 		printf 'mod("a") > "9"\n\nget a\n\nget b\ndel t --prev-kv\n\n' | ctl txn -i
@@ -117,7 +117,7 @@ func transactions(s *stage) {
 	s.fails(`
 		printf '\nput a 1\nput a 2\n\n\n' | ctl txn
 		printf '\nget a --rev 999\n\n\n' | ctl txn`)
-	s.wrong(`
+	s.failsLocally(`
 		ctl txn
 		ctl txn surplus
 		printf '\nput a 1\n' | ctl txn
@@ -129,38 +129,38 @@ func transactions(s *stage) {
 	s.differs(leaseCompare, `printf 'lease("l") = "abc"\n\n\n\n' | ctl txn`, 0, `^SUCCESS\n$`)
 }
 
-func leases(s *stage) {
+func leases(s *harness) {
 	const asBytes = ` -w protobuf | od -An -tx1 -w999`
-	s.twins(s.Detcd, nil)
-	s.in(texts, `ctl lease list %w`)
+	s.startServers(s.Detcd, nil)
+	s.inFormats(textFormats, `ctl lease list %w`)
 	s.fill()
 	s.ok(`ctl put $'é\xff' v --lease abc`)
-	s.in(hexTexts, `ctl lease timetolive abc --keys %w`, remaining)
-	s.in("simple json", `ctl lease timetolive abc %w`, remaining)
-	s.in("simple fields json", `ctl lease timetolive 1 %w`)
-	s.in(hexTexts, `
+	s.inFormats(hexTextFormats, `ctl lease timetolive abc --keys %w`, remaining)
+	s.inFormats("simple json", `ctl lease timetolive abc %w`, remaining)
+	s.inFormats("simple fields json", `ctl lease timetolive 1 %w`)
+	s.inFormats(hexTextFormats, `
 		ctl lease list %w
 		ctl lease keep-alive abc --once %w`)
 	s.differs(leaseProtobuf, `ctl lease keep-alive abc --once`+asBytes, 0, `^ 0a .* 10 bc 15 18 a8 46\n$`)
-	s.during(`ctl lease keep-alive abc`, func(j *job) result {
+	s.longRunning(`ctl lease keep-alive abc`, func(j *job) result {
 		j.await("\n")
 		return j.stop()
 	})
 	s.ok(`ctl lease keep-alive 1`)
 	for _, format := range []string{"simple", "fields", "json", "table"} {
 		s.grant(7)
-		s.in(format, `ctl lease revoke 7 %w`)
+		s.inFormats(format, `ctl lease revoke 7 %w`)
 	}
-	s.in(hexTexts, `ctl lease grant 600 %w`, freshLease)
-	for command, behindHeader := range map[string]string{"grant 600": " 18 d8 04", "list": " 12 03 08 bc 15", "timetolive abc": " 10 bc 15 .* 20 a8 46"} {
-		s.differs(leaseProtobuf, `ctl lease `+command+asBytes, 0, `^ 0a .*`+behindHeader)
+	s.inFormats(hexTextFormats, `ctl lease grant 600 %w`, freshLease)
+	for command, afterHeader := range map[string]string{"grant 600": " 18 d8 04", "list": " 12 03 08 bc 15", "timetolive abc": " 10 bc 15 .* 20 a8 46"} {
+		s.differs(leaseProtobuf, `ctl lease `+command+asBytes, 0, `^ 0a .*`+afterHeader)
 	}
 	s.differs(leaseProtobuf, `ctl lease revoke abc`+asBytes, 0, `^ 0a 1a( ..){26}\n$`)
 	s.fails(`
 		ctl lease revoke 1
 		ctl lease keep-alive 1 --once
 		ctl lease grant 99999999999`)
-	s.wrong(`
+	s.failsLocally(`
 		ctl lease grant
 		ctl lease grant x
 		ctl lease revoke x
@@ -168,14 +168,14 @@ func leases(s *stage) {
 		ctl lease keep-alive`)
 }
 
-// Watches begin in the past, so nothing depends on when they start. A program that fails ends them.
-func watches(s *stage) {
-	s.twins(s.Detcd, nil)
+// Watches start at a past revision, so their start time does not matter. A failing exec command ends them.
+func watches(s *harness) {
+	s.startServers(s.Detcd, nil)
 	s.fill()
 	s.ok(`ctl del c`)
-	s.in("simple fields json protobuf simple+ fields+ json+", `ctl watch "" --prefix --rev 1 --prev-kv %w -- false 2>log || test $? = 1`)
-	s.in("table", `ctl watch a --rev 1 %w -- false`)
-	s.wrong(`
+	s.inFormats("simple fields json protobuf simple+ fields+ json+", `ctl watch "" --prefix --rev 1 --prev-kv %w -- false 2>log || test $? = 1`)
+	s.inFormats("table", `ctl watch a --rev 1 %w -- false`)
+	s.failsLocally(`
 		ctl watch a --rev 3 -- false
 		ctl watch --rev 1 a c -- ./missing
 		ctl watch "" --prefix --rev 1 -- sh -c 'env | grep ^ETCD_WATCH | sort; test $ETCD_WATCH_EVENT_TYPE = \"PUT\"'
@@ -187,7 +187,7 @@ func watches(s *stage) {
 		ctl watch a b --prefix
 		ctl watch a --
 		ctl watch --interactive <<< nonsense`)
-	s.during(`ctl watch -i`, func(j *job) result {
+	s.longRunning(`ctl watch -i`, func(j *job) result {
 		must(io.WriteString(j.stdin, "watch z --rev 1\n"))
 		j.await("last\n")
 		must(j.side.client.Put(s.ctx, "z", "live"))
@@ -205,15 +205,15 @@ func watches(s *stage) {
 		ctl watch a --rev 2 -w fields
 		ctl watch a --rev 2 -w protobuf
 		ctl watch c a -w json`)
-	s.twins(s.Detcd, nil, "--watch-progress-notify-interval", "200ms")
+	s.startServers(s.Detcd, nil, "--watch-progress-notify-interval", "200ms")
 	s.ok(`{ ctl watch a --progress-notify -w json || true; } | head -n 2`)
 }
 
-// realEtcd shows that our tool leans on nothing that only detcd does.
-func realEtcd(s *stage) {
-	s.twins(s.Etcd, nil)
+// realEtcd checks that our tool does not depend on detcd-specific behavior.
+func realEtcd(s *harness) {
+	s.startServers(s.Etcd, nil)
 	s.fill()
-	s.in("simple json", `
+	s.inFormats("simple json", `
 		ctl put l v --lease abc --prev-kv %w
 		ctl get "" --prefix %w
 		ctl get a z --stream %w
@@ -224,7 +224,7 @@ func realEtcd(s *stage) {
 		ctl member list %w
 		ctl alarm list %w
 		ctl endpoint hashkv %w`)
-	s.wrong(`ctl watch "" --prefix --rev 1 -w json -- false`)
+	s.failsLocally(`ctl watch "" --prefix --rev 1 -w json -- false`)
 	s.ok("ctl defrag\nctl endpoint health", times)
 	s.ok(`
 		ctl endpoint status | cut -d, -f1-4,8-

@@ -7,18 +7,18 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-func mirrors(s *stage) {
+func mirrors(s *harness) {
 	const to = `ctl make-mirror $DESTINATION --dest-cacert $TLS/authority.pem --dest-cert $TLS/server.pem --dest-key $TLS/server.key `
-	s.twins(s.Detcd, s.authority())
+	s.startServers(s.Detcd, s.authority())
 	s.ok(`ctl user add root:secret $SECURE; ctl auth enable $SECURE`)
 	destinations := map[*side]*clientv3.Client{}
 	for _, side := range s.sides() {
 		destinations[side], side.variables["DESTINATION"] = side.client, side.server.Addr()
 	}
-	s.twins(s.Detcd, nil)
+	s.startServers(s.Detcd, nil)
 	s.put("other", "1", "m/\xff", "\x00")
 
-	// What a mirror prints depends on the time, so the keys at its destination stand for its output.
+	// The output of make-mirror depends on timing, so the destination's keys are compared instead.
 	mirror := func(j *job) result {
 		source, destination := j.side.client, destinations[j.side]
 		copied := func() (text string) {
@@ -32,23 +32,23 @@ func mirrors(s *stage) {
 		must(source.Delete(s.ctx, "m/t2"))
 		must(source.Put(s.ctx, "m/t4", "end"))
 		j.until(func() bool { return strings.Contains(copied(), "end") })
-		ended := j.stop()
-		ended.stdout = copied()
+		stopped := j.stop()
+		stopped.stdout = copied()
 		must(source.Delete(s.ctx, "m/t", clientv3.WithPrefix()))
 		must(destination.Delete(s.ctx, "", clientv3.WithPrefix()))
-		return ended
+		return stopped
 	}
-	theirs, ours := s.play(`exec `+to+`--dest-user root:secret --prefix m/ --rev 3`, mirror)
+	theirs, ours := s.runBoth(`exec `+to+`--dest-user root:secret --prefix m/ --rev 3`, mirror)
 	isKept := strings.Count(ours.stdout, `"m/`) == 4 && strings.ReplaceAll(ours.stdout, "m/", "") == theirs.stdout
-	s.judge(isKept, string(mirrorPrefix), theirs, ours)
-	s.during(to+`--dest-user root --dest-password secret --dest-insecure-transport=false`, mirror)
-	s.during(to+`--dest-user root:secret --prefix m/ --max-txn-ops 2`, mirror)
-	s.during(to+`--dest-user root:secret --prefix m/ --dest-prefix n/`, mirror)
-	s.during(to+`--dest-user root:secret --prefix m/ --no-dest-prefix`, mirror)
+	s.recordCase(isKept, string(mirrorPrefix), theirs, ours)
+	s.longRunning(to+`--dest-user root --dest-password secret --dest-insecure-transport=false`, mirror)
+	s.longRunning(to+`--dest-user root:secret --prefix m/ --max-txn-ops 2`, mirror)
+	s.longRunning(to+`--dest-user root:secret --prefix m/ --dest-prefix n/`, mirror)
+	s.longRunning(to+`--dest-user root:secret --prefix m/ --no-dest-prefix`, mirror)
 	s.ok(`ctl compaction 5`)
 	s.fails(to)
 	s.fails(to + `--dest-user root:wrong`)
 	s.fails(to + `--dest-user root:secret --rev 3`)
-	s.wrong(to + `--dest-prefix n/ --no-dest-prefix`)
-	s.wrong(`ctl make-mirror`)
+	s.failsLocally(to + `--dest-prefix n/ --no-dest-prefix`)
+	s.failsLocally(`ctl make-mirror`)
 }

@@ -14,8 +14,8 @@ import (
 	"go.uber.org/zap"
 )
 
-// stage is where one story is told, and what came of it.
-type stage struct {
+// harness holds the state and results of one scenario.
+type harness struct {
 	Config
 	ctx          context.Context
 	name, dir    string
@@ -27,7 +27,7 @@ type stage struct {
 	differences []string
 }
 
-// side is one maker's tools, with a directory to work in.
+// side is either etcd's or detcd's tools, with a working directory.
 type side struct {
 	dir       string
 	variables map[string]string
@@ -35,12 +35,12 @@ type side struct {
 	client    *clientv3.Client
 }
 
-// setback ends a story that cannot go on.
-type setback struct{ error }
+// abort is the panic value that ends a scenario that cannot continue.
+type abort struct{ error }
 
 func check(err error) {
 	if err != nil {
-		panic(setback{err})
+		panic(abort{err})
 	}
 }
 
@@ -49,8 +49,8 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func (s *stage) tell(ctx context.Context, story func(*stage), dead string) {
-	ctx, cancel := context.WithTimeout(ctx, 3*patience)
+func (s *harness) run(ctx context.Context, scenario func(*harness), dead string) {
+	ctx, cancel := context.WithTimeout(ctx, 3*commandTimeout)
 	defer func() {
 		cancel()
 		for _, cleanup := range slices.Backward(s.cleanups) {
@@ -58,21 +58,21 @@ func (s *stage) tell(ctx context.Context, story func(*stage), dead string) {
 		}
 		switch cause := recover().(type) {
 		case nil:
-		case setback:
-			s.verdict(false, "cannot go on: %v", cause)
+		case abort:
+			s.record(false, "aborted: %v", cause)
 		default:
 			panic(cause)
 		}
 	}()
 	s.ctx = ctx
-	beside := filepath.Dir(s.Detcd)
+	binDir := filepath.Dir(s.Detcd)
 	s.theirs = newSide(filepath.Join(s.dir, "theirs"), s.Etcdctl, s.Etcdutl)
-	s.ours = newSide(filepath.Join(s.dir, "ours"), filepath.Join(beside, "detcdctl"), filepath.Join(beside, "detcdutl"))
+	s.ours = newSide(filepath.Join(s.dir, "ours"), filepath.Join(binDir, "detcdctl"), filepath.Join(binDir, "detcdutl"))
 	s.set("DEAD", dead)
-	s.set("ENDPOINT", dead) // never the default, where somebody's own etcd may be
+	s.set("ENDPOINT", dead) // never the default endpoint, where an unrelated etcd may be running
 	s.set("GOLDEN", must(filepath.Abs(s.Golden)))
 	s.set("ETCDUTL", must(filepath.Abs(s.Etcdutl)))
-	story(s)
+	scenario(s)
 }
 
 func newSide(dir, ctl, utl string) *side {
@@ -85,15 +85,15 @@ func newSide(dir, ctl, utl string) *side {
 	return &side{dir: dir, variables: map[string]string{"PATH": bin + ":" + os.Getenv("PATH"), "TMPDIR": dir}}
 }
 
-func (s *stage) sides() []*side { return []*side{s.theirs, s.ours} }
+func (s *harness) sides() []*side { return []*side{s.theirs, s.ours} }
 
-// set gives a variable to the cases that follow.
-func (s *stage) set(name, value string) {
+// set sets an environment variable for the cases that follow.
+func (s *harness) set(name, value string) {
 	s.theirs.variables[name], s.ours.variables[name] = value, value
 }
 
-// twins gives each side a new server. Both have the same ids, so they answer the same while the tools ask the same.
-func (s *stage) twins(binary string, authority *certificates.Authority, flags ...string) {
+// startServers starts a new server for each side. Both have the same IDs, so equal requests get equal responses.
+func (s *harness) startServers(binary string, authority *certificates.Authority, flags ...string) {
 	for _, side := range s.sides() {
 		server := process.New(s.name, binary, must(os.MkdirTemp(side.dir, "server-")))
 		server.Authority, server.Flags = authority, flags
@@ -101,7 +101,7 @@ func (s *stage) twins(binary string, authority *certificates.Authority, flags ..
 	}
 }
 
-func (s *stage) serve(side *side, server *process.Member) {
+func (s *harness) serve(side *side, server *process.Member) {
 	server.Flags = slices.Concat(pair.UserFlags(), []string{"--unsafe-no-fsync"}, server.Flags)
 	check(server.Start())
 	s.cleanups = append(s.cleanups, server.Kill)
@@ -114,14 +114,14 @@ func (s *stage) serve(side *side, server *process.Member) {
 	side.server, side.client, side.variables["ENDPOINT"] = server, client, server.Addr()
 }
 
-// share lets both sides ask one server from now on.
-func (s *stage) share() {
+// shareServer points both sides at one server from now on.
+func (s *harness) shareServer() {
 	s.theirs.server, s.theirs.client = s.ours.server, s.ours.client
 	s.set("ENDPOINT", s.ours.server.Addr())
 }
 
 // put writes keys and values on both sides, without the tools.
-func (s *stage) put(pairs ...string) {
+func (s *harness) put(pairs ...string) {
 	for _, side := range s.sides() {
 		for pair := range slices.Chunk(pairs, 2) {
 			must(side.client.Put(s.ctx, pair[0], pair[1]))
@@ -129,8 +129,8 @@ func (s *stage) put(pairs ...string) {
 	}
 }
 
-func (s *stage) verdict(isGood bool, format string, values ...any) {
-	if isGood {
+func (s *harness) record(passes bool, format string, values ...any) {
+	if passes {
 		s.passed++
 	} else {
 		s.differences = append(s.differences, s.name+": "+fmt.Sprintf(format, values...))

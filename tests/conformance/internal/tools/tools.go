@@ -1,7 +1,7 @@
 // Package tools compares detcdctl and detcdutl with etcdctl and etcdutl.
 //
-// A case is a line for bash, in which `ctl` and `utl` are etcd's tools on one side and ours on the other.
-// Both sides must print the same bytes, end with the same code, and name the same error.
+// A case is a bash line in which `ctl` and `utl` are etcd's tools on one side and ours on the other. Both sides must
+// print the same bytes, exit with the same code, and report the same error.
 package tools
 
 import (
@@ -14,32 +14,32 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// Config says where the programs and files are. Our tools lie beside detcd.
+// Config locates the binaries and files. detcdctl and detcdutl are in the same directory as detcd.
 type Config struct {
 	pair.Binaries
 	Etcdctl, Etcdutl string
 	Golden           string // data directories that etcd wrote
 	Root             string
-	Only             string // one story; empty is all
+	Only             string // run only this scenario; empty means all
 }
 
-type story struct {
+type scenario struct {
 	name string
-	tell func(*stage)
+	run  func(*harness)
 }
 
-// Stories share nothing. Those that mostly wait come first.
-var stories = []story{
+// Scenarios share no state. Those that mostly wait come first.
+var scenarios = []scenario{
 	{"perf", perf}, {"cluster", cluster}, {"settings", settings}, {"members", members}, {"users", users}, {"keys", keys},
 	{"files", files}, {"restores", restores}, {"datascale", datascale}, {"real-etcd", realEtcd}, {"tls", secure},
 	{"maintenance", maintenance}, {"promotions", promotions}, {"downgrades", downgrades}, {"leases", leases},
 	{"watches", watches}, {"locks", locks}, {"mirrors", mirrors}, {"transactions", transactions}, {"usage", usage},
 }
 
-// atOnce are enough stories to be done within the minute of perf, and leave room for other comparisons.
-const atOnce = 6
+// parallelism is enough to finish within the minute that perf takes, and leaves CPU for other comparisons.
+const parallelism = 6
 
-// Run returns how many cases agreed, and what did not.
+// Run returns the number of passed cases and the differences.
 func Run(ctx context.Context, config Config) (passed int, differences []string) {
 	dead, err := deadEndpoint()
 	if err != nil {
@@ -47,27 +47,27 @@ func Run(ctx context.Context, config Config) (passed int, differences []string) 
 	}
 	defer dead.Close()
 	var (
-		stages  []*stage
-		telling sync.WaitGroup
-		lines   []string
+		harnesses []*harness
+		wg        sync.WaitGroup
+		lines     []string
 	)
-	turns := make(chan struct{}, atOnce)
-	for _, story := range stories {
-		if config.Only == "" || config.Only == story.name {
-			s := &stage{Config: config, name: story.name, dir: filepath.Join(config.Root, "tools", story.name)}
-			stages = append(stages, s)
-			turns <- struct{}{}
-			telling.Go(func() {
-				s.tell(ctx, story.tell, dead.Addr().String())
-				<-turns
+	slots := make(chan struct{}, parallelism)
+	for _, scenario := range scenarios {
+		if config.Only == "" || config.Only == scenario.name {
+			s := &harness{Config: config, name: scenario.name, dir: filepath.Join(config.Root, "tools", scenario.name)}
+			harnesses = append(harnesses, s)
+			slots <- struct{}{}
+			wg.Go(func() {
+				s.run(ctx, scenario.run, dead.Addr().String())
+				<-slots
 			})
 		}
 	}
-	if len(stages) == 0 {
-		return 0, []string{fmt.Sprintf("there is no story %q", config.Only)}
+	if len(harnesses) == 0 {
+		return 0, []string{fmt.Sprintf("unknown scenario %q", config.Only)}
 	}
-	telling.Wait()
-	for _, s := range stages {
+	wg.Wait()
+	for _, s := range harnesses {
 		passed, differences, lines = passed+s.passed, append(differences, s.differences...), append(lines, s.lines...)
 	}
 	if config.Only == "" {
@@ -77,7 +77,7 @@ func Run(ctx context.Context, config Config) (passed int, differences []string) 
 	return passed, differences
 }
 
-// deadEndpoint hangs up on everyone. A port that is merely free could become somebody's.
+// deadEndpoint closes every connection. A port that is merely free could be taken by another process.
 func deadEndpoint() (net.Listener, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -7,11 +7,11 @@ import (
 	"detcd.io/conformance/internal/certificates"
 )
 
-func users(s *stage) {
-	s.twins(s.Detcd, nil)
+func users(s *harness) {
+	s.startServers(s.Detcd, nil)
 	s.fill()
 	s.fails(`ctl auth enable`)
-	s.in(five, `
+	s.inFormats(allFormats, `
 		ctl role add r %w
 		ctl role grant-permission r readwrite é --prefix %w
 		ctl role get r %w
@@ -86,7 +86,7 @@ func users(s *stage) {
 		ctl role delete none
 		ctl role grant-permission r read z a
 		ctl role revoke-permission r none`)
-	s.wrong(`
+	s.failsLocally(`
 		ctl user add
 		ctl user add :pw
 		ctl user grant-role ann
@@ -96,18 +96,18 @@ func users(s *stage) {
 	s.differs(existingRoot, `ctl auth enable`, 0, `^Authentication Enabled\n$`)
 }
 
-// authority makes certificates in $TLS; $SECURE are the flags of a client with them.
-func (s *stage) authority() *certificates.Authority {
+// authority creates certificates in $TLS and sets $SECURE to the client flags that use them.
+func (s *harness) authority() *certificates.Authority {
 	dir := filepath.Join(s.dir, "tls")
 	s.set("TLS", dir)
 	s.set("SECURE", fmt.Sprintf("--cacert %[1]s/authority.pem --cert %[1]s/server.pem --key %[1]s/server.key", dir))
 	return must(certificates.New(dir))
 }
 
-func secure(s *stage) {
+func secure(s *harness) {
 	authority := s.authority()
 	for _, binary := range []string{s.Etcd, s.Detcd} {
-		s.twins(binary, authority)
+		s.startServers(binary, authority)
 		s.ok(`
 			ctl put a 1 --cacert $TLS/authority.pem --cert $TLS/server.pem --key $TLS/server.key
 			ctl get a --endpoints https://$ENDPOINT $SECURE
@@ -115,12 +115,12 @@ func secure(s *stage) {
 			ETCDCTL_CACERT=$TLS/authority.pem ETCDCTL_CERT=$TLS/server.pem ETCDCTL_KEY=$TLS/server.key ctl get a
 			SSL_CERT_FILE=$TLS/authority.pem ctl get a --cert $TLS/server.pem --key $TLS/server.key`)
 	}
-	s.wrong(`
+	s.failsLocally(`
 		ctl get a --cacert missing
 		ctl get a --cacert ""
 		ctl get a --cert $TLS/server.pem
 		ctl get a --cert $TLS/authority.pem --key $TLS/server.key`)
-	s.wrong(`ctl get a` + briefly)
-	s.wrong(`ctl get a --cacert $TLS/authority.pem` + briefly)
-	s.wrong(`ctl get a --cert $TLS/server.pem --key $TLS/server.key` + briefly)
+	s.failsLocally(`ctl get a` + shortTimeouts)
+	s.failsLocally(`ctl get a --cacert $TLS/authority.pem` + shortTimeouts)
+	s.failsLocally(`ctl get a --cert $TLS/server.pem --key $TLS/server.key` + shortTimeouts)
 }

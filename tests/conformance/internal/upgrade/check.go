@@ -11,15 +11,15 @@ import (
 	"detcd.io/conformance/internal/ensemble"
 )
 
-// check holds the cluster to what clients were told. The load goes on meanwhile, so hashes are of a named revision.
-func (p *play) check(ctx context.Context) (string, error) {
+// check verifies the cluster against the acknowledged writes. The load keeps running, so hashes use a fixed revision.
+func (p *scenarioRun) check(ctx context.Context) (string, error) {
 	if err := p.load.advance(20); err != nil {
 		return "", err
 	}
-	acknowledged := p.load.acknowledged.soFar()
+	acknowledged := p.load.acknowledged.snapshot()
 	var first string
 	for i, member := range p.Members {
-		hash, err := examine(ctx, member, acknowledged)
+		hash, err := verifyMember(ctx, member, acknowledged)
 		if err != nil {
 			return "", fmt.Errorf("%s: %w", member.Name, err)
 		}
@@ -30,20 +30,21 @@ func (p *play) check(ctx context.Context) (string, error) {
 			return "", fmt.Errorf("%s has %s, but %s has %s", p.Members[0].Name, first, member.Name, hash)
 		}
 	}
-	err := ensemble.Until(ctx, "a client's watch", func(context.Context) error { return p.load.watched.soFar().include(acknowledged) })
+	err := ensemble.Until(ctx, "a client's watch", func(context.Context) error { return p.load.watched.snapshot().containAll(acknowledged) })
 	if err != nil {
-		return "", errors.Join(err, p.load.end())
+		return "", errors.Join(err, p.load.stop())
 	}
-	return fmt.Sprintf("%4d writes kept, %s", len(acknowledged), first), p.compact(ctx, acknowledged.newest()/2)
+	return fmt.Sprintf("%4d writes kept, %s", len(acknowledged), first), p.compact(ctx, acknowledged.maxRevision()/2)
 }
 
-// examine returns the hash of a member that has lost nothing. Only errors are asked again, never a wrong answer.
-func examine(ctx context.Context, member *ensemble.Member, acknowledged writes) (string, error) {
+// verifyMember checks that a member has every acknowledged write, and returns its hash. It retries errors, but never a
+// wrong response.
+func verifyMember(ctx context.Context, member *ensemble.Member, acknowledged writes) (string, error) {
 	var all *clientv3.GetResponse
 	var hash *clientv3.HashKVResponse
 	err := ensemble.Until(ctx, "read", func(ctx context.Context) (err error) {
 		if all, err = member.Client.Get(ctx, "", clientv3.WithPrefix()); err == nil {
-			hash, err = member.Client.HashKV(ctx, member.URL(), acknowledged.newest())
+			hash, err = member.Client.HashKV(ctx, member.URL(), acknowledged.maxRevision())
 		}
 		return err
 	})
@@ -51,18 +52,18 @@ func examine(ctx context.Context, member *ensemble.Member, acknowledged writes) 
 		return "", err
 	}
 	held := writesOf(all.Kvs)
-	if _, has := held[leased]; !has {
-		return "", errors.New("the key of a lease that is renewed is missing")
+	if _, ok := held[leasedKey]; !ok {
+		return "", errors.New("the key attached to the renewed lease is missing")
 	}
-	return fmt.Sprintf("hash %08x of revisions %d to %d", hash.Hash, max(hash.CompactRevision, 1), hash.HashRevision), held.include(acknowledged)
+	return fmt.Sprintf("hash %08x of revisions %d to %d", hash.Hash, max(hash.CompactRevision, 1), hash.HashRevision), held.containAll(acknowledged)
 }
 
-// compact lets the next step meet a store as real clusters have it: with some history gone, and some kept.
-func (p *play) compact(ctx context.Context, revision int64) error {
+// compact gives the next step a realistic store, with part of the history compacted.
+func (p *scenarioRun) compact(ctx context.Context, revision int64) error {
 	return ensemble.Until(ctx, "compact", func(ctx context.Context) error {
 		if _, err := p.Members[0].Client.Compact(ctx, revision); !errors.Is(err, rpctypes.ErrCompacted) {
 			return err
 		}
-		return nil // by an attempt whose answer was lost
+		return nil // compacted by an earlier attempt whose response was lost
 	})
 }

@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// write is the only one that its key ever gets.
+// write is a key's value and revision. Each key is written only once.
 type write struct {
 	value    string
 	revision int64
@@ -24,12 +24,12 @@ func writesOf(kvs []*mvccpb.KeyValue) writes {
 	return all
 }
 
-// include allows more than was acknowledged: answers may still be on their way.
-func (w writes) include(acknowledged writes) error {
+// containAll allows writes beyond the acknowledged ones: their responses may still be in flight.
+func (w writes) containAll(acknowledged writes) error {
 	for key, want := range acknowledged {
-		got, has := w[key]
-		if !has {
-			return fmt.Errorf("%s is missing, which was acknowledged at revision %d", key, want.revision)
+		got, ok := w[key]
+		if !ok {
+			return fmt.Errorf("%s is missing, but was acknowledged at revision %d", key, want.revision)
 		}
 		if got != want {
 			return fmt.Errorf("%s is %+v, but was acknowledged as %+v", key, got, want)
@@ -38,26 +38,26 @@ func (w writes) include(acknowledged writes) error {
 	return nil
 }
 
-func (w writes) newest() (revision int64) {
+func (w writes) maxRevision() (revision int64) {
 	for _, write := range w {
 		revision = max(revision, write.revision)
 	}
 	return revision
 }
 
-// ledger is what clients were told, to be read while they go on.
+// ledger records the writes that clients have observed. It is safe for concurrent use.
 type ledger struct {
 	mu  sync.Mutex
 	all writes
 }
 
-func (l *ledger) add(key string, made write) {
+func (l *ledger) add(key string, w write) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.all == nil {
 		l.all = writes{}
 	}
-	l.all[key] = made
+	l.all[key] = w
 }
 
 func (l *ledger) count() int {
@@ -66,7 +66,7 @@ func (l *ledger) count() int {
 	return len(l.all)
 }
 
-func (l *ledger) soFar() writes {
+func (l *ledger) snapshot() writes {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return maps.Clone(l.all)

@@ -19,25 +19,26 @@ import (
 )
 
 const (
-	writers = 4
-	pace    = 40 * time.Millisecond
-	// A write that was passed to a leader which then went is never answered.
-	attemptWithin = 2 * time.Second
-	// patience ends a drill that hangs. It is no measure of speed.
-	patience = time.Minute
+	writers  = 4
+	interval = 40 * time.Millisecond
+	// A write forwarded to a leader that then stops never gets a response.
+	attemptTimeout = 2 * time.Second
+	// retryTimeout ends a hung drill. It is not a latency requirement. It is also the lease TTL.
+	retryTimeout = time.Minute
 
-	prefix = "written/"
-	leased = "leased"
+	prefix    = "written/"
+	leasedKey = "leased"
 )
 
-var errEnded = errors.New("the load was ended")
+var errStopped = errors.New("the load was stopped")
 
-// load is an application: one client of all members that writes, reads, watches and keeps a lease through a whole story.
+// load simulates an application: one client of all members that writes, reads, watches and renews a lease throughout a
+// scenario.
 type load struct {
 	client            *clientv3.Client
 	ctx               context.Context // its cause is the first failure
 	fail              context.CancelCauseFunc
-	running           sync.WaitGroup
+	wg                sync.WaitGroup
 	requests, retries atomic.Int64
 
 	acknowledged, watched ledger
@@ -55,61 +56,61 @@ func startLoad(ctx context.Context, urls []string, authority *certificates.Autho
 		return nil, err
 	}
 	l.ctx, l.fail = context.WithCancelCause(ctx)
-	lease, err := l.takeLease()
+	lease, err := l.grantLease()
 	if err != nil {
-		return nil, errors.Join(err, l.end())
+		return nil, errors.Join(err, l.stop())
 	}
-	l.running.Go(func() { l.fail(l.keep(lease)) })
-	l.running.Go(func() { l.fail(l.watch()) })
+	l.wg.Go(func() { l.fail(l.keepAlive(lease)) })
+	l.wg.Go(func() { l.fail(l.watch()) })
 	for writer := range writers {
-		l.running.Go(func() { l.fail(l.write(writer)) })
+		l.wg.Go(func() { l.fail(l.write(writer)) })
 	}
 	return l, nil
 }
 
-// end returns the first failure, if there was one.
-func (l *load) end() error {
-	l.fail(errEnded)
-	l.running.Wait()
+// stop stops the load and returns its first failure, if any.
+func (l *load) stop() error {
+	l.fail(errStopped)
+	l.wg.Wait()
 	_ = l.client.Close()
-	if cause := context.Cause(l.ctx); cause != errEnded {
+	if cause := context.Cause(l.ctx); cause != errStopped {
 		return cause
 	}
 	return nil
 }
 
-// advance waits for so many more acknowledged writes.
+// advance waits until the given number of additional writes are acknowledged.
 func (l *load) advance(writes int) error {
 	for goal := l.acknowledged.count() + writes; l.ctx.Err() == nil && l.acknowledged.count() < goal; {
-		time.Sleep(pace)
+		time.Sleep(interval)
 	}
 	return context.Cause(l.ctx)
 }
 
-// request asks again only where an application would: any other error fails the drill.
-func (l *load) request(what string, try func(context.Context) error) error {
+// request retries only errors that an application would retry. Any other error fails the drill.
+func (l *load) request(operation string, try func(context.Context) error) error {
 	l.requests.Add(1)
-	for begun := time.Now(); ; time.Sleep(pace) {
-		ctx, cancel := context.WithTimeout(l.ctx, attemptWithin)
+	for started := time.Now(); ; time.Sleep(interval) {
+		ctx, cancel := context.WithTimeout(l.ctx, attemptTimeout)
 		err := try(ctx)
 		cancel()
 		if err == nil {
 			return nil
 		}
-		if l.ctx.Err() != nil || !isPassing(err) || time.Since(begun) > patience {
-			return fmt.Errorf("a client's %s failed: %w", what, err)
+		if l.ctx.Err() != nil || !isTransient(err) || time.Since(started) > retryTimeout {
+			return fmt.Errorf("a client's %s failed: %w", operation, err)
 		}
 		l.retries.Add(1)
 	}
 }
 
-func isPassing(err error) bool {
-	// A leader that hands over says so with the code Unknown.
+func isTransient(err error) bool {
+	// During a leadership transfer, the leader drops proposals with code Unknown.
 	if status.Convert(err).Message() == raft.ErrProposalDropped.Error() {
 		return true
 	}
 	code := status.Code(err)
-	if known, is := errors.AsType[rpctypes.EtcdError](err); is {
+	if known, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		code = known.Code()
 	}
 	return code == codes.Unavailable || code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded)
@@ -118,55 +119,55 @@ func isPassing(err error) bool {
 func (l *load) write(writer int) error {
 	for round := 0; ; round++ {
 		key := fmt.Sprintf("%s%d/%d", prefix, writer, round)
-		// Keys that are overwritten and deleted give hashes and compactions something to differ in.
+		// Overwritten and deleted keys can expose differences in hashing and compaction.
 		scratch := clientv3.OpPut(fmt.Sprint("scratch/", writer), key)
 		if round%3 == 2 {
 			scratch = clientv3.OpDelete(fmt.Sprint("scratch/", writer))
 		}
-		made, err := l.create(key, scratch)
+		w, err := l.create(key, scratch)
 		if err != nil {
 			return err
 		}
-		l.acknowledged.add(key, made)
+		l.acknowledged.add(key, w)
 		err = l.request("read", func(ctx context.Context) error {
 			got, err := l.client.Get(ctx, key)
 			if err != nil {
 				return err
 			}
-			return writesOf(got.Kvs).include(writes{key: made})
+			return writesOf(got.Kvs).containAll(writes{key: w})
 		})
 		if err != nil {
 			return err
 		}
-		time.Sleep(pace)
+		time.Sleep(interval)
 	}
 }
 
-// create may be repeated: an attempt whose answer was lost is found by the next one.
-func (l *load) create(key string, also clientv3.Op) (made write, err error) {
-	made.value = "value of " + key
+// create is idempotent: if a response is lost, the next attempt finds the write.
+func (l *load) create(key string, also clientv3.Op) (w write, err error) {
+	w.value = "value of " + key
 	err = l.request("write", func(ctx context.Context) error {
-		answer, err := l.client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).
-			Then(clientv3.OpPut(key, made.value), also).Else(clientv3.OpGet(key)).Commit()
+		resp, err := l.client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).
+			Then(clientv3.OpPut(key, w.value), also).Else(clientv3.OpGet(key)).Commit()
 		if err != nil {
 			return err
 		}
-		made.revision = answer.Header.Revision
-		if !answer.Succeeded {
-			made.revision = writesOf(answer.Responses[0].GetResponseRange().GetKvs())[key].revision
+		w.revision = resp.Header.Revision
+		if !resp.Succeeded {
+			w.revision = writesOf(resp.Responses[0].GetResponseRange().GetKvs())[key].revision
 		}
 		return nil
 	})
-	return made, err
+	return w, err
 }
 
 func (l *load) watch() error {
 	var last int64
-	for answer := range l.client.Watch(l.ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(1)) {
-		if err := answer.Err(); err != nil {
+	for resp := range l.client.Watch(l.ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(1)) {
+		if err := resp.Err(); err != nil {
 			return fmt.Errorf("a client's watch failed: %w", err)
 		}
-		for _, event := range answer.Events {
+		for _, event := range resp.Events {
 			if event.Kv.ModRevision <= last {
 				return fmt.Errorf("a client's watch got revision %d after %d", event.Kv.ModRevision, last)
 			}
@@ -177,21 +178,21 @@ func (l *load) watch() error {
 	return errors.New("a client's watch ended")
 }
 
-func (l *load) takeLease() (id clientv3.LeaseID, err error) {
+func (l *load) grantLease() (id clientv3.LeaseID, err error) {
 	err = l.request("lease", func(ctx context.Context) error {
-		lease, err := l.client.Grant(ctx, int64(patience.Seconds()))
+		lease, err := l.client.Grant(ctx, int64(retryTimeout.Seconds()))
 		if err == nil {
 			id = lease.ID
-			_, err = l.client.Put(ctx, leased, "", clientv3.WithLease(id))
+			_, err = l.client.Put(ctx, leasedKey, "", clientv3.WithLease(id))
 		}
 		return err
 	})
 	return id, err
 }
 
-// keep renews far more often than it must, so that renewals meet every step.
-func (l *load) keep(lease clientv3.LeaseID) error {
-	for ; ; time.Sleep(5 * pace) {
+// keepAlive renews far more often than necessary, so that renewals overlap every step.
+func (l *load) keepAlive(lease clientv3.LeaseID) error {
+	for ; ; time.Sleep(5 * interval) {
 		err := l.request("renewal", func(ctx context.Context) error {
 			_, err := l.client.KeepAliveOnce(ctx, lease)
 			return err

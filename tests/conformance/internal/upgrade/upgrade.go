@@ -1,7 +1,7 @@
-// Package upgrade plays docs/upgrade.md: three members change their program one by one, while clients work.
+// Package upgrade tests docs/upgrade.md: a rolling upgrade of three members under client load.
 //
-// After each step no request has failed for good, every member holds every write that was
-// acknowledged, and all have the same hash.
+// After each step, no request has failed permanently, every member has every acknowledged write, and all members have
+// the same hash.
 package upgrade
 
 import (
@@ -15,10 +15,10 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-// Program is what a member runs.
+// Program identifies the server that a member runs.
 type Program string
 
-// The programs, as the output names them.
+// The programs, as named in the output.
 const (
 	Etcd36   Program = "etcd 3.6"
 	Etcd37   Program = "etcd 3.7"
@@ -26,108 +26,108 @@ const (
 	Detcd    Program = "detcd"
 )
 
-// Programs has their paths. The tools lie beside Detcd.
+// Programs maps programs to their paths. detcdctl and detcdutl are in the same directory as Detcd.
 type Programs map[Program]string
 
-// play is one story under way.
-type play struct {
+// scenarioRun is the state of a running scenario.
+type scenarioRun struct {
 	*ensemble.Cluster
-	story     story
-	programs  Programs
-	authority *certificates.Authority
-	dir       string
-	load      *load
-	exchanges int
-	// uncounted fails the story only at its end: what becomes of the data matters more.
-	uncounted error
+	scenario     scenario
+	programs     Programs
+	authority    *certificates.Authority
+	dir          string
+	load         *load
+	replacements int
+	// snapshotMetricErr fails the scenario only at its end, because the data checks matter more.
+	snapshotMetricErr error
 }
 
-// Run plays all stories, or the one that is named. One that fails does not hold up the others.
+// Run runs all scenarios, or only the named one. A failed scenario does not stop the others.
 func Run(ctx context.Context, programs Programs, dir, only string) error {
 	var names []string
 	var results []error
-	for _, story := range stories {
-		names = append(names, story.name)
-		if only != "" && only != story.name {
+	for _, scenario := range scenarios {
+		names = append(names, scenario.name)
+		if only != "" && only != scenario.name {
 			continue
 		}
-		if programs[story.from] == "" {
+		if programs[scenario.from] == "" {
 			if only != "" {
 				return fmt.Errorf("%s needs -previous", only)
 			}
-			fmt.Printf("%s: left out, since there is no -previous\n", story.name)
+			fmt.Printf("%s: skipped, because -previous is not set\n", scenario.name)
 			continue
 		}
-		fmt.Println(story.name)
-		p := &play{story: story, programs: programs, dir: filepath.Join(dir, story.name)}
+		fmt.Println(scenario.name)
+		p := &scenarioRun{scenario: scenario, programs: programs, dir: filepath.Join(dir, scenario.name)}
 		err := p.run(ctx)
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
 		if err != nil {
 			fmt.Println("  FAILED")
-			err = fmt.Errorf("%s: %w", story.name, err)
+			err = fmt.Errorf("%s: %w", scenario.name, err)
 		}
 		results = append(results, err)
 	}
 	if len(results) == 0 {
-		return fmt.Errorf("there is no story %q, only %v", only, names)
+		return fmt.Errorf("unknown scenario %q; available: %v", only, names)
 	}
 	return errors.Join(results...)
 }
 
-func (p *play) run(ctx context.Context) (err error) {
-	if err := p.found(); err != nil {
+func (p *scenarioRun) run(ctx context.Context) (err error) {
+	if err := p.bootstrap(); err != nil {
 		return err
 	}
 	defer p.End()
-	if p.story.isSecured {
-		if err := p.admitOnlyRoot(ctx); err != nil {
+	if p.scenario.isSecured {
+		if err := p.enableAuth(ctx); err != nil {
 			return err
 		}
 	}
 	if p.load, err = startLoad(ctx, p.KeepAddresses(), p.authority); err != nil {
 		return err
 	}
-	defer p.load.end()
-	for _, step := range p.story.steps {
+	defer p.load.stop()
+	for _, step := range p.scenario.steps {
 		if err := step.do(ctx, p); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
 		}
-		found, err := p.check(ctx)
+		summary, err := p.check(ctx)
 		if err != nil {
 			return fmt.Errorf("after %q: %w", step.name, err)
 		}
-		fmt.Printf("  %-28s %s\n", step.name, found)
+		fmt.Printf("  %-28s %s\n", step.name, summary)
 	}
-	if err := p.load.end(); err != nil {
+	if err := p.load.stop(); err != nil {
 		return err
 	}
 	fmt.Printf("  %d requests, %d retries, none failed\n", p.load.requests.Load(), p.load.retries.Load())
-	return p.uncounted
+	return p.snapshotMetricErr
 }
 
-func (p *play) found() (err error) {
-	if p.story.isSecured {
+func (p *scenarioRun) bootstrap() (err error) {
+	if p.scenario.isSecured {
 		if p.authority, err = certificates.New(filepath.Join(p.dir, "tls")); err != nil {
 			return err
 		}
 	}
 	var flags []string
-	if p.story.bySnapshot {
+	if p.scenario.bySnapshot {
 		flags = []string{"--snapshot-count=20", "--snapshot-catchup-entries=20"}
 	}
 	kinds := "eee"
-	if p.story.from == Previous {
+	if p.scenario.from == Previous {
 		kinds = "ddd"
 	}
-	first := p.programs[p.story.from]
+	first := p.programs[p.scenario.from]
 	p.Cluster, err = ensemble.FoundWith(pair.Binaries{Etcd: first, Detcd: first}, p.authority, kinds, p.dir, append(flags, "--bcrypt-cost=4")...)
 	return err
 }
 
-// admitOnlyRoot switches authentication on. The checks log in by password, the load by certificate.
-func (p *play) admitOnlyRoot(ctx context.Context) error {
+// enableAuth enables authentication with root as the only user. The checks use a password, the load a certificate.
+func (p *scenarioRun) enableAuth(ctx context.Context) error {
 	p.Login = ensemble.Login{User: "root", Password: "drill"}
 	client := p.Members[0].Client
 	if _, err := client.UserAdd(ctx, p.Login.User, p.Login.Password); err != nil {

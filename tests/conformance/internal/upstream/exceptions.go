@@ -12,7 +12,7 @@ type Exceptions []string
 
 var listed = regexp.MustCompile("`((?:e2e|common)/Test[^`]+)`")
 
-// ParseExceptions reads the tables of the manual's page, so that no exception exists without its reason.
+// ParseExceptions reads the tables of the documentation page, so that every exception has a documented reason.
 func ParseExceptions(page string) Exceptions {
 	var names Exceptions
 	for line := range strings.Lines(page) {
@@ -27,7 +27,7 @@ func ParseExceptions(page string) Exceptions {
 
 func (e Exceptions) has(t test) bool { return slices.Contains(e, t.String()) }
 
-// subtests is the pattern for -test.skip that leaves out a test's listed subtests.
+// subtests returns the -test.skip pattern for a test's listed subtests.
 func (e Exceptions) subtests(t test) string {
 	var patterns []string
 	for _, name := range e {
@@ -41,7 +41,7 @@ func (e Exceptions) subtests(t test) string {
 func (e Exceptions) allExist(tests []test) error {
 	for _, name := range e {
 		if !slices.ContainsFunc(tests, func(t test) bool { return strings.HasPrefix(name+"/", t.String()+"/") }) {
-			return fmt.Errorf("the manual lists %s, which is no test", name)
+			return fmt.Errorf("the documentation lists the unknown test %s", name)
 		}
 	}
 	return nil

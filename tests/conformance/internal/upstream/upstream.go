@@ -25,11 +25,11 @@ const Module = "upstream"
 
 const testsModule = "go.etcd.io/etcd/tests/v3"
 
-// Config says what to run.
+// Config configures a run.
 type Config struct {
-	Detcd       string         // with detcdctl and detcdutl beside it
+	Detcd       string         // detcdctl and detcdutl must be in the same directory
 	LastRelease string         // etcd 3.6
-	Dir         string         // for programs, working directories and logs
+	Dir         string         // for binaries, working directories and logs
 	Only        *regexp.Regexp // matched against names such as e2e/TestCtlV3Put
 	Jobs        int
 	Timeout     time.Duration // per test
@@ -49,7 +49,7 @@ const (
 	failed   verdict = "failed"
 )
 
-// Run runs every test that is no exception, and fails if one of them does.
+// Run runs every test that is not a listed exception, and returns an error if any fails.
 func Run(ctx context.Context, config Config) error {
 	if err := prepare(ctx, config); err != nil {
 		return err
@@ -83,7 +83,7 @@ func Run(ctx context.Context, config Config) error {
 	return ctx.Err()
 }
 
-// prepare links our programs under etcd's names, and copies the certificates, which the tests seek in ../fixtures.
+// prepare symlinks our binaries under etcd's names, and copies the certificates that the tests expect in ../fixtures.
 func prepare(ctx context.Context, config Config) error {
 	bin := filepath.Join(config.Dir, "bin")
 	err := os.MkdirAll(bin, 0o755)
@@ -123,41 +123,41 @@ func build(ctx context.Context, config Config, suite string) ([]test, error) {
 	return tests, err
 }
 
-// program is kept between runs, so that Go need not link it again.
+// program returns the path of a suite's test binary. It is kept between runs to avoid relinking.
 func program(suite string) string {
 	path, _ := filepath.Abs(filepath.Join("bin", suite+".test")) // fails only without a working directory
 	return path
 }
 
-// measuresLatency holds for tests that fail if other tests take the CPU. They run alone.
+// measuresLatency reports whether a test fails under CPU contention. Such tests run alone.
 func measuresLatency(t test) bool {
 	return strings.HasPrefix(t.name, "TestWatchDelay")
 }
 
 func runAll(ctx context.Context, config Config, tests []test, results map[verdict][]string) {
 	var (
-		lock    sync.Mutex
-		running sync.WaitGroup
-		slots   = make(chan struct{}, config.Jobs)
+		mu    sync.Mutex
+		wg    sync.WaitGroup
+		slots = make(chan struct{}, config.Jobs)
 	)
 	for _, t := range tests {
 		slots <- struct{}{}
 		if ctx.Err() != nil {
 			break
 		}
-		running.Go(func() {
-			began := time.Now()
+		wg.Go(func() {
+			started := time.Now()
 			result := runOne(ctx, config, t)
-			lock.Lock()
+			mu.Lock()
 			results[result] = append(results[result], t.String())
 			if result == passed || result == failed {
-				fmt.Printf("%s %s in %.0f s\n", t, result, time.Since(began).Seconds())
+				fmt.Printf("%s %s in %.0f s\n", t, result, time.Since(started).Seconds())
 			}
-			lock.Unlock()
+			mu.Unlock()
 			<-slots
 		})
 	}
-	running.Wait()
+	wg.Wait()
 }
 
 // runOne keeps the test's output in <suite>-<name>.log if it fails.
@@ -192,14 +192,14 @@ func runOne(ctx context.Context, config Config, t test) verdict {
 	return passed
 }
 
-// leftProcessRunning holds for a test that passed, but did not wait for the process that it stopped. The suite's check
-// for leaked goroutines then finds the reader of that process's output, unless another test runs in between.
+// leftProcessRunning reports whether a test passed but did not wait for a process that it stopped. The suite's
+// goroutine leak check then finds the reader of that process's output, unless another test runs in between.
 func leftProcessRunning(output string) bool {
 	return strings.Contains(output, "\nPASS\nUnexpected goroutines running after all test(s).")
 }
 
-func output(ctx context.Context, program string, words ...string) (string, error) {
-	command := exec.CommandContext(ctx, program, words...)
+func output(ctx context.Context, program string, args ...string) (string, error) {
+	command := exec.CommandContext(ctx, program, args...)
 	command.Stderr = os.Stderr
 	text, err := command.Output()
 	if err != nil {
