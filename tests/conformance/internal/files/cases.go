@@ -14,22 +14,22 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// logCase is one log of the corpus.
+// logCase is one WAL in the corpus.
 type logCase struct {
 	name, why string
 	segment   int64 // target size of a segment
 	make      func(dir string) error
-	keepZeros bool // of the last segment; otherwise they are cut off, as etcd accepts that
+	keepZeros bool // keep the last segment's zero tail; etcd accepts the WAL without it
 }
 
-// The sizes that the cases use: small ones rotate every few entries.
+// Segment sizes. A small segment rotates every few entries.
 const (
 	smallSegment = 2048
 	wideSegment  = 16384
 )
 
-// soundCases are logs that etcd reads without a word.
-var soundCases = []logCase{
+// validCases are WALs that etcd reads without error.
+var validCases = []logCase{
 	{"fresh", "a log that nothing was written to, with its zero tail", smallSegment, writer(), true},
 	{"entries", "entries of every padding, a state after each", wideSegment, writer(entries(1, 1, 24)), false},
 	{"zero-tail", "entries before the zeros of a preallocated file", wideSegment, writer(entries(1, 1, 5)), true},
@@ -45,10 +45,10 @@ var soundCases = []logCase{
 	{"configuration", "configuration changes, a no-op, an entry without bytes", wideSegment, writer(configuration), false},
 }
 
-// write is one step of a log that the real etcd's package writes.
+// write is one step in writing a WAL with etcd's wal package.
 type write func(w *wal.WAL) error
 
-// writer returns a function that creates a log and takes the steps.
+// writer returns a function that creates a WAL and runs the steps.
 func writer(steps ...write) func(dir string) error {
 	return func(dir string) error {
 		metadata, err := proto.Marshal(&pb.Metadata{NodeID: proto.Uint64(0xa1), ClusterID: proto.Uint64(0xc1)})
@@ -69,7 +69,7 @@ func writer(steps ...write) func(dir string) error {
 	}
 }
 
-// entries saves n entries from the index on, one after the other, each committed at once.
+// entries saves n entries starting at index first, committing each as it is saved.
 func entries(term, first, n uint64) write {
 	return func(w *wal.WAL) error {
 		for index := first; index < first+n; index++ {
@@ -85,7 +85,7 @@ func entries(term, first, n uint64) write {
 	}
 }
 
-// uncommitted saves n entries at once and leaves the state as it is.
+// uncommitted saves n entries in batches and leaves the HardState unchanged.
 func uncommitted(term, first, n uint64) write {
 	return func(w *wal.WAL) error {
 		var batch []*raftpb.Entry
@@ -106,7 +106,7 @@ func uncommitted(term, first, n uint64) write {
 	}
 }
 
-// bigEntry saves one committed entry of several sectors without a zero byte in its value.
+// bigEntry saves one committed entry that spans several sectors and has no zero byte in its value.
 func bigEntry(term, index uint64) write {
 	return func(w *wal.WAL) error {
 		entry, err := putEntry(term, index, 2200)
@@ -160,7 +160,7 @@ func putEntry(term, index uint64, size int) (*raftpb.Entry, error) {
 	return &raftpb.Entry{Term: proto.Uint64(term), Index: proto.Uint64(index), Data: data}, err
 }
 
-// segments lists the log's files in order.
+// segments lists the WAL's segment files in order.
 func segments(dir string) ([]string, error) {
 	names, err := filepath.Glob(filepath.Join(dir, "*.wal"))
 	sort.Strings(names)

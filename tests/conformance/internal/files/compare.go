@@ -13,35 +13,34 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Compare reads both logs and says how many of their entries agree before the
-// first difference, or that all do.
+// Compare reads both WALs and returns the number of entries that match before the first difference, if any.
 func Compare(etcdWAL, detcdWAL string) (agreed int, err error) {
-	theirs, err := Read(etcdWAL)
+	etcd, err := Read(etcdWAL)
 	if err != nil {
-		return 0, fmt.Errorf("the log of the real etcd: %w", err)
+		return 0, fmt.Errorf("etcd's WAL: %w", err)
 	}
-	ours, err := Read(detcdWAL)
+	detcd, err := Read(detcdWAL)
 	if err != nil {
-		return 0, fmt.Errorf("etcd's code refuses detcd's log: %w", err)
+		return 0, fmt.Errorf("etcd's code rejects detcd's WAL: %w", err)
 	}
-	return CompareLogs(theirs, ours)
+	return CompareLogs(etcd, detcd)
 }
 
 // CompareLogs compares metadata, entries and the final vote of two logs.
-func CompareLogs(theirs, ours *Log) (agreed int, err error) {
-	if !bytes.Equal(theirs.Metadata, ours.Metadata) {
-		return 0, fmt.Errorf("metadata of etcd %x, of detcd %x", theirs.Metadata, ours.Metadata)
+func CompareLogs(etcd, detcd *Log) (agreed int, err error) {
+	if !bytes.Equal(etcd.Metadata, detcd.Metadata) {
+		return 0, fmt.Errorf("metadata differs: etcd %x, detcd %x", etcd.Metadata, detcd.Metadata)
 	}
-	if err := compareBootstrap(theirs.Entries, ours.Entries); err != nil {
+	if err := compareBootstrap(etcd.Entries, detcd.Entries); err != nil {
 		return 0, err
 	}
-	a, err := normalised(theirs.Entries)
+	a, err := normalised(etcd.Entries)
 	if err != nil {
-		return 0, fmt.Errorf("the log of the real etcd: %w", err)
+		return 0, fmt.Errorf("etcd's WAL: %w", err)
 	}
-	b, err := normalised(ours.Entries)
+	b, err := normalised(detcd.Entries)
 	if err != nil {
-		return 0, fmt.Errorf("the log of detcd: %w", err)
+		return 0, fmt.Errorf("detcd's WAL: %w", err)
 	}
 	for i := range min(len(a), len(b)) {
 		if a[i] != b[i] {
@@ -53,37 +52,38 @@ func CompareLogs(theirs, ours *Log) (agreed int, err error) {
 		if len(b) > len(a) {
 			longer = b
 		}
-		return both, fmt.Errorf("etcd logged %d entries, detcd %d; the first that only one has:\n%v", len(a), len(b), longer[both])
+		return both, fmt.Errorf("etcd logged %d entries, detcd %d; first extra entry:\n%v", len(a), len(b), longer[both])
 	}
-	return len(a), compareStates(theirs, ours)
+	return len(a), compareStates(etcd, detcd)
 }
 
-// compareStates leaves the commit index open: when it is written last is a server's own affair.
-func compareStates(theirs, ours *Log) error {
-	if theirs.State.GetTerm() != ours.State.GetTerm() || theirs.State.GetVote() != ours.State.GetVote() {
-		return fmt.Errorf("the last state of etcd is {%v}, of detcd {%v}", theirs.State, ours.State)
+// compareStates does not require equal commit indexes: when a server last persists its commit index is
+// implementation-specific.
+func compareStates(etcd, detcd *Log) error {
+	if etcd.State.GetTerm() != detcd.State.GetTerm() || etcd.State.GetVote() != detcd.State.GetVote() {
+		return fmt.Errorf("final HardState differs: etcd {%v}, detcd {%v}", etcd.State, detcd.State)
 	}
-	if commit := ours.State.GetCommit(); commit == 0 || commit > uint64(len(ours.Entries)) {
-		return fmt.Errorf("detcd's commit index %d is not in its log of %d entries", commit, len(ours.Entries))
+	if commit := detcd.State.GetCommit(); commit == 0 || commit > uint64(len(detcd.Entries)) {
+		return fmt.Errorf("detcd's commit index %d is not in its log of %d entries", commit, len(detcd.Entries))
 	}
 	return nil
 }
 
-// compareBootstrap compares the entries that every member makes up by itself, byte for byte.
-func compareBootstrap(theirs, ours []*raftpb.Entry) error {
+// compareBootstrap compares the entries that each member generates at bootstrap, byte for byte.
+func compareBootstrap(etcd, detcd []*raftpb.Entry) error {
 	const bootstrapTerm = 1
-	for i, entry := range theirs {
+	for i, entry := range etcd {
 		if entry.GetTerm() != bootstrapTerm {
 			return nil
 		}
-		if i >= len(ours) {
+		if i >= len(detcd) {
 			return fmt.Errorf("bootstrap entry %d is missing from detcd's log", i+1)
 		}
 		a, err := proto.Marshal(entry)
 		if err != nil {
 			return err
 		}
-		b, err := proto.Marshal(ours[i])
+		b, err := proto.Marshal(detcd[i])
 		if err != nil {
 			return err
 		}
@@ -94,13 +94,13 @@ func compareBootstrap(theirs, ours []*raftpb.Entry) error {
 	return nil
 }
 
-// item is an entry without what two servers choose by themselves: the ids of requests.
+// item is an entry without its request ID, which differs between servers.
 type item struct {
 	term, index uint64
 	kind        raftpb.EntryType
 	body        string // deterministic encoding
-	own         bool   // logged by the server by itself, not for a client
-	// isCheckpoint says that it tells what leases have left.
+	isInternal  bool   // proposed by the server itself, not for a client
+	// isCheckpoint marks a checkpoint of remaining lease TTLs.
 	isCheckpoint bool
 }
 
@@ -119,8 +119,7 @@ func (i item) String() string {
 	return fmt.Sprintf("term %d, index %d, %v: %s", i.term, i.index, i.kind, text)
 }
 
-// normalised turns entries into items. Entries that a server logs by itself right
-// after one another come from independent tasks: their order is levelled.
+// normalised converts entries to items. Consecutive internal entries come from independent tasks, so it sorts them.
 func normalised(entries []*raftpb.Entry) ([]item, error) {
 	var items []item
 	for _, entry := range entries {
@@ -129,14 +128,14 @@ func normalised(entries []*raftpb.Entry) ([]item, error) {
 			return nil, err
 		}
 		if next.isCheckpoint {
-			continue // only detcd makes them without being asked: `lease-checkpoint` in docs/reference/compatibility.md
+			continue // only detcd writes them by default: `lease-checkpoint` in docs/reference/compatibility.md
 		}
 		next.index = uint64(len(items)) + entries[0].GetIndex()
 		items = append(items, next)
 	}
 	for start := 0; start < len(items); start++ {
 		end := start
-		for end < len(items) && items[end].own {
+		for end < len(items) && items[end].isInternal {
 			end++
 		}
 		if end-start > 1 {
@@ -147,7 +146,7 @@ func normalised(entries []*raftpb.Entry) ([]item, error) {
 	return items, nil
 }
 
-// sortBodies orders what the items carry; terms and indexes stay where they are.
+// sortBodies sorts the bodies of the items. Terms and indexes stay in place.
 func sortBodies(run []item) {
 	var bodies []string
 	for _, item := range run {
@@ -184,33 +183,33 @@ func normalise(entry *raftpb.Entry) (item, error) {
 			return out, fmt.Errorf("entry %d has no request id", entry.GetIndex())
 		}
 		request.Header.ID = 1
-		levelSecrets(&request)
+		normaliseSecrets(&request)
 		body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&request)
 		if err != nil {
 			return out, err
 		}
 		out.body = string(body)
 		out.isCheckpoint = request.LeaseCheckpoint != nil
-		out.own = request.ClusterVersionSet != nil || request.ClusterMemberAttrSet != nil || request.DowngradeInfoSet != nil
+		out.isInternal = request.ClusterVersionSet != nil || request.ClusterMemberAttrSet != nil || request.DowngradeInfoSet != nil
 	}
 	return out, nil
 }
 
-// levelSecrets takes out what is drawn at random: tokens, and the salt of passwords.
-func levelSecrets(request *pb.InternalRaftRequest) {
+// normaliseSecrets removes random data: tokens and password salts.
+func normaliseSecrets(request *pb.InternalRaftRequest) {
 	if request.Authenticate != nil {
-		request.Authenticate.SimpleToken = fmt.Sprintf("%d letters", len(request.Authenticate.SimpleToken))
+		request.Authenticate.SimpleToken = fmt.Sprintf("%d characters", len(request.Authenticate.SimpleToken))
 	}
 	if request.AuthUserAdd != nil {
-		request.AuthUserAdd.HashedPassword = levelHash(request.AuthUserAdd.HashedPassword)
+		request.AuthUserAdd.HashedPassword = normaliseHash(request.AuthUserAdd.HashedPassword)
 	}
 	if request.AuthUserChangePassword != nil {
-		request.AuthUserChangePassword.HashedPassword = levelHash(request.AuthUserChangePassword.HashedPassword)
+		request.AuthUserChangePassword.HashedPassword = normaliseHash(request.AuthUserChangePassword.HashedPassword)
 	}
 }
 
-// levelHash leaves of a hash what it costs, and what is none as it is.
-func levelHash(base64Hash string) string {
+// normaliseHash reduces a bcrypt hash to its cost. It returns any other input unchanged.
+func normaliseHash(base64Hash string) string {
 	hash, err := base64.StdEncoding.DecodeString(base64Hash)
 	if err != nil {
 		return base64Hash
@@ -222,7 +221,7 @@ func levelHash(base64Hash string) string {
 	return fmt.Sprintf("a hash of cost %d", cost)
 }
 
-// Describe shows a log, one line for each entry.
+// Describe formats a WAL with one line per entry.
 func Describe(log *Log) (string, error) {
 	items, err := normalised(log.Entries)
 	if err != nil {

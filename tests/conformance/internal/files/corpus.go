@@ -13,23 +13,22 @@ import (
 // corpusBytesMax keeps the corpus small enough to live in the repository.
 const corpusBytesMax = 300_000
 
-// MakeCorpus writes every case to its own directory under out: `wal/` and `expect.json`.
-// The result depends on nothing but this code and etcd's. If serverWAL is not empty, it is
-// the log of a real server that was stopped, and becomes one more case.
+// MakeCorpus writes each case to its own directory under out, as `wal/` and `expect.json`. The output depends only on
+// this code and etcd's. If serverWAL is not empty, it is the WAL of a stopped server, and is added as one more case.
 func MakeCorpus(out, serverWAL string) (cases int, err error) {
 	if err := os.MkdirAll(out, 0o755); err != nil {
 		return 0, err
 	}
-	whole := append(append([]logCase(nil), soundCases...), damagedCases...)
+	all := append(append([]logCase(nil), validCases...), corruptCases...)
 	if serverWAL != "" {
-		whole = append(whole, logCase{
+		all = append(all, logCase{
 			name: "server", why: "written by a real etcd 3.7.3 that was started, used and stopped", segment: wideSegment,
 			make: func(dir string) error { return copyDir(serverWAL, dir) },
 		})
 	}
-	for _, one := range whole {
-		if err := makeCase(filepath.Join(out, one.name), one); err != nil {
-			return cases, fmt.Errorf("case %s: %w", one.name, err)
+	for _, tc := range all {
+		if err := makeCase(filepath.Join(out, tc.name), tc); err != nil {
+			return cases, fmt.Errorf("case %s: %w", tc.name, err)
 		}
 		cases++
 	}
@@ -40,36 +39,36 @@ func MakeCorpus(out, serverWAL string) (cases int, err error) {
 	return cases, err
 }
 
-func makeCase(dir string, one logCase) error {
+func makeCase(dir string, tc logCase) error {
 	if err := os.RemoveAll(dir); err != nil {
 		return err
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	wal.SegmentSizeBytes = one.segment
+	wal.SegmentSizeBytes = tc.segment
 	walDir := filepath.Join(dir, "wal")
-	if err := one.make(walDir); err != nil {
+	if err := tc.make(walDir); err != nil {
 		return err
 	}
-	if err := cutTail(walDir, one); err != nil {
+	if err := trimLastSegment(walDir, tc); err != nil {
 		return err
 	}
-	judgement, err := judge(walDir, one.why)
+	expectation, err := inspect(walDir, tc.why)
 	if err != nil {
 		return err
 	}
-	text, err := json.MarshalIndent(judgement, "", " ")
+	text, err := json.MarshalIndent(expectation, "", " ")
 	if err != nil {
 		return err
 	}
 	return os.WriteFile(filepath.Join(dir, "expect.json"), append(text, '\n'), 0o644)
 }
 
-// cutTail removes the zeros that the last segment was filled up with. The damaged
-// cases have lost theirs when they were edited, or mean them.
-func cutTail(walDir string, one logCase) error {
-	if one.keepZeros {
+// trimLastSegment removes the preallocated zeros from the last segment. In the corrupt cases, the edit has already
+// removed them, or the zeros are intentional.
+func trimLastSegment(walDir string, tc logCase) error {
+	if tc.keepZeros {
 		return nil
 	}
 	path, err := nth(walDir, -1)
@@ -77,7 +76,7 @@ func cutTail(walDir string, one logCase) error {
 		return err
 	}
 	info, err := os.Stat(path)
-	if err != nil || info.Size() < one.segment {
+	if err != nil || info.Size() < tc.segment {
 		return err
 	}
 	return trim(path)

@@ -13,32 +13,32 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-func judged(t *testing.T, name string) Judgement {
+func inspectCase(t *testing.T, name string) Expectation {
 	t.Helper()
-	for _, one := range append(append([]logCase(nil), soundCases...), damagedCases...) {
-		if one.name != name {
+	for _, tc := range append(append([]logCase(nil), validCases...), corruptCases...) {
+		if tc.name != name {
 			continue
 		}
-		wal.SegmentSizeBytes = one.segment
+		wal.SegmentSizeBytes = tc.segment
 		dir := filepath.Join(t.TempDir(), "wal")
-		if err := one.make(dir); err != nil {
+		if err := tc.make(dir); err != nil {
 			t.Fatal(err)
 		}
-		if err := cutTail(dir, one); err != nil {
+		if err := trimLastSegment(dir, tc); err != nil {
 			t.Fatal(err)
 		}
-		out, err := judge(dir, one.why)
+		out, err := inspect(dir, tc.why)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return out
 	}
 	t.Fatalf("no case %q", name)
-	return Judgement{}
+	return Expectation{}
 }
 
-// A case that is read otherwise than its sentence says has not been made as meant.
-func TestTheCasesAreWhatTheySay(t *testing.T) {
+// Verifies that each case is constructed as its description says.
+func TestCorpusCasesReadAsDescribed(t *testing.T) {
 	for name, want := range map[string]struct {
 		class   string
 		entries int
@@ -56,15 +56,15 @@ func TestTheCasesAreWhatTheySay(t *testing.T) {
 		"missing-segment": {"sequence", 0}, "missing-first": {"no-file", 0}, "earlier-torn": {"unexpected-eof", 0},
 		"earlier-shorter": {"crc-mismatch", 0}, "earlier-zeros": {"ok", 60}, "foreign-files": {"ok", 60},
 	} {
-		got := judged(t, name).Read
+		got := inspectCase(t, name).Read
 		if got.Class != want.class || len(got.Entries) != want.entries {
 			t.Errorf("%s: %s with %d entries, want %s with %d (%s)", name, got.Class, len(got.Entries), want.class, want.entries, got.Error)
 		}
 	}
 }
 
-func TestATornLogIsRepairedUpToItsLastSoundRecord(t *testing.T) {
-	out := judged(t, "torn-body")
+func TestRepairTruncatesTornWALToLastValidRecord(t *testing.T) {
+	out := inspectCase(t, "torn-body")
 	if out.Repaired == nil || !*out.Repaired || out.After.Class != "ok" || len(out.After.Entries) != 5 {
 		t.Errorf("repaired %v, then %+v", out.Repaired, out.After)
 	}
@@ -73,7 +73,7 @@ func TestATornLogIsRepairedUpToItsLastSoundRecord(t *testing.T) {
 	}
 }
 
-func TestTheCorpusIsTheSameEachTime(t *testing.T) {
+func TestCorpusIsDeterministic(t *testing.T) {
 	a, b := t.TempDir(), t.TempDir()
 	for _, dir := range []string{a, b} {
 		if _, err := MakeCorpus(dir, ""); err != nil {
@@ -115,7 +115,7 @@ func logOf(requests ...*pb.InternalRaftRequest) *Log {
 	return log
 }
 
-func TestIdsAndTheOrderOfAServersOwnEntriesAreLevelledAndNoMore(t *testing.T) {
+func TestCompareLogsIgnoresOnlyRequestIDsAndInternalEntryOrder(t *testing.T) {
 	put := func(id uint64, value string) *pb.InternalRaftRequest {
 		return &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: id}, Put: &pb.PutRequest{Key: []byte("k"), Value: []byte(value)}}
 	}
@@ -132,18 +132,18 @@ func TestIdsAndTheOrderOfAServersOwnEntriesAreLevelledAndNoMore(t *testing.T) {
 		return err == nil
 	}
 	if !same(logOf(version, attributes, put(1, "v")), logOf(attributes, version, put(2, "v"))) {
-		t.Error("other ids, or another order of own entries, were a difference")
+		t.Error("request IDs or the order of internal entries were reported as a difference")
 	}
 	if same(logOf(put(1, "v")), logOf(put(1, "w"))) {
-		t.Error("another value was none")
+		t.Error("a different value was not detected")
 	}
 	if same(logOf(put(1, "v"), put(2, "w")), logOf(put(1, "w"), put(2, "v"))) {
-		t.Error("another order of requests was none")
+		t.Error("a different request order was not detected")
 	}
 	if same(logOf(put(1, "v")), logOf(put(0, "v"))) {
-		t.Error("a missing id was none")
+		t.Error("a missing request ID was not detected")
 	}
 	if same(logOf(put(1, "v")), logOf(put(1, "v"), put(2, "v"))) || same(logOf(put(1, "v"), put(2, "v")), logOf(put(1, "v"))) {
-		t.Error("one entry more was none")
+		t.Error("an extra entry was not detected")
 	}
 }

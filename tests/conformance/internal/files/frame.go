@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// frame is one record as it lies in a file: [start, end) with length field and padding.
+// frame is one record on disk. [start, end) includes the length field and the padding.
 type frame struct {
 	start, end int
 	record     *walpb.Record
@@ -18,7 +18,7 @@ type frame struct {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// frames walks the sound part of a file, up to its end or a zero length.
+// frames parses a segment up to the end of the file or the first zero length field.
 func frames(data []byte) ([]frame, error) {
 	var out []frame
 	for at := 0; at+8 <= len(data); {
@@ -32,7 +32,7 @@ func frames(data []byte) ([]frame, error) {
 		}
 		end := at + 8 + length + padding
 		if end > len(data) {
-			return nil, fmt.Errorf("the frame at %d ends at %d, behind the end %d", at, end, len(data))
+			return nil, fmt.Errorf("the frame at %d ends at %d, past the end of the file at %d", at, end, len(data))
 		}
 		record := &walpb.Record{}
 		if err := proto.Unmarshal(data[at+8:at+8+length], record); err != nil {
@@ -44,8 +44,8 @@ func frames(data []byte) ([]frame, error) {
 	return out, nil
 }
 
-// encoded is the frame of a record.
-func encoded(record *walpb.Record) ([]byte, error) {
+// encodeFrame encodes a record with its length field and padding.
+func encodeFrame(record *walpb.Record) ([]byte, error) {
 	body, err := proto.Marshal(record)
 	if err != nil {
 		return nil, err
@@ -59,7 +59,7 @@ func encoded(record *walpb.Record) ([]byte, error) {
 	return append(append(out, body...), make([]byte, padding)...), nil
 }
 
-// edit rewrites a file's sound part: change gets its frames and bytes, zero tail cut off.
+// edit rewrites a segment. change receives its frames, and its bytes without the zero tail.
 func edit(path string, change func(frames []frame, data []byte) ([]byte, error)) error {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -79,12 +79,12 @@ func edit(path string, change func(frames []frame, data []byte) ([]byte, error))
 	return os.WriteFile(path, changed, 0o600)
 }
 
-// appendRecord adds a record of any type behind the last one, with the checksum that continues the chain.
+// appendRecord appends a record of any type, with a CRC that continues the chain.
 func appendRecord(path string, kind int64, content []byte) error {
 	return edit(path, func(frames []frame, data []byte) ([]byte, error) {
 		running := frames[len(frames)-1].record.GetCrc()
 		record := &walpb.Record{Type: &kind, Crc: proto.Uint32(crc32.Update(running, castagnoli, content)), Data: content}
-		more, err := encoded(record)
+		more, err := encodeFrame(record)
 		return append(data, more...), err
 	})
 }

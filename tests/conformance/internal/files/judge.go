@@ -16,44 +16,44 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Judgement is what the real etcd says of a log. It is the JSON beside each log of
-// the corpus. All indexes and terms are numbers, all bytes lower-case hexadecimal.
-type Judgement struct {
+// Expectation records how etcd's code reads a WAL. It is stored as JSON next to each WAL in the corpus. Indexes and
+// terms are numbers; bytes are lower-case hexadecimal.
+type Expectation struct {
 	Why         string         `json:"why"`
 	Files       []File         `json:"files"`
 	Scan        Scan           `json:"snapshot_scan"`          // wal.ValidSnapshotEntries
 	Start       SnapshotRecord `json:"start"`                  // the last snapshot of the scan: reading starts here
 	VerifyClass string         `json:"verify"`                 // wal.Verify at start
-	Read        Reading        `json:"read"`                   // wal.Open, ReadAll
-	Repaired    *bool          `json:"repaired,omitempty"`     // wal.Repair, if the reading asks for it
+	Read        ReadResult     `json:"read"`                   // wal.Open, ReadAll
+	Repaired    *bool          `json:"repaired,omitempty"`     // wal.Repair, if the read ends in unexpected-eof
 	FilesAfter  []File         `json:"files_after,omitempty"`  // after the repair
-	After       *Reading       `json:"after_repair,omitempty"` // read once more
+	After       *ReadResult    `json:"after_repair,omitempty"` // a second read
 }
 
-// File is a file of the log's directory.
+// File is a file in the WAL directory.
 type File struct {
 	Name string `json:"name"`
 	Size int64  `json:"size"`
 }
 
-// SnapshotRecord is a snapshot record of the log.
+// SnapshotRecord is a snapshot record in the WAL.
 type SnapshotRecord struct {
 	Term  uint64 `json:"term"`
 	Index uint64 `json:"index"`
 }
 
-// Scan is the result of looking for snapshot records.
+// Scan is the result of scanning for snapshot records.
 type Scan struct {
 	Class     string           `json:"class"`
 	Snapshots []SnapshotRecord `json:"snapshots"`
 }
 
-// Reading is the result of reading a log. Class is `ok` or the kind of the error:
-// `unexpected-eof` (which a repair may heal), `crc-mismatch`, `metadata-conflict`,
-// `snapshot-mismatch`, `snapshot-not-found`, `out-of-range`, `no-file`, `sequence`, `other`, `panic`.
-type Reading struct {
+// ReadResult is the result of reading a WAL. Class is `ok` or the kind of error: `unexpected-eof` (which a repair may
+// fix), `crc-mismatch`, `metadata-conflict`, `snapshot-mismatch`, `snapshot-not-found`, `out-of-range`, `no-file`,
+// `sequence`, `other`, `panic`.
+type ReadResult struct {
 	Class    string        `json:"class"`
-	Error    string        `json:"error,omitempty"` // etcd's own text, for people
+	Error    string        `json:"error,omitempty"` // etcd's message, for information only
 	Metadata string        `json:"metadata,omitempty"`
 	Term     uint64        `json:"term"`
 	Vote     uint64        `json:"vote"`
@@ -61,7 +61,7 @@ type Reading struct {
 	Entries  []EntryRecord `json:"entries"`
 }
 
-// EntryRecord names an entry by its place and the CRC-32C of its data.
+// EntryRecord identifies an entry by its log position and the CRC-32C of its data.
 type EntryRecord struct {
 	Term  uint64 `json:"term"`
 	Index uint64 `json:"index"`
@@ -70,9 +70,9 @@ type EntryRecord struct {
 	CRC   uint32 `json:"crc32c"`
 }
 
-// judge asks etcd's code about the log, as a starting etcd would. The directory is not touched.
-func judge(dir, why string) (Judgement, error) {
-	out := Judgement{Why: why}
+// inspect reads a copy of the WAL with etcd's code, as etcd does at startup.
+func inspect(dir, why string) (Expectation, error) {
+	out := Expectation{Why: why}
 	work, err := os.MkdirTemp("", "judge-")
 	if err != nil {
 		return out, err
@@ -94,34 +94,34 @@ func judge(dir, why string) (Judgement, error) {
 	}
 	out.Start = SnapshotRecord{Term: start.GetTerm(), Index: start.GetIndex()}
 	out.VerifyClass = class(verify(copied, start))
-	out.Read = reading(copied, start)
+	out.Read = readLog(copied, start)
 	if out.Read.Class != "unexpected-eof" {
 		return out, nil
 	}
 	repaired := wal.Repair(zap.NewNop(), copied)
 	out.Repaired = &repaired
-	after := reading(copied, start)
+	after := readLog(copied, start)
 	out.After = &after
 	out.FilesAfter, err = list(copied)
 	return out, err
 }
 
 func scan(dir string) (snapshots []*walpb.Snapshot, err error) {
-	defer recovered(&err)
+	defer recoverAsError(&err)
 	return wal.ValidSnapshotEntries(zap.NewNop(), dir)
 }
 
 func verify(dir string, start *walpb.Snapshot) (err error) {
-	defer recovered(&err)
+	defer recoverAsError(&err)
 	_, err = wal.Verify(zap.NewNop(), dir, start)
 	return err
 }
 
-func reading(dir string, start *walpb.Snapshot) (out Reading) {
+func readLog(dir string, start *walpb.Snapshot) (out ReadResult) {
 	out.Entries = []EntryRecord{}
 	err := func() (err error) {
-		defer recovered(&err)
-		// The reader keeps the snapshot, so it gets one of its own.
+		defer recoverAsError(&err)
+		// The reader retains the snapshot, so pass it a copy.
 		at := &walpb.Snapshot{Index: proto.Uint64(start.GetIndex()), Term: proto.Uint64(start.GetTerm())}
 		opened, err := wal.Open(zap.NewNop(), dir, at)
 		if err != nil {

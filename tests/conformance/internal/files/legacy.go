@@ -12,29 +12,29 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// BackTo35 writes the log of a stopped member anew as etcd 3.5 would have begun it: the member's attributes and the cluster's version are
-// requests to the store of version 2. With a path, one more of those is added, which is a put to that.
+// BackTo35 rewrites a stopped member's WAL as if etcd 3.5 had started it: the member attributes and the cluster version
+// become v2 store requests. If path is not empty, the last entry becomes a v2 put to that path.
 func BackTo35(dir, path string) error {
 	log, err := Read(dir)
 	if err != nil {
 		return err
 	}
-	turned := 0
+	converted := 0
 	for _, entry := range log.Entries {
-		isTurned, err := turn(entry)
+		isConverted, err := convertToV2(entry)
 		if err != nil {
 			return err
 		}
-		if isTurned {
-			turned++
+		if isConverted {
+			converted++
 		}
 	}
-	if turned < 2 {
-		return fmt.Errorf("%d entries of %d tell of attributes or versions", turned, len(log.Entries))
+	if converted < 2 {
+		return fmt.Errorf("only %d of %d entries set member attributes or the cluster version", converted, len(log.Entries))
 	}
 	if path != "" {
 		last := log.Entries[len(log.Entries)-1]
-		last.Data = putOf2(1, path, "value")
+		last.Data = v2Put(1, path, "value")
 	}
 	if err := os.RemoveAll(dir); err != nil {
 		return err
@@ -47,8 +47,8 @@ func BackTo35(dir, path string) error {
 	return written.Save(log.State, log.Entries)
 }
 
-// turn makes a request of version 2 of an entry that has one.
-func turn(entry *raftpb.Entry) (bool, error) {
+// convertToV2 replaces the entry's request with its v2 equivalent, if it has one.
+func convertToV2(entry *raftpb.Entry) (bool, error) {
 	if entry.GetType() != raftpb.EntryType_EntryNormal {
 		return false, nil
 	}
@@ -59,18 +59,18 @@ func turn(entry *raftpb.Entry) (bool, error) {
 	id := request.GetHeader().GetID()
 	if set := request.GetClusterMemberAttrSet(); set != nil {
 		attributes := fmt.Sprintf(`{"name":%q,"clientURLs":[%q]}`, set.GetMemberAttributes().GetName(), set.GetMemberAttributes().GetClientUrls()[0])
-		entry.Data = putOf2(id, fmt.Sprintf("/0/members/%x/attributes", set.GetMember_ID()), attributes)
+		entry.Data = v2Put(id, fmt.Sprintf("/0/members/%x/attributes", set.GetMember_ID()), attributes)
 		return true, nil
 	}
 	if request.GetClusterVersionSet() != nil {
-		entry.Data = putOf2(id, "/0/version", "3.5.0")
+		entry.Data = v2Put(id, "/0/version", "3.5.0")
 		return true, nil
 	}
 	return false, nil
 }
 
-// putOf2 is a request of the store of version 2: its id, method, path and value.
-func putOf2(id uint64, path, value string) []byte {
+// v2Put encodes a v2 store request: ID, method, path and value.
+func v2Put(id uint64, path, value string) []byte {
 	out := protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), id)
 	for i, text := range []string{"PUT", path, value} {
 		out = protowire.AppendString(protowire.AppendTag(out, protowire.Number(2+i), protowire.BytesType), text)

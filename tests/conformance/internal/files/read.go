@@ -1,9 +1,8 @@
-// Package files lets the real etcd's own code judge write-ahead logs.
+// Package files checks write-ahead logs with etcd's own code.
 //
-// It reads what detcd wrote as strictly as a starting etcd would, and compares
-// it with what the real etcd logged for the same operations. The other way
-// round, it writes logs – sound and damaged – together with what etcd's reader
-// says of each, for detcd's reader to agree with.
+// It reads detcd's WAL as strictly as etcd does at startup, and compares it with the WAL that etcd wrote for the same
+// operations. It also generates valid and corrupt WALs together with the results of etcd's reader, which detcd's reader
+// must match.
 package files
 
 import (
@@ -22,7 +21,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Log is what etcd's code reads from a write-ahead log, from its first entry on.
+// Log is the content of a WAL as etcd's code reads it, starting at the first entry.
 type Log struct {
 	Metadata  []byte
 	State     *raftpb.HardState
@@ -30,9 +29,9 @@ type Log struct {
 	Snapshots []*walpb.Snapshot
 }
 
-// Read reads a log the way a starting etcd does. The directory is not touched: a copy is read.
+// Read reads a copy of a WAL as etcd does at startup.
 func Read(walDir string) (log *Log, err error) {
-	defer recovered(&err)
+	defer recoverAsError(&err)
 	work, err := os.MkdirTemp("", "wal-")
 	if err != nil {
 		return nil, err
@@ -61,19 +60,19 @@ func Read(walDir string) (log *Log, err error) {
 	return log, nil
 }
 
-// firstSnapshot stands for the start of the log.
+// firstSnapshot denotes the start of the WAL.
 func firstSnapshot() *walpb.Snapshot {
 	return &walpb.Snapshot{Index: proto.Uint64(0), Term: proto.Uint64(0)}
 }
 
-// recovered turns a panic of etcd's code, which it answers some damage with, into an error.
-func recovered(err *error) {
+// recoverAsError converts a panic into an error. etcd's code panics on some kinds of corruption.
+func recoverAsError(err *error) {
 	if cause := recover(); cause != nil {
 		*err = fmt.Errorf("etcd's code panics: %v", cause)
 	}
 }
 
-// copyDir copies the files of a directory, without filling the holes that zeros can be.
+// copyDir copies the files of a directory, writing runs of zeros as holes.
 func copyDir(from, to string) error {
 	if err := os.MkdirAll(to, 0o700); err != nil {
 		return err

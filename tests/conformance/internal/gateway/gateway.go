@@ -1,4 +1,5 @@
-// Package gateway sends the same JSON to both servers and compares what scripts and pages get: status, headers that matter, and bodies as values.
+// Package gateway sends the same JSON requests to both servers and compares what HTTP clients see: the status, the
+// relevant headers, and the decoded bodies.
 package gateway
 
 import (
@@ -22,53 +23,53 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// silence is how long a stream may say nothing before it counts as open and silent.
-const silence = 700 * time.Millisecond
+// idleTimeout is how long a stream must be idle before it is reported as still open.
+const idleTimeout = 700 * time.Millisecond
 
-// answerWithin bounds everything else.
-const answerWithin = 20 * time.Second
+// responseTimeout limits every other wait.
+const responseTimeout = 20 * time.Second
 
-// told are the headers that clients read.
-var told = []string{"Content-Type", "Www-Authenticate", "Grpc-Metadata-Content-Type", "Location", "Allow", "Sec-Websocket-Version"}
+// comparedHeaders are the headers that clients read.
+var comparedHeaders = []string{"Content-Type", "Www-Authenticate", "Grpc-Metadata-Content-Type", "Location", "Allow", "Sec-Websocket-Version"}
 
-// own are the values that are a server's own affair.
-var own = []string{"raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse", "token", "blob", "remaining_bytes"}
+// maskedFields have implementation-specific values.
+var maskedFields = []string{"raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse", "token", "blob", "remaining_bytes"}
 
-// Run returns how many requests both answered alike, and the others.
+// Run returns the number of requests with matching responses, and the differences.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
 	p, err := pair.Start(binaries, root, pair.UserFlags()...)
 	if err != nil {
 		return 0, []string{err.Error()}
 	}
 	defer p.Remove()
-	note := func(what, theirs, ours string) {
-		if theirs == ours {
+	compare := func(what, etcd, detcd string) {
+		if etcd == detcd {
 			passed++
 			return
 		}
-		differences = append(differences, fmt.Sprintf("%s\n--- etcd\n%s\n--- detcd\n%s", what, theirs, ours))
+		differences = append(differences, fmt.Sprintf("%s\n--- etcd\n%s\n--- detcd\n%s", what, etcd, detcd))
 	}
 	clients := []*client{{member: p.Etcd}, {member: p.Detcd}}
-	for _, one := range requests() {
-		theirs, ours := onBoth(clients, func(client *client) string { return client.ask(ctx, one) })
-		note(one.String(), theirs, ours)
+	for _, r := range requests() {
+		etcd, detcd := onBoth(clients, func(client *client) string { return client.send(ctx, r) })
+		compare(r.String(), etcd, detcd)
 	}
-	for _, talk := range talks {
-		theirs, ours := onBoth(clients, func(client *client) string { return client.talk(ctx, talk) })
-		note(fmt.Sprintf("WebSocket %s %q", talk.path, talk.messages), theirs, ours)
+	for _, ws := range webSocketCases {
+		etcd, detcd := onBoth(clients, func(client *client) string { return client.exchange(ctx, ws) })
+		compare(fmt.Sprintf("WebSocket %s %q", ws.path, ws.messages), etcd, detcd)
 	}
 	return passed, differences
 }
 
-func onBoth(clients []*client, do func(*client) string) (theirs, ours string) {
-	var both sync.WaitGroup
-	both.Go(func() { theirs = do(clients[0]) })
-	both.Go(func() { ours = do(clients[1]) })
-	both.Wait()
-	return theirs, ours
+func onBoth(clients []*client, do func(*client) string) (etcd, detcd string) {
+	var wg sync.WaitGroup
+	wg.Go(func() { etcd = do(clients[0]) })
+	wg.Go(func() { detcd = do(clients[1]) })
+	wg.Wait()
+	return etcd, detcd
 }
 
-// client is whoever asks one of the servers. It remembers the last token.
+// client sends requests to one server. It keeps the last auth token that it received.
 type client struct {
 	member *process.Member
 	token  string
@@ -79,44 +80,44 @@ var transport = &http.Client{
 	CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 }
 
-// ask sends a request and describes the answer.
-func (c *client) ask(ctx context.Context, r request) string {
-	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+// send sends a request and describes the response.
+func (c *client) send(ctx context.Context, r request) string {
+	ctx, cancel := context.WithTimeout(ctx, responseTimeout)
 	defer cancel()
 	if r.lines > 0 {
-		// What stays open is left when it has been silent for a while.
-		quiet := time.AfterFunc(silence, cancel)
-		defer quiet.Stop()
-		ctx = context.WithValue(ctx, quietKey{}, quiet)
+		// Cancel a stream that stays open once it is idle.
+		idleTimer := time.AfterFunc(idleTimeout, cancel)
+		defer idleTimer.Stop()
+		ctx = context.WithValue(ctx, idleTimerKey{}, idleTimer)
 	}
-	sent, err := http.NewRequestWithContext(ctx, r.method, c.member.URL()+r.path, strings.NewReader(r.body))
+	httpRequest, err := http.NewRequestWithContext(ctx, r.method, c.member.URL()+r.path, strings.NewReader(r.body))
 	if err != nil {
 		return err.Error()
 	}
 	for _, header := range r.headers {
 		name, value, _ := strings.Cut(header, ": ")
-		sent.Header.Add(name, strings.ReplaceAll(value, "TOKEN", c.token))
+		httpRequest.Header.Add(name, strings.ReplaceAll(value, "TOKEN", c.token))
 	}
-	answer, err := transport.Do(sent)
+	response, err := transport.Do(httpRequest)
 	if errors.Is(err, context.Canceled) {
 		return "nothing"
 	}
 	if err != nil {
-		return "no answer: " + strings.ReplaceAll(err.Error(), c.member.Addr(), "ENDPOINT")
+		return "no response: " + strings.ReplaceAll(err.Error(), c.member.Addr(), "ENDPOINT")
 	}
-	defer answer.Body.Close()
-	text := fmt.Sprintln(answer.StatusCode)
-	for _, name := range told {
-		if values := answer.Header.Values(name); len(values) > 0 {
+	defer response.Body.Close()
+	text := fmt.Sprintln(response.StatusCode)
+	for _, name := range comparedHeaders {
+		if values := response.Header.Values(name); len(values) > 0 {
 			text += fmt.Sprintln(name, values)
 		}
 	}
-	return text + c.body(ctx, answer.Body, r)
+	return text + c.body(ctx, response.Body, r)
 }
 
-type quietKey struct{}
+type idleTimerKey struct{}
 
-// body describes all of a body, or the first lines of one that goes on.
+// body describes a whole body, or the first lines of a streaming one.
 func (c *client) body(ctx context.Context, body io.Reader, r request) string {
 	if r.lines == 0 {
 		all, err := io.ReadAll(body)
@@ -125,32 +126,32 @@ func (c *client) body(ctx context.Context, body io.Reader, r request) string {
 		}
 		return c.value(all, r)
 	}
-	var said []string
-	together := func(end string) string {
+	var received []string
+	join := func(end string) string {
 		if r.anyOrder {
-			slices.Sort(said)
+			slices.Sort(received)
 		}
-		return strings.Join(append(said, end), "\n")
+		return strings.Join(append(received, end), "\n")
 	}
 	reader := bufio.NewReaderSize(body, 1<<20)
-	quiet, _ := ctx.Value(quietKey{}).(*time.Timer)
+	idleTimer, _ := ctx.Value(idleTimerKey{}).(*time.Timer)
 	for range r.lines {
 		line, err := reader.ReadBytes('\n')
 		if errors.Is(err, context.Canceled) {
-			return together("open")
+			return join("open")
 		}
 		if err != nil {
-			return together(c.value(line, r) + "end")
+			return join(c.value(line, r) + "end")
 		}
-		said = append(said, c.value(line, r))
-		if quiet != nil {
-			quiet.Reset(silence)
+		received = append(received, c.value(line, r))
+		if idleTimer != nil {
+			idleTimer.Reset(idleTimeout)
 		}
 	}
-	return together("more")
+	return join("more")
 }
 
-// value writes a value without what may differ by nature, and remembers a token.
+// value formats a JSON value with its implementation-specific fields masked. It saves an auth token if there is one.
 func (c *client) value(text []byte, r request) string {
 	var value any
 	decoder := json.NewDecoder(bytes.NewReader(text))
@@ -159,59 +160,59 @@ func (c *client) value(text []byte, r request) string {
 		return string(text)
 	}
 	if object, isObject := value.(map[string]any); isObject {
-		if token, isThere := object["token"].(string); isThere {
+		if token, ok := object["token"].(string); ok {
 			c.token = token
 		}
 	}
-	level(value, slices.Concat(own, r.own))
+	mask(value, slices.Concat(maskedFields, r.maskedFields))
 	out, err := json.MarshalIndent(value, "", " ")
 	if err != nil {
 		return err.Error()
 	}
-	// Go's library writes one blank or the other, as it was built.
+	// Go's protobuf library emits a space or a no-break space, depending on the build.
 	return lines.OneDeadline(strings.ReplaceAll(string(out), "\u00a0", " "))
 }
 
-// level replaces the values of these fields, wherever they are.
-func level(value any, names []string) {
+// mask replaces the values of the named fields at any depth.
+func mask(value any, names []string) {
 	switch value := value.(type) {
 	case map[string]any:
-		for name, inside := range value {
+		for name, child := range value {
 			if slices.Contains(names, name) {
 				value[name] = "*"
 			} else {
-				level(inside, names)
+				mask(child, names)
 			}
 		}
 	case []any:
-		for _, inside := range value {
-			level(inside, names)
+		for _, child := range value {
+			mask(child, names)
 		}
 	}
 }
 
-// talk sends messages over a WebSocket and describes what comes back until it is silent.
-func (c *client) talk(ctx context.Context, t talk) string {
-	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+// exchange sends messages over a WebSocket and describes the replies until the connection is idle.
+func (c *client) exchange(ctx context.Context, t webSocketCase) string {
+	ctx, cancel := context.WithTimeout(ctx, responseTimeout)
 	defer cancel()
 	url := strings.Replace(c.member.URL(), "http", "ws", 1) + t.path
 	header := http.Header{}
 	if t.token != "" {
 		header.Set("Sec-WebSocket-Protocol", strings.ReplaceAll(t.token, "TOKEN", c.token))
 	}
-	socket, answer, err := websocket.DefaultDialer.DialContext(ctx, url, header)
+	socket, response, err := websocket.DefaultDialer.DialContext(ctx, url, header)
 	if err != nil {
 		return err.Error()
 	}
 	defer socket.Close()
-	text := fmt.Sprintln(answer.StatusCode, answer.Header.Get("Sec-WebSocket-Protocol"))
+	text := fmt.Sprintln(response.StatusCode, response.Header.Get("Sec-WebSocket-Protocol"))
 	for _, message := range t.messages {
 		if err := socket.WriteMessage(websocket.TextMessage, []byte(message)); err != nil {
 			return text + err.Error()
 		}
 	}
 	for {
-		if err := socket.SetReadDeadline(time.Now().Add(silence)); err != nil {
+		if err := socket.SetReadDeadline(time.Now().Add(idleTimeout)); err != nil {
 			return text + err.Error()
 		}
 		kind, message, err := socket.ReadMessage()

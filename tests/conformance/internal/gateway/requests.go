@@ -9,11 +9,11 @@ import (
 type request struct {
 	method, path, body string
 	headers            []string
-	// lines are read at most of an answer that may go on; 0 reads all of one that ends.
+	// lines is the maximum number of lines to read from a streaming response. 0 reads the whole body.
 	lines int
-	// own are more fields that differ by nature.
-	own []string
-	// anyOrder is for lines that etcd gives in one order or another.
+	// maskedFields are additional fields whose values are expected to differ.
+	maskedFields []string
+	// anyOrder is set if etcd sends the lines in no fixed order.
 	anyOrder bool
 }
 
@@ -35,12 +35,12 @@ func stream(path, body string, headers ...string) request {
 	return r
 }
 
-func (r request) but(own ...string) request {
-	r.own = own
+func (r request) masking(fields ...string) request {
+	r.maskedFields = fields
 	return r
 }
 
-// requests are given to both in this order.
+// requests returns the requests in the order in which both servers receive them.
 func requests() []request {
 	var all []request
 	for _, body := range puts {
@@ -55,13 +55,13 @@ func requests() []request {
 		all = append(all, post("/v3/kv/txn", body))
 	}
 	all = append(all, paths...)
-	all = append(all, others...)
-	all = append(all, held...)
+	all = append(all, otherRequests...)
+	all = append(all, lockRequests...)
 	all = append(all, streams...)
-	return append(all, people...)
+	return append(all, authRequests...)
 }
 
-// puts are sound and unsound; YQ== is a, Yg== b.
+// puts are valid and invalid request bodies. YQ== is "a" and Yg== is "b".
 var puts = []string{
 	`{"key":"YQ==","value":"MQ=="}`,
 	`{"key":"YQ","value":"Mg","prev_kv":true}`,
@@ -112,22 +112,22 @@ var paths = []request{
 	post("/v3/kv/range", `{"key":"YQ=="}`, "Grpc-Metadata-Hasleader: true", "Grpc-Metadata-Client-Api-Version: 3.7"), post("/v3/kv/range", `{"key":"YQ=="}`, "Authorization: wrong"),
 }
 
-// others are the methods that are left, each at least once.
-var others = []request{
+// otherRequests cover each remaining method at least once.
+var otherRequests = []request{
 	post("/v3/kv/deleterange", `{"key":"Yg==","prev_kv":true}`), post("/v3/kv/deleterange", `{}`),
-	post("/v3/lease/grant", `{"ID":"7","TTL":"1000"}`), post("/v3/lease/grant", `{"ID":7,"TTL":1000}`), post("/v3/lease/grant", `{"TTL":0}`).but("ID", "TTL"), post("/v3/lease/grant", `{"TTL":1000}`).but("ID"), post("/v3/lease/grant", `{"ttl":1000}`).but("ID", "TTL"),
-	post("/v3/kv/put", `{"key":"bA==","lease":7}`), post("/v3/lease/timetolive", `{"ID":7,"keys":true}`), post("/v3/kv/lease/timetolive", `{"ID":8}`), post("/v3/lease/leases", ``).but("ID"), post("/v3/kv/lease/leases", `{}`).but("ID"),
+	post("/v3/lease/grant", `{"ID":"7","TTL":"1000"}`), post("/v3/lease/grant", `{"ID":7,"TTL":1000}`), post("/v3/lease/grant", `{"TTL":0}`).masking("ID", "TTL"), post("/v3/lease/grant", `{"TTL":1000}`).masking("ID"), post("/v3/lease/grant", `{"ttl":1000}`).masking("ID", "TTL"),
+	post("/v3/kv/put", `{"key":"bA==","lease":7}`), post("/v3/lease/timetolive", `{"ID":7,"keys":true}`), post("/v3/kv/lease/timetolive", `{"ID":8}`), post("/v3/lease/leases", ``).masking("ID"), post("/v3/kv/lease/leases", `{}`).masking("ID"),
 	post("/v3/kv/lease/revoke", `{"ID":8}`),
 	post("/v3/cluster/member/list", `{}`), post("/v3/cluster/member/list", `{"linearizable":true}`), post("/v3/cluster/member/add", `{"peerURLs":["x"]}`), post("/v3/cluster/member/add", `{"peerURLs":"http://127.0.0.1:1"}`), post("/v3/cluster/member/add", `{}`),
-	post("/v3/cluster/member/add", `{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}`).but("ID"), post("/v3/cluster/member/remove", `{"ID":"1"}`), post("/v3/cluster/member/update", `{"ID":"1","peerURLs":["http://127.0.0.1:1"]}`), post("/v3/cluster/member/promote", `{"ID":"1"}`), post("/v3/cluster/member/remove", `{"ID":-1}`),
+	post("/v3/cluster/member/add", `{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}`).masking("ID"), post("/v3/cluster/member/remove", `{"ID":"1"}`), post("/v3/cluster/member/update", `{"ID":"1","peerURLs":["http://127.0.0.1:1"]}`), post("/v3/cluster/member/promote", `{"ID":"1"}`), post("/v3/cluster/member/remove", `{"ID":-1}`),
 	post("/v3/maintenance/alarm", `{}`), post("/v3/maintenance/alarm", `{"action":"ACTIVATE","alarm":"NOSPACE"}`), post("/v3/kv/put", `{"key":"YQ=="}`), post("/v3/maintenance/alarm", `{"action":"DEACTIVATE","alarm":"NOSPACE"}`),
-	post("/v3/maintenance/status", `{}`), post("/v3/maintenance/defragment", `{}`), post("/v3/maintenance/hash", `{}`).but("hash"), post("/v3/maintenance/hashkv", `{"revision":"3"}`), post("/v3/maintenance/hashkv", `{"revision":"999"}`),
+	post("/v3/maintenance/status", `{}`), post("/v3/maintenance/defragment", `{}`), post("/v3/maintenance/hash", `{}`).masking("hash"), post("/v3/maintenance/hashkv", `{"revision":"3"}`), post("/v3/maintenance/hashkv", `{"revision":"999"}`),
 	post("/v3/maintenance/transfer-leadership", `{"targetID":"1"}`), post("/v3/maintenance/downgrade", `{"action":"VALIDATE","version":"3.6"}`), post("/v3/maintenance/downgrade", `{"action":"VALIDATE","version":"x"}`), post("/v3/maintenance/downgrade", `{"action":"CANCEL"}`),
 	post("/v3/kv/compaction", `{"revision":"5","physical":true}`), post("/v3/kv/compaction", `{"revision":"5"}`), post("/v3/kv/compaction", `{"revision":999}`), post("/v3/kv/range", `{"key":"YQ==","revision":2}`),
 }
 
-// held are locks and elections, by the lease 7 of others.
-var held = []request{
+// lockRequests cover locks and elections. They use lease 7, which otherRequests grants.
+var lockRequests = []request{
 	post("/v3/lock/lock", `{"name":"bG9jaw==","lease":7}`), post("/v3/lock/lock", `{"name":"bG9jaw==","lease":"7"}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`),
 	post("/v3/lock/lock", `{"name":5}`), post("/v3/lock/lock", `{"name":"bG9jaw==","lease":999}`), post("/v3/election/leader", `{"name":"ZQ=="}`),
 	post("/v3/election/campaign", `{"name":"ZQ==","lease":7,"value":"bWU="}`), post("/v3/election/leader", `{"name":"ZQ=="}`), stream("/v3/election/observe", `{"name":"ZQ=="}`),
@@ -144,8 +144,8 @@ var streams = []request{
 	{method: "POST", path: "/v3/maintenance/snapshot", body: "{}", lines: 1}, {method: "POST", path: "/v3/maintenance/snapshot", body: "[", lines: 1},
 }
 
-// people are told apart once authentication is on.
-var people = []request{
+// authRequests enable authentication and then act as different users.
+var authRequests = []request{
 	post("/v3/auth/status", `{}`), post("/v3/auth/enable", `{}`), post("/v3/auth/authenticate", `{"name":"root","password":"top"}`),
 	post("/v3/auth/user/add", `{"name":"root","password":"top"}`), post("/v3/auth/user/add", `{"name":"root","password":"top"}`), post("/v3/auth/user/add", `{"name":"a","options":{"no_password":true}}`), post("/v3/auth/user/add", `{"name":""}`), post("/v3/auth/user/add", `{"name":"b","password":"b"}`),
 	post("/v3/auth/role/add", `{"name":"root"}`), post("/v3/auth/role/add", `{"name":"some"}`), post("/v3/auth/role/grant", `{"name":"some","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}`), post("/v3/auth/role/get", `{"role":"some"}`), post("/v3/auth/role/list", `{}`),
@@ -160,14 +160,14 @@ var people = []request{
 	post("/v3/auth/authenticate", `{"name":"root","password":"top"}`), post("/v3/auth/user/delete", `{"name":"b"}`, "Authorization: TOKEN"), post("/v3/auth/authenticate", `{"name":"root","password":"top"}`),
 }
 
-// talk is one over WebSocket.
-type talk struct {
+// webSocketCase is one exchange over WebSocket.
+type webSocketCase struct {
 	path, token string
 	messages    []string
 }
 
-// talks come when authentication is on, and somebody has a token.
-var talks = []talk{
+// webSocketCases run after authentication is enabled and the client has a token.
+var webSocketCases = []webSocketCase{
 	{path: "/v3/watch", messages: []string{`{"create_request":{"key":"YQ=="}}`}},
 	{path: "/v3/watch", token: "Bearer, TOKEN", messages: []string{`{"create_request":{"key":"YQ=="}}`, `{"create_request":{"key":"AA==","range_end":"AA==","start_revision":"9"}}`}},
 	{path: "/v3/lease/keepalive", token: "Bearer, TOKEN", messages: []string{`{"ID":7}`, `{"ID":`, `8}`}},

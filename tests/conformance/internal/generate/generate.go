@@ -1,10 +1,9 @@
-// Package generate draws operations from a seed.
+// Package generate generates random operations from a seed.
 //
-// A run is drawn twice: first its own habits (which keys, how often each kind of
-// operation), then the operations. Keys are few, so that operations meet; the
-// rare values are those at which etcd's rules bend: empty keys, from-key ends,
-// inverted ranges, unknown enum numbers, revisions that are gone or not there yet.
-// The same seed against the same answers gives the same operations.
+// The seed first determines the profile of a run (its keys and the weight of each kind of operation), then the
+// operations. There are few keys, so that operations collide. The rare values are etcd's edge cases: empty keys,
+// from-key range ends, inverted ranges, unknown enum values, and compacted or future revisions. The same seed and the
+// same responses produce the same operations.
 package generate
 
 import (
@@ -26,19 +25,19 @@ const (
 	maxTxnOps       = 128
 )
 
-// Generator draws one run.
+// Generator generates the operations of one run.
 type Generator struct {
 	rng           *rand.Rand
 	keys          []string
 	weights       []weight
 	total         int
 	clientPercent int
-	revision      int64       // newest revision that the servers named
-	queued        []script.Op // drawn together with an earlier operation
-	people        *people     // nil without users
+	revision      int64       // latest revision that the servers reported
+	queued        []script.Op // generated together with an earlier operation
+	authState     *authState  // nil without users
 }
 
-// leaseIDs are the leases that puts name.
+// leaseIDs are the leases that puts refer to.
 var leaseIDs = []int64{1, 12345, -1, math.MaxInt32}
 
 type weight struct {
@@ -46,19 +45,19 @@ type weight struct {
 	draw  func() script.Op
 }
 
-// New draws the habits of a run.
+// New returns a generator with a profile derived from the seed.
 func New(seed uint64) *Generator {
 	g := &Generator{rng: rand.New(rand.NewPCG(seed, 0x6465746364)), revision: 1}
 	g.keys = g.someKeys()
 	g.clientPercent = []int{0, 20, 50}[g.rng.IntN(3)]
 	for _, kind := range []weight{
-		{300, func() script.Op { return g.by(script.Put, g.put()) }},
+		{300, func() script.Op { return g.viaAnyClient(script.Put, g.put()) }},
 		{4, g.bigPut},
-		{250, func() script.Op { return g.by(script.Range, g.rangeOf()) }},
-		{60, func() script.Op { return g.by(script.RangeStream, g.streamOf()) }},
-		{70, func() script.Op { return g.by(script.DeleteRange, g.deleteOf()) }},
-		{200, func() script.Op { return g.by(script.Txn, survivable(g.txn(1))) }},
-		{12, func() script.Op { return g.by(script.Txn, g.bulk()) }},
+		{250, func() script.Op { return g.viaAnyClient(script.Range, g.rangeOf()) }},
+		{60, func() script.Op { return g.viaAnyClient(script.RangeStream, g.streamOf()) }},
+		{70, func() script.Op { return g.viaAnyClient(script.DeleteRange, g.deleteOf()) }},
+		{200, func() script.Op { return g.viaAnyClient(script.Txn, survivable(g.txn(1))) }},
+		{12, func() script.Op { return g.viaAnyClient(script.Txn, g.bulk()) }},
 		{25, func() script.Op { return stub(script.HashKV, &pb.HashKVRequest{Revision: g.anyRevision()}) }},
 		{8, func() script.Op { return stub(script.MemberList, &pb.MemberListRequest{Linearizable: g.oneIn(2)}) }},
 		{8, func() script.Op { return stub(script.Status, &pb.StatusRequest{}) }},
@@ -69,15 +68,15 @@ func New(seed uint64) *Generator {
 		{6, g.compact},
 		{4, g.alarm},
 	} {
-		kind.share *= 1 + g.rng.IntN(4) // a habit of this run
+		kind.share *= 1 + g.rng.IntN(4) // varies the weights between runs
 		g.total += kind.share
 		g.weights = append(g.weights, kind)
 	}
 	return g
 }
 
-// Next draws an operation for servers that are at the revision.
-func (g *Generator) Next(revision int64) script.Op { return g.signed(g.next(revision)) }
+// Next generates an operation for servers at the given revision.
+func (g *Generator) Next(revision int64) script.Op { return g.withCaller(g.next(revision)) }
 
 func (g *Generator) next(revision int64) script.Op {
 	g.revision = max(1, revision)
@@ -96,7 +95,7 @@ func (g *Generator) next(revision int64) script.Op {
 	panic("the shares do not add up to their total")
 }
 
-// Sweep reads all that the servers hold: the present, some pasts, hashes, members.
+// Sweep reads the full server state: the current revision, some past revisions, hashes and members.
 func Sweep(revision int64) []script.Op {
 	all := func(at int64) *pb.RangeRequest {
 		return &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Revision: at}
@@ -113,20 +112,20 @@ func Sweep(revision int64) []script.Op {
 	for _, id := range leaseIDs {
 		ops = append(ops, stub(script.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: id, Keys: true}))
 	}
-	const pasts = 8
-	for i := int64(1); i < pasts; i++ {
-		if at := revision * i / pasts; at > 0 {
+	const pastRevisions = 8
+	for i := int64(1); i < pastRevisions; i++ {
+		if at := revision * i / pastRevisions; at > 0 {
 			ops = append(ops, stub(script.Range, all(at)), stub(script.HashKV, &pb.HashKVRequest{Revision: at}))
 		}
 	}
-	return append(ops, watched()...)
+	return append(ops, progressOnAllStreams()...)
 }
 
 func stub(kind script.Kind, request proto.Message) script.Op {
 	return script.Op{Kind: kind, Via: script.Stub, Request: request}
 }
 
-func (g *Generator) by(kind script.Kind, request proto.Message) script.Op {
+func (g *Generator) viaAnyClient(kind script.Kind, request proto.Message) script.Op {
 	op := stub(kind, request)
 	if g.percent(g.clientPercent) {
 		op.Via = script.Client
@@ -136,12 +135,12 @@ func (g *Generator) by(kind script.Kind, request proto.Message) script.Op {
 
 func (g *Generator) oneIn(n int) bool    { return g.rng.IntN(n) == 0 }
 func (g *Generator) percent(of int) bool { return g.rng.IntN(100) < of }
-func (g *Generator) among(n int64) int64 { return g.rng.Int64N(max(1, n)) }
+func (g *Generator) below(n int64) int64 { return g.rng.Int64N(max(1, n)) }
 func (g *Generator) oneOf(of ...int) int { return of[g.rng.IntN(len(of))] }
 func (g *Generator) leaseID() (id int64) { return leaseIDs[g.rng.IntN(len(leaseIDs))] }
 func (g *Generator) rareLease() (id int64) {
 	if g.percent(15) {
-		return g.leaseID() // granted now and then
+		return g.leaseID() // sometimes granted
 	}
 	return 0
 }
@@ -165,7 +164,7 @@ func (g *Generator) key() []byte {
 	return []byte(g.keys[g.rng.IntN(len(g.keys))])
 }
 
-// rangeEnd draws one of the forms an end has: none, from-key, prefix, next key, any other (often inverted), the key itself.
+// rangeEnd picks a range end: none, from-key, prefix, next key, the key itself, or another key (often inverted).
 func (g *Generator) rangeEnd(key []byte) []byte {
 	switch at := g.rng.IntN(100); {
 	case at < 35:
@@ -199,7 +198,7 @@ func (g *Generator) value() []byte {
 	size := g.oneOf(0, 1, 1, 2, 3, 8, 8, 100, 1000)
 	value := make([]byte, size)
 	for i := range value {
-		value[i] = byte('a' + g.rng.IntN(4)) // few letters, so that values are equal now and then
+		value[i] = byte('a' + g.rng.IntN(4)) // a small alphabet, so that values are sometimes equal
 	}
 	if g.percent(5) && size > 0 {
 		value[0] = byte(g.oneOf(0, 0xff, 0x80))
@@ -207,19 +206,19 @@ func (g *Generator) value() []byte {
 	return value
 }
 
-// anyRevision draws a revision to ask for, mostly one that is there.
+// anyRevision picks a revision to request, usually one that exists.
 func (g *Generator) anyRevision() int64 {
 	switch at := g.rng.IntN(100); {
 	case at < 50:
 		return 0
 	case at < 80:
-		return 1 + g.among(g.revision)
+		return 1 + g.below(g.revision)
 	case at < 87:
 		return g.revision
 	case at < 93:
-		return g.revision + 1 + g.among(5)
+		return g.revision + 1 + g.below(5)
 	case at < 97:
-		return -1 - g.among(3)
+		return -1 - g.below(3)
 	case at < 98:
 		return math.MaxInt64
 	case at < 99:
@@ -240,8 +239,8 @@ func (g *Generator) put() *pb.PutRequest {
 	return put
 }
 
-// bigPut draws a value near one of the size limits, looks at it in a stream, and takes it away again:
-// left in place, it would be copied by every later range.
+// bigPut puts a value near one of the size limits, reads it with RangeStream, and deletes it. Otherwise every later
+// range would copy it.
 func (g *Generator) bigPut() script.Op {
 	size := maxRequestBytes - 128 + g.rng.IntN(192)
 	if g.oneIn(3) {
@@ -253,9 +252,9 @@ func (g *Generator) bigPut() script.Op {
 	}
 	key := []byte("big")
 	g.queued = append(g.queued,
-		g.by(script.RangeStream, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}),
+		g.viaAnyClient(script.RangeStream, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}),
 		stub(script.DeleteRange, &pb.DeleteRangeRequest{Key: key}))
-	return g.by(script.Put, &pb.PutRequest{Key: key, Value: value})
+	return g.viaAnyClient(script.Put, &pb.PutRequest{Key: key, Value: value})
 }
 
 func (g *Generator) deleteOf() *pb.DeleteRangeRequest {

@@ -10,7 +10,7 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-func TestASeedRepeatsItsRun(t *testing.T) {
+func TestSameSeedGeneratesSameOperations(t *testing.T) {
 	a, b, other := New(7), New(7), New(8)
 	same := true
 	for i := range int64(500) {
@@ -21,11 +21,11 @@ func TestASeedRepeatsItsRun(t *testing.T) {
 		same = same && proto.Equal(x.Request, z.Request)
 	}
 	if same {
-		t.Fatal("another seed gave the same run")
+		t.Fatal("different seeds generated the same operations")
 	}
 }
 
-func TestThePrefixEndIsTheFirstKeyBehindThePrefix(t *testing.T) {
+func TestPrefixEndIsFirstKeyAfterPrefix(t *testing.T) {
 	for prefix, end := range map[string]string{"a": "b", "a\xff": "b", "a\x00": "a\x01", "\xff\xff": "\x00", "": "\x00"} {
 		if got := prefixEnd([]byte(prefix)); !bytes.Equal(got, []byte(end)) {
 			t.Errorf("prefix %q: %q, want %q", prefix, got, end)
@@ -33,31 +33,31 @@ func TestThePrefixEndIsTheFirstKeyBehindThePrefix(t *testing.T) {
 	}
 }
 
-// What the seeds are for: each corner must come up in a few thousand operations.
-func TestTheCornersAreDrawn(t *testing.T) {
+// Each edge case must occur within a few thousand operations.
+func TestGeneratorCoversEdgeCases(t *testing.T) {
 	seen := map[string]bool{}
 	for seed := range uint64(8) {
 		g := New(seed)
 		for i := range int64(1000) {
-			note(seen, g.Next(i))
+			record(seen, g.Next(i))
 		}
 	}
-	for _, corner := range []string{
+	for _, edgeCase := range []string{
 		"range", "range-stream", "put", "delete-range", "txn", "member-list", "status", "hash-kv", "health",
 		"empty key", "from key", "inverted", "unknown sort", "future", "negative revision", "negative limit",
 		"missing lease", "big", "third level", "empty operation", "too many operations", "oneof mismatch", "unknown target",
 	} {
-		if !seen[corner] {
-			t.Errorf("never drawn: %s", corner)
+		if !seen[edgeCase] {
+			t.Errorf("never generated: %s", edgeCase)
 		}
 	}
 }
 
-func note(seen map[string]bool, op script.Op) {
+func record(seen map[string]bool, op script.Op) {
 	seen[string(op.Kind)] = true
 	switch request := op.Request.(type) {
 	case *pb.RangeRequest:
-		noteRange(seen, request)
+		recordRange(seen, request)
 	case *pb.PutRequest:
 		if len(request.Key) == 0 {
 			seen["empty key"] = true
@@ -69,11 +69,11 @@ func note(seen map[string]bool, op script.Op) {
 			seen["big"] = true
 		}
 	case *pb.TxnRequest:
-		noteTxn(seen, request, 1)
+		recordTxn(seen, request, 1)
 	}
 }
 
-func noteRange(seen map[string]bool, request *pb.RangeRequest) {
+func recordRange(seen map[string]bool, request *pb.RangeRequest) {
 	if string(request.RangeEnd) == "\x00" {
 		seen["from key"] = true
 	} else if len(request.RangeEnd) > 0 && bytes.Compare(request.RangeEnd, request.Key) < 0 {
@@ -93,8 +93,8 @@ func noteRange(seen map[string]bool, request *pb.RangeRequest) {
 	}
 }
 
-func noteTxn(seen map[string]bool, request *pb.TxnRequest, depth int) {
-	if depth == deepest {
+func recordTxn(seen map[string]bool, request *pb.TxnRequest, depth int) {
+	if depth == maxTxnDepth {
 		seen["third level"] = true
 	}
 	if len(request.Success) > maxTxnOps {
@@ -113,7 +113,7 @@ func noteTxn(seen map[string]bool, request *pb.TxnRequest, depth int) {
 			seen["empty operation"] = true
 		}
 		if inner := op.GetRequestTxn(); inner != nil {
-			noteTxn(seen, inner, depth+1)
+			recordTxn(seen, inner, depth+1)
 		}
 	}
 }

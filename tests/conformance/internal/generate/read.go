@@ -20,7 +20,7 @@ func (g *Generator) rangeOf() *pb.RangeRequest {
 	return request
 }
 
-// streamOf leaves out most of what a stream refuses, so that most streams deliver.
+// streamOf usually omits the options that RangeStream rejects, so that most streams return data.
 func (g *Generator) streamOf() *pb.RangeRequest {
 	request := g.rangeOf()
 	if !g.oneIn(6) {
@@ -39,11 +39,11 @@ func (g *Generator) limit() int64 {
 	case at < 55:
 		return 0
 	case at < 90:
-		return 1 + g.among(8)
+		return 1 + g.below(8)
 	case at < 96:
-		return 9 + g.among(60)
+		return 9 + g.below(60)
 	}
-	return -1 - g.among(3)
+	return -1 - g.below(3)
 }
 
 func (g *Generator) sortOf(request *pb.RangeRequest) {
@@ -66,7 +66,7 @@ func (g *Generator) filtersOf(request *pb.RangeRequest) {
 		&request.MinCreateRevision, &request.MaxCreateRevision,
 	} {
 		if g.percent(8) {
-			*bound = g.among(g.revision+3) - 1
+			*bound = g.below(g.revision+3) - 1
 		}
 	}
 }

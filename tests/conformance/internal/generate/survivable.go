@@ -2,13 +2,12 @@ package generate
 
 import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-// survivable takes the value- and lease-keeping flags off the puts of a transaction that
-// also deletes from a key on: the duplicate-key rule does not see such a delete, and the
-// real etcd's process ends when the put then looks for the row that is gone. detcd refuses
-// it with "key not found" (docs/reference/compatibility.md).
+// survivable clears IgnoreValue and IgnoreLease on the puts of a transaction that also has a from-key delete. The
+// duplicate-key check misses such a delete, and etcd exits when the put then looks up the deleted key. detcd rejects
+// the transaction with "key not found" (docs/reference/compatibility.md).
 func survivable(txn *pb.TxnRequest) *pb.TxnRequest {
 	if deletesOpenEnded(txn) {
-		keepNothing(txn)
+		clearIgnoreFlags(txn)
 	}
 	return txn
 }
@@ -29,13 +28,13 @@ func deletesOpenEnded(txn *pb.TxnRequest) bool {
 	return false
 }
 
-func keepNothing(txn *pb.TxnRequest) {
+func clearIgnoreFlags(txn *pb.TxnRequest) {
 	for _, op := range operations(txn) {
 		if put := op.GetRequestPut(); put != nil {
 			put.IgnoreValue, put.IgnoreLease = false, false
 		}
 		if inner := op.GetRequestTxn(); inner != nil {
-			keepNothing(inner)
+			clearIgnoreFlags(inner)
 		}
 	}
 }

@@ -6,8 +6,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// deepest is how far transactions nest.
-const deepest = 3
+// maxTxnDepth limits the nesting of transactions.
+const maxTxnDepth = 3
 
 func (g *Generator) txn(depth int) *pb.TxnRequest {
 	request := &pb.TxnRequest{}
@@ -19,16 +19,16 @@ func (g *Generator) txn(depth int) *pb.TxnRequest {
 	return request
 }
 
-// branch draws the operations of one side. Mostly its puts have different keys, or
-// nearly every transaction would be refused for a duplicate.
+// branch generates the operations of one branch. Its puts usually have distinct keys; otherwise nearly every
+// transaction would be rejected for a duplicate key.
 func (g *Generator) branch(depth int) []*pb.RequestOp {
 	var ops []*pb.RequestOp
 	taken := map[string]bool{}
-	careful := !g.oneIn(4)
+	avoidDuplicates := !g.oneIn(4)
 	readOnly := g.oneIn(5)
 	for range g.rng.IntN(5) {
 		op := g.txnOp(depth, readOnly)
-		if put := op.GetRequestPut(); put != nil && careful {
+		if put := op.GetRequestPut(); put != nil && avoidDuplicates {
 			if taken[string(put.Key)] {
 				continue
 			}
@@ -47,7 +47,7 @@ func (g *Generator) txnOp(depth int, readOnly bool) *pb.RequestOp {
 	case readOnly || at < 30:
 		request := g.rangeOf()
 		if g.oneIn(2) {
-			request.Revision = 0 // another one fails the whole transaction too often
+			request.Revision = 0 // other revisions fail the whole transaction too often
 		}
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: request}}
 	case at < 70:
@@ -56,7 +56,7 @@ func (g *Generator) txnOp(depth int, readOnly bool) *pb.RequestOp {
 			put.Lease = 0
 		}
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
-	case at < 85 || depth >= deepest:
+	case at < 85 || depth >= maxTxnDepth:
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: g.deleteOf()}}
 	}
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: g.txn(depth + 1)}}
@@ -77,7 +77,7 @@ func (g *Generator) compare() *pb.Compare {
 	}
 	given := int(compare.Target)
 	if g.percent(6) {
-		given = g.rng.IntN(6) // often another than the target; 5 is none
+		given = g.rng.IntN(6) // often differs from the target; 5 sets no operand
 	}
 	if g.percent(3) {
 		compare.Target = pb.Compare_CompareTarget(g.oneOf(5, 9, -1))
@@ -87,7 +87,7 @@ func (g *Generator) compare() *pb.Compare {
 }
 
 func (g *Generator) operand(compare *pb.Compare, given int) {
-	number := g.among(4)
+	number := g.below(4)
 	switch given {
 	case int(pb.Compare_VERSION):
 		compare.TargetUnion = &pb.Compare_Version{Version: number}
@@ -104,12 +104,12 @@ func (g *Generator) operand(compare *pb.Compare, given int) {
 
 func (g *Generator) nearRevision() int64 {
 	if g.oneIn(3) {
-		return 0 // how clients ask whether a key is missing
+		return 0 // how clients test for a missing key
 	}
-	return g.among(g.revision+3) - 1
+	return g.below(g.revision+3) - 1
 }
 
-// bulk draws a transaction near the limit on operations, in one list or spread over two levels.
+// bulk generates a transaction near the operation limit, either flat or spread over two levels.
 func (g *Generator) bulk() *pb.TxnRequest {
 	size := maxTxnOps - 4 + g.rng.IntN(8)
 	if g.oneIn(2) {

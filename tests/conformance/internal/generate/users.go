@@ -10,50 +10,52 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// people are the users and roles of a run: who there may be, and with which password as far as the generator knows.
-type people struct {
+// authState tracks the users that may exist in a run and their passwords, as far as the generator knows.
+type authState struct {
 	passwords map[string]string
 	setting   script.Setting
 }
 
-// Names of users, and of roles. Some are never there.
+// User and role names. Some are never created.
 var (
 	userNames = []string{"alice", "bob", "carol", "dave", "a user/with ünusual letters", "locked", script.Root, "nobody"}
 	roleNames = []string{"readers", "writers", "some", "all of c/", "", script.Root, "no role"}
 )
 
 const (
-	passwordLetters = 72 // more are refused
-	usersPercent    = 12 // of the operations are about users and roles
+	maxPasswordBytes = 72 // longer passwords are rejected
+	usersPercent     = 12 // share of operations that manage users and roles
 )
 
-// WithUsers draws the habits of a run in which users with different rights, and others, do all that there is to do.
+// WithUsers returns a generator whose operations come from users with different permissions and from unauthenticated
+// clients.
 func WithUsers(seed uint64, setting script.Setting) *Generator {
 	g := New(seed)
-	g.people = &people{passwords: map[string]string{}, setting: setting}
+	g.authState = &authState{passwords: map[string]string{}, setting: setting}
 	others := g.total
 	for _, kind := range []weight{
-		{others * usersPercent / 100, g.manage},
+		{others * usersPercent / 100, g.authOp},
 		{others * 4 / 100, func() script.Op { return g.login(g.user()) }},
-		{others * 3 / 100, g.operator},
-		{others / 400, g.interregnum},
+		{others * 3 / 100, g.maintenanceOp},
+		{others / 400, g.toggleAuth},
 	} {
 		g.total += kind.share
 		g.weights = append(g.weights, kind)
 	}
-	g.queued = g.found()
+	g.queued = g.bootstrapAuth()
 	return g
 }
 
-// found makes users and roles, asks for authentication before it can be, and then for good.
-func (g *Generator) found() []script.Op {
+// bootstrapAuth creates users and roles. It tries to enable authentication before the prerequisites are met, and
+// enables it at the end.
+func (g *Generator) bootstrapAuth() []script.Op {
 	enable := stub("Auth/AuthEnable", &pb.AuthEnableRequest{})
 	ops := []script.Op{
 		stub("Auth/AuthStatus", &pb.AuthStatusRequest{}), g.login(script.Root), stub("Auth/AuthDisable", &pb.AuthDisableRequest{}), enable,
 		g.addUser(script.Root), enable, g.addUser(script.Keeper),
 	}
 	for range 12 {
-		ops = append(ops, g.by(script.Put, &pb.PutRequest{Key: g.someKey(), Value: g.value()}))
+		ops = append(ops, g.viaAnyClient(script.Put, &pb.PutRequest{Key: g.someKey(), Value: g.value()}))
 	}
 	for _, role := range roleNames[:len(roleNames)-1] {
 		if role != script.Root || g.oneIn(2) {
@@ -72,12 +74,13 @@ func (g *Generator) found() []script.Op {
 	return append(append(ops, grant(script.Keeper, script.Root), grant(script.Root, script.Root), enable), g.Logins()...)
 }
 
-// interregnum switches authentication off and on again, and root may be lost meanwhile.
-func (g *Generator) interregnum() script.Op {
+// toggleAuth disables and re-enables authentication. In between, it may remove the root user, the root role or the
+// grant.
+func (g *Generator) toggleAuth() script.Op {
 	disable := stub("Auth/AuthDisable", &pb.AuthDisableRequest{})
-	disable.As = g.asker(3, 4)
+	disable.As = g.caller(3, 4)
 	enable := stub("Auth/AuthEnable", &pb.AuthEnableRequest{})
-	g.queued = append(g.queued, stub("Auth/AuthStatus", &pb.AuthStatusRequest{}), g.by(script.Put, g.put()), g.by(script.Range, g.rangeOf()), g.login("alice"))
+	g.queued = append(g.queued, stub("Auth/AuthStatus", &pb.AuthStatusRequest{}), g.viaAnyClient(script.Put, g.put()), g.viaAnyClient(script.Range, g.rangeOf()), g.login("alice"))
 	switch g.rng.IntN(4) {
 	case 0:
 		g.queued = append(g.queued, stub("Auth/RoleDelete", &pb.AuthRoleDeleteRequest{Role: script.Root}), enable)
@@ -99,8 +102,8 @@ func grant(name, role string) script.Op {
 
 func (g *Generator) addUser(name string) script.Op {
 	request := &pb.AuthUserAddRequest{Name: name, Password: g.password()}
-	if known, there := g.people.passwords[name]; there {
-		request.Password = known // most are there already, and keep theirs
+	if existing, ok := g.authState.passwords[name]; ok {
+		request.Password = existing // most users already exist and keep their password
 	}
 	switch {
 	case name == script.Keeper:
@@ -110,7 +113,7 @@ func (g *Generator) addUser(name string) script.Op {
 	case g.percent(20):
 		request.Options = &authpb.UserAddOptions{}
 	}
-	g.people.passwords[name] = request.Password
+	g.authState.passwords[name] = request.Password
 	op := stub("Auth/UserAdd", request)
 	op.As.Token = script.Keeper
 	return op
@@ -118,7 +121,7 @@ func (g *Generator) addUser(name string) script.Op {
 
 func (g *Generator) password() string {
 	if g.percent(1) {
-		return strings.Repeat("x", passwordLetters+g.rng.IntN(2))
+		return strings.Repeat("x", maxPasswordBytes+g.rng.IntN(2))
 	}
 	return []string{"a", "b", "pass word ü", "a"}[g.rng.IntN(4)]
 }
@@ -126,10 +129,10 @@ func (g *Generator) password() string {
 func (g *Generator) user() string { return userNames[g.rng.IntN(len(userNames))] }
 func (g *Generator) role() string { return roleNames[g.rng.IntN(len(roleNames))] }
 
-// Drawn counts the operations that come next, whatever is answered.
+// Drawn returns the number of queued operations, which come next regardless of the responses.
 func (g *Generator) Drawn() int { return len(g.queued) }
 
-// Logins gives the keeper and everybody a new token.
+// Logins returns operations that get a new token for script.Keeper and for every other user.
 func (g *Generator) Logins() []script.Op {
 	ops := []script.Op{stub("Auth/Authenticate", &pb.AuthenticateRequest{Name: script.Keeper, Password: script.KeeperPassword})}
 	for _, name := range userNames {
@@ -139,14 +142,14 @@ func (g *Generator) Logins() []script.Op {
 }
 
 func (g *Generator) login(name string) script.Op {
-	password := g.people.passwords[name]
+	password := g.authState.passwords[name]
 	if g.percent(4) {
 		password = []string{"", "wrong", "a"}[g.rng.IntN(3)]
 	}
 	return stub("Auth/Authenticate", &pb.AuthenticateRequest{Name: name, Password: password})
 }
 
-// permission draws what a role may do. Some of it is refused, as a range or for what it is about.
+// permission generates a role permission. Some are invalid because of their range or their type.
 func (g *Generator) permission() *authpb.Permission {
 	key := g.key()
 	permission := &authpb.Permission{PermType: authpb.Permission_Type(g.oneOf(0, 1, 2, 2)), Key: key, RangeEnd: g.rangeEnd(key)}
@@ -161,20 +164,20 @@ func (g *Generator) permission() *authpb.Permission {
 	return permission
 }
 
-// manage draws a request to the Auth service, mostly by somebody who may.
-func (g *Generator) manage() script.Op {
-	op := g.management()
+// authOp generates a request to the Auth service, usually from an authorized user.
+func (g *Generator) authOp() script.Op {
+	op := g.authRequest()
 	if op.As == (script.As{}) {
-		op.As = g.asker(3, 4)
+		op.As = g.caller(3, 4)
 	}
-	// Signed tokens end with each change.
-	if g.people.setting == script.UsersSigned && g.oneIn(2) {
+	// Every auth change invalidates signed tokens.
+	if g.authState.setting == script.UsersSigned && g.oneIn(2) {
 		g.queued = append(g.queued, g.Logins()...)
 	}
 	return op
 }
 
-func (g *Generator) management() script.Op {
+func (g *Generator) authRequest() script.Op {
 	user, role := g.user(), g.role()
 	switch at := g.rng.IntN(100); {
 	case at < 8:
@@ -194,7 +197,7 @@ func (g *Generator) management() script.Op {
 	case at < 42:
 		op := stub("Auth/UserGet", &pb.AuthUserGetRequest{Name: user})
 		if g.oneIn(2) {
-			op.As.Token = user // everybody may know their own
+			op.As.Token = user // users may read their own record
 		}
 		return op
 	case at < 45:
@@ -206,7 +209,7 @@ func (g *Generator) management() script.Op {
 	case at < 62:
 		op := stub("Auth/RoleGet", &pb.AuthRoleGetRequest{Role: role})
 		if g.oneIn(2) {
-			op.As = g.anyone()
+			op.As = g.anyCaller()
 		}
 		return op
 	case at < 65:
@@ -222,7 +225,7 @@ func (g *Generator) management() script.Op {
 	return stub("Auth/AuthEnable", &pb.AuthEnableRequest{})
 }
 
-// changePassword sometimes gives a hash instead, which counts only without a password.
+// changePassword sometimes sets a hash, which takes effect only if the password is empty.
 func (g *Generator) changePassword(name string) script.Op {
 	request := &pb.AuthUserChangePasswordRequest{Name: name, Password: g.password()}
 	if g.percent(10) {
@@ -231,7 +234,7 @@ func (g *Generator) changePassword(name string) script.Op {
 			request.Password = ""
 		}
 	}
-	g.people.passwords[name] = request.Password
+	g.authState.passwords[name] = request.Password
 	op := stub("Auth/UserChangePassword", request)
 	op.As.Token = script.Keeper
 	if g.oneIn(2) {
@@ -240,57 +243,57 @@ func (g *Generator) changePassword(name string) script.Op {
 	return op
 }
 
-// operator draws what only operators ask for, in a form that leaves the cluster as it is.
-func (g *Generator) operator() script.Op {
-	const nobody = 7 // no member has this id
+// maintenanceOp generates a maintenance or membership request that leaves the cluster unchanged.
+func (g *Generator) maintenanceOp() script.Op {
+	const unknownMember = 7 // no member has this id
 	calls := []script.Op{
 		stub("Maintenance/Defragment", &pb.DefragmentRequest{}),
 		stub("Maintenance/Hash", &pb.HashRequest{}),
 		stub("Maintenance/Snapshot", &pb.SnapshotRequest{}),
-		stub("Maintenance/MoveLeader", &pb.MoveLeaderRequest{TargetID: nobody}),
+		stub("Maintenance/MoveLeader", &pb.MoveLeaderRequest{TargetID: unknownMember}),
 		stub("Maintenance/Downgrade", &pb.DowngradeRequest{Action: pb.DowngradeRequest_DowngradeAction(g.rng.IntN(4)), Version: "9.9"}),
 		stub("Cluster/MemberAdd", &pb.MemberAddRequest{PeerURLs: []string{"nowhere"}, IsLearner: g.oneIn(2)}),
-		stub("Cluster/MemberRemove", &pb.MemberRemoveRequest{ID: nobody}),
-		stub("Cluster/MemberUpdate", &pb.MemberUpdateRequest{ID: nobody, PeerURLs: []string{"http://127.0.0.1:1"}}),
-		stub("Cluster/MemberPromote", &pb.MemberPromoteRequest{ID: nobody}),
+		stub("Cluster/MemberRemove", &pb.MemberRemoveRequest{ID: unknownMember}),
+		stub("Cluster/MemberUpdate", &pb.MemberUpdateRequest{ID: unknownMember, PeerURLs: []string{"http://127.0.0.1:1"}}),
+		stub("Cluster/MemberPromote", &pb.MemberPromoteRequest{ID: unknownMember}),
 	}
 	return calls[g.rng.IntN(len(calls))]
 }
 
-// signed says who asks for an operation that names nobody yet.
-func (g *Generator) signed(op script.Op) script.Op {
-	if g.people == nil || op.As != (script.As{}) || op.Request == nil {
+// withCaller assigns credentials to an operation that has none yet.
+func (g *Generator) withCaller(op script.Op) script.Op {
+	if g.authState == nil || op.As != (script.As{}) || op.Request == nil {
 		return op
 	}
 	switch request := op.Request.(type) {
 	case *pb.HashKVRequest, *pb.CompactionRequest:
-		op.As = g.asker(2, 3)
+		op.As = g.caller(2, 3)
 	case *pb.AlarmRequest:
-		// What is raised must be lowered.
-		if op.As = g.asker(2, 3); request.Action == pb.AlarmRequest_DEACTIVATE {
+		// Deactivation must succeed, or the alarm would stay active.
+		if op.As = g.caller(2, 3); request.Action == pb.AlarmRequest_DEACTIVATE {
 			op.As = script.As{Token: script.Keeper}
 		}
 	default:
-		op.As = g.asker(1, 8)
+		op.As = g.caller(1, 8)
 	}
 	if op.Via == script.Client {
 		op.As.Token, op.As.User = "", g.user()
-		op.As.Password = g.people.passwords[op.As.User]
+		op.As.Password = g.authState.passwords[op.As.User]
 	}
 	return op
 }
 
-// asker is the keeper so many times of so many, and otherwise anyone.
-func (g *Generator) asker(times, of int) script.As {
+// caller returns script.Keeper with probability times/of, and otherwise a random caller.
+func (g *Generator) caller(times, of int) script.As {
 	if g.rng.IntN(of) < times {
 		return script.As{Token: script.Keeper}
 	}
-	return g.anyone()
+	return g.anyCaller()
 }
 
-func (g *Generator) anyone() script.As {
+func (g *Generator) anyCaller() script.As {
 	var as script.As
-	if g.people.setting == script.UsersTLS && g.oneIn(2) {
+	if g.authState.setting == script.UsersTLS && g.oneIn(2) {
 		as.Certificate = g.user()
 		if !g.oneIn(4) {
 			return as
@@ -310,10 +313,10 @@ func (g *Generator) anyone() script.As {
 	return as
 }
 
-// Sweep reads all that the servers hold, users and roles too, after everybody has logged in again.
+// Sweep logs every user in again, then reads the full server state, including users and roles.
 func (g *Generator) Sweep(revision int64) []script.Op {
 	ops := Sweep(revision)
-	if g.people == nil {
+	if g.authState == nil {
 		return ops
 	}
 	ops = append(ops, stub("Auth/AuthStatus", &pb.AuthStatusRequest{}), stub("Auth/UserList", &pb.AuthUserListRequest{}), stub("Auth/RoleList", &pb.AuthRoleListRequest{}))
@@ -326,11 +329,11 @@ func (g *Generator) Sweep(revision int64) []script.Op {
 	for i := range ops {
 		ops[i].As.Token = script.Keeper
 	}
-	return slices.Concat(g.Logins(), ops, rights())
+	return slices.Concat(g.Logins(), ops, permissionProbes())
 }
 
-// rights asks what everybody may do, but changes nothing.
-func rights() []script.Op {
+// permissionProbes tests each user's permissions without changing any data.
+func permissionProbes() []script.Op {
 	var ops []script.Op
 	everything, nothing := []byte{0}, "/nothing"
 	for _, name := range userNames {

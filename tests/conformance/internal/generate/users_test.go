@@ -9,13 +9,13 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-func TestUsersAskForAllThatThereIs(t *testing.T) {
+func TestWithUsersCoversAllMethodsAndCredentials(t *testing.T) {
 	seen := map[string]bool{}
 	for seed := range uint64(3) {
 		g := WithUsers(seed, script.UsersTLS)
 		for i := range int64(3000) {
 			op := g.Next(i)
-			note(seen, op)
+			record(seen, op)
 			token, _, _ := strings.Cut(op.As.Token, " ")
 			seen["token "+token] = true
 			seen["certificate "+op.As.Certificate] = true
@@ -35,9 +35,9 @@ func TestUsersAskForAllThatThereIs(t *testing.T) {
 	for i := range auth.Len() {
 		wanted = append(wanted, "Auth/"+string(auth.Get(i).Name()))
 	}
-	for _, corner := range wanted {
-		if !seen[corner] {
-			t.Errorf("never drawn: %s", corner)
+	for _, edgeCase := range wanted {
+		if !seen[edgeCase] {
+			t.Errorf("never generated: %s", edgeCase)
 		}
 	}
 }

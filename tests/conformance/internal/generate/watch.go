@@ -9,7 +9,7 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// Streams that a run's watch requests go to.
+// watchStreams is the number of watch streams in a run.
 const watchStreams = 3
 
 func (g *Generator) watch() script.Op {
@@ -23,12 +23,12 @@ func (g *Generator) watchRequest() *pb.WatchRequest {
 	case at < 62:
 		return watchCreate(g.watcher())
 	case at < 87:
-		cancel := &pb.WatchCancelRequest{WatchId: g.watchID() + g.among(8)}
+		cancel := &pb.WatchCancelRequest{WatchId: g.watchID() + g.below(8)}
 		return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: cancel}}
 	case at < 97:
 		return watchProgress()
 	}
-	return &pb.WatchRequest{} // no union that any server knows
+	return &pb.WatchRequest{} // no variant is set
 }
 
 func (g *Generator) watcher() *pb.WatchCreateRequest {
@@ -49,31 +49,31 @@ func (g *Generator) watcher() *pb.WatchCreateRequest {
 	return create
 }
 
-// watchID draws few ids, so that they are taken, free again, and used once more.
+// watchID picks from a few IDs, so that they collide and are reused after cancellation.
 func (g *Generator) watchID() int64 {
 	return int64(g.oneOf(0, 0, 1, 2, 3, 5, 8, -1, -7, math.MaxInt64-8))
 }
 
-// watchStart draws the first revision: mostly now or the past, now and then what is soon to come.
+// watchStart picks a start revision: usually current or past, sometimes in the near future.
 func (g *Generator) watchStart() int64 {
 	switch at := g.rng.IntN(100); {
 	case at < 40:
 		return 0
 	case at < 80:
-		return 1 + g.among(g.revision)
+		return 1 + g.below(g.revision)
 	case at < 88:
-		return g.revision + g.among(3)
+		return g.revision + g.below(3)
 	case at < 96:
-		return g.revision + 1 + g.among(12)
+		return g.revision + 1 + g.below(12)
 	case at < 97:
 		return math.MaxInt64
 	case at < 98:
 		return 1
 	}
-	return -1 - g.among(3)
+	return -1 - g.below(3)
 }
 
-// bigWatch makes one revision whose events are too large for a response that may be cut, then takes the watchers away.
+// bigWatch creates one revision whose events exceed the fragment size, then cancels its watchers.
 func (g *Generator) bigWatch() script.Op {
 	prefix := []byte("huge/")
 	watcher := func(id int64, fragment bool) script.Op {
@@ -86,16 +86,16 @@ func (g *Generator) bigWatch() script.Op {
 			CancelRequest: &pb.WatchCancelRequest{WatchId: id},
 		}})
 	}
-	const whole, cut = 1000, 1001
-	g.queued = append(g.queued, watcher(cut, true))
+	const unfragmented, fragmented = 1000, 1001
+	g.queued = append(g.queued, watcher(fragmented, true))
 	for i := range 3 + g.rng.IntN(3) {
 		value := make([]byte, 400_000+g.rng.IntN(1_000_000))
 		g.queued = append(g.queued, stub(script.Put, &pb.PutRequest{Key: fmt.Appendf(nil, "huge/%d", i), Value: value}))
 	}
 	g.queued = append(g.queued,
 		stub(script.DeleteRange, &pb.DeleteRangeRequest{Key: prefix, RangeEnd: prefixEnd(prefix)}),
-		stub(script.Watch, watchProgress()), cancel(whole), cancel(cut))
-	return watcher(whole, false)
+		stub(script.Watch, watchProgress()), cancel(unfragmented), cancel(fragmented))
+	return watcher(unfragmented, false)
 }
 
 func watchCreate(create *pb.WatchCreateRequest) *pb.WatchRequest {
@@ -106,8 +106,8 @@ func watchProgress() *pb.WatchRequest {
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
 }
 
-// watched asks all streams of a run for what has arrived.
-func watched() []script.Op {
+// progressOnAllStreams requests progress on every watch stream, to collect the pending events.
+func progressOnAllStreams() []script.Op {
 	var ops []script.Op
 	for i := range watchStreams {
 		op := stub(script.Watch, watchProgress())

@@ -1,4 +1,4 @@
-// Package lines has both servers do the same, and compares what was written down of it line by line.
+// Package lines runs the same scenario against both servers and compares the transcripts line by line.
 package lines
 
 import (
@@ -16,53 +16,54 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// OfBoth starts both servers in a setting and compares what is written of each, at the same time.
-func OfBoth(binaries pair.Binaries, root string, setting script.Setting, write func(*process.Member) []string, flags ...string) (same int, difference string) {
+// OfBoth starts both servers with the setting, calls run on each concurrently, and compares the transcripts.
+func OfBoth(binaries pair.Binaries, root string, setting script.Setting, run func(*process.Member) []string, flags ...string) (same int, difference string) {
 	p, err := pair.StartIn(binaries, root, setting, flags...)
 	if err != nil {
 		return 0, err.Error()
 	}
 	defer p.Remove()
-	var written [2][]string
-	var both sync.WaitGroup
+	var transcripts [2][]string
+	var wg sync.WaitGroup
 	for i, member := range []*process.Member{p.Etcd, p.Detcd} {
-		both.Go(func() { written[i] = write(member) })
+		wg.Go(func() { transcripts[i] = run(member) })
 	}
-	both.Wait()
-	return Compare(written[0], written[1])
+	wg.Wait()
+	return Compare(transcripts[0], transcripts[1])
 }
 
-// Compare counts the lines up to the first one that differs: what follows would be its echo.
-func Compare(theirs, ours []string) (same int, difference string) {
-	for i := range max(len(theirs), len(ours)) {
+// Compare counts the matching lines up to the first difference. Later differences would only follow from it.
+func Compare(etcd, detcd []string) (same int, difference string) {
+	for i := range max(len(etcd), len(detcd)) {
 		line := func(lines []string) string {
 			if i < len(lines) {
 				return lines[i]
 			}
-			return "nothing more"
+			return "end of transcript"
 		}
-		if line(theirs) != line(ours) {
-			return i, fmt.Sprintf("line %d\n--- etcd\n%s\n--- detcd\n%s", i+1, line(theirs), line(ours))
+		if line(etcd) != line(detcd) {
+			return i, fmt.Sprintf("line %d\n--- etcd\n%s\n--- detcd\n%s", i+1, line(etcd), line(detcd))
 		}
 	}
-	return len(theirs), ""
+	return len(etcd), ""
 }
 
-// OneDeadline has one text for a deadline that is over. Go's client has two: its own timer and the server's word race each other. The code tells a deadline from other ends.
+// OneDeadline normalises the message of an exceeded deadline. The Go client has two, because its own timer races with
+// the server's stream reset. The status code still distinguishes a deadline from other failures.
 func OneDeadline(text string) string {
 	return strings.ReplaceAll(text, "stream terminated by RST_STREAM with error code: CANCEL", "context deadline exceeded")
 }
 
-// Text is an answer, or the error instead.
-func Text(answer proto.Message, err error) string {
+// Text formats a response, or err if it is not nil.
+func Text(response proto.Message, err error) string {
 	if err != nil {
-		if answered, is := status.FromError(err); is {
-			return fmt.Sprintf("%v %q", answered.Code(), OneDeadline(answered.Message()))
+		if st, ok := status.FromError(err); ok {
+			return fmt.Sprintf("%v %q", st.Code(), OneDeadline(st.Message()))
 		}
 		return err.Error()
 	}
-	if begun, has := answer.(interface{ GetHeader() *pb.ResponseHeader }); has && begun.GetHeader() != nil {
-		begun.GetHeader().RaftTerm = 1 // a server's own affair
+	if withHeader, ok := response.(interface{ GetHeader() *pb.ResponseHeader }); ok && withHeader.GetHeader() != nil {
+		withHeader.GetHeader().RaftTerm = 1 // implementation-specific
 	}
-	return prototext.Format(answer)
+	return prototext.Format(response)
 }

@@ -1,4 +1,5 @@
-// Package locks has the unmodified Go client ask both servers for locks and leaders, and compares all that it is told.
+// Package locks runs lock and election scenarios against both servers with the unmodified Go client, and compares every
+// response.
 package locks
 
 import (
@@ -20,67 +21,67 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// within bounds every wait of a story that goes well.
-const within = 20 * time.Second
+// timeout limits every wait in a scenario.
+const timeout = 20 * time.Second
 
-// story is what one client does to one server. Both servers are told the same at the same time.
-type story struct {
+// scenario is a sequence of requests from one client. It runs against both servers concurrently.
+type scenario struct {
 	name    string
 	setting script.Setting
-	tell    func(*teller)
+	run     func(*recorder)
 }
 
-var stories = []story{
+var scenarios = []scenario{
 	{"holders", "", holders},
-	{"odd requests", "", oddRequests},
+	{"odd requests", "", edgeCases},
 	{"leaders", "", leaders},
 	{"observers", "", observers},
-	{"the concurrency package", "", library},
+	{"the concurrency package", "", concurrencyPackage},
 	{"users", script.Users, users},
 }
 
-// Run tells all stories.
+// Run runs all scenarios.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	for _, story := range stories {
-		same, difference := lines.OfBoth(binaries, root, story.setting, func(member *process.Member) []string { return tell(ctx, story, member) })
+	for _, scenario := range scenarios {
+		same, difference := lines.OfBoth(binaries, root, scenario.setting, func(member *process.Member) []string { return runScenario(ctx, scenario, member) })
 		passed += same
 		if difference != "" {
-			differences = append(differences, story.name+", "+difference)
+			differences = append(differences, scenario.name+", "+difference)
 		}
 	}
 	return passed, differences
 }
 
-// teller writes down what a server says.
-type teller struct {
-	ctx      context.Context
-	addr     string
-	client   *clientv3.Client
-	lock     v3lockpb.LockClient
-	election v3electionpb.ElectionClient
-	lines    []string
-	chosen   []string // what the server named by itself, as a reader sees it
+// recorder records the responses of one server.
+type recorder struct {
+	ctx         context.Context
+	addr        string
+	client      *clientv3.Client
+	lock        v3lockpb.LockClient
+	election    v3electionpb.ElectionClient
+	lines       []string
+	assignedIDs []string // server-assigned IDs, in the forms in which responses show them
 }
 
-func tell(ctx context.Context, story story, member *process.Member) []string {
-	ctx, cancel := context.WithTimeout(ctx, 10*within)
+func runScenario(ctx context.Context, scenario scenario, member *process.Member) []string {
+	ctx, cancel := context.WithTimeout(ctx, 10*timeout)
 	defer cancel()
-	t := &teller{ctx: ctx, addr: "http://" + member.Addr()}
-	if err := t.as("", ""); err != nil {
+	t := &recorder{ctx: ctx, addr: "http://" + member.Addr()}
+	if err := t.connectAs("", ""); err != nil {
 		return []string{err.Error()}
 	}
 	defer func() { _ = t.client.Close() }()
-	story.tell(t)
+	scenario.run(t)
 	return t.lines
 }
 
-// as goes on in the name of this user.
-func (t *teller) as(name, password string) error {
+// connectAs reconnects as the given user.
+func (t *recorder) connectAs(name, password string) error {
 	if t.client != nil {
 		_ = t.client.Close()
 	}
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{t.addr}, DialTimeout: within, Logger: zap.NewNop(), Username: name, Password: password,
+		Endpoints: []string{t.addr}, DialTimeout: timeout, Logger: zap.NewNop(), Username: name, Password: password,
 	})
 	if err != nil {
 		return err
@@ -90,90 +91,90 @@ func (t *teller) as(name, password string) error {
 	return nil
 }
 
-// note writes down an answer, or the error instead.
-func (t *teller) note(what string, answer proto.Message, err error) {
-	t.write(what, lines.Text(answer, err))
+// record records a response, or err if it is not nil.
+func (t *recorder) record(label string, response proto.Message, err error) {
+	t.write(label, lines.Text(response, err))
 }
 
-func (t *teller) write(what, said string) {
-	for i, chosen := range t.chosen {
-		said = strings.ReplaceAll(said, chosen, fmt.Sprintf("CHOSEN-%d", i))
+func (t *recorder) write(label, result string) {
+	for i, id := range t.assignedIDs {
+		result = strings.ReplaceAll(result, id, fmt.Sprintf("CHOSEN-%d", i))
 	}
-	t.lines = append(t.lines, what+": "+said)
+	t.lines = append(t.lines, label+": "+result)
 }
 
-// asking is a request.
-type asking func(context.Context) (proto.Message, error)
+// requestFunc sends one request.
+type requestFunc func(context.Context) (proto.Message, error)
 
-// ask waits for the answer.
-func (t *teller) ask(what string, ask asking) proto.Message {
-	ctx, cancel := context.WithTimeout(t.ctx, within)
+// send sends a request and records its response.
+func (t *recorder) send(label string, send requestFunc) proto.Message {
+	ctx, cancel := context.WithTimeout(t.ctx, timeout)
 	defer cancel()
-	answer, err := ask(ctx)
-	t.note(what, answer, err)
-	return answer
+	response, err := send(ctx)
+	t.record(label, response, err)
+	return response
 }
 
-// call is a request whose answer may take its time.
+// call is a request in flight, which may block.
 type call struct {
-	what   string
-	said   chan string
-	giveUp context.CancelFunc
+	label  string
+	result chan string
+	cancel context.CancelFunc
 }
 
-func (t *teller) begin(what string, ask asking) call {
+func (t *recorder) begin(label string, send requestFunc) call {
 	ctx, cancel := context.WithCancel(t.ctx)
-	c := call{what, make(chan string, 1), cancel}
+	c := call{label, make(chan string, 1), cancel}
 	go func() {
-		answer, err := ask(ctx)
-		c.said <- lines.Text(answer, err)
+		response, err := send(ctx)
+		c.result <- lines.Text(response, err)
 	}()
 	return c
 }
 
-// ends writes down the answer.
-func (t *teller) ends(c call) {
-	defer c.giveUp()
+// await waits for the response and records it.
+func (t *recorder) await(c call) {
+	defer c.cancel()
 	select {
-	case said := <-c.said:
-		t.write(c.what, said)
-	case <-time.After(within):
-		t.write(c.what, "no answer")
+	case result := <-c.result:
+		t.write(c.label, result)
+	case <-time.After(timeout):
+		t.write(c.label, "no response")
 	}
 }
 
-// waits writes down whether there is no answer yet.
-func (t *teller) waits(c call) {
+// recordPending records whether the call is still blocked.
+func (t *recorder) recordPending(c call) {
 	select {
-	case said := <-c.said:
-		t.write(c.what, "did not wait: "+said)
-		c.said <- said
+	case result := <-c.result:
+		t.write(c.label, "not blocked: "+result)
+		c.result <- result
 	default:
-		t.write(c.what, "waits")
+		t.write(c.label, "blocked")
 	}
 }
 
-// keys waits until there are so many under a prefix, and writes them down.
-func (t *teller) keys(prefix string, count int) {
+// awaitKeys waits until the prefix has count keys, and records them.
+func (t *recorder) awaitKeys(prefix string, count int) {
 	var found *clientv3.GetResponse
-	for began := time.Now(); time.Since(began) < within; time.Sleep(10 * time.Millisecond) {
+	for start := time.Now(); time.Since(start) < timeout; time.Sleep(10 * time.Millisecond) {
 		var err error
 		if found, err = t.client.Get(t.ctx, prefix, clientv3.WithPrefix()); err != nil {
-			t.note("keys", nil, err)
+			t.record("keys", nil, err)
 			return
 		}
 		if len(found.Kvs) == count {
 			break
 		}
 	}
-	t.note("keys", (*pb.RangeResponse)(found), nil)
+	t.record("keys", (*pb.RangeResponse)(found), nil)
 }
 
-func (t *teller) grant(ids ...int64) {
+func (t *recorder) grant(ids ...int64) {
 	for _, id := range ids {
 		_, err := pb.NewLeaseClient(t.client.ActiveConnection()).LeaseGrant(t.ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600})
 		if err != nil {
-			t.note("grant", nil, err)
+			t.record("grant", nil, err)
 		}
 	}
 }

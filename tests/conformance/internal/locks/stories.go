@@ -13,201 +13,202 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-func (t *teller) locking(name string, lease int64) asking {
+func (t *recorder) lockRequest(name string, lease int64) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return t.lock.Lock(ctx, &v3lockpb.LockRequest{Name: []byte(name), Lease: lease})
 	}
 }
 
-func (t *teller) unlocking(key string) asking {
+func (t *recorder) unlockRequest(key string) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return t.lock.Unlock(ctx, &v3lockpb.UnlockRequest{Key: []byte(key)})
 	}
 }
 
-func (t *teller) campaigning(name string, lease int64, value string) asking {
+func (t *recorder) campaignRequest(name string, lease int64, value string) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return t.election.Campaign(ctx, &v3electionpb.CampaignRequest{Name: []byte(name), Lease: lease, Value: []byte(value)})
 	}
 }
 
-func (t *teller) proclaiming(leader *v3electionpb.LeaderKey, value string) asking {
+func (t *recorder) proclaimRequest(leader *v3electionpb.LeaderKey, value string) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return t.election.Proclaim(ctx, &v3electionpb.ProclaimRequest{Leader: leader, Value: []byte(value)})
 	}
 }
 
-func (t *teller) resigning(leader *v3electionpb.LeaderKey) asking {
+func (t *recorder) resignRequest(leader *v3electionpb.LeaderKey) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return t.election.Resign(ctx, &v3electionpb.ResignRequest{Leader: leader})
 	}
 }
 
-func (t *teller) leader(name string) asking {
+func (t *recorder) leader(name string) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return t.election.Leader(ctx, &v3electionpb.LeaderRequest{Name: []byte(name)})
 	}
 }
 
-func (t *teller) revoking(lease int64) asking {
+func (t *recorder) revokeRequest(lease int64) requestFunc {
 	return func(ctx context.Context) (proto.Message, error) {
 		return pb.NewLeaseClient(t.client.ActiveConnection()).LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease})
 	}
 }
 
-// holders take turns; some of those who wait give up, run out of time or lose their lease.
-func holders(t *teller) {
+// holders passes a lock along a queue of waiters, some of which cancel, time out or lose their lease.
+func holders(t *recorder) {
 	t.grant(0xa, 0xb, 0xc, 0xd, 0xe, 0xf)
-	t.ask("first", t.locking("job", 0xa))
-	t.ask("the holder once more", t.locking("job", 0xa))
-	t.ask("another lock", t.locking("job/of/another", 0xa))
-	t.ask("the other's end", t.unlocking("job/of/another/a"))
-	second := t.begin("second", t.locking("job", 0xb))
-	t.keys("job/", 2)
-	givesUp := t.begin("gives up", t.locking("job", 0xc))
-	t.keys("job/", 3)
-	expires := t.begin("expires", t.locking("job", 0xd))
-	t.keys("job/", 4)
-	late := t.begin("has no time", func(ctx context.Context) (proto.Message, error) {
+	t.send("first", t.lockRequest("job", 0xa))
+	t.send("holder locks again", t.lockRequest("job", 0xa))
+	t.send("another lock", t.lockRequest("job/of/another", 0xa))
+	t.send("unlock the other lock", t.unlockRequest("job/of/another/a"))
+	second := t.begin("second", t.lockRequest("job", 0xb))
+	t.awaitKeys("job/", 2)
+	canceled := t.begin("canceled", t.lockRequest("job", 0xc))
+	t.awaitKeys("job/", 3)
+	expires := t.begin("expires", t.lockRequest("job", 0xd))
+	t.awaitKeys("job/", 4)
+	late := t.begin("times out", func(ctx context.Context) (proto.Message, error) {
 		ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 		defer cancel()
-		return t.locking("job", 0xe)(ctx)
+		return t.lockRequest("job", 0xe)(ctx)
 	})
-	t.keys("job/", 5)
-	last := t.begin("last", t.locking("job", 0xf))
-	t.keys("job/", 6)
-	givesUp.giveUp()
-	t.ends(givesUp)
-	t.keys("job/", 5)
-	t.ends(late)
-	t.keys("job/", 4)
-	t.ask("revoke", t.revoking(0xd))
-	t.waits(second)
-	t.waits(last)
-	t.ask("unlock", t.unlocking("job/a"))
-	t.ends(second)
-	t.waits(last)
-	t.ask("the holder's lease ends", t.revoking(0xb))
-	t.ends(expires)
-	t.ends(last)
-	t.keys("job/", 1)
+	t.awaitKeys("job/", 5)
+	last := t.begin("last", t.lockRequest("job", 0xf))
+	t.awaitKeys("job/", 6)
+	canceled.cancel()
+	t.await(canceled)
+	t.awaitKeys("job/", 5)
+	t.await(late)
+	t.awaitKeys("job/", 4)
+	t.send("revoke", t.revokeRequest(0xd))
+	t.recordPending(second)
+	t.recordPending(last)
+	t.send("unlock", t.unlockRequest("job/a"))
+	t.await(second)
+	t.recordPending(last)
+	t.send("revoke the holder's lease", t.revokeRequest(0xb))
+	t.await(expires)
+	t.await(last)
+	t.awaitKeys("job/", 1)
 }
 
-// oddRequests are wrong, or unusual.
-func oddRequests(t *teller) {
-	t.ask("no such lease", t.locking("job", 0x77))
-	t.ask("no such candidate", t.campaigning("job", 0x77, "v"))
-	t.ask("no key", t.unlocking(""))
-	t.ask("unknown key", t.unlocking("nothing"))
+// edgeCases sends invalid and unusual requests.
+func edgeCases(t *recorder) {
+	t.send("no such lease", t.lockRequest("job", 0x77))
+	t.send("no such candidate", t.campaignRequest("job", 0x77, "v"))
+	t.send("no key", t.unlockRequest(""))
+	t.send("unknown key", t.unlockRequest("nothing"))
 	t.grant(-42, 1<<62+1)
-	t.ask("lease below zero", t.locking("job", -42))
-	t.ask("any key", t.unlocking("job/-2a"))
-	t.ask("large lease", t.locking("job", 1<<62+1))
-	t.ask("no name", t.locking("", -42))
-	t.ask("binary name", t.locking("\x00\xff", -42))
-	t.ask("long name", t.locking(strings.Repeat("n", 2_000_000), -42))
-	t.ask("long value", t.campaigning("long", -42, strings.Repeat("n", 1_600_000)))
-	t.keys("", 4)
-	t.ask("Proclaim without a key", t.proclaiming(nil, "v"))
-	t.ask("Resign without a key", t.resigning(nil))
-	t.ask("Proclaim with an empty key", t.proclaiming(&v3electionpb.LeaderKey{Lease: -42}, "v"))
-	t.ask("Resign with an empty key", t.resigning(&v3electionpb.LeaderKey{Lease: -42}))
-	t.ask("Proclaim with a key that is not there", t.proclaiming(&v3electionpb.LeaderKey{Key: []byte("made"), Lease: -42}, "v"))
-	t.keys("made", 1)
-	t.ask("Proclaim with an unknown lease", t.proclaiming(&v3electionpb.LeaderKey{Key: []byte("other"), Lease: 0x77}, "v"))
-	t.chooses("lock", func() string {
-		answer, err := t.lock.Lock(t.ctx, &v3lockpb.LockRequest{Name: []byte("chosen")})
-		t.note("a lease of the server's", answer, err)
-		return strings.TrimPrefix(string(answer.GetKey()), "chosen/")
+	t.send("negative lease", t.lockRequest("job", -42))
+	t.send("any key", t.unlockRequest("job/-2a"))
+	t.send("large lease", t.lockRequest("job", 1<<62+1))
+	t.send("no name", t.lockRequest("", -42))
+	t.send("binary name", t.lockRequest("\x00\xff", -42))
+	t.send("long name", t.lockRequest(strings.Repeat("n", 2_000_000), -42))
+	t.send("long value", t.campaignRequest("long", -42, strings.Repeat("n", 1_600_000)))
+	t.awaitKeys("", 4)
+	t.send("Proclaim without a key", t.proclaimRequest(nil, "v"))
+	t.send("Resign without a key", t.resignRequest(nil))
+	t.send("Proclaim with an empty key", t.proclaimRequest(&v3electionpb.LeaderKey{Lease: -42}, "v"))
+	t.send("Resign with an empty key", t.resignRequest(&v3electionpb.LeaderKey{Lease: -42}))
+	t.send("Proclaim with a missing key", t.proclaimRequest(&v3electionpb.LeaderKey{Key: []byte("made"), Lease: -42}, "v"))
+	t.awaitKeys("made", 1)
+	t.send("Proclaim with an unknown lease", t.proclaimRequest(&v3electionpb.LeaderKey{Key: []byte("other"), Lease: 0x77}, "v"))
+	t.withAssignedLease("lock", func() string {
+		response, err := t.lock.Lock(t.ctx, &v3lockpb.LockRequest{Name: []byte("chosen")})
+		t.record("server-assigned lease", response, err)
+		return strings.TrimPrefix(string(response.GetKey()), "chosen/")
 	})
 }
 
-// chooses has the server choose a lease, which is then known by a number.
-func (t *teller) chooses(what string, ask func() string) {
+// withAssignedLease runs a request for which the server assigns a lease, and replaces that ID with a placeholder in the
+// transcript.
+func (t *recorder) withAssignedLease(label string, send func() string) {
 	before := len(t.lines)
-	hex := ask()
+	hex := send()
 	var id int64
 	if _, err := fmt.Sscanf(hex, "%x", &id); err != nil {
-		t.write(what, "no lease: "+err.Error())
+		t.write(label, "no lease: "+err.Error())
 		return
 	}
-	t.chosen = append(t.chosen, hex, fmt.Sprint(id))
+	t.assignedIDs = append(t.assignedIDs, hex, fmt.Sprint(id))
 	lines := t.lines[before:]
 	t.lines = t.lines[:before]
 	for _, line := range lines {
-		what, said, _ := strings.Cut(line, ": ")
-		t.write(what, said)
+		label, result, _ := strings.Cut(line, ": ")
+		t.write(label, result)
 	}
-	left, err := t.client.TimeToLive(t.ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
+	ttl, err := t.client.TimeToLive(t.ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
 	if err != nil {
-		t.note(what, nil, err)
+		t.record(label, nil, err)
 		return
 	}
-	t.write(what, fmt.Sprintf("%d s, more than 50 left: %v, keys %q", left.GrantedTTL, left.TTL > 50, left.Keys))
+	t.write(label, fmt.Sprintf("%d s, more than 50 left: %v, keys %q", ttl.GrantedTTL, ttl.TTL > 50, ttl.Keys))
 }
 
-// leaders follow each other, and proclaim things.
-func leaders(t *teller) {
-	t.ask("nobody leads", t.leader("team"))
+// leaders tests a succession of leaders and their proclamations.
+func leaders(t *recorder) {
+	t.send("no leader", t.leader("team"))
 	t.grant(1, 2, 3)
-	t.ask("first", t.campaigning("team", 1, "one"))
+	t.send("first", t.campaignRequest("team", 1, "one"))
 	first := &v3electionpb.LeaderKey{Name: []byte("team"), Key: []byte("team/1"), Rev: 2, Lease: 1}
-	t.ask("leader", t.leader("team"))
-	t.ask("the leader once more", t.campaigning("team", 1, "one"))
-	t.ask("the leader with another value", t.campaigning("team", 1, "uno"))
-	t.ask("leader", t.leader("team"))
-	t.ask("proclaim", t.proclaiming(first, "due"))
-	t.ask("leader", t.leader("team"))
-	second := t.begin("second", t.campaigning("team", 2, "two"))
-	t.keys("team/", 2)
-	third := t.begin("third", t.campaigning("team", 3, "three"))
-	t.keys("team/", 3)
-	t.ask("a candidate proclaims", t.proclaiming(&v3electionpb.LeaderKey{Key: []byte("team/2"), Rev: 5, Lease: 2}, "zwei"))
-	t.ask("of another revision", t.proclaiming(&v3electionpb.LeaderKey{Key: []byte("team/2"), Rev: 4, Lease: 2}, "zwei"))
-	t.ask("resigns with another revision", t.resigning(&v3electionpb.LeaderKey{Key: []byte("team/1"), Rev: 4, Lease: 1}))
-	t.waits(second)
-	t.ask("resign", t.resigning(first))
-	t.ends(second)
-	t.waits(third)
-	t.ask("leader", t.leader("team"))
-	t.ask("the first one proclaims", t.proclaiming(first, "uno"))
-	t.ask("the first one resigns again", t.resigning(first))
-	third.giveUp()
-	t.ends(third)
-	t.keys("team/", 1)
-	t.ask("the second one's lease ends", t.revoking(2))
-	t.ask("nobody leads", t.leader("team"))
+	t.send("leader", t.leader("team"))
+	t.send("leader campaigns again", t.campaignRequest("team", 1, "one"))
+	t.send("the leader with another value", t.campaignRequest("team", 1, "uno"))
+	t.send("leader", t.leader("team"))
+	t.send("proclaim", t.proclaimRequest(first, "due"))
+	t.send("leader", t.leader("team"))
+	second := t.begin("second", t.campaignRequest("team", 2, "two"))
+	t.awaitKeys("team/", 2)
+	third := t.begin("third", t.campaignRequest("team", 3, "three"))
+	t.awaitKeys("team/", 3)
+	t.send("a candidate proclaims", t.proclaimRequest(&v3electionpb.LeaderKey{Key: []byte("team/2"), Rev: 5, Lease: 2}, "zwei"))
+	t.send("proclaims with another revision", t.proclaimRequest(&v3electionpb.LeaderKey{Key: []byte("team/2"), Rev: 4, Lease: 2}, "zwei"))
+	t.send("resigns with another revision", t.resignRequest(&v3electionpb.LeaderKey{Key: []byte("team/1"), Rev: 4, Lease: 1}))
+	t.recordPending(second)
+	t.send("resign", t.resignRequest(first))
+	t.await(second)
+	t.recordPending(third)
+	t.send("leader", t.leader("team"))
+	t.send("former leader proclaims", t.proclaimRequest(first, "uno"))
+	t.send("former leader resigns again", t.resignRequest(first))
+	third.cancel()
+	t.await(third)
+	t.awaitKeys("team/", 1)
+	t.send("revoke the second leader's lease", t.revokeRequest(2))
+	t.send("no leader", t.leader("team"))
 }
 
 // observers see every leader and every value.
-func observers(t *teller) {
+func observers(t *recorder) {
 	stream, err := t.election.Observe(t.ctx, &v3electionpb.LeaderRequest{Name: []byte("team")})
 	if err != nil {
-		t.note("observe", nil, err)
+		t.record("observe", nil, err)
 		return
 	}
-	seen := func(what string) {
-		t.ends(t.begin(what, func(context.Context) (proto.Message, error) { return stream.Recv() }))
+	seen := func(label string) {
+		t.await(t.begin(label, func(context.Context) (proto.Message, error) { return stream.Recv() }))
 	}
 	t.grant(1, 2)
-	// The server must have looked before there is somebody.
+	// The server must start observing before the first campaign.
 	time.Sleep(time.Second)
-	t.ask("first", t.campaigning("team", 1, "one"))
-	seen("the first one")
+	t.send("first", t.campaignRequest("team", 1, "one"))
+	seen("first leader")
 	leader := &v3electionpb.LeaderKey{Key: []byte("team/1"), Rev: 2, Lease: 1}
 	for _, value := range []string{"uno", "", "due"} {
-		t.ask("proclaim", t.proclaiming(leader, value))
+		t.send("proclaim", t.proclaimRequest(leader, value))
 		seen("proclaimed")
 	}
-	second := t.begin("second", t.campaigning("team", 2, "two"))
-	t.keys("team/", 2)
-	t.ask("resign", t.resigning(leader))
-	t.ends(second)
-	seen("the second one")
+	second := t.begin("second", t.campaignRequest("team", 2, "two"))
+	t.awaitKeys("team/", 2)
+	t.send("resign", t.resignRequest(leader))
+	t.await(second)
+	seen("second leader")
 	late, err := t.election.Observe(t.ctx, &v3electionpb.LeaderRequest{Name: []byte("team")})
 	if err != nil {
-		t.note("observe", nil, err)
+		t.record("observe", nil, err)
 		return
 	}
-	t.ends(t.begin("seen late", func(context.Context) (proto.Message, error) { return late.Recv() }))
+	t.await(t.begin("late observer", func(context.Context) (proto.Message, error) { return late.Recv() }))
 }
