@@ -1,4 +1,4 @@
-// Package memory plays requests that make a server's memory grow, against detcd with a small budget and against etcd.
+// Package memory runs memory-intensive workloads against etcd, and against detcd with a small memory budget.
 //
 // For each it reports the peak anonymous memory, and the p99 latency of another client that keeps writing and reading.
 package memory
@@ -29,14 +29,14 @@ const (
 	budgetFlag = "--memory-budget=256MiB"
 )
 
-// Options says what to play. Without Etcd, only detcd plays.
+// Options selects what to run. If Etcd is empty, only detcd runs.
 type Options struct {
 	Detcd, Etcd, Dir, Only string
 	Scale                  int
 }
 
-// stage is one running member and its clients.
-type stage struct {
+// harness is one running member and its clients.
+type harness struct {
 	member *process.Member
 	scale  int
 	kv     pb.KVClient
@@ -45,34 +45,35 @@ type stage struct {
 	indexBytes int
 }
 
-// Run plays the scenarios and prints a table. It fails if detcd exceeds the limit or fails a request of the other client.
+// Run runs the scenarios and prints a table. It fails if detcd exceeds the limit or fails a request of the other
+// client.
 func Run(ctx context.Context, o Options) error {
 	fmt.Println("| scenario | server | peak anonymous MiB | other client's p99, ms | its slowest, ms | outcome |")
 	fmt.Println("|---|---|--:|--:|--:|---|")
 	var failures []error
-	played := 0
+	ran := 0
 	for _, scenario := range scenarios {
 		for _, server := range [][2]string{{"detcd", o.Detcd}, {"etcd", o.Etcd}} {
 			if server[1] == "" || o.Only != "" && o.Only != scenario.name {
 				continue
 			}
-			played++
+			ran++
 			dir := filepath.Join(o.Dir, scenario.name+"-"+server[0])
-			s := &stage{member: process.New(server[0], server[1], dir), scale: o.Scale}
-			if err := s.play(ctx, scenario); err != nil {
+			s := &harness{member: process.New(server[0], server[1], dir), scale: o.Scale}
+			if err := s.run(ctx, scenario); err != nil {
 				failures = append(failures, fmt.Errorf("%s, %s: %w", scenario.name, server[0], err))
 			} else if err := os.RemoveAll(dir); err != nil {
 				return err
 			}
 		}
 	}
-	if played == 0 {
+	if ran == 0 {
 		return fmt.Errorf("there is no scenario %q", o.Only)
 	}
 	return errors.Join(failures...)
 }
 
-func (s *stage) play(ctx context.Context, scenario scenario) error {
+func (s *harness) run(ctx context.Context, scenario scenario) error {
 	isDetcd := s.member.Name == "detcd"
 	s.member.Flags = []string{"--quota-backend-bytes=34359738368", "--max-txn-ops=1000"}
 	if isDetcd {
@@ -85,27 +86,27 @@ func (s *stage) play(ctx context.Context, scenario scenario) error {
 	if err := scenario.prepare(ctx, s); err != nil {
 		return err
 	}
-	watching, stop := context.WithCancel(ctx)
+	sampling, stop := context.WithCancel(ctx)
 	var group sync.WaitGroup
 	var peak int
 	var latencies []time.Duration
-	var refused error
+	var otherErr error
 	pid, other := s.member.PID(), pb.NewKVClient(s.connect())
-	group.Go(func() { peak = peakAnonymous(watching, pid) })
-	group.Go(func() { latencies, refused = otherClient(watching, other) })
-	outcome, err := scenario.play(ctx, s)
+	group.Go(func() { peak = peakAnonymous(sampling, pid) })
+	group.Go(func() { latencies, otherErr = otherClient(sampling, other) })
+	outcome, err := scenario.run(ctx, s)
 	stop()
 	group.Wait()
 	if err != nil {
 		return err
 	}
-	if scenario.startsLate {
-		// The start is over before it can be sampled. Its peak, with the mapped store, is an upper bound.
+	if scenario.measuresStartup {
+		// Startup finishes before sampling begins. Its peak RSS, which includes the mapped store, is an upper bound.
 		outcome = fmt.Sprintf("peak with mapped files %d MiB", status(pid, "VmHWM")/mib)
 		peak = max(peak, status(pid, "VmHWM")-status(pid, "RssFile"))
 	}
-	if refused != nil {
-		outcome += fmt.Sprintf("; the other client got %v", refused)
+	if otherErr != nil {
+		outcome += fmt.Sprintf("; the other client got %v", otherErr)
 	}
 	slices.Sort(latencies)
 	millis := func(nth int) float64 { return float64(latencies[nth].Microseconds()) / 1000 }
@@ -115,12 +116,12 @@ func (s *stage) play(ctx context.Context, scenario scenario) error {
 		return nil
 	}
 	if peak > limitBytes+s.indexBytes {
-		return fmt.Errorf("%d MiB exceed %d and a key index of %d", peak/mib, limitBytes/mib, s.indexBytes/mib)
+		return fmt.Errorf("peak of %d MiB exceeds the limit of %d MiB plus %d MiB for the key index", peak/mib, limitBytes/mib, s.indexBytes/mib)
 	}
-	return refused
+	return otherErr
 }
 
-func (s *stage) start() error {
+func (s *harness) start() error {
 	err := s.member.Start()
 	if err == nil {
 		s.kv = pb.NewKVClient(s.connect())
@@ -128,7 +129,7 @@ func (s *stage) start() error {
 	return err
 }
 
-func (s *stage) stop() {
+func (s *harness) stop() {
 	for _, conn := range s.conns {
 		_ = conn.Close()
 	}
@@ -136,12 +137,12 @@ func (s *stage) stop() {
 }
 
 // connect opens a connection whose window does not grow, so that a stream that is not read soon stalls.
-func (s *stage) connect() *grpc.ClientConn {
+func (s *harness) connect() *grpc.ClientConn {
 	conn, err := grpc.NewClient(s.member.Addr(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithInitialWindowSize(mib), grpc.WithInitialConnWindowSize(mib),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
 	if err != nil {
-		panic(err) // the address and the options are ours
+		panic(err) // the address and options are not user input
 	}
 	s.conns = append(s.conns, conn)
 	return conn
@@ -150,7 +151,7 @@ func (s *stage) connect() *grpc.ClientConn {
 // otherClient puts and reads a key every 5 ms, at least 200 times, and returns each pair's latency and the last error.
 func otherClient(ctx context.Context, kv pb.KVClient) (latencies []time.Duration, failed error) {
 	for ctx.Err() == nil || len(latencies) < 200 {
-		began := time.Now()
+		start := time.Now()
 		_, err := kv.Put(context.Background(), &pb.PutRequest{Key: []byte("other"), Value: []byte("v")})
 		if err == nil {
 			_, err = kv.Range(context.Background(), &pb.RangeRequest{Key: []byte("other")})
@@ -158,7 +159,7 @@ func otherClient(ctx context.Context, kv pb.KVClient) (latencies []time.Duration
 		if err != nil {
 			failed = err
 		}
-		latencies = append(latencies, time.Since(began))
+		latencies = append(latencies, time.Since(start))
 		time.Sleep(5 * time.Millisecond)
 	}
 	return latencies, failed
@@ -172,7 +173,7 @@ func peakAnonymous(ctx context.Context, pid int) (peak int) {
 	return max(peak, status(pid, "RssAnon"))
 }
 
-// status is a size in the kernel's status of a process, in bytes; zero if the process is gone.
+// status returns a size from /proc/<pid>/status in bytes, or zero if the process has exited.
 func status(pid int, field string) (bytes int) {
 	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	_, rest, _ := strings.Cut(string(text), field+":")

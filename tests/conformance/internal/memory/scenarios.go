@@ -10,21 +10,21 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 )
 
-// A scenario is prepared, and then played while the member is measured. Playing returns what its client saw.
+// A scenario is prepared, then run while the member is measured. run returns the outcome that its client saw.
 type scenario struct {
 	name    string
-	prepare func(context.Context, *stage) error
-	play    func(context.Context, *stage) (string, error)
-	// startsLate says that the last step of the preparation, a start, is what is measured.
-	startsLate bool
+	prepare func(context.Context, *harness) error
+	run     func(context.Context, *harness) (string, error)
+	// measuresStartup is set if the measured operation is the member's start, the last step of prepare.
+	measuresStartup bool
 }
 
 var scenarios = []scenario{
-	{name: "ranges", prepare: fillForRanges, play: readManyRanges},
-	{name: "delete", prepare: fillForDelete, play: deleteUnderStalledWatchers},
-	{name: "overwrite", prepare: nothing, play: overwrite},
-	{name: "restart", prepare: overwriteAndRestart, play: idle, startsLate: true},
-	{name: "empty-ops", prepare: nothing, play: sendEmptyOperations},
+	{name: "ranges", prepare: fillForRanges, run: readManyRanges},
+	{name: "delete", prepare: fillForDelete, run: deleteUnderStalledWatchers},
+	{name: "overwrite", prepare: noSetup, run: overwrite},
+	{name: "restart", prepare: overwriteAndRestart, run: idle, measuresStartup: true},
+	{name: "empty-ops", prepare: noSetup, run: sendEmptyOperations},
 }
 
 var prefix, prefixEnd = []byte("k/"), []byte("k0")
@@ -32,14 +32,14 @@ var prefix, prefixEnd = []byte("k/"), []byte("k0")
 // indexBytesPerKey bounds a short key in detcd's index once it has a history: slot, key, history and two changes.
 const indexBytesPerKey = 144
 
-func nothing(context.Context, *stage) error { return nil }
+func noSetup(context.Context, *harness) error { return nil }
 
-func idle(context.Context, *stage) (string, error) {
+func idle(context.Context, *harness) (string, error) {
 	time.Sleep(2 * time.Second)
 	return "", nil
 }
 
-func (s *stage) fill(ctx context.Context, keys, valueBytes int) error {
+func (s *harness) fill(ctx context.Context, keys, valueBytes int) error {
 	value := bytes.Repeat([]byte("v"), valueBytes)
 	s.indexBytes = keys * indexBytesPerKey
 	for next := 0; next < keys; {
@@ -55,30 +55,30 @@ func (s *stage) fill(ctx context.Context, keys, valueBytes int) error {
 	return nil
 }
 
-func told(err error) string {
+func describeOutcome(err error) string {
 	if err == nil {
-		return "answered"
+		return "ok"
 	}
 	return fmt.Sprintf("%s: %.48s", grpcstatus.Code(err), grpcstatus.Convert(err).Message())
 }
 
-func fillForRanges(ctx context.Context, s *stage) error { return s.fill(ctx, 5_000*s.scale, 10_000) }
+func fillForRanges(ctx context.Context, s *harness) error { return s.fill(ctx, 5_000*s.scale, 10_000) }
 
 // readManyRanges sends one read-only transaction of 40 ranges over all keys.
-func readManyRanges(ctx context.Context, s *stage) (string, error) {
+func readManyRanges(ctx context.Context, s *harness) (string, error) {
 	var txn pb.TxnRequest
 	for range 40 {
 		all := &pb.RangeRequest{Key: prefix, RangeEnd: prefixEnd}
 		txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: all}})
 	}
 	_, err := s.kv.Txn(ctx, &txn)
-	return told(err), nil
+	return describeOutcome(err), nil
 }
 
-func fillForDelete(ctx context.Context, s *stage) error { return s.fill(ctx, 300_000*s.scale, 190) }
+func fillForDelete(ctx context.Context, s *harness) error { return s.fill(ctx, 300_000*s.scale, 190) }
 
-// deleteUnderStalledWatchers deletes all keys while 20 watchers of previous values do not read. Then one of them does.
-func deleteUnderStalledWatchers(ctx context.Context, s *stage) (string, error) {
+// deleteUnderStalledWatchers deletes all keys while 20 watchers with PrevKv are stalled. Then one of them reads.
+func deleteUnderStalledWatchers(ctx context.Context, s *harness) (string, error) {
 	var streams []pb.Watch_WatchClient
 	for range 20 {
 		stream, err := pb.NewWatchClient(s.connect()).Watch(ctx)
@@ -114,8 +114,8 @@ func deleteUnderStalledWatchers(ctx context.Context, s *stage) (string, error) {
 	return fmt.Sprintf("%d events in one response", deleted.Deleted), nil
 }
 
-// overwrite puts 1 MB into one key again and again, and compacts after every hundred.
-func overwrite(ctx context.Context, s *stage) (string, error) {
+// overwrite repeatedly puts 1 MB to one key, and compacts after every 100 puts.
+func overwrite(ctx context.Context, s *harness) (string, error) {
 	value := bytes.Repeat([]byte("v"), 1_000_000)
 	for nth := range 1_200 * s.scale {
 		put, err := s.kv.Put(ctx, &pb.PutRequest{Key: prefix, Value: value})
@@ -127,10 +127,10 @@ func overwrite(ctx context.Context, s *stage) (string, error) {
 		}
 	}
 	_, err := idle(ctx, s)
-	return "answered", err
+	return "ok", err
 }
 
-func overwriteAndRestart(ctx context.Context, s *stage) error {
+func overwriteAndRestart(ctx context.Context, s *harness) error {
 	if _, err := overwrite(ctx, s); err != nil {
 		return err
 	}
@@ -138,8 +138,8 @@ func overwriteAndRestart(ctx context.Context, s *stage) error {
 	return s.start()
 }
 
-// sendEmptyOperations sends 2 MB transactions of a million empty operations, as many at once as the scale says.
-func sendEmptyOperations(ctx context.Context, s *stage) (string, error) {
+// sendEmptyOperations sends s.scale concurrent 2 MB transactions of a million empty operations each.
+func sendEmptyOperations(ctx context.Context, s *harness) (string, error) {
 	txn := pb.TxnRequest{Success: make([]*pb.RequestOp, 1_000_000)}
 	for nth := range txn.Success {
 		txn.Success[nth] = &pb.RequestOp{}
@@ -155,5 +155,5 @@ func sendEmptyOperations(ctx context.Context, s *stage) (string, error) {
 	for range s.scale {
 		last = <-outcomes
 	}
-	return told(last), nil
+	return describeOutcome(last), nil
 }

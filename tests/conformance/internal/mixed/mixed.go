@@ -1,7 +1,8 @@
-// Package mixed gives one sequence of operations to a single real etcd and to a cluster of both kinds, and compares every answer.
+// Package mixed sends one sequence of operations to a single etcd and to a cluster of etcd and detcd members, and
+// compares every response.
 //
-// Operations come one after the other, each through any member of the cluster, so a cluster that keeps its promises
-// answers as one member does. Between them leaders move, members are killed, stopped for good, added and removed.
+// Operations run sequentially, each through a random member, so a correct cluster responds exactly as a single member
+// does. Between operations, leadership moves and members are killed, stopped permanently, added and removed.
 package mixed
 
 import (
@@ -29,55 +30,55 @@ type Config struct {
 	Binaries pair.Binaries
 	Root     string
 	Seed     uint64
-	Ops      int // of each story
+	Ops      int // per scenario
 	Only     string
-	Keep     bool // the directories of what agreed, too
+	Keep     bool // keep the directories of passing scenarios too
 	Out      io.Writer
 }
 
-// Run plays all stories and returns how many operations and checks agreed.
+// Run runs all scenarios and returns the number of operations and checks that matched.
 func Run(ctx context.Context, config Config) (passed int, differences []string) {
-	for _, story := range stories {
-		if config.Only != "" && config.Only != story.name {
+	for _, scenario := range scenarios {
+		if config.Only != "" && config.Only != scenario.name {
 			continue
 		}
-		began := time.Now()
-		p, err := begin(config, story)
+		start := time.Now()
+		p, err := newRunner(config, scenario)
 		if err == nil && p.access.HasUsers {
-			err = p.users(ctx)
+			err = p.enableAuth(ctx)
 		}
 		if err == nil {
-			err = story.play(ctx, p)
+			err = scenario.run(ctx, p)
 			passed += p.passed
 			if err != nil {
 				err = fmt.Errorf("%w\nthe last operations:\n%s%s", err, p.recent(), p.tails())
 			}
-			p.end()
+			p.close()
 		}
 		if err == nil && !config.Keep {
-			err = os.RemoveAll(config.dir(story))
+			err = os.RemoveAll(config.dir(scenario))
 		}
 		if err != nil {
-			differences = append(differences, fmt.Sprintf("%s, seed %d: %v", story.name, config.Seed, err))
+			differences = append(differences, fmt.Sprintf("%s, seed %d: %v", scenario.name, config.Seed, err))
 		}
-		fmt.Fprintf(config.Out, "mixed: %s: %d operations and checks agree, %v\n", story.name, p.passed, time.Since(began).Round(time.Second))
+		fmt.Fprintf(config.Out, "mixed: %s: %d operations and checks agree, %v\n", scenario.name, p.passed, time.Since(start).Round(time.Second))
 	}
 	return passed, differences
 }
 
-// Stories are the names of all.
+// Stories returns the names of all scenarios.
 func Stories() []string {
 	var names []string
-	for _, story := range stories {
-		names = append(names, story.name)
+	for _, scenario := range scenarios {
+		names = append(names, scenario.name)
 	}
 	return names
 }
 
-func (c *Config) dir(story story) string { return filepath.Join(c.Root, story.name) }
+func (c *Config) dir(scenario scenario) string { return filepath.Join(c.Root, scenario.name) }
 
-// play is one run of a story.
-type play struct {
+// runner holds the state of one scenario run.
+type runner struct {
 	*ensemble.Cluster
 	config Config
 
@@ -89,45 +90,45 @@ type play struct {
 	rng       *rand.Rand
 	revision  int64
 	passed    int
-	done      []string
-	sticky    *ensemble.Member // who is asked next, too
+	trace     []string
+	sticky    *ensemble.Member // also receives the next stickyFor operations
 	stickyFor int
-	witnesses map[int64]map[*ensemble.Member]bool // of each compaction: who has run ever since
+	upSince   map[int64]map[*ensemble.Member]bool // per compaction: the members running ever since
 }
 
-func begin(config Config, story story) (*play, error) {
-	dir := config.dir(story)
-	p := &play{
+func newRunner(config Config, scenario scenario) (*runner, error) {
+	dir := config.dir(scenario)
+	p := &runner{
 		config:    config,
 		single:    process.New("etcd alone", config.Binaries.Etcd, filepath.Join(dir, "alone")),
 		sessions:  map[*ensemble.Member]*compare.Session{},
-		witnesses: map[int64]map[*ensemble.Member]bool{},
+		upSince:   map[int64]map[*ensemble.Member]bool{},
 		generator: generate.New(config.Seed),
 		rng:       rand.New(rand.NewPCG(config.Seed, 0x6d69786564)),
-		access:    compare.Access{HasUsers: story.setting != "", Tokens: compare.NewTokens()},
+		access:    compare.Access{HasUsers: scenario.setting != "", Tokens: compare.NewTokens()},
 		revision:  1,
 	}
 	if p.access.HasUsers {
-		p.generator = generate.WithUsers(config.Seed, story.setting)
+		p.generator = generate.WithUsers(config.Seed, scenario.setting)
 	}
-	authority, flags, err := pair.Prepare(story.setting, dir)
+	ca, flags, err := pair.Prepare(scenario.setting, dir)
 	if err != nil {
 		return p, err
 	}
-	p.single.Flags, p.single.Authority, p.access.Authority = flags, authority, authority
-	if p.Cluster, err = ensemble.FoundWith(config.Binaries, authority, story.founders, dir, flags...); err != nil {
+	p.single.Flags, p.single.Authority, p.access.Authority = flags, ca, ca
+	if p.Cluster, err = ensemble.FoundWith(config.Binaries, ca, scenario.initialMembers, dir, flags...); err != nil {
 		return p, err
 	}
 	if err = p.single.Start(); err == nil {
-		p.reference, err = compare.Dial(p.single.Addr(), compare.Access{Authority: authority, HasUsers: p.access.HasUsers})
+		p.reference, err = compare.Dial(p.single.Addr(), compare.Access{Authority: ca, HasUsers: p.access.HasUsers})
 	}
 	if err != nil {
-		p.end()
+		p.close()
 	}
 	return p, err
 }
 
-func (p *play) end() {
+func (p *runner) close() {
 	for _, session := range p.sessions {
 		session.Close()
 	}
@@ -138,8 +139,8 @@ func (p *play) end() {
 	p.End()
 }
 
-// session is the connection to a member, made anew after each start.
-func (p *play) session(member *ensemble.Member) (*compare.Session, error) {
+// session returns the connection to a member. It reconnects after each restart.
+func (p *runner) session(member *ensemble.Member) (*compare.Session, error) {
 	if session := p.sessions[member]; session != nil {
 		return session, nil
 	}
@@ -148,65 +149,65 @@ func (p *play) session(member *ensemble.Member) (*compare.Session, error) {
 	return session, err
 }
 
-func (p *play) forget(member *ensemble.Member) {
+func (p *runner) disconnect(member *ensemble.Member) {
 	if session := p.sessions[member]; session != nil {
 		session.Close()
 		delete(p.sessions, member)
 	}
-	for _, witnesses := range p.witnesses {
-		delete(witnesses, member)
+	for _, members := range p.upSince {
+		delete(members, member)
 	}
 }
 
-// compacted notes who runs at a compaction.
-func (p *play) compacted(revision int64) {
-	p.witnesses[revision] = map[*ensemble.Member]bool{}
+// compacted records which members are running at a compaction.
+func (p *runner) compacted(revision int64) {
+	p.upSince[revision] = map[*ensemble.Member]bool{}
 	for _, member := range p.Members {
-		p.witnesses[revision][member] = member.Running()
+		p.upSince[revision][member] = member.Running()
 	}
 }
 
-// asksForLostHash says whether an operation asks a member for the hash of a compaction from before its start.
-// Both kinds keep that hash in memory only, and without it answer from what the compaction left. The single etcd never starts again.
-func (p *play) asksForLostHash(op script.Op, member *ensemble.Member) bool {
-	request, is := op.Request.(*pb.HashKVRequest)
-	if !is {
+// requestsLostHash reports whether op requests the hash of a compaction from before the member last started. etcd and
+// detcd keep that hash in memory only, and without it hash the compacted data. The single etcd never restarts.
+func (p *runner) requestsLostHash(op script.Op, member *ensemble.Member) bool {
+	request, ok := op.Request.(*pb.HashKVRequest)
+	if !ok {
 		return false
 	}
-	witnesses, isCompaction := p.witnesses[request.Revision]
-	return isCompaction && !witnesses[member]
+	members, isCompaction := p.upSince[request.Revision]
+	return isCompaction && !members[member]
 }
 
-// isShared says whether an operation means the same to a member of a cluster as to one that is alone.
-func isShared(op script.Op) bool {
+// isComparable reports whether op means the same on a cluster member as on a standalone member.
+func isComparable(op script.Op) bool {
 	switch op.Kind {
 	case script.MemberList, script.Status, script.Watch, script.Kill, script.Stop:
 		return false
 	}
-	// The hash of a compaction at 0 is told for that of the newest revision, by etcd too, until a member starts again.
-	if compaction, is := op.Request.(*pb.CompactionRequest); is && compaction.Revision == 0 {
+	// Until a member restarts, it returns the hash of a compaction at 0 for the latest revision. So does etcd.
+	if compaction, ok := op.Request.(*pb.CompactionRequest); ok && compaction.Revision == 0 {
 		return false
 	}
 	method := op.Kind.Method()
 	return method == nil || method.Parent().Name() == "Auth"
 }
 
-// operate gives the next operations to both, each through a member that is drawn.
-func (p *play) operate(ctx context.Context, count int) error {
+// runOps sends the next operations to the single etcd and to the cluster, each through a random member.
+func (p *runner) runOps(ctx context.Context, count int) error {
 	for range count {
 		op := p.generator.Next(p.revision)
-		for !isShared(op) {
+		for !isComparable(op) {
 			op = p.generator.Next(p.revision)
 		}
-		if err := p.do(ctx, op, p.anyone()); err != nil {
+		if err := p.do(ctx, op, p.randomMember()); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// anyone draws a running member. Who compacted is asked for the hashes that follow.
-func (p *play) anyone() *ensemble.Member {
+// randomMember picks a running member. The member that served a compaction also serves the hashes that follow it.
+func (p *runner) randomMember() *ensemble.Member {
 	if p.stickyFor > 0 && p.sticky.Running() {
 		p.stickyFor--
 		return p.sticky
@@ -218,43 +219,44 @@ func (p *play) anyone() *ensemble.Member {
 	}
 }
 
-func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error {
-	if p.asksForLostHash(op, by) {
+func (p *runner) do(ctx context.Context, op script.Op, via *ensemble.Member) error {
+	if p.requestsLostHash(op, via) {
 		return nil
 	}
-	session, err := p.session(by)
+	session, err := p.session(via)
 	if err != nil {
 		return err
 	}
-	p.done = append(p.done, fmt.Sprintf("  by %s: %v\n", by.Name, op))
-	// What a member answers from its own state is to be the newest.
+	p.trace = append(p.trace, fmt.Sprintf("  via %s: %v\n", via.Name, op))
+	// Responses from the member's local state must be up to date.
 	if err := session.CatchUp(ctx); err != nil {
-		return fmt.Errorf("%s does not read: %w", by.Name, err)
+		return fmt.Errorf("read from %s failed: %w", via.Name, err)
 	}
 	if p.access.HasUsers {
-		// That may have renewed the keeper's token: both sides must hold tokens of the same age.
+		// CatchUp may have renewed the token of script.Keeper. Both sides must hold tokens of the same age.
 		if err := p.reference.CatchUp(ctx); err != nil {
-			return fmt.Errorf("%s does not read: %w", p.single.Name, err)
+			return fmt.Errorf("read from %s failed: %w", p.single.Name, err)
 		}
 	}
 	if op.As.User != "" {
-		// Each member has its own client of this user. A kept one may hold an older token than the single etcd's, or none and go by its certificate.
+		// Each member has its own client for this user. A cached client may hold an older token than the single etcd's,
+		// or have none and authenticate with its certificate.
 		defer session.LogOut(op.As)
 		defer p.reference.LogOut(op.As)
 	}
 	verdict := compare.RunElsewhere(ctx, p.reference, session, op)
-	// A hash depends on how far a compaction has come.
-	for began := time.Now(); verdict.Differs() && op.Kind == script.HashKV && time.Since(began) < 5*time.Second; {
+	// The hash depends on the progress of a running compaction.
+	for start := time.Now(); verdict.Differs() && op.Kind == script.HashKV && time.Since(start) < 5*time.Second; {
 		time.Sleep(50 * time.Millisecond)
 		verdict = compare.RunElsewhere(ctx, p.reference, session, op)
 	}
 	if verdict.Differs() {
-		return fmt.Errorf("by %s (the second of the two below): %v\n%s", by.Name, op, verdict.Why)
+		return fmt.Errorf("via %s (the second of the two below): %v\n%s", via.Name, op, verdict.Why)
 	}
 	if op.Kind == script.Compact {
-		p.sticky, p.stickyFor = by, 2
+		p.sticky, p.stickyFor = via, 2
 	}
-	if compaction, is := op.Request.(*pb.CompactionRequest); is && !verdict.Failed {
+	if compaction, ok := op.Request.(*pb.CompactionRequest); ok && !verdict.Failed {
 		p.compacted(compaction.Revision)
 	}
 	p.revision = max(p.revision, verdict.Revision)
@@ -262,9 +264,9 @@ func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error 
 	return nil
 }
 
-// users switches authentication on, from where on the cluster is led in the keeper's name.
-func (p *play) users(ctx context.Context) error {
-	if err := p.operate(ctx, p.generator.Drawn()); err != nil {
+// enableAuth enables authentication. From then on, the cluster is administered as script.Keeper.
+func (p *runner) enableAuth(ctx context.Context) error {
+	if err := p.runOps(ctx, p.generator.Drawn()); err != nil {
 		return err
 	}
 	p.Login = ensemble.Login{User: script.Keeper, Password: script.KeeperPassword}
@@ -276,8 +278,9 @@ func (p *play) users(ctx context.Context) error {
 	return nil
 }
 
-// agree compares members after one of them has come, or come back: it knows no earlier tokens, so that everybody logs in again.
-func (p *play) agree(ctx context.Context) error {
+// checkConsistency compares the members after one has joined or restarted. That member knows no earlier tokens, so
+// every user logs in again.
+func (p *runner) checkConsistency(ctx context.Context) error {
 	p.passed++
 	if err := p.Agree(ctx); err != nil || !p.access.HasUsers {
 		return err
@@ -285,15 +288,15 @@ func (p *play) agree(ctx context.Context) error {
 	p.access.Tokens.Forget()
 	p.reference.Tokens.Forget()
 	for _, op := range p.generator.Logins() {
-		if err := p.do(ctx, op, p.anyone()); err != nil {
+		if err := p.do(ctx, op, p.randomMember()); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// sweep compares all that is stored, through everyone, and everyone with everyone.
-func (p *play) sweep(ctx context.Context) error {
+// sweep compares the members with each other, and the full state of each with the single etcd.
+func (p *runner) sweep(ctx context.Context) error {
 	if err := p.Settle(ctx); err != nil {
 		return err
 	}
@@ -305,7 +308,7 @@ func (p *play) sweep(ctx context.Context) error {
 			continue
 		}
 		for _, op := range p.generator.Sweep(p.revision) {
-			if !isShared(op) {
+			if !isComparable(op) {
 				continue
 			}
 			if err := p.do(ctx, op, member); err != nil {
@@ -319,11 +322,11 @@ func (p *play) sweep(ctx context.Context) error {
 
 const recentMax = 12
 
-func (p *play) recent() string {
-	return strings.Join(p.done[max(0, len(p.done)-recentMax):], "")
+func (p *runner) recent() string {
+	return strings.Join(p.trace[max(0, len(p.trace)-recentMax):], "")
 }
 
-func (p *play) tails() string {
+func (p *runner) tails() string {
 	var out strings.Builder
 	for _, member := range p.Members {
 		out.WriteString(member.Tail() + "\n")

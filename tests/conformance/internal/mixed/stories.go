@@ -14,115 +14,123 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// story is one way of being a cluster of both kinds.
-type story struct {
-	name     string
-	founders string
-	setting  script.Setting // empty without users
-	play     func(context.Context, *play) error
+// scenario is one test of a cluster of etcd and detcd members.
+type scenario struct {
+	name           string
+	initialMembers string
+	setting        script.Setting // empty without users
+	run            func(context.Context, *runner) error
 }
 
-var stories = []story{
-	{"founded-by-two-etcd-and-one-detcd", "eed", "", founded},
-	{"founded-by-one-etcd-and-two-detcd", "edd", "", founded},
-	{"detcd-joins-etcd", "e", "", func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
-	{"etcd-joins-detcd", "d", "", func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Etcd, detcdKeeps) }},
-	{"exchanged-in-place", "eee", "", exchanged},
-	{"users-of-detcd", "ddd", script.Users, founded},
-	{"users-of-both", "eed", script.Users, founded},
-	{"users-when-detcd-joins-etcd", "e", script.Users, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
-	{"users-with-tls", "edd", script.UsersTLS, brief},
-	{"users-with-signed-tokens", "edd", script.UsersSigned, brief},
+var scenarios = []scenario{
+	{"founded-by-two-etcd-and-one-detcd", "eed", "", rotateAndKill},
+	{"founded-by-one-etcd-and-two-detcd", "edd", "", rotateAndKill},
+	{"detcd-joins-etcd", "e", "", func(ctx context.Context, p *runner) error {
+		return migrateByJoining(ctx, p, ensemble.Detcd, etcdRetainedEntries)
+	}},
+	{"etcd-joins-detcd", "d", "", func(ctx context.Context, p *runner) error {
+		return migrateByJoining(ctx, p, ensemble.Etcd, detcdRetainedEntries)
+	}},
+	{"exchanged-in-place", "eee", "", replaceInPlace},
+	{"users-of-detcd", "ddd", script.Users, rotateAndKill},
+	{"users-of-both", "eed", script.Users, rotateAndKill},
+	{"users-when-detcd-joins-etcd", "e", script.Users, func(ctx context.Context, p *runner) error {
+		return migrateByJoining(ctx, p, ensemble.Detcd, etcdRetainedEntries)
+	}},
+	{"users-with-tls", "edd", script.UsersTLS, rotateBriefly},
+	{"users-with-signed-tokens", "edd", script.UsersSigned, rotateBriefly},
 }
 
-// Entries that a leader may keep for members that are behind; with more, a new one needs a snapshot.
+// Upper bounds on the entries that a leader retains for slow followers. Beyond that, a new member needs a snapshot.
 const (
-	etcdKeeps  = 5_000 + 200
-	detcdKeeps = 10_000 + 200
+	etcdRetainedEntries  = 5_000 + 200
+	detcdRetainedEntries = 10_000 + 200
 )
 
-// founded lets everybody lead, and kills everybody once in each role.
-func founded(ctx context.Context, p *play) error {
+// rotateAndKill makes each member leader in turn, and kills each member once as leader and once as follower.
+func rotateAndKill(ctx context.Context, p *runner) error {
 	rounds := 2 * len(p.Members)
 	for round := range rounds {
 		member := p.Members[round%len(p.Members)]
-		if err := p.lead(ctx, member, p.config.Ops/(2*rounds)); err != nil {
+		if err := p.runWithLeader(ctx, member, p.config.Ops/(2*rounds)); err != nil {
 			return err
 		}
-		lost := member // the leader, and later one that follows it
+		victim := member // the leader, or in later rounds a follower
 		if round >= len(p.Members) {
-			lost = p.Members[(round+1)%len(p.Members)]
+			victim = p.Members[(round+1)%len(p.Members)]
 		}
-		if err := p.without(ctx, lost, p.config.Ops/(2*rounds)); err != nil {
+		if err := p.runWithout(ctx, victim, p.config.Ops/(2*rounds)); err != nil {
 			return err
 		}
 	}
 	return p.sweep(ctx)
 }
 
-// brief lets the first two lead, each for a while without the other. No leader is lost, so nobody waits for an election.
-func brief(ctx context.Context, p *play) error {
+// rotateBriefly makes each of the first two members leader, and kills the other for a while. The leader is never
+// killed, so there is no election to wait for.
+func rotateBriefly(ctx context.Context, p *runner) error {
 	for i := range 2 {
-		if err := p.lead(ctx, p.Members[i], p.config.Ops/3); err != nil {
+		if err := p.runWithLeader(ctx, p.Members[i], p.config.Ops/3); err != nil {
 			return err
 		}
-		if err := p.without(ctx, p.Members[1-i], p.config.Ops/6); err != nil {
+		if err := p.runWithout(ctx, p.Members[1-i], p.config.Ops/6); err != nil {
 			return err
 		}
 	}
 	return p.sweep(ctx)
 }
 
-// exchanged turns one etcd after the other into detcd, on the directory that it left when it was stopped or killed, and one of them back
-// into etcd by an export.
-func exchanged(ctx context.Context, p *play) error {
+// replaceInPlace replaces each etcd with detcd in turn, on the data directory that etcd left when it was stopped or
+// killed. It then rolls one member back to etcd with an export.
+func replaceInPlace(ctx context.Context, p *runner) error {
 	share := p.config.Ops / 6
-	if err := p.operate(ctx, share); err != nil {
+	if err := p.runOps(ctx, share); err != nil {
 		return err
 	}
 	for i, member := range p.Members {
-		if err := p.lead(ctx, p.Members[(i+1)%len(p.Members)], share/2); err != nil {
+		if err := p.runWithLeader(ctx, p.Members[(i+1)%len(p.Members)], share/2); err != nil {
 			return err
 		}
-		if err := p.exchange(ctx, member, ensemble.Detcd, i == 1, member.DataDir()); err != nil {
+		if err := p.replace(ctx, member, ensemble.Detcd, i == 1, member.DataDir()); err != nil {
 			return err
 		}
-		if err := p.lead(ctx, member, share/2); err != nil {
+		if err := p.runWithLeader(ctx, member, share/2); err != nil {
 			return err
 		}
 	}
 	if _, err := p.join(ctx, p.Members[0], ensemble.Etcd, true); err != nil {
 		return err
 	}
-	back := p.Members[0]
-	exported := back.DataDir() + "-exported"
+	rolledBack := p.Members[0]
+	exported := rolledBack.DataDir() + "-exported"
 	export := func() error {
 		tool := filepath.Join(filepath.Dir(p.config.Binaries.Detcd), "detcdutl")
-		out, err := exec.CommandContext(ctx, tool, "export", "--data-dir", back.DataDir(), "--output-dir", exported).CombinedOutput()
+		out, err := exec.CommandContext(ctx, tool, "export", "--data-dir", rolledBack.DataDir(), "--output-dir", exported).CombinedOutput()
 		if err != nil {
 			return fmt.Errorf("export: %w\n%s", err, out)
 		}
 		return nil
 	}
-	if err := p.exchangeAfter(ctx, back, ensemble.Etcd, true, exported, export); err != nil {
+	if err := p.replaceAfter(ctx, rolledBack, ensemble.Etcd, true, exported, export); err != nil {
 		return err
 	}
-	if err := p.lead(ctx, back, share); err != nil {
+	if err := p.runWithLeader(ctx, rolledBack, share); err != nil {
 		return err
 	}
 	return p.sweep(ctx)
 }
 
-func (p *play) exchange(ctx context.Context, member *ensemble.Member, kind ensemble.Kind, isKilled bool, dataDir string) error {
-	return p.exchangeAfter(ctx, member, kind, isKilled, dataDir, func() error { return nil })
+func (p *runner) replace(ctx context.Context, member *ensemble.Member, kind ensemble.Kind, isKilled bool, dataDir string) error {
+	return p.replaceAfter(ctx, member, kind, isKilled, dataDir, func() error { return nil })
 }
 
-// exchangeAfter ends a member, goes on without it, and lets the other kind take its place on a directory that was made ready.
-func (p *play) exchangeAfter(
-	ctx context.Context, member *ensemble.Member, kind ensemble.Kind, isKilled bool, dataDir string, ready func() error,
+// replaceAfter stops or kills a member, continues without it, calls prepareDir, and starts the given kind of server on
+// dataDir in its place.
+func (p *runner) replaceAfter(
+	ctx context.Context, member *ensemble.Member, kind ensemble.Kind, isKilled bool, dataDir string, prepareDir func() error,
 ) error {
-	p.note("%s ends, killed: %v", member.Name, isKilled)
-	p.forget(member)
+	p.note("stopping %s, killed: %v", member.Name, isKilled)
+	p.disconnect(member)
 	if isKilled {
 		member.Kill()
 	} else if _, err := member.Stop(); err != nil {
@@ -131,43 +139,44 @@ func (p *play) exchangeAfter(
 	if err := p.Settle(ctx); err != nil {
 		return fmt.Errorf("without %s: %w", member.Name, err)
 	}
-	if err := p.operate(ctx, p.config.Ops/20); err != nil {
+	if err := p.runOps(ctx, p.config.Ops/20); err != nil {
 		return fmt.Errorf("without %s: %w", member.Name, err)
 	}
-	if err := ready(); err != nil {
+	if err := prepareDir(); err != nil {
 		return err
 	}
 	if err := p.Exchange(member, kind, dataDir); err != nil {
 		return err
 	}
-	p.note("%s takes its place", member.Name)
+	p.note("%s started as the replacement", member.Name)
 	if err := p.Settle(ctx); err != nil {
 		return err
 	}
-	return p.agree(ctx)
+	return p.checkConsistency(ctx)
 }
 
-// takeOver lets members of another kind join, first by a snapshot and then as a learner, and removes the one that was there first.
-func takeOver(ctx context.Context, p *play, kind ensemble.Kind, keeps int) error {
+// migrateByJoining adds two members of another kind, the first via a snapshot and the second as a learner, and removes
+// the original member.
+func migrateByJoining(ctx context.Context, p *runner, kind ensemble.Kind, retainedEntries int) error {
 	first, share := p.Members[0], p.config.Ops/7
-	if err := p.operate(ctx, share); err != nil {
+	if err := p.runOps(ctx, share); err != nil {
 		return err
 	}
-	if err := p.fill(ctx, first, keeps); err != nil {
+	if err := p.fill(ctx, first, retainedEntries); err != nil {
 		return err
 	}
 	second, err := p.join(ctx, first, kind, false)
 	if err != nil {
 		return err
 	}
-	if err := sentSnapshot(ctx, second); err != nil {
+	if err := requireSnapshot(ctx, second); err != nil {
 		return err
 	}
-	if err := p.operate(ctx, share); err != nil {
+	if err := p.runOps(ctx, share); err != nil {
 		return err
 	}
 	for _, leader := range []*ensemble.Member{second, first} {
-		if err := p.lead(ctx, leader, share); err != nil {
+		if err := p.runWithLeader(ctx, leader, share); err != nil {
 			return err
 		}
 	}
@@ -175,60 +184,60 @@ func takeOver(ctx context.Context, p *play, kind ensemble.Kind, keeps int) error
 	if err != nil {
 		return err
 	}
-	if err := p.without(ctx, second, share); err != nil {
+	if err := p.runWithout(ctx, second, share); err != nil {
 		return err
 	}
 	if err := p.sweep(ctx); err != nil {
 		return err
 	}
-	p.forget(first)
+	p.disconnect(first)
 	if err := p.Remove(ctx, third, first); err != nil {
 		return err
 	}
 	if err := p.sweep(ctx); err != nil {
 		return err
 	}
-	return p.lead(ctx, third, share)
+	return p.runWithLeader(ctx, third, share)
 }
 
-func (p *play) note(format string, values ...any) {
-	p.done = append(p.done, "  -- "+fmt.Sprintf(format, values...)+"\n")
+func (p *runner) note(format string, values ...any) {
+	p.trace = append(p.trace, "  -- "+fmt.Sprintf(format, values...)+"\n")
 }
 
-func (p *play) lead(ctx context.Context, leader *ensemble.Member, ops int) error {
-	p.note("%s leads", leader.Name)
+func (p *runner) runWithLeader(ctx context.Context, leader *ensemble.Member, ops int) error {
+	p.note("transferring leadership to %s", leader.Name)
 	if err := p.Lead(ctx, leader); err != nil {
-		return fmt.Errorf("%s leads: %w", leader.Name, err)
+		return fmt.Errorf("transfer leadership to %s: %w", leader.Name, err)
 	}
 	if err := p.Settle(ctx); err != nil {
 		return err
 	}
-	return p.operate(ctx, ops)
+	return p.runOps(ctx, ops)
 }
 
-// without kills a member, goes on, and starts it again.
-func (p *play) without(ctx context.Context, lost *ensemble.Member, ops int) error {
-	p.note("%s is killed", lost.Name)
-	p.forget(lost)
-	lost.Kill()
+// runWithout kills a member, runs operations, and restarts it.
+func (p *runner) runWithout(ctx context.Context, victim *ensemble.Member, ops int) error {
+	p.note("%s is killed", victim.Name)
+	p.disconnect(victim)
+	victim.Kill()
 	if err := p.Settle(ctx); err != nil {
-		return fmt.Errorf("without %s: %w", lost.Name, err)
+		return fmt.Errorf("without %s: %w", victim.Name, err)
 	}
-	if err := p.operate(ctx, ops); err != nil {
-		return fmt.Errorf("without %s: %w", lost.Name, err)
+	if err := p.runOps(ctx, ops); err != nil {
+		return fmt.Errorf("without %s: %w", victim.Name, err)
 	}
-	if err := lost.Restart(); err != nil {
+	if err := victim.Restart(); err != nil {
 		return err
 	}
-	p.note("%s is back", lost.Name)
+	p.note("%s restarted", victim.Name)
 	if err := p.Settle(ctx); err != nil {
 		return err
 	}
-	return p.agree(ctx)
+	return p.checkConsistency(ctx)
 }
 
-func (p *play) join(ctx context.Context, by *ensemble.Member, kind ensemble.Kind, isLearner bool) (*ensemble.Member, error) {
-	joined, err := p.Join(ctx, by, kind, isLearner)
+func (p *runner) join(ctx context.Context, via *ensemble.Member, kind ensemble.Kind, isLearner bool) (*ensemble.Member, error) {
+	joined, err := p.Join(ctx, via, kind, isLearner)
 	if err != nil {
 		return nil, err
 	}
@@ -236,19 +245,19 @@ func (p *play) join(ctx context.Context, by *ensemble.Member, kind ensemble.Kind
 	if err := p.Settle(ctx); err != nil {
 		return nil, err
 	}
-	return joined, p.agree(ctx)
+	return joined, p.checkConsistency(ctx)
 }
 
-// fill makes log entries that change nothing: transactions whose comparison fails.
-func (p *play) fill(ctx context.Context, by *ensemble.Member, count int) error {
-	const at = 200
+// fill appends Raft log entries that change nothing: transactions whose comparison fails.
+func (p *runner) fill(ctx context.Context, via *ensemble.Member, count int) error {
+	const workers = 200
 	never := clientv3.Compare(clientv3.Version("never there"), ">", 0)
-	errs := make([]error, at)
-	var all sync.WaitGroup
-	for i := range at {
-		all.Go(func() {
-			for range count/at + 1 {
-				_, err := by.Client.Txn(ctx).If(never).Then(clientv3.OpPut("never there", "")).Commit()
+	errs := make([]error, workers)
+	var wg sync.WaitGroup
+	for i := range workers {
+		wg.Go(func() {
+			for range count/workers + 1 {
+				_, err := via.Client.Txn(ctx).If(never).Then(clientv3.OpPut("never there", "")).Commit()
 				if err != nil {
 					errs[i] = err
 					return
@@ -256,7 +265,7 @@ func (p *play) fill(ctx context.Context, by *ensemble.Member, count int) error {
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	for _, err := range errs {
 		if err != nil {
 			return err
@@ -265,8 +274,8 @@ func (p *play) fill(ctx context.Context, by *ensemble.Member, count int) error {
 	return nil
 }
 
-// sentSnapshot makes sure that a member got its store from another one, as its log tells.
-func sentSnapshot(_ context.Context, member *ensemble.Member) error {
+// requireSnapshot checks in the member's server log that it received a snapshot.
+func requireSnapshot(_ context.Context, member *ensemble.Member) error {
 	if !strings.Contains(member.Log(), "applied snapshot") {
 		return fmt.Errorf("%s joined without a snapshot\n%s", member.Name, member.Tail())
 	}

@@ -2,8 +2,8 @@ package monitor
 
 import "strings"
 
-// Missing are families of etcd that detcd does not have, by name or by prefix (`*`).
-// docs/reference/compatibility.md gives the reasons; a test holds the two together.
+// Missing lists etcd's metric families that detcd does not export, by name or by prefix (`*`).
+// docs/reference/compatibility.md gives the reasons; a test keeps the two in sync.
 var Missing = []string{
 	"go_*",
 	"etcd_server_go_version",
@@ -13,8 +13,8 @@ var Missing = []string{
 	"etcd_debugging_server_watch_send_loop_*",
 }
 
-// Own are families of detcd that etcd does not have.
-var Own = []string{
+// DetcdOnly lists the metric families that only detcd exports.
+var DetcdOnly = []string{
 	"etcd_bootstrap_ready_seconds",
 	"etcd_server_memory_budget_bytes",
 	"etcd_server_memory_used_bytes",
@@ -45,7 +45,7 @@ func listed(list []string, name string) bool {
 	return false
 }
 
-// equal are families whose series must have the same values on both after the same history.
+// equal lists the families whose series must have the same values on both servers after the same workload.
 var equal = []string{
 	"etcd_cluster_version",
 	"etcd_debugging_lease_granted_total",
@@ -87,7 +87,7 @@ var equal = []string{
 	"process_max_fds",
 }
 
-// equalChange are families whose series must have changed alike between two scrapes.
+// equalChange lists the families whose series must change by the same amount between two scrapes.
 var equalChange = []string{
 	"etcd_mvcc_hash_duration_seconds",
 	"etcd_mvcc_hash_rev_duration_seconds",
@@ -107,16 +107,16 @@ var equalChange = []string{
 	"promhttp_metric_handler_requests_total",
 }
 
-// alike are sizes that must be of the same magnitude.
-var alike = []string{
+// similarSizes lists the sizes that must be of the same order of magnitude.
+var similarSizes = []string{
 	"etcd_mvcc_db_total_size_in_bytes",
 	"etcd_mvcc_db_total_size_in_use_in_bytes",
 	"etcd_disk_wal_write_bytes_total",
 	"etcd_network_client_grpc_sent_bytes_total",
 }
 
-// queried are the families that the queries of etcd's dashboard and alerts name and a member
-// of one can have. Each must be told, with at least one series.
+// queried lists the families that etcd's dashboard and alerts query and that exist in a single-member cluster. Each
+// must be exported with at least one series.
 var queried = []string{
 	"etcd_disk_backend_commit_duration_seconds",
 	"etcd_disk_wal_fsync_duration_seconds",

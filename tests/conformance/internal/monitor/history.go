@@ -16,8 +16,8 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// history is one client that does the same to each server.
-type history struct {
+// workload is a client that sends the same requests to each server.
+type workload struct {
 	member *process.Member
 	client *clientv3.Client
 	cancel context.CancelFunc
@@ -25,11 +25,11 @@ type history struct {
 
 var alarms = []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT}
 
-const playWithin = 30 * time.Second
+const workloadTimeout = 30 * time.Second
 
-func newHistory(member *process.Member) *history { return &history{member: member} }
+func newWorkload(member *process.Member) *workload { return &workload{member: member} }
 
-func (h *history) close() {
+func (h *workload) close() {
 	if h.cancel != nil {
 		h.cancel()
 	}
@@ -38,10 +38,10 @@ func (h *history) close() {
 	}
 }
 
-// play writes, reads, watches, leases and looks after the store. Its watchers stay open.
-func (h *history) play(ctx context.Context) error {
+// run exercises writes, reads, watches, leases and maintenance. Its watchers stay open.
+func (h *workload) run(ctx context.Context) error {
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{"http://" + h.member.Addr()}, DialTimeout: playWithin, Logger: zap.NewNop(),
+		Endpoints: []string{"http://" + h.member.Addr()}, DialTimeout: workloadTimeout, Logger: zap.NewNop(),
 	})
 	if err != nil {
 		return err
@@ -53,9 +53,9 @@ func (h *history) play(ctx context.Context) error {
 	other := client.Watch(watching, "other", clientv3.WithCreatedNotify())
 	<-watched
 	<-other
-	ctx, done := context.WithTimeout(ctx, playWithin)
+	ctx, done := context.WithTimeout(ctx, workloadTimeout)
 	defer done()
-	for _, part := range []func(context.Context) error{h.write, h.lease, h.locks, h.upkeep} {
+	for _, part := range []func(context.Context) error{h.write, h.lease, h.locks, h.maintain} {
 		if err := part(ctx); err != nil {
 			return err
 		}
@@ -63,7 +63,7 @@ func (h *history) play(ctx context.Context) error {
 	return drain(ctx, watched, 11)
 }
 
-// drain takes events until there were so many.
+// drain receives the given number of events.
 func drain(ctx context.Context, watched clientv3.WatchChan, events int) error {
 	for events > 0 {
 		select {
@@ -73,13 +73,13 @@ func drain(ctx context.Context, watched clientv3.WatchChan, events int) error {
 			}
 			events -= len(response.Events)
 		case <-ctx.Done():
-			return fmt.Errorf("%d events never came", events)
+			return fmt.Errorf("timed out waiting for %d events", events)
 		}
 	}
 	return nil
 }
 
-func (h *history) write(ctx context.Context) error {
+func (h *workload) write(ctx context.Context) error {
 	c := h.client
 	for i := range 5 {
 		if _, err := c.Put(ctx, fmt.Sprintf("a%d", i), "value"); err != nil {
@@ -99,12 +99,12 @@ func (h *history) write(ctx context.Context) error {
 	_, oneErr := c.Txn(ctx).Then(clientv3.OpPut("a8", "8")).Commit()
 	_, readErr := c.Txn(ctx).Then(clientv3.OpGet("a0"), clientv3.OpGet("a3")).Commit()
 	if emptyErr == nil || keepErr == nil || futureErr == nil {
-		return errors.New("a request that makes no sense was answered")
+		return errors.New("an invalid request succeeded")
 	}
 	return errors.Join(putErr, getErr, localErr, deleteErr, missingErr, txnErr, oneErr, readErr)
 }
 
-func (h *history) lease(ctx context.Context) error {
+func (h *workload) lease(ctx context.Context) error {
 	c := h.client
 	for _, ttl := range []int64{60, 600, 5000} {
 		if _, err := pb.NewLeaseClient(c.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: ttl, TTL: ttl}); err != nil {
@@ -116,28 +116,29 @@ func (h *history) lease(ctx context.Context) error {
 	renewErr := h.renew(ctx, 600)
 	_, revokeErr := c.Revoke(ctx, 60)
 	_, goneErr := c.Revoke(ctx, 60)
-	_, leftErr := c.TimeToLive(ctx, 600, clientv3.WithAttachedKeys())
+	_, ttlErr := c.TimeToLive(ctx, 600, clientv3.WithAttachedKeys())
 	_, listErr := c.Leases(ctx)
 	if goneErr == nil {
 		return errors.New("a lease was revoked twice")
 	}
-	return errors.Join(putErr, againErr, renewErr, revokeErr, leftErr, listErr)
+	return errors.Join(putErr, againErr, renewErr, revokeErr, ttlErr, listErr)
 }
 
-// locks asks both services for something that makes no session: the client that etcd uses inside renews those, or not, as time has it.
-func (h *history) locks(ctx context.Context) error {
+// locks sends the Lock and Election services requests that create no session. Whether etcd's internal client renews a
+// session depends on timing.
+func (h *workload) locks(ctx context.Context) error {
 	connection := h.client.ActiveConnection()
 	_, unlockErr := v3lockpb.NewLockClient(connection).Unlock(ctx, &v3lockpb.UnlockRequest{Key: []byte("nothing")})
 	_, leaderErr := v3electionpb.NewElectionClient(connection).Leader(ctx, &v3electionpb.LeaderRequest{Name: []byte("nothing")})
 	if leaderErr == nil {
-		return errors.New("nobody has campaigned, and somebody leads")
+		return errors.New("the election has a leader without a campaign")
 	}
 	return unlockErr
 }
 
-// renew closes its stream and waits for its end. The client's KeepAliveOnce resets it, which a server counts as
-// Canceled or as OK, whichever of the two ends it sees first.
-func (h *history) renew(ctx context.Context, id int64) error {
+// renew closes its stream and waits for EOF. The client's KeepAliveOnce resets the stream instead, which a server
+// counts as Canceled or OK, depending on which it sees first.
+func (h *workload) renew(ctx context.Context, id int64) error {
 	stream, err := pb.NewLeaseClient(h.client.ActiveConnection()).LeaseKeepAlive(ctx)
 	if err != nil {
 		return err
@@ -157,7 +158,7 @@ func (h *history) renew(ctx context.Context, id int64) error {
 	return nil
 }
 
-func (h *history) upkeep(ctx context.Context) error {
+func (h *workload) maintain(ctx context.Context) error {
 	c := h.client
 	maintenance := pb.NewMaintenanceClient(c.ActiveConnection())
 	_, keysErr := c.HashKV(ctx, c.Endpoints()[0], 0)
@@ -181,16 +182,16 @@ func (h *history) upkeep(ctx context.Context) error {
 	return errors.Join(keysErr, hashErr, compactErr, defragErr, statusErr, membersErr, snapshotErr)
 }
 
-func (h *history) raise(ctx context.Context, alarm pb.AlarmType) error {
+func (h *workload) activate(ctx context.Context, alarm pb.AlarmType) error {
 	return h.alarm(ctx, alarm, pb.AlarmRequest_ACTIVATE)
 }
 
-func (h *history) lower(ctx context.Context, alarm pb.AlarmType) error {
+func (h *workload) deactivate(ctx context.Context, alarm pb.AlarmType) error {
 	return h.alarm(ctx, alarm, pb.AlarmRequest_DEACTIVATE)
 }
 
-func (h *history) alarm(ctx context.Context, alarm pb.AlarmType, action pb.AlarmRequest_AlarmAction) error {
-	ctx, cancel := context.WithTimeout(ctx, playWithin)
+func (h *workload) alarm(ctx context.Context, alarm pb.AlarmType, action pb.AlarmRequest_AlarmAction) error {
+	ctx, cancel := context.WithTimeout(ctx, workloadTimeout)
 	defer cancel()
 	members, err := h.client.MemberList(ctx)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package monitor compares what both servers tell those who watch over them: metrics,
-// health checks and variables, after the same small history.
+// Package monitor compares the monitoring endpoints of both servers after the same small workload: metrics, health
+// checks and /debug/vars.
 package monitor
 
 import (
@@ -20,170 +20,170 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// both is one member of each kind.
-type both struct{ etcd, detcd *process.Member }
+// servers is one etcd member and one detcd member.
+type servers struct{ etcd, detcd *process.Member }
 
-// verdict counts comparisons and collects differences.
-type verdict struct {
+// results counts comparisons and collects differences.
+type results struct {
 	passed      int
 	differences []string
 }
 
-func (v *verdict) note(what, theirs, ours string) {
-	if theirs == ours {
+func (v *results) compare(what, etcd, detcd string) {
+	if etcd == detcd {
 		v.passed++
 		return
 	}
-	v.differences = append(v.differences, fmt.Sprintf("%s\n--- etcd only\n%s\n--- detcd only\n%s", what, beyond(theirs, ours), beyond(ours, theirs)))
+	v.differences = append(v.differences, fmt.Sprintf("%s\n--- etcd only\n%s\n--- detcd only\n%s", what, linesOnlyIn(etcd, detcd), linesOnlyIn(detcd, etcd)))
 }
 
-// beyond keeps the lines of one text that the other has not.
-func beyond(one, other string) string {
-	there := strings.Split(other, "\n")
+// linesOnlyIn returns the lines of one that are not in other.
+func linesOnlyIn(one, other string) string {
+	otherLines := strings.Split(other, "\n")
 	return strings.Join(slices.DeleteFunc(strings.Split(one, "\n"), func(line string) bool {
-		return slices.Contains(there, line)
+		return slices.Contains(otherLines, line)
 	}), "\n")
 }
 
-func (v *verdict) fail(err error) { v.differences = append(v.differences, err.Error()) }
+func (v *results) fail(err error) { v.differences = append(v.differences, err.Error()) }
 
-// Run starts both under root and returns how many comparisons agreed and what differed.
+// Run starts both servers under root and returns the number of matching comparisons, and the differences.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
-	v := &verdict{}
+	v := &results{}
 	if err := run(ctx, v, binaries, root); err != nil {
 		v.fail(err)
 	}
 	return v.passed, v.differences
 }
 
-func run(ctx context.Context, v *verdict, binaries pair.Binaries, root string) error {
+func run(ctx context.Context, v *results, binaries pair.Binaries, root string) error {
 	dir, err := os.MkdirTemp(root, "monitor-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	b := both{
+	b := servers{
 		etcd:  process.New("etcd", binaries.Etcd, filepath.Join(dir, "etcd")),
 		detcd: process.New("detcd", binaries.Detcd, filepath.Join(dir, "detcd")),
 	}
 	for _, member := range []*process.Member{b.etcd, b.detcd} {
-		// Applies that are slow are counted, and on a busy machine any may be.
+		// Slow applies are counted, and on a busy machine any apply may be slow.
 		member.Flags = []string{"--metrics", "extensive", "--warning-apply-duration", "1m"}
 		defer member.Kill()
 		if err := member.Start(); err != nil {
 			return err
 		}
 	}
-	theirs, ours, err := b.scrape()
+	etcd, detcd, err := b.scrape()
 	if err != nil {
 		return err
 	}
 	b.probes(v, "")
 	v.vars(b)
-	histories := []*history{newHistory(b.etcd), newHistory(b.detcd)}
-	for _, history := range histories {
-		defer history.close()
-		if err := history.play(ctx); err != nil {
-			return fmt.Errorf("%s: %w", history.member.Name, err)
+	workloads := []*workload{newWorkload(b.etcd), newWorkload(b.detcd)}
+	for _, workload := range workloads {
+		defer workload.close()
+		if err := workload.run(ctx); err != nil {
+			return fmt.Errorf("%s: %w", workload.member.Name, err)
 		}
 	}
 	for _, alarm := range alarms {
-		for _, history := range histories {
-			if err := history.raise(ctx, alarm); err != nil {
+		for _, workload := range workloads {
+			if err := workload.activate(ctx, alarm); err != nil {
 				return err
 			}
 		}
 		b.probes(v, fmt.Sprintf(" with %v raised", alarm))
-		raisedThere, raisedHere, err := b.scrape()
+		etcdRaised, detcdRaised, err := b.scrape()
 		if err != nil {
 			return err
 		}
 		const name = "etcd_debugging_server_alarms"
-		v.note(fmt.Sprintf("%s with %v raised", name, alarm), text(values(raisedThere[name])), text(values(raisedHere[name])))
-		for _, history := range histories {
-			if err := history.lower(ctx, alarm); err != nil {
+		v.compare(fmt.Sprintf("%s with %v raised", name, alarm), text(values(etcdRaised[name])), text(values(detcdRaised[name])))
+		for _, workload := range workloads {
+			if err := workload.deactivate(ctx, alarm); err != nil {
 				return err
 			}
 		}
 	}
-	return v.metrics(b, theirs, ours)
+	return v.metrics(b, etcd, detcd)
 }
 
-func (b both) scrape() (theirs, ours scrape, err error) {
-	theirs, err = scrapeOf(b.etcd)
+func (b servers) scrape() (etcd, detcd scrape, err error) {
+	etcd, err = scrapeOf(b.etcd)
 	if err == nil {
-		ours, err = scrapeOf(b.detcd)
+		detcd, err = scrapeOf(b.detcd)
 	}
-	return theirs, ours, err
+	return etcd, detcd, err
 }
 
-// settleWithin bounds the wait for counts that both bring up a moment after an answer.
-const settleWithin = 5 * time.Second
+// settleTimeout limits the wait for counters that the servers update shortly after responding.
+const settleTimeout = 5 * time.Second
 
-// metrics compares everything that both tell by now with what they told before.
-func (v *verdict) metrics(b both, theirsBefore, oursBefore scrape) error {
-	theirs, ours, err := b.scrape()
+// metrics compares the current metrics of both servers, and their changes since the earlier scrapes.
+func (v *results) metrics(b servers, etcdBefore, detcdBefore scrape) error {
+	etcd, detcd, err := b.scrape()
 	if err != nil {
 		return err
 	}
-	deadline := time.Now().Add(settleWithin)
-	for time.Now().Before(deadline) && !settled(theirs, ours) {
+	deadline := time.Now().Add(settleTimeout)
+	for time.Now().Before(deadline) && !settled(etcd, detcd) {
 		time.Sleep(100 * time.Millisecond)
-		if theirs, ours, err = b.scrape(); err != nil {
+		if etcd, detcd, err = b.scrape(); err != nil {
 			return err
 		}
 	}
-	v.shapes(theirs, ours)
+	v.shapes(etcd, detcd)
 	for _, name := range equal {
-		v.note(name, text(values(theirs[name])), text(values(ours[name])))
+		v.compare(name, text(values(etcd[name])), text(values(detcd[name])))
 	}
 	for _, name := range equalChange {
-		v.note("change of "+name, text(change(theirsBefore[name], theirs[name])), text(change(oursBefore[name], ours[name])))
+		v.compare("change of "+name, text(change(etcdBefore[name], etcd[name])), text(change(detcdBefore[name], detcd[name])))
 	}
-	for _, name := range alike {
-		one, other := values(theirs[name])[""], values(ours[name])[""]
+	for _, name := range similarSizes {
+		one, other := values(etcd[name])[""], values(detcd[name])[""]
 		if sameMagnitude(one, other) {
 			v.passed++
 		} else {
-			v.fail(fmt.Errorf("%s is %v at etcd, %v at detcd", name, one, other))
+			v.fail(fmt.Errorf("%s is %v on etcd, %v on detcd", name, one, other))
 		}
 	}
 	for _, name := range queried {
-		if len(ours[name].GetMetric()) > 0 {
+		if len(detcd[name].GetMetric()) > 0 {
 			v.passed++
 		} else {
-			v.fail(fmt.Errorf("a dashboard asks for %s", name))
+			v.fail(fmt.Errorf("detcd has no series for %s, which a dashboard queries", name))
 		}
 	}
 	return nil
 }
 
-// settled says whether the compaction is counted and all events are sent, on both.
-func settled(theirs, ours scrape) bool {
+// settled reports whether both servers have counted the compaction and sent all events.
+func settled(etcd, detcd scrape) bool {
 	for _, name := range []string{"etcd_debugging_mvcc_db_compaction_keys_total", "etcd_debugging_mvcc_events_total"} {
-		if text(values(theirs[name])) != text(values(ours[name])) {
+		if text(values(etcd[name])) != text(values(detcd[name])) {
 			return false
 		}
 	}
 	return true
 }
 
-// shapes compares which families there are, and how they look.
-func (v *verdict) shapes(theirs, ours scrape) {
-	names := slices.Sorted(maps.Keys(theirs))
+// shapes compares which families exist, and their types, labels and buckets.
+func (v *results) shapes(etcd, detcd scrape) {
+	names := slices.Sorted(maps.Keys(etcd))
 	for _, name := range names {
 		switch {
-		case ours[name] != nil && listed(Missing, name):
-			v.fail(fmt.Errorf("%s is told, though it is listed as missing", name))
-		case ours[name] != nil:
-			v.note(name, shape(theirs[name]), shape(ours[name]))
+		case detcd[name] != nil && listed(Missing, name):
+			v.fail(fmt.Errorf("detcd exports %s, which is listed as missing", name))
+		case detcd[name] != nil:
+			v.compare(name, shape(etcd[name]), shape(detcd[name]))
 		case !listed(Missing, name):
-			v.fail(fmt.Errorf("detcd does not tell %s (%s)", name, shape(theirs[name])))
+			v.fail(fmt.Errorf("detcd does not export %s (%s)", name, shape(etcd[name])))
 		}
 	}
-	for name := range ours {
-		if theirs[name] == nil && !listed(Own, name) {
-			v.fail(fmt.Errorf("only detcd tells %s", name))
+	for name := range detcd {
+		if etcd[name] == nil && !listed(DetcdOnly, name) {
+			v.fail(fmt.Errorf("only detcd exports %s", name))
 		}
 	}
 }
@@ -205,23 +205,23 @@ var probed = []probe{
 	{"GET", "/readyz/serializable_read?verbose"}, {"GET", "/readyz/linearizable_read?verbose"}, {"GET", "/readyz/non_learner?verbose"},
 	{"GET", "/readyz/nothing"}, {"GET", "/readyz/"}, {"DELETE", "/readyz"}, {"POST", "/readyz/non_learner"},
 	{"GET", "/debug"}, {"POST", "/debug/vars"}, {"HEAD", "/debug/vars"}, {"HEAD", "/metrics"},
-	// What HAProxy asks by default.
+	// HAProxy's default health check uses OPTIONS.
 	{"OPTIONS", "/"}, {"OPTIONS", "/health"}, {"OPTIONS", "/livez"}, {"OPTIONS", "/readyz/nothing"}, {"OPTIONS", "/metrics"}, {"OPTIONS", "/version"},
 	{"OPTIONS", "/debug/vars"}, {"OPTIONS", "/v3/kv/range"}, {"OPTIONS", "/nothing"}, {"OPTIONS", "/members"}, {"GET", "//health"}, {"GET", "/x/../readyz?verbose"},
 }
 
-func (b both) probes(v *verdict, when string) {
+func (b servers) probes(v *results, when string) {
 	for _, probe := range probed {
 		what := fmt.Sprintf("%s %s%s", probe.method, probe.path, when)
-		v.note(what, ask(b.etcd, probe), ask(b.detcd, probe))
+		v.compare(what, sendProbe(b.etcd, probe), sendProbe(b.detcd, probe))
 	}
 }
 
-// The client keeps no connection: a check is one.
+// client opens a new connection for each check.
 var client = &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
 
-// ask tells the answer's status, the headers that a checker may look at, and the body.
-func ask(member *process.Member, probe probe) string {
+// sendProbe describes the response: its status, the headers that a health checker may read, and its body.
+func sendProbe(member *process.Member, probe probe) string {
 	request, err := http.NewRequest(probe.method, "http://"+member.Addr()+probe.path, nil)
 	if err != nil {
 		return err.Error()
@@ -246,8 +246,8 @@ func ask(member *process.Member, probe probe) string {
 	return out
 }
 
-// vars compares which variables there are, in their order, and the status of Raft's but for what is a server's own.
-func (v *verdict) vars(b both) {
+// vars compares the names and order of the variables, and the Raft status without its implementation-specific values.
+func (v *results) vars(b servers) {
 	texts := make([]string, 0, 2)
 	for _, member := range []*process.Member{b.etcd, b.detcd} {
 		described, err := describeVars(member)
@@ -257,7 +257,7 @@ func (v *verdict) vars(b both) {
 		}
 		texts = append(texts, described)
 	}
-	v.note("/debug/vars", texts[0], texts[1])
+	v.compare("/debug/vars", texts[0], texts[1])
 }
 
 func describeVars(member *process.Member) (string, error) {

@@ -28,7 +28,7 @@ h_sum{op="a"} 3
 h_count{op="a"} 2
 `
 
-func TestAShapeIsTypeLabelsAndBuckets(t *testing.T) {
+func TestShapeCoversTypeLabelsAndBuckets(t *testing.T) {
 	want := shape(families(t, histogram)["h"])
 	for _, other := range []string{
 		strings.ReplaceAll(histogram, "op", "kind"),
@@ -36,7 +36,7 @@ func TestAShapeIsTypeLabelsAndBuckets(t *testing.T) {
 		"# TYPE h counter\nh{op=\"a\"} 2\n",
 	} {
 		if got := shape(families(t, other)["h"]); got == want {
-			t.Errorf("%s is like %s", got, want)
+			t.Errorf("shape %s should differ from %s", got, want)
 		}
 	}
 	more := strings.ReplaceAll(histogram, `"a"`, `"b"`)
@@ -45,7 +45,7 @@ func TestAShapeIsTypeLabelsAndBuckets(t *testing.T) {
 	}
 }
 
-func TestAChangeIsPerSeriesAndZeroIsNone(t *testing.T) {
+func TestChangeIsPerSeriesAndOmitsZeros(t *testing.T) {
 	family := func(text string) *dto.MetricFamily { return families(t, "# TYPE c counter\n"+text)["c"] }
 	before := family("c{k=\"a\"} 2\nc{k=\"b\"} 5\n")
 	after := family("c{k=\"a\"} 3\nc{k=\"b\"} 5\nc{k=\"d\"} 0\nc{k=\"e\"} 4\n")
@@ -60,24 +60,24 @@ func TestAChangeIsPerSeriesAndZeroIsNone(t *testing.T) {
 	}
 }
 
-func TestSizesAreAlikeWithinAMagnitude(t *testing.T) {
+func TestSameMagnitude(t *testing.T) {
 	if !sameMagnitude(20480, 36864) || sameMagnitude(1, 100) || sameMagnitude(0, 1) {
-		t.Error("a size was taken for another")
+		t.Error("sameMagnitude misclassified a pair of sizes")
 	}
 }
 
-func TestFamiliesThatDifferAreFound(t *testing.T) {
+func TestShapesDetectsDifferingFamilies(t *testing.T) {
 	const counter = "# TYPE c counter\nc 1\n"
 	for _, pair := range [][2]string{
 		{counter, ""}, {"", counter}, {counter, "# TYPE c gauge\nc 1\n"}, {"# TYPE go_x gauge\ngo_x 1\n", "# TYPE go_x gauge\ngo_x 1\n"},
 	} {
-		v := &verdict{}
+		v := &results{}
 		v.shapes(families(t, pair[0]), families(t, pair[1]))
 		if len(v.differences) != 1 {
 			t.Errorf("%q: %v", pair, v.differences)
 		}
 	}
-	v := &verdict{}
+	v := &results{}
 	v.shapes(families(t, counter+"# TYPE go_x gauge\ngo_x 1\n"), families(t, counter+"# TYPE process_threads gauge\nprocess_threads 1\n"))
 	if v.passed != 1 || len(v.differences) != 0 {
 		t.Errorf("%d passed, %v", v.passed, v.differences)
@@ -89,7 +89,7 @@ func TestEveryMissingFamilyIsDocumented(t *testing.T) {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
-	for _, name := range append(append([]string{}, Missing...), Own...) {
+	for _, name := range append(append([]string{}, Missing...), DetcdOnly...) {
 		if !strings.Contains(string(text), "`"+name+"`") {
 			t.Errorf("docs/reference/compatibility.md does not list `%s`", name)
 		}

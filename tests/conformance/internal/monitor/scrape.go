@@ -13,7 +13,7 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-// scrape is what one member tells on /metrics, by the names of the families.
+// scrape is one member's /metrics output, keyed by family name.
 type scrape map[string]*dto.MetricFamily
 
 func scrapeOf(member *process.Member) (scrape, error) {
@@ -22,16 +22,16 @@ func scrapeOf(member *process.Member) (scrape, error) {
 		return nil, err
 	}
 	if code != 200 {
-		return nil, fmt.Errorf("/metrics answers %d", code)
+		return nil, fmt.Errorf("/metrics returned status %d", code)
 	}
 	parser := expfmt.NewTextParser(model.LegacyValidation)
 	return parser.TextToMetricFamilies(strings.NewReader(body))
 }
 
-// shape is what a dashboard relies on: type, names of labels, ends of buckets.
+// shape describes what a dashboard relies on: the type, label names and bucket bounds.
 func shape(family *dto.MetricFamily) string {
 	var names []string
-	var ends []string
+	var bounds []string
 	for _, metric := range family.Metric {
 		for _, label := range metric.Label {
 			if !slices.Contains(names, label.GetName()) {
@@ -39,17 +39,17 @@ func shape(family *dto.MetricFamily) string {
 			}
 		}
 		for _, bucket := range metric.GetHistogram().GetBucket() {
-			if end := fmt.Sprint(bucket.GetUpperBound()); !slices.Contains(ends, end) {
-				ends = append(ends, end)
+			if bound := fmt.Sprint(bucket.GetUpperBound()); !slices.Contains(bounds, bound) {
+				bounds = append(bounds, bound)
 			}
 		}
 	}
 	slices.Sort(names)
-	return fmt.Sprintf("%v, labels %v, buckets %v", family.GetType(), names, ends)
+	return fmt.Sprintf("%v, labels %v, buckets %v", family.GetType(), names, bounds)
 }
 
-// values are the numbers of a family's series: values of counters and gauges, counts of
-// histograms. Series that are zero are left out: one server may tell them, the other not.
+// values returns the value of each counter or gauge series, or the count of each histogram. It omits series that are
+// zero, because only one of the servers may export them.
 func values(family *dto.MetricFamily) map[string]float64 {
 	out := map[string]float64{}
 	for _, metric := range family.GetMetric() {
@@ -66,11 +66,11 @@ func values(family *dto.MetricFamily) map[string]float64 {
 	return out
 }
 
-// change is what happened to a family's series between two scrapes.
+// change returns the delta of each series between two scrapes.
 func change(before, after *dto.MetricFamily) map[string]float64 {
 	out := values(after)
-	for series, was := range values(before) {
-		if out[series] -= was; out[series] == 0 {
+	for series, previous := range values(before) {
+		if out[series] -= previous; out[series] == 0 {
 			delete(out, series)
 		}
 	}
@@ -86,7 +86,7 @@ func text(series map[string]float64) string {
 	return strings.Join(lines, "\n")
 }
 
-// sameMagnitude says whether two sizes could describe the same store.
+// sameMagnitude reports whether two sizes could describe the same store.
 func sameMagnitude(one, other float64) bool {
 	return one > 0 && other > 0 && math.Abs(math.Log10(one/other)) < 1.5
 }

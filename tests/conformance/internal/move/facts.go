@@ -15,27 +15,27 @@ import (
 	"detcd.io/conformance/internal/process"
 )
 
-const callWithin = 20 * time.Second
+const callTimeout = 20 * time.Second
 
-// facts is all that a member may not lose on its way from one directory to another.
-type facts struct {
+// memberState is everything that a migration between data directories must preserve.
+type memberState struct {
 	Revision  int64
 	Compacted int64
-	Keys      map[int64][]string // at each revision that survives, in order
+	Keys      map[int64][]string // at each uncompacted revision, in order
 	Hashes    map[int64]uint32
 	Leases    []string
 	Alarms    []string
 	Members   []string
-	Access    *access
+	Access    *authState
 }
 
 func dial(member *process.Member) (*clientv3.Client, error) { return clientv3.New(configOf(member)) }
 
 func configOf(member *process.Member) clientv3.Config {
-	return clientv3.Config{Endpoints: []string{"http://" + member.Addr()}, DialTimeout: callWithin, Logger: zap.NewNop()}
+	return clientv3.Config{Endpoints: []string{"http://" + member.Addr()}, DialTimeout: callTimeout, Logger: zap.NewNop()}
 }
 
-// dialNoSpace is for a member whose alarm refuses puts: they are left out.
+// dialNoSpace returns a client that skips puts, for a member with an active NOSPACE alarm.
 func dialNoSpace(member *process.Member) (*clientv3.Client, error) {
 	client, err := dial(member)
 	if err == nil {
@@ -57,11 +57,11 @@ type noTxn struct{ clientv3.Txn }
 
 func (txn noTxn) Then(...clientv3.Op) clientv3.Txn { return txn }
 
-// look asks a running member for everything.
-func look(ctx context.Context, client *clientv3.Client, member *process.Member) (*facts, error) {
-	ctx, cancel := context.WithTimeout(ctx, 3*callWithin)
+// readState reads the full state of a running member.
+func readState(ctx context.Context, client *clientv3.Client, member *process.Member) (*memberState, error) {
+	ctx, cancel := context.WithTimeout(ctx, 3*callTimeout)
 	defer cancel()
-	found := &facts{Keys: map[int64][]string{}, Hashes: map[int64]uint32{}}
+	found := &memberState{Keys: map[int64][]string{}, Hashes: map[int64]uint32{}}
 	endpoint := client.Endpoints()[0]
 	now, err := client.HashKV(ctx, endpoint, 0)
 	if err != nil {
@@ -91,30 +91,30 @@ func look(ctx context.Context, client *clientv3.Client, member *process.Member) 
 			}
 		}
 	}
-	if found.Access, err = lookAtAccess(ctx, client, member); err != nil {
+	if found.Access, err = readAuthState(ctx, client, member); err != nil {
 		return nil, err
 	}
-	return found, found.lookBeside(ctx, client)
+	return found, found.readMetadata(ctx, client)
 }
 
-func (f *facts) lookBeside(ctx context.Context, client *clientv3.Client) error {
+func (f *memberState) readMetadata(ctx context.Context, client *clientv3.Client) error {
 	leases, err := client.Leases(ctx)
 	if err != nil {
 		return fmt.Errorf("leases: %w", err)
 	}
 	for _, lease := range leases.Leases {
-		left, err := client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
+		ttl, err := client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 		if err != nil {
 			return fmt.Errorf("lease %x: %w", lease.ID, err)
 		}
-		keys := make([]string, 0, len(left.Keys))
-		for _, key := range left.Keys {
+		keys := make([]string, 0, len(ttl.Keys))
+		for _, key := range ttl.Keys {
 			keys = append(keys, string(key))
 		}
 		slices.Sort(keys)
-		// A minute's grain: two members are asked one after the other.
+		// Round to minutes, because the two members are queried at different times.
 		f.Leases = append(f.Leases, fmt.Sprintf("%x granted %d, about %d minutes left: %s",
-			int64(lease.ID), left.GrantedTTL, (left.TTL+30)/60, strings.Join(keys, " ")))
+			int64(lease.ID), ttl.GrantedTTL, (ttl.TTL+30)/60, strings.Join(keys, " ")))
 	}
 	slices.Sort(f.Leases)
 	alarms, err := pb.NewMaintenanceClient(client.ActiveConnection()).Alarm(ctx, &pb.AlarmRequest{})
@@ -135,16 +135,16 @@ func (f *facts) lookBeside(ctx context.Context, client *clientv3.Client) error {
 	return nil
 }
 
-// difference says where two members differ, or nothing.
-func (f *facts) difference(other *facts) string {
-	mine, theirs := f.lines(), other.lines()
-	for i := range max(len(mine), len(theirs)) {
+// difference describes the first difference between two states, or returns "" if they are equal.
+func (f *memberState) difference(other *memberState) string {
+	these, those := f.lines(), other.lines()
+	for i := range max(len(these), len(those)) {
 		a, b := "nothing", "nothing"
-		if i < len(mine) {
-			a = mine[i]
+		if i < len(these) {
+			a = these[i]
 		}
-		if i < len(theirs) {
-			b = theirs[i]
+		if i < len(those) {
+			b = those[i]
 		}
 		if a != b {
 			return fmt.Sprintf("line %d:\n  %s\n  %s", i+1, a, b)
@@ -153,7 +153,7 @@ func (f *facts) difference(other *facts) string {
 	return ""
 }
 
-func (f *facts) lines() []string {
+func (f *memberState) lines() []string {
 	text, err := json.MarshalIndent(f, "", " ")
 	if err != nil {
 		return []string{err.Error()}
@@ -161,8 +161,8 @@ func (f *facts) lines() []string {
 	return strings.Split(string(text), "\n")
 }
 
-// count is how many facts there are.
-func (f *facts) count() int {
+// count returns the number of values that a comparison checks.
+func (f *memberState) count() int {
 	count := 2 + len(f.Hashes) + len(f.Leases) + len(f.Alarms) + len(f.Members) + f.Access.count()
 	for _, keys := range f.Keys {
 		count += len(keys)

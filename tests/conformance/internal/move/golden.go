@@ -11,10 +11,10 @@ import (
 	"strings"
 )
 
-// pageBytes is the page of a database made on the usual machines.
+// pageBytes is the bbolt page size on common platforms.
 const pageBytes = 4096
 
-// expectation is what a test of detcd's compares: what the real etcd answers on the directory.
+// expectation records etcd's responses on a directory, for detcd's tests to compare against.
 type expectation struct {
 	Why       string            `json:"why"`
 	Refused   string            `json:"refused,omitempty"`
@@ -24,17 +24,17 @@ type expectation struct {
 	Keys      int64             `json:"keys"`
 	Leases    int               `json:"leases"`
 	Alarms    int               `json:"alarms"`
-	Access    *access           `json:"access,omitempty"`
+	Access    *authState        `json:"access,omitempty"`
 }
 
-// Golden writes the directories that detcd's own tests start on: cut to what is used, each with what etcd answers on it. Those of an older etcd have
-// its version in their names.
+// Golden writes the directories that detcd's own tests start on, without preallocated space, each with etcd's responses
+// on it. Directories from an older etcd have its version in their names.
 func Golden(ctx context.Context, config Config, out string) error {
 	version, err := config.older(ctx)
 	if err != nil {
 		return err
 	}
-	for _, kind := range histories {
+	for _, kind := range fixtures {
 		if !kind.golden || config.Only != "" && config.Only != kind.name {
 			continue
 		}
@@ -45,12 +45,12 @@ func Golden(ctx context.Context, config Config, out string) error {
 		}
 		expected := expectation{Why: kind.why, Refused: kind.refused}
 		if kind.refused == "" {
-			if err := config.answers(ctx, kind, source, dir, &expected); err != nil {
+			if err := config.recordExpectation(ctx, kind, source, dir, &expected); err != nil {
 				return fmt.Errorf("%s: %w", kind.name, err)
 			}
 		}
 		to := filepath.Join(out, kind.name+version)
-		if err := errors.Join(os.RemoveAll(to), keep(source, to)); err != nil {
+		if err := errors.Join(os.RemoveAll(to), copyTrimmed(source, to)); err != nil {
 			return err
 		}
 		text, err := json.MarshalIndent(expected, "", " ")
@@ -65,30 +65,30 @@ func Golden(ctx context.Context, config Config, out string) error {
 	return nil
 }
 
-// older is "-of-3.5" for an etcd of that version, and nothing for the usual one.
+// older returns a name suffix such as "-of-3.5" for an older etcd, or "" if there is none.
 func (c *Config) older(ctx context.Context) (string, error) {
 	if c.Older == "" {
 		return "", nil
 	}
-	told, err := exec.CommandContext(ctx, c.Older, "--version").Output()
+	output, err := exec.CommandContext(ctx, c.Older, "--version").Output()
 	if err != nil {
 		return "", fmt.Errorf("%s --version: %w", c.Older, err)
 	}
 	var major, minor int
-	if _, err := fmt.Sscanf(string(told), "etcd Version: %d.%d", &major, &minor); err != nil {
-		return "", fmt.Errorf("%s --version says %q", c.Older, told)
+	if _, err := fmt.Sscanf(string(output), "etcd Version: %d.%d", &major, &minor); err != nil {
+		return "", fmt.Errorf("unexpected output from %s --version: %q", c.Older, output)
 	}
 	return fmt.Sprintf("-of-%d.%d", major, minor), nil
 }
 
-func (c *Config) answers(ctx context.Context, kind history, source, dir string, expected *expectation) error {
-	j := &journey{Config: c, kind: kind, dir: dir}
+func (c *Config) recordExpectation(ctx context.Context, kind fixture, source, dir string, expected *expectation) error {
+	j := &roundTrip{Config: c, kind: kind, dir: dir}
 	etcd, err := j.start("etcd", c.Etcd, source)
 	if err != nil {
 		return err
 	}
 	defer etcd.Kill()
-	found, err := j.look(ctx, etcd)
+	found, err := j.readState(ctx, etcd)
 	if err != nil {
 		return err
 	}
@@ -99,15 +99,15 @@ func (c *Config) answers(ctx context.Context, kind history, source, dir string, 
 		expected.Hashes[fmt.Sprint(revision)] = hash
 	}
 	if kind.hasUsers {
-		found.Access.Visits = nil
+		found.Access.Probes = nil
 		expected.Access = found.Access
 	}
 	_, err = fmt.Sscanf(found.Keys[found.Revision][0], "%d keys", &expected.Keys)
 	return err
 }
 
-// keep copies a directory without what was only reserved.
-func keep(source, to string) error {
+// copyTrimmed copies a data directory without its preallocated space.
+func copyTrimmed(source, to string) error {
 	files, err := filepath.Glob(filepath.Join(source, "member", "*", "*"))
 	if err != nil {
 		return err
@@ -121,9 +121,9 @@ func keep(source, to string) error {
 			return err
 		}
 		used := len(strings.TrimRight(string(bytes), "\x00"))
-		grain := 8
+		alignment := 8
 		if filepath.Base(file) == "db" {
-			grain = pageBytes
+			alignment = pageBytes
 		}
 		name, err := filepath.Rel(source, file)
 		if err != nil {
@@ -133,8 +133,8 @@ func keep(source, to string) error {
 		if err := os.MkdirAll(filepath.Dir(target), 0o755); err != nil {
 			return err
 		}
-		// Behind the last frame of a log there is a head of zeros: fewer would pass for a torn one.
-		kept := min((used+grain-1)/grain*grain+grain, len(bytes))
+		// Keep a whole zero length field after the WAL's last frame. A partial one would look like a torn write.
+		kept := min((used+alignment-1)/alignment*alignment+alignment, len(bytes))
 		if err := os.WriteFile(target, bytes[:kept], 0o644); err != nil {
 			return err
 		}

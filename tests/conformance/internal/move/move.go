@@ -1,8 +1,9 @@
-// Package move takes data directories from etcd to detcd and back.
+// Package move tests migrating data directories from etcd to detcd and back.
 //
-// A real etcd writes a directory of each kind. It and detcd start on copies of it and must hold the same: every key at every revision
-// that survives, hashes, leases, alarms, members. Then detcd writes on, its directory is exported, a real etcd starts on the export,
-// writes on, and detcd starts on that: equal each time. Directories that detcd cannot be yet are refused by name and left as they were.
+// etcd writes a directory of each kind. etcd and detcd start on copies of it and must have the same state: every key at
+// every uncompacted revision, hashes, leases, alarms and members. Then detcd writes more, its directory is exported,
+// etcd starts on the export and writes more, and detcd starts on the result. The state must match at each step. detcd
+// must reject an unsupported directory with a specific error and leave it unchanged.
 package move
 
 import (
@@ -27,15 +28,15 @@ import (
 type Config struct {
 	Etcd, Etcdutl, Detcd, Detcdutl string
 	Root                           string
-	Older                          string // an etcd of an earlier version, which writes the directories; empty is Etcd
+	Older                          string // an older etcd that writes the directories; defaults to Etcd
 	Only                           string // one kind; empty is all
-	Keep                           bool   // the directories of what agreed, too
+	Keep                           bool   // keep the directories of passing runs too
 	Out                            io.Writer
 }
 
-// Run takes every kind of directory there and back.
+// Run tests the round trip for every kind of directory.
 func Run(ctx context.Context, config Config) (passed, failed int) {
-	for _, kind := range histories {
+	for _, kind := range fixtures {
 		if config.Only != "" && config.Only != kind.name {
 			continue
 		}
@@ -43,7 +44,7 @@ func Run(ctx context.Context, config Config) (passed, failed int) {
 			return passed, failed + 1
 		}
 		dir := filepath.Join(config.Root, "move-"+kind.name)
-		count, err := (&journey{Config: &config, kind: kind, dir: dir}).travel(ctx)
+		count, err := (&roundTrip{Config: &config, kind: kind, dir: dir}).check(ctx)
 		passed += count
 		if err == nil && !config.Keep {
 			err = os.RemoveAll(dir)
@@ -53,68 +54,68 @@ func Run(ctx context.Context, config Config) (passed, failed int) {
 			fmt.Fprintf(config.Out, "move %s: DIFFERENCE\n%v\n", kind.name, err)
 			continue
 		}
-		fmt.Fprintf(config.Out, "move %s: %d facts agree\n", kind.name, count)
+		fmt.Fprintf(config.Out, "move %s: %d values match\n", kind.name, count)
 	}
 	return passed, failed
 }
 
-// Kinds are the names of all kinds of directories.
+// Kinds returns the names of all kinds of directories.
 func Kinds() []string {
 	var names []string
-	for _, kind := range histories {
+	for _, kind := range fixtures {
 		names = append(names, kind.name)
 	}
 	return names
 }
 
-type journey struct {
+type roundTrip struct {
 	*Config
-	kind  history
+	kind  fixture
 	dir   string
 	count int
 }
 
-func (j *journey) travel(ctx context.Context) (int, error) {
+func (j *roundTrip) check(ctx context.Context) (int, error) {
 	source, err := j.Config.make(ctx, j.kind, filepath.Join(j.dir, "source"))
 	if err != nil {
-		return 0, fmt.Errorf("the real etcd: %w", err)
+		return 0, fmt.Errorf("creating the source directory with etcd: %w", err)
 	}
 	if j.kind.refused != "" {
-		return 1, j.refusal(source)
+		return 1, j.checkRefusal(source)
 	}
-	etcd, err := j.start("etcd", j.Etcd, source, j.kind.first...)
+	etcd, err := j.start("etcd", j.Etcd, source, j.kind.firstStartFlags...)
 	if err != nil {
 		return 0, err
 	}
-	expected, err := j.look(ctx, etcd)
-	if err := errors.Join(err, end(etcd)); err != nil {
+	expected, err := j.readState(ctx, etcd)
+	if err := errors.Join(err, stopMember(etcd)); err != nil {
 		return 0, err
 	}
-	detcd, err := j.start("detcd", j.Detcd, source, j.kind.first...)
+	detcd, err := j.start("detcd", j.Detcd, source, j.kind.firstStartFlags...)
 	if err != nil {
 		return 0, err
 	}
-	if err := j.same(ctx, "detcd on etcd's directory", expected, detcd); err != nil {
+	if err := j.checkState(ctx, "detcd on etcd's directory", expected, detcd); err != nil {
 		return j.count, err
 	}
-	return j.count, j.back(ctx, detcd)
+	return j.count, j.exportAndReimport(ctx, detcd)
 }
 
-// back takes detcd's directory to etcd, and that one to detcd again.
-func (j *journey) back(ctx context.Context, detcd *process.Member) error {
-	expected, err := j.writeOn(ctx, detcd)
+// exportAndReimport migrates detcd's directory to etcd, and the result back to detcd.
+func (j *roundTrip) exportAndReimport(ctx context.Context, detcd *process.Member) error {
+	expected, err := j.writeMore(ctx, detcd)
 	if err != nil {
 		return err
 	}
 	running := exec.CommandContext(ctx, j.Detcdutl, "export", "--data-dir", detcd.DataDir(), "--output-dir", filepath.Join(j.dir, "early"))
 	if out, err := running.CombinedOutput(); err == nil || !strings.Contains(string(out), "locked by another process") {
-		return fmt.Errorf("an export beside a running member: %v\n%s", err, out)
+		return fmt.Errorf("export of a running member's directory did not fail on the lock: %v\n%s", err, out)
 	}
-	detcd.Kill() // the store is behind its log
+	detcd.Kill() // leaves the store behind the WAL
 	exported := filepath.Join(j.dir, "exported", "data")
 	args := []string{"export", "--data-dir", detcd.DataDir(), "--output-dir", exported}
-	if j.kind.walApart {
-		args = append(args, "--wal-dir", walApart(detcd.DataDir()))
+	if j.kind.separateWAL {
+		args = append(args, "--wal-dir", separateWALDir(detcd.DataDir()))
 	}
 	if err := os.MkdirAll(filepath.Dir(exported), 0o700); err != nil {
 		return err
@@ -122,8 +123,8 @@ func (j *journey) back(ctx context.Context, detcd *process.Member) error {
 	if err := j.run(ctx, j.Detcdutl, args...); err != nil {
 		return err
 	}
-	if j.kind.walApart {
-		if err := os.Rename(filepath.Join(exported, "member", "wal"), walApart(exported)); err != nil {
+	if j.kind.separateWAL {
+		if err := os.Rename(filepath.Join(exported, "member", "wal"), separateWALDir(exported)); err != nil {
 			return err
 		}
 	}
@@ -131,25 +132,25 @@ func (j *journey) back(ctx context.Context, detcd *process.Member) error {
 	if err != nil {
 		return err
 	}
-	if err := j.same(ctx, "etcd on detcd's export", expected, etcd); err != nil {
+	if err := j.checkState(ctx, "etcd on detcd's export", expected, etcd); err != nil {
 		return err
 	}
-	expected, err = j.writeOn(ctx, etcd)
-	if err := errors.Join(err, end(etcd)); err != nil {
+	expected, err = j.writeMore(ctx, etcd)
+	if err := errors.Join(err, stopMember(etcd)); err != nil {
 		return err
 	}
 	again, err := j.start("detcd-again", j.Detcd, etcd.DataDir())
 	if err != nil {
 		return err
 	}
-	if err := j.same(ctx, "detcd on that directory again", expected, again); err != nil {
+	if err := j.checkState(ctx, "detcd on that directory again", expected, again); err != nil {
 		return err
 	}
-	return end(again)
+	return stopMember(again)
 }
 
-// writeOn changes a member a little and says what it holds then.
-func (j *journey) writeOn(ctx context.Context, member *process.Member) (*facts, error) {
+// writeMore makes a few writes and returns the member's resulting state.
+func (j *roundTrip) writeMore(ctx context.Context, member *process.Member) (*memberState, error) {
 	client, err := j.dial(member)
 	if err != nil {
 		return nil, err
@@ -165,35 +166,35 @@ func (j *journey) writeOn(ctx context.Context, member *process.Member) (*facts, 
 		err = write(ctx, client, 9)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("writing on: %w", err)
+		return nil, fmt.Errorf("writing more keys: %w", err)
 	}
 	if j.kind.hasUsers {
-		if err := addLate(ctx, client, member); err != nil {
+		if err := addLateUser(ctx, client, member); err != nil {
 			return nil, fmt.Errorf("adding a user: %w", err)
 		}
 	}
-	return look(ctx, client, member)
+	return readState(ctx, client, member)
 }
 
-// dial comes as somebody who may do everything.
-func (j *journey) dial(member *process.Member) (*clientv3.Client, error) {
-	if j.kind.guarded {
+// dial connects with full permissions.
+func (j *roundTrip) dial(member *process.Member) (*clientv3.Client, error) {
+	if j.kind.authEnabled {
 		return dialAs(member, root)
 	}
 	return dial(member)
 }
 
-func (j *journey) look(ctx context.Context, member *process.Member) (*facts, error) {
+func (j *roundTrip) readState(ctx context.Context, member *process.Member) (*memberState, error) {
 	client, err := j.dial(member)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
-	return look(ctx, client, member)
+	return readState(ctx, client, member)
 }
 
-func (j *journey) same(ctx context.Context, where string, expected *facts, member *process.Member) error {
-	found, err := j.look(ctx, member)
+func (j *roundTrip) checkState(ctx context.Context, where string, expected *memberState, member *process.Member) error {
+	found, err := j.readState(ctx, member)
 	if err != nil {
 		return fmt.Errorf("%s: %w\n%s", where, err, member.Tail())
 	}
@@ -205,28 +206,28 @@ func (j *journey) same(ctx context.Context, where string, expected *facts, membe
 }
 
 // start starts a server on a copy of a directory.
-func (j *journey) start(name, binary, directory string, flags ...string) (*process.Member, error) {
+func (j *roundTrip) start(name, binary, directory string, flags ...string) (*process.Member, error) {
 	member := process.New(name, binary, filepath.Join(j.dir, name))
 	member.Flags = flags
 	if err := copyTree(directory, member.DataDir()); err != nil {
 		return nil, err
 	}
-	if j.kind.walApart {
-		if err := copyTree(walApart(directory), walApart(member.DataDir())); err != nil {
+	if j.kind.separateWAL {
+		if err := copyTree(separateWALDir(directory), separateWALDir(member.DataDir())); err != nil {
 			return nil, err
 		}
-		member.Flags = append(member.Flags, "--wal-dir", walApart(member.DataDir()))
+		member.Flags = append(member.Flags, "--wal-dir", separateWALDir(member.DataDir()))
 	}
 	return member, member.Start()
 }
 
-func end(member *process.Member) error {
+func stopMember(member *process.Member) error {
 	_, err := member.Stop()
 	return err
 }
 
-// refusal is a start that says why not, and leaves the directory as it was.
-func (j *journey) refusal(source string) error {
+// checkRefusal checks that detcd fails to start with the expected error and leaves the directory unchanged.
+func (j *roundTrip) checkRefusal(source string) error {
 	before, err := fingerprint(source)
 	if err != nil {
 		return err
@@ -238,10 +239,10 @@ func (j *journey) refusal(source string) error {
 	err = member.Start()
 	if err == nil {
 		member.Kill()
-		return errors.New("detcd starts on it")
+		return errors.New("detcd started on a directory that it should reject")
 	}
 	if !strings.Contains(err.Error(), j.kind.refused) {
-		return fmt.Errorf("it is refused in other words: %w", err)
+		return fmt.Errorf("detcd rejected the directory with an unexpected error: %w", err)
 	}
 	after, err := fingerprint(member.DataDir())
 	if err != nil {
@@ -253,12 +254,12 @@ func (j *journey) refusal(source string) error {
 	return nil
 }
 
-// make lets a real etcd write a directory and returns its path.
-func (c *Config) make(ctx context.Context, kind history, dir string) (string, error) {
-	m := &maker{Config: c, member: process.New("source", cmp.Or(c.Older, c.Etcd), dir)}
+// make has etcd write a data directory and returns its path.
+func (c *Config) make(ctx context.Context, kind fixture, dir string) (string, error) {
+	m := &builder{Config: c, member: process.New("source", cmp.Or(c.Older, c.Etcd), dir)}
 	m.member.Flags = kind.flags
-	if kind.walApart {
-		m.member.Flags = append(m.member.Flags, "--wal-dir", walApart(m.member.DataDir()))
+	if kind.separateWAL {
+		m.member.Flags = append(m.member.Flags, "--wal-dir", separateWALDir(m.member.DataDir()))
 	}
 	if err := m.member.Start(); err != nil {
 		return "", err
@@ -269,7 +270,7 @@ func (c *Config) make(ctx context.Context, kind history, dir string) (string, er
 		return "", err
 	}
 	defer func() { _ = m.client.Close() }()
-	ctx, cancel := context.WithTimeout(ctx, 3*callWithin)
+	ctx, cancel := context.WithTimeout(ctx, 3*callTimeout)
 	defer cancel()
 	if err := kind.write(ctx, m); err != nil {
 		return "", err
@@ -282,7 +283,7 @@ func (c *Config) make(ctx context.Context, kind history, dir string) (string, er
 	return m.member.DataDir(), nil
 }
 
-func walApart(dataDir string) string { return dataDir + "-log" }
+func separateWALDir(dataDir string) string { return dataDir + "-log" }
 
 func copyTree(from, to string) error {
 	if err := os.MkdirAll(filepath.Dir(to), 0o700); err != nil {
@@ -295,7 +296,7 @@ func copyTree(from, to string) error {
 	return nil
 }
 
-// fingerprint is every file below a directory with a hash of its bytes. The lock of a claim is nobody's loss.
+// fingerprint lists every file under dir with a hash of its content. It skips the lock file, which holds no data.
 func fingerprint(dir string) (string, error) {
 	var text strings.Builder
 	err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {

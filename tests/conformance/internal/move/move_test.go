@@ -7,47 +7,47 @@ import (
 	"testing"
 )
 
-func some() *facts {
-	return &facts{
+func sampleState() *memberState {
+	return &memberState{
 		Revision: 3, Compacted: 1,
 		Keys:   map[int64][]string{2: {`"a"="1"`}, 3: {`"a"="2"`}},
 		Hashes: map[int64]uint32{2: 20, 3: 30},
 		Leases: []string{"70 granted 10"}, Alarms: []string{"1 NOSPACE"}, Members: []string{"1"},
-		Access: &access{
-			Revision: 5, Users: map[string][]string{"u": {"r"}}, Roles: map[string][][3]string{"r": {{"READ", "a", ""}}}, Visits: []string{"u with \"p\": yes"},
+		Access: &authState{
+			Revision: 5, Users: map[string][]string{"u": {"r"}}, Roles: map[string][][3]string{"r": {{"READ", "a", ""}}}, Probes: []string{"u with \"p\": yes"},
 		},
 	}
 }
 
-func TestDifferenceSeesEveryFact(t *testing.T) {
-	if difference := some().difference(some()); difference != "" {
-		t.Fatalf("equal facts differ: %s", difference)
+func TestDifferenceDetectsEveryField(t *testing.T) {
+	if difference := sampleState().difference(sampleState()); difference != "" {
+		t.Fatalf("equal states differ: %s", difference)
 	}
-	changes := map[string]func(*facts){
-		"revision":   func(f *facts) { f.Revision++ },
-		"compaction": func(f *facts) { f.Compacted++ },
-		"value":      func(f *facts) { f.Keys[2][0] = `"a"="0"` },
-		"history":    func(f *facts) { delete(f.Keys, 2) },
-		"hash":       func(f *facts) { f.Hashes[3]++ },
-		"lease":      func(f *facts) { f.Leases = nil },
-		"alarm":      func(f *facts) { f.Alarms = append(f.Alarms, "2 CORRUPT") },
-		"member":     func(f *facts) { f.Members[0] = "2" },
-		"switch":     func(f *facts) { f.Access.Enabled = true },
-		"change":     func(f *facts) { f.Access.Revision++ },
-		"user":       func(f *facts) { f.Access.Users["u"] = nil },
-		"role":       func(f *facts) { f.Access.Roles["r"][0][0] = "WRITE" },
-		"visit":      func(f *facts) { f.Access.Visits[0] = "u with \"p\": no" },
+	changes := map[string]func(*memberState){
+		"revision":      func(f *memberState) { f.Revision++ },
+		"compaction":    func(f *memberState) { f.Compacted++ },
+		"value":         func(f *memberState) { f.Keys[2][0] = `"a"="0"` },
+		"history":       func(f *memberState) { delete(f.Keys, 2) },
+		"hash":          func(f *memberState) { f.Hashes[3]++ },
+		"lease":         func(f *memberState) { f.Leases = nil },
+		"alarm":         func(f *memberState) { f.Alarms = append(f.Alarms, "2 CORRUPT") },
+		"member":        func(f *memberState) { f.Members[0] = "2" },
+		"auth status":   func(f *memberState) { f.Access.Enabled = true },
+		"auth revision": func(f *memberState) { f.Access.Revision++ },
+		"user":          func(f *memberState) { f.Access.Users["u"] = nil },
+		"role":          func(f *memberState) { f.Access.Roles["r"][0][0] = "WRITE" },
+		"probe":         func(f *memberState) { f.Access.Probes[0] = "u with \"p\": no" },
 	}
 	for name, change := range changes {
-		other := some()
+		other := sampleState()
 		change(other)
-		if some().difference(other) == "" || other.difference(some()) == "" {
-			t.Errorf("a changed %s goes unseen", name)
+		if sampleState().difference(other) == "" || other.difference(sampleState()) == "" {
+			t.Errorf("a changed %s was not detected", name)
 		}
 	}
 }
 
-func TestFingerprintSeesEveryFile(t *testing.T) {
+func TestFingerprintCoversEveryFileExceptLock(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name, content string) {
 		path := filepath.Join(dir, name)
@@ -58,7 +58,7 @@ func TestFingerprintSeesEveryFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	look := func() string {
+	current := func() string {
 		text, err := fingerprint(dir)
 		if err != nil {
 			t.Fatal(err)
@@ -66,20 +66,20 @@ func TestFingerprintSeesEveryFile(t *testing.T) {
 		return text
 	}
 	write("member/snap/db", "rows")
-	before := look()
+	before := current()
 	write("member/lock", "")
-	if look() != before {
-		t.Error("the lock of a claim counts")
+	if current() != before {
+		t.Error("the lock file changed the fingerprint")
 	}
 	write("member/snap/db", "other rows")
-	changed := look()
+	changed := current()
 	write("member/lmdb.tmp/data.mdb", "")
-	if changed == before || look() == changed {
-		t.Error("a changed or a new file goes unseen")
+	if changed == before || current() == changed {
+		t.Error("a changed or new file was not detected")
 	}
 }
 
-func TestKeepCutsOnlyWhatWasReserved(t *testing.T) {
+func TestCopyTrimmedRemovesOnlyPreallocatedSpace(t *testing.T) {
 	source, to := filepath.Join(t.TempDir(), "data"), t.TempDir()
 	wal, snap := filepath.Join(source, "member", "wal"), filepath.Join(source, "member", "snap")
 	for _, dir := range []string{wal, snap} {
@@ -97,7 +97,7 @@ func TestKeepCutsOnlyWhatWasReserved(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := keep(source, to); err != nil {
+	if err := copyTrimmed(source, to); err != nil {
 		t.Fatal(err)
 	}
 	for name, size := range map[string]int64{"member/wal/0.wal": 16, "member/snap/db": 3 * pageBytes} {
@@ -107,6 +107,6 @@ func TestKeepCutsOnlyWhatWasReserved(t *testing.T) {
 		}
 	}
 	if _, err := os.Stat(filepath.Join(to, "member/wal/0.tmp")); err == nil {
-		t.Error("a file made ahead of need is kept")
+		t.Error("a preallocated file was copied")
 	}
 }

@@ -2,12 +2,12 @@ package opinion
 
 import "sort"
 
-// mayWrite says whether a request can change anything.
-func mayWrite(ask *Request) bool {
-	if ask.Txn == nil {
-		return ask.Put != nil || ask.Delete != nil
+// mayWrite reports whether a request can modify the store.
+func mayWrite(request *Request) bool {
+	if request.Txn == nil {
+		return request.Put != nil || request.Delete != nil
 	}
-	for _, branch := range [][]Request{ask.Txn.Success, ask.Txn.Failure} {
+	for _, branch := range [][]Request{request.Txn.Success, request.Txn.Failure} {
 		for i := range branch {
 			if mayWrite(&branch[i]) {
 				return true
@@ -17,13 +17,13 @@ func mayWrite(ask *Request) bool {
 	return false
 }
 
-// hasWritten says whether an answer tells that something was changed.
-func hasWritten(ask *Request, answer *Response) bool {
-	return ask.Put != nil || ask.Delete != nil && answer.Deleted > 0 || ask.Txn != nil && txnHasWritten(answer)
+// hasWritten reports whether a response shows that the store was modified.
+func hasWritten(request *Request, response *Response) bool {
+	return request.Put != nil || request.Delete != nil && response.Deleted > 0 || request.Txn != nil && txnHasWritten(response)
 }
 
-func txnHasWritten(answer *Response) bool {
-	for _, nested := range answer.Responses {
+func txnHasWritten(response *Response) bool {
+	for _, nested := range response.Responses {
 		if nested.Put != nil || nested.Delete != nil && nested.Delete.Deleted > 0 || nested.Txn != nil && txnHasWritten(nested.Txn) {
 			return true
 		}
@@ -31,17 +31,17 @@ func txnHasWritten(answer *Response) bool {
 	return false
 }
 
-// isSerializable says whether a request may be answered from the past.
-func isSerializable(ask *Request) bool {
+// isSerializable reports whether a request may be served from stale state.
+func isSerializable(request *Request) bool {
 	switch {
-	case ask.Range != nil:
-		return ask.Range.Serializable
-	case ask.Stream != nil:
-		return ask.Stream.Serializable
-	case ask.Txn == nil:
+	case request.Range != nil:
+		return request.Range.Serializable
+	case request.Stream != nil:
+		return request.Stream.Serializable
+	case request.Txn == nil:
 		return false
 	}
-	for _, branch := range [][]Request{ask.Txn.Success, ask.Txn.Failure} {
+	for _, branch := range [][]Request{request.Txn.Success, request.Txn.Failure} {
 		for i := range branch {
 			if branch[i].Range == nil || !branch[i].Range.Serializable {
 				return false
@@ -51,21 +51,21 @@ func isSerializable(ask *Request) bool {
 	return true
 }
 
-// revisions are those that a request reads on any of its ways.
-func revisions(ask *Request) []int64 {
+// revisions returns the revisions that a request reads in any branch.
+func revisions(request *Request) []int64 {
 	switch {
-	case ask.Range != nil && ask.Range.Revision > 0:
-		return []int64{ask.Range.Revision}
-	case ask.Stream != nil:
-		return []int64{ask.Stream.Revision}
-	case ask.Compact != nil:
-		// One at the very revision refuses it, too.
-		return []int64{ask.Compact.Revision - 1}
-	case ask.Txn == nil:
+	case request.Range != nil && request.Range.Revision > 0:
+		return []int64{request.Range.Revision}
+	case request.Stream != nil:
+		return []int64{request.Stream.Revision}
+	case request.Compact != nil:
+		// An earlier compaction at the same revision also causes a rejection.
+		return []int64{request.Compact.Revision - 1}
+	case request.Txn == nil:
 		return nil
 	}
 	var found []int64
-	for _, branch := range [][]Request{ask.Txn.Success, ask.Txn.Failure} {
+	for _, branch := range [][]Request{request.Txn.Success, request.Txn.Failure} {
 		for i := range branch {
 			found = append(found, revisions(&branch[i])...)
 		}
@@ -73,40 +73,39 @@ func revisions(ask *Request) []int64 {
 	return found
 }
 
-// same says whether an answer is what the rules say, but for the order of
-// elements that are equal by what they are sorted by.
-func same(ask *Request, ruled, told *Response) bool {
-	if ruled.Revision != told.Revision || ruled.Count != told.Count || ruled.More != told.More || ruled.Deleted != told.Deleted || ruled.Succeeded != told.Succeeded {
+// same reports whether a response matches the model's, ignoring the order of keys that tie on the sort target.
+func same(request *Request, want, got *Response) bool {
+	if want.Revision != got.Revision || want.Count != got.Count || want.More != got.More || want.Deleted != got.Deleted || want.Succeeded != got.Succeeded {
 		return false
 	}
-	if (ruled.PrevKV == nil) != (told.PrevKV == nil) || ruled.PrevKV != nil && *ruled.PrevKV != *told.PrevKV {
+	if (want.PrevKV == nil) != (got.PrevKV == nil) || want.PrevKV != nil && *want.PrevKV != *got.PrevKV {
 		return false
 	}
-	asked := ask.Range
-	if asked == nil {
-		asked = ask.Stream
+	rangeRequest := request.Range
+	if rangeRequest == nil {
+		rangeRequest = request.Stream
 	}
-	if !sameKVs(ruled.PrevKVs, told.PrevKVs, nil) || !sameKVs(ruled.KVs, told.KVs, asked) {
+	if !sameKVs(want.PrevKVs, got.PrevKVs, nil) || !sameKVs(want.KVs, got.KVs, rangeRequest) {
 		return false
 	}
-	return ask.Txn == nil || sameBranch(ask.Txn, ruled, told)
+	return request.Txn == nil || sameBranch(request.Txn, want, got)
 }
 
-func sameKVs(ruled, told []KV, asked *Range) bool {
-	if len(ruled) != len(told) {
+func sameKVs(want, got []KV, rangeRequest *Range) bool {
+	if len(want) != len(got) {
 		return false
 	}
-	if asked != nil && asked.SortTarget != 0 {
-		less := order(asked)
-		isHidden := asked.SortTarget == 4 && asked.KeysOnly
-		isSorted := sort.SliceIsSorted(told, func(i, j int) bool { return less(told[i], told[j]) })
+	if rangeRequest != nil && rangeRequest.SortTarget != 0 {
+		less := order(rangeRequest)
+		isHidden := rangeRequest.SortTarget == 4 && rangeRequest.KeysOnly
+		isSorted := sort.SliceIsSorted(got, func(i, j int) bool { return less(got[i], got[j]) })
 		if !isHidden && !isSorted {
 			return false
 		}
-		ruled, told = byKey(ruled), byKey(told)
+		want, got = byKey(want), byKey(got)
 	}
-	for i := range ruled {
-		if ruled[i] != told[i] {
+	for i := range want {
+		if want[i] != got[i] {
 			return false
 		}
 	}
@@ -119,18 +118,18 @@ func byKey(kvs []KV) []KV {
 	return sorted
 }
 
-func sameBranch(txn *Txn, ruled, told *Response) bool {
-	if len(ruled.Responses) != len(told.Responses) {
+func sameBranch(txn *Txn, want, got *Response) bool {
+	if len(want.Responses) != len(got.Responses) {
 		return false
 	}
 	steps := txn.Failure
-	if ruled.Succeeded {
+	if want.Succeeded {
 		steps = txn.Success
 	}
-	for i := range ruled.Responses {
-		one, other := ruled.Responses[i], told.Responses[i]
-		isKind := (one.Put == nil) == (other.Put == nil) && (one.Range == nil) == (other.Range == nil) && (one.Delete == nil) == (other.Delete == nil) && (one.Txn == nil) == (other.Txn == nil)
-		if !isKind || !same(&steps[i], one.any(), other.any()) {
+	for i := range want.Responses {
+		one, other := want.Responses[i], got.Responses[i]
+		isSameKind := (one.Put == nil) == (other.Put == nil) && (one.Range == nil) == (other.Range == nil) && (one.Delete == nil) == (other.Delete == nil) && (one.Txn == nil) == (other.Txn == nil)
+		if !isSameKind || !same(&steps[i], one.any(), other.any()) {
 			return false
 		}
 	}

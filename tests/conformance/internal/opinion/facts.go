@@ -5,32 +5,30 @@ import (
 	"sort"
 )
 
-// facts are what all answers of a history say together about every order that
-// they can have. They decide nothing; they save the search from trying what
-// some answer forbids.
-type facts struct {
-	// Revisions of answered writes.
+// constraints are derived from all responses of a history and hold in every valid order. They do not change the
+// verdict; they only prune orders that some response rules out.
+type constraints struct {
+	// Revisions of acknowledged writes.
 	owned map[int64]bool
-	// Revisions without an owner, up to the last that anybody was told of.
+	// Revisions that no acknowledged write owns, up to the last reported revision.
 	free []int64
-	// What anybody was shown of a revision, by key.
-	shown map[int64]map[string]KV
-	// The same of a key, by revision; and the revisions of answered puts to it.
+	// Observed key-values, by mod revision and key.
+	observedAt map[int64]map[string]KV
+	// Per key, sorted by revision: the observed versions, and the revisions of acknowledged puts.
 	versions map[string][]KV
 	puts     map[string][]int64
-	// What a key was seen to hold after a revision, or that it was not there.
-	sights map[string][]sight
-	// Answered deletes, by revision: who may have deleted a key.
+	// Per key: its observed value or absence as of a revision.
+	observations map[string][]observation
+	// Acknowledged deletes, sorted by revision.
 	deletes []deletion
-	// The only revision that a lost write can have: somebody was shown its
-	// value there, which is nobody else's.
-	homes map[*Operation]int64
+	// The only possible revision of a lost write whose unique value was observed at that revision.
+	pinned map[*Operation]int64
 }
 
-type sight struct {
-	at     int64
-	kv     KV
-	isGone bool
+type observation struct {
+	at        int64
+	kv        KV
+	isDeleted bool
 }
 
 type deletion struct {
@@ -38,33 +36,33 @@ type deletion struct {
 	key, end string
 }
 
-func gather(history *History) *facts {
-	f := &facts{owned: map[int64]bool{}, shown: map[int64]map[string]KV{}, versions: map[string][]KV{}, puts: map[string][]int64{}, homes: map[*Operation]int64{}, sights: map[string][]sight{}}
-	keys := universe(history)
+func collectConstraints(history *History) *constraints {
+	f := &constraints{owned: map[int64]bool{}, observedAt: map[int64]map[string]KV{}, versions: map[string][]KV{}, puts: map[string][]int64{}, pinned: map[*Operation]int64{}, observations: map[string][]observation{}}
+	keys := allKeys(history)
 	last := int64(1)
 	for i := range history.Operations {
-		ask, answer := &history.Operations[i].Ask, history.Operations[i].Outcome.Answered
-		if answer == nil || ask.Hash != nil || ask.Compact != nil {
+		request, response := &history.Operations[i].Request, history.Operations[i].Outcome.Response
+		if response == nil || request.Hash != nil || request.Compact != nil {
 			continue
 		}
-		last = max(last, answer.Revision)
-		walk(ask, answer, func(kv KV, withValue bool) {
+		last = max(last, response.Revision)
+		walk(request, response, func(kv KV, withValue bool) {
 			last = max(last, kv.ModRevision)
-			f.show(kv, withValue)
+			f.recordVersion(kv, withValue)
 		})
-		if hasWritten(ask, answer) {
-			f.owned[answer.Revision] = true
-			f.notePuts(ask, answer, answer.Revision)
-			f.noteDeletes(ask, answer, answer.Revision)
+		if hasWritten(request, response) {
+			f.owned[response.Revision] = true
+			f.recordPuts(request, response, response.Revision)
+			f.recordDeletes(request, response, response.Revision)
 		}
-		f.see(ask, answer, answer.Revision, !hasWritten(ask, answer), keys)
+		f.observe(request, response, response.Revision, !hasWritten(request, response), keys)
 	}
 	for revision := int64(2); revision <= last; revision++ {
 		if !f.owned[revision] {
 			f.free = append(f.free, revision)
 		}
 	}
-	for _, keys := range f.shown {
+	for _, keys := range f.observedAt {
 		for key, kv := range keys {
 			f.versions[key] = append(f.versions[key], kv)
 		}
@@ -75,89 +73,89 @@ func gather(history *History) *facts {
 	for key := range f.puts {
 		slices.Sort(f.puts[key])
 	}
-	for key := range f.sights {
-		sort.SliceStable(f.sights[key], func(i, j int) bool { return f.sights[key][i].at < f.sights[key][j].at })
+	for key := range f.observations {
+		sort.SliceStable(f.observations[key], func(i, j int) bool { return f.observations[key][i].at < f.observations[key][j].at })
 	}
 	sort.Slice(f.deletes, func(i, j int) bool { return f.deletes[i].revision < f.deletes[j].revision })
-	f.findHomes(history)
+	f.pinLostWrites(history)
 	return f
 }
 
-func (f *facts) show(kv KV, withValue bool) {
-	keys := f.shown[kv.ModRevision]
+func (f *constraints) recordVersion(kv KV, withValue bool) {
+	keys := f.observedAt[kv.ModRevision]
 	if keys == nil {
 		keys = map[string]KV{}
-		f.shown[kv.ModRevision] = keys
+		f.observedAt[kv.ModRevision] = keys
 	}
-	if _, is := keys[kv.Key]; !is || withValue {
+	if _, ok := keys[kv.Key]; !ok || withValue {
 		keys[kv.Key] = kv
 	}
 }
 
-// walk tells what an answer shows of the versions of keys.
-func walk(ask *Request, answer *Response, tell func(kv KV, withValue bool)) {
-	for _, kv := range answer.KVs {
-		tell(kv, kv.Value != "")
+// walk calls visit for each key version in a response.
+func walk(request *Request, response *Response, visit func(kv KV, withValue bool)) {
+	for _, kv := range response.KVs {
+		visit(kv, kv.Value != "")
 	}
-	if answer.PrevKV != nil {
-		tell(*answer.PrevKV, true)
+	if response.PrevKV != nil {
+		visit(*response.PrevKV, true)
 	}
-	for _, kv := range answer.PrevKVs {
-		tell(kv, true)
+	for _, kv := range response.PrevKVs {
+		visit(kv, true)
 	}
-	if ask.Txn != nil {
-		for i, step := range taken(ask.Txn, answer) {
-			if i < len(answer.Responses) {
-				walk(&step, answer.Responses[i].any(), tell)
+	if request.Txn != nil {
+		for i, step := range taken(request.Txn, response) {
+			if i < len(response.Responses) {
+				walk(&step, response.Responses[i].any(), visit)
 			}
 		}
 	}
 }
 
-func taken(txn *Txn, answer *Response) []Request {
-	if answer.Succeeded {
+func taken(txn *Txn, response *Response) []Request {
+	if response.Succeeded {
 		return txn.Success
 	}
 	return txn.Failure
 }
 
-func lastShown(ask *Request, answer *Response) int64 {
+func lastModRevision(request *Request, response *Response) int64 {
 	last := int64(1)
-	walk(ask, answer, func(kv KV, _ bool) { last = max(last, kv.ModRevision) })
+	walk(request, response, func(kv KV, _ bool) { last = max(last, kv.ModRevision) })
 	return last
 }
 
-func (f *facts) notePuts(ask *Request, answer *Response, revision int64) {
-	if ask.Put != nil {
-		f.puts[ask.Put.Key] = append(f.puts[ask.Put.Key], revision)
+func (f *constraints) recordPuts(request *Request, response *Response, revision int64) {
+	if request.Put != nil {
+		f.puts[request.Put.Key] = append(f.puts[request.Put.Key], revision)
 	}
-	if ask.Txn != nil {
-		for i, step := range taken(ask.Txn, answer) {
-			if i < len(answer.Responses) {
-				f.notePuts(&step, answer.Responses[i].any(), revision)
+	if request.Txn != nil {
+		for i, step := range taken(request.Txn, response) {
+			if i < len(response.Responses) {
+				f.recordPuts(&step, response.Responses[i].any(), revision)
 			}
 		}
 	}
 }
 
-func (f *facts) noteDeletes(ask *Request, answer *Response, revision int64) {
-	if ask.Delete != nil && answer.Deleted > 0 {
-		f.deletes = append(f.deletes, deletion{revision, ask.Delete.Key, ask.Delete.RangeEnd})
+func (f *constraints) recordDeletes(request *Request, response *Response, revision int64) {
+	if request.Delete != nil && response.Deleted > 0 {
+		f.deletes = append(f.deletes, deletion{revision, request.Delete.Key, request.Delete.RangeEnd})
 	}
-	if ask.Txn != nil {
-		for i, step := range taken(ask.Txn, answer) {
-			if i < len(answer.Responses) {
-				f.noteDeletes(&step, answer.Responses[i].any(), revision)
+	if request.Txn != nil {
+		for i, step := range taken(request.Txn, response) {
+			if i < len(response.Responses) {
+				f.recordDeletes(&step, response.Responses[i].any(), revision)
 			}
 		}
 	}
 }
 
-// universe is all keys that anybody named.
-func universe(history *History) []string {
+// allKeys returns the keys of all puts in the history, sorted.
+func allKeys(history *History) []string {
 	names := map[string]bool{}
 	for i := range history.Operations {
-		eachPut(&history.Operations[i].Ask, func(put *Put) { names[put.Key] = true })
+		eachPut(&history.Operations[i].Request, func(put *Put) { names[put.Key] = true })
 	}
 	var keys []string
 	for name := range names {
@@ -167,79 +165,81 @@ func universe(history *History) []string {
 	return keys
 }
 
-// see notes what an answer shows of the keys after a revision. What a
-// transaction that writes reads in between is left out.
-func (f *facts) see(ask *Request, answer *Response, revision int64, isPure bool, keys []string) {
-	asked := ask.Range
-	if asked == nil {
-		asked = ask.Stream
+// observe records what a response shows about the keys as of a revision. It skips the intermediate reads of a
+// transaction that writes.
+func (f *constraints) observe(request *Request, response *Response, revision int64, isReadOnly bool, keys []string) {
+	rangeRequest := request.Range
+	if rangeRequest == nil {
+		rangeRequest = request.Stream
 	}
 	switch {
-	case ask.Put != nil && ask.Put.PrevKV && answer.PrevKV == nil:
-		f.add(ask.Put.Key, sight{at: revision - 1, isGone: true})
-	case ask.Put != nil && answer.PrevKV != nil:
-		f.add(ask.Put.Key, sight{at: revision - 1, kv: *answer.PrevKV})
-	case ask.Delete != nil && answer.Deleted == 0 && isPure && ask.Delete.RangeEnd == "":
-		f.add(ask.Delete.Key, sight{at: revision, isGone: true})
-	case asked != nil && asked.Revision > 0:
-		f.seeRange(asked, answer, asked.Revision, keys)
-	case asked != nil && isPure:
-		f.seeRange(asked, answer, revision, keys)
-	case ask.Txn != nil:
-		for i, step := range taken(ask.Txn, answer) {
-			// Behind a delete of the same transaction, what a put found is not what was there before.
-			if i < len(answer.Responses) && !(step.Put != nil && hasDelete(ask)) {
-				f.see(&step, answer.Responses[i].any(), revision, isPure, keys)
+	case request.Put != nil && request.Put.PrevKV && response.PrevKV == nil:
+		f.add(request.Put.Key, observation{at: revision - 1, isDeleted: true})
+	case request.Put != nil && response.PrevKV != nil:
+		f.add(request.Put.Key, observation{at: revision - 1, kv: *response.PrevKV})
+	case request.Delete != nil && response.Deleted == 0 && isReadOnly && request.Delete.RangeEnd == "":
+		f.add(request.Delete.Key, observation{at: revision, isDeleted: true})
+	case rangeRequest != nil && rangeRequest.Revision > 0:
+		f.observeRange(rangeRequest, response, rangeRequest.Revision, keys)
+	case rangeRequest != nil && isReadOnly:
+		f.observeRange(rangeRequest, response, revision, keys)
+	case request.Txn != nil:
+		for i, step := range taken(request.Txn, response) {
+			// After a delete in the same transaction, a put's PrevKV does not show the previous revision.
+			if i < len(response.Responses) && !(step.Put != nil && hasDelete(request)) {
+				f.observe(&step, response.Responses[i].any(), revision, isReadOnly, keys)
 			}
 		}
 	}
 }
 
-func hasDelete(ask *Request) bool {
-	if ask.Txn == nil {
-		return ask.Delete != nil
+func hasDelete(request *Request) bool {
+	if request.Txn == nil {
+		return request.Delete != nil
 	}
 	isOne := func(step Request) bool { return hasDelete(&step) }
-	return slices.ContainsFunc(ask.Txn.Success, isOne) || slices.ContainsFunc(ask.Txn.Failure, isOne)
+	return slices.ContainsFunc(request.Txn.Success, isOne) || slices.ContainsFunc(request.Txn.Failure, isOne)
 }
 
-func (f *facts) seeRange(asked *Range, answer *Response, at int64, keys []string) {
+func (f *constraints) observeRange(rangeRequest *Range, response *Response, at int64, keys []string) {
 	seen := map[string]bool{}
-	for _, kv := range answer.KVs {
+	for _, kv := range response.KVs {
 		seen[kv.Key] = true
-		f.add(kv.Key, sight{at: at, kv: kv})
+		f.add(kv.Key, observation{at: at, kv: kv})
 	}
-	isFiltered := asked.MinModRevision != 0 || asked.MaxModRevision != 0 || asked.MinCreateRevision != 0 || asked.MaxCreateRevision != 0
-	if answer.More || isFiltered || asked.CountOnly && answer.Count > 0 {
+	isFiltered := rangeRequest.MinModRevision != 0 || rangeRequest.MaxModRevision != 0 || rangeRequest.MinCreateRevision != 0 || rangeRequest.MaxCreateRevision != 0
+	if response.More || isFiltered || rangeRequest.CountOnly && response.Count > 0 {
 		return
 	}
 	for _, key := range keys {
-		if !seen[key] && isIn(key, asked.Key, asked.RangeEnd) {
-			f.add(key, sight{at: at, isGone: true})
+		if !seen[key] && inRange(key, rangeRequest.Key, rangeRequest.RangeEnd) {
+			f.add(key, observation{at: at, isDeleted: true})
 		}
 	}
 }
 
-func (f *facts) add(key string, seen sight) { f.sights[key] = append(f.sights[key], seen) }
+func (f *constraints) add(key string, seen observation) {
+	f.observations[key] = append(f.observations[key], seen)
+}
 
 type written struct{ key, value string }
 
-// findHomes finds lost writes whose values were shown. A value says whose it is
-// only if one request alone has it, and if no lost request repeats what is there.
-func (f *facts) findHomes(history *History) {
-	askers := map[written]int{}
+// pinLostWrites finds the revisions of lost writes whose values were observed. A value identifies a write only if
+// exactly one request has it, and no lost IgnoreValue put may have repeated it.
+func (f *constraints) pinLostWrites(history *History) {
+	writers := map[written]int{}
 	repeats := map[string]bool{}
 	for i := range history.Operations {
 		operation := &history.Operations[i]
-		eachPut(&operation.Ask, func(put *Put) {
-			askers[written{put.Key, put.Value}]++
-			if put.IgnoreValue && operation.Outcome.Answered == nil {
+		eachPut(&operation.Request, func(put *Put) {
+			writers[written{put.Key, put.Value}]++
+			if put.IgnoreValue && operation.Outcome.Response == nil {
 				repeats[put.Key] = true
 			}
 		})
 	}
 	at := map[written]int64{}
-	for revision, keys := range f.shown {
+	for revision, keys := range f.observedAt {
 		for key, kv := range keys {
 			if !f.owned[revision] && kv.Value != "" && !repeats[key] {
 				at[written{key, kv.Value}] = revision
@@ -251,52 +251,51 @@ func (f *facts) findHomes(history *History) {
 		if operation.Outcome.Unknown == nil {
 			continue
 		}
-		eachPut(&operation.Ask, func(put *Put) {
+		eachPut(&operation.Request, func(put *Put) {
 			value := written{put.Key, put.Value}
-			if revision, is := at[value]; is && !put.IgnoreValue && askers[value] == 1 {
-				f.homes[operation] = revision
+			if revision, ok := at[value]; ok && !put.IgnoreValue && writers[value] == 1 {
+				f.pinned[operation] = revision
 			}
 		})
 	}
 }
 
-func eachPut(ask *Request, tell func(*Put)) {
-	if ask.Put != nil {
-		tell(ask.Put)
+func eachPut(request *Request, visit func(*Put)) {
+	if request.Put != nil {
+		visit(request.Put)
 	}
-	if ask.Txn != nil {
-		for _, branch := range [][]Request{ask.Txn.Success, ask.Txn.Failure} {
+	if request.Txn != nil {
+		for _, branch := range [][]Request{request.Txn.Success, request.Txn.Failure} {
 			for i := range branch {
-				eachPut(&branch[i], tell)
+				eachPut(&branch[i], visit)
 			}
 		}
 	}
 }
 
-// wasShown says whether these changes are what others were shown of a revision.
-func (f *facts) wasShown(revision int64, changes []change) bool {
+// matchesObserved reports whether these changes match what clients observed of a revision.
+func (f *constraints) matchesObserved(revision int64, changes []change) bool {
 	made := 0
 	for _, change := range changes {
-		seen, is := f.shown[revision][change.kv.Key]
-		if !is {
+		seen, ok := f.observedAt[revision][change.kv.Key]
+		if !ok {
 			continue
 		}
 		made++
 		same := seen.CreateRevision == change.kv.CreateRevision && seen.Version == change.kv.Version
-		if change.isGone || !same || seen.Value != "" && seen.Value != change.kv.Value {
+		if change.isDeleted || !same || seen.Value != "" && seen.Value != change.kv.Value {
 			return false
 		}
 	}
-	return made == len(f.shown[revision])
+	return made == len(f.observedAt[revision])
 }
 
-// leaveRoom says whether every key can still come to the version that somebody
-// was shown of it next: as many puts are left until then as it has versions to
-// go, the answered ones and at most one for each revision without an owner.
-func (f *facts) leaveRoom(s store) bool {
-	for key, sights := range f.sights {
-		at := sort.Search(len(sights), func(i int) bool { return sights[i].at >= s.revision })
-		if at < len(sights) && !f.leadsTo(s, key, sights[at]) {
+// canReachObserved reports whether every key can still reach its next observed version. The missing versions must be
+// covered by the acknowledged puts until then, plus at most one put per unowned revision.
+func (f *constraints) canReachObserved(s store) bool {
+	for key, observations := range f.observations {
+		at := sort.Search(len(observations), func(i int) bool { return observations[i].at >= s.revision })
+		if at < len(observations) && !f.canReach(s, key, observations[at]) {
 			return false
 		}
 	}
@@ -306,57 +305,57 @@ func (f *facts) leaveRoom(s store) bool {
 			continue
 		}
 		next := versions[at]
-		held, is := s.at(key, s.revision)
+		current, ok := s.at(key, s.revision)
 		if next.CreateRevision > s.revision {
-			// It is made anew until then; what is there goes before.
+			// The key is deleted and re-created before then.
 			continue
 		}
-		if !is || held.CreateRevision != next.CreateRevision {
+		if !ok || current.CreateRevision != next.CreateRevision {
 			return false
 		}
-		open := next.Version - held.Version
+		needed := next.Version - current.Version
 		certain := between(f.puts[key], s.revision, next.ModRevision)
-		if open < certain || open > certain+between(f.free, s.revision, next.ModRevision) {
+		if needed < certain || needed > certain+between(f.free, s.revision, next.ModRevision) {
 			return false
 		}
 	}
 	return true
 }
 
-// leadsTo says whether a key can come to what it was seen to hold.
-func (f *facts) leadsTo(s store, key string, next sight) bool {
-	held, is := s.at(key, s.revision)
+// canReach reports whether a key can reach its next observed state.
+func (f *constraints) canReach(s store, key string, next observation) bool {
+	current, ok := s.at(key, s.revision)
 	switch {
-	case !next.isGone && next.kv.ModRevision <= s.revision:
-		return is && held.ModRevision == next.kv.ModRevision && held.Version == next.kv.Version && held.CreateRevision == next.kv.CreateRevision
-	case next.isGone:
-		return !is || f.mayGo(key, s.revision, next.at)
+	case !next.isDeleted && next.kv.ModRevision <= s.revision:
+		return ok && current.ModRevision == next.kv.ModRevision && current.Version == next.kv.Version && current.CreateRevision == next.kv.CreateRevision
+	case next.isDeleted:
+		return !ok || f.mayBeDeleted(key, s.revision, next.at)
 	case next.kv.CreateRevision > s.revision:
-		return !is || f.mayGo(key, s.revision, next.kv.CreateRevision)
+		return !ok || f.mayBeDeleted(key, s.revision, next.kv.CreateRevision)
 	}
-	return is && held.CreateRevision == next.kv.CreateRevision
+	return ok && current.CreateRevision == next.kv.CreateRevision
 }
 
-// mayGo says whether a key can have been deleted after one revision and up to another.
-func (f *facts) mayGo(key string, after, upto int64) bool {
-	if between(f.free, after, upto) > 0 {
+// mayBeDeleted reports whether a key can have been deleted at a revision in (after, through].
+func (f *constraints) mayBeDeleted(key string, after, through int64) bool {
+	if between(f.free, after, through) > 0 {
 		return true
 	}
 	first := sort.Search(len(f.deletes), func(i int) bool { return f.deletes[i].revision > after })
 	for _, deletion := range f.deletes[first:] {
-		if deletion.revision > upto {
+		if deletion.revision > through {
 			return false
 		}
-		if isIn(key, deletion.key, deletion.end) {
+		if inRange(key, deletion.key, deletion.end) {
 			return true
 		}
 	}
 	return false
 }
 
-// between counts the revisions after one and up to another.
-func between(revisions []int64, after, upto int64) int64 {
+// between counts the revisions in (after, through].
+func between(revisions []int64, after, through int64) int64 {
 	first := sort.Search(len(revisions), func(i int) bool { return revisions[i] > after })
-	end := sort.Search(len(revisions), func(i int) bool { return revisions[i] > upto })
+	end := sort.Search(len(revisions), func(i int) bool { return revisions[i] > through })
 	return int64(end - first)
 }

@@ -1,8 +1,6 @@
-// Package opinion is a second opinion on histories that the simulator writes:
-// Porcupine searches for an order of all operations that etcd's rules allow.
-// The rules are written here once more, in another language and by nobody who
-// looked at the simulator's; only the format of a history is shared
-// (docs/internals/history-format.md).
+// Package opinion independently checks the histories that the simulator writes. Porcupine searches for an order of all
+// operations that etcd's semantics allow. The model is a second implementation, written in another language and without
+// reference to the simulator's. Only the history format is shared (docs/internals/history-format.md).
 package opinion
 
 import (
@@ -15,8 +13,8 @@ import (
 	"strings"
 )
 
-// Head is a history's first line.
-type Head struct {
+// Header is the first line of a history.
+type Header struct {
 	Format     string `json:"format"`
 	Version    int    `json:"version"`
 	Kind       string `json:"kind"`
@@ -25,26 +23,26 @@ type Head struct {
 	Mutant     string `json:"mutant"`
 	Members    int    `json:"members"`
 	Operations int    `json:"operations"`
-	// Revisions of compactions that nobody asked for; nil if they are not known.
+	// Revisions of automatic compactions; nil if they are unknown.
 	Compacted []int64 `json:"compacted"`
 }
 
-// History is what clients asked and were told.
+// History is the requests of all clients and their outcomes.
 type History struct {
-	Head       Head
+	Header     Header
 	Operations []Operation
 }
 
-// Operation is one of them. Invoked and Completed count all events of the run.
+// Operation is one request and its outcome. Invoked and Completed are positions in the order of all events of the run.
 type Operation struct {
 	Client    int     `json:"client"`
 	Invoked   int64   `json:"invoked"`
 	Completed int64   `json:"completed"`
-	Ask       Request `json:"ask"`
+	Request   Request `json:"ask"`
 	Outcome   Outcome `json:"outcome"`
 }
 
-// Request is one of these.
+// Request has at most one field set.
 type Request struct {
 	Put     *Put     `json:"put"`
 	Range   *Range   `json:"range"`
@@ -99,8 +97,8 @@ type Txn struct {
 	Failure []Request `json:"failure"`
 }
 
-// Compare has one of its last five. Target is there if it is not that one's,
-// Result is not if nobody knows it.
+// Compare has at most one of its last five fields, the operand. Target is set if it differs from the operand's. Result
+// is empty for an unknown operator.
 type Compare struct {
 	Key            string  `json:"key"`
 	RangeEnd       string  `json:"range_end"`
@@ -122,9 +120,9 @@ type Compact struct {
 	Physical bool  `json:"physical"`
 }
 
-// Outcome is one of these.
+// Outcome has exactly one field set.
 type Outcome struct {
-	Answered *Response `json:"answered"`
+	Response *Response `json:"answered"`
 	Rejected *Rejected `json:"rejected"`
 	Refused  *string   `json:"refused"`
 	Unknown  *string   `json:"unknown"`
@@ -135,7 +133,7 @@ type Rejected struct {
 	Text string `json:"text"`
 }
 
-// Response is an answer to any request, also to one within a transaction.
+// Response is the response to any request, including one within a transaction.
 type Response struct {
 	Revision  int64            `json:"revision"`
 	PrevKV    *KV              `json:"prev_kv"`
@@ -148,7 +146,7 @@ type Response struct {
 	Responses []NestedResponse `json:"responses"`
 }
 
-// NestedResponse is one of these.
+// NestedResponse has one field set.
 type NestedResponse struct {
 	Put    *Response `json:"put"`
 	Range  *Response `json:"range"`
@@ -174,11 +172,11 @@ type KV struct {
 	Lease          int64  `json:"lease"`
 }
 
-// The longest line: a range of all keys, or a transaction of such.
+// lineBytesMax fits the longest line: a range over all keys, or a transaction of such ranges.
 const lineBytesMax = 16 << 20
 
-// Read reads a history, packed by gzip if its name says so. What it does not
-// know is an error, so that nothing is passed over.
+// Read reads a history, which is gzip-compressed if the path ends in .gz. An unknown format or version is an error, as
+// is a wrong number of operations, so that nothing is skipped silently.
 func Read(path string) (*History, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -196,9 +194,9 @@ func Read(path string) (*History, error) {
 	history := &History{}
 	for number := 1; lines.Scan(); number++ {
 		if number == 1 {
-			err = json.Unmarshal(lines.Bytes(), &history.Head)
-			if err == nil && (history.Head.Format != "detcd-history" || history.Head.Version != 1) {
-				err = fmt.Errorf("format %q, version %d", history.Head.Format, history.Head.Version)
+			err = json.Unmarshal(lines.Bytes(), &history.Header)
+			if err == nil && (history.Header.Format != "detcd-history" || history.Header.Version != 1) {
+				err = fmt.Errorf("format %q, version %d", history.Header.Format, history.Header.Version)
 			}
 		} else {
 			var operation Operation
@@ -212,8 +210,8 @@ func Read(path string) (*History, error) {
 	if err := lines.Err(); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
-	if len(history.Operations) != history.Head.Operations {
-		return nil, fmt.Errorf("%s: %d operations of %d", path, len(history.Operations), history.Head.Operations)
+	if len(history.Operations) != history.Header.Operations {
+		return nil, fmt.Errorf("%s: %d operations of %d", path, len(history.Operations), history.Header.Operations)
 	}
 	return history, nil
 }

@@ -10,57 +10,58 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// Verdict is what the second opinion comes to.
+// Verdict is the result of checking a history.
 type Verdict int
 
 const (
-	// Accepted: there is an order.
+	// Accepted means that a valid order exists.
 	Accepted Verdict = iota
-	// Contradicted: there is none.
+	// Contradicted means that no valid order exists.
 	Contradicted
-	// Unknown: time was up. It is no pass.
+	// Unknown means that the search timed out. It does not count as a pass.
 	Unknown
 )
 
 func (v Verdict) String() string {
-	return [...]string{"accepted", "contradicted", "unknown: time was up"}[v]
+	return [...]string{"accepted", "contradicted", "unknown: timed out"}[v]
 }
 
-// Judge searches for an order of all operations. It gives up after so long a search for any order, which shorter ones go before.
-func Judge(history *History, patience time.Duration) Verdict {
-	trial := prepare(history)
-	if trial.isContradicted {
+// Judge searches for a valid order of all operations. timeout limits the final exhaustive search; shorter searches run
+// before it.
+func Judge(history *History, timeout time.Duration) Verdict {
+	c := prepare(history)
+	if c.isContradicted {
 		return Contradicted
 	}
-	// An order that is found is an order, however it was searched for. So after a short look at everything, lost writes are expected to have
-	// happened soon, if at all; and of orders that differ in nothing but which of them came when, one is tried. Only if nothing is found
-	// that way, everything has to be tried.
-	equal := func(one, other state) bool { return one.sum == other.sum }
-	alike := func(one, other state) bool { return one.look == other.look }
-	hopes := []int64{20, 200, 2000}
-	for _, part := range []time.Duration{32, 8} {
-		if verdict := trial.everything(history, equal, patience/part); verdict != Unknown {
+	// Any order found is valid, however the search was restricted. So after a short exhaustive search, try two
+	// heuristics: assume that lost writes took effect soon or never, and try only one of the orders that differ only in
+	// the sequence of those writes. The full exhaustive search runs only if they find nothing.
+	equal := func(one, other state) bool { return one.historyHash == other.historyHash }
+	sameContent := func(one, other state) bool { return one.contentHash == other.contentHash }
+	windows := []int64{20, 200, 2000}
+	for _, divisor := range []time.Duration{32, 8} {
+		if verdict := c.searchAll(history, equal, timeout/divisor); verdict != Unknown {
 			return verdict
 		}
-		for i := 0; i < len(hopes); {
-			trial.expect(history, hopes[i])
-			switch trial.search(alike, patience/part) {
+		for i := 0; i < len(windows); {
+			c.boundLostWrites(history, windows[i])
+			switch c.search(sameContent, timeout/divisor) {
 			case porcupine.Ok:
 				return Accepted
-			case porcupine.Illegal: // this hope is in vain, however long it is searched
-				hopes = slices.Delete(hopes, i, i+1)
+			case porcupine.Illegal: // this window has no valid order, so do not retry it
+				windows = slices.Delete(windows, i, i+1)
 			default:
 				i++
 			}
 		}
 	}
-	return trial.everything(history, equal, patience)
+	return c.searchAll(history, equal, timeout)
 }
 
-// everything tries all orders that can be.
-func (t *trial) everything(history *History, equal func(one, other state) bool, patience time.Duration) Verdict {
-	t.expect(history, never)
-	switch t.search(equal, patience) {
+// searchAll tries all possible orders.
+func (t *checker) searchAll(history *History, equal func(one, other state) bool, timeout time.Duration) Verdict {
+	t.boundLostWrites(history, never)
+	switch t.search(equal, timeout) {
 	case porcupine.Ok:
 		return Accepted
 	case porcupine.Illegal:
@@ -69,86 +70,84 @@ func (t *trial) everything(history *History, equal func(one, other state) bool, 
 	return Unknown
 }
 
-// expect makes lost writes happen within so many events of their ends, or never.
-func (t *trial) expect(history *History, soon int64) {
-	// What was told until when.
-	type told struct{ completed, revision int64 }
-	var floors []told
+// boundLostWrites requires each lost write to take effect within window events of its completion, or not at all.
+func (t *checker) boundLostWrites(history *History, window int64) {
+	// The highest revision reported by each completion time.
+	type completion struct{ completed, revision int64 }
+	var completions []completion
 	newest := int64(1)
 	for i := range history.Operations {
-		if answer := history.Operations[i].Outcome.Answered; answer != nil {
-			newest = max(newest, answer.Revision)
-			floors = append(floors, told{history.Operations[i].Completed, newest})
+		if response := history.Operations[i].Outcome.Response; response != nil {
+			newest = max(newest, response.Revision)
+			completions = append(completions, completion{history.Operations[i].Completed, newest})
 		}
 	}
 	for i := range t.operations {
 		event := t.operations[i].Input.(*event)
-		event.upto = t.last
-		if event.lease != 0 || soon == never {
+		event.maxRevision = t.last
+		if event.lease != 0 || window == never {
 			continue
 		}
-		if home, is := t.facts.homes[event.Operation]; is {
-			event.upto = home
+		if pinnedRevision, ok := t.constraints.pinned[event.Operation]; ok {
+			event.maxRevision = pinnedRevision
 			continue
 		}
-		until := event.Completed + soon
-		at := sort.Search(len(floors), func(i int) bool { return floors[i].completed > until })
-		if at < len(floors) {
-			event.upto = floors[at].revision
+		until := event.Completed + window
+		at := sort.Search(len(completions), func(i int) bool { return completions[i].completed > until })
+		if at < len(completions) {
+			event.maxRevision = completions[at].revision
 		}
 	}
 }
 
-// search searches for an order, where states that are equal need be tried once.
-func (t *trial) search(equal func(one, other state) bool, patience time.Duration) porcupine.CheckResult {
-	known := attempts{} // of this search alone: one that ran out of time may still be at its last step
+// search looks for a valid order, visiting equal states only once.
+func (t *checker) search(equal func(one, other state) bool, timeout time.Duration) porcupine.CheckResult {
+	cache := stepCache{} // not shared: a search that timed out may still be running its last step
 	model := porcupine.Model{
 		Init: func() any { return state{store: empty()} },
-		Step: func(before, input, _ any) (bool, any) { return t.step(before.(state), input.(*event), known) },
+		Step: func(before, input, _ any) (bool, any) { return t.step(before.(state), input.(*event), cache) },
 		Equal: func(one, other any) bool {
 			a, b := one.(state), other.(state)
-			return a.revision == b.revision && a.compacted == b.compacted && a.told == b.told && equal(a, b)
+			return a.revision == b.revision && a.compacted == b.compacted && a.readsDone == b.readsDone && equal(a, b)
 		},
 		DescribeOperation: func(input, _ any) string { return input.(*event).String() },
 	}
-	return porcupine.CheckOperationsTimeout(model, t.operations, patience)
+	return porcupine.CheckOperationsTimeout(model, t.operations, timeout)
 }
 
-// Revisions are global, so the history cannot be cut into keys. Instead they
-// steer the search, by facts that hold in every order:
+// checker holds the state for checking one history. A lost write is a write whose outcome is unknown.
 //
-//   - An answer that told of revision r, and did not write it, stands in the
-//     order after the write of r and before the write of r+1. So r+1 is not
-//     written before all such answers of r had their turn. Among themselves
-//     they may come as they were asked: none of them changes anything.
-//   - An answer that may be of the past, of revision r, is right or wrong once r
-//     is written, whatever comes after. It needs no turn of its own, only that r
-//     can have been written when it was told (isTooEarly).
-//   - A write whose answer was lost can only have a revision that no answered
-//     write has, and must have written there what others were shown of it.
-//   - Whatever anybody was shown of a key tells how many versions it had, and
-//     since when: a lost write that leaves no room for them is none (facts).
-//   - What was written after the last revision that anybody was told of was
-//     never seen. It need not be told apart from what never happened.
+// Revisions are global, so the history cannot be partitioned by key. Instead, revisions prune the search through
+// invariants that hold in every valid order:
 //
-// Nothing that the rules allow is excluded by them; what is left to search is
-// which lost write has which of the few revisions without an owner.
-type trial struct {
+//   - A read that reports revision r comes after the write of r and before the write of r+1. So r+1 is not written
+//     until all reads of r are placed. Those reads change nothing, so they can be placed in invocation order.
+//   - A serializable read at revision r can be checked as soon as r is written, regardless of later operations. It
+//     needs no position in the order; r only must have been writable by the time the read completed (isTooEarly).
+//   - A lost write can only have a revision that no acknowledged write has, and must match what other clients observed
+//     at that revision.
+//   - Each observation of a key gives its version and create revision. A lost write that makes them unreachable is
+//     ruled out (constraints).
+//   - Writes after the last reported revision were never observed, so they are equivalent to writes that never
+//     happened.
+//
+// These invariants exclude no order that the model allows. The search only has to assign lost writes to the few
+// revisions that no acknowledged write owns.
+type checker struct {
 	operations []porcupine.Operation
 	isCluster  bool
-	// Answers without a write, by the revision that they tell of.
-	tellers map[int64][]*event
-	// Answers that may be of the past, by the revision that they tell of.
-	belated map[int64][]*Operation
-	// What is wrong in any order.
+	// Operations that wrote nothing, by the revision of their response.
+	readers map[int64][]*event
+	// Serializable reads, by the revision of their response.
+	serializableReads map[int64][]*Operation
+	// Set if the history is invalid in every order.
 	isContradicted bool
-	facts          *facts
-	// The last revision that anybody was told of.
+	constraints    *constraints
+	// The highest revision in any response.
 	last int64
-	// Compactions whose answer was lost, and those that nobody asked for: at a
-	// time that nobody knows.
+	// Compactions with an unknown outcome, and automatic compactions. Their times are unknown.
 	lostCompactions []lostCompaction
-	// Whether there may have been compactions that nobody tells of.
+	// Whether there may have been compactions that the history does not list.
 	isCompactedUnknown bool
 }
 
@@ -156,59 +155,59 @@ type lostCompaction struct {
 	invoked, revision int64
 }
 
-// event is one thing that has a place in the order.
+// event is an operation or a lease expiry that needs a position in the order.
 type event struct {
 	*Operation
 	// The last revision that a lost write is expected to have, if any.
-	upto int64
-	// Its turn among the tellers of its revision.
-	turn int
-	// A lease whose end this is, instead of an operation.
+	maxRevision int64
+	// Its position among the readers of its revision.
+	readOrder int
+	// If not zero, the event is the expiry of this lease instead of an operation.
 	lease int64
 }
 
 func (e *event) String() string {
 	if e.lease != 0 {
-		return fmt.Sprintf("end of lease %d", e.lease)
+		return fmt.Sprintf("expiry of lease %d", e.lease)
 	}
 	return fmt.Sprintf("client %d, operation %d", e.Client, e.Invoked)
 }
 
 type state struct {
 	store
-	// Tellers of this revision that had their turn.
-	told int
+	// The number of readers of this revision that are already placed.
+	readsDone int
 }
 
 const never = math.MaxInt64 - 1
 
-func prepare(history *History) *trial {
-	t := &trial{isCluster: history.Head.Kind == "cluster" || history.Head.Kind == "services", tellers: map[int64][]*event{}, belated: map[int64][]*Operation{}, last: 1}
-	t.facts = gather(history)
-	t.isCompactedUnknown = history.Head.Compacted == nil
-	for _, revision := range history.Head.Compacted {
+func prepare(history *History) *checker {
+	t := &checker{isCluster: history.Header.Kind == "cluster" || history.Header.Kind == "services", readers: map[int64][]*event{}, serializableReads: map[int64][]*Operation{}, last: 1}
+	t.constraints = collectConstraints(history)
+	t.isCompactedUnknown = history.Header.Compacted == nil
+	for _, revision := range history.Header.Compacted {
 		t.lostCompactions = append(t.lostCompactions, lostCompaction{0, revision})
 	}
 	leases := map[int64]int64{}
 	for i := range history.Operations {
 		operation := &history.Operations[i]
-		t.note(operation)
+		t.addOperation(operation)
 		outcome := &operation.Outcome
-		happens := outcome.Answered != nil || outcome.Unknown != nil
-		if put := operation.Ask.Put; put != nil && put.Lease != 0 && happens {
-			if first, is := leases[put.Lease]; !is || operation.Invoked < first {
+		mayHaveApplied := outcome.Response != nil || outcome.Unknown != nil
+		if put := operation.Request.Put; put != nil && put.Lease != 0 && mayHaveApplied {
+			if first, ok := leases[put.Lease]; !ok || operation.Invoked < first {
 				leases[put.Lease] = operation.Invoked
 			}
 		}
 	}
-	for _, tellers := range t.tellers {
-		sort.Slice(tellers, func(i, j int) bool { return tellers[i].Invoked < tellers[j].Invoked })
-		for turn, event := range tellers {
-			event.turn = turn
+	for _, readers := range t.readers {
+		sort.Slice(readers, func(i, j int) bool { return readers[i].Invoked < readers[j].Invoked })
+		for readOrder, event := range readers {
+			event.readOrder = readOrder
 		}
 	}
 	lifetimes := leaseLifetimes(history)
-	t.isContradicted = t.isTooEarly(history) || !t.agrees(empty()) || usesLeaseOutsideLifetime(history, lifetimes)
+	t.isContradicted = t.isTooEarly(history) || !t.matchesSerializableReads(empty()) || usesLeaseOutsideLifetime(history, lifetimes)
 	// A lease may expire, or be revoked without a response, unless a revoke found it still alive.
 	for lease, invoked := range leases {
 		if len(lifetimes[lease].revoked) == 0 {
@@ -218,102 +217,102 @@ func prepare(history *History) *trial {
 	return t
 }
 
-func (t *trial) add(event *event, call, end int64) {
+func (t *checker) add(event *event, call, end int64) {
 	t.operations = append(t.operations, porcupine.Operation{Input: event, Call: call, Return: end})
 }
 
-// note takes an operation in, if it can have a place in the order.
-func (t *trial) note(operation *Operation) {
-	ask, outcome := &operation.Ask, &operation.Outcome
+// addOperation adds an operation to the search if it can have a position in the order.
+func (t *checker) addOperation(operation *Operation) {
+	request, outcome := &operation.Request, &operation.Outcome
 	switch {
-	case ask.Hash != nil || outcome.Refused != nil:
-		// Hashes are for others to judge; who was turned away did nothing.
-	case ask.Grant != nil || ask.Revoke != nil:
+	case request.Hash != nil || outcome.Refused != nil:
+		// Hashes are checked elsewhere, and a refused request has no effect.
+	case request.Grant != nil || request.Revoke != nil:
 		// Without a response, a grant changes no key and a revoke is the same as an expiry.
-		if outcome.Answered != nil {
-			t.last = max(t.last, outcome.Answered.Revision)
+		if outcome.Response != nil {
+			t.last = max(t.last, outcome.Response.Revision)
 			t.add(&event{Operation: operation}, operation.Invoked, operation.Completed)
 		}
 	case outcome.Rejected != nil:
-		isOfLease := outcome.Rejected.Text == leaseNotFound && ask.Put != nil && ask.Put.Lease != 0 && !isUnlawful(ask)
-		if !isOfLease {
+		isLeaseError := outcome.Rejected.Text == leaseNotFound && request.Put != nil && request.Put.Lease != 0 && !isInvalid(request)
+		if !isLeaseError {
 			t.add(&event{Operation: operation}, operation.Invoked, operation.Completed)
 		}
 	case outcome.Unknown != nil:
-		if ask.Compact != nil {
-			t.lostCompactions = append(t.lostCompactions, lostCompaction{operation.Invoked, ask.Compact.Revision})
-		} else if mayWrite(ask) {
+		if request.Compact != nil {
+			t.lostCompactions = append(t.lostCompactions, lostCompaction{operation.Invoked, request.Compact.Revision})
+		} else if mayWrite(request) {
 			t.add(&event{Operation: operation}, operation.Invoked, never)
 		}
-	case outcome.Answered != nil:
-		answer := outcome.Answered
-		t.last = max(t.last, answer.Revision)
-		t.last = max(t.last, lastShown(ask, answer))
-		if isSerializable(ask) {
-			t.belated[answer.Revision] = append(t.belated[answer.Revision], operation)
+	case outcome.Response != nil:
+		response := outcome.Response
+		t.last = max(t.last, response.Revision)
+		t.last = max(t.last, lastModRevision(request, response))
+		if isSerializable(request) {
+			t.serializableReads[response.Revision] = append(t.serializableReads[response.Revision], operation)
 			return
 		}
 		event := &event{Operation: operation}
-		if ask.Compact == nil && !hasWritten(ask, answer) {
-			t.tellers[answer.Revision] = append(t.tellers[answer.Revision], event)
+		if request.Compact == nil && !hasWritten(request, response) {
+			t.readers[response.Revision] = append(t.readers[response.Revision], event)
 		}
 		t.add(event, operation.Invoked, operation.Completed)
 	}
 }
 
-// step is one event in its turn: whether the rules allow it, and what follows.
-func (t *trial) step(before state, event *event, known attempts) (bool, any) {
+// step applies one event. It returns whether the model allows the event, and the next state.
+func (t *checker) step(before state, event *event, cache stepCache) (bool, any) {
 	switch {
 	case event.lease != 0 || event.Outcome.Unknown != nil:
-		return t.lost(before, event, known)
+		return t.lost(before, event, cache)
 	case event.Outcome.Rejected != nil:
 		return t.isRejected(before, event), before
-	case event.Ask.Grant != nil:
-		return event.Outcome.Answered.Revision == before.revision, before
-	case event.Ask.Revoke != nil:
+	case event.Request.Grant != nil:
+		return event.Outcome.Response.Revision == before.revision, before
+	case event.Request.Revoke != nil:
 		return t.revoke(before, event)
-	case event.Ask.Compact != nil:
-		if event.Outcome.Answered.Revision < before.revision || len(before.view().rejections(&event.Ask)) > 0 {
+	case event.Request.Compact != nil:
+		if event.Outcome.Response.Revision < before.revision || len(before.view().rejections(&event.Request)) > 0 {
 			return false, before
 		}
-		before.compacted = event.Ask.Compact.Revision
+		before.compacted = event.Request.Compact.Revision
 		return true, before
-	case hasWritten(&event.Ask, event.Outcome.Answered):
+	case hasWritten(&event.Request, event.Outcome.Response):
 		return t.write(before, event)
 	}
 	return t.read(before, event)
 }
 
-// attempts are what came of lost writes on stores where they were tried: a search comes to the same store on many ways.
-type attempts map[attempt]*store
+// stepCache memoizes the result of a lost write on a store, because a search reaches the same store by many paths.
+type stepCache map[stepKey]*store
 
-type attempt struct {
-	sum       [16]byte
-	compacted int64
-	event     *event
+type stepKey struct {
+	historyHash [16]byte
+	compacted   int64
+	event       *event
 }
 
-const attemptsMax = 1 << 18
+const stepCacheMax = 1 << 18
 
-// lost is a write that nobody was told of.
-func (t *trial) lost(before state, event *event, known attempts) (bool, any) {
-	if before.revision >= event.upto {
+// lost applies a write with an unknown outcome, or a lease expiry.
+func (t *checker) lost(before state, event *event, cache stepCache) (bool, any) {
+	if before.revision >= event.maxRevision {
 		return true, before
 	}
-	if t.facts.owned[before.revision+1] || before.told < len(t.tellers[before.revision]) {
+	if t.constraints.owned[before.revision+1] || before.readsDone < len(t.readers[before.revision]) {
 		return false, before
 	}
-	if home, is := t.facts.homes[event.Operation]; is && home != before.revision+1 {
+	if pinnedRevision, ok := t.constraints.pinned[event.Operation]; ok && pinnedRevision != before.revision+1 {
 		return false, before
 	}
-	this := attempt{before.sum, before.compacted, event}
-	after, is := known[this]
-	if !is {
+	this := stepKey{before.historyHash, before.compacted, event}
+	after, ok := cache[this]
+	if !ok {
 		after = t.after(before.store, event)
-		if len(known) >= attemptsMax {
-			clear(known)
+		if len(cache) >= stepCacheMax {
+			clear(cache)
 		}
-		known[this] = after
+		cache[this] = after
 	}
 	if after == nil {
 		return false, before
@@ -321,90 +320,89 @@ func (t *trial) lost(before state, event *event, known attempts) (bool, any) {
 	return true, state{store: *after}
 }
 
-// after is the store after a lost write that comes next, or nil if it cannot have come there.
-func (t *trial) after(before store, event *event) *store {
+// after returns the store after a lost write, or nil if the write cannot have come next.
+func (t *checker) after(before store, event *event) *store {
 	v := before.view()
 	if event.lease != 0 {
-		v.endLease(event.lease)
-	} else if len(v.rejections(&event.Ask)) == 0 {
-		apply(v, &event.Ask)
+		v.expireLease(event.lease)
+	} else if len(v.rejections(&event.Request)) == 0 {
+		apply(v, &event.Request)
 	}
 	changes := v.changes()
-	if len(changes) == 0 || !t.facts.wasShown(before.revision+1, changes) {
+	if len(changes) == 0 || !t.constraints.matchesObserved(before.revision+1, changes) {
 		return nil
 	}
 	after := before.with(changes)
-	if !t.facts.leaveRoom(after) || !t.agrees(after) {
+	if !t.constraints.canReachObserved(after) || !t.matchesSerializableReads(after) {
 		return nil
 	}
 	return &after
 }
 
-func (t *trial) write(before state, event *event) (bool, any) {
-	answer := event.Outcome.Answered
-	if answer.Revision != before.revision+1 || before.told < len(t.tellers[before.revision]) {
+func (t *checker) write(before state, event *event) (bool, any) {
+	response := event.Outcome.Response
+	if response.Revision != before.revision+1 || before.readsDone < len(t.readers[before.revision]) {
 		return false, before
 	}
 	v := before.view()
-	if len(v.rejections(&event.Ask)) > 0 || !same(&event.Ask, apply(v, &event.Ask), answer) {
+	if len(v.rejections(&event.Request)) > 0 || !same(&event.Request, apply(v, &event.Request), response) {
 		return false, before
 	}
 	after := before.with(v.changes())
-	return t.agrees(after), state{store: after}
+	return t.matchesSerializableReads(after), state{store: after}
 }
 
-// agrees says whether answers that may be of the past are right about a
-// revision, now that it is written.
-func (t *trial) agrees(s store) bool {
-	for _, operation := range t.belated[s.revision] {
-		if !same(&operation.Ask, apply(s.view(), &operation.Ask), operation.Outcome.Answered) {
+// matchesSerializableReads checks the serializable reads at the revision that was just written.
+func (t *checker) matchesSerializableReads(s store) bool {
+	for _, operation := range t.serializableReads[s.revision] {
+		if !same(&operation.Request, apply(s.view(), &operation.Request), operation.Outcome.Response) {
 			return false
 		}
 	}
 	return true
 }
 
-// isTooEarly says whether somebody was told of a revision when it, or one
-// before it, had not been asked for.
-func (t *trial) isTooEarly(history *History) bool {
-	asked := map[int64]int64{}
+// isTooEarly reports whether a serializable read returned a revision before the write of that revision, or of an
+// earlier one, was invoked.
+func (t *checker) isTooEarly(history *History) bool {
+	invoked := map[int64]int64{}
 	for i := range history.Operations {
 		operation := &history.Operations[i]
-		if answer := operation.Outcome.Answered; answer != nil && hasWritten(&operation.Ask, answer) {
-			asked[answer.Revision] = operation.Invoked
+		if response := operation.Outcome.Response; response != nil && hasWritten(&operation.Request, response) {
+			invoked[response.Revision] = operation.Invoked
 		}
 	}
 	newest := int64(0)
 	for revision := int64(1); revision <= t.last; revision++ {
-		newest = max(newest, asked[revision])
-		for _, operation := range t.belated[revision] {
+		newest = max(newest, invoked[revision])
+		for _, operation := range t.serializableReads[revision] {
 			if operation.Completed < newest {
 				return true
 			}
 		}
 	}
-	return len(t.belated[0]) > 0
+	return len(t.serializableReads[0]) > 0
 }
 
-func (t *trial) read(before state, event *event) (bool, any) {
-	answer, v := event.Outcome.Answered, before.view()
-	if answer.Revision != before.revision || before.told != event.turn || len(v.rejections(&event.Ask)) > 0 {
+func (t *checker) read(before state, event *event) (bool, any) {
+	response, v := event.Outcome.Response, before.view()
+	if response.Revision != before.revision || before.readsDone != event.readOrder || len(v.rejections(&event.Request)) > 0 {
 		return false, before
 	}
-	if !same(&event.Ask, apply(v, &event.Ask), answer) || len(v.order) > 0 {
+	if !same(&event.Request, apply(v, &event.Request), response) || len(v.order) > 0 {
 		return false, before
 	}
-	before.told++
+	before.readsDone++
 	return true, before
 }
 
-func (t *trial) isRejected(before state, event *event) bool {
+func (t *checker) isRejected(before state, event *event) bool {
 	text := event.Outcome.Rejected.Text
-	if before.view().rejections(&event.Ask)[text] {
+	if before.view().rejections(&event.Request)[text] {
 		return true
 	}
-	// Who does not ask the leader may be told that the present is the future.
-	if text == future && t.isCluster && isSerializable(&event.Ask) {
+	// A serializable read on a lagging member may reject an existing revision as a future one.
+	if text == future && t.isCluster && isSerializable(&event.Request) {
 		return true
 	}
 	if text != compacted {
@@ -413,42 +411,42 @@ func (t *trial) isRejected(before state, event *event) bool {
 	if t.isCompactedUnknown {
 		return true
 	}
-	asked := revisions(&event.Ask)
-	for _, revision := range asked {
+	requested := revisions(&event.Request)
+	for _, revision := range requested {
 		for _, lost := range t.lostCompactions {
 			if revision < lost.revision && lost.invoked < event.Completed {
 				return true
 			}
 		}
-		// A stream of the newest state may be overtaken by a compaction.
-		if event.Ask.Stream != nil && revision == 0 && before.compacted >= 0 {
+		// A compaction may overtake a stream that reads the latest revision.
+		if event.Request.Stream != nil && revision == 0 && before.compacted >= 0 {
 			return true
 		}
 	}
 	return false
 }
 
-// endLease deletes the keys of a lease.
-func (v *view) endLease(lease int64) {
+// expireLease deletes the keys of a lease.
+func (v *view) expireLease(lease int64) {
 	for _, kv := range v.within("\x00", "\x00") {
 		if kv.Lease == lease {
-			v.change(change{kv: KV{Key: kv.Key, ModRevision: v.revision + 1}, isGone: true})
+			v.change(change{kv: KV{Key: kv.Key, ModRevision: v.revision + 1}, isDeleted: true})
 		}
 	}
 }
 
-func apply(v *view, ask *Request) *Response {
+func apply(v *view, request *Request) *Response {
 	switch {
-	case ask.Put != nil:
-		return v.put(ask.Put)
-	case ask.Range != nil:
-		return v.find(ask.Range)
-	case ask.Stream != nil:
-		return v.find(ask.Stream)
-	case ask.Delete != nil:
-		return v.remove(ask.Delete)
+	case request.Put != nil:
+		return v.put(request.Put)
+	case request.Range != nil:
+		return v.find(request.Range)
+	case request.Stream != nil:
+		return v.find(request.Stream)
+	case request.Delete != nil:
+		return v.remove(request.Delete)
 	}
-	response := v.run(v.choose(ask.Txn))
+	response := v.run(v.choose(request.Txn))
 	response.Revision = v.now()
 	return response
 }

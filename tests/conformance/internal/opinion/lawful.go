@@ -5,8 +5,7 @@ import (
 	"strings"
 )
 
-// What a request is turned away with that no store carries out, whatever is in
-// it.
+// Errors for requests that are invalid regardless of the state of the store.
 const (
 	noKey         = "etcdserver: key is not provided"
 	valueGiven    = "etcdserver: value is provided"
@@ -19,23 +18,23 @@ const (
 	tooLarge      = "etcdserver: request is too large"
 )
 
-// Bytes of a request, by default. One with a value of this length has more.
+// requestBytesMax is the default request size limit. A request with a value of this length exceeds it.
 const requestBytesMax = 1_572_864
 
-// The most operations on one way through a transaction, by default.
+// opsMax is the default limit on operations along one path through a transaction.
 const opsMax = 128
 
-// isUnlawful says whether no store would carry out a request.
-func isUnlawful(request *Request) bool {
+// isInvalid reports whether a request is invalid in every state.
+func isInvalid(request *Request) bool {
 	reasons := map[string]bool{}
-	unlawful(request, reasons)
+	validate(request, reasons)
 	return len(reasons) > 0
 }
 
-// unlawful adds all reasons for which no store would carry out a request.
-func unlawful(request *Request, reasons map[string]bool) {
-	add := func(reason string, is bool) {
-		if is {
+// validate adds every state-independent error of a request to reasons.
+func validate(request *Request, reasons map[string]bool) {
+	add := func(reason string, ok bool) {
+		if ok {
 			reasons[reason] = true
 		}
 	}
@@ -48,22 +47,22 @@ func unlawful(request *Request, reasons map[string]bool) {
 	case request.Delete != nil:
 		add(noKey, request.Delete.Key == "")
 	case request.Range != nil:
-		unlawfulRange(request.Range, add)
+		validateRange(request.Range, add)
 	case request.Stream != nil:
-		asked := request.Stream
-		unlawfulRange(asked, add)
-		isByKey := asked.SortOrder == 0 || asked.SortOrder == 1 && asked.SortTarget == 0
-		isBounded := asked.MinModRevision != 0 || asked.MaxModRevision != 0 || asked.MinCreateRevision != 0 || asked.MaxCreateRevision != 0
+		rangeRequest := request.Stream
+		validateRange(rangeRequest, add)
+		isByKey := rangeRequest.SortOrder == 0 || rangeRequest.SortOrder == 1 && rangeRequest.SortTarget == 0
+		isBounded := rangeRequest.MinModRevision != 0 || rangeRequest.MaxModRevision != 0 || rangeRequest.MinCreateRevision != 0 || rangeRequest.MaxCreateRevision != 0
 		add(sortedStream, !isByKey)
 		add(boundedStream, isBounded)
 	case request.Txn != nil:
-		unlawfulTxn(request.Txn, opsMax, reasons)
+		validateTxn(request.Txn, opsMax, reasons)
 		add(duplicateKey, writesTwice(request.Txn.Success) || writesTwice(request.Txn.Failure))
 	}
 }
 
-// lengthOf is how many bytes a value has. Of a long one histories tell only how
-// it begins, its length and a sum.
+// lengthOf returns the length of a value in bytes. Histories abbreviate a long value to its prefix, length and
+// checksum.
 func lengthOf(value string) int {
 	parts := strings.Split(value, "~")
 	if len(parts) < 3 {
@@ -76,15 +75,15 @@ func lengthOf(value string) int {
 	return length
 }
 
-func unlawfulRange(asked *Range, add func(reason string, is bool)) {
-	add(noKey, asked.Key == "")
-	isKnown := asked.SortOrder >= 0 && asked.SortOrder <= 2 && asked.SortTarget >= 0 && asked.SortTarget <= 4
+func validateRange(rangeRequest *Range, add func(reason string, ok bool)) {
+	add(noKey, rangeRequest.Key == "")
+	isKnown := rangeRequest.SortOrder >= 0 && rangeRequest.SortOrder <= 2 && rangeRequest.SortTarget >= 0 && rangeRequest.SortTarget <= 4
 	add(unknownSort, !isKnown)
 }
 
-func unlawfulTxn(txn *Txn, most int, reasons map[string]bool) {
+func validateTxn(txn *Txn, limit int, reasons map[string]bool) {
 	longest := max(len(txn.Compare), len(txn.Success), len(txn.Failure))
-	if longest > most {
+	if longest > limit {
 		reasons[tooManyOps] = true
 	}
 	for i := range txn.Compare {
@@ -98,17 +97,16 @@ func unlawfulTxn(txn *Txn, most int, reasons map[string]bool) {
 			case *step == Request{}:
 				reasons[keyNotFound] = true
 			case step.Txn != nil:
-				unlawfulTxn(step.Txn, most-longest, reasons)
+				validateTxn(step.Txn, limit-longest, reasons)
 			default:
-				unlawful(step, reasons)
+				validate(step, reasons)
 			}
 		}
 	}
 }
 
-// writesTwice says whether one list of operations may write a key twice. A
-// delete of everything from a key on counts as none, as in etcd. Transactions
-// inside it are left out: clients of a run write keys of their own in them.
+// writesTwice reports whether a branch may write a key twice. As in etcd, a from-key delete does not count. Nested
+// transactions are skipped, because the simulator's clients write separate keys in them.
 func writesTwice(branch []Request) bool {
 	written := map[string]bool{}
 	for _, step := range branch {
@@ -121,7 +119,7 @@ func writesTwice(branch []Request) bool {
 		}
 		written[key] = true
 		for _, other := range branch {
-			if other.Delete != nil && other.Delete.RangeEnd != "\x00" && isIn(key, other.Delete.Key, other.Delete.RangeEnd) {
+			if other.Delete != nil && other.Delete.RangeEnd != "\x00" && inRange(key, other.Delete.Key, other.Delete.RangeEnd) {
 				return true
 			}
 		}

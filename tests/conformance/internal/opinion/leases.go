@@ -9,16 +9,16 @@ type lifetime struct {
 func leaseLifetimes(history *History) map[int64]lifetime {
 	lifetimes := map[int64]lifetime{}
 	for i := range history.Operations {
-		ask, answer := &history.Operations[i].Ask, history.Operations[i].Outcome.Answered
+		request, response := &history.Operations[i].Request, history.Operations[i].Outcome.Response
 		switch {
-		case answer != nil && ask.Grant != nil:
-			life := lifetimes[ask.Grant.ID]
-			life.granted = append(life.granted, answer.Revision)
-			lifetimes[ask.Grant.ID] = life
-		case answer != nil && ask.Revoke != nil:
-			life := lifetimes[ask.Revoke.ID]
-			life.revoked = append(life.revoked, answer.Revision)
-			lifetimes[ask.Revoke.ID] = life
+		case response != nil && request.Grant != nil:
+			span := lifetimes[request.Grant.ID]
+			span.granted = append(span.granted, response.Revision)
+			lifetimes[request.Grant.ID] = span
+		case response != nil && request.Revoke != nil:
+			span := lifetimes[request.Revoke.ID]
+			span.revoked = append(span.revoked, response.Revision)
+			lifetimes[request.Revoke.ID] = span
 		}
 	}
 	return lifetimes
@@ -27,18 +27,18 @@ func leaseLifetimes(history *History) map[int64]lifetime {
 // usesLeaseOutsideLifetime reports a lease that was revoked twice, or a put that
 // succeeded before the grant of its lease or after the revoke.
 func usesLeaseOutsideLifetime(history *History, lifetimes map[int64]lifetime) bool {
-	for _, life := range lifetimes {
-		if len(life.revoked) > 1 {
+	for _, span := range lifetimes {
+		if len(span.revoked) > 1 {
 			return true
 		}
 	}
 	for i := range history.Operations {
-		put, answer := history.Operations[i].Ask.Put, history.Operations[i].Outcome.Answered
-		if put == nil || answer == nil {
+		put, response := history.Operations[i].Request.Put, history.Operations[i].Outcome.Response
+		if put == nil || response == nil {
 			continue
 		}
-		life := lifetimes[put.Lease]
-		if len(life.granted) > 0 && answer.Revision <= life.granted[0] || len(life.revoked) > 0 && answer.Revision > life.revoked[0] {
+		span := lifetimes[put.Lease]
+		if len(span.granted) > 0 && response.Revision <= span.granted[0] || len(span.revoked) > 0 && response.Revision > span.revoked[0] {
 			return true
 		}
 	}
@@ -47,18 +47,18 @@ func usesLeaseOutsideLifetime(history *History, lifetimes map[int64]lifetime) bo
 
 // revoke deletes the keys of the lease in one new revision, or in none if it has
 // no keys. The header has the store's revision after that.
-func (t *trial) revoke(before state, event *event) (bool, any) {
+func (t *checker) revoke(before state, event *event) (bool, any) {
 	v := before.view()
-	v.endLease(event.Ask.Revoke.ID)
-	if v.now() != event.Outcome.Answered.Revision {
+	v.expireLease(event.Request.Revoke.ID)
+	if v.now() != event.Outcome.Response.Revision {
 		return false, before
 	}
 	if len(v.order) == 0 {
 		return true, before
 	}
-	if before.told < len(t.tellers[before.revision]) {
+	if before.readsDone < len(t.readers[before.revision]) {
 		return false, before
 	}
 	after := before.with(v.changes())
-	return t.agrees(after), state{store: after}
+	return t.matchesSerializableReads(after), state{store: after}
 }

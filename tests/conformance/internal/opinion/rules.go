@@ -7,21 +7,20 @@ import (
 	"strings"
 )
 
-// What a request is rejected with that changes nothing.
+// Errors that depend on the state of the store. A rejected request changes nothing.
 const (
 	compacted   = "etcdserver: mvcc: required revision has been compacted"
 	future      = "etcdserver: mvcc: required revision is a future revision"
 	keyNotFound = "etcdserver: key not found"
-	// Which leases there are is no matter of this model.
+	// The model does not track which leases exist.
 	leaseNotFound = "etcdserver: requested lease not found"
 )
 
-// put writes a key.
 func (v *view) put(request *Put) *Response {
-	before, was := v.get(request.Key)
+	before, exists := v.get(request.Key)
 	kv := KV{Key: request.Key, Value: request.Value, Lease: request.Lease, ModRevision: v.revision + 1, CreateRevision: v.revision + 1, Version: 1}
 	response := &Response{Revision: v.revision + 1}
-	if was {
+	if exists {
 		kv.CreateRevision, kv.Version = before.CreateRevision, before.Version+1
 		if request.IgnoreValue {
 			kv.Value = before.Value
@@ -37,20 +36,19 @@ func (v *view) put(request *Put) *Response {
 	return response
 }
 
-// remove deletes keys.
 func (v *view) remove(request *Delete) *Response {
-	gone := v.within(request.Key, request.RangeEnd)
-	for _, kv := range gone {
-		v.change(change{kv: KV{Key: kv.Key, ModRevision: v.revision + 1}, isGone: true})
+	deleted := v.within(request.Key, request.RangeEnd)
+	for _, kv := range deleted {
+		v.change(change{kv: KV{Key: kv.Key, ModRevision: v.revision + 1}, isDeleted: true})
 	}
-	response := &Response{Revision: v.now(), Deleted: int64(len(gone))}
+	response := &Response{Revision: v.now(), Deleted: int64(len(deleted))}
 	if request.PrevKV {
-		response.PrevKVs = gone
+		response.PrevKVs = deleted
 	}
 	return response
 }
 
-// find reads keys.
+// find executes a range request.
 func (v *view) find(request *Range) *Response {
 	from := v
 	if request.Revision > 0 {
@@ -76,7 +74,7 @@ func (v *view) find(request *Range) *Response {
 	if request.KeysOnly {
 		for i := range found {
 			found[i].Value = ""
-			// Such a range is read from the index, which knows no leases, unless values are what it is sorted by.
+			// A keys-only range is served from the index, which has no leases, unless it is sorted by value.
 			if request.SortTarget != 4 {
 				found[i].Lease = 0
 			}
@@ -86,7 +84,7 @@ func (v *view) find(request *Range) *Response {
 	return response
 }
 
-// order is how a range wants its keys; nil for by key, ascending.
+// order returns the less function for a range's sort target and sort order.
 func order(request *Range) func(one, other KV) bool {
 	number := func(of func(KV) int64) func(one, other KV) bool {
 		return func(one, other KV) bool { return of(one) < of(other) }
@@ -110,7 +108,7 @@ func order(request *Range) func(one, other KV) bool {
 	return less
 }
 
-// branch is what a transaction does, chosen before anything of it is done.
+// branch is the path that a transaction takes. It is chosen before any operation runs.
 type branch struct {
 	succeeded bool
 	steps     []Request
@@ -153,7 +151,7 @@ func (v *view) run(chosen *branch) *Response {
 	return response
 }
 
-// What a condition is about.
+// Compare targets.
 const (
 	targetVersion = iota
 	targetCreate
@@ -162,8 +160,8 @@ const (
 	targetLease
 )
 
-// given is what a condition gives, by what it is about.
-func (c *Compare) given() (target int, number int64, value string) {
+// operand returns the operand of a comparison and the target that it belongs to.
+func (c *Compare) operand() (target int, number int64, value string) {
 	switch {
 	case c.Version != nil:
 		return targetVersion, *c.Version, ""
@@ -179,12 +177,11 @@ func (c *Compare) given() (target int, number int64, value string) {
 	return -1, 0, ""
 }
 
-// holds says whether a condition does, for every key that it names. A missing
-// key has zeros, and no value.
+// holds reports whether a comparison is true for every key in its range. A missing key has zero fields and no value.
 func (v *view) holds(compare *Compare) bool {
-	target, number, value := compare.given()
+	target, number, value := compare.operand()
 	if compare.Target != nil && *compare.Target != target {
-		// What is given for something else is not looked at.
+		// An operand for a different target is ignored.
 		target, number, value = *compare.Target, 0, ""
 	}
 	found := v.within(compare.Key, compare.RangeEnd)
@@ -195,16 +192,15 @@ func (v *view) holds(compare *Compare) bool {
 		found = []KV{{}}
 	}
 	for _, kv := range found {
-		if !related(compare.Result, standing(kv, target, number, value)) {
+		if !satisfies(compare.Result, compareTo(kv, target, number, value)) {
 			return false
 		}
 	}
 	return true
 }
 
-// standing is how a key stands to what is given, as a number below, at or above
-// zero. What nobody knows is equal to everything.
-func standing(kv KV, target int, number int64, value string) int {
+// compareTo compares a key's target field with the operand, like cmp.Compare. An unknown target compares as equal.
+func compareTo(kv KV, target int, number int64, value string) int {
 	switch target {
 	case targetVersion:
 		return cmp.Compare(kv.Version, number)
@@ -220,9 +216,9 @@ func standing(kv KV, target int, number int64, value string) int {
 	return 0
 }
 
-// related says whether a result asks for such an order. One that nobody knows
-// asks for nothing.
-func related(result string, order int) bool {
+// satisfies reports whether an ordering satisfies a comparison's result operator. An unknown operator is always
+// satisfied.
+func satisfies(result string, order int) bool {
 	switch result {
 	case "equal":
 		return order == 0
@@ -236,30 +232,30 @@ func related(result string, order int) bool {
 	return true
 }
 
-// rejections are all reasons for which a request would be rejected here. Which
-// of several comes first is not the point.
+// rejections returns every error with which a request could be rejected in this state. The model does not check which
+// one takes precedence.
 func (v *view) rejections(request *Request) map[string]bool {
 	reasons := map[string]bool{}
 	v.reject(request, reasons)
-	unlawful(request, reasons)
+	validate(request, reasons)
 	return reasons
 }
 
 func (v *view) reject(request *Request, reasons map[string]bool) {
 	switch {
 	case request.Put != nil:
-		if _, was := v.get(request.Put.Key); !was && (request.Put.IgnoreValue || request.Put.IgnoreLease) {
+		if _, exists := v.get(request.Put.Key); !exists && (request.Put.IgnoreValue || request.Put.IgnoreLease) {
 			reasons[keyNotFound] = true
 		}
 	case request.Range != nil || request.Stream != nil:
-		asked := request.Range
-		if asked == nil {
-			asked = request.Stream
+		rangeRequest := request.Range
+		if rangeRequest == nil {
+			rangeRequest = request.Stream
 		}
-		if asked.Revision > v.revision {
+		if rangeRequest.Revision > v.revision {
 			reasons[future] = true
 		}
-		if asked.Revision > 0 && asked.Revision < v.compacted {
+		if rangeRequest.Revision > 0 && rangeRequest.Revision < v.compacted {
 			reasons[compacted] = true
 		}
 	case request.Compact != nil:
@@ -276,7 +272,7 @@ func (v *view) reject(request *Request, reasons map[string]bool) {
 
 func (v *view) rejectBranch(chosen *branch, reasons map[string]bool) {
 	for i := range chosen.steps {
-		if nested, is := chosen.nested[i]; is {
+		if nested, ok := chosen.nested[i]; ok {
 			v.rejectBranch(nested, reasons)
 		} else {
 			v.reject(&chosen.steps[i], reasons)

@@ -8,128 +8,127 @@ import (
 	"strings"
 )
 
-// version is one version of a key, and those before it. A store is never
-// changed: what follows from it shares what stayed.
+// version is one version of a key, linked to its earlier versions. Stores are immutable and share unchanged versions.
 type version struct {
-	kv     KV
-	isGone bool
-	before *version
+	kv        KV
+	isDeleted bool
+	before    *version
 }
 
-// held is a key with its newest version.
-type held struct {
+// keyEntry is a key with its latest version.
+type keyEntry struct {
 	key    string
 	newest *version
 }
 
-// store is a store after one revision.
+// store is the state of the key space at one revision.
 type store struct {
 	revision int64
-	// The floor that compactions set; -1 before the first.
+	// The compaction revision; -1 before the first compaction.
 	compacted int64
-	// In the order of the keys. A search makes millions of stores, and a short list is copied faster than a map.
-	keys []held
-	// Stands for everything that ever changed, in its order.
-	sum [16]byte
-	// Stands for what the keys hold, but for the revisions of their last changes.
-	look uint64
+	// Sorted by key. A search creates millions of stores, and a short slice is faster to copy than a map.
+	keys []keyEntry
+	// Hash of all changes so far, in order.
+	historyHash [16]byte
+	// Hash of the current key-values, excluding their mod revisions.
+	contentHash uint64
 }
 
 func empty() store { return store{revision: 1, compacted: -1} }
 
-// place is where a key is in the list, or would be.
-func (s store) place(key string) (int, bool) {
-	return slices.BinarySearchFunc(s.keys, key, func(held held, key string) int { return strings.Compare(held.key, key) })
+// search returns the index of a key in s.keys, or its insertion point.
+func (s store) search(key string) (int, bool) {
+	return slices.BinarySearchFunc(s.keys, key, func(entry keyEntry, key string) int { return strings.Compare(entry.key, key) })
 }
 
 // change is what a request does to one key.
 type change struct {
-	kv     KV
-	isGone bool
+	kv        KV
+	isDeleted bool
 }
 
-// with is the store after its next revision, in which these changes are made.
+// with returns the store at the next revision, which consists of these changes.
 func (s store) with(changes []change) store {
-	keys := make([]held, len(s.keys), len(s.keys)+len(changes))
+	keys := make([]keyEntry, len(s.keys), len(s.keys)+len(changes))
 	copy(keys, s.keys)
-	next := store{revision: s.revision + 1, compacted: s.compacted, keys: keys, look: s.look}
-	sum := fnv.New128a()
-	sum.Write(s.sum[:])
+	next := store{revision: s.revision + 1, compacted: s.compacted, keys: keys, contentHash: s.contentHash}
+	hash := fnv.New128a()
+	hash.Write(s.historyHash[:])
 	var text []byte
 	for _, change := range changes {
 		next.set(change)
-		text = append(append(text[:0], change.kv.Key...), 0, truth(change.isGone))
+		text = append(append(text[:0], change.kv.Key...), 0, boolByte(change.isDeleted))
 		text = append(append(text, change.kv.Value...), 0)
-		sum.Write(binary.BigEndian.AppendUint64(text, uint64(change.kv.Lease)))
+		hash.Write(binary.BigEndian.AppendUint64(text, uint64(change.kv.Lease)))
 	}
-	sum.Sum(next.sum[:0])
+	hash.Sum(next.historyHash[:0])
 	return next
 }
 
 func (s *store) set(change change) {
-	next := &version{kv: change.kv, isGone: change.isGone}
-	at, is := s.place(change.kv.Key)
-	if is {
+	next := &version{kv: change.kv, isDeleted: change.isDeleted}
+	at, ok := s.search(change.kv.Key)
+	if ok {
 		next.before = s.keys[at].newest
 		s.keys[at].newest = next
-		if !next.before.isGone {
-			s.look ^= lookOf(&next.before.kv)
+		if !next.before.isDeleted {
+			s.contentHash ^= hashKV(&next.before.kv)
 		}
 	} else {
-		s.keys = slices.Insert(s.keys, at, held{change.kv.Key, next})
+		s.keys = slices.Insert(s.keys, at, keyEntry{change.kv.Key, next})
 	}
-	if !change.isGone {
-		s.look ^= lookOf(&next.kv)
+	if !change.isDeleted {
+		s.contentHash ^= hashKV(&next.kv)
 	}
 }
 
-// lookOf is FNV-1a of what a key holds.
-func lookOf(kv *KV) uint64 {
+// hashKV returns the FNV-1a hash of a key-value, excluding its mod revision.
+func hashKV(kv *KV) uint64 {
 	const offset, prime = 14695981039346656037, 1099511628211
-	sum := uint64(offset)
+	hash := uint64(offset)
 	for _, text := range [2]string{kv.Key, kv.Value} {
 		for i := range len(text) {
-			sum = (sum ^ uint64(text[i])) * prime
+			hash = (hash ^ uint64(text[i])) * prime
 		}
-		sum = (sum ^ 0x100) * prime // no byte
+		hash = (hash ^ 0x100) * prime // a separator that no byte equals
 	}
 	for _, number := range [3]int64{kv.CreateRevision, kv.Version, kv.Lease} {
 		for shift := 0; shift < 64; shift += 8 {
-			sum = (sum ^ uint64(byte(number>>shift))) * prime
+			hash = (hash ^ uint64(byte(number>>shift))) * prime
 		}
 	}
-	return sum
+	return hash
 }
 
-func truth(is bool) byte {
-	if is {
+func boolByte(ok bool) byte {
+	if ok {
 		return 1
 	}
 	return 0
 }
 
-// at is what a key holds after a revision.
+// at returns a key's value as of a revision.
 func (s store) at(key string, revision int64) (KV, bool) {
-	at, is := s.place(key)
-	if !is {
+	at, ok := s.search(key)
+	if !ok {
 		return KV{}, false
 	}
 	return s.keys[at].newest.at(revision)
 }
 
-// at is the version after a revision, this one or one before it.
+// at returns the version as of a revision: v or an earlier one.
 func (v *version) at(revision int64) (KV, bool) {
 	for v != nil && v.kv.ModRevision > revision {
 		v = v.before
 	}
-	if v == nil || v.isGone {
+	if v == nil || v.isDeleted {
 		return KV{}, false
 	}
 	return v.kv, true
 }
 
-// isIn says whether a key is in what a key and an end mean on the wire.
-func isIn(candidate, key, end string) bool {
+// inRange reports whether candidate is in the range that key and end denote in etcd's API.
+func inRange(candidate, key, end string) bool {
 	switch end {
 	case "":
 		return candidate == key
@@ -139,19 +138,18 @@ func isIn(candidate, key, end string) bool {
 	return key <= candidate && candidate < end
 }
 
-// view is a store while a request works on it.
+// view is a store plus the pending changes of one request.
 type view struct {
 	store
 	changed map[string]change
 	order   []string
-	// The revision whose state is read; changes of the request count only at
-	// the newest.
+	// The revision to read at. The request's changes are visible only at the latest revision.
 	read int64
 }
 
 func (s store) view() *view { return &view{store: s, read: s.revision} }
 
-// now is the revision that an answer tells at this point.
+// now returns the revision that a response header has at this point.
 func (v *view) now() int64 {
 	if len(v.order) == 0 {
 		return v.read
@@ -163,7 +161,7 @@ func (v *view) change(made change) {
 	if v.changed == nil {
 		v.changed = map[string]change{}
 	}
-	if _, was := v.changed[made.kv.Key]; !was {
+	if _, exists := v.changed[made.kv.Key]; !exists {
 		v.order = append(v.order, made.kv.Key)
 	}
 	v.changed[made.kv.Key] = made
@@ -178,29 +176,29 @@ func (v *view) changes() []change {
 }
 
 func (v *view) get(key string) (KV, bool) {
-	if change, was := v.changed[key]; was {
-		return change.kv, !change.isGone
+	if change, exists := v.changed[key]; exists {
+		return change.kv, !change.isDeleted
 	}
 	return v.at(key, v.read)
 }
 
-// within is what the keys of a range hold, in their order.
+// within returns the key-values in a range, sorted by key.
 func (v *view) within(key, end string) []KV {
 	if end == "" {
-		if kv, is := v.get(key); is {
+		if kv, ok := v.get(key); ok {
 			return []KV{kv}
 		}
 		return nil
 	}
 	var found []KV
-	first, _ := v.place(key)
+	first, _ := v.search(key)
 	for i := range v.keys[first:] {
 		candidate := &v.keys[first+i]
-		if !isIn(candidate.key, key, end) {
+		if !inRange(candidate.key, key, end) {
 			break
 		}
-		if _, was := v.changed[candidate.key]; !was {
-			if kv, is := candidate.newest.at(v.read); is {
+		if _, exists := v.changed[candidate.key]; !exists {
+			if kv, ok := candidate.newest.at(v.read); ok {
 				found = append(found, kv)
 			}
 		}
@@ -209,7 +207,7 @@ func (v *view) within(key, end string) []KV {
 		return found
 	}
 	for candidate, change := range v.changed {
-		if !change.isGone && isIn(candidate, key, end) {
+		if !change.isDeleted && inRange(candidate, key, end) {
 			found = append(found, change.kv)
 		}
 	}
