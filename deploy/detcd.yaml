@@ -1,5 +1,5 @@
-# One member that only this machine can reach. The keys are those of etcd's file.
-# With a file, flags and ETCD_ variables do not count.
+# A single member that listens on localhost only. The keys are the same as in etcd's configuration file.
+# With --config-file, flags and ETCD_ environment variables are ignored.
 
 name: default
 data-dir: /var/lib/detcd/data
@@ -9,17 +9,17 @@ advertise-client-urls: http://127.0.0.1:2379
 listen-peer-urls: http://127.0.0.1:2380
 initial-advertise-peer-urls: http://127.0.0.1:2380
 
-# All founders, the same on each. It counts only at the first start.
+# The initial members. Use the same list on each. Only read at bootstrap.
 initial-cluster: default=http://127.0.0.1:2380
 
-# Lines with their priorities, for journalctl -p.
+# Log to the journal with priorities, for journalctl -p.
 #log-outputs: [systemd/journal]
 
-# Without compaction the store grows until it is full. Kubernetes compacts by itself.
+# Without compaction, the store grows until it reaches its quota. Kubernetes runs its own compaction.
 #auto-compaction-retention: 24h
 #quota-backend-bytes: 8589934592
 
-# For URLs with https. peer-transport-security has the same keys.
+# TLS for https client URLs. peer-transport-security takes the same keys.
 #client-transport-security:
 #  cert-file: /etc/detcd/server.pem
 #  key-file: /etc/detcd/server.key

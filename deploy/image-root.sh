@@ -1,7 +1,7 @@
 #!/bin/sh
-# Makes the files of the container image: the programs and the libraries that they need.
+# Builds the container image's root file system: the binaries and their shared libraries.
 #   image-root.sh BUILT ROOT
-# It is apart from the Containerfile so that tests without a container runtime run on the same files.
+# Separate from the Containerfile, so that tests can use the same files without a container runtime.
 set -eu
 built=$1 root=$2
 umask 022
@@ -12,5 +12,5 @@ install -D -m 644 -t "$root/etc/ssl/certs" /etc/ssl/certs/ca-certificates.crt
 ldd "$root"/usr/local/bin/* | sed -n 's|^[^/]*\(/.*\) (0x.*|\1|p' | sort -u | while read -r library; do
     install -D "$library" "$root$library"
 done
-# A runtime gives some names in /etc/hosts, and these come first.
+# The container runtime adds names to /etc/hosts, which must take precedence over DNS.
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"

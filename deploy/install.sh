@@ -1,7 +1,7 @@
 #!/bin/sh
-# Installs built programs with their manual pages, completions, unit, sample configuration and files for monitoring:
+# Installs the binaries, man pages, shell completions, systemd unit, sample configuration and monitoring files:
 #   install.sh BUILT PREFIX [TARGET]
-# The files go to TARGET, if they are to be under PREFIX only later.
+# TARGET is a staging directory for files that will be moved to PREFIX later.
 set -eu
 built=$1 prefix=$2 target=${3:-$2}
 here=$(dirname "$0") share=$target/share

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Packs built programs, to be unpacked in /usr/local, and apart from them what debuggers and profilers need:
+# Builds two tarballs to unpack in /usr/local, one with the binaries and one with their debug symbols:
 #   package.sh BUILT OUTPUT
 set -eu
 built=$1 output=$2
@@ -9,7 +9,7 @@ trap 'rm -rf "$staged"' EXIT
 umask 022
 
 "$(dirname "$0")/install.sh" "$built" /usr/local "$staged/$name"
-# Debuggers look in .debug beside a program.
+# Debuggers search the .debug directory next to a binary.
 symbols=$staged/$name-debug/bin/.debug
 mkdir -p "$symbols" "$output"
 for program in detcd detcdctl detcdutl; do

@@ -1,4 +1,4 @@
-# Nodes are drained one after the other, so that two of three members always run.
+# Evicts one member at a time during node drains, which preserves quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

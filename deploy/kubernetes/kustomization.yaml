@@ -6,7 +6,7 @@ resources:
   - disruption-budget.yaml
   - network-policy.yaml
 images:
-  # No image is published. Name the registry to which you pushed yours.
+  # No image is published. Set newName to the image in your own registry.
   - name: localhost/detcd
     newName: localhost/detcd
     newTag: 0.1.0

@@ -1,4 +1,4 @@
-# Without TLS, whoever reaches the port for members can speak as one.
+# Without peer mTLS, any pod that can reach the peer port can impersonate a member.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -13,7 +13,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: detcd
-    # Clients of the same namespace.
+    # Clients in the same namespace.
     - ports: [{port: 2379}]
       from:
         - podSelector: {}

@@ -1,11 +1,11 @@
-# Gives each member a name that outlives its pod.
+# Headless service: gives each member a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata:
   name: detcd-members
 spec:
   clusterIP: None
-  # Members get ready only after they have found each other.
+  # Members must resolve each other before they can become ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: detcd
@@ -14,7 +14,7 @@ spec:
     - {name: peer, port: 2380}
     - {name: metrics, port: 2381}
 ---
-# Leads clients to members that are ready.
+# Routes clients to ready members.
 apiVersion: v1
 kind: Service
 metadata:

@@ -4,9 +4,9 @@ metadata:
   name: detcd
 spec:
   serviceName: detcd-members
-  # Another number alone adds or removes no member.
+  # Changing this alone does not change cluster membership.
   replicas: 3
-  # The first member does not get ready without a second one.
+  # The first pod cannot become ready without quorum, which needs a second pod.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -17,7 +17,7 @@ spec:
         app.kubernetes.io/name: detcd
     spec:
       automountServiceAccountToken: false
-      # A service named etcd would give variables that look like flags.
+      # A service named etcd would inject ETCD_ variables, which look like configuration.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -25,12 +25,12 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Otherwise each start opens the data directory to the group.
+        # Otherwise, every pod start makes the data directory accessible to the group.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
-          # Only preferred, so that it can be tried on one node.
+          # Not required, so that the manifests also work on a single node.
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -48,12 +48,12 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
               value: detcd-members.$(NAMESPACE).svc
-          # Further flags, as ETCD_ variables. A change of them restarts no pod.
+          # Extra flags, as ETCD_ variables. Changing the ConfigMap does not restart the pods.
           envFrom:
             - configMapRef: {name: detcd, optional: true}
           args:
             - --name=$(POD)
-            # Below the volume, whose own mode and owner Kubernetes decides.
+            # A subdirectory, because Kubernetes controls the mode and owner of the volume root.
             - --data-dir=/var/lib/detcd/data
             - --listen-client-urls=http://0.0.0.0:2379
             - --listen-peer-urls=http://0.0.0.0:2380
@@ -65,13 +65,13 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Half an hour to load or import a store.
+          # Allows 30 minutes to load or import the store.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 900
-          # It does not ask for a leader: a restart brings no majority back.
+          # Does not require a leader, because a restart cannot restore quorum.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
@@ -96,5 +96,5 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          # The store's quota of 2 GiB, copies for a defragmentation and a backup, and the log.
+          # The 2 GiB backend quota, one copy each for defragmentation and a backup, and the WAL.
           requests: {storage: 10Gi}

@@ -1,11 +1,11 @@
-# `make alert-test`: each rule fires, stays quiet for what only looks like its fault, and ends with the fault.
-# A check without exp_alerts expects none.
+# Run with `make alert-test`. Each rule must fire on its fault, ignore similar harmless cases, and resolve afterwards.
+# A check without exp_alerts expects no alert.
 
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: a member is down; not for a restart, nor for another service
+  - name: member down, ignoring restarts and other jobs
     interval: 1m
     input_series:
       - series: up{job="detcd", instance="a"}
@@ -21,12 +21,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a does not answer.
-              cause: The process has ended, its starts are refused, or Prometheus cannot reach it.
-              next_step: Read the last line of its log. Stop no other member until it is back.
+              summary: a is down or unreachable.
+              cause: The process exited or fails to start, or Prometheus cannot reach it.
+              next_step: Read the last line of its server log. Do not stop another member until it is back.
       - {alertname: DetcdMemberDown, eval_time: 11m}
 
-  - name: all members are down; not while one answers
+  - name: cluster down only when no member is up
     interval: 1m
     input_series:
       - series: up{job="detcd", instance="a"}
@@ -42,12 +42,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, severity: critical}
             exp_annotations:
-              summary: No member of detcd answers.
-              cause: All members have ended, or Prometheus is cut off from them.
-              next_step: Run `detcdctl endpoint health`. If that fails too, read the logs and start the members.
+              summary: All members of detcd are down or unreachable.
+              cause: All members exited, or Prometheus cannot reach them.
+              next_step: Run `detcdctl endpoint health`. If that also fails, check the server logs and start the members.
       - {alertname: DetcdClusterDown, eval_time: 11m}
 
-  - name: there is no leader; not for an election
+  - name: no leader, ignoring a brief election
     interval: 1m
     input_series:
       - series: etcd_server_has_leader{job="detcd", instance="a"}
@@ -59,12 +59,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: critical}
             exp_annotations:
-              summary: a has no leader and takes no writes.
-              cause: It does not reach a majority of the voters.
-              next_step: Start the members that are down, and check the network between the peer ports.
+              summary: a has no leader and cannot accept writes.
+              cause: The cluster has lost quorum, or this member is partitioned from it.
+              next_step: Start the members that are down, and check connectivity between the peer ports.
       - {alertname: DetcdNoLeader, eval_time: 9m}
 
-  - name: leaders keep changing; not for a rolling restart
+  - name: frequent leader changes, ignoring a rolling restart
     interval: 1m
     input_series:
       - series: etcd_server_leader_changes_seen_total{job="detcd", instance="a"}
@@ -78,12 +78,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, severity: warning}
             exp_annotations:
-              summary: detcd keeps changing its leader.
-              cause: Heartbeats come late, because of a slow disk, a busy processor or the network.
-              next_step: Look at the times of syncs and round trips. Raise --election-timeout if they must stay so.
+              summary: detcd has frequent leader changes.
+              cause: Heartbeats are delayed by a slow disk, CPU starvation or network latency.
+              next_step: Check WAL fsync latency and peer round-trip time. If you cannot lower them, raise --election-timeout.
       - {alertname: DetcdLeaderChangesOften, eval_time: 70m}
 
-  - name: a member lags; not by seconds, nor behind another cluster, nor when idle
+  - name: member lag, ignoring short lag, other clusters and idle periods
     interval: 1m
     input_series:
       - series: etcd_server_proposals_committed_total{job="detcd", instance="b"}
@@ -103,13 +103,13 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a is more than a minute behind.
-              cause: Its disk or network does not keep up, or it is receiving a large snapshot.
-              next_step: Compare `detcdctl endpoint status --cluster` twice. Replace the member if the gap grows.
+              summary: a is more than a minute behind in applying committed entries.
+              cause: Its disk or network cannot keep up, or it is receiving a large snapshot.
+              next_step: Run `detcdctl endpoint status --cluster` twice. Replace the member if its lag is growing.
       - {alertname: DetcdMemberLags, eval_time: 16m}
       - {alertname: DetcdMemberLags, eval_time: 35m}
 
-  - name: a member keeps restarting; not for an upgrade that is taken back
+  - name: crash loop, ignoring an upgrade and its rollback
     interval: 1m
     input_series:
       - series: process_start_time_seconds{job="detcd", instance="a"}
@@ -124,11 +124,11 @@ tests:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
               summary: a keeps restarting.
-              cause: It runs out of memory, its disk fails, or a probe has it killed.
-              next_step: Read its log before the latest start, and ask its supervisor why it ended.
+              cause: It is being OOM-killed, its disk is failing, or a liveness probe is killing it.
+              next_step: Read its server log from before the last restart, and check the exit reason in its supervisor.
       - {alertname: DetcdRestartsOften, eval_time: 40m}
 
-  - name: requests fail; not a few, nor wrong ones, nor streams
+  - name: failing requests, ignoring low error rates, client errors and streams
     interval: 1m
     input_series:
       - series: grpc_server_handled_total{job="detcd", instance="a", grpc_type="unary", grpc_method="Put", grpc_code="OK"}
@@ -150,12 +150,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, grpc_method: Put, severity: critical}
             exp_annotations:
-              summary: More than 5 % of Put requests to detcd fail.
-              cause: A disk or the store is full, there is no leader, or clients ask more than they may.
-              next_step: Look at grpc_code in grpc_server_handled_total, and at the logs of the members.
+              summary: More than 5% of Put requests to detcd are failing.
+              cause: A disk is full, the backend quota is exceeded, there is no leader, or clients are exceeding a limit.
+              next_step: Check grpc_code in grpc_server_handled_total, and the server logs.
       - {alertname: DetcdRequestsFail, eval_time: 30m}
 
-  - name: one sync in twenty is slow
+  - name: 5% of WAL fsyncs are slow
     interval: 1m
     input_series:
       - series: etcd_disk_wal_fsync_duration_seconds_bucket{job="detcd", instance="a", le="0.128"}
@@ -177,12 +177,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a syncs its log slowly.
+              summary: a has high WAL fsync latency.
               cause: The disk is shared, throttled or failing.
-              next_step: If it leads, run `detcdctl move-leader`. Give the log a disk of its own with --wal-dir.
+              next_step: If it is the leader, run `detcdctl move-leader`. Put the WAL on a dedicated disk with --wal-dir.
       - {alertname: DetcdSlowLog, eval_time: 30m}
 
-  - name: one commit in twenty is slow
+  - name: 5% of backend commits are slow
     interval: 1m
     input_series:
       - series: etcd_disk_backend_commit_duration_seconds_bucket{job="detcd", instance="a", le="0.512"}
@@ -204,12 +204,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a commits its store slowly.
-              cause: The disk of the data directory is shared, throttled or failing.
-              next_step: Find out what else uses that disk, or move the member to a faster one.
+              summary: a has high backend commit latency.
+              cause: The data directory's disk is shared, throttled or failing.
+              next_step: Check for other I/O on that disk, or move the member to a faster disk.
       - {alertname: DetcdSlowStore, eval_time: 30m}
 
-  - name: a store nears its quota, and is defragmented
+  - name: store near its quota until defragmented
     interval: 1m
     input_series:
       - series: etcd_mvcc_db_total_size_in_bytes{job="detcd", instance="a"}
@@ -223,12 +223,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a has used more than 80 % of its quota.
-              cause: History is not compacted, free pages are not given back, or the data has grown.
+              summary: a has used more than 80% of its backend quota.
+              cause: History is not being compacted, the store needs defragmentation, or the data has grown.
               next_step: Run `detcdctl compact` and `detcdctl defrag`, or raise --quota-backend-bytes.
       - {alertname: DetcdStoreNearQuota, eval_time: 21m}
 
-  - name: NOSPACE is one alert, until it is disarmed
+  - name: NOSPACE raises one alert per cluster until disarmed
     interval: 1m
     input_series:
       - series: etcd_debugging_server_alarms{job="detcd", instance="a", alarm_type="NOSPACE"}
@@ -244,12 +244,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, severity: critical}
             exp_annotations:
-              summary: detcd takes no more writes.
-              cause: A store has reached its quota.
+              summary: detcd has a NOSPACE alarm and rejects writes.
+              cause: A member's store has reached the backend quota.
               next_step: Run `detcdctl compact`, `detcdctl defrag --cluster`, then `detcdctl alarm disarm`.
       - {alertname: DetcdStoreFull, eval_time: 4m}
 
-  - name: CORRUPT is one alert, until it is disarmed
+  - name: CORRUPT raises one alert per cluster until disarmed
     interval: 1m
     input_series:
       - series: etcd_debugging_server_alarms{job="detcd", instance="a", alarm_type="CORRUPT"}
@@ -265,12 +265,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, severity: critical}
             exp_annotations:
-              summary: Members of detcd hold different data.
-              cause: A disk returned other bytes than were written, or a data directory was changed.
-              next_step: Replace the member that `detcdctl alarm list` names, then run `detcdctl alarm disarm`.
+              summary: Members of detcd have inconsistent data (CORRUPT alarm).
+              cause: A disk corrupted data, or a data directory was modified.
+              next_step: Replace the member that `detcdctl alarm list` reports, then run `detcdctl alarm disarm`.
       - {alertname: DetcdMembersDiffer, eval_time: 4m}
 
-  - name: starts failed for an hour, or a port was taken; not long ago
+  - name: an hour of failed starts or a port conflict, ignoring old failures
     interval: 1m
     input_series:
       - series: etcd_listener_failure_total{job="detcd", instance="a"}
@@ -289,20 +289,20 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: b, severity: warning}
             exp_annotations:
-              summary: b runs again after starts that failed.
-              cause: A port was taken, or its data directory or its cluster refused it.
-              next_step: Follow the hint of the fatal lines in its log, or the next start may fail too.
+              summary: b is running again after failed starts.
+              cause: A port was in use, its data directory failed a startup check, or the cluster rejected it.
+              next_step: Follow the hint in the fatal entries of its server log, or the next start may fail too.
       - alertname: DetcdStartsFailed
         eval_time: 81m
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a runs again after starts that failed.
-              cause: A port was taken, or its data directory or its cluster refused it.
-              next_step: Follow the hint of the fatal lines in its log, or the next start may fail too.
+              summary: a is running again after failed starts.
+              cause: A port was in use, its data directory failed a startup check, or the cluster rejected it.
+              next_step: Follow the hint in the fatal entries of its server log, or the next start may fail too.
       - {alertname: DetcdStartsFailed, eval_time: 100m}
 
-  - name: a certificate has 13 days left, and is renewed; not with 15 days
+  - name: certificate with 13 days left until renewed, ignoring one with 15 days
     interval: 1m
     input_series:
       - series: etcd_network_tls_certificate_expiry_timestamp_seconds{job="detcd", instance="a", file="s.pem", serial="1"}
@@ -317,12 +317,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, file: s.pem, severity: warning}
             exp_annotations:
-              summary: s.pem of a ends within two weeks, or has ended.
+              summary: s.pem on a expires within 14 days or has expired.
               cause: A certificate in this file was not renewed.
-              next_step: Put new files where the old ones are. No restart is needed.
+              next_step: Replace the certificate files in place. No restart is needed.
       - {alertname: DetcdCertificateEndsSoon, eval_time: 11m}
 
-  - name: new files do not fit; not between the copies of key and certificate
+  - name: unusable certificate files, ignoring a brief mismatch during rotation
     interval: 1m
     input_series:
       - series: etcd_network_tls_files_unusable{job="detcd", instance="a", port="client"}
@@ -334,12 +334,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a cannot use its new certificates.
-              cause: A file is damaged, or key and certificate do not belong together. The earlier ones are still in use.
-              next_step: Follow the hint in its log before you restart it.
+              summary: a cannot load its new TLS certificates.
+              cause: A file is corrupt, or the key does not match the certificate. The previous certificates are still in use.
+              next_step: Follow the hint in its server log before you restart it.
       - {alertname: DetcdCertificateUnusable, eval_time: 14m}
 
-  - name: a disk that stays full, until space is freed
+  - name: disk full until space is freed
     interval: 1m
     input_series:
       - series: etcd_disk_full{job="detcd", instance="a"}
@@ -353,12 +353,12 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: critical}
             exp_annotations:
-              summary: a refuses writes because its disk is full.
+              summary: a rejects writes because its disk is full.
               cause: The file system of its data directory or WAL directory has no space left.
               next_step: Free space on that file system, or delete keys, then run `detcdctl compaction` and `detcdctl defrag`. No restart is needed.
       - {alertname: DetcdDiskFull, eval_time: 6m}
 
-  - name: a team at its quota
+  - name: prefix quota rejections do not count as failing requests
     interval: 1m
     input_series:
       - series: grpc_server_handled_total{job="detcd", instance="a", grpc_type="unary", grpc_method="Put", grpc_code="ResourceExhausted"}

@@ -1,5 +1,5 @@
-# Alerts for clusters of detcd, of etcd, and of both: docs/reference/alerts.md.
-# Each cluster is one job with "etcd" in its name.
+# Alert rules for detcd, etcd and mixed clusters. See docs/reference/alerts.md.
+# Use one job per cluster, with "etcd" in the job name.
 
 groups:
   - name: detcd
@@ -9,40 +9,40 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
-          cause: The process has ended, its starts are refused, or Prometheus cannot reach it.
-          next_step: Read the last line of its log. Stop no other member until it is back.
+          summary: "{{ $labels.instance }} is down or unreachable."
+          cause: The process exited or fails to start, or Prometheus cannot reach it.
+          next_step: Read the last line of its server log. Do not stop another member until it is back.
 
-      # Nobody is left to say that there is no leader.
+      # With all members down, DetcdNoLeader has no series to fire on.
       - alert: DetcdClusterDown
         expr: max by (job) (up{job=~".*etcd.*"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No member of {{ $labels.job }} answers."
-          cause: All members have ended, or Prometheus is cut off from them.
-          next_step: Run `detcdctl endpoint health`. If that fails too, read the logs and start the members.
+          summary: "All members of {{ $labels.job }} are down or unreachable."
+          cause: All members exited, or Prometheus cannot reach them.
+          next_step: Run `detcdctl endpoint health`. If that also fails, check the server logs and start the members.
 
       - alert: DetcdNoLeader
         expr: etcd_server_has_leader{job=~".*etcd.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no leader and takes no writes."
-          cause: It does not reach a majority of the voters.
-          next_step: Start the members that are down, and check the network between the peer ports.
+          summary: "{{ $labels.instance }} has no leader and cannot accept writes."
+          cause: The cluster has lost quorum, or this member is partitioned from it.
+          next_step: Start the members that are down, and check connectivity between the peer ports.
 
-      # Restarting five members one by one may change the leader five times.
+      # A rolling restart of five members can cause five leader changes.
       - alert: DetcdLeaderChangesOften
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*etcd.*"}[15m])) > 6
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} keeps changing its leader."
-          cause: Heartbeats come late, because of a slow disk, a busy processor or the network.
-          next_step: Look at the times of syncs and round trips. Raise --election-timeout if they must stay so.
+          summary: "{{ $labels.job }} has frequent leader changes."
+          cause: Heartbeats are delayed by a slow disk, CPU starvation or network latency.
+          next_step: Check WAL fsync latency and peer round-trip time. If you cannot lower them, raise --election-timeout.
 
-      # Lag is measured in time: no number of entries suits both busy and idle clusters.
+      # Lag is measured in time, because no entry count suits both busy and idle clusters.
       - alert: DetcdMemberLags
         expr: |
           etcd_server_proposals_applied_total{job=~".*etcd.*"}
@@ -51,21 +51,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is more than a minute behind."
-          cause: Its disk or network does not keep up, or it is receiving a large snapshot.
-          next_step: Compare `detcdctl endpoint status --cluster` twice. Replace the member if the gap grows.
+          summary: "{{ $labels.instance }} is more than a minute behind in applying committed entries."
+          cause: Its disk or network cannot keep up, or it is receiving a large snapshot.
+          next_step: Run `detcdctl endpoint status --cluster` twice. Replace the member if its lag is growing.
 
-      # Such a member is never down for long enough to raise DetcdMemberDown.
+      # A crash-looping member is never down long enough to trigger DetcdMemberDown.
       - alert: DetcdRestartsOften
         expr: changes(process_start_time_seconds{job=~".*etcd.*"}[30m]) > 3
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps restarting."
-          cause: It runs out of memory, its disk fails, or a probe has it killed.
-          next_step: Read its log before the latest start, and ask its supervisor why it ended.
+          cause: It is being OOM-killed, its disk is failing, or a liveness probe is killing it.
+          next_step: Read its server log from before the last restart, and check the exit reason in its supervisor.
 
-      # Streams end with errors when clients leave, and the other codes are the client's mistakes. So is being beyond the quota of a prefix.
+      # Excludes streams, which end with an error when a client disconnects, and client errors.
+      # Exceeding a prefix quota counts as a client error.
       - alert: DetcdRequestsFail
         expr: |
           sum by (job, grpc_method) (rate(grpc_server_handled_total{job=~".*etcd.*", grpc_type="unary",
@@ -77,77 +78,77 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "More than 5 % of {{ $labels.grpc_method }} requests to {{ $labels.job }} fail."
-          cause: A disk or the store is full, there is no leader, or clients ask more than they may.
-          next_step: Look at grpc_code in grpc_server_handled_total, and at the logs of the members.
+          summary: "More than 5% of {{ $labels.grpc_method }} requests to {{ $labels.job }} are failing."
+          cause: A disk is full, the backend quota is exceeded, there is no leader, or clients are exceeding a limit.
+          next_step: Check grpc_code in grpc_server_handled_total, and the server logs.
 
-      # 0.128 is the bound of a bucket, and the first above the usual heartbeat of 100 ms.
+      # 0.128 is the first bucket boundary above the default heartbeat interval of 100 ms.
       - alert: DetcdSlowLog
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.128
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} syncs its log slowly."
+          summary: "{{ $labels.instance }} has high WAL fsync latency."
           cause: The disk is shared, throttled or failing.
-          next_step: If it leads, run `detcdctl move-leader`. Give the log a disk of its own with --wal-dir.
+          next_step: If it is the leader, run `detcdctl move-leader`. Put the WAL on a dedicated disk with --wal-dir.
 
       - alert: DetcdSlowStore
         expr: histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.512
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} commits its store slowly."
-          cause: The disk of the data directory is shared, throttled or failing.
-          next_step: Find out what else uses that disk, or move the member to a faster one.
+          summary: "{{ $labels.instance }} has high backend commit latency."
+          cause: The data directory's disk is shared, throttled or failing.
+          next_step: Check for other I/O on that disk, or move the member to a faster disk.
 
       - alert: DetcdStoreNearQuota
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"} / etcd_server_quota_backend_bytes{job=~".*etcd.*"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has used more than 80 % of its quota."
-          cause: History is not compacted, free pages are not given back, or the data has grown.
+          summary: "{{ $labels.instance }} has used more than 80% of its backend quota."
+          cause: History is not being compacted, the store needs defragmentation, or the data has grown.
           next_step: Run `detcdctl compact` and `detcdctl defrag`, or raise --quota-backend-bytes.
 
       - alert: DetcdStoreFull
         expr: max by (job) (etcd_debugging_server_alarms{job=~".*etcd.*", alarm_type="NOSPACE"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} takes no more writes."
-          cause: A store has reached its quota.
+          summary: "{{ $labels.job }} has a NOSPACE alarm and rejects writes."
+          cause: A member's store has reached the backend quota.
           next_step: Run `detcdctl compact`, `detcdctl defrag --cluster`, then `detcdctl alarm disarm`.
 
-      # Members are compared only if asked to, with --corrupt-check-time for instance.
+      # Requires a corruption check to be enabled, for example with --corrupt-check-time.
       - alert: DetcdMembersDiffer
         expr: max by (job) (etcd_debugging_server_alarms{job=~".*etcd.*", alarm_type="CORRUPT"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Members of {{ $labels.job }} hold different data."
-          cause: A disk returned other bytes than were written, or a data directory was changed.
-          next_step: Replace the member that `detcdctl alarm list` names, then run `detcdctl alarm disarm`.
+          summary: "Members of {{ $labels.job }} have inconsistent data (CORRUPT alarm)."
+          cause: A disk corrupted data, or a data directory was modified.
+          next_step: Replace the member that `detcdctl alarm list` reports, then run `detcdctl alarm disarm`.
 
-  # etcd does not have these metrics, so its members never raise these alerts.
+  # etcd does not export these metrics, so etcd members never trigger these alerts.
   - name: detcd-only
     rules:
-      # A reason has no series until it occurs, so increase() would miss its first time. This sum begins at 0.
+      # A reason has no series until it first occurs, so increase() would miss that failure. This sum starts at 0.
       - record: instance:etcd_failed_starts:sum
         expr: sum by (job, instance) ({__name__=~"etcd_bootstrap_errors_total|etcd_listener_failure_total", job=~".*etcd.*"})
 
-      # The counts outlive the process and are told by the next start that succeeds, which may be hours later.
+      # The counters are persisted, and exported after the next successful start, which may be hours later.
       - alert: DetcdStartsFailed
         expr: instance:etcd_failed_starts:sum > last_over_time(instance:etcd_failed_starts:sum[1d] offset 15m)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs again after starts that failed."
-          cause: A port was taken, or its data directory or its cluster refused it.
-          next_step: Follow the hint of the fatal lines in its log, or the next start may fail too.
+          summary: "{{ $labels.instance }} is running again after failed starts."
+          cause: A port was in use, its data directory failed a startup check, or the cluster rejected it.
+          next_step: Follow the hint in the fatal entries of its server log, or the next start may fail too.
 
       - alert: DetcdDiskFull
         expr: max by (job, instance) (etcd_disk_full{job=~".*etcd.*"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes because its disk is full."
+          summary: "{{ $labels.instance }} rejects writes because its disk is full."
           cause: The file system of its data directory or WAL directory has no space left.
           next_step: Free space on that file system, or delete keys, then run `detcdctl compaction` and `detcdctl defrag`. No restart is needed.
 
@@ -156,15 +157,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.file }} of {{ $labels.instance }} ends within two weeks, or has ended."
+          summary: "{{ $labels.file }} on {{ $labels.instance }} expires within 14 days or has expired."
           cause: A certificate in this file was not renewed.
-          next_step: Put new files where the old ones are. No restart is needed.
+          next_step: Replace the certificate files in place. No restart is needed.
 
       - alert: DetcdCertificateUnusable
         expr: max by (job, instance) (etcd_network_tls_files_unusable{job=~".*etcd.*"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot use its new certificates."
-          cause: A file is damaged, or key and certificate do not belong together. The earlier ones are still in use.
-          next_step: Follow the hint in its log before you restart it.
+          summary: "{{ $labels.instance }} cannot load its new TLS certificates."
+          cause: A file is corrupt, or the key does not match the certificate. The previous certificates are still in use.
+          next_step: Follow the hint in its server log before you restart it.

@@ -1,4 +1,4 @@
-# Watches the three members of `make cluster`. For your own, change the targets: docs/reference/alerts.md.
+# Scrapes the three members of `make cluster`. Change the targets for your own cluster: see docs/reference/alerts.md.
 
 global:
   scrape_interval: 15s
@@ -7,11 +7,11 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # One job for each cluster. The rules look for "etcd" in its name.
+  # One job per cluster. The alert rules match job names that contain "etcd".
   - job_name: detcd
     static_configs:
       - targets: ["127.0.0.1:2379", "127.0.0.1:2479", "127.0.0.1:2579"]
-    # For client ports with TLS. A port of --listen-metrics-urls=http://… needs none of this.
+    # For client ports with TLS. Not needed for a plaintext --listen-metrics-urls port.
     #scheme: https
     #tls_config: {ca_file: ca.pem, cert_file: client.pem, key_file: client.key}
 
