@@ -1,4 +1,5 @@
-# Sourced by run.sh and coverage.sh: what etcd wrote that a target reads besides seeds/TARGET, relative to fuzz/.
+# Sourced by run.sh and coverage.sh. Prints the directories of etcd-written files that a target reads in addition to
+# seeds/TARGET, relative to fuzz/.
 golden() {
   case $1 in
     bbolt) echo ../tests/golden/{bbolt,etcd} ;;

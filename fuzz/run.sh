@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs a fuzz target for some seconds: fuzz/run.sh TARGET SECONDS
-# Its last lines say how many inputs it ran (number_of_executed_units). Exits as the fuzzer did.
+# Runs a fuzz target for a fixed time: fuzz/run.sh TARGET SECONDS
+# The last lines report the number of inputs run (number_of_executed_units). Exits with the fuzzer's status.
 set -euo pipefail
 cd "$(dirname "$0")"
 . ./golden.sh

@@ -1,6 +1,8 @@
 #!/bin/sh
-# Three members on this machine, until Ctrl-C: cluster.sh DETCD DIRECTORY [FIRST_PORT]. Says what to do next once all serve.
-# Started again on the same directory, they go on where they were. Fails if a member does not start, or ends with an error, and says so at once.
+# Runs a local three-member cluster until Ctrl-C, and prints usage hints once it is ready:
+#   cluster.sh DETCD DIRECTORY [FIRST_PORT]
+# The cluster resumes from existing data in DIRECTORY. If a member fails to start or exits with an error, the script
+# reports it immediately and later exits with status 1.
 set -eu
 detcd=$1 directory=$2 port=${3:-2379}
 
@@ -11,17 +13,17 @@ cluster="m0=$(peer 0),m1=$(peer 1),m2=$(peer 2)"
 endpoints="$(client 0),$(client 1),$(client 2)"
 mkdir -p "$directory"
 
-# Waits for a process to its end. A signal ends the wait and not yet the process, which is waited for again.
-status_of() {
+# Waits for a process to exit and sets $status. A signal interrupts `wait`, so it is retried.
+wait_for_exit() {
     while :; do
         before=$signals status=0
-        # Some shells say on their error output that a signal ended it, which is nothing to tell.
+        # Some shells print a notice to stderr when a child is killed by a signal.
         wait "$1" 2>/dev/null || status=$?
         [ "$signals" -ne "$before" ] || return 0
     done
 }
 
-# One member: runs it, and tells why it ended, if not because it was told to.
+# Runs one member, and reports why it exited unless it was asked to stop.
 member() {
     log="$directory/m$1.log" process=
     trap 'signals=$((signals + 1)); kill $process 2>/dev/null || true' INT TERM
@@ -31,8 +33,8 @@ member() {
         --initial-cluster "$cluster" --initial-cluster-state new 2>"$log" &
     process=$!
     echo "m$1: process $process, log $log"
-    status_of "$process"
-    # Whoever is told to end ends in order, or by the very signal (130, 143).
+    wait_for_exit "$process"
+    # A member that is asked to stop exits with 0 or dies from the signal (130, 143).
     case $signals:$status in
     *:0 | *:130 | [1-9]*:143) return 0 ;;
     esac
@@ -41,18 +43,18 @@ member() {
     return 1
 }
 
-# Waits until all serve, and tells how to use them.
-tell() {
+# Waits until all members are ready, then prints usage hints.
+print_usage_when_ready() {
     for i in 0 1 2; do
         until grep -q '"ready to serve client requests"' "$directory/m$i.log" 2>/dev/null; do
-            # Nobody is left to tell.
+            # Stop if the main script has exited.
             kill -0 $$ 2>/dev/null || return 0
             sleep 0.1
         done
     done
     cat <<END
 
-Three members serve. In another terminal:
+The three-member cluster is ready. In another terminal:
 
     export PATH="$(dirname "$detcd"):\$PATH"
     export ETCDCTL_ENDPOINTS=$endpoints
@@ -60,25 +62,25 @@ Three members serve. In another terminal:
     detcdctl get greeting
     detcdctl endpoint status -w table
 
-Ctrl-C ends them. Started again on $directory, they go on where they were.
+Press Ctrl-C to stop it. The data stays in $directory and is reused on the next start.
 END
 }
 
 signals=0 members=
-# A terminal tells the members itself; a supervisor tells only this script.
+# A terminal signals the whole process group, but a supervisor signals only this script.
 trap 'signals=$((signals + 1)); kill $members 2>/dev/null || true' INT TERM
 for i in 0 1 2; do
     [ ! -e "$directory/m$i.log" ] || mv "$directory/m$i.log" "$directory/m$i.log.old"
     member "$i" &
     members="$members $!"
 done
-tell &
-teller=$!
+print_usage_when_ready &
+usage_pid=$!
 
 failed=0
-for each in $members; do
-    status_of "$each"
+for pid in $members; do
+    wait_for_exit "$pid"
     [ "$status" -eq 0 ] || failed=1
 done
-kill "$teller" 2>/dev/null || true
+kill "$usage_pid" 2>/dev/null || true
 exit $failed

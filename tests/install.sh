@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Installs detcd in each of the three ways, outside of the checkout, and uses each: a member, a key, a backup and its restore.
-# cargo installs what is committed. It gets the light profile, since it builds everything once more.
+# Installs detcd outside the checkout with make, from the tarball and with cargo. Tests each installation by starting a
+# member, writing a key, taking a backup and restoring it.
+# cargo installs the committed source. It rebuilds everything, so it uses the quick profile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$(mktemp -d)
@@ -16,8 +17,8 @@ git -C "$root/source" add --force .
 git -C "$root/source" -c user.name=detcd -c user.email= commit --quiet --no-gpg-sign --message source
 CARGO_NET_GIT_FETCH_WITH_CLI=true cargo install --quiet --locked --git "file://$root/source" --root "$root/cargo" --profile quick --target-dir target detcd-server detcd-ctl
 
-for way in make tarball; do
-    share=$root/$way/share
+for method in make tarball; do
+    share=$root/$method/share
     grep -q 'listen\\-client\\-urls' "$share/man/man1/detcd.1"
     grep -q 'to\\-revision' "$share/man/man1/detcdutl-snapshot-restore.1"
     bash -c '. "$0"; COMP_WORDS=(detcdctl diag) COMP_CWORD=1; _detcdctl detcdctl diag detcdctl; [ "$COMPREPLY" = diagnose ]' "$share/bash-completion/completions/detcdctl"
@@ -25,23 +26,23 @@ done
 grep -qF "ExecStart=\"$root/make/bin/detcd\"" "$root/make/lib/systemd/system/detcd.service"
 
 serve() {
-    # The sample as it is, but for its directory, and sockets that nobody else can have.
+    # Use the sample configuration, with a private data directory and Unix sockets to avoid port conflicts.
     sed "s|/var/lib/detcd/data|$1|; /^listen/s|http://|unix://|" "$root/make/share/detcd/detcd.yaml" >detcd.yaml
     bin/detcd --config-file detcd.yaml 2>log &
     bin/detcdctl endpoint health >/dev/null || { cat log; false; }
 }
 
 export ETCDCTL_ENDPOINTS=unix://127.0.0.1:2379 ETCDCTL_COMMAND_TIMEOUT=30s
-for way in make tarball cargo; do
-    cd "$root/$way"
+for method in make tarball cargo; do
+    cd "$root/$method"
     serve first
-    bin/detcdctl put installed "by $way" >/dev/null
+    bin/detcdctl put installed "by $method" >/dev/null
     bin/detcdctl snapshot save backup >/dev/null
     kill $!
     wait
     bin/detcdutl snapshot restore backup --data-dir second
     serve second
-    bin/detcdctl get installed --print-value-only | grep -x "by $way"
+    bin/detcdctl get installed --print-value-only | grep -x "by $method"
     kill $!
     wait
 done

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Opens diagrams in a headless browser: of a cluster run and of an engine run, as they are, and as if an oracle had named one of their operations. Each page presses all
-# its own buttons and says what it drew; an error in its script fails the check, and so does a named operation that is not framed.
+# Opens HTML reports of a cluster run and an engine run in a headless browser, with and without a violation. Each page
+# clicks all its controls and reports what it drew. The check fails on a script error, or if an operation named in the
+# violation is not outlined.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 browser=${BROWSER:-$(command -v chromium || command -v chromium-browser || command -v google-chrome || true)}
 if [ -z "$browser" ]; then
-  echo "report-check needs Chromium: install it, or name it with BROWSER"
+  echo "report-check needs Chromium: install it, or set BROWSER to its path"
   exit 2
 fi
 profile=$(mktemp -d)
@@ -18,11 +19,11 @@ check() {
     --user-data-dir="$profile" --virtual-time-budget=20000 --dump-dom "file://$PWD/$page#check" 2>/dev/null)
   if grep -q 'data-error=' <<<"$dom" || ! grep -Eq 'data-drawn="[0-9]{3,}"' <<<"$dom"; then
     grep -Eo '<body[^>]*>' <<<"$dom" || true
-    echo "$page: its script failed, or drew nothing"
+    echo "$page: the script failed or drew nothing"
     exit 1
   fi
   if ! grep -Eq "data-framed=\"$framed\"" <<<"$dom"; then
-    echo "$page: frames $(grep -Eo 'data-framed="[0-9]+"' <<<"$dom"), and not $framed"
+    echo "$page: wrong number of outlined operations: got $(grep -Eo 'data-framed="[0-9]+"' <<<"$dom"), expected $framed"
     exit 1
   fi
   echo "$page: $(grep -Eo 'data-drawn="[0-9]+"' <<<"$dom") without an error, $(wc -c <"$page") bytes"
@@ -33,7 +34,7 @@ for kind in cluster engine; do
   check "target/sim/$kind-1.html" 0
 done
 
-# The test that reads such pages writes them, too.
+# With BROKEN_PAGES set, this test writes reports that contain a violation.
 BROKEN_PAGES="$PWD/target/sim/broken" RUSTFLAGS="--cfg madsim" cargo test --quiet --profile sim --target-dir target/sim -p detcd-sim --test report page_is_well_formed
 for kind in cluster engine; do
   check "target/sim/broken/$kind.html" "[1-9][0-9]*"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs clients of other languages against a detcd with TLS: run.sh DETCD ETCDCTL DIRECTORY [CLIENT…]. What each of them does is told in README.md.
-# Packages go into DIRECTORY and are kept there. It fails if a client does, and says which could not be had.
+# Runs third-party clients against detcd with TLS and authentication (see README.md):
+#   run.sh DETCD ETCDCTL DIRECTORY [CLIENT…]
+# Client packages are cached in DIRECTORY. Fails if a client fails or cannot be installed.
 set -euo pipefail
 detcd=$(realpath "$1") etcdctl=$(realpath "$2")
 mkdir -p "$3"
@@ -14,7 +15,7 @@ port=${PORT:-23790}
 rm -rf "$directory/data"
 export CA="$directory/ca.pem" HOST=localhost PORT=$port PLAINTEXT_PORT=$((port + 2)) SOCKET="$directory/detcd.sock"
 
-# One key each, signed by an authority of this run: for the server, for a client without a name, and for carol.
+# Creates a temporary CA, and certificates for the server, for a client without a CN, and for carol.
 certificates() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /O=detcd/CN=authority \
         -keyout "$directory/ca.key" -out "$CA" 2>/dev/null
@@ -38,60 +39,60 @@ serve() {
     trap 'kill $server 2>/dev/null; wait $server 2>/dev/null || true' EXIT
 }
 
-# The official client makes the users: alice has a password, carol a certificate, and both may have what begins with app/.
+# Creates the users with etcdctl. alice has a password and carol a certificate. Both can read and write app/.
 users() {
-    control() {
+    ctl() {
         "$etcdctl" --endpoints "https://127.0.0.1:$port" --cacert "$CA" --cert "$directory/nameless.pem" --key "$directory/nameless.key" "$@" >/dev/null
     }
     for _ in $(seq 100); do
-        ! control endpoint health 2>/dev/null || break
+        ! ctl endpoint health 2>/dev/null || break
         sleep 0.1
     done
-    control user add root:secret
-    control user grant-role root root
-    control role add app
-    control role grant-permission app readwrite app/ --prefix
-    control user add alice:"pass word"
-    control user add carol --no-password
-    control user grant-role alice app
-    control user grant-role carol app
-    control auth enable
+    ctl user add root:secret
+    ctl user grant-role root root
+    ctl role add app
+    ctl role grant-permission app readwrite app/ --prefix
+    ctl user add alice:"pass word"
+    ctl user add carol --no-password
+    ctl user grant-role alice app
+    ctl user grant-role carol app
+    ctl auth enable
 }
 
-# What a client needs, by the ordinary means of its language; the exact versions are in its folder.
-# go_ready FOLDER IMPORT_PATH: both versions build the same source.
-go_ready() {
+# CLIENT_install installs a client with its language's package manager. Versions are pinned in the client's directory.
+# go_install DIRECTORY IMPORT_PATH: both versions build the same source.
+go_install() {
     mkdir -p "$directory/$1"
     sed "s|go.etcd.io/etcd/client/v3|$2|" go/main.go >"$directory/$1/main.go"
     cp "go/$1.mod" "$directory/$1/go.mod"
     (cd "$directory/$1" && go build -mod=mod -o client .)
 }
-go-3.4_ready() { go_ready go-3.4 go.etcd.io/etcd/clientv3; }
+go-3.4_install() { go_install go-3.4 go.etcd.io/etcd/clientv3; }
 go-3.4_run() { timeout 60 "$directory/go-3.4/client"; }
-go-3.5.0_ready() { go_ready go-3.5.0 go.etcd.io/etcd/client/v3; }
+go-3.5.0_install() { go_install go-3.5.0 go.etcd.io/etcd/client/v3; }
 go-3.5.0_run() { timeout 60 "$directory/go-3.5.0/client"; }
-grpcio_ready() { python_ready; }
+grpcio_install() { python_install; }
 grpcio_run() { timeout 60 "$directory/python/bin/python" grpcio/client.py; }
-python_ready() {
+python_install() {
     [ -x "$directory/python/bin/python" ] || python3 -m venv "$directory/python"
     "$directory/python/bin/pip" install --quiet --disable-pip-version-check -r python/requirements.txt
 }
 python_run() { timeout 60 "$directory/python/bin/python" python/client.py; }
-gateway_ready() {
+gateway_install() {
     [ -x "$directory/gateway/bin/python" ] || python3 -m venv "$directory/gateway"
     "$directory/gateway/bin/pip" install --quiet --disable-pip-version-check -r gateway/requirements.txt
 }
 gateway_run() { timeout 60 "$directory/gateway/bin/python" gateway/client.py; }
-node_ready() {
+node_install() {
     mkdir -p "$directory/node"
     cp node/package.json node/client.js "$directory/node/"
     npm install --prefix "$directory/node" --silent --no-audit --no-fund
 }
 node_run() { timeout 60 node "$directory/node/client.js"; }
-browser_ready() { type node certutil pk12util "${CHROMIUM:-chromium}"; }
+browser_install() { type node certutil pk12util "${CHROMIUM:-chromium}"; }
 browser_run() { timeout 60 node browser/client.js "${CHROMIUM:-chromium}" "$directory/browser"; }
-java_ready() { mvn --quiet --file java/pom.xml -DbuildDirectory="$directory/java" package dependency:copy-dependencies; }
-rust_ready() {
+java_install() { mvn --quiet --file java/pom.xml -DbuildDirectory="$directory/java" package dependency:copy-dependencies; }
+rust_install() {
     mkdir -p "$directory/rust"
     cp -r rust/Cargo.toml rust/src "$directory/rust/"
     cargo build --quiet --manifest-path "$directory/rust/Cargo.toml" --target-dir "$directory/rust/target"
@@ -104,18 +105,18 @@ serve
 users
 passed=0 failed=0
 for client in "${clients[@]}"; do
-    if ! "${client}_ready" >"$directory/$client.log" 2>&1; then
-        echo "$client: its packages cannot be had: $directory/$client.log"
+    if ! "${client}_install" >"$directory/$client.log" 2>&1; then
+        echo "$client: installation failed, see $directory/$client.log"
         failed=$((failed + 1))
         continue
     fi
-    # With a password, and by the name in a certificate.
+    # Authenticate once by password and once by certificate CN.
     for user in alice carol; do
         name=$([ $user = carol ] && echo carol || echo nameless)
         password=$([ $user = carol ] || echo "pass word")
-        began=$SECONDS
+        started=$SECONDS
         if CERT="$directory/$name.pem" KEY="$directory/$name.key" NAME=$user PASSWORD=$password "${client}_run"; then
-            echo "$client as $user: $((SECONDS - began)) s"
+            echo "$client as $user: $((SECONDS - started)) s"
             passed=$((passed + 1))
         else
             echo "$client as $user: FAILED"

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Builds the detcd of a git revision as DIRECTORY/quick/detcd, for the upgrade drill. From the root of the repository:
+# Builds detcd at a git revision as DIRECTORY/quick/detcd, for the upgrade drill. Run from the repository root:
 #   previous.sh REVISION DIRECTORY
 set -eu
 revision=$1 directory=$2
 commit=$(git rev-parse --verify --quiet "$revision^{commit}") || {
-    echo "PREVIOUS=$revision is neither a program nor a revision here. A shallow clone needs \`git fetch --unshallow\`." >&2
+    echo "PREVIOUS=$revision is neither a binary nor a git revision. A shallow clone needs \`git fetch --unshallow\`." >&2
     exit 1
 }
 source=$directory/source
@@ -12,7 +12,7 @@ source=$directory/source
 if [ "$(cat "$source/.commit" 2>/dev/null)" != "$commit" ]; then
     rm -rf "$source"
     mkdir -p "$source"
-    # With the time of now: cargo would take older files for those that it has built already.
+    # -m sets the mtime to now. With older mtimes, cargo would consider its previous build up to date.
     git archive "$commit" | tar -x -m -C "$source"
     echo "$commit" >"$source/.commit"
 fi

@@ -1,8 +1,8 @@
 #!/bin/sh
-# Becomes a systemd that sees the machine's /usr, read-only, and none of its units, devices or settings:
+# Execs a systemd that sees the host's /usr read-only, but none of the host's units, devices or settings:
 #   boot-systemd.sh ROOT INSTALLED
 set -eu
-[ $$ = 1 ] || { echo 'this must be process 1 of new namespaces' >&2; exit 1; }
+[ $$ = 1 ] || { echo 'this script must run as PID 1 in new namespaces' >&2; exit 1; }
 root=$1 installed=$2
 
 mount --bind "$root" "$root"
@@ -25,7 +25,7 @@ echo 'root:x:0:' >etc/group
 tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
 
 mount -t proc proc proc
-# systemd would raise limits of the kernel.
+# Read-only, because systemd would otherwise raise the host's kernel limits.
 mount --bind -o ro proc/sys proc/sys
 mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup

@@ -1,4 +1,4 @@
-"""New cgroups below the test's own, or below CGROUP. None that exists is changed; run.sh removes the new ones."""
+"""Creates cgroups under the test's own cgroup, or under CGROUP. Existing ones are not changed. run.sh cleans up."""
 
 import os
 import tempfile
@@ -8,7 +8,7 @@ from harness import SCRATCH, run
 
 
 def child(controller: str = "") -> Path:
-    """In version 1 if that has the controller, else in version 2."""
+    """Create a child cgroup: in cgroup v1 if the controller is mounted there, otherwise in v2."""
     lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
     own = {name: path for _, names, path in lines for name in names.split(",")}
     if controller and controller in own:
@@ -17,13 +17,13 @@ def child(controller: str = "") -> Path:
         mount = run("findmnt", "--first-only", "-n", "-t", "cgroup2", "-o", "TARGET", fails=None)
         assert mount, "missing: a mount of cgroup2"
         parent = os.environ.get("CGROUP", mount + own[""])
-        given = Path(parent, "cgroup.subtree_control").read_text().split()
-        assert controller in ["", *given], f"missing: CGROUP=directory with {controller} in its cgroup.subtree_control"
-    made = Path(tempfile.mkdtemp(prefix="detcd-test-", dir=parent))
-    with (SCRATCH / "cgroups").open("a") as listed:
-        print(made, file=listed)
-    made.chmod(0o755)
-    return made
+        active = Path(parent, "cgroup.subtree_control").read_text().split()
+        assert controller in ["", *active], f"missing: CGROUP=directory with {controller} in its cgroup.subtree_control"
+    path = Path(tempfile.mkdtemp(prefix="detcd-test-", dir=parent))
+    with (SCRATCH / "cgroups").open("a") as cleanup_list:
+        print(path, file=cleanup_list)
+    path.chmod(0o755)
+    return path
 
 
 def counter(file: Path, name: str) -> int:
@@ -31,7 +31,7 @@ def counter(file: Path, name: str) -> int:
 
 
 class Limits:
-    """Takes amounts as Kubernetes writes them: 128Mi, 500m."""
+    """Memory and CPU limits, in Kubernetes notation: 128Mi, 500m."""
 
     def __init__(self, memory: str, cpu: str) -> None:
         size = int(memory[:-2]) << {"Mi": 20, "Gi": 30}[memory[-2:]]
@@ -43,11 +43,11 @@ class Limits:
         (self.memory / ("memory.swap.max" if self.is_unified else "memory.swappiness")).write_text("0")
         (self.cpu / ("cpu.max" if self.is_unified else "cpu.cfs_quota_us")).write_text(str(quota))
 
-    def memory_was_full(self) -> bool:
+    def hit_memory_limit(self) -> bool:
         if self.is_unified:
             return counter(self.memory / "memory.events", "max") > 0
-        most, limit = (int((self.memory / f"memory.{name}_in_bytes").read_text()) for name in ("max_usage", "limit"))
-        return most >= limit
+        peak, limit = (int((self.memory / f"memory.{name}_in_bytes").read_text()) for name in ("max_usage", "limit"))
+        return peak >= limit
 
     def was_throttled(self) -> bool:
         return counter(self.cpu / "cpu.stat", "nr_throttled") > 0

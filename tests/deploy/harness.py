@@ -1,4 +1,4 @@
-"""Commands, processes and waiting, for all parts. A test that fails shows the ends of its logs."""
+"""Shared helpers for commands, processes and polling. A failing test prints the tail of each process's log."""
 
 import http.client
 import os
@@ -12,40 +12,40 @@ from collections.abc import Callable
 from pathlib import Path
 
 if os.getpid() != 1 or "SCRATCH" not in os.environ:
-    sys.exit("these tests change mounts and networks: start them by run.sh, which gives them their own")
+    sys.exit("these tests change mounts and networks: start them with run.sh, which isolates them in namespaces")
 
 HERE = Path(__file__).resolve().parent
 DEPLOY = HERE.parent.parent / "deploy"
 BUILT = Path(os.environ["BUILT"])
 SCRATCH = Path(os.environ["SCRATCH"])
 READY = "ready to serve client requests"
-# Seconds. Only a test that fails waits so long.
-PATIENCE = 90
+# In seconds. Only a failing test waits this long.
+TIMEOUT = 90
 
 
-def need(*programs: str) -> None:
+def require(*programs: str) -> None:
     if missing := [program for program in programs if not shutil.which(program)]:
         sys.exit(f"missing: {', '.join(missing)}")
 
 
-def run(*words: object, given: str = "", fails: bool | None = False) -> str:
-    """All that a command prints. With `fails=None` it may end either way."""
-    command = [str(word) for word in words]
-    done = subprocess.run(
-        command, input=given, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE, check=False
+def run(*args: object, stdin: str = "", fails: bool | None = False) -> str:
+    """Run a command and return its stdout and stderr. With `fails=None`, any exit status is accepted."""
+    command = [str(arg) for arg in args]
+    result = subprocess.run(
+        command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT, check=False
     )
-    assert fails in (None, done.returncode != 0), f"exit {done.returncode}: {' '.join(command)}\n{done.stdout}"
-    return done.stdout.strip()
+    assert fails in (None, result.returncode != 0), f"exit {result.returncode}: {' '.join(command)}\n{result.stdout}"
+    return result.stdout.strip()
 
 
-def ctl(*words: object, given: str = "") -> str:
-    return run("detcdctl", "--dial-timeout=30s", "--command-timeout=30s", *words, given=given)
+def ctl(*args: object, stdin: str = "") -> str:
+    return run("detcdctl", "--dial-timeout=30s", "--command-timeout=30s", *args, stdin=stdin)
 
 
-def until(what: str, holds: Callable[[], object]) -> None:
-    end = time.monotonic() + PATIENCE
-    while not holds():
-        assert time.monotonic() < end, f"waited in vain until {what}"
+def wait_until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.1)
 
 
@@ -65,41 +65,41 @@ def directory() -> Path:
 
 
 class Process:
-    def __init__(self, *words: object) -> None:
+    def __init__(self, *args: object) -> None:
         self.file = directory() / "log"
         with self.file.open("w") as log:
-            self.child = subprocess.Popen([str(word) for word in words], stdout=log, stderr=log, cwd=self.file.parent)
+            self.child = subprocess.Popen([str(arg) for arg in args], stdout=log, stderr=log, cwd=self.file.parent)
 
     def log(self) -> str:
         return self.file.read_text(errors="replace")
 
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self.child.poll() is None
 
-    def says(self, text: str) -> None:
-        until(f"the log has {text!r}", lambda: text in self.log() or not self.runs())
+    def wait_for_log(self, text: str) -> None:
+        wait_until(f"the log has {text!r}", lambda: text in self.log() or not self.is_running())
         assert text in self.log(), f"exit {self.child.returncode} without {text!r}"
 
-    def inner(self) -> list[int]:
-        """The children: of `unshare`, process 1 of its namespace."""
+    def child_pids(self) -> list[int]:
+        """For `unshare`, the only child is PID 1 of the new namespace."""
         return [int(pid) for pid in run("pgrep", "-P", self.child.pid, fails=None).split()]
 
-    def exit(self, seconds: float = PATIENCE) -> int:
+    def wait(self, seconds: float = TIMEOUT) -> int:
         return self.child.wait(seconds)
 
     def kill(self) -> None:
-        if self.runs():
-            # These two end after their child, so the next test finds the ports free.
+        if self.is_running():
+            # unshare and nsenter exit after their child, so killing the child frees the ports for the next test.
             is_namespace = Path(f"/proc/{self.child.pid}/comm").read_text() in ("unshare\n", "nsenter\n")
-            os.kill((is_namespace and self.inner() or [self.child.pid])[0], 9)
-            self.exit()
+            os.kill((is_namespace and self.child_pids() or [self.child.pid])[0], 9)
+            self.wait()
 
 
 class Test(unittest.TestCase):
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult:
         assert result
         self.processes: list[Process] = []
-        need("pgrep")
+        require("pgrep")
         os.umask(0o022)
         run("ip", "link", "set", "lo", "up")
         before = len(result.failures + result.errors)
@@ -113,6 +113,6 @@ class Test(unittest.TestCase):
     def __str__(self) -> str:
         return self.id().rpartition(".test_")[2].replace("_", " ")
 
-    def start(self, *words: object) -> Process:
-        self.processes.append(Process(*words))
+    def start(self, *args: object) -> Process:
+        self.processes.append(Process(*args))
         return self.processes[-1]

@@ -1,4 +1,4 @@
-"""Runs the image's files in namespaces, as the last stage of the Containerfile says."""
+"""Runs the image's root file system in namespaces, with the settings from the Containerfile's last stage."""
 
 import json
 import os
@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cgroups import Limits
-from harness import BUILT, DEPLOY, HERE, PATIENCE, Process, Test, directory, need, run
+from harness import BUILT, DEPLOY, HERE, TIMEOUT, Process, Test, directory, require, run
 
-need("nsenter", "setpriv", "strip")
+require("nsenter", "setpriv", "strip")
 STAGE = (DEPLOY / "Containerfile").read_text().rpartition("FROM scratch\n")[2]
 IMAGE = dict(line.split(" ", 1) for line in STAGE.splitlines() if line[:1].isupper())
 ROOT = directory() / "root"
@@ -17,10 +17,10 @@ run(DEPLOY / "image-root.sh", BUILT, ROOT)
 
 
 def volume(owner: str, mode: int) -> Path:
-    made = directory()
-    run("chown", owner, made)
-    made.chmod(mode)
-    return made
+    path = directory()
+    run("chown", owner, path)
+    path.chmod(mode)
+    return path
 
 
 @dataclass
@@ -40,14 +40,14 @@ class Container:
         (etc / "hosts").write_text(f"127.0.0.1 localhost\n{self.hosts}\n")
         (etc / "resolv.conf").write_text(self.resolver)
         variables = " ".join([IMAGE["ENV"], *map("=".join, self.variables.items())])
-        words: list[object] = []
+        args: list[object] = []
         for cgroup in (self.limits.memory, self.limits.cpu) if self.limits else ():
-            words += ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
-        words += ["nsenter", f"--net={self.network}", "unshare", "--mount", "--pid", "--kill-child"]
-        words += [HERE / "enter-image.sh", ROOT, etc, self.volume, self.mount_point, self.user, variables]
-        return test.start(*words, *json.loads(IMAGE["ENTRYPOINT"]), *self.arguments)
+            args += ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
+        args += ["nsenter", f"--net={self.network}", "unshare", "--mount", "--pid", "--kill-child"]
+        args += [HERE / "enter-image.sh", ROOT, etc, self.volume, self.mount_point, self.user, variables]
+        return test.start(*args, *json.loads(IMAGE["ENTRYPOINT"]), *self.arguments)
 
 
-def stop(container: Process, by: int = signal.SIGTERM, seconds: float = PATIENCE) -> None:
-    os.kill(container.inner()[0], by)
-    assert container.exit(seconds) == 0, f"exit {container.child.returncode}"
+def stop(container: Process, signum: int = signal.SIGTERM, seconds: float = TIMEOUT) -> None:
+    os.kill(container.child_pids()[0], signum)
+    assert container.wait(seconds) == 0, f"exit {container.child.returncode}"

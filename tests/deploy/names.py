@@ -1,8 +1,8 @@
-"""A real name server, which knows what a test tells it and asks nobody else."""
+"""A dnsmasq server that serves only the test's records and never forwards queries."""
 
-from harness import Process, Test, need
+from harness import Process, Test, require
 
-need("dnsmasq")
+require("dnsmasq")
 
 
 class NameServer:
@@ -11,13 +11,13 @@ class NameServer:
         self.process = self.start([])
 
     def start(self, records: list[str]) -> Process:
-        alone = ["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/"]
+        isolated = ["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/"]
         log = ["--log-queries", "--log-facility=-"]
-        process = self.test.start("dnsmasq", *alone, *log, f"--listen-address={self.address}", *records)
-        process.says("started")
+        process = self.test.start("dnsmasq", *isolated, *log, f"--listen-address={self.address}", *records)
+        process.wait_for_log("started")
         return process
 
     def publish(self, records: list[str]) -> None:
-        """Records are flags of dnsmasq, which reads them only at its start."""
+        """Restart dnsmasq with these records, which are command-line flags."""
         self.process.kill()
         self.process = self.start(records)

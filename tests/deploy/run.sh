@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Tests what is in deploy/, discovery by DNS, and the commands of docs/deploy.md. That page says what each part needs.
+# Tests the files in deploy/, DNS discovery, and the commands in docs/deploy.md, which lists each part's requirements.
 #   run.sh DIRECTORY_WITH_PROGRAMS [part…]
-# A part has its own network, mounts and processes, so it can take the usual ports and leaves nothing behind.
-# ONLY=word chooses tests by name.
+# Each part runs in its own network, mount and PID namespaces, so it can use the default ports and leaves nothing
+# behind.
+# ONLY=word selects tests by name.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 fail() { echo "$*" >&2; exit 1; }
@@ -11,13 +12,13 @@ fail() { echo "$*" >&2; exit 1; }
 BUILT=$(realpath "$1")
 shift
 [ $# -gt 0 ] || set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
-for part; do grep -qs "def test_.*${ONLY:-}" "$here/test_${part//-/_}.py" || fail "there are no such tests: $part ${ONLY:-}"; done
+for part; do grep -qs "def test_.*${ONLY:-}" "$here/test_${part//-/_}.py" || fail "no matching tests: $part ${ONLY:-}"; done
 for program in "$BUILT"/{detcd,detcdctl,detcdutl} python3 unshare ip; do
     command -v "$program" >/dev/null || fail "missing: $program"
 done
-{ [ "$(id -u)" = 0 ] && unshare --net --mount true; } || fail 'missing: root, with the right to make namespaces'
+{ [ "$(id -u)" = 0 ] && unshare --net --mount true; } || fail 'missing: root, with permission to create namespaces'
 
-# Not in /tmp, which may be memory: a test of a limit for memory needs a disk.
+# /tmp may be a tmpfs, and the memory limit test needs a real disk.
 SCRATCH=$(mktemp -d /var/tmp/detcd-deploy.XXXXXX)
 ETCD=${ETCD:+$(realpath "$ETCD")}
 export BUILT SCRATCH ETCD PATH=$BUILT:$PATH:/usr/sbin:/sbin PYTHONDONTWRITEBYTECODE=1
@@ -27,7 +28,7 @@ touch "$SCRATCH/cgroups"
 clean() {
     jobs -p | xargs -r kill -KILL
     wait
-    # Cgroups outlive namespaces, and can go only after their last process.
+    # Cgroups outlive namespaces, and can only be removed after their last process exits.
     while read -r cgroup; do
         for _ in {1..100}; do
             find "$cgroup" -depth -type d -delete 2>/dev/null && continue 2

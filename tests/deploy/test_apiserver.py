@@ -1,16 +1,16 @@
-"""A real kube-apiserver, which keeps its data in detcd, judges the manifests. It has no nodes, so no pod runs."""
+"""Validates the manifests with a real kube-apiserver backed by detcd. There are no nodes, so no pod runs."""
 
-from harness import DEPLOY, READY, Test, ctl, directory, need, run, until
+from harness import DEPLOY, READY, Test, ctl, directory, require, run, wait_until
 
-need("kube-apiserver", "kubectl", "openssl")
+require("kube-apiserver", "kubectl", "openssl")
 
 
 class Apiserver(Test):
-    def test_the_manifests_are_accepted_in_a_restricted_namespace(self) -> None:
+    def test_manifests_are_accepted_in_a_restricted_namespace(self) -> None:
         files = directory()
         (files / "tokens").write_text("secret,admin,1,system:masters\n")
         run("openssl", "genrsa", "-out", files / "key")
-        self.start("detcd").says(READY)
+        self.start("detcd").wait_for_log(READY)
         self.start(
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
@@ -21,10 +21,10 @@ class Apiserver(Test):
             f"--service-account-signing-key-file={files}/key",
             f"--token-auth-file={files}/tokens",
             f"--cert-dir={files}",
-        ).says("Serving securely")
+        ).wait_for_log("Serving securely")
         kubectl = ["kubectl", "--kubeconfig=/dev/null", f"--cache-dir={files}", "--server=https://localhost:6443"]
         kubectl += [f"--certificate-authority={files}/apiserver.crt", "--token=secret", "--warnings-as-errors"]
-        until("it is ready", lambda: run(*kubectl, "get", "--raw=/readyz", fails=None) == "ok")
+        wait_until("kube-apiserver is ready", lambda: run(*kubectl, "get", "--raw=/readyz", fails=None) == "ok")
         run(*kubectl, "create", "namespace", "shop")
         run(*kubectl, "label", "namespace", "shop", "pod-security.kubernetes.io/warn=restricted")
         created = run(*kubectl, "apply", "--namespace=shop", "--validate=strict", "-k", DEPLOY / "kubernetes")

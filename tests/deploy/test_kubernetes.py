@@ -1,4 +1,4 @@
-"""Plays the kubelet: three pods in networks of their own, with the arguments, probes and limits of the manifests."""
+"""Emulates the kubelet: three pods in separate network namespaces, with the manifests' args, probes and limits."""
 
 import itertools
 import re
@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from cgroups import Limits
-from harness import DEPLOY, Test, ctl, directory, is_ok, run, until
+from harness import DEPLOY, Test, ctl, directory, is_ok, run, wait_until
 from image import Container, stop, volume
 from names import NameServer
 
@@ -34,23 +34,23 @@ def network(host: int) -> Path:
     file = directory() / "network"
     file.touch()
     inside = f"link add eth0 type veth peer pod{host} netns 1\naddress add 192.0.2.{host}/24 dev eth0\n"
-    run("unshare", f"--net={file}", "ip", "-batch", "-", given=inside + "link set eth0 up\nlink set lo up\n")
+    run("unshare", f"--net={file}", "ip", "-batch", "-", stdin=inside + "link set eth0 up\nlink set lo up\n")
     run("ip", "link", "set", f"pod{host}", "master", "node", "up")
     return file
 
 
 def setUpModule() -> None:
-    # A bridge without an address of its own changes it when pods come and go.
+    # Without a fixed MAC address, the bridge's address changes as pods are added and removed.
     run("ip", "link", "add", "node", "address", "02:00:00:00:00:01", "up", "type", "bridge")
     run("ip", "address", "add", f"{NODE}/24", "dev", "node")
 
 
 def expand(text: str, variables: dict[str, str]) -> str:
-    return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+    return re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
 
 
 class Pod:
-    """Each one has a new address, as in Kubernetes."""
+    """Every pod gets a new IP address, as in Kubernetes."""
 
     def __init__(self, test: Test, number: int, claim: Path | None, config_map: dict[str, str]) -> None:
         security = POD["securityContext"]
@@ -80,7 +80,7 @@ class Pod:
         ).start(test)
 
     def passes(self, kind: str) -> bool:
-        assert self.process.runs(), f"{self.name} has ended"
+        assert self.process.is_running(), f"{self.name} has exited"
         probe = CONTAINER[f"{kind}Probe"]
         return is_ok(self.address, PORTS[probe["httpGet"]["port"]], probe["httpGet"]["path"], probe["timeoutSeconds"])
 
@@ -94,63 +94,66 @@ class Pod:
 
 class Kubernetes(Test):
     def setUp(self) -> None:
-        self.names = NameServer(self, NODE)
+        self.dns = NameServer(self, NODE)
         self.pods = [Pod(self, number, None, {}) for number in range(SET["replicas"])]
 
     def publish(self) -> None:
-        self.names.publish([f"--host-record={pod.name},{pod.address}" for pod in self.pods])
+        self.dns.publish([f"--host-record={pod.name},{pod.address}" for pod in self.pods])
 
-    def get_ready(self) -> None:
+    def wait_until_ready(self) -> None:
         self.publish()
-        until("all are ready", lambda: all(pod.passes("readiness") for pod in self.pods))
+        wait_until("all pods are ready", lambda: all(pod.passes("readiness") for pod in self.pods))
 
-    def test_pods_are_alive_before_their_names_are_known_and_ready_after(self) -> None:
-        # What this file takes for granted: all pods start at once, and get names before they are ready.
+    def test_pods_are_live_before_dns_resolves_and_ready_after(self) -> None:
+        # This file assumes that all pods start in parallel and get DNS names before they are ready.
         headless = SPECS["Service", SET["serviceName"]]
         self.assertEqual(SET["podManagementPolicy"], "Parallel")
         self.assertEqual((headless["clusterIP"], headless["publishNotReadyAddresses"]), ("None", True))
         self.assertEqual(headless["selector"], SET["template"]["metadata"]["labels"])
-        until("all live", lambda: all(pod.passes("startup") and pod.passes("liveness") for pod in self.pods))
+        wait_until("all are live", lambda: all(pod.passes("startup") and pod.passes("liveness") for pod in self.pods))
         self.assertFalse(self.pods[0].passes("readiness"))
-        self.get_ready()
+        self.wait_until_ready()
 
-    def test_a_rolling_update_within_the_budget_keeps_serving(self) -> None:
+    def test_rolling_update_within_the_disruption_budget_keeps_serving(self) -> None:
         budget = SPECS["PodDisruptionBudget", "detcd"]
         self.assertEqual(budget["selector"], SET["selector"])
         self.assertLess(2 * budget["maxUnavailable"], SET["replicas"])
-        self.get_ready()
+        self.wait_until_ready()
         for number, pod in enumerate(self.pods):
             pod.delete()
-            until("the others serve", lambda: all(p.passes("readiness") for p in self.pods if p.process.runs()))
+            wait_until(
+                "the other pods are ready",
+                lambda: all(p.passes("readiness") for p in self.pods if p.process.is_running()),
+            )
             ctl(self.pods[number - 1].endpoint, "put", "updated", number)
             new = self.pods[number] = Pod(self, number, pod.claim, {})
-            self.get_ready()
+            self.wait_until_ready()
             self.assertEqual(ctl(new.endpoint, "get", "updated"), f"updated\n{number}")
             self.assertNotIn("check file permission", new.process.log())
 
-    def test_a_pod_outlives_the_loss_of_the_other_nodes(self) -> None:
-        self.get_ready()
+    def test_pod_stays_live_during_quorum_loss(self) -> None:
+        self.wait_until_ready()
         for pod in self.pods[1:]:
             pod.unplug()
             pod.process.kill()
         self.assertFalse(self.pods[0].passes("readiness"))
         self.assertTrue(self.pods[0].passes("liveness"))
         self.pods[1:] = [Pod(self, number, pod.claim, {}) for number, pod in enumerate(self.pods) if number]
-        self.get_ready()
+        self.wait_until_ready()
 
-    def test_a_pod_that_lost_its_volume_is_refused_until_it_is_added_anew(self) -> None:
-        self.get_ready()
+    def test_pod_that_lost_its_volume_cannot_start_until_it_is_re_added(self) -> None:
+        self.wait_until_ready()
         first = self.pods[0].endpoint
-        until("all have started", lambda: ctl(first, "member", "list").count("svc:2379") == 3)
+        wait_until("all members have started", lambda: ctl(first, "member", "list").count("svc:2379") == 3)
         ctl(first, "put", "a", "1")
         [row] = [line.split(", ") for line in ctl(first, "member", "list").splitlines() if "detcd-2" in line]
         self.pods[2].delete()
         empty = self.pods[2] = Pod(self, 2, None, {})
-        empty.process.says("has already been bootstrapped")
-        self.assertEqual(empty.process.exit(), 1)
+        empty.process.wait_for_log("has already been bootstrapped")
+        self.assertEqual(empty.process.wait(), 1)
         remove, add = ["remove", row[0]], ["add", "detcd-2", f"--peer-urls={row[3]}"]
-        until("it is removed", lambda: "removed from" in run("detcdctl", first, "member", *remove, fails=None))
-        until("it is added", lambda: "added to" in run("detcdctl", first, "member", *add, fails=None))
+        wait_until("it is removed", lambda: "removed from" in run("detcdctl", first, "member", *remove, fails=None))
+        wait_until("it is added", lambda: "added to" in run("detcdctl", first, "member", *add, fails=None))
         self.pods[2] = Pod(self, 2, empty.claim, {"ETCD_INITIAL_CLUSTER_STATE": "existing"})
-        self.get_ready()
+        self.wait_until_ready()
         self.assertEqual(ctl(self.pods[2].endpoint, "get", "a"), "a\n1")

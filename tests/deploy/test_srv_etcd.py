@@ -1,24 +1,24 @@
-"""The real etcd must make the same cluster of the same SRV records."""
+"""etcd and detcd members must bootstrap one cluster from the same SRV records."""
 
 import os
 
-from harness import need
+from harness import require
 from srv import ADDRESSES, DOMAIN, SrvTest, services
 
 ETCD = os.environ["ETCD"]
-need(ETCD or "ETCD, the path of an etcd 3.7")
+require(ETCD or "ETCD, the path of an etcd 3.7")
 
 
-class BesideEtcd(SrvTest):
-    def found(self, suffix: str, *flags: str) -> None:
-        self.names.publish(services(suffix) + ADDRESSES)
-        self.are_one_cluster([self.member(0, *flags), self.member(1, *flags, program=ETCD), self.member(2, *flags)])
+class MixedCluster(SrvTest):
+    def bootstrap(self, suffix: str, *flags: str) -> None:
+        self.dns.publish(services(suffix) + ADDRESSES)
+        self.assert_one_cluster([self.member(0, *flags), self.member(1, *flags, program=ETCD), self.member(2, *flags)])
 
-    def test_in_the_clear(self) -> None:
-        self.found("")
+    def test_plaintext(self) -> None:
+        self.bootstrap("")
 
-    def test_with_a_token(self) -> None:
-        self.found("", "--initial-cluster-token=blue")
+    def test_with_a_cluster_token(self) -> None:
+        self.bootstrap("", "--initial-cluster-token=blue")
 
     def test_with_tls(self) -> None:
-        self.found("-ssl", *self.secure(DOMAIN))
+        self.bootstrap("-ssl", *self.secure(DOMAIN))

@@ -1,4 +1,4 @@
-"""The installed unit and sample configuration under a real systemd. Of the unit, tests change only times."""
+"""Runs the installed unit and sample configuration under a real systemd. Tests override only the unit's timeouts."""
 
 import json
 import socket
@@ -6,13 +6,13 @@ import time
 from typing import Any
 
 import cgroups
-from harness import BUILT, DEPLOY, HERE, READY, Process, Test, ctl, directory, is_ok, need, run, until
+from harness import BUILT, DEPLOY, HERE, READY, Process, Test, ctl, directory, is_ok, require, run, wait_until
 
-need("/usr/lib/systemd/systemd", "nsenter", "setpriv", "useradd", "strip", "ss")
+require("/usr/lib/systemd/systemd", "nsenter", "setpriv", "useradd", "strip", "ss")
 INSTALLED = directory() / "local"
 run(DEPLOY / "install.sh", BUILT, "/usr/local", INSTALLED)
-ALONE = "default=http://127.0.0.1:2380"
-BOTH = f"{ALONE},other=http://127.0.0.1:2480"
+ONE_MEMBER = "default=http://127.0.0.1:2380"
+TWO_MEMBERS = f"{ONE_MEMBER},other=http://127.0.0.1:2480"
 
 
 class Systemd(Test):
@@ -20,24 +20,29 @@ class Systemd(Test):
         self.root = directory()
         join = 'echo $$ >"$0/cgroup.procs" && exec setsid unshare --cgroup --mount --pid --kill-child "$@"'
         boot = self.start("sh", "-c", join, cgroups.child(), HERE / "boot-systemd.sh", self.root, INSTALLED)
-        # Before that its root is the machine's, where no command may run.
-        until("systemd runs", lambda: not boot.runs() or run("pgrep", "-xP", boot.child.pid, "systemd", fails=None))
-        self.enter = ["nsenter", "--all", "--target", boot.inner()[0]]
-        until("it has booted", lambda: run(*self.enter, "systemctl", "is-system-running", fails=None) == "running")
+        # Until systemd runs, the namespace's root is still the host's, where no command may run.
+        wait_until(
+            "systemd is running",
+            lambda: not boot.is_running() or run("pgrep", "-xP", boot.child.pid, "systemd", fails=None),
+        )
+        self.enter = ["nsenter", "--all", "--target", boot.child_pids()[0]]
+        wait_until(
+            "boot completes", lambda: run(*self.enter, "systemctl", "is-system-running", fails=None) == "running"
+        )
         self.start(*self.enter, "journalctl", "--follow", "--all")
         self.inside("useradd", "--system", "detcd")
         self.inside("install", "-D", "-m", "644", "/usr/local/share/detcd/detcd.yaml", "/etc/detcd/detcd.yaml")
 
-    def inside(self, *words: str) -> str:
-        return run(*self.enter, *words)
+    def inside(self, *args: str) -> str:
+        return run(*self.enter, *args)
 
-    def systemctl(self, *words: str) -> str:
-        return self.inside("systemctl", *words, "detcd")
+    def systemctl(self, *args: str) -> str:
+        return self.inside("systemctl", *args, "detcd")
 
     def show(self, name: str) -> str:
         return self.systemctl("show", "--value", "--property", name)
 
-    def shorten(self, **seconds: int) -> None:
+    def override_timeouts(self, **seconds: int) -> None:
         unit = (DEPLOY / "detcd.service").read_text()
         for name in seconds:
             self.assertRegex(unit, f"\n{name}=[1-9]")
@@ -52,22 +57,22 @@ class Systemd(Test):
         file.write_text(file.read_text().replace(old, new))
 
     def entry(self, text: str) -> Any:
-        def found() -> list[Any]:
+        def matches() -> list[Any]:
             lines = self.inside("journalctl", "--quiet", "--all", "--output=json").splitlines()
             return [entry for entry in map(json.loads, lines) if text in entry["MESSAGE"]]
 
-        until(f"the journal has {text!r}", found)
-        return found()[0]
+        wait_until(f"the journal has {text!r}", matches)
+        return matches()[0]
 
-    def is_back(self) -> bool:
+    def has_restarted(self) -> bool:
         return self.show("NRestarts") != "0" and self.show("SubState") == "running"
 
     def start_other(self) -> Process:
         clients = [f"--{flag}-client-urls=http://127.0.0.1:2479" for flag in ("listen", "advertise")]
         peers = [f"--{flag}-peer-urls=http://127.0.0.1:2480" for flag in ("listen", "initial-advertise")]
-        return self.start("detcd", "--name=other", f"--initial-cluster={BOTH}", *clients, *peers)
+        return self.start("detcd", "--name=other", f"--initial-cluster={TWO_MEMBERS}", *clients, *peers)
 
-    def test_a_confined_member_does_all_its_work(self) -> None:
+    def test_sandbox_allows_normal_operation(self) -> None:
         self.assertEqual(self.inside("systemd-analyze", "verify", "--man=no", "detcd.service"), "")
         self.systemctl("enable", "--now")
         self.assertTrue(is_ok("127.0.0.1", 2379, "/readyz"))
@@ -82,56 +87,56 @@ class Systemd(Test):
         ctl("--user=root:top", "snapshot", "save", directory() / "backup")
         self.assertNotRegex(self.inside("journalctl", "--all", "-t", "detcd"), "not permitted|check file permission")
 
-    def test_a_start_is_extended_until_the_member_serves(self) -> None:
-        self.shorten(TimeoutStartSec=5)
-        self.configure(ALONE, BOTH)
+    def test_start_timeout_is_extended_until_the_member_serves(self) -> None:
+        self.override_timeouts(TimeoutStartSec=5)
+        self.configure(ONE_MEMBER, TWO_MEMBERS)
         self.systemctl("start", "--no-block")
         time.sleep(7)
         self.assertEqual((self.show("SubState"), self.show("NRestarts")), ("start", "0"))
-        until("it says why", lambda: self.show("StatusText") == "waiting for quorum")
+        wait_until("the status shows the wait", lambda: self.show("StatusText") == "waiting for quorum")
         self.start_other()
         self.systemctl("start")
         self.assertTrue(is_ok("127.0.0.1", 2379, "/readyz"))
-        until("it says so", lambda: self.show("StatusText") == "serving clients")
+        wait_until("the status shows serving", lambda: self.show("StatusText") == "serving clients")
 
-    def test_the_watchdog_restarts_only_a_frozen_member(self) -> None:
-        self.shorten(WatchdogSec=5, RestartSec=0)
-        self.configure(ALONE, BOTH)
+    def test_watchdog_restarts_only_a_frozen_member(self) -> None:
+        self.override_timeouts(WatchdogSec=5, RestartSec=0)
+        self.configure(ONE_MEMBER, TWO_MEMBERS)
         other = self.start_other()
         self.systemctl("start")
         ctl("put", "a", "1")
-        # Nor is a member without a majority frozen.
+        # Quorum loss must not trigger the watchdog.
         run("kill", "-STOP", other.child.pid)
         time.sleep(7)
         self.assertEqual(self.show("NRestarts"), "0")
         run("kill", "-CONT", other.child.pid)
         self.systemctl("kill", "--signal=STOP")
         self.entry("Failed with result 'watchdog'")
-        until("it is back", self.is_back)
+        wait_until("the member has restarted", self.has_restarted)
         self.assertEqual(ctl("get", "a"), "a\n1")
 
-    def test_a_killed_member_comes_back_and_a_removed_one_does_not(self) -> None:
-        self.shorten(RestartSec=0)
-        self.configure(ALONE, BOTH)
+    def test_killed_member_restarts_and_removed_member_does_not(self) -> None:
+        self.override_timeouts(RestartSec=0)
+        self.configure(ONE_MEMBER, TWO_MEMBERS)
         self.start_other()
         self.systemctl("start")
         ctl("put", "a", "1")
         self.inside("kill", "-KILL", self.show("MainPID"))
-        until("it is back", self.is_back)
+        wait_until("the member has restarted", self.has_restarted)
         self.assertEqual(ctl("get", "a"), "a\n1")
         member = ctl("endpoint", "status").split(", ")[1]
         remove = ["detcdctl", "--endpoints=127.0.0.1:2479", "member", "remove", member]
-        until("it is removed", lambda: "unhealthy cluster" not in run(*remove, fails=None))
-        until("it is down", lambda: self.show("ActiveState") == "inactive")
+        wait_until("the member is removed", lambda: "unhealthy cluster" not in run(*remove, fails=None))
+        wait_until("the unit is inactive", lambda: self.show("ActiveState") == "inactive")
         self.assertEqual(self.show("Result"), "success")
 
-    def test_a_stop_needs_no_kill_and_leaves_no_socket(self) -> None:
+    def test_stop_is_graceful_and_removes_sockets(self) -> None:
         # Not in /run/detcd, which systemd would clear itself.
         self.configure("listen-client-urls: ", "listen-client-urls: unix:///var/lib/detcd/socket,unix:///run/detcd/s,")
         self.systemctl("enable", "--now")
         path = self.root / "var/lib/detcd/socket"
         ctl(f"--endpoints=unix://{path}", "put", "a", "watched")
-        self.start("detcdctl", "watch", "a", "--rev=1").says("watched")
+        self.start("detcdctl", "watch", "a", "--rev=1").wait_for_log("watched")
         with socket.create_connection(("127.0.0.1", 2379)) as unfinished:
             unfinished.sendall(b"GET /hea")
             self.systemctl("stop")
@@ -140,7 +145,7 @@ class Systemd(Test):
         self.assertEqual(run("ss", "--no-header", "--listening", "--tcp"), "")
         self.assertFalse(path.exists())
 
-    def test_the_journal_has_lines_with_their_priorities(self) -> None:
+    def test_journal_entries_have_priorities(self) -> None:
         self.configure("#log-outputs", "log-outputs")
         self.systemctl("start")
         self.assertEqual(self.entry(READY)["_SYSTEMD_UNIT"], "detcd.service")

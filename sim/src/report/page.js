@@ -1,5 +1,6 @@
 "use strict";
-// Draws what is in #data: time runs down, one lane for each member and each client, only what lies in the window of time that is looked at.
+// Renders #data as a sequence diagram. Time runs down, with one lane per member and client. Only the visible time
+// window is drawn.
 const data = JSON.parse(document.getElementById("data").textContent);
 const HEIGHT = Math.max(560, Math.min(window.innerHeight - 120, 860));
 const AXIS = 96, MAP = 26, MESSAGES_MAX = 1200, LABELS_MAX = 70, OPERATION_WIDTH = 13;
@@ -9,7 +10,7 @@ const colours = { append: "#2f6fde", vote: "#e07b00", heartbeat: "#b9c1cd", read
 const shown = { heartbeats: false, answers: true, notes: true, holders: false };
 let [from, to] = data.focus;
 
-// Places.
+// Layout.
 const memberWidth = isCluster ? Math.max(120, Math.min(210, 560 / data.members)) : 150;
 const clientWidth = Math.max(17, Math.min(26, 340 / Math.max(1, data.clients.length)));
 const network = MAP + AXIS + 14;
@@ -23,7 +24,7 @@ const y = at => (at - from) / (to - from) * HEIGHT;
 const seconds = (at, digits) => (at / 1e6).toFixed(digits) + " s";
 const hue = term => `hsl(${(term * 137.5) % 360} 62%`;
 
-// Elements.
+// SVG helpers.
 const SVG = "http://www.w3.org/2000/svg";
 function draw(parent, name, attributes, title) {
   const element = document.createElementNS(SVG, name);
@@ -40,7 +41,7 @@ const short = (words, max) => words.length > max ? words.slice(0, max - 1) + "â€
 
 const isUp = span => span[3] === "starting" || span[3] === "serving";
 
-// From what happened to what was so from one moment to another.
+// Converts state-change events into [key, begin, end, value] intervals.
 function spans(list, read) {
   const open = new Map(), done = [];
   for (const item of list) {
@@ -53,7 +54,7 @@ function spans(list, read) {
 }
 const pauses = spans(data.stages.filter(item => /paused|resumed|down/.test(item[2])), item => item).filter(span => span[3] === "paused");
 const stages = spans(data.stages.filter(item => !/paused|resumed/.test(item[2])), item => item);
-// From a start to an end, whether it serves yet or not.
+// Process lifetimes, from start to exit, including the time before the member serves.
 const lives = [];
 for (const [place, begin, end, stage] of stages.filter(isUp)) {
   const last = lives.findLast(life => life[0] === place);
@@ -127,7 +128,7 @@ function drawMessages(svg) {
     const isLost = fate !== "arrived" && fate !== "under way" && fate !== "held";
     const colour = isLost ? "#c8102e" : colours[kindOf(words)];
     const side = Math.sign(b - a) * 12, x1 = memberAt(a) + side, x2 = memberAt(b) - side;
-    // What is lost at once is drawn as far as it would have come.
+    // A message that is dropped immediately is drawn as a short stub.
     const reach = isLost && end - begin < 1 ? 0.4 : 1;
     const xEnd = x1 + (x2 - x1) * reach, yEnd = reach < 1 ? y(begin) + 8 : y(end);
     const title = `${seconds(begin, 6)} m${a} â†’ m${b}: ${words}\n${fate} ${seconds(end, 6)}${again ? ", and again " + seconds(again, 6) : ""}`;
@@ -191,7 +192,7 @@ function drawOperations(svg) {
   }
 }
 
-// The whole run beside the window, to find one's way: terms, crashes, where the promise broke.
+// Draws a minimap of the whole run: terms, crashes, partitions and the violation.
 function drawMap(svg) {
   const at = moment => moment / Math.max(1, data.end) * HEIGHT;
   draw(svg, "rect", { x: 0, y: 0, width: MAP - 8, height: HEIGHT, fill: "#f1f3f6" });
@@ -311,7 +312,8 @@ tools();
 settle();
 listen();
 redraw();
-// A page that is opened with #check says how many operations it frames, presses all its buttons, and says how much it drew.
+// Self-test for report-check.sh: with #check, count the outlined operations, click every control, and count the
+// elements drawn.
 if (location.hash === "#check") {
   document.body.dataset.framed = document.querySelectorAll('#diagram rect[stroke-width="3"]').length;
   let drawn = 0;

@@ -1,4 +1,4 @@
-"""Does with etcd3gw, over the JSON gateway, what README.md tells."""
+"""Runs the checks in README.md with etcd3gw, over the JSON gateway."""
 
 import base64
 import os
@@ -8,9 +8,9 @@ import requests
 
 
 def connect() -> etcd3gw.Etcd3Client:
-    """Keep a token in the session: the client has no logins of its own."""
+    """Authenticate and store the token in the session, because etcd3gw has no login support."""
     session = requests.Session()
-    # Else a list of authorities in the environment would take the place of this one.
+    # Otherwise, a CA bundle set in the environment would override session.verify.
     session.trust_env = False
     session.verify = os.environ["CA"]
     session.cert = (os.environ["CERT"], os.environ["KEY"])
@@ -22,17 +22,16 @@ def connect() -> etcd3gw.Etcd3Client:
     return client
 
 
-def expect(what: str, seen: object, wanted: object) -> None:
-    """Fail with both, if they differ."""
-    if seen != wanted:
-        raise SystemExit(f"{what}: {seen!r}, not {wanted!r}")
+def expect(what: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise SystemExit(f"{what}: got {actual!r}, expected {expected!r}")
 
 
 def encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def use(client: etcd3gw.Etcd3Client) -> None:
+def run_checks(client: etcd3gw.Etcd3Client) -> None:
     key = "app/gateway/" + os.environ["NAME"]
 
     client.put(key, "one")
@@ -49,35 +48,35 @@ def use(client: etcd3gw.Etcd3Client) -> None:
 
     lease = client.lease(60)
     client.put(key + "/leased", "x", lease)
-    expect("keys of the lease", lease.keys(), [(key + "/leased").encode()])
+    expect("lease keys", lease.keys(), [(key + "/leased").encode()])
     lease.revoke()
-    expect("get after the lease", client.get(key + "/leased"), [])
+    expect("get after lease revoke", client.get(key + "/leased"), [])
 
-    is_there = {"key": encoded(key), "target": "VALUE", "value": encoded("two")}
+    is_two = {"key": encoded(key), "target": "VALUE", "value": encoded("two")}
     put = {"request_put": {"key": encoded(key), "value": encoded("three")}}
-    done = client.transaction({"compare": [is_there], "success": [put], "failure": []})
-    expect("transaction", (done["succeeded"], client.get(key)), (True, [b"three"]))
+    result = client.transaction({"compare": [is_two], "success": [put], "failure": []})
+    expect("transaction", (result["succeeded"], client.get(key)), (True, [b"three"]))
 
     try:
         client.put("other", "x")
-    except etcd3gw.exceptions.Etcd3Exception as why:
-        expect("put without the right", "permission denied" in str(why.detail_text), True)
+    except etcd3gw.exceptions.Etcd3Exception as error:
+        expect("put without permission", "permission denied" in str(error.detail_text), True)
     else:
-        raise SystemExit("put without the right: it succeeds")
+        raise SystemExit("put without permission: unexpectedly succeeded")
 
 
 def main() -> None:
     if os.environ["PASSWORD"]:
-        return use(connect())
-    # As in etcd, whom a certificate names is not known here, and is told so.
-    answer = requests.post(
+        return run_checks(connect())
+    # As in etcd, the gateway rejects authentication by certificate CN with an explicit error.
+    response = requests.post(
         f"https://{os.environ['HOST']}:{os.environ['PORT']}/v3/kv/range",
         json={"key": encoded("app/")},
         verify=os.environ["CA"],
         cert=(os.environ["CERT"], os.environ["KEY"]),
         timeout=10,
     )
-    expect("the name in a certificate", (answer.status_code, "CommonName" in answer.text), (400, True))
+    expect("authentication by CN", (response.status_code, "CommonName" in response.text), (400, True))
 
 
 main()

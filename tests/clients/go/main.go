@@ -1,4 +1,4 @@
-// Does with an old Go client what README.md tells. It is built once per version of the client.
+// Command client runs the checks in README.md with an old etcd Go client. It is built once per client version.
 package main
 
 import (
@@ -21,9 +21,9 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func expect(what string, holds bool) {
-	if !holds {
-		must(0, errors.New("wrong result: "+what))
+func expect(what string, ok bool) {
+	if !ok {
+		must(0, errors.New("unexpected result: "+what))
 	}
 }
 
@@ -52,11 +52,11 @@ func main() {
 	lease := must(client.Grant(ctx, 60)).ID
 	must(client.Put(ctx, key+"/leased", "x", clientv3.WithLease(lease)))
 	must(client.Revoke(ctx, lease))
-	expect("get after the lease", must(client.Get(ctx, key+"/leased")).Count == 0)
+	expect("get after lease revoke", must(client.Get(ctx, key+"/leased")).Count == 0)
 
-	isThere := clientv3.Compare(clientv3.Value(key), "=", "two")
-	expect("transaction", must(client.Txn(ctx).If(isThere).Then(clientv3.OpPut(key, "three")).Commit()).Succeeded)
+	isTwo := clientv3.Compare(clientv3.Value(key), "=", "two")
+	expect("transaction", must(client.Txn(ctx).If(isTwo).Then(clientv3.OpPut(key, "three")).Commit()).Succeeded)
 
 	_, err := client.Put(ctx, "other", "x")
-	expect("put without the permission", err != nil && strings.Contains(err.Error(), "permission denied"))
+	expect("put without permission", err != nil && strings.Contains(err.Error(), "permission denied"))
 }

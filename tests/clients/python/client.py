@@ -1,4 +1,4 @@
-"""Does with python-etcd3 what README.md tells."""
+"""Runs the checks in README.md with python-etcd3."""
 
 import os
 
@@ -7,7 +7,7 @@ import grpc
 
 
 def connect() -> etcd3.Etcd3Client:
-    """Log in with the password, if there is one; otherwise the certificate tells who this is."""
+    """Authenticate with the password if there is one, and otherwise by certificate CN."""
     password = os.environ["PASSWORD"] or None
     return etcd3.client(
         host=os.environ["HOST"],
@@ -21,10 +21,9 @@ def connect() -> etcd3.Etcd3Client:
     )
 
 
-def expect(what: str, seen: object, wanted: object) -> None:
-    """Fail with both, if they differ."""
-    if seen != wanted:
-        raise SystemExit(f"{what}: {seen!r}, not {wanted!r}")
+def expect(what: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise SystemExit(f"{what}: got {actual!r}, expected {expected!r}")
 
 
 def main() -> None:
@@ -41,20 +40,20 @@ def main() -> None:
 
     lease = client.lease(60)
     client.put(key + "/leased", "x", lease=lease)
-    expect("keys of the lease", list(lease.keys), [(key + "/leased").encode()])
+    expect("lease keys", list(lease.keys), [(key + "/leased").encode()])
     lease.revoke()
-    expect("get after the lease", client.get(key + "/leased")[0], None)
+    expect("get after lease revoke", client.get(key + "/leased")[0], None)
 
-    is_there = client.transactions.value(key) == "two"
-    succeeded, _ = client.transaction(compare=[is_there], success=[client.transactions.put(key, "three")], failure=[])
+    is_two = client.transactions.value(key) == "two"
+    succeeded, _ = client.transaction(compare=[is_two], success=[client.transactions.put(key, "three")], failure=[])
     expect("transaction", (succeeded, client.get(key)[0]), (True, b"three"))
 
     try:
         client.put("other", "x")
-    except grpc.RpcError as why:
-        expect("put without the right", why.code(), grpc.StatusCode.PERMISSION_DENIED)
+    except grpc.RpcError as error:
+        expect("put without permission", error.code(), grpc.StatusCode.PERMISSION_DENIED)
     else:
-        raise SystemExit("put without the right: it succeeds")
+        raise SystemExit("put without permission: unexpectedly succeeded")
 
 
 main()
