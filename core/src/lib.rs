@@ -10,7 +10,9 @@
 //! - `mvcc`: the multi-version key-value store
 //! - `lease`: key expiry
 //! - `auth`: users, roles and permissions
-//! - `tenant`: per-prefix limits
+//! - `tenant`, `demand`: prefix quotas
+//! - `membership`, `reconfig`: members, and which changes to them are safe
+//! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
 //! - `watch`: event delivery
 #![no_std]
@@ -23,6 +25,8 @@ extern crate std;
 pub mod alarm;
 pub mod apply;
 pub mod auth;
+pub mod demand;
+pub mod integrity;
 pub mod lease;
 pub mod membership;
 pub mod memory;
@@ -30,6 +34,7 @@ pub mod mutants;
 pub mod mvcc;
 pub mod quota;
 pub mod raft;
+pub mod reconfig;
 pub mod tenant;
 pub mod types;
 pub mod watch;

@@ -16,10 +16,11 @@ use detcd_io::memory::MemoryBudget;
 use detcd_io::peer::{Directory, NoPeers, inbox};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
-use detcd_services::auth::Caller;
-use detcd_services::cluster::forward::NoMembers;
 use detcd_services::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_services::config::{self, Config, Request};
+use detcd_services::lease::Leases;
+use detcd_services::peers::forward::NoMembers;
+use detcd_services::request::caller::Caller;
 use tokio::time::timeout;
 
 fn config(directory: &Path) -> Box<Config> {
@@ -58,7 +59,8 @@ async fn lease_requests_fail_promptly_after_driver_is_dropped() {
     let directory = tempfile::tempdir().unwrap();
     let Assembled { driver, member, .. } = assemble_member(&config(directory.path())).await;
     let (task_member, lease) = (member.clone(), LeaseId(7));
-    let pending_renewal = tokio::spawn(async move { task_member.renew_lease(&Caller::MEMBER, lease).await.map(drop) });
+    let pending_renewal =
+        tokio::spawn(async move { Leases::new(&task_member).renew_lease(&Caller::MEMBER, lease).await.map(drop) });
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!pending_renewal.is_finished(), "the renewal should wait for a leader");
     drop(driver);
@@ -66,8 +68,11 @@ async fn lease_requests_fail_promptly_after_driver_is_dropped() {
     assert!(short_timeout < member.limits().timeout);
     let results = [
         timeout(short_timeout, pending_renewal).await.expect("timed out").unwrap(),
-        timeout(short_timeout, member.renew_lease(&Caller::MEMBER, lease)).await.expect("timed out").map(drop),
-        timeout(short_timeout, member.lease_time_to_live(&Caller::MEMBER, lease, true))
+        timeout(short_timeout, Leases::new(&member).renew_lease(&Caller::MEMBER, lease))
+            .await
+            .expect("timed out")
+            .map(drop),
+        timeout(short_timeout, Leases::new(&member).lease_time_to_live(&Caller::MEMBER, lease, true))
             .await
             .expect("timed out")
             .map(drop),

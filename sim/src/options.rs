@@ -12,8 +12,8 @@ use detcd_io::memory::{Consumer, Shares};
 use detcd_io::store::history::ChunkSize;
 use detcd_io::store::online_copy::ChunkLimits;
 use detcd_io::store::overlay::OverlayLimits;
-use detcd_services::watch;
-use detcd_services::watch::outbox::OutboxSize;
+use detcd_services::fanout;
+use detcd_services::fanout::outbox::OutboxSize;
 
 use crate::clients::keys::LargeKeyspace;
 use crate::cluster::options::ClusterOptions;
@@ -253,7 +253,7 @@ pub struct WatchLoad {
     /// Page size in keys. If set, every second client lists the range that it watches, as Kubernetes clients do.
     pub page_size: Option<i64>,
     /// The member's resource limits for watches.
-    pub limits: watch::Limits,
+    pub limits: fanout::Limits,
 }
 
 /// Faults injected into a machine.
@@ -483,7 +483,7 @@ impl Load {
 
 impl WatchLoad {
     fn draw(rng: &mut Entropy) -> Self {
-        let limits = watch::Limits {
+        let limits = fanout::Limits {
             recent_bytes: pick(rng, &[0, 3_000, 100_000, 32 << 20]),
             outbox: OutboxSize { bytes: pick(rng, &[1_000, 20_000, 4 << 20]), messages: pick(rng, &[1, 4, 64, 1_024]) },
             chunk: ChunkSize { rows: pick(rng, &[1, 7, 1_000]), bytes: pick(rng, &[500, 20_000, 1 << 20]) },

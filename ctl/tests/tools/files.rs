@@ -56,5 +56,5 @@ fn snapshot_status_output_matches_etcdutl() {
 fn snapshot_status_warns_about_wrong_checksum() {
     let script =
         r#"head -c 32 /dev/zero | cat "$GOLDEN/etcd/auth/member/snap/db" - > b; detcdutl snapshot status b 2>&1"#;
-    assert!(Member::stopped().run(script).contains("the backup is corrupt"));
+    assert!(Member::stopped().run(script).contains("is corrupt, use another backup"));
 }

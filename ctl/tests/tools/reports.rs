@@ -27,7 +27,7 @@ fn top_reports_live_usage_and_backup_history() {
 
     member.run("detcdctl snapshot save bad; truncate -s -32 bad; truncate -s +32 bad");
     for command in ["top", "hashkv"] {
-        assert!(member.run(&format!("detcdutl {command} bad 2>&1")).contains("the backup is corrupt"));
+        assert!(member.run(&format!("detcdutl {command} bad 2>&1")).contains("is corrupt, use another backup"));
     }
 
     let stored = reports(&member.run("detcdctl snapshot save b; detcdutl top b -w json"));

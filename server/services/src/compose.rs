@@ -1,6 +1,7 @@
 //! Builds a member's components and the channels between them.
 //!
-//! Nothing is started here: [`life`](detcd_server::life) runs the components on threads or tasks that its caller provides.
+//! Nothing is started here: [`lifecycle`](crate::lifecycle) runs the components on threads or tasks that its caller
+//! provides.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,11 +32,11 @@ use detcd_io::workers::read_entries::EntryReadWorker;
 use detcd_io::workers::send_snapshot::SnapshotSender;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::auth::authenticator::Authenticator;
-use crate::cluster::forward::MemberClient;
 use crate::config::Config;
 use crate::context::{ContextParts, Identity, MaintenanceHandles, Network, RequestLimits, ServerContext};
-use crate::watch::{self, Fanout};
+use crate::credentials::authenticator::Authenticator;
+use crate::fanout::{self, Fanout};
+use crate::peers::forward::MemberClient;
 
 /// What etcd adds to the request size limit to get the size at which watch responses are fragmented.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -252,8 +253,8 @@ fn committer_settings(config: &Config) -> CommitterConfig {
     }
 }
 
-const fn watch_settings(config: &Config) -> watch::Settings {
-    watch::Settings {
+const fn watch_settings(config: &Config) -> fanout::Settings {
+    fanout::Settings {
         progress_interval: config.watch.progress_interval,
         leader_check_interval: config.raft.election,
         limits: config.watch.limits,

@@ -37,8 +37,8 @@ use detcd_io::store::overlay::OverlayLimits;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
-use crate::auth::authenticator::TokenKind;
-use crate::watch;
+use crate::credentials::authenticator::Auth;
+use crate::fanout;
 
 pub use features::Features;
 pub use read::{read, read_bytes};
@@ -131,16 +131,6 @@ pub struct Warnings {
     pub extensive_metrics: bool,
 }
 
-/// Settings that apply while authentication is enabled.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Auth {
-    pub tokens: TokenKind,
-    /// How long an unused simple token stays valid.
-    pub token_ttl: Duration,
-    /// The base-2 logarithm of the number of bcrypt rounds.
-    pub bcrypt_cost: u32,
-}
-
 /// Raft timing and election settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Raft {
@@ -228,7 +218,7 @@ pub struct Watch {
     /// The interval between progress notifications.
     pub progress_interval: Duration,
     /// Resource limits of the watch subsystem. Has no flag.
-    pub limits: watch::Limits,
+    pub limits: fanout::Limits,
 }
 
 /// Server log settings.

@@ -21,9 +21,11 @@ use detcd_io::workers::leases;
 use detcd_proto::etcdserverpb as pb;
 use tonic::Status;
 
-use crate::auth::{Caller, Permit};
-use crate::cluster::forward::ForwardFuture;
+use crate::auth::{Authorizer, Permit};
 use crate::context::ServerContext;
+use crate::peers::forward::{ForwardFuture, LeaseInfo};
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
 use crate::respond::reply_budget::ReplyPermit;
 
 /// Interval for polling the local lessor.
@@ -34,18 +36,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const PEER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The leader's view of a lease.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct LeaseInfo {
-    /// Remaining TTL in whole seconds. Zero if the lease has expired but is not revoked yet.
-    pub remaining_ttl: i64,
-    /// Granted TTL in seconds.
-    pub ttl: i64,
-    /// The attached keys in key order, if requested.
-    pub keys: Vec<Bytes>,
+/// Serves the lease requests that bypass the Raft log.
+pub struct Leases<'a, B> {
+    member: &'a ServerContext<B>,
 }
 
-impl<B: Backend> ServerContext<B> {
+impl<'a, B: Backend> Leases<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
     /// Renews a lease and returns its TTL in seconds, or zero if the lease does not exist. Forwards the request if
     /// another member is the leader.
     ///
@@ -57,7 +58,7 @@ impl<B: Backend> ServerContext<B> {
                 let _permit = self.permit_lease(caller, Action::RenewLease(id), id).await?;
                 match self.remote_leader() {
                     Some((leader, urls)) => {
-                        match self.unless_leader_changes(leader, self.forward().renew_lease(urls, id)).await {
+                        match self.unless_leader_changes(leader, self.member.forward().renew_lease(urls, id)).await {
                             Some(ttl) => return Ok(ttl.unwrap_or(0)),
                             None => tokio::time::sleep(RETRY_DELAY).await,
                         }
@@ -80,8 +81,8 @@ impl<B: Backend> ServerContext<B> {
     ) -> Option<Result<T, Status>> {
         tokio::select! {
             biased;
-            result = tokio::time::timeout(self.limits().timeout, future) => result.ok(),
-            () = self.driver().stopped() => Some(Err(Refused::Stopped.into())),
+            result = tokio::time::timeout(self.member.limits().timeout, future) => result.ok(),
+            () = self.member.driver().stopped() => Some(Err(Refused::Stopped.into())),
         }
     }
 
@@ -91,7 +92,7 @@ impl<B: Backend> ServerContext<B> {
     /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.
     pub async fn renew_lease_locally(&self, id: LeaseId) -> Result<i64, Status> {
         let renewal = async {
-            while self.driver().gauges().leader_term().is_some() {
+            while self.member.driver().gauges().leader_term().is_some() {
                 match self.try_renewal(id).await? {
                     Some(ttl) => return Ok(ttl),
                     None => tokio::time::sleep(POLL_INTERVAL).await,
@@ -104,10 +105,10 @@ impl<B: Backend> ServerContext<B> {
 
     /// Makes one attempt on the local lessor. `None` means that the caller should retry.
     async fn try_renewal(&self, id: LeaseId) -> Result<Option<i64>, Status> {
-        match self.store().renew_lease(id) {
+        match self.member.store().renew_lease(id) {
             Renewal::Renewed { ttl } => return Ok(Some(ttl)),
             // The lease may have been granted through a member that applies faster than this one.
-            Renewal::Missing => match self.driver().read_barrier_urgently().await {
+            Renewal::Missing => match self.member.driver().read_barrier_urgently().await {
                 Ok(_) => {}
                 Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
                 Err(_) => return Ok(None),
@@ -117,7 +118,7 @@ impl<B: Backend> ServerContext<B> {
             Renewal::Revoking | Renewal::NotLeading => return Ok(None),
         }
         // The state observed before the wait is stale, so check again.
-        Ok(match self.store().renew_lease(id) {
+        Ok(match self.member.store().renew_lease(id) {
             Renewal::Renewed { ttl } => Some(ttl),
             Renewal::Missing => Some(0),
             Renewal::ConfirmLeadership(_) | Renewal::ClearCheckpoint(_) | Renewal::Revoking | Renewal::NotLeading => {
@@ -128,15 +129,16 @@ impl<B: Backend> ServerContext<B> {
 
     /// The leader's ID and peer URLs, if another member is the leader.
     fn remote_leader(&self) -> Option<(MemberId, Vec<String>)> {
-        let leader = self.driver().gauges().leader().filter(|&leader| leader != self.identity().member)?;
-        self.store().membership().get(leader).map(|member| (leader, member.peer_urls.clone()))
+        let leader =
+            self.member.driver().gauges().leader().filter(|&leader| leader != self.member.identity().member)?;
+        self.member.store().membership().get(leader).map(|member| (leader, member.peer_urls.clone()))
     }
 
     /// Waits for the response from `leader`. Returns `None` if the request fails or the leader changes: a hung or
     /// partitioned leader could otherwise block the caller until the lease expires.
     async fn unless_leader_changes<T>(&self, leader: MemberId, request: ForwardFuture<T>) -> Option<T> {
         let leader_changed = async {
-            while self.driver().gauges().leader() == Some(leader) {
+            while self.member.driver().gauges().leader() == Some(leader) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
@@ -163,13 +165,13 @@ impl<B: Backend> ServerContext<B> {
         let permit = self.permit_lease(caller, action, id).await?;
         let info = self.lease_time_to_live_from_leader(id, wants_keys).await?;
         if wants_keys {
-            self.recheck(&permit)?;
+            Authorizer::new(self.member).recheck(&permit)?;
         }
         if let Some(LeaseInfo { keys, .. }) = &info
             && !keys.is_empty()
         {
             // The leader may know of keys that were attached after the check, or that this member has not applied yet.
-            let _permit = self.permit(caller, Action::ReadKeys(keys)).await?;
+            let _permit = Authorizer::new(self.member).permit(caller, Action::ReadKeys(keys)).await?;
         }
         Ok(info)
     }
@@ -179,32 +181,32 @@ impl<B: Backend> ServerContext<B> {
     /// # Errors
     /// The caller lacks that permission.
     pub async fn list_leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, Status> {
-        let identity_permit = self.permit(caller, Action::Authenticated).await?;
-        let leases = self.store().leases();
-        if self.store().is_auth_enabled() {
+        let identity_permit = Authorizer::new(self.member).permit(caller, Action::Authenticated).await?;
+        let leases = self.member.store().leases();
+        if self.member.store().is_auth_enabled() {
             for &id in &leases {
-                let _permit = self.permit(caller, Action::ReadLease(id)).await?;
+                let _permit = Authorizer::new(self.member).permit(caller, Action::ReadLease(id)).await?;
             }
         }
-        self.recheck(&identity_permit)?;
+        Authorizer::new(self.member).recheck(&identity_permit)?;
         Ok(leases)
     }
 
     /// Checks a permission that depends on a lease's keys. If the lease is unknown, first catches up with the leader,
     /// since it may have been granted through a faster member.
     async fn permit_lease(&self, caller: &Caller, action: Action<'_>, id: LeaseId) -> Result<Permit, Status> {
-        if self.store().is_auth_enabled() && self.store().lease(id).is_none() {
-            self.read_barrier(caller).await?;
+        if self.member.store().is_auth_enabled() && self.member.store().lease(id).is_none() {
+            read_barrier(self.member, caller).await?;
         }
-        self.permit(caller, action).await
+        Authorizer::new(self.member).permit(caller, action).await
     }
 
     async fn lease_time_to_live_from_leader(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseInfo>, Status> {
         let query = async {
-            while !self.store().is_primary_lessor() {
+            while !self.member.store().is_primary_lessor() {
                 if let Some((leader, urls)) = self.remote_leader() {
                     match self
-                        .unless_leader_changes(leader, self.forward().lease_time_to_live(urls, id, wants_keys))
+                        .unless_leader_changes(leader, self.member.forward().lease_time_to_live(urls, id, wants_keys))
                         .await
                     {
                         Some(info) => return Ok(info),
@@ -224,19 +226,19 @@ impl<B: Backend> ServerContext<B> {
     /// # Errors
     /// This member is no longer the leader, or is stopping.
     pub async fn lease_time_to_live_locally(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseInfo>, Status> {
-        let barrier = self.driver().read_barrier_urgently().await;
+        let barrier = self.member.driver().read_barrier_urgently().await;
         barrier.map_err(|error| status::status(status::propose_error(error)))?;
-        let Some(row) = self.store().lease(id) else { return Ok(None) };
-        let mut reply_permit = self.reply_budget().permit();
+        let Some(row) = self.member.store().lease(id) else { return Ok(None) };
+        let mut reply_permit = self.member.reply_budget().permit();
         let mut keys = if wants_keys { self.lease_keys(id, &mut reply_permit).await? } else { Vec::new() };
         if mutated!(LastKeyUntold) {
             keys.pop();
         }
-        match self.store().lease_remaining_millis(id) {
+        match self.member.store().lease_remaining_millis(id) {
             Some(remaining_millis) => {
                 Ok(Some(LeaseInfo { remaining_ttl: whole_seconds(remaining_millis), ttl: row.ttl, keys }))
             }
-            None if self.store().is_primary_lessor() => Ok(None),
+            None if self.member.store().is_primary_lessor() => Ok(None),
             None => Err(status::status(status::propose_error(ProposeError::LeaderChanged))),
         }
     }
@@ -246,10 +248,10 @@ impl<B: Backend> ServerContext<B> {
         let mut bytes = 0;
         loop {
             let after = keys.last().cloned();
-            let chunk = self.store().lease_keys(id, after.as_deref(), limits::READ_KEYS_PER_STEP);
+            let chunk = self.member.store().lease_keys(id, after.as_deref(), limits::READ_KEYS_PER_STEP);
             let is_last = chunk.len() < limits::READ_KEYS_PER_STEP;
             bytes += chunk.iter().map(|key| key.len() + size_of::<Bytes>()).sum::<usize>();
-            reply_permit.grow_to(bytes).await.map_err(|error| self.reply_budget().refuse(error, None))?;
+            reply_permit.grow_to(bytes).await.map_err(|error| self.member.reply_budget().refuse(error, None))?;
             keys.extend(chunk);
             if is_last {
                 return Ok(keys);
@@ -260,10 +262,10 @@ impl<B: Backend> ServerContext<B> {
 
     /// Confirms with a ReadIndex request that this member is the leader in `term`, and notifies the lessor.
     async fn confirm_leadership(&self, term: Term) -> Result<(), Status> {
-        let started = self.store().lease_time();
-        match self.driver().read_barrier_urgently().await {
-            Ok(_) if self.driver().gauges().leader_term() == Some(term) => {
-                self.store().on_leadership_confirmed(term, started)
+        let started = self.member.store().lease_time();
+        match self.member.driver().read_barrier_urgently().await {
+            Ok(_) if self.member.driver().gauges().leader_term() == Some(term) => {
+                self.member.store().on_leadership_confirmed(term, started)
             }
             Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
             Ok(_) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -276,9 +278,9 @@ impl<B: Backend> ServerContext<B> {
     async fn clear_checkpoint(&self, term: Term, id: LeaseId) -> Result<(), Status> {
         let checkpoints = vec![pb::LeaseCheckpoint { id: id.0, remaining_ttl: 0 }];
         let message = pb::LeaseCheckpointRequest { checkpoints };
-        let ticket = self.driver().ticket();
+        let ticket = self.member.driver().ticket();
         let payload = entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message);
-        match self.driver().propose_urgently(ticket, payload, Some(term)).await {
+        match self.member.driver().propose_urgently(ticket, payload, Some(term)).await {
             Ok(_) => {}
             Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -293,7 +295,7 @@ impl<B: Backend> ServerContext<B> {
     /// Skipped while any member runs etcd. Unless its `LeaseCheckpoint` feature gate is on, an etcd leader renews a
     /// lease only for the checkpointed TTL, so a holder that expects the full TTL would lose the lease.
     pub async fn checkpoint_leases(&self) {
-        let (store, driver) = (self.store().clone(), self.driver().clone());
+        let (store, driver) = (self.member.store().clone(), self.member.driver().clone());
         let has_leases_to_checkpoint =
             !driver.is_closed() && driver.gauges().leader_term().is_some() && !store.leases().is_empty();
         if has_leases_to_checkpoint && self.others_clear_checkpoints().await {
@@ -305,11 +307,11 @@ impl<B: Backend> ServerContext<B> {
 
     /// Whether all other members report that they clear a lease's checkpoint before renewing it.
     async fn others_clear_checkpoints(&self) -> bool {
-        let membership = self.store().membership();
-        let others = membership.iter().filter(|member| member.id != self.identity().member);
+        let membership = self.member.store().membership();
+        let others = membership.iter().filter(|member| member.id != self.member.identity().member);
         let check = async {
             for other in others {
-                if self.forward().clears_checkpoints(other.peer_urls.clone()).await != Ok(true) {
+                if self.member.forward().clears_checkpoints(other.peer_urls.clone()).await != Ok(true) {
                     tracing::info!(member = %other.id, "skipped lease TTL checkpoint: peer may not clear it on renewal");
                     return false;
                 }
@@ -321,7 +323,7 @@ impl<B: Backend> ServerContext<B> {
 
     /// The error to return when no lessor responded in time.
     fn lessor_timeout_error(&self) -> Status {
-        let gauges = self.driver().gauges();
+        let gauges = self.member.driver().gauges();
         match gauges.leader() {
             None => Refused::NoLeader.into(),
             Some(_) if gauges.leader_term().is_some() => Refused::NotPrimary.into(),

@@ -1,24 +1,38 @@
-//! The services.
+//! A member's configuration and gRPC services, without sockets or threads. The simulator runs this crate as it ships.
+//!
+//! Invariant: nothing here decides replicated state. The services decode requests, submit them and encode responses.
+//!
+//! Each module uses only those above it:
+//! - [`request`], [`credentials`], [`peers`], [`stats`], [`respond`], [`json`]: building blocks
+//! - [`fanout`]: watchers and event delivery
+//! - [`flags`], [`config`]: command line and configuration
+//! - [`context`]: the handles that all services share
+//! - [`read_index`], [`auth`], [`proposals`]: linearizable reads, authorization and writes
+//! - [`admission`], [`reply`], [`watch`], [`lease`], [`cluster`]: the logic behind the RPCs
+//! - [`corruption`], [`maintenance`]: background checks and maintenance
+//! - [`grpc`]: the services
+//! - [`compose`], [`lifecycle`]: a member from startup to graceful shutdown
 
+pub mod admission;
 pub mod auth;
-pub mod certificate;
 pub mod cluster;
 pub mod compose;
 pub mod config;
 pub mod context;
 pub mod corruption;
+pub mod credentials;
+pub mod fanout;
 pub mod flags;
 pub mod grpc;
-pub mod header;
 pub mod json;
 pub mod lease;
 pub mod lifecycle;
 pub mod maintenance;
-pub mod overload;
-pub mod quota;
+pub mod peers;
+pub mod proposals;
+pub mod read_index;
+pub mod reply;
+pub mod request;
 pub mod respond;
-mod shutdown;
-pub mod tenants;
-pub mod timeline;
+pub mod stats;
 pub mod watch;
-mod writers;

@@ -19,14 +19,16 @@ use detcd_io::store::backend::Backend;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 
+use crate::admission::prefix_quota;
+use crate::cluster::membership::Members;
 use crate::cluster::{election, publish};
 use crate::compose::{Assembled, SnapshotWorkers};
 use crate::config::{Config, Data, Features};
 use crate::context::ServerContext;
 use crate::corruption::initial::{self, Inconsistent};
 use crate::corruption::periodic::{self, Comparison};
+use crate::lease::Leases;
 use crate::maintenance::{auto_compact, startup_defragment};
-use crate::tenants;
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -225,7 +227,7 @@ async fn serve<B: Backend, H: Host<B>>(
     };
     let is_graceful = matches!(exit, Ok(ExitReason::Signal(_)));
     if is_graceful {
-        member.transfer_leadership_on_shutdown().await;
+        Members::new(member).transfer_leadership_on_shutdown().await;
     }
     let mut driver_result = Ok(());
     tokio::select! {
@@ -239,8 +241,9 @@ async fn serve<B: Backend, H: Host<B>>(
             driver_result = driver_outcome(joined).map(drop);
         }
     }
-    // If this member is still the leader, there was no transferee. The next leader may be this member after a restart.
-    member.checkpoint_leases().await;
+    // If this member is still the leader, there was no transferee. The next leader may be this member after a
+    // restart.
+    Leases::new(member).checkpoint_leases().await;
     drop(engine.stop);
     if !driver_stopped {
         driver_result = driver_outcome(engine.driver.await).map(drop);
@@ -280,7 +283,7 @@ fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, config: &Config
             tokio::spawn(periodic::run(member.clone(), comparison, interval));
         }
     }
-    tokio::spawn(tenants::count_usage(member.clone()));
+    tokio::spawn(prefix_quota::count_usage(member.clone()));
 }
 
 fn driver_outcome(joined: Result<Result<driver::ExitReason, Fault>, JoinError>) -> Result<driver::ExitReason, Failure> {

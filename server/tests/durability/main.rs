@@ -17,7 +17,7 @@ use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
 use detcd_services::grpc::kv::KvService;
 use detcd_services::grpc::maintenance::MaintenanceService;
-use detcd_services::overload::BusyConnection;
+use detcd_services::request::overload::BusyConnection;
 use tonic::{Code, Request, Status};
 
 use crate::member::{Storage, TestMember, settle};

@@ -22,12 +22,13 @@ use detcd_io::store::buckets::Bucket;
 use detcd_io::store::memory::{MemoryBackend, MemoryFrozen};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
-use detcd_services::auth::Caller;
-use detcd_services::cluster::forward::NoMembers;
 use detcd_services::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_services::config::{self, Config};
 use detcd_services::context::ServerContext;
 use detcd_services::grpc::kv::KvService;
+use detcd_services::peers::forward::NoMembers;
+use detcd_services::read_index::read_barrier;
+use detcd_services::request::caller::Caller;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::{Request, Status};
@@ -168,7 +169,7 @@ impl Storage {
     pub(crate) async fn start(&self) -> TestMember {
         let mut node = self.assemble().await;
         node.start_driver();
-        node.member.read_barrier(&Caller::MEMBER).await.unwrap();
+        read_barrier(&node.member, &Caller::MEMBER).await.unwrap();
         node
     }
 }

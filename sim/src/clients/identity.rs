@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use detcd_services::certificate::ClientCertificate;
+use detcd_services::request::certificate::ClientCertificate;
 use tonic::{Request, Status};
 
 use crate::check::permissions::AUTH_OLD_REVISION;

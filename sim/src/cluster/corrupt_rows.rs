@@ -11,7 +11,7 @@ use detcd_core::ids::MemberId;
 use detcd_io::store::buckets::Bucket;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::KeyValue;
-use detcd_services::corruption::divergence::Divergence;
+use detcd_services::stats::findings::Divergence;
 use prost::Message as _;
 
 use super::members::Cluster;

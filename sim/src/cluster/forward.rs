@@ -7,13 +7,15 @@ use std::time::Duration;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_proto::etcdserverpb as pb;
-use detcd_services::auth::{Administrator, Caller};
-use detcd_services::cluster::forward::{ForwardError, ForwardFuture, MemberClient, PeerHash, Versions};
-use detcd_services::cluster::promotions::PromoteError;
+use detcd_services::auth::Authorizer;
+use detcd_services::cluster::membership::Members;
 use detcd_services::cluster::publish::CLUSTER_VERSION;
 use detcd_services::context::ServerContext;
 use detcd_services::grpc::maintenance::MaintenanceService;
-use detcd_services::lease::LeaseInfo;
+use detcd_services::lease::Leases;
+use detcd_services::peers::forward::{ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerHash, Versions};
+use detcd_services::peers::promotions::PromoteError;
+use detcd_services::request::caller::{Administrator, Caller};
 use tonic::Status;
 
 use super::net::Net;
@@ -65,13 +67,16 @@ impl SimForward {
 impl MemberClient for SimForward {
     fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>> {
         self.call(&urls, move |member| async move {
-            let ttl = member.renew_lease_locally(id).await?;
+            let ttl = Leases::new(&member).renew_lease_locally(id).await?;
             Ok((ttl > 0).then_some(ttl))
         })
     }
 
     fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>> {
-        self.call(&urls, move |member| async move { member.lease_time_to_live_locally(id, wants_keys).await })
+        self.call(
+            &urls,
+            move |member| async move { Leases::new(&member).lease_time_to_live_locally(id, wants_keys).await },
+        )
     }
 
     fn clears_checkpoints(&self, urls: Vec<String>) -> ForwardFuture<bool> {
@@ -83,8 +88,8 @@ impl MemberClient for SimForward {
             // As in the binary, only errors about the learner have their own HTTP status. Any other error leads to a
             // retry.
             let caller = Caller::with_token::<pb::MemberPromoteRequest>(token.as_deref().map(str::as_bytes));
-            let admin = member.require_admin(caller).await?;
-            match member.promote_as_leader(&admin, MemberId(id)).await {
+            let admin = Authorizer::new(&member).require_admin(caller).await?;
+            match Members::new(&member).promote_as_leader(&admin, MemberId(id)).await {
                 Ok(members) => Ok(Ok(members)),
                 Err(PromoteError::Learner(error)) => Ok(Err(ForwardError::NotPromoted(error))),
                 Err(error) => Err(error.into()),

@@ -8,8 +8,8 @@ use detcd_io::driver::{Driver, Peers};
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
 use detcd_io::store::backend::Backend;
 use detcd_io::wal::Metadata;
-use detcd_services::cluster::forward::MemberClient;
 use detcd_services::context;
+use detcd_services::peers::forward::MemberClient;
 use madsim::runtime::NodeHandle;
 
 use super::forward::SimForward;

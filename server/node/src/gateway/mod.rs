@@ -26,8 +26,8 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use axum::routing::any;
-use detcd_services::certificate::ClientCertificate;
-use detcd_services::overload::BusyConnection;
+use detcd_services::request::certificate::ClientCertificate;
+use detcd_services::request::overload::BusyConnection;
 use tonic::{Code, Status};
 
 use self::requests::RequestBody;

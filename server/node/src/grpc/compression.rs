@@ -12,7 +12,7 @@ use axum::body::{Body, HttpBody};
 use axum::http::{HeaderValue, Request, Response};
 use bytes::buf::Reader;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use detcd_services::header;
+use detcd_services::request::header;
 use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;

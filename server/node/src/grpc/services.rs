@@ -14,7 +14,7 @@ use bytes::Bytes;
 use detcd_io::memory::MemoryBudget;
 use detcd_proto::etcdserverpb::RangeStreamResponse;
 use detcd_proto::etcdserverpb::kv_server::Kv;
-use detcd_services::header;
+use detcd_services::request::header;
 use detcd_services::respond::chunked_reply::AcceptsChunks;
 use detcd_services::respond::reply_budget::SharedPermit;
 use http_body_util::BodyExt as _;

@@ -9,7 +9,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use detcd_proto::etcdserverpb::{PutRequest, PutResponse};
-use detcd_services::header;
+use detcd_services::request::header;
 use detcd_services::respond::encoded::PREFIX_BYTES;
 use prost::Message as _;
 use tonic::Status;

@@ -28,8 +28,9 @@ use axum::routing::{any, get};
 use detcd_common::program::VERSION;
 use detcd_core::command::{AlarmKind, RangeRequest};
 use detcd_io::store::backend::Backend;
-use detcd_services::auth::Caller;
 use detcd_services::context::ServerContext;
+use detcd_services::reply::Ranges;
+use detcd_services::request::caller::Caller;
 
 use self::access::Access;
 use self::paths::Port;
@@ -254,7 +255,11 @@ const fn alarm_name(kind: AlarmKind) -> &'static str {
 async fn probe<B: Backend>(member: &ServerContext<B>, serializable: bool) -> Result<(), String> {
     let key = bytes::Bytes::from_static(b"\0");
     let request = RangeRequest { key, limit: 1, keys_only: true, serializable, ..Default::default() };
-    member.range(&Caller::MEMBER, &request, None).await.map(drop).map_err(|status| status.message().to_owned())
+    Ranges::new(&member)
+        .range(&Caller::MEMBER, &request, None)
+        .await
+        .map(drop)
+        .map_err(|status| status.message().to_owned())
 }
 
 /// The checks of `/livez` and `/readyz`.

@@ -16,9 +16,8 @@ use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
 use detcd_proto::{etcdserverpb as pb, leasepb};
-use detcd_services::cluster::forward::{ForwardError, ForwardFuture, MemberClient, PeerHash, Versions};
-use detcd_services::cluster::promotions::NotPromotable;
-use detcd_services::lease::LeaseInfo;
+use detcd_services::peers::forward::{ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerHash, Versions};
+use detcd_services::peers::promotions::NotPromotable;
 use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};

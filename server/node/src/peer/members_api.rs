@@ -14,10 +14,14 @@ use detcd_core::membership;
 use detcd_io::codec::member::encode;
 use detcd_io::store::backend::Backend;
 use detcd_proto::{etcdserverpb as pb, leasepb};
-use detcd_services::auth::{Administrator, Caller};
-use detcd_services::cluster::promotions::{NotPromotable, PromoteError};
+use detcd_services::auth::Authorizer;
+use detcd_services::cluster::membership::Members;
 use detcd_services::context::ServerContext;
 use detcd_services::grpc::maintenance::MaintenanceService;
+use detcd_services::lease::Leases;
+use detcd_services::peers::promotions::{NotPromotable, PromoteError};
+use detcd_services::read_index::read_barrier;
+use detcd_services::request::caller::{Administrator, Caller};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -98,8 +102,8 @@ async fn promote<B: Backend>(
         return with_cluster_id(&member, text(StatusCode::NOT_FOUND, format!("member {id} not found in cluster\n")));
     };
     let caller = Caller::with_token::<pb::MemberPromoteRequest>(headers.get(AUTHORIZATION).map(HeaderValue::as_bytes));
-    let result = match member.require_admin(caller).await {
-        Ok(administrator) => member.promote_member(&administrator, id).await,
+    let result = match Authorizer::new(&member).require_admin(caller).await {
+        Ok(administrator) => Members::new(&member).promote_member(&administrator, id).await,
         Err(response) => Err(PromoteError::Other(response)),
     };
     let response = match &result {
@@ -135,7 +139,7 @@ async fn downgrade_enabled<B: Backend>(
     if let Some(response) = require_method(&method, &Method::GET) {
         return response;
     }
-    let response = match member.read_barrier(&Caller::MEMBER).await {
+    let response = match read_barrier(&member, &Caller::MEMBER).await {
         Ok(()) => ok_response("text/plain", member.store().membership().downgrade().enabled.to_string()),
         Err(status) => {
             let message = format!("failed linearized read: {}\n", status.message());
@@ -221,7 +225,7 @@ async fn renew<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, requ
         Ok(keep_alive) => keep_alive,
         Err(response) => return response,
     };
-    match member.renew_lease_locally(LeaseId(keep_alive.id)).await {
+    match Leases::new(&member).renew_lease_locally(LeaseId(keep_alive.id)).await {
         Ok(0) => text(StatusCode::NOT_FOUND, LEASE_NOT_FOUND.to_owned()),
         Ok(ttl) => {
             let response = pb::LeaseKeepAliveResponse { header: None, id: keep_alive.id, ttl };
@@ -240,7 +244,8 @@ async fn lease_time_to_live<B: Backend>(
         Err(response) => return response,
     };
     let Some(time_to_live) = internal.lease_time_to_live_request else { return abort_connection() };
-    let query = member.lease_time_to_live_locally(LeaseId(time_to_live.id), time_to_live.keys);
+    let leases = Leases::new(&member);
+    let query = leases.lease_time_to_live_locally(LeaseId(time_to_live.id), time_to_live.keys);
     let info = match timeout(timeouts::LEASE, query).await {
         Ok(Ok(Some(info))) => info,
         Ok(Ok(None)) => return text(StatusCode::NOT_FOUND, LEASE_NOT_FOUND.to_owned()),

@@ -15,7 +15,7 @@ use detcd_io::entropy::Entropy;
 use detcd_proto::otlp;
 use detcd_proto::otlp::trace_service_client::TraceServiceClient;
 use detcd_services::config::features::Tracing;
-use detcd_services::timeline::{Phase, Timeline};
+use detcd_services::request::timeline::{Phase, Timeline};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::Code;

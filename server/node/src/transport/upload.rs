@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use detcd_io::memory::{Charge, Consumer, MemoryBudget, Priority};
-use detcd_services::overload;
+use detcd_services::request::overload;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 

@@ -11,18 +11,30 @@ use detcd_io::store::backend::Backend;
 use detcd_proto::membershippb;
 use tonic::Status;
 
-use crate::auth::Administrator;
 use crate::cluster::publish::MIN_CLUSTER_VERSION;
 use crate::context::ServerContext;
+use crate::proposals::Proposer;
+use crate::read_index::read_barrier;
+use crate::request::caller::Administrator;
 
-impl<B: Backend> ServerContext<B> {
+/// Validates, enables and cancels a downgrade.
+pub struct Downgrades<'a, B> {
+    member: &'a ServerContext<B>,
+}
+
+impl<'a, B: Backend> Downgrades<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
     /// Checks that the cluster can be downgraded to `target`. Returns the cluster version for the response.
     ///
     /// # Errors
     /// The status that etcd returns.
     pub async fn validate_downgrade(&self, admin: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse_target(target).ok_or(Refused::DowngradeFormat)?;
-        let version = self.store().membership().cluster_version().ok_or(Refused::NoClusterVersion)?;
+        let version = self.member.store().membership().cluster_version().ok_or(Refused::NoClusterVersion)?;
         self.check_downgrade(admin, target).await?;
         Ok(major_minor(version))
     }
@@ -48,8 +60,8 @@ impl<B: Backend> ServerContext<B> {
     }
 
     async fn try_cancel(&self, admin: &Administrator) -> Result<(), Status> {
-        self.read_barrier(admin.caller()).await?;
-        if !self.store().membership().downgrade().enabled {
+        read_barrier(self.member, admin.caller()).await?;
+        if !self.member.store().membership().downgrade().enabled {
             return Err(Refused::NoDowngrade.into());
         }
         let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
@@ -57,8 +69,8 @@ impl<B: Backend> ServerContext<B> {
     }
 
     async fn check_downgrade(&self, admin: &Administrator, target: Version) -> Result<(), Status> {
-        self.read_barrier(admin.caller()).await?;
-        check_downgrade_target(&self.store().membership(), target).map_err(Status::from)
+        read_barrier(self.member, admin.caller()).await?;
+        check_downgrade_target(&self.member.store().membership(), target).map_err(Status::from)
     }
 
     async fn set_downgrade(
@@ -66,12 +78,12 @@ impl<B: Backend> ServerContext<B> {
         admin: &Administrator,
         request: &membershippb::DowngradeInfoSetRequest,
     ) -> Result<(), Status> {
-        let response = self.propose(admin.caller(), Field::DowngradeInfoSet, request).await?;
+        let response = Proposer::new(self.member).propose(admin.caller(), Field::DowngradeInfoSet, request).await?;
         response.reply.map(drop).map_err(|reason| status::status(status::rejected(reason)))
     }
 
     fn cluster_version_string(&self) -> String {
-        self.store().membership().cluster_version().map_or_else(String::new, major_minor)
+        self.member.store().membership().cluster_version().map_or_else(String::new, major_minor)
     }
 }
 

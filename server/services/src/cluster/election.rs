@@ -10,9 +10,9 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_io::store::backend::Backend;
 
-use crate::cluster::membership::voters;
 use crate::config::Raft;
 use crate::context::ServerContext;
+use detcd_core::reconfig::voters;
 
 /// The interval between checks of peer connectivity.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use detcd_common::status::{self, Refused};
 use detcd_core::ids::MemberId;
-use detcd_core::membership::{self, Membership};
+use detcd_core::membership::{self};
+use detcd_core::reconfig::{self, QuorumRisk};
 use detcd_core::reply::{Rejected, Reply};
 use detcd_io::boot::identity;
 use detcd_io::boot::url::Url;
@@ -16,19 +17,30 @@ use detcd_io::codec::conf_change::{self, ProposedChange};
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
-use crate::auth::{Administrator, Caller};
-use crate::cluster::forward::ForwardError;
-use crate::cluster::promotions::{NotPromotable, PromoteError};
+use crate::auth::Authorizer;
 use crate::context::ServerContext;
+use crate::lease::Leases;
+use crate::peers::forward::ForwardError;
+use crate::peers::promotions::{NotPromotable, PromoteError};
+use crate::proposals::Proposer;
+use crate::request::caller::{Administrator, Caller};
 
 /// How long a peer must have been active to count as connected, as in etcd.
 const MIN_CONNECTED_TIME: Duration = Duration::from_secs(5);
-/// The percentage of the leader's log that a learner must have before it can be promoted.
-const READY_PERCENT: u64 = 90;
 /// The delay before retrying a request to the leader, or polling for a leader again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-impl<B: Backend> ServerContext<B> {
+/// Changes the membership and transfers leadership.
+pub struct Members<'a, B> {
+    member: &'a ServerContext<B>,
+}
+
+impl<'a, B: Backend> Members<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
     /// Adds a member with these peer URLs. Returns the new member and the resulting member list.
     ///
     /// # Errors
@@ -40,7 +52,7 @@ impl<B: Backend> ServerContext<B> {
         is_learner: bool,
     ) -> Result<(membership::Member, Vec<membership::Member>), Status> {
         let urls = parse_peer_urls(peer_urls)?;
-        let admin = self.require_admin(caller).await?;
+        let admin = Authorizer::new(self.member).require_admin(caller).await?;
         let seconds = (wall_millis() / 1000).to_string();
         let id = identity::member_id(&urls, &seconds);
         let peer_urls = urls.iter().map(ToString::to_string).collect();
@@ -92,7 +104,7 @@ impl<B: Backend> ServerContext<B> {
         let forward = async {
             loop {
                 let urls = self.leader_urls().await;
-                match self.forward().promote(urls, id.0, admin.caller().token().map(str::to_owned)).await {
+                match self.member.forward().promote(urls, id.0, admin.caller().token().map(str::to_owned)).await {
                     Ok(members) => return Ok(members),
                     Err(ForwardError::NotPromoted(reason)) => return Err(PromoteError::Learner(reason)),
                     Err(ForwardError::Retry | ForwardError::HashUnavailable(_)) => {
@@ -101,7 +113,7 @@ impl<B: Backend> ServerContext<B> {
                 }
             }
         };
-        let result = tokio::time::timeout(self.limits().timeout, forward).await;
+        let result = tokio::time::timeout(self.member.limits().timeout, forward).await;
         result.unwrap_or_else(|_| Err(PromoteError::Other(Refused::Timeout.into())))
     }
 
@@ -115,20 +127,20 @@ impl<B: Backend> ServerContext<B> {
         id: MemberId,
     ) -> Result<Vec<membership::Member>, PromoteError> {
         let result = self.try_promote(admin, id).await;
-        self.counters().promotions.count(&result);
+        self.member.counters().promotions.count(&result);
         result
     }
 
     async fn try_promote(&self, admin: &Administrator, id: MemberId) -> Result<Vec<membership::Member>, PromoteError> {
         let to_error = |reason| PromoteError::Other(status::status(status::propose_error(reason)));
-        let Some(progress) = self.driver().progress(id).await.map_err(to_error)? else {
+        let Some(progress) = self.member.driver().progress(id).await.map_err(to_error)? else {
             return Err(PromoteError::NotLeader);
         };
         let Some(matched) = progress.matched else { return Err(PromoteError::Learner(NotPromotable::NotFound)) };
-        if u128::from(matched.0) * 100 < u128::from(progress.leader_persisted.0) * u128::from(READY_PERCENT) {
+        if !reconfig::is_learner_ready(matched, progress.leader_persisted) {
             return Err(PromoteError::Learner(NotPromotable::NotReady));
         }
-        if self.limits().strict_reconfig && !may_promote(&self.store().membership()) {
+        if self.member.limits().strict_reconfig && !reconfig::may_promote(&self.member.store().membership()) {
             return Err(PromoteError::NotEnoughStarted);
         }
         self.propose_conf_change(admin, id, ProposedChange::Promote)
@@ -143,20 +155,24 @@ impl<B: Backend> ServerContext<B> {
     /// # Errors
     /// The status that etcd returns, or the member is stopping.
     pub async fn move_leader(&self, _: &Administrator, transferee: MemberId) -> Result<(), Status> {
-        let gauges = self.driver().gauges();
-        if gauges.leader() != Some(self.identity().member) {
+        let gauges = self.member.driver().gauges();
+        if gauges.leader() != Some(self.member.identity().member) {
             return Err(Refused::NotLeader.into());
         }
-        if self.store().membership().get(transferee).is_none_or(|member| member.is_learner) {
+        if self.member.store().membership().get(transferee).is_none_or(|member| member.is_learner) {
             return Err(Refused::BadTransferee.into());
         }
-        self.checkpoint_leases().await;
-        self.driver().transfer(transferee).await.map_err(|reason| status::status(status::propose_error(reason)))?;
+        Leases::new(self.member).checkpoint_leases().await;
+        self.member
+            .driver()
+            .transfer(transferee)
+            .await
+            .map_err(|reason| status::status(status::propose_error(reason)))?;
         while gauges.leader() != Some(transferee) {
-            if self.driver().is_closed() {
+            if self.member.driver().is_closed() {
                 return Err(Refused::Stopped.into());
             }
-            tokio::time::sleep(self.store().lease_settings().tick).await;
+            tokio::time::sleep(self.member.store().lease_settings().tick).await;
         }
         Ok(())
     }
@@ -164,16 +180,16 @@ impl<B: Backend> ServerContext<B> {
     /// Transfers leadership to the longest-connected voter before shutdown. Best effort, bounded by the request
     /// timeout.
     pub async fn transfer_leadership_on_shutdown(&self) {
-        let local_id = self.identity().member;
-        if self.driver().gauges().leader() != Some(local_id) {
+        let local_id = self.member.identity().member;
+        if self.member.driver().gauges().leader() != Some(local_id) {
             return;
         }
-        let others = voters(&self.store().membership()).into_iter().filter(|&id| id != local_id);
-        let connected = others.filter_map(|id| Some((self.transport().active_since(id)?, id)));
+        let others = reconfig::voters(&self.member.store().membership()).into_iter().filter(|&id| id != local_id);
+        let connected = others.filter_map(|id| Some((self.member.transport().active_since(id)?, id)));
         let Some((_, transferee)) = connected.min() else { return };
         let result = tokio::select! {
             biased;
-            result = tokio::time::timeout(self.limits().timeout, self.move_leader(&Administrator::MEMBER, transferee)) => result.map(|result| result.map(|()| transferee)),
+            result = tokio::time::timeout(self.member.limits().timeout, self.move_leader(&Administrator::MEMBER, transferee)) => result.map(|result| result.map(|()| transferee)),
             () = self.leadership_lost() => Ok(self.current_leader()),
         };
         match result {
@@ -188,11 +204,11 @@ impl<B: Backend> ServerContext<B> {
     /// Waits until another member is the leader, or there has been no leader for an election timeout. In the latter
     /// case no member is left to take over.
     async fn leadership_lost(&self) {
-        let election_timeout = Duration::from_millis(self.store().lease_settings().lessor_config.extension);
+        let election_timeout = Duration::from_millis(self.member.store().lease_settings().lessor_config.extension);
         let mut last_led = Instant::now();
         loop {
-            match self.driver().gauges().leader() {
-                Some(leader) if leader == self.identity().member => last_led = Instant::now(),
+            match self.member.driver().gauges().leader() {
+                Some(leader) if leader == self.member.identity().member => last_led = Instant::now(),
                 Some(_) => return,
                 None if election_timeout <= last_led.elapsed() => return,
                 None => {}
@@ -203,14 +219,15 @@ impl<B: Backend> ServerContext<B> {
 
     /// The current leader, which may differ from the requested transferee.
     fn current_leader(&self) -> Result<MemberId, Status> {
-        self.driver().gauges().leader().ok_or_else(|| Refused::NoLeader.into())
+        self.member.driver().gauges().leader().ok_or_else(|| Refused::NoLeader.into())
     }
 
     /// The leader's peer URLs. Waits until there is a leader.
     pub(crate) async fn leader_urls(&self) -> Vec<String> {
         loop {
-            let leader = self.driver().gauges().leader();
-            let urls = leader.and_then(|id| self.store().membership().get(id).map(|member| member.peer_urls.clone()));
+            let leader = self.member.driver().gauges().leader();
+            let urls =
+                leader.and_then(|id| self.member.store().membership().get(id).map(|member| member.peer_urls.clone()));
             match urls {
                 Some(urls) => return urls,
                 None => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -218,38 +235,21 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Checks that the cluster keeps quorum if a member is added but never starts.
     fn check_addition(&self, is_learner: bool) -> Result<(), Refused> {
-        let membership = self.store().membership();
-        if !self.limits().strict_reconfig {
+        if !self.member.limits().strict_reconfig {
             return Ok(());
         }
-        if !is_learner && !may_add_voter(&membership) {
-            return Err(Refused::NotEnoughStarted);
-        }
-        let voters = voters(&membership);
-        if 1 < voters.len() && self.connected_count(&voters) < quorum(voters.len() + 1) {
-            return Err(Refused::Unhealthy);
-        }
-        Ok(())
+        reconfig::check_addition(&self.member.store().membership(), is_learner, |id| self.is_healthy(id))
+            .map_err(refusal)
     }
 
-    /// Checks that the cluster keeps quorum without this member. A learner can always be removed, and a member that is
-    /// down needs no connectivity check.
     fn check_removal(&self, id: MemberId) -> Result<(), Refused> {
-        let membership = self.store().membership();
-        if !self.limits().strict_reconfig || membership.get(id).is_some_and(|member| member.is_learner) {
+        if !self.member.limits().strict_reconfig {
             return Ok(());
         }
-        if !may_remove_voter(&membership, id) {
-            return Err(Refused::NotEnoughStarted);
-        }
-        let is_down = id != self.identity().member && self.transport().active_since(id).is_none();
-        let voters = voters(&membership);
-        if !is_down && self.connected_count(&voters) < 2 + (voters.len() - 1) / 2 {
-            return Err(Refused::Unhealthy);
-        }
-        Ok(())
+        let is_down = id != self.member.identity().member && self.member.transport().active_since(id).is_none();
+        reconfig::check_removal(&self.member.store().membership(), id, is_down, |id| self.is_healthy(id))
+            .map_err(refusal)
     }
 
     async fn change_members(
@@ -268,20 +268,25 @@ impl<B: Backend> ServerContext<B> {
         id: MemberId,
         change: ProposedChange<'_>,
     ) -> Result<Result<Vec<membership::Member>, Rejected>, Status> {
-        let response = self.propose_change(admin, |ticket| conf_change::encode(ticket, id, &change)).await?;
+        let response =
+            Proposer::new(self.member).propose_change(admin, |ticket| conf_change::encode(ticket, id, &change)).await?;
         Ok(response.reply.map(|reply| match reply {
             Reply::Members(members) => members,
             reply => unreachable!("unexpected reply to a membership change: {reply:?}"),
         }))
     }
 
-    /// The number of `members`, including this one, that have been connected long enough to count as healthy.
-    fn connected_count(&self, members: &[MemberId]) -> usize {
+    /// Whether this is the local member, or a peer that has been connected long enough.
+    fn is_healthy(&self, id: MemberId) -> bool {
         let is_stable = |since: Instant| MIN_CONNECTED_TIME < since.elapsed();
-        let is_connected = |id: &&MemberId| {
-            **id == self.identity().member || self.transport().active_since(**id).is_some_and(is_stable)
-        };
-        members.iter().filter(is_connected).count()
+        id == self.member.identity().member || self.member.transport().active_since(id).is_some_and(is_stable)
+    }
+}
+
+const fn refusal(risk: QuorumRisk) -> Refused {
+    match risk {
+        QuorumRisk::NotEnoughStarted => Refused::NotEnoughStarted,
+        QuorumRisk::Unhealthy => Refused::Unhealthy,
     }
 }
 
@@ -295,69 +300,9 @@ fn parse_peer_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
     Ok(parsed)
 }
 
-const fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
-pub(crate) fn voters(membership: &Membership) -> Vec<MemberId> {
-    membership.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
-}
-
-/// Returns the number of started voters (those that have published a name) and of all voters, both without `excluded`.
-fn voter_counts(membership: &Membership, excluded: Option<MemberId>) -> (usize, usize) {
-    let voters = || membership.iter().filter(|member| !member.is_learner && Some(member.id) != excluded);
-    (voters().filter(|member| !member.name.is_empty()).count(), voters().count())
-}
-
-/// Whether the started voters still form a quorum after a voter is added. A single-member cluster may always add a
-/// second member, for restoring its data.
-fn may_add_voter(membership: &Membership) -> bool {
-    let (started, voters) = voter_counts(membership, None);
-    (started, voters) == (1, 1) || quorum(voters + 1) <= started
-}
-
-fn may_remove_voter(membership: &Membership, id: MemberId) -> bool {
-    let (started, voters) = voter_counts(membership, Some(id));
-    voters != 0 && quorum(voters) <= started
-}
-
-fn may_promote(membership: &Membership) -> bool {
-    let (started, voters) = voter_counts(membership, None);
-    // The learner being promoted counts as started.
-    quorum(voters + 1) <= started + 1
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A membership with one voter per element; `true` means that the voter has started.
-    fn cluster(voters: &[bool]) -> Membership {
-        let member = |(id, &is_started): (usize, &bool)| membership::Member {
-            id: MemberId(id as u64 + 1),
-            name: if is_started { "n".to_owned() } else { String::new() },
-            ..membership::Member::default()
-        };
-        Membership::restore(voters.iter().enumerate().map(member), [], None).expect("valid membership")
-    }
-
-    #[test]
-    fn reconfiguration_requires_quorum_of_started_voters() {
-        let cases: [(&[bool], bool, bool, bool); 6] = [
-            (&[true], true, false, true),
-            (&[true, true], true, true, true),
-            (&[true, false], false, true, true),
-            (&[true, true, true], true, true, true),
-            (&[true, true, false], false, true, true),
-            (&[true, false, false], false, false, false),
-        ];
-        for (voters, add, remove_last, promote) in cases {
-            let cluster = cluster(voters);
-            let last = MemberId(voters.len() as u64);
-            let allowed = (may_add_voter(&cluster), may_remove_voter(&cluster, last), may_promote(&cluster));
-            assert_eq!(allowed, (add, remove_last, promote), "{voters:?}");
-        }
-    }
 
     #[test]
     fn invalid_peer_urls_are_rejected() {

@@ -2,7 +2,5 @@
 
 pub mod downgrade;
 pub mod election;
-pub mod forward;
 pub mod membership;
-pub mod promotions;
 pub mod publish;

@@ -12,9 +12,11 @@ use detcd_io::codec::entry::Field;
 use detcd_io::store::backend::Backend;
 use detcd_proto::membershippb;
 
-use crate::auth::Caller;
 use crate::cluster::downgrade;
 use crate::context::ServerContext;
+use crate::proposals::Proposer;
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
 
 /// The cluster version when all members run this release.
 pub const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
@@ -98,7 +100,7 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
         }
         // A follower that cannot store the leader's newest entries never passes the barrier.
         let barrier = async {
-            while member.read_barrier(&Caller::MEMBER).await.is_err() {
+            while read_barrier(&member, &Caller::MEMBER).await.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
@@ -136,7 +138,9 @@ pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>) {
             && let Some(version) = poll_cluster_version(member).await
         {
             let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
-            if let Err(status) = member.propose(&Caller::MEMBER, Field::ClusterVersionSet, &request).await {
+            if let Err(status) =
+                Proposer::new(&member).propose(&Caller::MEMBER, Field::ClusterVersionSet, &request).await
+            {
                 tracing::warn!(%status, "failed to set cluster version; retrying");
             } else {
                 tracing::info!(
@@ -176,7 +180,7 @@ async fn propose_until_applied<B: Backend>(member: &ServerContext<B>, field: Fie
         tokio::time::sleep(LEADER_POLL).await;
     }
     let mut logged = LogLimiter::new(LOGGED_REASONS_MAX);
-    while let Err(status) = member.propose(&Caller::MEMBER, field, message).await {
+    while let Err(status) = Proposer::new(&member).propose(&Caller::MEMBER, field, message).await {
         if logged.should_log(status.message().to_owned()) {
             tracing::warn!(%status, "failed to publish member attributes; retrying");
         }

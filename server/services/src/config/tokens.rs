@@ -12,10 +12,9 @@ use std::time::Duration;
 use detcd_common::go_syntax::parse_duration;
 use detcd_common::log::{Line, Severity};
 
-use super::Auth;
 use super::validate::{BCRYPT_COSTS, DEFAULT_BCRYPT_COST, Invalid};
-use crate::auth::authenticator::TokenKind;
-use crate::auth::jwt::{Jwt, KeyError};
+use crate::credentials::authenticator::{Auth, TokenKind};
+use crate::credentials::jwt::{Jwt, KeyError};
 use crate::flags::settings::Settings;
 
 /// The default token TTL, and a maximum that is effectively infinite.

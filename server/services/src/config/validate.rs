@@ -15,7 +15,7 @@ use detcd_io::boot::url::{Url, join, split_host_port};
 use super::logging;
 use super::strict::warn_or_reject;
 use super::tls::{self as certificates, is_secure};
-use crate::auth::jwt::KeyError;
+use crate::credentials::jwt::KeyError;
 use crate::flags::gates::resolve;
 use crate::flags::settings::Settings;
 

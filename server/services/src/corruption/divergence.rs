@@ -4,26 +4,17 @@
 //! members, which etcd members can provide too.
 
 use bytes::Bytes;
-use detcd_core::ids::MemberId;
-use detcd_core::ids::Revision;
+use detcd_core::ids::{MemberId, Revision};
 use detcd_io::coop;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::history::ChunkSize;
 
 use super::hashes;
 use crate::context::ServerContext;
+use crate::stats::findings::Divergence;
 
 /// How much history is read before yielding.
 const READ_CHUNK: ChunkSize = ChunkSize { rows: 1_000, bytes: 1 << 20 };
-
-/// Where two members' data starts to differ.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Divergence {
-    /// At this revision, with the lowest and highest key that it changed.
-    Revision(i64, [Bytes; 2]),
-    /// At this revision or earlier; the history needed to narrow it down is compacted.
-    AtOrBefore(i64),
-}
 
 /// Finds where this member and `other` diverge. Returns `None` if they no longer differ or cannot be compared.
 pub(super) async fn find<B: Backend>(member: &ServerContext<B>, other: MemberId) -> Option<Divergence> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::Observation;
 use detcd_core::reply::Rejected;
 use detcd_io::coop;
 use detcd_io::fault::Fault;
@@ -11,9 +12,8 @@ use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::{HashKeys, HashProgress, KeysHash};
 
-use super::verdict::Observation;
-use crate::cluster::forward::{ForwardError, PeerHash};
 use crate::context::ServerContext;
+use crate::peers::forward::{ForwardError, PeerHash};
 
 /// The reason a hash could not be computed.
 #[derive(Debug)]

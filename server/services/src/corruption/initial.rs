@@ -6,10 +6,10 @@
 use std::fmt;
 
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::{Verdict, decide};
 use detcd_io::store::backend::Backend;
 
 use super::hashes;
-use super::verdict::{Verdict, decide};
 use crate::context::ServerContext;
 
 /// This member's data differs from its peers'.

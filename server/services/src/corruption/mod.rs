@@ -5,16 +5,12 @@
 //!
 //! Invariant: an alarm is never raised after a single check, because it stops writes in the whole cluster.
 //!
-//! - [`verdict`]: decides which members are corrupt
 //! - [`hashes`]: local and peer hashes
 //! - [`initial`]: the check before a member starts
 //! - [`periodic`]: the leader's periodic checks
 //! - [`divergence`]: finds the first divergent revision
-//! - [`findings`]: findings for metrics
 
 pub mod divergence;
-pub mod findings;
 pub mod hashes;
 pub mod initial;
 pub mod periodic;
-pub mod verdict;

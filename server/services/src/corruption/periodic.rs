@@ -9,18 +9,20 @@ use std::time::Duration;
 use detcd_core::alarm::Alarm;
 use detcd_core::command::AlarmKind;
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::{Observation, Verdict, decide};
 use detcd_io::codec::entry::Field;
 use detcd_io::stats::slow::excerpt;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::KeysHash;
 use detcd_proto::etcdserverpb as pb;
 
-use super::divergence::{self, Divergence};
-use super::hashes;
-use super::verdict::{Observation, Verdict, decide};
-use crate::auth::Caller;
-use crate::cluster::forward::PeerHash;
+use super::{divergence, hashes};
 use crate::context::ServerContext;
+use crate::peers::forward::PeerHash;
+use crate::proposals::Proposer;
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
+use crate::stats::findings::Divergence;
 
 /// How long a peer may take to hash all its data.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -112,8 +114,9 @@ impl<B: Backend> Checker<B> {
         // member do the same.
         let local_hash = hashes::local_hash(member, store.current()).await?;
         let peer_hashes = hashes::peer_hashes(member, local_hash.revision, HASH_TIMEOUT).await;
-        // Everything the peers had applied when they responded is committed, so it is applied here after this barrier.
-        member.read_barrier(&Caller::MEMBER).await.ok()?;
+        // Everything the peers had applied when they responded is committed, so it is applied here after this
+        // barrier.
+        read_barrier(member, &Caller::MEMBER).await.ok()?;
         let (current, compacted) = (store.current(), store.compacted());
         let is_ahead = |peer: &PeerHash| current < peer.revision || compacted < peer.compact_revision;
         let others: Vec<_> =
@@ -226,7 +229,7 @@ impl<B: Backend> Checker<B> {
             member_id: member_id.0,
             alarm: pb::AlarmType::Corrupt.into(),
         };
-        if let Err(status) = self.member.propose(&Caller::MEMBER, Field::Alarm, &request).await {
+        if let Err(status) = Proposer::new(&self.member).propose(&Caller::MEMBER, Field::Alarm, &request).await {
             tracing::warn!(%status, member = %member_id, "failed to raise CORRUPT alarm; the next check retries");
         }
     }

@@ -17,11 +17,14 @@ use detcd_proto::etcdserverpb::auth_server::Auth;
 use detcd_proto::{authpb, etcdserverpb as pb};
 use tonic::{Request, Response, Status};
 
-use crate::auth::Caller;
-use crate::auth::passwords::PasswordError;
-use crate::auth::refusals::{LoginOutcome, Refusals};
+use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
-use crate::timeline::Phase;
+use crate::credentials::passwords::PasswordError;
+use crate::proposals::Proposer;
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
+use crate::request::timeline::Phase;
+use crate::stats::refusals::{LoginOutcome, Refusals};
 
 /// Implements the Auth service for a member.
 pub struct AuthService<B> {
@@ -64,7 +67,7 @@ impl<B: Backend> AuthService<B> {
         field: Field,
         message: &impl prost::Message,
     ) -> Result<HeaderAndReply, Status> {
-        let applied = self.member.propose(caller, field, message).await?;
+        let applied = Proposer::new(&self.member).propose(caller, field, message).await?;
         Ok((Some(self.member.header(applied.revision)), applied.reply.map_err(rejection_status)?))
     }
 
@@ -170,7 +173,7 @@ impl<B: Backend> Auth for AuthService<B> {
         // The request may carry a stale token, which is ignored.
         let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        self.member.read_barrier(&caller).await?;
+        read_barrier(&self.member, &caller).await?;
         loop {
             let revision = self.check_password(&caller, &request).await?;
             let prefix = self.member.auth().token_prefix();
@@ -179,7 +182,7 @@ impl<B: Backend> Auth for AuthService<B> {
                 password: String::new(),
                 simple_token: prefix.clone(),
             };
-            let applied = self.member.propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
+            let applied = Proposer::new(&self.member).propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
             applied.reply.map_err(|reason| self.reject_login(&request.name, LoginOutcome::UserChanged, reason))?;
             // If the auth revision has changed, the password may have too, so verify it again.
             if revision == self.member.store().auth().revision() {
@@ -200,7 +203,7 @@ impl<B: Backend> Auth for AuthService<B> {
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         // Apply checks the permission again. This check keeps unauthorized callers from triggering an expensive hash.
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
         if !request.options.as_ref().is_some_and(|options| options.no_password) {
@@ -239,7 +242,7 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
         // Without a password, the hash in the request is used.

@@ -8,7 +8,10 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
+use crate::auth::Authorizer;
+use crate::cluster::membership::Members;
 use crate::context::{ServerContext, respond};
+use crate::read_index::read_barrier;
 
 /// Implements the Cluster service for a member.
 pub struct ClusterService<B> {
@@ -47,9 +50,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         if request.get_ref().linearizable {
-            self.member.read_barrier(&caller).await?;
+            read_barrier(&self.member, &caller).await?;
         }
-        let _permit = self.member.permit(&caller, Action::Authenticated).await?;
+        let _permit = Authorizer::new(&self.member).permit(&caller, Action::Authenticated).await?;
         let members = self.member.store().membership().iter().map(encode_member).collect();
         respond(pb::MemberListResponse { header: self.header(), members })
     }
@@ -60,7 +63,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let (added, members) = self.member.add_member(caller, &peer_ur_ls, is_learner).await?;
+        let (added, members) = Members::new(&self.member).add_member(caller, &peer_ur_ls, is_learner).await?;
         let members = members.iter().map(encode_member).collect();
         respond(pb::MemberAddResponse { header: self.header(), member: Some(encode_member(&added)), members })
     }
@@ -70,8 +73,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
-        let members = self.member.remove_member(&admin, MemberId(request.get_ref().id)).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let members = Members::new(&self.member).remove_member(&admin, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberRemoveResponse {
             header: self.header(),
             members: members.iter().map(encode_member).collect(),
@@ -83,9 +86,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let members = self.member.update_member(&admin, MemberId(id), &peer_ur_ls).await?;
+        let members = Members::new(&self.member).update_member(&admin, MemberId(id), &peer_ur_ls).await?;
         respond(pb::MemberUpdateResponse {
             header: self.header(),
             members: members.iter().map(encode_member).collect(),
@@ -97,8 +100,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
-        let members = self.member.promote_member(&admin, MemberId(request.get_ref().id)).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let members = Members::new(&self.member).promote_member(&admin, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberPromoteResponse {
             header: self.header(),
             members: members.iter().map(encode_member).collect(),

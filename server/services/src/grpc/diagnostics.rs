@@ -14,8 +14,10 @@ use detcd_proto::detcdpb as pb;
 use detcd_proto::detcdpb::diagnostics_server::Diagnostics;
 use tonic::{Request, Response, Status};
 
-use crate::auth::Administrator;
+use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
+use crate::read_index::read_barrier;
+use crate::request::caller::Administrator;
 
 /// A page of watched ranges ends once its keys reach this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -41,7 +43,7 @@ impl<B: Backend> DiagnosticsService<B> {
     }
 
     async fn require_admin<T: Sync>(&self, request: &Request<T>) -> Result<Administrator, Status> {
-        self.member.require_admin(self.member.check_metadata_allow_learner(request)?).await
+        Authorizer::new(&self.member).require_admin(self.member.check_metadata_allow_learner(request)?).await
     }
 }
 
@@ -58,7 +60,7 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
 
     async fn quotas(&self, request: Request<pb::QuotasRequest>) -> Result<Response<pb::QuotasResponse>, Status> {
         let admin = self.require_admin(&request).await?;
-        self.member.read_barrier(admin.caller()).await?;
+        read_barrier(&self.member, admin.caller()).await?;
         let tenants = self.member.store().tenants();
         let quotas = tenants.all().iter().map(|(prefix, tenant)| pb::PrefixQuota {
             prefix: prefix.clone(),

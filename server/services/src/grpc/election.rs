@@ -18,9 +18,11 @@ use tonic::{Request, Response, Status};
 use super::ownership::{
     AcquireRequest, ContenderKey, Owners, oldest_key_request, prefix, prefix_end, to_service_error, watch_request,
 };
-use crate::auth::Caller;
+use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
-use crate::respond::reply::key_value;
+use crate::request::caller::Caller;
+use crate::respond::encoded::key_value;
+use crate::watch::local::watch;
 
 /// Implements the Election service for a member.
 pub struct ElectionService<B> {
@@ -79,7 +81,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let (sender, stream) = mpsc::channel(1);
         let owners = self.owners.clone();
         tokio::spawn(async move {
-            let caller = owners.member.resolve_user(&caller).await;
+            let caller = Authorizer::new(&owners.member).resolve_user(&caller).await;
             let member = owners.member.clone();
             let observer = Observer { owners, caller, requires_leader, sender: sender.clone(), sent_revision: 0 };
             let result = tokio::select! {
@@ -146,7 +148,7 @@ impl<B: Backend> Observer<B> {
     async fn wait_for_candidate(&self, name: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let puts = Filter { no_put: false, no_delete: true };
         let create = watch_request(prefix(name), prefix_end(name), revision + 1, puts);
-        let mut watcher = self.owners.member.watch(&self.caller, create, self.requires_leader).await?;
+        let mut watcher = watch(&self.owners.member, &self.caller, create, self.requires_leader).await?;
         Ok(watcher.next().await?.and_then(|(_, events)| events.first().map(|change| change.kv.clone())))
     }
 
@@ -154,7 +156,7 @@ impl<B: Backend> Observer<B> {
     async fn follow_leader(&mut self, key: Bytes, revision: i64) -> Result<bool, Status> {
         let create = watch_request(key, Bytes::new(), revision + 1, Filter::default());
         let member = self.owners.member.clone();
-        let mut watcher = member.watch(&self.caller, create, self.requires_leader).await?;
+        let mut watcher = watch(&member, &self.caller, create, self.requires_leader).await?;
         while let Some((revision, events)) = watcher.next().await? {
             for change in events {
                 if change.kind == EventKind::Delete {

@@ -23,13 +23,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::stream_chunk::ChunkSize;
-use crate::auth::{Caller, Permit};
+use crate::admission::backend_quota::{BackendQuota, Cost};
+use crate::admission::prefix_quota::PrefixQuotas;
+use crate::auth::{Authorizer, Permit};
 use crate::context::{ServerContext, respond};
-use crate::quota::Cost;
+use crate::proposals::Proposer;
+use crate::reply::{Ranges, ReplyBuilder, range_response};
+use crate::request::caller::Caller;
+use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::AcceptsChunks;
-use crate::respond::reply::{ReplyBuilder, key_value, range_response};
+use crate::respond::encoded::key_value;
 use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
-use crate::timeline::Phase;
 
 /// The number of range stream chunks that may be queued for the client.
 const STREAM_CHUNKS_MAX: usize = 1;
@@ -53,8 +57,8 @@ impl<B: Backend> KvService<B> {
         (field, command): (Field, &Command),
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
-        let _reservation = self.member.admit(caller, Action::Apply(command)).await?;
-        let applied = self.member.propose(caller, field, message).await?;
+        let _reservation = PrefixQuotas::new(&self.member).admit(caller, Action::Apply(command)).await?;
+        let applied = Proposer::new(&self.member).propose(caller, field, message).await?;
         caller.enter(Phase::Store);
         Ok((applied.reply.map_err(rejection_status)?, applied.pin))
     }
@@ -85,17 +89,17 @@ impl<B: Backend> KvService<B> {
         chunks: Option<AcceptsChunks>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let txn = request::txn(request.clone());
-        let cost = self.member.cost_of_txn(&txn);
-        self.member.check_quota(cost).await?;
+        let cost = BackendQuota::new(&self.member).cost_of_txn(&txn);
+        BackendQuota::new(&self.member).check_quota(cost).await?;
         match validate::txn(&txn, self.member.limits().txn_ops_max) {
             Err(Rejected::DuplicateKey) if mutated!(DuplicateKeysTaken) => {}
             result => result.map_err(rejection_status)?,
         }
         let is_read_only = txn.is_read_only();
         let (reply, _pin) = if is_read_only {
-            self.member.admit(caller, Action::ReadTxn(&txn)).await?;
+            PrefixQuotas::new(&self.member).admit(caller, Action::ReadTxn(&txn)).await?;
             let received = Instant::now();
-            let _pin = self.member.wait_until_readable(caller, txn.is_serializable()).await?;
+            let _pin = Ranges::new(&self.member).wait_until_readable(caller, txn.is_serializable()).await?;
             let started = Instant::now();
             let result = self.read_only_txn(caller, txn).await;
             self.member.counters().read_txns.observe(result.is_ok(), started.elapsed());
@@ -104,7 +108,7 @@ impl<B: Backend> KvService<B> {
         } else {
             let (reply, pin) = self.apply(caller, (Field::Txn, &Command::Txn(txn)), &request).await?;
             let Reply::Txn(reply) = reply else { unreachable!("expected a Txn reply, got {reply:?}") };
-            self.member.recheck_quota(cost).await?;
+            BackendQuota::new(&self.member).recheck_quota(cost).await?;
             (reply, pin)
         };
         let builder = ReplyBuilder::new(&self.member, chunks);
@@ -117,7 +121,7 @@ impl<B: Backend> KvService<B> {
 
     /// Executes a read-only transaction against the local store.
     async fn read_only_txn(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
-        let permit = self.member.permit(caller, Action::ReadTxn(&request)).await?;
+        let permit = Authorizer::new(&self.member).permit(caller, Action::ReadTxn(&request)).await?;
         caller.enter(Phase::Store);
         let view = self.member.store().view();
         let mut run = ApplyRun::begin_read(request);
@@ -132,7 +136,7 @@ impl<B: Backend> KvService<B> {
                             if Operations::of_txn(&reply).sum() > 1 {
                                 add(&self.member.store().stats().txns, 1);
                             }
-                            self.member.recheck(&permit)?;
+                            Authorizer::new(&self.member).recheck(&permit)?;
                             Ok((reply, Some(view.pin())))
                         }
                         other => unreachable!("expected a Txn reply, got {other:?}"),
@@ -159,8 +163,8 @@ impl<B: Backend> Kv for KvService<B> {
         let chunks = request.extensions().get().copied();
         let request = request::range(request.into_inner());
         validate::range(&request).map_err(rejection_status)?;
-        self.member.admit(&caller, Action::Range(&request)).await?;
-        let (reply, builder) = self.member.range(&caller, &request, chunks).await?;
+        PrefixQuotas::new(&self.member).admit(&caller, Action::Range(&request)).await?;
+        let (reply, builder) = Ranges::new(&self.member).range(&caller, &request, chunks).await?;
         let mut response = range_response(reply);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         response.header = Some(self.member.header(revision));
@@ -176,9 +180,9 @@ impl<B: Backend> Kv for KvService<B> {
         let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(rejection_status)?;
-        self.member.admit(&caller, Action::Range(&request)).await?;
-        let _pin = self.member.wait_until_readable(&caller, request.serializable).await?;
-        let permit = self.member.permit(&caller, Action::Range(&request)).await?;
+        PrefixQuotas::new(&self.member).admit(&caller, Action::Range(&request)).await?;
+        let _pin = Ranges::new(&self.member).wait_until_readable(&caller, request.serializable).await?;
+        let permit = Authorizer::new(&self.member).permit(&caller, Action::Range(&request)).await?;
         let view = self.member.store().view();
         let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(rejection_status)?;
         let (chunks, stream) = mpsc::channel(STREAM_CHUNKS_MAX);
@@ -203,11 +207,11 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request.into_inner();
         let put = request::put(request.clone());
         let cost = Cost::of_put(&put);
-        self.member.check_quota(cost).await?;
+        BackendQuota::new(&self.member).check_quota(cost).await?;
         validate::put(&put).map_err(rejection_status)?;
         let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(put)), &request).await?;
         let Reply::Put(reply) = reply else { unreachable!("expected a Put reply, got {reply:?}") };
-        self.member.recheck_quota(cost).await?;
+        BackendQuota::new(&self.member).recheck_quota(cost).await?;
         let header = Some(self.member.header(reply.revision));
         if reply.prev.is_none() {
             caller.enter(Phase::Other);
@@ -244,8 +248,8 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        let admin = self.member.require_admin(caller).await?;
-        let applied = self.member.propose(admin.caller(), Field::Compaction, &request).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let applied = Proposer::new(&self.member).propose(admin.caller(), Field::Compaction, &request).await?;
         // A request for an already compacted revision waits too, because its caller expects the rows to be deleted.
         if request.physical && matches!(applied.reply, Ok(_) | Err(Rejected::Compacted)) {
             self.member.store().compactions_done().await;
@@ -275,7 +279,7 @@ async fn stream_range<B: Backend>(
             Progress::More => coop::yield_now().await,
             Progress::Rejected(reason) => return Err(rejection_status(reason)),
             Progress::Done(chunk) => {
-                member.recheck(permit)?;
+                Authorizer::new(&member).recheck(permit)?;
                 let is_last = chunk.end.is_some();
                 add(&stats.ranges, 1);
                 stats.range.observe(true, started.elapsed());

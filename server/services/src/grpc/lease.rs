@@ -13,10 +13,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::auth::Caller;
+use crate::admission::backend_quota::{BackendQuota, Cost};
+use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
-use crate::lease::LeaseInfo;
-use crate::quota::Cost;
+use crate::lease::Leases;
+use crate::peers::forward::LeaseInfo;
+use crate::proposals::Proposer;
+use crate::request::caller::Caller;
 
 /// The number of responses that may be queued on a keep-alive stream. Beyond that, its requests are no longer read.
 const KEEP_ALIVES_MAX: usize = 16;
@@ -40,8 +43,8 @@ impl<B: Backend> LeaseService<B> {
         field: Field,
         message: &impl prost::Message,
     ) -> Result<(Option<pb::ResponseHeader>, Reply), Status> {
-        let _permit = self.member.permit(caller, Action::Authenticated).await?;
-        let applied = self.member.propose(caller, field, message).await?;
+        let _permit = Authorizer::new(&self.member).permit(caller, Action::Authenticated).await?;
+        let applied = Proposer::new(&self.member).propose(caller, field, message).await?;
         let reply = applied.reply.map_err(|reason| status::status(status::rejected(reason)))?;
         if mutated!(LeaseHeaderCurrent) {
             return Ok((self.header(), reply));
@@ -55,13 +58,13 @@ impl<B: Backend> LeaseService<B> {
         caller: &Caller,
         mut request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Status> {
-        self.member.check_quota(Cost::LEASE).await?;
+        BackendQuota::new(&self.member).check_quota(Cost::LEASE).await?;
         if request.id == 0 {
             request.id = self.generate_lease_id();
         }
         let (header, reply) = self.apply(caller, Field::LeaseGrant, &request).await?;
         let Reply::LeaseGrant(granted) = reply else { unreachable!("expected a LeaseGrant reply, got {reply:?}") };
-        self.member.recheck_quota(Cost::LEASE).await?;
+        BackendQuota::new(&self.member).recheck_quota(Cost::LEASE).await?;
         Ok(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
     }
 
@@ -129,7 +132,7 @@ impl<B: Backend> Lease for LeaseService<B> {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let lease = self.member.lease_time_to_live(&caller, LeaseId(id), keys).await?;
+        let lease = Leases::new(&self.member).lease_time_to_live(&caller, LeaseId(id), keys).await?;
         let response = pb::LeaseTimeToLiveResponse { header: self.header(), id, ..Default::default() };
         let response = match lease {
             None => pb::LeaseTimeToLiveResponse { ttl: -1, ..response },
@@ -145,8 +148,12 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let leases =
-            self.member.list_leases(&caller).await?.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+        let leases = Leases::new(&self.member)
+            .list_leases(&caller)
+            .await?
+            .into_iter()
+            .map(|id| pb::LeaseStatus { id: id.0 })
+            .collect();
         self.member.reply_budget().respond(pb::LeaseLeasesResponse { header: self.header(), leases }).await
     }
 }
@@ -161,7 +168,7 @@ async fn keep_alive<B: Backend>(
 ) -> Result<(), Status> {
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? {
         let header = header(member);
-        let ttl = member.renew_lease(caller, LeaseId(id)).await?;
+        let ttl = Leases::new(&member).renew_lease(caller, LeaseId(id)).await?;
         if responses.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
             return Ok(());
         }

@@ -22,9 +22,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::snapshot;
-use crate::auth::{Administrator, Caller};
+use crate::auth::Authorizer;
+use crate::cluster::downgrade::Downgrades;
+use crate::cluster::membership::Members;
 use crate::context::{ServerContext, respond};
 use crate::corruption::hashes::{HashError, hash_keys};
+use crate::proposals::Proposer;
+use crate::read_index::read_barrier;
+use crate::request::caller::{Administrator, Caller};
 
 /// The number of snapshot chunks that may be queued for the client.
 const SNAPSHOT_CHUNKS_MAX: usize = 2;
@@ -103,7 +108,7 @@ impl<B: Backend> MaintenanceService<B> {
         caller: &Caller,
         request: &pb::AlarmRequest,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
-        self.member.read_barrier(caller).await?;
+        read_barrier(&self.member, caller).await?;
         let store = self.member.store();
         let alarms = store.alarms().of_kind(AlarmKind::from_number(request.alarm)).map(alarm_member).collect();
         respond(pb::AlarmResponse { header: Some(self.member.header(store.current())), alarms })
@@ -114,7 +119,7 @@ impl<B: Backend> MaintenanceService<B> {
 impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
         let caller = self.member.check_metadata_allow_learner(&request)?;
-        let _permit = self.member.permit(&caller, Action::Authenticated).await?;
+        let _permit = Authorizer::new(&self.member).permit(&caller, Action::Authenticated).await?;
         let (store, gauges) = (self.member.store(), self.member.driver().gauges());
         let size = store.size();
         let leader = gauges.leader();
@@ -138,13 +143,13 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         respond(self.kv_hash(&admin, request.get_ref().revision).await?)
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let _admin = self.member.require_admin(caller).await?;
+        let _admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let store = self.member.store();
         let started = Instant::now();
         let mut hasher = HashAll::new(store);
@@ -163,7 +168,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let request = request.into_inner();
         let is_get = AlarmAction::from_number(request.action) == AlarmAction::Get;
         let action = if is_get { Action::Authenticated } else { Action::Administer };
-        let _permit = self.member.permit(&caller, action).await?;
+        let _permit = Authorizer::new(&self.member).permit(&caller, action).await?;
         // etcd proposes an unknown action and then panics.
         if let AlarmAction::Unknown(number) = AlarmAction::from_number(request.action) {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
@@ -171,7 +176,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         if is_get && self.member.driver().gauges().is_disk_full() {
             return self.read_alarms(&caller, &request).await;
         }
-        let applied = self.member.propose(&caller, Field::Alarm, &request).await?;
+        let applied = Proposer::new(&self.member).propose(&caller, Field::Alarm, &request).await?;
         let reply = applied.reply.map_err(|reason| status::status(status::rejected(reason)))?;
         let Reply::Alarms(alarms) = reply else { unreachable!("expected an Alarms reply, got {reply:?}") };
         let alarms = alarms.into_iter().map(alarm_member).collect();
@@ -183,7 +188,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let maintenance = self.member.maintenance().clone();
         let guard = self.member.limits().stop_grpc_on_defrag.then(|| maintenance.report_not_serving());
         // A separate task, so that defragmentation continues if the client cancels.
@@ -202,7 +207,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.member.check_metadata_allow_learner(&request)?;
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let member = self.member.clone();
         let (chunks, stream) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
         tokio::spawn(async move {
@@ -229,8 +234,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
-        self.member.move_leader(&admin, MemberId(request.get_ref().target_id)).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        Members::new(&self.member).move_leader(&admin, MemberId(request.get_ref().target_id)).await?;
         // etcd omits the header here.
         respond(pb::MoveLeaderResponse { header: None })
     }
@@ -240,14 +245,18 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = self.member.require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let pb::DowngradeRequest { action, version } = request.get_ref();
         let version = match pb::downgrade_request::DowngradeAction::try_from(*action) {
             Ok(pb::downgrade_request::DowngradeAction::Validate) => {
-                self.member.validate_downgrade(&admin, version).await?
+                Downgrades::new(&self.member).validate_downgrade(&admin, version).await?
             }
-            Ok(pb::downgrade_request::DowngradeAction::Enable) => self.member.enable_downgrade(&admin, version).await?,
-            Ok(pb::downgrade_request::DowngradeAction::Cancel) => self.member.cancel_downgrade(&admin).await,
+            Ok(pb::downgrade_request::DowngradeAction::Enable) => {
+                Downgrades::new(&self.member).enable_downgrade(&admin, version).await?
+            }
+            Ok(pb::downgrade_request::DowngradeAction::Cancel) => {
+                Downgrades::new(&self.member).cancel_downgrade(&admin).await
+            }
             Err(_) => return Err(Refused::UnknownMethod.into()),
         };
         respond(pb::DowngradeResponse { header: Some(self.member.header(self.member.store().current())), version })

@@ -31,8 +31,11 @@ use tonic::{Code, Response, Status};
 
 use super::kv::KvService;
 use super::lease::LeaseService;
-use crate::auth::Caller;
+use crate::auth::Authorizer;
 use crate::context::ServerContext;
+use crate::reply::Ranges;
+use crate::request::caller::Caller;
+use crate::watch::local::watch;
 
 /// TTL in seconds of the lease granted to a caller that supplies none, as in etcd.
 const DEFAULT_TTL_SECONDS: i64 = 60;
@@ -116,7 +119,7 @@ impl<B: Backend> Owners<B> {
             Ok(enqueued) => enqueued,
             Err(status) => return drop(sender.send(Err(status))),
         };
-        let caller = &self.member.resolve_user(caller).await;
+        let caller = &Authorizer::new(&self.member).resolve_user(caller).await;
         let contender = enqueued.contender.clone();
         // If the caller already owned the name, the earlier call is responsible for the key.
         let was_owned = enqueued.already_existed && enqueued.is_oldest;
@@ -198,7 +201,7 @@ impl<B: Backend> Owners<B> {
     async fn wait_for_delete(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<(), Status> {
         let filter = Filter { no_put: true, no_delete: false };
         let create = watch_request(key, Bytes::new(), revision + 1, filter);
-        self.member.watch(caller, create, false).await?.next().await.map(drop)
+        watch(&self.member, caller, create, false).await?.next().await.map(drop)
     }
 
     /// Deletes an abandoned key. If that does not succeed within the request timeout, the key expires with its lease.
@@ -265,7 +268,7 @@ impl<B: Backend> Owners<B> {
         caller: &Caller,
         request: pb::RangeRequest,
     ) -> Result<(Option<KeyValue>, i64), Status> {
-        let (reply, _) = self.member.range(caller, &request::range(request), None).await?;
+        let (reply, _) = Ranges::new(&self.member).range(caller, &request::range(request), None).await?;
         Ok((reply.kvs.into_iter().next(), reply.revision))
     }
 

@@ -14,8 +14,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::auth::Administrator;
 use crate::context::ServerContext;
+use crate::request::caller::Administrator;
 
 /// Same chunk size as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;

@@ -19,12 +19,13 @@ use prost::Message as _;
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::auth::Caller;
+use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
+use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
+use crate::request::caller::Caller;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::{EncodedStream, PREFIX_BYTES};
 use crate::watch::frames::Frames;
-use crate::watch::handle::{FanoutStopped, WatchStreamHandle};
 
 /// Implements the Watch service for one member.
 pub struct WatchService<B> {
@@ -95,10 +96,14 @@ async fn read_requests<B: Backend>(
             Some(RequestUnion::CreateRequest(request)) => {
                 // A stream keeps the token it was opened with. If a snapshot install invalidated that token, end the
                 // stream so that the client reauthenticates and resumes its watchers.
-                if token_losses != member.store().token_invalidations() && member.identify(&caller).await.is_err() {
+                if token_losses != member.store().token_invalidations()
+                    && Authorizer::new(&member).identify(&caller).await.is_err()
+                {
                     return handle.outbox.end(Refused::Stopped.into());
                 }
-                handle.create(member.check_watch_permission(&caller, decode_create(&request)).await).await
+                handle
+                    .create(Authorizer::new(&member).check_watch_permission(&caller, decode_create(&request)).await)
+                    .await
             }
             Some(RequestUnion::CancelRequest(request)) => handle.cancel(request.watch_id).await,
             Some(RequestUnion::ProgressRequest(_)) => handle.progress().await,

@@ -11,8 +11,9 @@ use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 
-use crate::auth::Caller;
 use crate::context::ServerContext;
+use crate::proposals::Proposer;
+use crate::request::caller::Caller;
 
 /// Compacts until the member stops.
 pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
@@ -35,7 +36,11 @@ pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
         let revision = if mutated!(YoungCompacted) { current } else { revision };
         tracing::info!(revision, ?retention, "starting auto compaction");
         let request = pb::CompactionRequest { revision, physical: false };
-        match member.propose(&Caller::MEMBER, Field::Compaction, &request).await.map(|response| response.reply) {
+        match Proposer::new(&member)
+            .propose(&Caller::MEMBER, Field::Compaction, &request)
+            .await
+            .map(|response| response.reply)
+        {
             Ok(Ok(_) | Err(Rejected::Compacted)) => {
                 schedule.on_compacted(now(), revision);
                 tracing::info!(revision, "completed auto compaction");

@@ -4,8 +4,8 @@
 
 use detcd_io::store::backend::Backend;
 
-use crate::auth::Administrator;
 use crate::context::ServerContext;
+use crate::request::caller::Administrator;
 
 /// Defragments if that would reclaim at least `free_bytes_min` bytes.
 pub async fn run<B: Backend>(member: ServerContext<B>, free_bytes_min: u64) {

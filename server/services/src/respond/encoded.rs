@@ -4,6 +4,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use detcd_core::mvcc::KeyValue;
+use detcd_proto::mvccpb;
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -27,5 +29,18 @@ impl EncodedStream {
     #[must_use]
     pub fn take(&self) -> Option<EncodedFrames> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+/// Converts a stored key-value to its protobuf form.
+#[must_use]
+pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
+    mvccpb::KeyValue {
+        key: kv.key,
+        create_revision: kv.created,
+        mod_revision: kv.modified,
+        version: kv.version,
+        value: kv.value,
+        lease: kv.lease.0,
     }
 }

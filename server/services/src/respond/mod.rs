@@ -2,5 +2,4 @@
 
 pub mod chunked_reply;
 pub mod encoded;
-pub mod reply;
 pub mod reply_budget;

@@ -12,7 +12,7 @@ use detcd_io::mutants::mutated;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Response, Status};
 
-use crate::overload;
+use crate::request::overload;
 
 /// A response up to this size is covered by its request's charge.
 const UNCHARGED_BYTES_MAX: usize = 2 << 10;

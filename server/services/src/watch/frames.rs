@@ -14,10 +14,10 @@ use tokio::task::JoinHandle;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use super::event_writer::{EventWriter, PreviousValues, WriteStatus, write_head};
-use super::outbox::{Message, Outbox, Registration, watch_cancel_reason};
-use super::queued::EventReader;
 use crate::context::ServerContext;
+use crate::fanout::event_writer::{EventWriter, PreviousValues, WriteStatus, write_head};
+use crate::fanout::outbox::{Message, Outbox, Registration, watch_cancel_reason};
+use crate::fanout::queued::EventReader;
 
 /// The ID in a response that concerns no single watcher.
 const NO_ID: i64 = -1;

@@ -12,12 +12,13 @@ use detcd_io::memory::Consumer;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
-use super::handle::{FanoutStopped, WatchStreamHandle};
-use super::outbox::{Message, Registration, WatchRefusal};
-use super::queued::{EventReader, QueuedEvents, Visit, Walk};
-use crate::auth::Caller;
+use crate::auth::Authorizer;
 use crate::context::ServerContext;
-use crate::overload;
+use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
+use crate::fanout::outbox::{Message, Registration, WatchRefusal};
+use crate::fanout::queued::{EventReader, QueuedEvents, Visit, Walk};
+use crate::request::caller::Caller;
+use crate::request::overload;
 
 pub(crate) struct LocalWatcher<'a, B> {
     member: &'a ServerContext<B>,
@@ -27,23 +28,21 @@ pub(crate) struct LocalWatcher<'a, B> {
     unread: Option<(i64, QueuedEvents)>,
 }
 
-impl<B: Backend> ServerContext<B> {
-    /// Creates a watcher. With `require_leader`, it fails after a prolonged period without a leader.
-    ///
-    /// # Errors
-    /// The member is stopping.
-    pub(crate) async fn watch(
-        &self,
-        caller: &Caller,
-        create: Create,
-        require_leader: bool,
-    ) -> Result<LocalWatcher<'_, B>, Status> {
-        let authorized = self.check_watch_permission(caller, create).await;
-        let stream = self.fanout().open(require_leader).await?;
-        let watcher = LocalWatcher { member: self, stream, registration: None, unread: None };
-        watcher.stream.create(authorized).await.map_err(|FanoutStopped| Refused::Stopped)?;
-        Ok(watcher)
-    }
+/// Creates a watcher. With `require_leader`, it fails after a prolonged period without a leader.
+///
+/// # Errors
+/// The member is stopping.
+pub(crate) async fn watch<'a, B: Backend>(
+    member: &'a ServerContext<B>,
+    caller: &Caller,
+    create: Create,
+    require_leader: bool,
+) -> Result<LocalWatcher<'a, B>, Status> {
+    let authorized = Authorizer::new(member).check_watch_permission(caller, create).await;
+    let stream = member.fanout().open(require_leader).await?;
+    let watcher = LocalWatcher { member, stream, registration: None, unread: None };
+    watcher.stream.create(authorized).await.map_err(|FanoutStopped| Refused::Stopped)?;
+    Ok(watcher)
 }
 
 impl<B: Backend> LocalWatcher<'_, B> {

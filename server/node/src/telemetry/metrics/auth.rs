@@ -1,6 +1,6 @@
 //! Metrics for password logins and authorization failures.
 
-use detcd_services::auth::refusals::Refusals;
+use detcd_services::stats::refusals::Refusals;
 
 use super::families::Families;
 

@@ -1,8 +1,7 @@
 //! The metric for members whose data differs from the majority's.
 
 use detcd_io::stats::slow::excerpt;
-use detcd_services::corruption::divergence::Divergence;
-use detcd_services::corruption::findings::Findings;
+use detcd_services::stats::findings::{Divergence, Findings};
 
 use super::families::Families;
 

@@ -6,7 +6,8 @@ use detcd_io::gauges::DriverCounters;
 use detcd_io::stats::ops;
 use detcd_io::store::backend::Backend;
 use detcd_services::compose::DiskStats;
-use detcd_services::context::{ServerContext, ServiceCounters};
+use detcd_services::context::ServerContext;
+use detcd_services::stats::counters::ServiceCounters;
 
 use super::families::{Families, MILLISECONDS, SECONDS};
 

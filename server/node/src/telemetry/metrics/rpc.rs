@@ -16,8 +16,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Request, Response, Version};
 use detcd_io::clock::Instant;
 use detcd_io::stats::Histogram;
-use detcd_services::header;
-use detcd_services::timeline::Timeline;
+use detcd_services::request::header;
+use detcd_services::request::timeline::Timeline;
 
 use self::Kind::{BidiStream, ServerStream, Unary};
 use self::body::{CountedRequest, CountedResponse};

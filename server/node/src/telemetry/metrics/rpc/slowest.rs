@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use detcd_io::clock::Instant;
-use detcd_services::timeline::Timeline;
+use detcd_services::request::timeline::Timeline;
 
 const MINUTES: u64 = 10;
 

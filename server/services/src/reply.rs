@@ -23,27 +23,17 @@ use detcd_io::store::compaction::Pin;
 use detcd_proto::{etcdserverpb as pb, mvccpb};
 use tonic::{Response, Status};
 
-use crate::auth::Caller;
+use crate::auth::Authorizer;
 use crate::context::ServerContext;
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
+use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::{AcceptsChunks, CHUNKING_THRESHOLD_BYTES, EncodedLists, HasLists, ListKind};
+use crate::respond::encoded::key_value;
 use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
-use crate::timeline::Phase;
 
 /// The fixed cost that a previous key-value adds to a batch: reading a row is as much work as copying this many bytes.
 const ROW_COST_BYTES: usize = 8 << 10;
-
-/// Converts a stored key-value to its protobuf form.
-#[must_use]
-pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
-    mvccpb::KeyValue {
-        key: kv.key,
-        create_revision: kv.created,
-        mod_revision: kv.modified,
-        version: kv.version,
-        value: kv.value,
-        lease: kv.lease.0,
-    }
-}
 
 fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
@@ -237,7 +227,17 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     }
 }
 
-impl<B: Backend> ServerContext<B> {
+/// Serves range requests.
+pub struct Ranges<'a, B> {
+    member: &'a ServerContext<B>,
+}
+
+impl<'a, B: Backend> Ranges<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
     /// Serves a validated range request and records its metrics. The returned builder holds the response's memory
     /// charge. For `chunks`, see [`ReplyBuilder::new`].
     ///
@@ -248,12 +248,12 @@ impl<B: Backend> ServerContext<B> {
         caller: &Caller,
         request: &RangeRequest,
         chunks: Option<AcceptsChunks>,
-    ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
+    ) -> Result<(RangeReply, ReplyBuilder<'a, B>), Status> {
         let started = Instant::now();
         let result = self.range_inner(caller, request, chunks).await;
         let elapsed = started.elapsed();
-        self.counters().ranges.observe(result.is_ok(), elapsed);
-        self.store().stats().slow.observe(elapsed, || slow::describe_range(&request.key, &request.range_end));
+        self.member.counters().ranges.observe(result.is_ok(), elapsed);
+        self.member.store().stats().slow.observe(elapsed, || slow::describe_range(&request.key, &request.range_end));
         result
     }
 
@@ -265,9 +265,9 @@ impl<B: Backend> ServerContext<B> {
         is_serializable: bool,
     ) -> Result<Option<Pin>, Status> {
         if is_serializable {
-            return Ok(Some(self.store().pin_installed().await));
+            return Ok(Some(self.member.store().pin_installed().await));
         }
-        self.read_barrier(caller).await.map(|()| None)
+        read_barrier(self.member, caller).await.map(|()| None)
     }
 
     async fn range_inner(
@@ -275,12 +275,12 @@ impl<B: Backend> ServerContext<B> {
         caller: &Caller,
         request: &RangeRequest,
         chunks: Option<AcceptsChunks>,
-    ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
+    ) -> Result<(RangeReply, ReplyBuilder<'a, B>), Status> {
         let _pin = self.wait_until_readable(caller, request.serializable).await?;
-        let permit = self.permit(caller, Action::Range(request)).await?;
+        let permit = Authorizer::new(self.member).permit(caller, Action::Range(request)).await?;
         caller.enter(Phase::Store);
         let started = Instant::now();
-        let mut builder = ReplyBuilder::new(self, chunks);
+        let mut builder = ReplyBuilder::new(self.member, chunks);
         let mut point = ReadPoint::now(builder.view());
         if request.serializable && mutated!(SerializableBehind) {
             point.revision = point.compacted.max(point.revision - 1).max(1);
@@ -290,9 +290,9 @@ impl<B: Backend> ServerContext<B> {
             Ok(read) => builder.range(read).await,
             Err(reason) => Err(status::status(status::rejected(reason))),
         };
-        self.store().stats().range.observe(result.is_ok(), started.elapsed());
+        self.member.store().stats().range.observe(result.is_ok(), started.elapsed());
         caller.enter(Phase::Other);
-        self.recheck(&permit)?;
+        Authorizer::new(self.member).recheck(&permit)?;
         result.map(|reply| (reply, builder))
     }
 }

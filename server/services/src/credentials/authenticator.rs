@@ -12,7 +12,6 @@ use detcd_io::store::tokens;
 
 use super::jwt::Jwt;
 use super::passwords::Passwords;
-use crate::config::Auth;
 
 /// The alphabet and length of a simple token's random prefix, which precedes its log index.
 const TOKEN_ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
@@ -82,6 +81,16 @@ impl Authenticator {
             TokenKind::None => Err(Rejected::AuthFailed),
         }
     }
+}
+
+/// Settings that apply while authentication is enabled.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Auth {
+    pub tokens: TokenKind,
+    /// How long an unused simple token stays valid.
+    pub token_ttl: Duration,
+    /// The base-2 logarithm of the number of bcrypt rounds.
+    pub bcrypt_cost: u32,
 }
 
 #[cfg(test)]

@@ -32,19 +32,19 @@ pub(crate) enum QueuedEvents {
 }
 
 /// Charges each shared event list only once during one step of the fan-out.
-pub(super) struct SharedCharges<'a> {
+pub(crate) struct SharedCharges<'a> {
     budget: &'a MemoryBudget,
     /// Keyed by address, which is unique while the entry keeps the list alive.
     charged: BTreeMap<usize, Arc<ChargedEvents>>,
 }
 
 impl<'a> SharedCharges<'a> {
-    pub(super) const fn new(budget: &'a MemoryBudget) -> Self {
+    pub(crate) const fn new(budget: &'a MemoryBudget) -> Self {
         Self { budget, charged: BTreeMap::new() }
     }
 
     /// Converts `events`, which are whole revisions, to their queued form.
-    pub(super) fn queue(&mut self, events: Events) -> QueuedEvents {
+    pub(crate) fn queue(&mut self, events: Events) -> QueuedEvents {
         let address = Arc::as_ptr(&events).addr();
         if let Some(charged) = self.charged.get(&address) {
             return QueuedEvents::InMemory(Arc::clone(charged), 0);

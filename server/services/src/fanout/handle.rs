@@ -13,15 +13,15 @@ use tonic::Status;
 
 use super::Limits;
 use super::outbox::{Credit, FanoutShared, Outbox, WatchMetrics};
-use crate::auth::{Administrator, CheckedWatch};
-use crate::overload;
+use crate::request::caller::{Administrator, CheckedWatch};
+use crate::request::overload;
 
 /// The memory of an idle stream: its tasks, its HTTP/2 state and its outbox.
 const STREAM_BYTES: usize = 8 << 10;
 
 /// A request to the fan-out.
 #[derive(Debug)]
-pub(super) enum FanoutRequest {
+pub(crate) enum FanoutRequest {
     /// A command from one stream.
     Stream { stream: StreamId, command: StreamCommand },
     /// Lists one page of the watched ranges.
@@ -29,7 +29,7 @@ pub(super) enum FanoutRequest {
 }
 
 #[derive(Debug)]
-pub(super) enum StreamCommand {
+pub(crate) enum StreamCommand {
     /// Registers the stream.
     Open { outbox: Arc<Outbox>, require_leader: bool },
     /// Creates a watcher.
@@ -64,7 +64,7 @@ pub(crate) struct WatchStreamHandle {
 }
 
 impl FanoutHandle {
-    pub(super) fn new(
+    pub(crate) fn new(
         requests: mpsc::Sender<FanoutRequest>,
         shared: Arc<FanoutShared>,
         limits: Limits,
@@ -73,7 +73,7 @@ impl FanoutHandle {
         Self { requests, shared, limits, memory, last_stream_id: Arc::default() }
     }
 
-    pub(super) const fn limits(&self) -> &Limits {
+    pub(crate) const fn limits(&self) -> &Limits {
         &self.limits
     }
 

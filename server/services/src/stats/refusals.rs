@@ -2,7 +2,6 @@
 //!
 //! Invariant: a log line contains user names and keys, truncated and escaped, but never values, passwords or tokens.
 
-use std::any::type_name;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -162,13 +161,8 @@ impl Refusals {
 }
 
 /// Whether `reason` is one of the auth errors that are counted.
-pub(super) fn is_auth_error(reason: Rejected) -> bool {
+pub(crate) fn is_auth_error(reason: Rejected) -> bool {
     CAUSES.iter().any(|(cause, _)| *cause == reason)
-}
-
-/// The type name of a request, from which [`method`] extracts the method name on demand.
-pub(super) fn type_path<T>() -> &'static str {
-    type_name::<T>()
 }
 
 /// The request's name as in etcd, such as `Put` or `AuthUserAdd`.
@@ -185,6 +179,7 @@ mod tests {
     use tonic::Streaming;
 
     use super::*;
+    use crate::request::caller::type_path;
 
     #[test]
     fn method_name_is_derived_from_request_type() {

@@ -1,8 +1,9 @@
 //! Decides by majority which members are corrupt when hashes differ.
 
-use std::collections::BTreeMap;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
-use detcd_core::ids::MemberId;
+use crate::ids::MemberId;
 
 /// A member's hash at the compared revision.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -50,6 +51,9 @@ pub fn decide(local: Observation, others: &[Observation], members: usize) -> Ver
 
 #[cfg(test)]
 mod tests {
+    use alloc::format;
+    use alloc::string::{String, ToString as _};
+
     use super::*;
 
     /// One character per member, starting with the local one. A letter is a hash, and upper case means that the member

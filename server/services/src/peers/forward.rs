@@ -6,11 +6,11 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use bytes::Bytes;
 use detcd_core::ids::LeaseId;
 use detcd_core::membership;
 
-use crate::cluster::promotions::NotPromotable;
-use crate::lease::LeaseInfo;
+use crate::peers::promotions::NotPromotable;
 
 /// The pending response to a peer request.
 pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
@@ -98,4 +98,15 @@ impl MemberClient for NoMembers {
     fn hash_keys(&self, _: Vec<String>, _: u64, _: i64) -> ForwardFuture<PeerHash> {
         unreachable_peer()
     }
+}
+
+/// The leader's view of a lease.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct LeaseInfo {
+    /// Remaining TTL in whole seconds. Zero if the lease has expired but is not revoked yet.
+    pub remaining_ttl: i64,
+    /// Granted TTL in seconds.
+    pub ttl: i64,
+    /// The attached keys in key order, if requested.
+    pub keys: Vec<Bytes>,
 }

@@ -19,7 +19,7 @@ use detcd_proto::mvccpb::event::EventType;
 use prost::Message as _;
 
 use super::queued::{EventReader, QueuedEvents, Visit, Walk};
-use crate::respond::reply::key_value;
+use crate::respond::encoded::key_value;
 
 /// The longest message that gRPC clients accept.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
@@ -32,7 +32,7 @@ const FRAGMENT_FLAG_BYTES: usize = 2;
 
 /// The outcome of one write step.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum WriteStatus {
+pub(crate) enum WriteStatus {
     /// Call it again.
     More,
     /// All events are written.
@@ -46,7 +46,7 @@ pub(super) enum WriteStatus {
 }
 
 /// Encodes one delivery for the client.
-pub(super) struct EventWriter {
+pub(crate) struct EventWriter {
     /// The response without its events. `fragment` is set once a fragment has been sent.
     response: WatchResponse,
     /// The first event that is not completely written.
@@ -82,14 +82,14 @@ struct OpenMessage {
 }
 
 /// Previous values that the measurement has read, so that writing need not read them again.
-pub(super) struct PreviousValues {
+pub(crate) struct PreviousValues {
     /// For the first events of the message.
     cached: VecDeque<Option<KeyValue>>,
     charge: Charge,
 }
 
 impl PreviousValues {
-    pub(super) const fn new(charge: Charge) -> Self {
+    pub(crate) const fn new(charge: Charge) -> Self {
         Self { cached: VecDeque::new(), charge }
     }
 
@@ -116,7 +116,7 @@ impl Stage {
 }
 
 impl EventWriter {
-    pub(super) fn new(
+    pub(crate) fn new(
         response: WatchResponse,
         events: QueuedEvents,
         previous: Option<PreviousValues>,
@@ -133,12 +133,12 @@ impl EventWriter {
     }
 
     /// The watcher's ID.
-    pub(super) const fn id(&self) -> i64 {
+    pub(crate) const fn id(&self) -> i64 {
         self.response.watch_id
     }
 
     /// Performs one bounded step, appending to `out` until it holds `frame_bytes`.
-    pub(super) fn write<B: Backend>(
+    pub(crate) fn write<B: Backend>(
         &mut self,
         reader: &EventReader<'_, B>,
         out: &mut Vec<u8>,
@@ -234,7 +234,7 @@ impl EventWriter {
 }
 
 /// Writes gRPC's prefix and `response`, for a message in which `event_bytes` of events follow.
-pub(super) fn write_head(response: &WatchResponse, event_bytes: usize, out: &mut Vec<u8>) {
+pub(crate) fn write_head(response: &WatchResponse, event_bytes: usize, out: &mut Vec<u8>) {
     let length = response.encoded_len();
     out.reserve(5 + length + event_bytes.min(4096));
     // Not compressed.

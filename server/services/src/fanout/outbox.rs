@@ -26,7 +26,7 @@ use super::queued::{QueuedEvents, SharedCharges};
 const FREE_SLOTS: usize = 16;
 
 /// A permit for one in-flight request of a stream.
-pub(super) type Credit = OwnedSemaphorePermit;
+pub(crate) type Credit = OwnedSemaphorePermit;
 
 /// A message for the client.
 #[derive(Debug)]
@@ -50,10 +50,10 @@ pub(crate) enum Message {
 /// A stream's state for one of its watchers.
 #[derive(Debug)]
 pub(crate) struct Registration {
-    pub(super) span: KeyRange,
-    pub(super) filter: Filter,
+    pub(crate) span: KeyRange,
+    pub(crate) filter: Filter,
     /// Also covers the watcher's state in the fan-out.
-    pub(super) _charge: Charge,
+    pub(crate) _charge: Charge,
 }
 
 /// Why a watcher was not created.
@@ -81,16 +81,16 @@ pub struct FanoutShared {
     notify: Notify,
     /// Readers that have new events and have not been woken yet.
     readers: Mutex<Vec<Waker>>,
-    pub(super) counts: WatchMetrics,
+    pub(crate) counts: WatchMetrics,
 }
 
 /// Streams whose state has changed.
 #[derive(Debug, Default)]
-pub(super) struct StreamNotifications {
+pub(crate) struct StreamNotifications {
     /// Streams that were full and have capacity again.
-    pub(super) drained: Vec<StreamId>,
+    pub(crate) drained: Vec<StreamId>,
     /// Streams whose reader is gone.
-    pub(super) closed: Vec<StreamId>,
+    pub(crate) closed: Vec<StreamId>,
 }
 
 /// Watch metrics.
@@ -115,18 +115,18 @@ pub struct WatchMetrics {
 
 impl FanoutShared {
     /// Takes the pending stream notifications.
-    pub(super) fn take(&self) -> StreamNotifications {
+    pub(crate) fn take(&self) -> StreamNotifications {
         std::mem::take(&mut *self.notifications.lock().expect("a panic aborts the process"))
     }
 
     /// Waits for a stream notification.
-    pub(super) async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         self.notify.notified().await;
     }
 
     /// Wakes the readers that have new events. Called after all offers of a step, so that a connection can send the
     /// events of all its streams in one write.
-    pub(super) fn wake_readers(&self) {
+    pub(crate) fn wake_readers(&self) {
         let readers = std::mem::take(&mut *self.readers.lock().expect("a panic aborts the process"));
         readers.into_iter().for_each(Waker::wake);
     }
@@ -179,7 +179,7 @@ struct Queued {
 
 impl Outbox {
     /// An empty outbox. `charge` covers the stream; `slots` is grown with its queue.
-    pub(super) fn new(
+    pub(crate) fn new(
         id: StreamId,
         size: OutboxSize,
         shared: Arc<FanoutShared>,
@@ -192,7 +192,7 @@ impl Outbox {
     }
 
     /// Offers events or a compaction notice. The reader is woken later by [`FanoutShared::wake_readers`].
-    pub(super) fn offer(&self, delivery: Delivery, charges: &mut SharedCharges<'_>) -> SendResult {
+    pub(crate) fn offer(&self, delivery: Delivery, charges: &mut SharedCharges<'_>) -> SendResult {
         let (bytes, events) = cost(&delivery);
         let mut state = self.lock();
         if state.is_closed {
@@ -231,7 +231,7 @@ impl Outbox {
     }
 
     /// Queues a progress notification if there is capacity. These are best-effort.
-    pub(super) fn offer_progress(&self, id: i64, revision: i64) -> SendResult {
+    pub(crate) fn offer_progress(&self, id: i64, revision: i64) -> SendResult {
         let mut state = self.lock();
         if !self.reserve_slot(&mut state) {
             return SendResult::Full;
@@ -241,12 +241,12 @@ impl Outbox {
     }
 
     /// Queues the response to a request, regardless of capacity.
-    pub(super) fn respond(&self, message: Message, credit: Credit) {
+    pub(crate) fn respond(&self, message: Message, credit: Credit) {
         self.push(self.lock(), message, Some(credit));
     }
 
     /// Reports that a watcher that was just created starts below the compacted revision.
-    pub(super) fn add_compacted(&self, id: i64, compacted: i64) {
+    pub(crate) fn add_compacted(&self, id: i64, compacted: i64) {
         self.push(self.lock(), Message::Compacted { id, compacted }, None);
     }
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use detcd_core::ids::MemberId;
-
-use super::divergence::Divergence;
 
 /// The result of the corruption checks for one member.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -22,7 +21,7 @@ pub struct Findings(Mutex<BTreeMap<MemberId, Finding>>);
 
 impl Findings {
     /// Marks exactly these members as differing at `revision`, and clears all others.
-    pub(super) fn set(&self, members: &[MemberId], revision: i64) {
+    pub(crate) fn set(&self, members: &[MemberId], revision: i64) {
         let mut findings = self.lock();
         for (_, finding) in findings.iter_mut().filter(|(member, _)| !members.contains(member)) {
             *finding = Finding::default();
@@ -31,7 +30,7 @@ impl Findings {
     }
 
     /// Records where a member's data diverges.
-    pub(super) fn set_divergence(&self, member: MemberId, divergence: Divergence) {
+    pub(crate) fn set_divergence(&self, member: MemberId, divergence: Divergence) {
         self.lock().entry(member).or_default().divergence = Some(divergence);
     }
 
@@ -44,4 +43,13 @@ impl Findings {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Finding>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Where two members' data starts to differ.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Divergence {
+    /// At this revision, with the lowest and highest key that it changed.
+    Revision(i64, [Bytes; 2]),
+    /// At this revision or earlier; the history needed to narrow it down is compacted.
+    AtOrBefore(i64),
 }

@@ -14,8 +14,9 @@ use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 use tonic::Status;
 
-use crate::auth::Caller;
 use crate::context::ServerContext;
+use crate::proposals::Proposer;
+use crate::request::caller::Caller;
 
 /// What a request would add to the store, in bytes, by etcd's estimate.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -43,7 +44,17 @@ fn fits(allocated: u64, cost: Cost, quota_bytes: i64) -> bool {
     cost.0 == 0 || allocated.saturating_add(cost.0) < quota
 }
 
-impl<B: Backend> ServerContext<B> {
+/// Enforces `--quota-backend-bytes`.
+pub struct BackendQuota<'a, B> {
+    member: &'a ServerContext<B>,
+}
+
+impl<'a, B: Backend> BackendQuota<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
     /// Rejects a request that would exceed the quota, and raises the alarm. Runs before any other validation.
     ///
     /// # Errors
@@ -65,7 +76,7 @@ impl<B: Backend> ServerContext<B> {
         if self.fits(cost) {
             return Ok(());
         }
-        if !self.store().alarms().any(AlarmKind::NoSpace) {
+        if !self.member.store().alarms().any(AlarmKind::NoSpace) {
             self.raise_no_space().await;
         }
         Err(status::status(status::rejected(Rejected::NoSpace)))
@@ -73,7 +84,7 @@ impl<B: Backend> ServerContext<B> {
 
     fn fits(&self, cost: Cost) -> bool {
         let mutant_offset = i64::from(mutated!(QuotaReached));
-        fits(self.store().size().for_quota(), cost, self.limits().quota_bytes + mutant_offset)
+        fits(self.member.store().size().for_quota(), cost, self.member.limits().quota_bytes + mutant_offset)
     }
 
     #[must_use]
@@ -84,12 +95,13 @@ impl<B: Backend> ServerContext<B> {
     async fn raise_no_space(&self) {
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),
-            member_id: self.identity().member.0,
+            member_id: self.member.identity().member.0,
             alarm: pb::AlarmType::Nospace.into(),
         };
         // The request is rejected whether or not this succeeds. Boxed, because it would otherwise enlarge the future of
         // every write.
-        if let Err(status) = Box::pin(self.propose(&Caller::MEMBER, Field::Alarm, &request)).await {
+        if let Err(status) = Box::pin(Proposer::new(self.member).propose(&Caller::MEMBER, Field::Alarm, &request)).await
+        {
             tracing::warn!(%status, "failed to raise the NOSPACE alarm");
         }
     }

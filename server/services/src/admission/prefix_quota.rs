@@ -1,0 +1,172 @@
+//! Enforces [tenant](detcd_core::tenant) quotas on a request before it is proposed or read.
+//!
+//! Invariant: an unauthorized request never consumes a tenant's quota, and only administrators change quotas.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_common::status;
+use detcd_core::apply::permit::{self, Action};
+use detcd_core::demand::{Lookup, Operation};
+use detcd_core::mvcc::{ReadPoint, View as _};
+use detcd_core::tenant::{Demand, Exceeded, Resource, TENANTS_MAX, Usage};
+use detcd_io::clock::Instant;
+use detcd_io::codec::quota;
+use detcd_io::handle::ProposeError;
+use detcd_io::stats::slow::excerpt;
+use detcd_io::store::Store;
+use detcd_io::store::backend::Backend;
+use tonic::Status;
+
+use crate::auth::Authorizer;
+use crate::context::{Admission, ServerContext};
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
+use crate::request::timeline::Phase;
+
+/// How often to check whether a tenant's usage has been counted.
+const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Quota reserved for a request's writes. Released on drop.
+pub(crate) struct Reservation<'a, B: Backend>(&'a Store<B>, Demand);
+
+impl<B: Backend> Drop for Reservation<'_, B> {
+    fn drop(&mut self) {
+        self.0.tenants().release(&self.1);
+    }
+}
+
+/// Enforces the quotas of key prefixes.
+pub struct PrefixQuotas<'a, B> {
+    member: &'a ServerContext<B>,
+}
+
+impl<'a, B: Backend> PrefixQuotas<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
+    /// Admits a validated KV request, or rejects it with etcd's `database space exceeded` or `too many requests` error.
+    pub(crate) async fn admit(
+        &self,
+        caller: &Caller,
+        action: Action<'_>,
+    ) -> Result<Option<Reservation<'a, B>>, Status> {
+        if !self.member.store().has_tenants() && !Operation::from_action(action).changes_quotas(false) {
+            return Ok(None);
+        }
+        // Boxed, so that a cluster without quotas does not pay for a larger future on every request.
+        Box::pin(self.admit_to_tenants(caller, action)).await
+    }
+
+    async fn admit_to_tenants(
+        &self,
+        caller: &Caller,
+        action: Action<'_>,
+    ) -> Result<Option<Reservation<'a, B>>, Status> {
+        let (request, mut is_up_to_date) = (Operation::from_action(action), false);
+        if request.changes_quotas(true) {
+            Authorizer::new(self.member).require_admin(caller.clone()).await?;
+        }
+        loop {
+            let invalid = |cause| Status::invalid_argument(format!("detcd: invalid quota: {cause}"));
+            let demand = request.demand(self).map_err(invalid)?;
+            if demand.is_empty() {
+                return Ok(None);
+            }
+            let info = Authorizer::new(self.member)
+                .identify(caller)
+                .await
+                .map_err(|reason| status::status(status::rejected(reason)))?;
+            if permit::check(&self.member.store().view(), &info, action).is_err() {
+                // The normal path rejects it. A write, however, is authorized at apply time, and the Raft log may hold
+                // a grant that this member has not applied yet.
+                if std::mem::replace(&mut is_up_to_date, true) || !matches!(action, Action::Apply(_)) {
+                    return Ok(None);
+                }
+                read_barrier(self.member, caller).await?;
+                continue;
+            }
+            let result = self.member.store().tenants().admit(&demand, self.member.admission().started.elapsed());
+            match result {
+                Ok(delay) => {
+                    let reservation = Reservation(self.member.store(), demand);
+                    throttle(caller, delay).await;
+                    caller.enter(Phase::Other);
+                    return Ok(Some(reservation));
+                }
+                Err(exceeded) if is_up_to_date || exceeded.resource == Resource::Rate => {
+                    return Err(self.reject_over_quota(caller, &exceeded).await);
+                }
+                // The client may just have freed space through another member.
+                Err(exceeded) => {
+                    read_barrier(self.member, caller).await?;
+                    self.wait_for_count(caller, &exceeded.prefix).await;
+                }
+            }
+            is_up_to_date = true;
+        }
+    }
+
+    /// A large delete releases its quota only once the remaining keys have been counted.
+    async fn wait_for_count(&self, caller: &Caller, prefix: &[u8]) {
+        let deadline = Instant::now() + self.member.limits().timeout;
+        let is_counting =
+            || self.member.store().tenants().all().get(prefix).is_some_and(|tenant| tenant.used().is_none());
+        while is_counting() && Instant::now() < deadline {
+            throttle(caller, COUNT_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn reject_over_quota(&self, caller: &Caller, exceeded: &Exceeded) -> Status {
+        let (Admission { started, log_limiter }, resource) = (self.member.admission(), exceeded.resource.name());
+        if log_limiter.lock().expect("a panic aborts the process").should_log((exceeded.prefix.clone(), resource)) {
+            let hint = "check usage with detcdctl quota list; raise the limit with detcdctl quota set";
+            tracing::warn!(prefix = excerpt(&exceeded.prefix), resource, hint, "a prefix has reached its quota");
+        }
+        let delay = self.member.store().tenants().reject(exceeded, started.elapsed());
+        throttle(caller, delay).await;
+        match exceeded.resource {
+            Resource::Rate => status::from_propose_error(ProposeError::TooManyRequests),
+            Resource::Bytes | Resource::Keys => status::no_space(status::CAUSE_PREFIX_QUOTA),
+        }
+    }
+}
+
+impl<B: Backend> Lookup for PrefixQuotas<'_, B> {
+    fn tenants_of(&self, key: &[u8]) -> Vec<Bytes> {
+        self.member.store().tenants().prefixes_of(key).cloned().collect()
+    }
+
+    /// An unreadable row is treated as absent. If the cause is corruption, apply hits it too.
+    fn usage_of(&self, key: &[u8]) -> Option<Usage> {
+        let view = self.member.store().view();
+        let row = view.row(view.key_at(key, ReadPoint::now(&view).at)?.modified).ok()?;
+        Some(Usage::of(&row.key, &row.value))
+    }
+
+    fn check_quota(&self, prefix: &[u8], value: &[u8]) -> Result<(), String> {
+        if !self.member.store().tenants().has_capacity_for(prefix) {
+            return Err(format!("limit of {TENANTS_MAX} quotas reached"));
+        }
+        quota::decode(value).map(drop)
+    }
+}
+
+async fn throttle(caller: &Caller, delay: Duration) {
+    // Timers have a resolution of one millisecond.
+    if Duration::from_millis(1) < delay {
+        caller.enter(Phase::Quota);
+        tokio::time::sleep(delay).await;
+    }
+}
+
+/// Counts tenant usage until the member stops.
+pub(crate) async fn count_usage<B: Backend>(member: ServerContext<B>) {
+    tokio::select! {
+        biased;
+        () = member.driver().stopped() => {}
+        fault = member.store().count_tenants() => drop(member.fail(fault)),
+    }
+}

@@ -1,0 +1,4 @@
+//! The interface for requests to peers outside Raft.
+
+pub mod forward;
+pub mod promotions;

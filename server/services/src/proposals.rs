@@ -1,0 +1,212 @@
+//! Proposes requests to Raft and waits for their results, with etcd's size limit and timeout errors.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_common::status::{self, Refused};
+use detcd_core::auth::AuthInfo;
+use detcd_core::ids::Ticket;
+use detcd_core::raft::Refusal;
+use detcd_io::clock::Instant;
+use detcd_io::codec::entry::{self, Field};
+use detcd_io::handle::{Applied, ProposeError, WhenFull};
+use detcd_io::stats::ops::Op;
+use detcd_io::store::backend::Backend;
+use tonic::Status;
+
+use crate::auth::Authorizer;
+use crate::context::ServerContext;
+use crate::read_index::LEADER_POLL;
+use crate::request::caller::{Administrator, Caller};
+use crate::request::overload;
+use crate::request::timeline::Phase;
+use crate::stats::counters::ServiceCounters;
+
+/// The first retry comes sooner, because a leadership transfer takes only milliseconds.
+const FIRST_LEADER_POLL: Duration = Duration::from_millis(2);
+
+/// Counts a proposal as pending. On drop it counts as failed unless it was applied, which includes client cancellation.
+struct PendingProposal<'a> {
+    counters: &'a ServiceCounters,
+    is_applied: bool,
+}
+
+impl<'a> PendingProposal<'a> {
+    fn new(counters: &'a ServiceCounters) -> Self {
+        counters.proposals_pending.fetch_add(1, Ordering::Relaxed);
+        Self { counters, is_applied: false }
+    }
+}
+
+impl Drop for PendingProposal<'_> {
+    fn drop(&mut self) {
+        self.counters.proposals_pending.fetch_sub(1, Ordering::Relaxed);
+        if !self.is_applied {
+            self.counters.proposals_failed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Submits requests to Raft on behalf of a member.
+pub struct Proposer<'a, B> {
+    member: &'a ServerContext<B>,
+}
+
+impl<'a, B: Backend> Proposer<'a, B> {
+    #[must_use]
+    pub const fn new(member: &'a ServerContext<B>) -> Self {
+        Self { member }
+    }
+
+    /// Proposes `message` on behalf of `caller` as the entry's `field`, and waits until this member has applied it.
+    ///
+    /// # Errors
+    /// etcd's status for a request that is too large, unauthenticated, refused by Raft, or timed out.
+    pub async fn propose(
+        &self,
+        caller: &Caller,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<Applied, Status> {
+        let info = Authorizer::new(self.member)
+            .identify(caller)
+            .await
+            .map_err(|reason| status::status(status::rejected(reason)))?;
+        if matches!(field, Field::Put | Field::Txn | Field::DeleteRange) {
+            let address = caller.timeline.as_ref().and_then(|timeline| Some(timeline.client()?.ip().to_canonical()));
+            self.member.counters().writers.on_write(&info.username, address, message);
+        }
+        let started = Instant::now();
+        let result = self.propose_with_timeout(caller, info, field, message).await;
+        self.member.counters().requests[Op::from(field) as usize].observe(result.is_ok(), started.elapsed());
+        result
+    }
+
+    async fn propose_with_timeout(
+        &self,
+        caller: &Caller,
+        info: AuthInfo,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<Applied, Status> {
+        let ticket = self.member.driver().ticket();
+        let payload = entry::encode(ticket, info, field, message);
+        if payload.len() > self.member.limits().request_bytes_max {
+            return Err(Refused::TooLarge.into());
+        }
+        let leaderless = AtomicBool::new(false);
+        let is_urgent = field == Field::LeaseRevoke && self.member.limits().prioritize_revokes;
+        // Pinned here so that it is stored once, instead of in every future that it is passed to.
+        let proposal = pin!(self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless));
+        caller.enter(Phase::Unanswered);
+        let applied = self.wait_for_apply(proposal, &leaderless).await?;
+        if let (Some(timeline), Some(times)) = (&caller.timeline, applied.times) {
+            timeline.on_applied(times);
+        }
+        if let Err(reason) = applied.reply {
+            Authorizer::new(self.member).on_rejected(caller, &payload, reason);
+        }
+        Ok(applied)
+    }
+
+    /// Proposes a membership change and waits until this member has applied it.
+    ///
+    /// # Errors
+    /// etcd's status for a proposal that timed out or was refused.
+    pub async fn propose_change(
+        &self,
+        _: &Administrator,
+        encode: impl FnOnce(Ticket) -> Bytes,
+    ) -> Result<Applied, Status> {
+        let ticket = self.member.driver().ticket();
+        let payload = encode(ticket);
+        let leaderless = AtomicBool::new(false);
+        let proposal = async {
+            loop {
+                leaderless.store(self.member.driver().gauges().leader().is_none(), Ordering::Relaxed);
+                let propose = || self.member.driver().propose_change(ticket, payload.clone());
+                match overload::retry(WhenFull::Wait, propose).await {
+                    // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
+                    Err(ProposeError::Refused(
+                        reason @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
+                    )) => {
+                        leaderless.store(reason == Refusal::NoLeader, Ordering::Relaxed);
+                        tokio::time::sleep(LEADER_POLL).await;
+                    }
+                    result => return result,
+                }
+            }
+        };
+        self.wait_for_apply(proposal, &leaderless).await
+    }
+
+    async fn wait_for_apply(
+        &self,
+        proposal: impl Future<Output = Result<Applied, ProposeError>>,
+        leaderless: &AtomicBool,
+    ) -> Result<Applied, Status> {
+        let mut pending = PendingProposal::new(self.member.counters());
+        let started = Instant::now();
+        let timeout_result = tokio::time::timeout(self.member.limits().timeout, proposal).await;
+        let result = match timeout_result {
+            Ok(Ok(applied)) => Ok(applied),
+            Ok(Err(reason)) => Err(status::from_propose_error(reason)),
+            // A request that found no leader was never proposed and gets the plain deadline error. One that was
+            // proposed gets etcd's timeout error, even if the leader has been lost since.
+            Err(_) if leaderless.load(Ordering::Relaxed) => Err(Refused::DeadlineExceeded.into()),
+            Err(_) => Err(self.timeout_error(started).into()),
+        };
+        result.inspect(|_| pending.is_applied = true)
+    }
+
+    /// Chooses etcd's timeout error for a proposal that started at `started`, from what this member knows.
+    fn timeout_error(&self, started: Instant) -> Refused {
+        let (driver, store, limits, identity) =
+            (self.member.driver(), self.member.store(), self.member.limits(), self.member.identity());
+        if driver.gauges().elected_at().is_some_and(|at| at < started + limits.failover_timeout && started < at) {
+            return Refused::TimeoutLeaderFailed;
+        }
+        let local_id = identity.member;
+        let is_connected = |id| self.member.transport().active_since(id).is_some_and(|since| since < started);
+        let is_disconnected = match driver.gauges().leader() {
+            None => false,
+            Some(leader) if leader == local_id => {
+                let membership = store.membership();
+                let connected =
+                    membership.iter().filter(|member| member.id == local_id || is_connected(member.id)).count();
+                connected < membership.iter().len() / 2 + 1
+            }
+            Some(leader) => !is_connected(leader),
+        };
+        if is_disconnected { Refused::TimeoutConnectionLost } else { Refused::Timeout }
+    }
+
+    /// Proposes, retrying until a leader accepts proposals. `leaderless` tracks whether there currently is none.
+    async fn propose_to_leader(
+        &self,
+        (ticket, payload): (Ticket, &Bytes),
+        is_urgent: bool,
+        when_full: WhenFull,
+        leaderless: &AtomicBool,
+    ) -> Result<Applied, ProposeError> {
+        let (driver, mut backoff) = (self.member.driver(), FIRST_LEADER_POLL);
+        loop {
+            leaderless.store(driver.gauges().leader().is_none(), Ordering::Relaxed);
+            let result = match is_urgent {
+                true => driver.propose_urgently(ticket, payload.clone(), None).await,
+                false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
+            };
+            match result {
+                // Nothing was appended or forwarded, so a retry cannot apply it twice.
+                Err(ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)) => {
+                    leaderless.store(true, Ordering::Relaxed);
+                    tokio::time::sleep(backoff).await;
+                    backoff = (2 * backoff).min(LEADER_POLL);
+                }
+                result => return result,
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The barrier before a linearizable read.
+
+use crate::context::ServerContext;
+use crate::request::caller::Caller;
+use crate::request::overload;
+use crate::request::timeline::Phase;
+use detcd_common::status::{self, Refused};
+use detcd_core::raft::Refusal;
+use detcd_io::handle::ProposeError;
+use detcd_io::store::backend::Backend;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tonic::Status;
+
+/// The retry interval for a request that found no leader.
+pub(crate) const LEADER_POLL: Duration = Duration::from_millis(50);
+
+/// Waits until the local store has applied everything that was committed at the time of the call (ReadIndex).
+///
+/// # Errors
+/// There was no leader within the request timeout, or the leader changed.
+pub async fn read_barrier<B: Backend>(member: &ServerContext<B>, caller: &Caller) -> Result<(), Status> {
+    caller.enter(Phase::Unanswered);
+    let read_index = async {
+        loop {
+            match overload::retry(caller.when_full, || member.driver().read_barrier(caller.when_full)).await {
+                Err(ProposeError::Refused(Refusal::NoLeader)) => tokio::time::sleep(LEADER_POLL).await,
+                result => return result,
+            }
+        }
+    };
+    let result = match tokio::time::timeout(member.limits().timeout, read_index).await {
+        Ok(Ok(times)) => {
+            if let Some(timeline) = &caller.timeline {
+                timeline.on_readable(times);
+            }
+            Ok(())
+        }
+        Ok(Err(reason)) => Err(status::status(status::propose_error(reason))),
+        Err(_) => {
+            member.driver().gauges().counters().slow_reads.fetch_add(1, Ordering::Relaxed);
+            return Err(Refused::Timeout.into());
+        }
+    };
+    result.inspect_err(|_| {
+        member.counters().reads_failed.fetch_add(1, Ordering::Relaxed);
+    })
+}

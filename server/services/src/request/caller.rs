@@ -1,0 +1,121 @@
+//! The sender of a request, and the types that prove that it was authorized.
+
+use std::any::type_name;
+use std::sync::Arc;
+
+use detcd_core::reply::Rejected;
+use detcd_core::watch::Create;
+use detcd_io::clock::Instant;
+use detcd_io::handle::WhenFull;
+use tonic::Request;
+
+use crate::request::certificate::ClientCertificate;
+use crate::request::header;
+use crate::request::overload::BusyConnection;
+use crate::request::timeline::{Phase, Timeline};
+
+/// Metadata keys in which clients and gateways send their token.
+const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
+
+/// The unverified credentials and per-request state of a request's sender.
+#[derive(Clone, Debug)]
+#[must_use = "the caller must be authorized"]
+pub struct Caller {
+    pub(crate) principal: Principal,
+    /// The request's type name, for logging denials.
+    pub(crate) request_type: &'static str,
+    /// Whether the request waits or is rejected when the member is at its request limit.
+    pub(crate) when_full: WhenFull,
+    /// The request's timeline, if it arrived over a socket.
+    pub(crate) timeline: Option<Timeline>,
+}
+
+impl Caller {
+    /// The caller for a member's own requests and those it makes for a peer.
+    pub const MEMBER: Self =
+        Self { principal: Principal::Member, request_type: "", when_full: WhenFull::Wait, timeline: None };
+
+    /// Extracts the caller from a request. A token takes precedence over a certificate, even if the token is invalid.
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
+        let headers = request.metadata().as_ref();
+        let token = TOKEN_KEYS.into_iter().find_map(|key| header::find(headers, key));
+        let certificate = request.extensions().get::<ClientCertificate>();
+        // A gateway presents its own certificate, not the client's.
+        let certificate = certificate.filter(|_| header::find(headers, "grpcgateway-accept").is_none());
+        let common_name = certificate.map(|certificate| Arc::clone(&certificate.common_name));
+        let principal = Principal::Client { token: token.map(|token| parse_token(token.as_bytes())), common_name };
+        let when_full = request.extensions().get::<BusyConnection>().map_or(WhenFull::Wait, |_| WhenFull::Refuse);
+        Self { principal, request_type: type_path::<T>(), when_full, timeline: request.extensions().get().cloned() }
+    }
+
+    /// A client that sent a request of type `T` with this token, if any.
+    pub fn with_token<T>(token: Option<&[u8]>) -> Self {
+        let principal = Principal::Client { token: token.map(parse_token), common_name: None };
+        Self { principal, request_type: type_path::<T>(), when_full: WhenFull::Wait, timeline: None }
+    }
+
+    /// Records that the request has entered `phase`.
+    pub(crate) fn enter(&self, phase: Phase) {
+        if let Some(timeline) = &self.timeline {
+            timeline.enter(phase, Instant::now());
+        }
+    }
+
+    /// The client's token, for forwarding to a peer that must also verify it.
+    #[must_use]
+    pub fn token(&self) -> Option<&str> {
+        match &self.principal {
+            Principal::Client { token, .. } => token.as_deref(),
+            Principal::User(_) | Principal::Member => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Principal {
+    /// A client, with the credentials that came with its request.
+    Client {
+        /// The token from a previous Authenticate call.
+        token: Option<String>,
+        /// The common name of the client certificate.
+        common_name: Option<Arc<str>>,
+    },
+    /// A user whose token was verified when a long-running request started.
+    User(String),
+    /// This member, or a peer that has already authorized its client.
+    Member,
+}
+
+/// Strips the `Bearer` scheme. Invalid UTF-8 is converted lossily and later rejected as an invalid token.
+fn parse_token(token: &[u8]) -> String {
+    let token = String::from_utf8_lossy(token);
+    token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
+}
+
+/// A watch create request after its permission check: the request, or the reason it was denied.
+#[derive(Debug)]
+pub(crate) struct CheckedWatch(pub(crate) Result<Create, Rejected>);
+
+impl CheckedWatch {
+    pub(crate) fn into_inner(self) -> Result<Create, Rejected> {
+        self.0
+    }
+}
+
+/// A caller with admin permission: an administrator, or this member itself.
+#[derive(Debug)]
+pub struct Administrator(pub(crate) Caller);
+
+impl Administrator {
+    /// The administrator for a member's own requests and those it makes for a peer.
+    pub const MEMBER: Self = Self(Caller::MEMBER);
+
+    pub const fn caller(&self) -> &Caller {
+        &self.0
+    }
+}
+
+/// The type name of a request, from which [`method`] extracts the method name on demand.
+pub(crate) fn type_path<T>() -> &'static str {
+    type_name::<T>()
+}
