@@ -266,7 +266,7 @@ fn invalid_rows_are_reported() {
     let message = boot_error_with_rows(|tables| {
         tables.get_mut(&b"authUsers"[..]).unwrap().insert(vec![b'u'; 600], Vec::new());
     });
-    assert_eq!(message, db_error("table authUsers has a name of 600 bytes, too long for this version"));
+    assert_eq!(message, db_error("bucket authUsers has a key of 600 bytes, too long for this version"));
 }
 
 /// The WAL's newest snapshot record is ahead of the database, whose state should have come from a snapshot file sent by

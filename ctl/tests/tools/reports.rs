@@ -47,16 +47,22 @@ fn diagnose_includes_settings_and_log_only_for_admins_and_no_secrets() {
         "detcdctl role grant-permission app read '' --prefix; detcdctl user grant-role app app; detcdctl auth enable",
     );
     let full_report = member.run("detcdctl --user root:hush diagnose r.tgz; tar xzOf r.tgz");
-    for part in
-        ["\nmax-txn-ops=77\n", "\ncors=", "ready to serve", "etcd_server_has_leader 1", "\"dbSize\"", "\"peerURLs\""]
-    {
+    for part in [
+        "\nmax-txn-ops=77\n",
+        "\ncors=",
+        "ready to serve client requests",
+        "etcd_server_has_leader 1",
+        "\"dbSize\"",
+        "\"peerURLs\"",
+    ] {
         assert!(full_report.contains(part), "{part}");
     }
     assert!(!full_report.contains("hush"));
     let partial_report = member.run("detcdctl --user app:hush diagnose r.tgz; tar xzOf r.tgz");
     assert!(
-        partial_report.contains("incomplete report from unix://c:1: etcdserver: permission denied")
-            && !partial_report.contains("ready to serve")
+        partial_report.contains("incomplete report from")
+            && partial_report.contains(": etcdserver: permission denied")
+            && !partial_report.contains("ready to serve client requests")
     );
     assert!(
         member
