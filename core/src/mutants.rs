@@ -1,9 +1,12 @@
 //! Injected bugs (mutants), for builds that verify that the checkers can fail (`--cfg mutants`). A normal build
 //! contains neither this list nor the injection points.
 //!
-//! An injection point is a call to `mutated!(Name)`. One mutant at a time is enabled per thread; a simulation runs all
-//! its members on one thread. Raft mutants are selected through the Raft configuration instead, because the model
-//! checker steps members on many threads.
+//! An injection point is a separate guard statement without `else`: `if mutated!(Name) { ... }`, optionally with
+//! further `&&` conditions. Its body returns early, continues a loop or corrupts a value. Deleting the guard leaves the
+//! production code.
+//!
+//! One mutant at a time is enabled per thread; a simulation runs all its members on one thread. Raft mutants are
+//! selected through the Raft configuration instead, because the model checker steps members on many threads.
 
 #[cfg(mutants)]
 use core::cell::Cell;

@@ -1,7 +1,7 @@
 //! Injected bugs (mutants) for this crate and the services. Builds with `--cfg mutants` use them to prove that the
 //! simulator's oracles can fail. A normal build contains neither this list nor the injection sites.
 //!
-//! An injection site is a `mutated!(Name)` call, or a single line under `#[cfg(mutants)]`. As in
+//! An injection site is an `if mutated!(Name) { ... }` guard, or a single line under `#[cfg(mutants)]`. As in
 //! [`detcd_core::mutants`], one mutant is active at a time, per thread.
 
 #[cfg(mutants)]
@@ -170,13 +170,12 @@ pub(crate) fn without_ranges(command: &mut detcd_core::command::Command) {
 #[cfg(mutants)]
 pub(crate) fn reverse_messages(effects: &mut detcd_core::raft::Effects) {
     use detcd_core::raft::Effect;
-    if !mutated!(MessagesReversed) {
-        return;
-    }
-    let is_message = |effect: &Effect| matches!(effect, Effect::Send { .. });
-    let mut messages: Vec<Effect> = effects.iter().filter(|effect| is_message(effect)).cloned().collect();
-    for effect in effects.iter_mut().filter(|effect| is_message(effect)) {
-        *effect = messages.pop().expect("one message per send effect");
+    if mutated!(MessagesReversed) {
+        let is_message = |effect: &Effect| matches!(effect, Effect::Send { .. });
+        let mut messages: Vec<Effect> = effects.iter().filter(|effect| is_message(effect)).cloned().collect();
+        for effect in effects.iter_mut().filter(|effect| is_message(effect)) {
+            *effect = messages.pop().expect("one message per send effect");
+        }
     }
 }
 

@@ -28,6 +28,8 @@ mod auth;
 mod lease;
 mod member;
 pub mod permit;
+#[cfg(mutants)]
+mod permit_mutants;
 
 pub use auth::auth_command;
 pub use member::conf_change;

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use crate::auth::{Access, AuthInfo, AuthStore};
 use crate::command::{AuthCommand, Command, DeleteRangeRequest, Op, PutRequest, RangeRequest, TxnRequest};
 use crate::ids::LeaseId;
-use crate::mutants::mutated;
 use crate::mvcc::View;
 use crate::reply::Rejected;
 
@@ -77,6 +76,14 @@ type CheckResult = Result<(), Denial>;
 /// # Errors
 /// The reason for the denial.
 pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> CheckResult {
+    #[cfg(mutants)]
+    if let Some(result) = super::permit_mutants::check(view, info, action) {
+        return result;
+    }
+    check_action(view, info, action)
+}
+
+pub(super) fn check_action(view: &impl View, info: &AuthInfo, action: Action<'_>) -> CheckResult {
     let auth = view.auth();
     if !auth.is_enabled() {
         return Ok(());
@@ -85,20 +92,13 @@ pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> CheckResu
         Action::Apply(command) => check_applied(view, info, command),
         Action::Range(request) => check_range(view, info, request),
         Action::ReadTxn(request) => check_txn(view, info, request),
-        Action::Watch { .. } if mutated!(WatchUnchecked) => Ok(()),
-        Action::Watch { key, range_end: b"\0" } if mutated!(OpenWatchAsOne) => {
-            check_keys(view, info, Access::Read, key, b"")
-        }
         Action::Watch { key, range_end } => check_keys(view, info, Access::Read, key, range_end),
-        Action::RenewLease(_) if mutated!(RenewUnchecked) => check_authenticated(info),
-        Action::ReadLease(_) | Action::ReadKeys(_) if mutated!(LeaseKeysUnchecked) => check_authenticated(info),
         Action::RenewLease(id) => check_authenticated(info).and_then(|()| check_lease(view, info, Access::Write, id)),
         Action::ReadLease(id) => check_authenticated(info).and_then(|()| check_lease(view, info, Access::Read, id)),
         // As with leases, an administrator passes even with a token from an old auth revision.
         Action::ReadKeys(_) if auth.check_admin(info).is_ok() => Ok(()),
         Action::ReadKeys(keys) => keys.iter().try_for_each(|key| check_keys(view, info, Access::Read, key, b"")),
         Action::Authenticated => check_authenticated(info),
-        Action::Administer if mutated!(AdministratorUnchecked) => check_authenticated(info),
         Action::Administer => Ok(auth.check_admin(info)?),
     }
 }
@@ -120,7 +120,6 @@ fn check_applied(view: &impl View, info: &AuthInfo, command: &Command) -> CheckR
         Command::Range(request) => check_range(view, info, request),
         Command::DeleteRange(request) => check_delete(view, info, request),
         Command::Txn(request) => check_txn(view, info, request),
-        Command::LeaseRevoke(_) if mutated!(RevokeUnchecked) => Ok(()),
         Command::LeaseRevoke(request) => check_lease(view, info, Access::Write, request.id),
         Command::Auth(command) => check_command(view.auth(), info, command),
         // The member that received the request has already required an administrator or an authenticated user.
@@ -142,33 +141,25 @@ fn check_range(view: &impl View, info: &AuthInfo, request: &RangeRequest) -> Che
 fn check_put(view: &impl View, info: &AuthInfo, request: &PutRequest) -> CheckResult {
     check_keys(view, info, Access::Write, &request.key, b"")?;
     // Attaching a key to a lease requires permission to revoke the lease.
-    if !mutated!(AttachUnchecked) {
-        check_lease(view, info, Access::Write, request.lease)?;
-    }
-    if request.prev_kv && !mutated!(PrevUnchecked) {
-        check_keys(view, info, Access::Read, &request.key, b"")
-    } else {
-        Ok(())
-    }
+    check_lease(view, info, Access::Write, request.lease)?;
+    if request.prev_kv { check_keys(view, info, Access::Read, &request.key, b"") } else { Ok(()) }
 }
 
 fn check_delete(view: &impl View, info: &AuthInfo, request: &DeleteRangeRequest) -> CheckResult {
     let DeleteRangeRequest { key, range_end, prev_kv } = request;
     check_keys(view, info, Access::Write, key, range_end)?;
-    if *prev_kv && !mutated!(PrevUnchecked) { check_keys(view, info, Access::Read, key, range_end) } else { Ok(()) }
+    if *prev_kv { check_keys(view, info, Access::Read, key, range_end) } else { Ok(()) }
 }
 
 /// Checks both branches, regardless of which one will run.
 fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> CheckResult {
-    for compare in request.compare.iter().filter(|_| !mutated!(CompareUnchecked)) {
+    for compare in &request.compare {
         check_keys(view, info, Access::Read, &compare.key, &compare.range_end)?;
     }
-    let failure = request.failure.iter().filter(|_| !mutated!(FailureUnchecked));
-    request.success.iter().chain(failure).try_for_each(|op| match op {
+    request.success.iter().chain(&request.failure).try_for_each(|op| match op {
         Op::Range(request) => check_range(view, info, request),
         Op::Put(request) => check_put(view, info, request),
         Op::DeleteRange(request) => check_delete(view, info, request),
-        Op::Txn(_) if mutated!(InnerTxnUnchecked) => Ok(()),
         Op::Txn(request) => check_txn(view, info, request),
         Op::Empty => Ok(()),
     })

@@ -106,7 +106,11 @@ impl AuthStore {
         if info.revision == 0 {
             return Err(Rejected::UserEmpty);
         }
-        if info.revision < self.revision() && !mutated!(OldRevisionTaken) {
+        let mut is_outdated = info.revision < self.revision();
+        if mutated!(OldRevisionTaken) {
+            is_outdated = false;
+        }
+        if is_outdated {
             return Err(Rejected::AuthOldRevision);
         }
         let user = self.user(&info.username).ok_or(Rejected::PermissionDenied)?;
@@ -128,7 +132,11 @@ impl AuthStore {
         ranges.sort_by_key(|range| range.begin);
         let mut end = End::Before(requested.begin);
         for range in ranges {
-            if end < End::Before(range.begin) && !mutated!(GapsCovered) {
+            let mut has_gap = end < End::Before(range.begin);
+            if mutated!(GapsCovered) {
+                has_gap = false;
+            }
+            if has_gap {
                 return false;
             }
             end = end.max(range.end);

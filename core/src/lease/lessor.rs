@@ -226,7 +226,10 @@ impl Lessor {
                 );
             }
             let has_checkpoint = 0 < row.remaining;
-            let allowance = if mutated!(RemainderForgotten) { row.ttl } else { row.remaining_ttl() };
+            let mut allowance = row.remaining_ttl();
+            if mutated!(RemainderForgotten) {
+                allowance = row.ttl;
+            }
             let extension = if has_checkpoint { 0 } else { config.extension };
             let deadline = now.saturating_add(millis(allowance)).saturating_add(extension);
             (row.id, TrackedLease::new(row.ttl, deadline, has_checkpoint))
@@ -297,17 +300,26 @@ impl Lessor {
             Role::Elected(term) => return Renewal::ConfirmLeadership(*term),
             Role::Following => return Renewal::NotLeading,
         };
-        if leading.confirmed_at.saturating_add(config.extension) < now && !mutated!(RenewedUnproved) {
+        let mut is_unconfirmed = leading.confirmed_at.saturating_add(config.extension) < now;
+        if mutated!(RenewedUnproved) {
+            is_unconfirmed = false;
+        }
+        if is_unconfirmed {
             // The client renewed in time, and confirming leadership can take long on a slow disk.
             leading.postpone_revocation(id, now.saturating_add(config.hold));
             return Renewal::ConfirmLeadership(leading.term);
         }
         let Some(lease) = leading.leases.get_mut(&id) else { return Renewal::Missing };
         let Some(revoke_at) = lease.revoke_at.filter(|_| !lease.may_be_revoked) else {
-            let ttl = lease.ttl;
-            return if mutated!(EndingRenewed) { Renewal::Renewed { ttl } } else { Renewal::Revoking };
+            if mutated!(EndingRenewed) {
+                return Renewal::Renewed { ttl: lease.ttl };
+            }
+            return Renewal::Revoking;
         };
-        let needs_clear = (lease.has_checkpoint || 0 < lease.checkpoints_in_flight) && !mutated!(RemainderKept);
+        let mut needs_clear = lease.has_checkpoint || 0 < lease.checkpoints_in_flight;
+        if mutated!(RemainderKept) {
+            needs_clear = false;
+        }
         if needs_clear {
             // Do not let the lease expire while the renewal waits for the checkpoint to be cleared.
             leading.postpone_revocation(id, now.saturating_add(config.hold));
@@ -410,7 +422,11 @@ impl Leading {
 
     fn record_tick(&mut self, now: u64, config: &LessorConfig) {
         assert!(self.last_tick <= now, "time must be monotonic");
-        if config.stall_threshold < now - self.last_tick && !mutated!(NoGrace) {
+        let mut has_stalled = config.stall_threshold < now - self.last_tick;
+        if mutated!(NoGrace) {
+            has_stalled = false;
+        }
+        if has_stalled {
             self.resumed_at = Some(now);
         }
         self.last_tick = now;
@@ -425,7 +441,10 @@ impl Leading {
     }
 
     fn may_revoke(&self, now: u64, config: &LessorConfig) -> bool {
-        let is_confirmed = now <= self.confirmed_at.saturating_add(config.extension) || mutated!(NoGrace);
+        if mutated!(NoGrace) {
+            return self.resumed_at.is_none();
+        }
+        let is_confirmed = now <= self.confirmed_at.saturating_add(config.extension);
         self.resumed_at.is_none() && is_confirmed
     }
 

@@ -29,35 +29,40 @@ impl Raft {
     /// is broadcast.
     pub(super) fn advance_commit(&mut self, effects: &mut Effects) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
-        let own = if mutated!(self.config, OwnMatchAtAppend) { self.log.last().index } else { self.durable.last() };
+        let mut own = self.durable.last();
+        if mutated!(self.config, OwnMatchAtAppend) {
+            own = self.log.last().index;
+        }
         let match_index = |voter| match leader.members.get(&voter) {
             Some(progress) => progress.matched,
             None => own,
         };
-        let quorum_index = if mutated!(self.config, LearnerCounts) {
-            quorum::reached(&self.configuration.members().collect(), match_index)
-        } else {
-            quorum::reached(&self.configuration.voters, match_index)
-        };
-        let quorum_index = if mutated!(self.config, CommitByAll) {
-            self.configuration.voters.iter().copied().map(match_index).min().unwrap_or_default()
-        } else {
-            quorum_index
-        };
+        let mut quorum_index = quorum::reached(&self.configuration.voters, match_index);
+        if mutated!(self.config, LearnerCounts) {
+            quorum_index = quorum::reached(&self.configuration.members().collect(), match_index);
+        }
+        if mutated!(self.config, CommitByAll) {
+            quorum_index = self.configuration.voters.iter().copied().map(match_index).min().unwrap_or_default();
+        }
         let commit = self.hard_state.commit;
         if quorum_index <= commit {
             return false;
         }
-        if self.log.term_at(quorum_index) != Some(self.hard_state.term) && !mutated!(self.config, CommitOlderTerm) {
+        let mut is_own_term = self.log.term_at(quorum_index) == Some(self.hard_state.term);
+        if mutated!(self.config, CommitOlderTerm) {
+            is_own_term = true;
+        }
+        if !is_own_term {
             return false;
         }
         let bytes = self.log.bytes(commit, quorum_index);
         leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(bytes);
         self.raise_commit(quorum_index);
         self.start_read_round(effects);
-        if !mutated!(self.config, CommitNotBroadcast) {
-            self.broadcast_append(SendWhen::NewCommit, effects);
+        if mutated!(self.config, CommitNotBroadcast) {
+            return true;
         }
+        self.broadcast_append(SendWhen::NewCommit, effects);
         true
     }
 
@@ -92,7 +97,10 @@ impl Raft {
 
     /// Hands the next batch to the state machine if it is idle.
     pub(super) fn dispatch_apply(&mut self, effects: &mut Effects) {
-        let durable = if mutated!(self.config, OwnMatchAtAppend) { self.log.last().index } else { self.durable.last() };
+        let mut durable = self.durable.last();
+        if mutated!(self.config, OwnMatchAtAppend) {
+            durable = self.log.last().index;
+        }
         let ready = self.hard_state.commit.min(durable);
         if self.applied < self.applying || self.dispatch_install(effects) || ready <= self.applying {
             return;

@@ -36,8 +36,11 @@ impl Raft {
         if !change.is_some_and(|change| self.configuration.take(change)) {
             return;
         }
-        let is_campaigning = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));
-        assert!(!is_campaigning || mutated!(self.config, CampaignBeforeChange), "a candidate has applied all changes");
+        let mut is_campaigning = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));
+        if mutated!(self.config, CampaignBeforeChange) {
+            is_campaigning = false;
+        }
+        assert!(!is_campaigning, "a candidate has applied all changes");
         if !matches!(self.role, Role::Leader(_)) {
             return self.on_leader_removed(change, effects);
         }
@@ -91,8 +94,10 @@ impl Raft {
         if self.is_installing() {
             return Some(Ignored::Installing);
         }
-        let is_pending = self.log.has_change(self.applied, self.hard_state.commit);
-        (is_pending && !mutated!(self.config, CampaignBeforeChange)).then_some(Ignored::ChangePending)
+        if mutated!(self.config, CampaignBeforeChange) {
+            return None;
+        }
+        self.log.has_change(self.applied, self.hard_state.commit).then_some(Ignored::ChangePending)
     }
 
     /// Defers a campaign until the pending membership changes are applied.

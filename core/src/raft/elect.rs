@@ -142,7 +142,10 @@ impl Raft {
 
     /// Whether the candidate's log is at least as up to date as this member's (paper, section 5.4.1).
     fn is_up_to_date(&self, last: LogPosition) -> bool {
-        self.log.last() <= last || mutated!(self.config, VoteWithoutLogCheck)
+        if mutated!(self.config, VoteWithoutLogCheck) {
+            return true;
+        }
+        self.log.last() <= last
     }
 
     /// Whether this member considers the leader alive. Always true on the leader itself.

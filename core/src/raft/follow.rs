@@ -35,7 +35,11 @@ impl Raft {
             // A stale append. Committed entries already match.
             return self.accept(from, self.hard_state.commit, effects);
         }
-        if self.log.term_at(previous.index) != Some(previous.term) && !self.skips_match_check(previous) {
+        let mut is_match = self.log.term_at(previous.index) == Some(previous.term);
+        if mutated!(self.config, AppendWithoutMatch) && previous.index <= self.log.last().index {
+            is_match = true;
+        }
+        if !is_match {
             return self.reject(from, previous, effects);
         }
         let matched = contiguous.last().index;
@@ -98,9 +102,5 @@ impl Raft {
         assert!(self.hard_state.commit <= keep, "committed entries are never overwritten");
         self.log.truncate(keep);
         self.durable.on_truncated(keep);
-    }
-
-    fn skips_match_check(&self, previous: LogPosition) -> bool {
-        mutated!(self.config, AppendWithoutMatch) && previous.index <= self.log.last().index
     }
 }

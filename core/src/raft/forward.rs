@@ -80,8 +80,10 @@ impl Raft {
     /// Whether this leader may have a membership change in progress. Two concurrent changes could produce disjoint
     /// quorums (Raft thesis, section 4.1).
     fn has_pending_change(&self) -> bool {
-        let is_pending = matches!(&self.role, Role::Leader(leader) if self.applied < leader.pending_change);
-        is_pending && !mutated!(self.config, TwoChangesInFlight)
+        if mutated!(self.config, TwoChangesInFlight) {
+            return false;
+        }
+        matches!(&self.role, Role::Leader(leader) if self.applied < leader.pending_change)
     }
 
     /// Whether the limit on uncommitted bytes is reached. Checked before appending, so a single large entry is never

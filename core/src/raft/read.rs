@@ -79,11 +79,15 @@ impl Raft {
 
     /// Starts a round for the queued reads, unless the limit on rounds is reached.
     pub(super) fn start_read_round(&mut self, effects: &mut Effects) {
-        if !self.committed_in_term() && !mutated!(self.config, ReadBeforeOwnCommit) {
+        let mut is_commit_current = self.committed_in_term();
+        if mutated!(self.config, ReadBeforeOwnCommit) {
+            is_commit_current = true;
+        }
+        if !is_commit_current {
             return;
         }
         let index = self.hard_state.commit;
-        let is_sole_voter = self.is_sole_voter() || mutated!(self.config, ReadWithoutQuorum);
+        let is_sole_voter = self.is_sole_voter();
         let rounds_max = self.config.limits.read_rounds_max as usize;
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader serves reads") };
         let reads = &mut leader.reads;
@@ -94,7 +98,13 @@ impl Raft {
         if is_sole_voter {
             return self.respond_to_reads(readers, index, effects);
         }
-        reads.last_token = if mutated!(self.config, ReadTokenReused) { 1 } else { reads.last_token + 1 };
+        if mutated!(self.config, ReadWithoutQuorum) {
+            return self.respond_to_reads(readers, index, effects);
+        }
+        reads.last_token += 1;
+        if mutated!(self.config, ReadTokenReused) {
+            reads.last_token = 1;
+        }
         reads.rounds.push_back(Round { token: reads.last_token, index, readers });
         self.broadcast_heartbeat(effects);
     }

@@ -119,14 +119,16 @@ impl Raft {
 
     /// Sends a heartbeat to all followers, with a read token if a read round is open.
     pub(super) fn broadcast_heartbeat(&mut self, effects: &mut Effects) {
-        let uncapped = mutated!(self.config, HeartbeatCommitUncapped);
-        let Some((leader, view)) = self.leader_with_view() else { return };
+        let Role::Leader(leader) = &mut self.role else { return };
         let context = leader.reads.context();
         for (&to, progress) in &mut leader.members {
             // A follower raises its commit index without checking terms, so it must have matched that far.
-            let commit = if uncapped { view.commit } else { view.commit.min(progress.matched) };
+            let mut commit = self.hard_state.commit.min(progress.matched);
+            if mutated!(self.config, HeartbeatCommitUncapped) {
+                commit = self.hard_state.commit;
+            }
             progress.told = progress.told.max(commit);
-            let message = Message::Heartbeat { term: view.term, commit, context: context.clone() };
+            let message = Message::Heartbeat { term: self.hard_state.term, commit, context: context.clone() };
             effects.push(Effect::Send { to, message });
         }
     }

@@ -94,9 +94,9 @@ impl Raft {
         if mutated!(self.config, SnapshotBeforeDurable) {
             let message = Message::AppendAccepted { term: self.hard_state.term, index };
             effects.push(Effect::Send { to: from, message });
-        } else {
-            self.accept(from, index, effects);
+            return received;
         }
+        self.accept(from, index, effects);
         received
     }
 
@@ -118,9 +118,11 @@ impl Raft {
         self.log.replace(snapshot.mark);
         self.durable.on_replaced(snapshot.clone(), committed);
         self.hard_state.commit = snapshot.mark.index;
-        if !mutated!(self.config, SnapshotWithoutConfiguration) {
-            self.configuration = snapshot.configuration.clone();
+        let mut configuration = snapshot.configuration.clone();
+        if mutated!(self.config, SnapshotWithoutConfiguration) {
+            configuration = self.configuration.clone();
         }
+        self.configuration = configuration;
         if self.pending_snapshot.replace(snapshot).is_some() {
             self.ignore(None, Ignored::SnapshotOvertaken, effects);
         }

@@ -9,13 +9,13 @@
 
 use core::cmp::Reverse;
 
+use super::Raft;
 use super::config::Delay;
 use super::effect::{Effect, Effects, Ignored};
 use super::input::Timer;
 use super::message::{Cause, Message};
 use super::replicate::{SendWhen, append_to};
 use super::role::{Leader, Role};
-use super::{Raft, replicate::LeaderView};
 use crate::ids::MemberId;
 use crate::mutants::mutated;
 
@@ -62,18 +62,19 @@ impl Raft {
 
     /// Tells the transferee to campaign once it has the whole log, because only then can it win.
     pub(super) fn advance_transfer(&mut self, member: MemberId, effects: &mut Effects) {
-        let skips_log_check = mutated!(self.config, TransferWhileBehind);
         // A removed leader transfers to whichever voter is ready first.
         let is_leaving = !self.is_voter();
         let may_lead = is_leaving && self.configuration.voters.contains(&member);
-        let Some((Leader { members, transfer, .. }, LeaderView { log, term, .. })) = self.leader_with_view() else {
-            return;
-        };
+        let Role::Leader(Leader { members, transfer, .. }) = &mut self.role else { return };
         let is_transferee = |transfer: &&mut Transfer| (transfer.to == member || may_lead) && !transfer.is_told;
-        if let Some(transfer) = transfer.as_mut().filter(is_transferee)
-            && let Some(progress) = members.get(&member)
-            && (progress.matched == log.last().index || skips_log_check)
-        {
+        let Some(transfer) = transfer.as_mut().filter(is_transferee) else { return };
+        let Some(progress) = members.get(&member) else { return };
+        let mut has_whole_log = progress.matched == self.log.last().index;
+        if mutated!(self.config, TransferWhileBehind) {
+            has_whole_log = true;
+        }
+        if has_whole_log {
+            let term = self.hard_state.term;
             *transfer = Transfer { to: member, is_told: true };
             effects.push(Effect::Send { to: member, message: Message::TimeoutNow { term } });
             if is_leaving {

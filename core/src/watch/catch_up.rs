@@ -44,31 +44,28 @@ impl Watchers {
     /// Cancels the unsynced watchers that need revisions below `compacted`. A watcher whose stream is full is notified
     /// later.
     pub fn on_compacted(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
-        #[cfg(mutants)]
         if mutated!(EndToldAgain) {
-            return self.notify_compacted_again(compacted, deliver);
+            let overtaken: Vec<_> = self.unsynced.iter().copied().take_while(|(next, _)| *next < compacted).collect();
+            for (next, id) in overtaken {
+                if deliver(Delivery { to: id, payload: Payload::Compacted { compacted } }) == SendResult::Full {
+                    self.unsynced.remove(&(next, id));
+                    self.stream(id.stream).stalled.insert(id.id);
+                }
+            }
+            return;
         }
         while let Some((next, id)) = self.unsynced.first().copied().filter(|(next, _)| *next < compacted) {
             self.unsynced.remove(&(next, id));
-            let compacted = if mutated!(CompactionOneTooFar) { compacted + 1 } else { compacted };
-            if deliver(Delivery { to: id, payload: Payload::Compacted { compacted } }) == SendResult::Full {
+            let mut payload = Payload::Compacted { compacted };
+            if mutated!(CompactionOneTooFar) {
+                payload = Payload::Compacted { compacted: compacted + 1 };
+            }
+            if deliver(Delivery { to: id, payload }) == SendResult::Full {
                 self.stream(id.stream).stalled.insert(id.id);
                 continue;
             }
             self.slow -= 1;
             self.watcher(id).state = State::Compacted;
-        }
-    }
-
-    /// Injected bug: notifies the compacted watchers without cancelling them.
-    #[cfg(mutants)]
-    fn notify_compacted_again(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
-        let overtaken: Vec<_> = self.unsynced.iter().copied().take_while(|(next, _)| *next < compacted).collect();
-        for (next, id) in overtaken {
-            if deliver(Delivery { to: id, payload: Payload::Compacted { compacted } }) == SendResult::Full {
-                self.unsynced.remove(&(next, id));
-                self.stream(id.stream).stalled.insert(id.id);
-            }
         }
     }
 
@@ -79,10 +76,13 @@ impl Watchers {
         let mut selections = ChunkSelections::new(chunk, self.select_for(&watcher_ids, &chunk.changes));
         for id in watcher_ids {
             let group = self.registry.group_id(id);
-            let (position, ignores_filter) = (self.position, mutated!(LaggardUnfiltered));
+            let position = self.position;
             let watcher = self.watcher(id);
             let cursor = watcher.next;
-            let filter = if ignores_filter { Filter::default() } else { watcher.options.filter };
+            let mut filter = watcher.options.filter;
+            if mutated!(LaggardUnfiltered) {
+                filter = Filter::default();
+            }
             let events = selections.events_for(group, cursor, filter);
             let mut admitted = SendResult::Accepted;
             if !events.is_empty() {
@@ -101,17 +101,24 @@ impl Watchers {
     }
 
     /// Records that an unsynced watcher was offered everything below `next`.
-    pub(super) fn advance_cursor(&mut self, id: WatcherId, cursor: i64, next: i64, admitted: SendResult) {
+    pub(super) fn advance_cursor(&mut self, id: WatcherId, cursor: i64, next: i64, mut admitted: SendResult) {
         self.unsynced.remove(&(cursor, id));
-        if admitted == SendResult::Full && !mutated!(OverflowDropsTail) {
+        if mutated!(OverflowDropsTail) {
+            admitted = SendResult::Accepted;
+        }
+        if admitted == SendResult::Full {
             self.stream(id.stream).stalled.insert(id.id);
             return;
         }
-        let (position, skips) = (self.position, mutated!(GapAtCatchUp));
+        let position = self.position;
         let watcher = self.watcher(id);
         watcher.raise_cursor(next);
         let next = watcher.next;
-        if position < next || skips {
+        let mut is_synced = position < next;
+        if mutated!(GapAtCatchUp) {
+            is_synced = true;
+        }
+        if is_synced {
             watcher.state = State::Synced;
             self.slow -= 1;
         } else {

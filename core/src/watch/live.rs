@@ -34,12 +34,17 @@ impl Watchers {
                 }
                 watcher.on_events();
                 let payload = Payload::Events { revision, events, options: watcher.options };
-                if deliver(Delivery { to: id, payload }) == SendResult::Full && !mutated!(OverflowDropsTail) {
+                let admitted = deliver(Delivery { to: id, payload });
+                if mutated!(OverflowDropsTail) {
+                    continue;
+                }
+                if admitted == SendResult::Full {
                     watcher.state = State::Unsynced;
                     stalled.push(id);
-                    if !mutated!(LiveKeepsCursor) {
-                        watcher.raise_cursor(revision);
+                    if mutated!(LiveKeepsCursor) {
+                        continue;
                     }
+                    watcher.raise_cursor(revision);
                 }
             }
         }
@@ -53,14 +58,15 @@ impl Watchers {
     /// Revisions up to `upto` can no longer be delivered live, so the synced watchers that need them become unsynced.
     pub fn on_fell_behind(&mut self, upto: i64) {
         assert!(self.position <= upto, "the position must not decrease");
-        let keeps_cursor = mutated!(LiveKeepsCursor);
+        let mut cursor_min = self.position + 1;
+        if mutated!(LiveKeepsCursor) {
+            cursor_min = i64::MIN;
+        }
         for (id, watcher) in self.registry.all_mut() {
             if watcher.state != State::Synced {
                 continue;
             }
-            if !keeps_cursor {
-                watcher.raise_cursor(self.position + 1);
-            }
+            watcher.raise_cursor(cursor_min);
             if watcher.next <= upto {
                 watcher.state = State::Unsynced;
                 self.unsynced.insert((watcher.next, id));

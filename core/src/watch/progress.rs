@@ -54,7 +54,12 @@ impl Watchers {
     /// Whether a watcher is synced and the position has reached its start revision.
     fn is_caught_up(&self, id: WatcherId) -> bool {
         let watcher = self.registry.get(id).expect("the watcher is registered");
-        let is_synced = watcher.state == State::Synced || mutated!(ProgressAhead);
-        is_synced && (watcher.start <= self.position || mutated!(ProgressBelowStart))
+        if mutated!(ProgressAhead) {
+            return watcher.start <= self.position;
+        }
+        if mutated!(ProgressBelowStart) {
+            return watcher.state == State::Synced;
+        }
+        watcher.state == State::Synced && watcher.start <= self.position
     }
 }

@@ -151,11 +151,7 @@ where
     let newest_snap_file = snap::newest_position(disk, &boot_config.paths.snap()).await?.unwrap_or(LogPosition::ZERO);
     let directory = boot_config.paths.store();
     let backend = open(directory.clone()).await?;
-    if !mutated!(StoreNameNotSynced) {
-        // The storage engine syncs its files but not their directory entries. If those were lost, a WAL snapshot record
-        // would refer to a missing store.
-        disk.sync_dir(&directory).await.map_err(Fault::disk("sync", &directory))?;
-    }
+    sync_store_directory(disk, &directory).await?;
     let saved_index = SavedIndex::read(disk, &boot_config.paths.key_index()).await;
     let store = Store::load_batched(boot_config.index_batch_rows_max, backend, boot_config.leases, saved_index).await?;
     #[cfg(mutants)]
@@ -184,6 +180,15 @@ where
     let _ = disk.remove_file(&boot_config.paths.key_index()).await;
     super::rollback::clean_up(disk, &boot_config.paths).await;
     Ok(Booted { raft, store, wal, metadata, snapshot_index: base.index, warnings, existing_members, lock })
+}
+
+/// The storage engine syncs its files but not their directory entries. If those were lost, a WAL snapshot record would
+/// refer to a missing store.
+async fn sync_store_directory<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fault> {
+    if mutated!(StoreNameNotSynced) {
+        return Ok(());
+    }
+    disk.sync_dir(directory).await.map_err(Fault::disk("sync", directory))
 }
 
 /// The bytes of entries that replay keeps in memory: 4 MB with etcd's segment size, which fits the smallest budget. The
@@ -236,7 +241,7 @@ async fn lock_and_plan<D: Disk>(
     decide(inspect(disk, &boot_config.paths).await)?;
     match lock_data_dir(disk, &boot_config.paths).await {
         Ok(lock) => {
-            super::received::recover(disk, &boot_config.paths, mutated!(NewestFileInstalled)).await?;
+            super::received::recover(disk, &boot_config.paths).await?;
             Ok((lock, decide(inspect(disk, &boot_config.paths).await)?))
         }
         Err(data_dir) => Err(decide(data_dir)

@@ -9,6 +9,7 @@ use detcd_core::raft::LogPosition;
 use super::inspect::MemberPaths;
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
+use crate::mutants::mutated;
 use crate::wal;
 
 /// The file name prefix of a received store. The snapshot's index and term follow it.
@@ -27,9 +28,7 @@ fn parse(name: &str) -> Option<LogPosition> {
 
 /// Installs the received store that matches the WAL's newest snapshot record, and removes all others. The caller holds
 /// the directory lock.
-///
-/// `takes_newest` enables an injected bug: the newest file is installed regardless of the WAL.
-pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths, takes_newest: bool) -> Result<(), Fault> {
+pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
     remove_unfinished(disk, &paths.snap()).await?;
     let member = paths.member();
     let names = disk.list(&member).await.map_err(Fault::disk("list", &member))?;
@@ -39,8 +38,10 @@ pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths, takes_newest
     // An unreadable WAL is reported later, when it is opened, and nothing is removed until then. So read no more of it
     // here than opening it will.
     let Ok(snapshots) = wal::snapshot_records_from(disk, &paths.wal_dir, oldest).await else { return Ok(()) };
-    let newest =
-        if takes_newest { received.iter().max().copied() } else { snapshots.last().map(|record| record.position) };
+    let mut newest = snapshots.last().map(|record| record.position);
+    if mutated!(NewestFileInstalled) {
+        newest = received.iter().max().copied();
+    }
     for position in received {
         let path = file(paths, position);
         if newest == Some(position) {
@@ -136,7 +137,7 @@ mod tests {
         bytes[30] ^= 1;
         disk.put(&first, bytes);
         assert!(wal::snapshot_records(&disk, &paths.wal_dir).await.is_err());
-        recover(&disk, &paths, false).await.unwrap();
+        recover(&disk, &paths).await.unwrap();
         assert!(!exists(&disk, &file(&paths, position)).await.unwrap());
         assert_eq!(disk.bytes(&paths.store().join("data.mdb")).unwrap(), b"the leader's"[..]);
     }
@@ -151,7 +152,7 @@ mod tests {
             }
             // Run twice, as after a crash.
             for _ in 0..2 {
-                recover(&disk, &paths, false).await.unwrap();
+                recover(&disk, &paths).await.unwrap();
                 assert_eq!(disk.list(&paths.snap()).await.unwrap(), ["kept.snap"]);
                 assert!(!exists(&disk, &file(&paths, position)).await.unwrap(), "{index}");
                 assert_eq!(disk.bytes(&paths.store().join("data.mdb")).unwrap(), store, "{index}");

@@ -24,7 +24,7 @@ use crate::limits;
 use crate::mutants::mutated;
 use crate::snap::{self, Snapshot};
 use crate::store::Store;
-use crate::store::backend::Backend;
+use crate::store::backend::{Backend, Size};
 use crate::store::batch::Applied;
 use crate::store::overlay::OverlayLimits;
 use crate::wal::{self, DiskSpace, SnapshotRecord};
@@ -219,9 +219,12 @@ impl<B: Backend> Durability<B> {
 
     /// Whether the overlay has capacity for more changes.
     pub(super) fn can_apply(&self) -> bool {
+        if mutated!(OverlayUnbounded) {
+            return true;
+        }
         let (operations, bytes) = self.store.pending();
         let OverlayLimits { operations: operations_max, bytes: bytes_max } = self.settings.overlay_max;
-        operations < operations_max && bytes < bytes_max || mutated!(OverlayUnbounded)
+        operations < operations_max && bytes < bytes_max
     }
 
     /// The limit on apply work per iteration of the driver loop.
@@ -238,12 +241,7 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    /// Whether applied changes are readable before they are committed. Always true, except in a mutant build.
-    pub(super) fn may_read(&self) -> bool {
-        !mutated!(ReadsWaitForBatch) || self.commit_deadline().is_none()
-    }
-
-    const fn commit_deadline(&self) -> Option<Instant> {
+    pub(super) const fn commit_deadline(&self) -> Option<Instant> {
         if let Batching::Due(due) = self.batching { Some(due) } else { None }
     }
 
@@ -289,19 +287,27 @@ impl<B: Backend> Durability<B> {
         Ok(None)
     }
 
+    /// Drops the sealed batch from the overlay, because the backend now serves its rows.
+    fn retire_committed_batch(&self, size: Size) {
+        if mutated!(OverlayDroppedAtSeal) {
+            return;
+        }
+        self.store.retire(size);
+    }
+
     /// Handles a completion from the committer.
     pub(super) fn on_completion(&mut self, completion: Option<Completion>) -> Result<(), Fault> {
         match completion {
             Some(Completion::Committed { applied, size }) => {
-                if !mutated!(OverlayDroppedAtSeal) {
-                    self.store.retire(size);
-                }
+                self.retire_committed_batch(size);
                 self.snapshots.durable = applied;
                 for responder in self.flushes.sealed.drain(..) {
                     let _ = responder.send(());
                 }
-                let is_mutated = mutated!(MarkBeforeStoreDurable);
-                self.maybe_snapshot(if is_mutated { self.store.applied() } else { applied })?;
+                if mutated!(MarkBeforeStoreDurable) {
+                    return self.maybe_snapshot(self.store.applied());
+                }
+                self.maybe_snapshot(applied)?;
             }
             Some(Completion::Space(store)) => self.set_space(self.space.wal, store),
             Some(Completion::ReserveLent(is_reserve_lent)) => self.space.is_reserve_lent = is_reserve_lent,

@@ -62,9 +62,11 @@ impl LogMemory {
 
     /// Evicts entries that exceed the limit, and records the memory usage.
     pub(super) fn evict(&self, raft: &mut Raft) {
-        if !mutated!(LogBoundedInEntriesOnly) {
-            raft.evict(self.share / 2);
+        let mut resident_bytes_max = self.share / 2;
+        if mutated!(LogBoundedInEntriesOnly) {
+            resident_bytes_max = u64::MAX;
         }
+        raft.evict(resident_bytes_max);
         let bytes = raft.log().resident_bytes() + self.reading.map_or(0, |_| self.read_bytes_max());
         self.budget.record(Consumer::RaftLog, usize::try_from(bytes).unwrap_or(usize::MAX));
     }

@@ -520,9 +520,10 @@ impl<B: Backend> Driver<B> {
                 self.pending.respond(ticket, response, now);
             }
         }
-        if self.durability.may_read() {
-            self.pending.release(self.applier.applied());
+        if mutated!(ReadsWaitForBatch) && self.durability.commit_deadline().is_some() {
+            return Ok(finished_at);
         }
+        self.pending.release(self.applier.applied());
         Ok(finished_at)
     }
 

@@ -59,7 +59,9 @@ impl Cursor {
         store: &impl Frozen,
         visit: impl FnMut(&[u8], &[u8]) -> Visit,
     ) -> Result<(), Fault> {
-        let is_skipped = self.table() == Some(Bucket::Lease) && mutated!(LeasesNotExported);
-        self.advance(|slice, visit| if is_skipped { Ok(()) } else { store.scan(slice, visit) }, visit)
+        if mutated!(LeasesNotExported) && self.table() == Some(Bucket::Lease) {
+            return self.advance(|_, _| Ok(()), visit);
+        }
+        self.advance(|slice, visit| store.scan(slice, visit), visit)
     }
 }

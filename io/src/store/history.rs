@@ -19,6 +19,7 @@ use super::buckets::{self, Bucket, RevisionKey, RowKind};
 use super::{Store, put_row};
 use crate::fault::Fault;
 use crate::limits;
+use crate::mutants::mutated;
 
 /// Limits on one read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -215,15 +216,19 @@ impl<B: Backend> Store<B> {
             if revision < state.compactions.compacted() {
                 return Ok(None);
             }
-            let previous = match change.previous {
+            let mut previous = match change.previous {
                 PreviousValue::At(previous) => Some(previous),
                 PreviousValue::Nothing | PreviousValue::LookUp => {
                     let entry = state.index.get(&change.kv.key, Revision::end_of(revision));
                     entry.map(|entry| entry.modified)
                 }
             };
-            #[cfg(mutants)]
-            let previous = state.one_too_old(&change.kv.key, previous);
+            if mutated!(PrevOneTooOld)
+                && let Some(correct) = previous
+            {
+                let entry = state.index.get(&change.kv.key, Revision::end_of(correct.main - 1));
+                previous = entry.map(|entry| entry.modified);
+            }
             let Some(previous) = previous else { return Ok(None) };
             if let Some(row) = state.overlay.row(previous) {
                 return Ok(Some(put_row(row)));
@@ -238,14 +243,5 @@ impl<B: Backend> Store<B> {
             None if revision < self.compacted() => Ok(None),
             None => Err(corrupt("present in the key index but missing from the store".to_owned())),
         }
-    }
-}
-
-#[cfg(mutants)]
-impl super::State {
-    /// If `PrevOneTooOld` is active, returns the key's revision before `previous`.
-    fn one_too_old(&self, key: &[u8], previous: Option<Revision>) -> Option<Revision> {
-        let older = previous.filter(|_| crate::mutants::mutated!(PrevOneTooOld));
-        older.map_or(previous, |previous| Some(self.index.get(key, Revision::end_of(previous.main - 1))?.modified))
     }
 }

@@ -87,7 +87,11 @@ impl<B: Backend> Store<B> {
         next_state.recent = current.recent.cleared();
         // It is unknown which tokens were invalidated in between: disabling and re-enabling auth leaves no trace other
         // than the revision.
-        if current.auth.revision() != next_state.auth.revision() && !mutated!(TokensKept) {
+        let mut has_auth_changed = current.auth.revision() != next_state.auth.revision();
+        if mutated!(TokensKept) {
+            has_auth_changed = false;
+        }
+        if has_auth_changed {
             self.shared.tokens.reset();
         }
         self.shared.backend.switch_to(next.backend().clone());

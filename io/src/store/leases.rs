@@ -144,8 +144,10 @@ impl LessorState {
                 self.counts.revoked.fetch_add(1, Ordering::Relaxed);
                 self.lessor().on_removed(*id);
             }
-            Write::Row { kv, .. } if mutated!(AttachmentKept) && kv.lease == LeaseId(0) => return,
             _ => {}
+        }
+        if mutated!(AttachmentKept) && matches!(write, Write::Row { kv, .. } if kv.lease == LeaseId(0)) {
+            return;
         }
         table.on_write(write);
     }

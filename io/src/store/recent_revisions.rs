@@ -112,8 +112,10 @@ impl<B: Backend> Store<B> {
 
     /// Starts keeping up to `bytes_max` bytes of recent revisions. Returns the revision after which the log starts.
     #[must_use]
-    pub fn enable_recent_revisions(&self, bytes_max: usize) -> i64 {
-        let bytes_max = if mutated!(RecentTooLarge) { 2 * bytes_max } else { bytes_max };
+    pub fn enable_recent_revisions(&self, mut bytes_max: usize) -> i64 {
+        if mutated!(RecentTooLarge) {
+            bytes_max *= 2;
+        }
         let mut state = self.write();
         state.recent = RecentRevisions { bytes_max: Some(bytes_max), ..RecentRevisions::default() };
         state.current

@@ -81,11 +81,13 @@ impl Tokens {
 
     /// Applies an auth write of the entry at `index`.
     pub(super) fn on_write(&self, write: &AuthWrite, index: Index) {
+        if mutated!(TokensKept) && matches!(write, AuthWrite::TokensInvalidated(_)) {
+            return;
+        }
         match write {
             // A member that issues another token type sends no prefix. Its entry must not create a guessable token.
             AuthWrite::TokenIssued { prefix, .. } if prefix.is_empty() => {}
             AuthWrite::TokenIssued { user, prefix } => self.lock().issue(user.clone(), format_token(prefix, index)),
-            AuthWrite::TokensInvalidated(_) if mutated!(TokensKept) => {}
             AuthWrite::TokensInvalidated(user) | AuthWrite::UserRemoved(user) => {
                 self.lock().tokens.retain(|_, token| token.user != *user);
             }

@@ -143,7 +143,11 @@ impl<F: File> Decoder<F> {
         let Some(header) = FrameHeader::parse(bytes) else {
             return Ok(None);
         };
-        if !header.is_canonical(bytes) && !mutated!(HeadsUnchecked) {
+        let mut is_canonical = header.is_canonical(bytes);
+        if mutated!(HeadsUnchecked) {
+            is_canonical = true;
+        }
+        if !is_canonical {
             let cause = format!("a record of {} bytes has padding of {}", header.record_bytes, header.pad_bytes);
             return Err(self.error_at_next_frame(DecodeErrorKind::Malformed(cause)).into());
         }
@@ -180,7 +184,11 @@ impl<F: File> Decoder<F> {
         };
         if record.kind != Kind::Crc {
             let computed = crc32c_append(self.crc, &record.data);
-            if record.crc != computed && !mutated!(TornTailAccepted) {
+            if mutated!(TornTailAccepted) {
+                self.crc = computed;
+                return Ok(record);
+            }
+            if record.crc != computed {
                 return Err(self.invalid_record_error(
                     header,
                     &body,
@@ -204,8 +212,11 @@ impl<F: File> Decoder<F> {
     /// Builds the error for an apparent torn write. If the record's own length disagrees with the frame header that was
     /// written with it, one of the two is corrupt, and the error is not repairable.
     fn torn_write_error(&self, header: FrameHeader, record: &[u8], kind: DecodeErrorKind) -> DecodeError {
+        if mutated!(HeadsUnchecked) {
+            return self.error_at_next_frame(kind);
+        }
         match declared_len(record, self.offset + FRAME_HEADER_BYTES) {
-            Some(declared) if declared != header.record_bytes && !mutated!(HeadsUnchecked) => {
+            Some(declared) if declared != header.record_bytes => {
                 let cause = format!("a frame of {} bytes holds a record of {declared} bytes", header.record_bytes);
                 self.error_at_next_frame(DecodeErrorKind::Malformed(cause))
             }

@@ -232,9 +232,12 @@ impl<D: Disk> Wal<D> {
             self.last_index = entry.index;
         }
         let mut needs_sync = write.sync == Sync::Required || !write.entries.is_empty();
-        if let Some(state) = &write.hard_state
+        let mut hard_state = write.hard_state.as_ref();
+        if mutated!(HardStateNotWritten) {
+            hard_state = None;
+        }
+        if let Some(state) = hard_state
             && !entry::is_empty(state)
-            && !mutated!(HardStateNotWritten)
         {
             needs_sync |= state.term != self.state.term || state.vote != self.state.vote;
             entry::put_state(&mut self.end.pending, &mut self.end.crc, state);
@@ -333,15 +336,21 @@ impl<D: Disk> Wal<D> {
             }
             result => result?,
         }
-        if !mutated!(CutWithoutDirSync) {
-            self.disk.sync_dir(&dir).await.map_err(Fault::disk("sync", &dir))?;
-        }
+        Self::sync_segment_name(&self.disk, &dir).await?;
 
         tracing::info!(path = %path.display(), "created a new WAL segment");
         self.segments.push_back(Segment { name, path, file });
         self.end.offset = header.len() as u64;
         self.failed = false;
         Ok(())
+    }
+
+    /// Makes the rename of a new segment durable.
+    async fn sync_segment_name(disk: &D, dir: &Path) -> Result<(), Fault> {
+        if mutated!(CutWithoutDirSync) {
+            return Ok(());
+        }
+        disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))
     }
 
     async fn sync_now(&mut self) -> Result<(), Fault> {
@@ -353,7 +362,7 @@ impl<D: Disk> Wal<D> {
         if mutated!(SyncErrorIgnored) {
             result = Ok(());
         }
-        if result.is_err() && mutated!(SyncErrorRetried) {
+        if mutated!(SyncErrorRetried) && result.is_err() {
             result = tail.file.sync_data().await;
         }
         result.map_err(Fault::disk("sync", &tail.path))?;

@@ -195,9 +195,7 @@ impl<D: Disk> Wal<D> {
     /// Opens a WAL for writing and replays it from `start`, locking every segment from there on. Any corruption is an
     /// error. Use [`Wal::open_repairing`] to recover a WAL that ends in a torn write.
     pub async fn open(disk: D, options: Options, start: LogPosition) -> Result<(Self, Recovered), WalError> {
-        if !mutated!(NamesNotSettled) {
-            sync_directories(&disk, &options.dir).await?;
-        }
+        sync_directories(&disk, &options.dir).await?;
         Self::open_with_floor(disk, options, start, None, u64::MAX).await
     }
 
@@ -221,8 +219,10 @@ impl<D: Disk> Wal<D> {
         start: LogPosition,
         floor: Option<AppliedFloor>,
     ) -> Result<(), WalError> {
+        if mutated!(RottenEndCut) {
+            return Ok(());
+        }
         let end = (&*self.tail().path, self.end.offset);
-        let floor = floor.filter(|_| !mutated!(RottenEndCut));
         floor.map_or(Ok(()), |floor| floor.check(recovered, start, end))
     }
 
@@ -248,9 +248,7 @@ impl<D: Disk> Wal<D> {
         floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<Opened<D>, WalError> {
-        if !mutated!(NamesNotSettled) {
-            sync_directories(&disk, &options.dir).await?;
-        }
+        sync_directories(&disk, &options.dir).await?;
         // Errors can be ignored here: nothing has been modified yet, so the slow path below hits and reports them.
         if let Ok((wal, recovered, newest)) =
             Self::lock_and_replay(disk.clone(), options.clone(), expected, resident_bytes_max).await
@@ -307,13 +305,16 @@ impl<D: Disk> Wal<D> {
         disk: D,
         options: Options,
         start: LogPosition,
-        floor: Option<AppliedFloor>,
+        mut floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
+        if mutated!(RottenEndCut) {
+            floor = None;
+        }
         match Self::open_with_floor(disk.clone(), options.clone(), start, floor, resident_bytes_max).await {
             Err(WalError::Corrupt(error)) if error.kind.is_repairable() => {
                 tracing::warn!(%error, "the WAL ends in an unfinished write");
-                if let Some(floor) = floor.filter(|_| !mutated!(RottenEndCut)) {
+                if let Some(floor) = floor {
                     floor.check(
                         &read_within(&disk, &options.dir, start, 0).await?,
                         start,
@@ -365,6 +366,9 @@ impl<D: Disk> Wal<D> {
 /// Syncs the WAL directory and its parent. The process that created their entries may have been killed before syncing
 /// them, and what is read here is relied on from now on.
 async fn sync_directories<D: Disk>(disk: &D, dir: &Path) -> Result<(), Fault> {
+    if mutated!(NamesNotSettled) {
+        return Ok(());
+    }
     for dir in [dir, parent(dir)] {
         disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
     }

@@ -55,7 +55,10 @@ pub(super) fn snapshot_bytes_max(record: &SnapshotRecord) -> u64 {
 impl<D: Disk> Wal<D> {
     /// Ensures that `bytes` more can be appended. Returns false if the disk is full.
     pub(super) async fn reserve(&mut self, bytes: u64) -> Result<bool, Fault> {
-        if mutated!(WalWriteNotAllocated) || self.extend(bytes).await? {
+        if mutated!(WalWriteNotAllocated) {
+            return Ok(true);
+        }
+        if self.extend(bytes).await? {
             return Ok(true);
         }
         // The record would cross the end of the segment, which cannot grow: start the next segment early.

@@ -261,8 +261,9 @@ impl<B: Backend> Applier<B> {
         &self,
         mut request: detcd_core::command::Request,
     ) -> detcd_core::command::Request {
+        use crate::mutants::mutated;
         let is_own = crate::handle::RequestIds::new(self.member_id, 0).is_own(request.header.id);
-        if crate::mutants::mutated!(RangesOnlyForCallers) && !is_own {
+        if mutated!(RangesOnlyForCallers) && !is_own {
             crate::mutants::without_ranges(&mut request.command);
         }
         request

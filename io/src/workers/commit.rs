@@ -346,11 +346,11 @@ fn first_part<B: Backend>(backend: &B, batch: &Batch) -> Result<Option<Batch>, F
         part.applied.index = Index(index.as_ref().try_into().map_or(0, u64::from_be_bytes));
         return Ok(Some(part));
     }
-    part.tables.retain(|(bucket, key), value| {
-        let is_scheduled_compaction = *bucket == Bucket::Meta && **key == *buckets::SCHEDULED_COMPACTION;
-        let is_lost = is_scheduled_compaction && mutated!(CompactionNotStored)
-            || *bucket == Bucket::Alarm && value.is_some() && mutated!(AlarmNotStored);
-        !is_lost
-    });
+    if mutated!(CompactionNotStored) {
+        part.tables.retain(|(bucket, key), _| *bucket != Bucket::Meta || **key != *buckets::SCHEDULED_COMPACTION);
+    }
+    if mutated!(AlarmNotStored) {
+        part.tables.retain(|(bucket, _), value| *bucket != Bucket::Alarm || value.is_none());
+    }
     Ok((part.tables.len() < batch.tables.len()).then_some(part))
 }

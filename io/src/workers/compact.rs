@@ -122,7 +122,11 @@ impl<B: Backend> Compactor<B> {
             // Sort into storage order, so that adjacent rows are removed together.
             dead.sort_unstable();
             rows += dead.len();
-            for batch in dead.chunks(if mutated!(SweepUnbounded) { usize::MAX } else { self.pace.rows }) {
+            let mut batch_rows = self.pace.rows;
+            if mutated!(SweepUnbounded) {
+                batch_rows = usize::MAX;
+            }
+            for batch in dead.chunks(batch_rows) {
                 let step_started = Instant::now();
                 self.store.remove(batch);
                 self.driver.flush().await?;
@@ -153,18 +157,20 @@ impl<B: Backend> Compactor<B> {
     /// key to resume at and whether the sweep is complete.
     async fn collect_dead_rows(
         &self,
-        revision: i64,
+        mut revision: i64,
         mut from: Option<Bytes>,
         dead: &mut Vec<RevisionKey>,
         index_time: &mut Duration,
     ) -> (Option<Bytes>, bool) {
-        let floor = if mutated!(SweepOneTooFar) { revision + 1 } else { revision };
+        if mutated!(SweepOneTooFar) {
+            revision += 1;
+        }
         let rows_max = self.pace.rows.saturating_mul(BATCHES_PER_SORT).min(ROWS_PER_SORT_MAX);
         loop {
             // Honor a batch limit that is smaller than the default step.
             let work = WORK_PER_STEP.min(self.pace.rows);
             let visit_started = Instant::now();
-            let (rows, resume) = self.store.sweep(floor, from.as_deref(), work);
+            let (rows, resume) = self.store.sweep(revision, from.as_deref(), work);
             *index_time += visit_started.elapsed();
             dead.extend(rows);
             if resume.is_none() || rows_max <= dead.len() {

@@ -173,10 +173,15 @@ impl<B: Backend> Defragmenter<B> {
         if mutated!(CopyMissesBatches) {
             return Ok(());
         }
+        if mutated!(CopyKeepsTheDead) {
+            return self.apply_to_copy(store, &Batch { compacted_rows: Vec::new(), ..batch.clone() }).await;
+        }
+        self.apply_to_copy(store, batch).await
+    }
+
+    async fn apply_to_copy(&mut self, store: &B, batch: &Batch) -> Result<(), Fault> {
         let Some(mut run) = self.running.take() else { return Ok(()) };
-        let without_removals =
-            mutated!(CopyKeepsTheDead).then(|| Batch { compacted_rows: Vec::new(), ..batch.clone() });
-        match run.copier.on_committed(without_removals.as_ref().unwrap_or(batch)).await {
+        match run.copier.on_committed(batch).await {
             Ok(()) => {
                 run.last_commit = Some(Instant::now());
                 self.running = Some(run);

@@ -195,7 +195,10 @@ impl<B: Backend> LessorTask<B> {
         let ticket = self.driver.ticket();
         let (sender, receiver) = oneshot::channel();
         let (kind, payload) = (EntryKind::Normal, encode(ticket));
-        let only_in = Some(term).filter(|_| !mutated!(RevokedInAnyTerm));
+        let mut only_in = Some(term);
+        if mutated!(RevokedInAnyTerm) {
+            only_in = None;
+        }
         let request = Request::Propose { ticket, kind, payload, only_in, queued: None, responder: sender };
         if limits::LESSOR_IN_FLIGHT_MAX <= self.proposals.len() || !self.driver.try_send_urgent(request) {
             return action.fail(lessor, term, Failure::Dropped, now);

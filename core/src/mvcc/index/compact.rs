@@ -100,7 +100,11 @@ impl History {
     /// The index of the first change to keep. `newest` is the index of the latest change at or before `revision`.
     fn first_retained(&self, newest: usize, revision: i64) -> usize {
         let Change { main, kind, .. } = self.changes[newest];
-        if main < revision || mutated!(TombstoneDropped) {
+        let mut is_older = main < revision;
+        if mutated!(TombstoneDropped) {
+            is_older = true;
+        }
+        if is_older {
             return if kind == Kind::Tombstone { newest + 1 } else { newest };
         }
         let start = self.changes.partition_point(|change| change.main < revision);
