@@ -282,7 +282,7 @@ impl<'a, B: Backend> Ranges<'a, B> {
         let started = Instant::now();
         let mut builder = ReplyBuilder::new(self.member, chunks);
         let mut point = ReadPoint::now(builder.view());
-        if request.serializable && mutated!(SerializableBehind) {
+        if mutated!(SerializableBehind) && request.serializable {
             point.revision = point.compacted.max(point.revision - 1).max(1);
             point.at = Revision::end_of(point.revision);
         }

@@ -83,13 +83,19 @@ impl<'a, B: Backend> BackendQuota<'a, B> {
     }
 
     fn fits(&self, cost: Cost) -> bool {
-        let mutant_offset = i64::from(mutated!(QuotaReached));
-        fits(self.member.store().size().for_quota(), cost, self.member.limits().quota_bytes + mutant_offset)
+        let mut quota_bytes = self.member.limits().quota_bytes;
+        if mutated!(QuotaReached) {
+            quota_bytes += 1;
+        }
+        fits(self.member.store().size().for_quota(), cost, quota_bytes)
     }
 
     #[must_use]
     pub fn cost_of_txn(&self, request: &TxnRequest) -> Cost {
-        if mutated!(QuotaForgetsTxn) { Cost(0) } else { Cost::of_txn(request) }
+        if mutated!(QuotaForgetsTxn) {
+            return Cost(0);
+        }
+        Cost::of_txn(request)
     }
 
     async fn raise_no_space(&self) {

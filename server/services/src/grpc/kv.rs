@@ -91,10 +91,11 @@ impl<B: Backend> KvService<B> {
         let txn = request::txn(request.clone());
         let cost = BackendQuota::new(&self.member).cost_of_txn(&txn);
         BackendQuota::new(&self.member).check_quota(cost).await?;
-        match validate::txn(&txn, self.member.limits().txn_ops_max) {
-            Err(Rejected::DuplicateKey) if mutated!(DuplicateKeysTaken) => {}
-            result => result.map_err(rejection_status)?,
+        let mut validity = validate::txn(&txn, self.member.limits().txn_ops_max);
+        if mutated!(DuplicateKeysTaken) && validity == Err(Rejected::DuplicateKey) {
+            validity = Ok(());
         }
+        validity.map_err(rejection_status)?;
         let is_read_only = txn.is_read_only();
         let (reply, _pin) = if is_read_only {
             PrefixQuotas::new(&self.member).admit(caller, Action::ReadTxn(&txn)).await?;

@@ -65,12 +65,15 @@ impl<B: Backend> MaintenanceService<B> {
                 hash
             }
         };
-        let is_mutated = revision == 0 && mutated!(HashAndRevisionApart);
+        let mut hash_revision = hash.revision;
+        if mutated!(HashAndRevisionApart) && revision == 0 {
+            hash_revision = store.current();
+        }
         Ok(pb::HashKvResponse {
             header: Some(self.member.header(store.current())),
             hash: hash.hash,
             compact_revision: hash.compacted,
-            hash_revision: if is_mutated { store.current() } else { hash.revision },
+            hash_revision,
         })
     }
 }

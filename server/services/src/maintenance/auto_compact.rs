@@ -28,12 +28,14 @@ pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
         }
         let is_leader = member.driver().gauges().is_leader();
         let current = member.store().current();
-        let Some(revision) = schedule.due(now(), current, is_leader) else { continue };
+        let Some(mut revision) = schedule.due(now(), current, is_leader) else { continue };
         if mutated!(OldKept) {
             schedule.on_compacted(now(), revision);
             continue;
         }
-        let revision = if mutated!(YoungCompacted) { current } else { revision };
+        if mutated!(YoungCompacted) {
+            revision = current;
+        }
         tracing::info!(revision, ?retention, "starting auto compaction");
         let request = pb::CompactionRequest { revision, physical: false };
         match Proposer::new(&member)

@@ -131,14 +131,16 @@ impl ReplyPermit<'_> {
     ///
     /// # Errors
     /// Fails immediately if the response is too large or too many others are waiting, and otherwise after the timeout.
-    pub async fn grow_to(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
+    pub async fn grow_to(&mut self, mut bytes: usize) -> Result<(), BudgetExhausted> {
         if bytes <= self.charge.as_ref().map_or(UNCHARGED_BYTES_MAX, Charge::bytes) {
             return Ok(());
         }
         let Self { budget, charge, growing } = self;
         let charge = charge.get_or_insert_with(|| budget.memory.open(Consumer::Responses));
         let limit = charge.limit(Priority::Low);
-        let bytes = if mutated!(LargeResponseUncharged) { bytes.min(limit) } else { bytes };
+        if mutated!(LargeResponseUncharged) {
+            bytes = bytes.min(limit);
+        }
         if limit < bytes {
             return Err(BudgetExhausted::TooLarge(limit));
         }

@@ -113,7 +113,10 @@ impl<B: Backend> Frames<B> {
             Message::Events { id, revision, events, interest } => {
                 let charge = || self.member.driver().memory().open(Consumer::WatchEvents);
                 let previous = interest.prev_kv.then(|| PreviousValues::new(charge()));
-                let limit = self.member.limits().fragment_bytes.saturating_add(usize::from(mutated!(FragmentAtLimit)));
+                let mut limit = self.member.limits().fragment_bytes;
+                if mutated!(FragmentAtLimit) {
+                    limit = limit.saturating_add(1);
+                }
                 let response = self.response(id, revision);
                 self.writer = Some(EventWriter::new(response, events, previous, interest.fragment.then_some(limit)));
                 None
