@@ -19,12 +19,11 @@ use detcd_io::store::leases::LeaseSettings;
 use madsim::runtime::Handle;
 
 use crate::check::{Invariant, Violation};
-use crate::disk::SimDisk;
-use crate::machine::{Crash, CrashPoint, Machine};
+use crate::machine::disk::SimDisk;
+use crate::machine::store::{SimBackend, Tables};
+use crate::machine::{Crash, CrashPoint, DATA_DIR, Machine};
 use crate::record::{Recorder, Trace, TraceOutput};
-use crate::run::run_on_thread;
-use crate::store::{SimBackend, Tables};
-use crate::world::DATA_DIR;
+use crate::supervise::run_on_thread;
 
 /// File contents by path, relative to the data directory.
 pub type Files = BTreeMap<PathBuf, Vec<u8>>;

@@ -8,91 +8,32 @@
 //! Requires `--cfg madsim`, which replaces `tokio` and `tonic` with their simulated versions. Without it, this package
 //! is an empty library.
 //!
-//! Reading order:
-//!
-//! 1. [`options`]: derives a run from a seed.
-//! 2. [`machine`]: numbered calls, crashes and faults. [`disk`] and [`store`]: what survives a power cut.
-//! 3. [`world`]: a member and its supervisor. `member_process`: the member's process.
-//! 4. [`cluster`]: several members. `operator_commands`: operator actions on a member's machine.
-//! 5. [`users`]: permissions. [`read_gate`]: slow readers. [`local_client`]: runs without a network.
-//! 6. [`gauges`]: high-water marks. [`clients`]: the workload.
-//! 7. [`record`]: history and trace. [`leases`]: the timed lease history.
-//! 8. [`check`]: the invariants. [`run`]: one run.
-//! 9. [`overrides`] and [`shrink`]: smaller runs.
-//! 10. [`timeline`], `summary` and [`report`]: the HTML report. [`history`]: the history file.
-//! 11. [`failures`], [`sweep`] and [`mutants`].
-//! 12. `cli`: the command line. `ledger` and [`command`]: campaigns.
+//! Each module uses only those above it:
+//! - `random`, [`record`]: seeded choices; the history and the trace
+//! - [`machine`]: disks, power cuts and corruption
+//! - [`scenario`]: the options that a seed generates
+//! - [`mutants`]: injected bugs
+//! - [`check`]: the oracles
+//! - [`clients`]: the workload
+//! - [`member`]: a member, its supervisor and its network
+//! - `supervise`: the steps that all runs share
+//! - [`sweep`], [`import`], [`cluster`], [`run`]: the kinds of run
+//! - [`report`]: the HTML report and the history file
+//! - [`cli`]: the command line
+#![cfg(madsim)]
 
-#[cfg(madsim)]
 pub mod check;
-#[cfg(madsim)]
-pub(crate) mod cli;
-#[cfg(madsim)]
+pub mod cli;
 pub mod clients;
-#[cfg(madsim)]
 pub mod cluster;
-#[cfg(madsim)]
-pub mod command;
-#[cfg(madsim)]
-pub mod corruption;
-#[cfg(madsim)]
-pub mod disk;
-#[cfg(madsim)]
-pub mod failures;
-#[cfg(madsim)]
-pub(crate) mod fault_schedule;
-#[cfg(madsim)]
-pub mod gauges;
-#[cfg(madsim)]
-pub mod history;
-#[cfg(madsim)]
 pub mod import;
-#[cfg(madsim)]
-pub(crate) mod json;
-#[cfg(madsim)]
-pub mod lease_writes;
-pub mod leases;
-#[cfg(madsim)]
-pub(crate) mod ledger;
-#[cfg(madsim)]
-pub mod local_client;
-#[cfg(madsim)]
 pub mod machine;
-#[cfg(madsim)]
-pub(crate) mod member_process;
-#[cfg(madsim)]
+pub mod member;
 pub mod mutants;
-#[cfg(madsim)]
-pub(crate) mod operator_commands;
-#[cfg(madsim)]
-pub mod options;
-#[cfg(madsim)]
-pub mod overrides;
-#[cfg(madsim)]
-pub(crate) mod pauses;
-#[cfg(madsim)]
-pub mod read_gate;
-#[cfg(madsim)]
+mod random;
 pub mod record;
-#[cfg(madsim)]
 pub mod report;
-#[cfg(madsim)]
 pub mod run;
-#[cfg(all(madsim, mutants))]
-pub(crate) mod scoreboard;
-#[cfg(all(madsim, any(mutants, test)))]
-pub(crate) mod scoreboard_page;
-#[cfg(madsim)]
-pub mod shrink;
-#[cfg(madsim)]
-pub mod store;
-#[cfg(madsim)]
-pub(crate) mod summary;
-#[cfg(madsim)]
+pub mod scenario;
+mod supervise;
 pub mod sweep;
-#[cfg(madsim)]
-pub mod timeline;
-#[cfg(madsim)]
-pub mod users;
-#[cfg(madsim)]
-pub mod world;

@@ -9,8 +9,8 @@ use detcd_io::boot::execute::BootConfig;
 use detcd_io::fault::Fault;
 
 use crate::machine::Incarnation;
-use crate::options::Kind;
-use crate::store::SimBackend;
+use crate::machine::store::SimBackend;
+use crate::scenario::options::Kind;
 
 #[cfg(mutants)]
 pub use with::*;
@@ -20,11 +20,7 @@ pub use without::*;
 /// Stubs for builds without mutants.
 #[cfg(not(mutants))]
 mod without {
-    use std::io;
-    use std::path::Path;
-
-    use super::{Fault, Kind, Life, PathBuf, SimBackend, Start};
-    use crate::cli::Arguments;
+    use super::{BootConfig, Fault, Incarnation, Kind, PathBuf, SimBackend};
 
     /// An injected bug. Uninhabited in this build.
     #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -51,11 +47,11 @@ mod without {
 
     /// Opens a store.
     pub(crate) async fn open(
-        life: Incarnation,
+        incarnation: Incarnation,
         directory: PathBuf,
         _mutant: Option<Mutant>,
     ) -> Result<SimBackend, Fault> {
-        SimBackend::open(life, directory).await
+        SimBackend::open(incarnation, directory).await
     }
 
     /// Whether clients are served before the log is replayed.
@@ -72,11 +68,6 @@ mod without {
             Self
         }
     }
-
-    /// Searches for every mutant.
-    pub(crate) fn score(_hunt: &Arguments, _scoreboard: &Path) -> io::Result<bool> {
-        unreachable!("--scoreboard is rejected in a build without mutants")
-    }
 }
 
 /// The implementation for builds with mutants.
@@ -86,7 +77,6 @@ mod with {
     use detcd_io::mutants as io;
 
     use super::{BootConfig, Fault, Incarnation, Kind, PathBuf, SimBackend};
-    pub(crate) use crate::scoreboard::score;
 
     /// An injected bug, by the component that contains it.
     #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -15,19 +15,18 @@ use madsim::task::JoinHandle;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Invariant, Violation};
 use crate::clients::Client;
-use crate::clients::context::ClientContext;
 use crate::clients::snapshots::SnapshotClient;
 use crate::clients::start::spawn_on_node;
-use crate::cluster::options::ClusterOptions;
 use crate::machine::{Crash, CrashPoint, CrashTrigger, Machine, Side};
+use crate::member::world::World;
 use crate::mutants::Mutant;
-use crate::options::{
+use crate::record::{Recorder, Trace, TraceOutput};
+use crate::scenario::cluster::ClusterOptions;
+use crate::scenario::options::{
     BatchOptions, CLIENT_TIMEOUT_MILLIS, ELECTION_MILLIS, Faults, Kind, Load, MemberOptions, Options, SlowDisk,
     StepLimits, ValueSizes, WatchLoad, Weights,
 };
-use crate::record::{Recorder, Trace, TraceOutput};
-use crate::run::{run_on_thread, stop_and_check};
-use crate::world::World;
+use crate::supervise::{client_context, run_on_thread, stop_and_check};
 
 /// Number of operations before the final power cut.
 const FIRST_PHASE_OPERATIONS: u64 = 45;
@@ -148,7 +147,7 @@ async fn run_phases(
     let seed = crash_seed(points.first) ^ crash_seed(points.second) << 32;
     let machine = Machine::new(options.seed, seed, trace.clone(), Recorder::default());
     let mut world = World::new(options, machine.clone(), mutant);
-    let context = ClientContext::new(options, std::slice::from_ref(&world), &trace, &Recorder::default());
+    let context = client_context(options, std::slice::from_ref(&world), &trace, &Recorder::default());
     machine.crash_at(points.first);
     machine.crash_again_at(points.second);
     let snapshot_task = spawn_delayed(SnapshotClient::new(&context).run_once());

@@ -2,9 +2,9 @@
 #![cfg(madsim)]
 
 use detcd_sim::cluster::corrupt_rows::{self, Check};
-use detcd_sim::options::{Kind, Options};
 use detcd_sim::record::TraceOutput;
 use detcd_sim::run::run;
+use detcd_sim::scenario::options::{Kind, Options};
 
 /// Regression seeds. They once reported violations in these cases:
 ///

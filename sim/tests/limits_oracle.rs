@@ -9,14 +9,14 @@ use detcd_core::command::AlarmKind;
 use detcd_core::ids::{MemberId, Revision};
 use detcd_core::mvcc::KeyValue;
 use detcd_proto::{etcdserverpb as pb, mvccpb};
-use detcd_sim::check::quota::{AlarmHistory, Quotas};
+use detcd_sim::check::bounds::{self, HighWaterMarks};
+use detcd_sim::check::quota::{self, AlarmHistory, Quotas};
 use detcd_sim::check::rows::Rows;
-use detcd_sim::check::{Invariant, bounds, quota, watch};
-use detcd_sim::gauges::HighWaterMarks;
-use detcd_sim::options::{Kind, Options};
+use detcd_sim::check::{Invariant, watch};
 use detcd_sim::record::{
     History, KvRequest, KvResponse, NO_SPACE, Operation, Outcome, SizeSample, WatchRecorder, WatcherHistory,
 };
+use detcd_sim::scenario::options::{Kind, Options};
 use detcd_sim::sweep::scenario;
 
 const QUOTA: u64 = 1_000;

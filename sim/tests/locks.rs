@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_sim::check::{Invariant, locks};
-use detcd_sim::options::{Kind, Options};
 use detcd_sim::record::{History, KvRequest, KvResponse, Operation, Outcome, Recorder, Trace, TraceOutput};
 use detcd_sim::run::run_into;
+use detcd_sim::scenario::options::{Kind, Options};
 use pb::compare::TargetUnion;
 
 #[test]

@@ -14,9 +14,9 @@ use detcd_sim::check::quiet_period::QuietPeriod;
 use detcd_sim::check::request_rules::REQUEST_BYTES_MAX;
 use detcd_sim::check::rows::Rows;
 use detcd_sim::check::{Invariant, Violation, durability, latency, linear, progress};
-use detcd_sim::leases::{LeaseAction, LeaseHistory, LeaseOperation, LeaseOutcome};
-use detcd_sim::options::{Kind, Options};
+use detcd_sim::record::leases::{LeaseAction, LeaseHistory, LeaseOperation, LeaseOutcome};
 use detcd_sim::record::{History, KvRequest, KvResponse, Operation, Outcome, WatchRecorder, WatcherHistory};
+use detcd_sim::scenario::options::{Kind, Options};
 
 type Table = BTreeMap<Bytes, Bytes>;
 

@@ -8,14 +8,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use detcd_sim::check::{Invariant, Violation};
-use detcd_sim::failures::{Artifacts, RunSpec};
-use detcd_sim::options::{Kind, Options};
-use detcd_sim::overrides::{NUMERIC_OVERRIDES, Overrides, SWITCHES};
+use detcd_sim::cli::failures::Artifacts;
+use detcd_sim::cli::shrink::{ATTEMPTS_MAX, FailedRun, SECONDS_MAX, shrink_with};
+use detcd_sim::record::timeline::{ProcessStage, Timeline, TimelineEntry, TraceEvent};
 use detcd_sim::record::{History, Recorder, Trace, TraceOutput};
+use detcd_sim::report::run_spec::RunSpec;
 use detcd_sim::report::{PAGE_BYTES_MAX, ReportInput, page};
 use detcd_sim::run::{Verdict, run, run_into};
-use detcd_sim::shrink::{ATTEMPTS_MAX, FailedRun, SECONDS_MAX, shrink_with};
-use detcd_sim::timeline::{ProcessStage, Timeline, TimelineEntry, TraceEvent};
+use detcd_sim::scenario::options::{Kind, Options};
+use detcd_sim::scenario::overrides::{NUMERIC_OVERRIDES, Overrides, SWITCHES};
 
 const SHORT_RUN: &str = "trouble=6,calm=2";
 

@@ -1,10 +1,10 @@
 //! Runs a few simulations of each kind and checks that a seed determines its run.
 #![cfg(madsim)]
 
-use detcd_sim::options::{Kind, Options};
-use detcd_sim::overrides::Overrides;
 use detcd_sim::record::TraceOutput;
 use detcd_sim::run::run;
+use detcd_sim::scenario::options::{Kind, Options};
+use detcd_sim::scenario::overrides::Overrides;
 
 #[test]
 fn runs_of_each_kind_satisfy_all_invariants() {

@@ -1,9 +1,9 @@
 //! Runs a few simulations with authentication enabled, including regression seeds.
 #![cfg(madsim)]
 
-use detcd_sim::options::{Kind, Options};
 use detcd_sim::record::TraceOutput;
 use detcd_sim::run::run;
+use detcd_sim::scenario::options::{Kind, Options};
 
 #[test]
 fn users_are_served_only_with_permission() {

@@ -7,7 +7,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[cfg(madsim)]
 fn main() -> std::process::ExitCode {
-    detcd_sim::command::main()
+    detcd_sim::cli::command::main()
 }
 
 #[cfg(not(madsim))]

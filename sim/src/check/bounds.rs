@@ -2,13 +2,13 @@
 
 pub mod raft_log;
 
+use detcd_core::memory::Consumer;
 use detcd_core::raft::Limits;
 use detcd_io::limits;
 
 use super::rows::{Change, Rows};
 use super::{Invariant, Violation};
-use crate::gauges::HighWaterMarks;
-use crate::options::{CLIENT_TIMEOUT_MILLIS, Options};
+use crate::scenario::options::{CLIENT_TIMEOUT_MILLIS, Options};
 
 /// Checks the high-water marks of a member's queues and caches.
 ///
@@ -74,4 +74,27 @@ fn change_bytes(change: &Change) -> u64 {
         Change::Put(kv) => (kv.key.len() + kv.value.len()) as u64,
         Change::Delete(key) => key.len() as u64,
     }
+}
+
+/// Peak values across all incarnations of the member.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct HighWaterMarks {
+    /// Changes that are applied but not yet durable.
+    pub overlay_operations: usize,
+    /// The size of those changes.
+    pub overlay_bytes: usize,
+    /// Bytes of recent revisions cached for watchers.
+    pub recent_bytes: usize,
+    /// Bytes queued on one watch stream, not counting a lone message.
+    pub outbox_bytes: u64,
+    /// Messages queued on one watch stream, excluding responses to requests.
+    pub outbox_messages: u64,
+    /// MVCC history rows fetched in a single read.
+    pub max_rows_per_read: usize,
+    /// Applied entries that the Raft log still retained.
+    pub retained_entries: u64,
+    /// Bytes of the reply budget still held at the last sample. This is not a peak.
+    pub reply_bytes_held: usize,
+    /// A consumer that exceeded its share of the memory budget, and the bytes that it held.
+    pub over_budget: Option<(Consumer, usize)>,
 }

@@ -11,9 +11,8 @@ use detcd_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-use super::durability::revision_of;
 use super::rows::{KeepMode, Rows};
-use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome, revision_of};
 
 /// The error for a request at a compacted revision.
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";

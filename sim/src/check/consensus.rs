@@ -37,9 +37,9 @@ use self::committed::CommittedLog;
 use self::membership::MembershipModel;
 use super::log_progress::LogProgress;
 use super::{Invariant, Violation};
-use crate::leases::{Span, now};
 use crate::record::Trace;
-use crate::timeline::TraceEvent;
+use crate::record::leases::{Span, now};
+use crate::record::timeline::TraceEvent;
 
 /// Records and checks the Raft state of all members. Clones share the same state.
 #[derive(Clone)]

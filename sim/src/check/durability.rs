@@ -11,7 +11,7 @@ use pb::response_op::Response;
 
 use super::rows::{Change, Rows};
 use super::{Invariant, Violation};
-use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome, revision_of};
 
 /// Checks all operations.
 ///
@@ -62,15 +62,6 @@ fn check_operation(operation: &Operation, rows: &Rows) -> Result<(), Violation> 
 
 fn is_delete(change: &&Change) -> bool {
     matches!(change, Change::Delete(_))
-}
-
-/// The revision that a response reports.
-#[must_use]
-pub fn revision_of(kv_response: &KvResponse) -> i64 {
-    if let KvResponse::HashKv(response) = kv_response {
-        return response.hash_revision;
-    }
-    kv_response.header().map_or(0, |header| header.revision)
 }
 
 /// A key-value pair that a response returned.

@@ -7,8 +7,8 @@ use super::compactions::Compactions;
 use super::replay::Replay;
 use super::rows::Rows;
 use super::{Violation, durability, linear, progress};
-use crate::options::Options;
 use crate::record::{History, Recorder};
+use crate::scenario::options::Options;
 
 /// Checks the KV history of a cluster with `members` members. Returns the history and the rows it was checked against.
 /// `healed` is the event at which fault injection ended.

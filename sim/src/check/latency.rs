@@ -13,9 +13,9 @@ use detcd_proto::etcdserverpb as pb;
 
 use super::quiet_period::QuietPeriod;
 use super::{Invariant, Violation};
-use crate::leases::{LeaseHistory, LeaseOperation, LeaseOutcome, Span};
-use crate::options::Options;
+use crate::record::leases::{LeaseHistory, LeaseOperation, LeaseOutcome, Span};
 use crate::record::{History, KvRequest, Outcome, WatchRecorder, WatcherHistory};
+use crate::scenario::options::Options;
 
 /// The maximum latency of a request. In 240 runs of all kinds, the slowest took 28 ms: a few fsyncs and messages of up
 /// to 1 ms each, plus a batch in progress.

@@ -13,16 +13,16 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_io::store::buckets::Bucket;
 use detcd_proto::leasepb;
 use detcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::rows::{Change, Rows};
 use super::{Invariant, Violation};
-use crate::leases::{LeaseAction, LeaseDetails, LeaseHistory, LeaseOperation, LeaseOutcome, Span};
-use crate::store::Tables;
-use crate::world::{CHECKPOINT_MILLIS, LEASE_TTL_MIN};
-use detcd_io::store::buckets::Bucket;
+use crate::machine::store::Tables;
+use crate::record::leases::{LeaseAction, LeaseDetails, LeaseHistory, LeaseOperation, LeaseOutcome, Span};
+use crate::scenario::options::{CHECKPOINT_MILLIS, LEASE_TTL_MIN};
 
 /// The time that a new leader adds to every lease.
 const EXTENSION: Duration = Duration::from_millis(1_000);

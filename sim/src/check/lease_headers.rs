@@ -8,7 +8,7 @@ use detcd_io::codec::entry;
 
 use super::replay::EntryResult;
 use super::{Invariant, Violation};
-use crate::lease_writes::{LeaseRequest, LeaseWrite};
+use crate::record::lease_writes::{LeaseRequest, LeaseWrite};
 
 /// Checks the responses against the committed `log` and the result of replaying each of its entries.
 ///

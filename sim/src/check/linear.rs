@@ -18,12 +18,11 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 
 use super::compactions::{COMPACTED, Compactions};
-use super::durability::{Tokens, collect_tokens, revision_of};
+use super::durability::{Tokens, collect_tokens};
 use super::model::{FUTURE, Model, Rejection};
-use super::request_rules;
 use super::rows::{Change, Rows};
-use super::{Invariant, Violation, locks};
-use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
+use super::{Invariant, Violation, locks, request_rules};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome, revision_of};
 
 /// Checks a history against the store's final rows and the compactions of the run.
 ///

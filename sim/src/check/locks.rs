@@ -9,10 +9,9 @@ use std::collections::BTreeMap;
 use detcd_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 
-use super::durability::revision_of;
 use super::rows::{Change, Rows};
 use super::{Invariant, Violation};
-use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
+use crate::record::{History, KvRequest, KvResponse, Operation, Outcome, revision_of};
 
 /// The name of the lock.
 pub const LOCK: &[u8] = b"a-lock";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::leases::Span;
+use crate::record::leases::Span;
 
 /// Commit and apply observations, in time order.
 #[derive(Clone, Debug, Default)]

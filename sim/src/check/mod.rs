@@ -7,7 +7,6 @@ pub mod bounds;
 pub mod compactions;
 pub mod consensus;
 pub mod durability;
-pub mod end_of_run;
 pub mod kv_history;
 pub mod latency;
 pub mod lease;

@@ -9,9 +9,8 @@ use super::compactions::Compactions;
 use super::permissions::is_auth_error;
 use super::quiet_period::QuietPeriod;
 use super::{Invariant, Violation};
-use crate::clients::CANCELLED;
-use crate::options::Options;
-use crate::record::{History, NO_SPACE, Outcome};
+use crate::record::{CANCELLED, History, NO_SPACE, Outcome};
+use crate::scenario::options::Options;
 
 /// Checks the operations invoked during the quiet period. There must be at least one.
 ///

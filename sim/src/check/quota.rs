@@ -15,9 +15,8 @@ use detcd_core::ids::MemberId;
 use detcd_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::durability::revision_of;
 use super::{Invariant, Violation};
-use crate::record::{History, KvRequest, NO_SPACE, Operation, Outcome, SizeSample};
+use crate::record::{History, KvRequest, NO_SPACE, Operation, Outcome, SizeSample, revision_of};
 
 /// A period in which a NOSPACE alarm was active, according to the log.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -31,10 +31,9 @@ use super::quota::AlarmHistory;
 use super::rows::{Table, after_compaction};
 use super::snapshot::Snapshot;
 use super::{Invariant, Violation};
-use crate::machine::Machine;
+use crate::machine::store::{Tables, meta_u64};
+use crate::machine::{DATA_DIR, Machine};
 use crate::mutants::SuspendMutant;
-use crate::store::{Tables, meta_u64};
-use crate::world::DATA_DIR;
 
 /// Which WAL segments to read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -487,7 +486,7 @@ impl View for Replay {
     }
 
     fn lease_ttl_min(&self) -> i64 {
-        crate::world::LEASE_TTL_MIN
+        crate::scenario::options::LEASE_TTL_MIN
     }
 
     fn alarms(&self) -> &Alarms {

@@ -12,8 +12,8 @@ use sha2::{Digest as _, Sha256};
 use super::replay::poll_once;
 use super::rows::{RowInfo, Table, row_infos};
 use super::{Invariant, Violation};
-use crate::clients::snapshots::DownloadedSnapshot;
-use crate::store::Tables;
+use crate::machine::store::Tables;
+use crate::record::snapshots::DownloadedSnapshot;
 
 /// The contents of a downloaded snapshot.
 #[derive(Clone, Debug)]

@@ -20,9 +20,8 @@ use super::context::ClientContext;
 use super::identity::{Identity, Passwords};
 use super::keys::Keys;
 use super::link::Link;
-use crate::check::permissions::model::ROOT;
-use crate::options::pick;
-use crate::users::UserOptions;
+use crate::random::pick;
+use crate::scenario::users::{ROOT, UserOptions};
 
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -7,12 +7,11 @@ use tonic::Status;
 
 use super::error_outcome;
 use super::link::{Endpoints, Link};
-use super::snapshots::DownloadedSnapshots;
-use crate::leases::LeaseRecorder;
-use crate::options::Options;
+use crate::clients::users::Users;
+use crate::record::leases::LeaseRecorder;
+use crate::record::snapshots::DownloadedSnapshots;
 use crate::record::{NO_SPACE, Outcome, Recorder, Trace, WatchRecorder};
-use crate::users::Users;
-use crate::world::World;
+use crate::scenario::options::Options;
 
 /// The context of all clients of a run.
 pub struct ClientContext {
@@ -41,18 +40,24 @@ pub struct Shutdown {
 }
 
 impl ClientContext {
-    /// Creates the context for clients of `members`, which must not be empty.
+    /// Creates the context for clients of the members with these endpoints, which must not be empty.
     #[must_use]
-    pub fn new(options: &Options, members: &[World], trace: &Trace, recorder: &Recorder) -> Arc<Self> {
-        let local_clients = members.iter().map(|member| member.endpoints().local_client.clone()).collect();
-        let mut endpoints = Endpoints::for_members(local_clients, members[0].endpoints().gates.clone());
+    pub fn new(
+        options: &Options,
+        members: &[&Endpoints],
+        leases: &LeaseRecorder,
+        trace: &Trace,
+        recorder: &Recorder,
+    ) -> Arc<Self> {
+        let local_clients = members.iter().map(|member| member.local_client.clone()).collect();
+        let mut endpoints = Endpoints::for_members(local_clients, members[0].gates.clone());
         endpoints.users = options.users().map(Users::new);
         Arc::new(Self {
             options: options.clone(),
             trace: trace.clone(),
             recorder: recorder.clone(),
             watches: WatchRecorder::default(),
-            leases: members[0].leases.clone(),
+            leases: leases.clone(),
             snapshots: DownloadedSnapshots::default(),
             shutdown: Shutdown::default(),
             endpoints,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use detcd_services::request::certificate::ClientCertificate;
 use tonic::{Request, Status};
 
-use crate::check::permissions::AUTH_OLD_REVISION;
-use crate::check::permissions::model::ROOT;
+use crate::record::auth::AUTH_OLD_REVISION;
+use crate::scenario::users::ROOT;
 
 /// The error for a request that carries no user.
 const USER_EMPTY: &str = "etcdserver: user name is empty";

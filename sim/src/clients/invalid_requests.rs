@@ -7,7 +7,7 @@ use detcd_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 
-use crate::options::pick;
+use crate::random::pick;
 use crate::record::KvRequest;
 
 /// An out-of-range value for every protobuf enum.

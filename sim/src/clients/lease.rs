@@ -13,14 +13,11 @@ use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::Link;
 use super::{NO_RESPONSE, REQUEST_TIMEOUT};
-use crate::lease_writes::LeaseRequest;
-use crate::leases::{LeaseAction, LeaseDetails, LeaseOutcome, now};
-use crate::options::{chance, pick};
+use crate::random::{chance, pick};
+use crate::record::lease_writes::LeaseRequest;
+use crate::record::leases::{LeaseAction, LeaseDetails, LeaseOutcome, now};
+use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
-use crate::timeline::TraceEvent;
-
-/// The ID of the first lease client.
-pub const FIRST_ID: u64 = 100;
 
 type Header = Option<pb::ResponseHeader>;
 

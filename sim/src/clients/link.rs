@@ -30,12 +30,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
 
 use super::identity::{Identity, Login, RETRY_DELAY, Recovery};
-use crate::check::permissions::AUTH_FAILED;
-use crate::local_client::{LocalClient, LocalStream};
-use crate::options::Kind;
-use crate::read_gate::{GATE_METADATA_KEY, ReadGates};
-use crate::users::Users;
-use crate::world::address;
+use crate::clients::local_client::{LocalClient, LocalStream};
+use crate::clients::read_gate::{GATE_METADATA_KEY, ReadGates};
+use crate::clients::users::Users;
+use crate::record::auth::AUTH_FAILED;
+use crate::scenario::addresses::address;
+use crate::scenario::options::Kind;
 
 /// The endpoints of all members of a run. Clones share state.
 #[derive(Clone, Default)]
@@ -447,7 +447,7 @@ impl Link {
                 with_failover!(clients, {
                     let requests = Streaming::from_stream(Box::pin(tokio_stream::iter([Ok(request)])));
                     let requests = clients.identity.with_credentials(requests);
-                    let call = move |services: Arc<crate::local_client::Services>| async move {
+                    let call = move |services: Arc<crate::clients::local_client::Services>| async move {
                         let mut responses = services.lease.lease_keep_alive(requests).await?.into_inner();
                         Ok(Response::new(responses.next().await.transpose()?))
                     };

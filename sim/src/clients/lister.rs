@@ -10,8 +10,8 @@ use detcd_proto::etcdserverpb as pb;
 use super::context::ClientContext;
 use super::link::Link;
 use super::{NO_RESPONSE, REQUEST_TIMEOUT, error_outcome};
+use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
-use crate::timeline::TraceEvent;
 
 /// The first lister's client ID in the KV history.
 const FIRST_ID: u64 = 300;

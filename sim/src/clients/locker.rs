@@ -19,9 +19,9 @@ use super::context::ClientContext;
 use super::link::Link;
 use super::{NO_RESPONSE, REQUEST_TIMEOUT};
 use crate::check::locks::{GUARDED, LOCK};
-use crate::options::{chance, pick};
+use crate::random::{chance, pick};
+use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
-use crate::timeline::TraceEvent;
 
 /// The ID of the first lock client.
 pub const FIRST_ID: u64 = 500;

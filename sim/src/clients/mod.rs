@@ -11,11 +11,14 @@ pub mod keys;
 pub mod lease;
 pub mod link;
 pub mod lister;
+pub mod local_client;
 pub mod locker;
 pub mod quota;
+pub mod read_gate;
 pub mod restricted;
 pub mod snapshots;
 pub(crate) mod start;
+pub mod users;
 pub mod watcher;
 pub mod workload;
 
@@ -31,17 +34,16 @@ use self::context::ClientContext;
 use self::link::{Link, should_fail_over};
 use self::workload::Workload;
 use crate::check::permissions::is_auth_error;
-use crate::options::{CLIENT_TIMEOUT_MILLIS, chance};
-use crate::record::{KvRequest, KvResponse, Outcome};
-use crate::timeline::TraceEvent;
+use crate::random::chance;
+use crate::record::timeline::TraceEvent;
+use crate::record::{CANCELLED, KvRequest, KvResponse, Outcome};
+use crate::scenario::options::CLIENT_TIMEOUT_MILLIS;
 
 /// The request timeout of clients other than the workload clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(CLIENT_TIMEOUT_MILLIS);
 /// The timeout of a physical compaction. Sweeping everything that a run can write takes less, even at three rows per
 /// batch with 10 ms pauses.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Recorded for an operation that its client deliberately cancelled early.
-pub const CANCELLED: &str = "given up";
 /// Recorded for an operation that timed out.
 pub const NO_RESPONSE: &str = "no answer";
 /// Maximum wait before a client cancels an operation early, in milliseconds.

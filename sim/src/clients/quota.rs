@@ -11,9 +11,9 @@ use pb::alarm_request::AlarmAction;
 use super::context::ClientContext;
 use super::link::Link;
 use super::{NO_RESPONSE, REQUEST_TIMEOUT, error_outcome};
-use crate::options::{chance, rng_for};
+use crate::random::{chance, rng_for};
+use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
-use crate::timeline::TraceEvent;
 
 /// The quota client's ID.
 pub const QUOTA_CLIENT_ID: u64 = 300;

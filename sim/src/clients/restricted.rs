@@ -17,14 +17,12 @@ use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::Link;
 use super::{NO_RESPONSE, REQUEST_TIMEOUT};
-use crate::check::permissions::needs::{Access, Requirement};
-use crate::check::permissions::{AuthObservation, AuthOutcome, AuthView, PERMISSION_DENIED};
-use crate::leases::now;
-use crate::options::{chance, pick};
+use crate::random::{chance, pick};
+use crate::record::auth::{AuthObservation, AuthOutcome, AuthView, PERMISSION_DENIED};
+use crate::record::leases::now;
+use crate::record::needs::{Access, Requirement};
 use crate::record::{KvRequest, KvResponse, Outcome};
 
-/// The ID of the first restricted client.
-pub const FIRST_ID: u64 = 400;
 /// The shared leases: the first ID and the count.
 const LEASES: (i64, u64) = (7_000, 6);
 /// Maximum duration of a watch, in milliseconds.

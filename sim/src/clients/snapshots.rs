@@ -1,6 +1,6 @@
 //! A maintenance client that defragments random members and downloads their snapshots while the workload runs.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_io::entropy::Entropy;
@@ -8,8 +8,9 @@ use detcd_proto::etcdserverpb as pb;
 
 use super::context::ClientContext;
 use super::link::Link;
-use crate::options::{chance, rng_for};
+use crate::random::{chance, rng_for};
 use crate::record::Operation;
+use crate::record::snapshots::DownloadedSnapshot;
 
 /// The timeout of a defragmentation or snapshot, long enough for a slow disk.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -18,27 +19,6 @@ const READ_PAUSE_MILLIS_MAX: u64 = 30;
 
 /// Size of the hash that follows the snapshot file.
 const HASH_BYTES: usize = 32;
-
-/// A completely downloaded snapshot.
-#[derive(Clone, Debug)]
-pub struct DownloadedSnapshot {
-    /// The newest revision known to exist when the snapshot was requested.
-    pub min_revision: i64,
-    /// The last chunk is the hash.
-    pub chunks: Vec<pb::SnapshotResponse>,
-}
-
-/// All snapshots downloaded in a run. Clones share state.
-#[derive(Clone, Debug, Default)]
-pub struct DownloadedSnapshots {
-    snapshots: Arc<Mutex<Vec<DownloadedSnapshot>>>,
-}
-
-impl DownloadedSnapshots {
-    pub fn lock(&self) -> MutexGuard<'_, Vec<DownloadedSnapshot>> {
-        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Defragments members and downloads snapshots.
 pub struct SnapshotClient {

@@ -8,11 +8,12 @@ use madsim::task::JoinHandle;
 
 use super::Client;
 use super::context::ClientContext;
-use super::lease::{FIRST_ID, LeaseHolder};
+use super::lease::LeaseHolder;
 use super::locker::{self, Locker};
 use super::quota::QuotaClient;
 use super::snapshots::SnapshotClient;
 use super::watcher::Watcher;
+use crate::scenario::users::FIRST_LEASE_CLIENT;
 
 /// The running clients.
 pub(crate) struct Clients {
@@ -42,14 +43,18 @@ impl Clients {
         let (options, is_multi_member) = (&context.options, context.options.kind.is_multi_member());
         let client = |id: u64| spawn_on_node(&format!("client {id}"), (1, id + 1), Client::new(id, context).run());
         let holder = |id: u64| {
-            spawn_on_node(&format!("holder {id}"), (2, id - FIRST_ID + 1), LeaseHolder::new(id, context).run())
+            spawn_on_node(
+                &format!("holder {id}"),
+                (2, id - FIRST_LEASE_CLIENT + 1),
+                LeaseHolder::new(id, context).run(),
+            )
         };
         let watcher = |id: u64| spawn_on_node(&format!("watcher {id}"), (3, id + 1), Watcher::new(id, context).run());
         let mut workers: Vec<_> = (0..options.load.clients).map(client).collect();
         if !is_multi_member {
             workers.extend(start_maintenance(context));
         }
-        workers.extend((FIRST_ID..FIRST_ID + options.load.lease_clients).map(holder));
+        workers.extend((FIRST_LEASE_CLIENT..FIRST_LEASE_CLIENT + options.load.lease_clients).map(holder));
         workers.extend(start_operators());
         let watchers = (0..options.watch.clients).map(watcher).collect();
         if is_multi_member {

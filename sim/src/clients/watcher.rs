@@ -20,9 +20,9 @@ use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::{Link, WatchStream};
 use super::lister::Lister;
-use crate::options::{chance, pick, rng_for};
+use crate::random::{chance, pick, rng_for};
 use crate::record::WatcherHistory;
-use crate::timeline::TraceEvent;
+use crate::record::timeline::TraceEvent;
 
 /// How long a stream may be idle before the client requests progress.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -197,7 +197,7 @@ impl Watcher {
         let revision = self.lister.as_ref()?.list(&self.link, key.clone(), range_end.clone()).await?;
         let request = pb::WatchCreateRequest {
             key,
-            range_end: range_end,
+            range_end,
             start_revision: revision + 1,
             progress_notify: true,
             prev_kv: true,

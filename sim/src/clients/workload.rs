@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
-use detcd_proto::etcdserverpb as pb;
-use detcd_proto::mvccpb;
+use detcd_proto::{etcdserverpb as pb, mvccpb};
 
 use super::invalid_requests;
-use super::keys::{Keys, LargeKeyspace};
+use super::keys::Keys;
 use crate::check::request_rules::REQUEST_BYTES_MAX;
-use crate::options::{Load, Weights, chance, pick, rng_for};
+use crate::random::{chance, pick, rng_for};
 use crate::record::{KvRequest, KvResponse, Outcome};
+use crate::scenario::keyspace::LargeKeyspace;
+use crate::scenario::options::{Load, Weights};
 
 /// The request generator of one client.
 pub struct Workload {

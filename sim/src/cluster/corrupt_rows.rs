@@ -17,14 +17,14 @@ use prost::Message as _;
 use super::members::Cluster;
 use super::sweep::POLL_INTERVAL;
 use crate::check::{Invariant, Violation};
-use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
 use crate::clients::start::Clients;
 use crate::machine::{Crash, Machine};
-use crate::options::{Kind, Options, rng_for};
-use crate::overrides::Overrides;
+use crate::random::rng_for;
 use crate::record::{Recorder, Trace, TraceOutput};
-use crate::run::{Members as _, run_on_thread};
+use crate::scenario::options::{Kind, Options};
+use crate::scenario::overrides::Overrides;
+use crate::supervise::{Members as _, client_context, run_on_thread};
 
 /// A short run with fixed membership, in which nothing is compacted or rejected after the clients have finished.
 const OVERRIDES: &str = "operations,laggard,quota,retention,crowd,large-values,trouble=10,rate=60";
@@ -68,7 +68,7 @@ async fn run_steps(options: &Options, check: Check, trace: Trace) -> Result<bool
             Check::Compactions => features.compact_hash_check_interval = Some(CHECK_INTERVAL),
         }
     }
-    let context = ClientContext::new(options, &cluster.worlds, &trace, &recorder);
+    let context = client_context(options, &cluster.worlds, &trace, &recorder);
     let clients = Clients::start(&context, || cluster.start_operators(&context));
     cluster.inject_faults(options).await?;
     cluster.heal(&context).await?;

@@ -12,19 +12,19 @@ use detcd_proto::etcdserverpb as pb;
 use madsim::runtime::Handle;
 
 use super::members::Cluster;
-use super::options::ClusterOptions;
 use super::sweep::POLL_INTERVAL;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Invariant, Violation};
 use crate::clients::Client;
-use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
-use crate::leases::{Span, now};
 use crate::machine::Crash;
 use crate::mutants::Mutant;
-use crate::options::{Kind, Options, Weights, pick, rng_for};
+use crate::random::{pick, rng_for};
+use crate::record::leases::{Span, now};
 use crate::record::{History, Outcome, Recorder, Trace, TraceOutput};
-use crate::run::{Members as _, run_on_thread, stop_and_check};
+use crate::scenario::cluster::ClusterOptions;
+use crate::scenario::options::{Kind, Options, Weights};
+use crate::supervise::{Members as _, client_context, run_on_thread, stop_and_check};
 
 /// Maximum latency of a disk call in milliseconds. Each member gets one of these. A sync takes up to four times as
 /// long.
@@ -87,7 +87,7 @@ async fn run_steps(
 ) -> Result<Duration, Violation> {
     let recorder = Recorder::default();
     let mut cluster = Cluster::new(options, mutant, &trace, &recorder);
-    let context = ClientContext::new(options, &cluster.worlds, &trace, &recorder);
+    let context = client_context(options, &cluster.worlds, &trace, &recorder);
     let client = |id: u64| Client::new(id, &context);
     cluster.recover().await?;
     cluster.run_for(WARM_UP).await?;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 
-use super::net::Net;
 use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
-use crate::options::{pick, rng_for};
+use crate::member::net::Net;
+use crate::random::{pick, rng_for};
 use crate::record::Trace;
 
 /// Timeout of one `MoveLeader` request.

@@ -11,25 +11,25 @@ use madsim::task::JoinHandle;
 use madsim::time::Instant;
 
 use super::leader_mover::LeaderMover;
-use super::net::Net;
-use super::node_config::NodeConfig;
 use super::operator::Operator;
 use super::partitions::{Blackouts, Partitions};
 use crate::check::consensus::ConsensusLedger;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Invariant, Violation};
 use crate::clients::context::ClientContext;
+use crate::clients::read_gate::ReadGates;
 use crate::clients::start::spawn_on_node;
-use crate::fault_schedule::FaultSchedule;
-use crate::gauges::Gauges;
-use crate::leases::LeaseRecorder;
 use crate::machine::Machine;
+use crate::member::fault_schedule::FaultSchedule;
+use crate::member::gauges::Gauges;
+use crate::member::net::Net;
+use crate::member::node_config::NodeConfig;
+use crate::member::world::World;
 use crate::mutants::Mutant;
-use crate::options::Options;
-use crate::read_gate::ReadGates;
+use crate::record::leases::LeaseRecorder;
 use crate::record::{Recorder, Trace};
-use crate::run::{CRASH_SEED_SALT, Members};
-use crate::world::World;
+use crate::scenario::options::Options;
+use crate::supervise::{CRASH_SEED_SALT, Members};
 
 /// How long operations may remain indeterminate after healing. A request that was lost earlier takes this long to time
 /// out.
@@ -157,17 +157,16 @@ impl Cluster {
     }
 
     /// Runs a task to completion while restarting members that are down. Polls the task every `poll_interval`.
-    pub(super) async fn supervise(
+    pub(super) async fn supervise<T: Send + 'static>(
         &mut self,
         poll_interval: Duration,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<(), Violation> {
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Violation> {
         let task = tokio::spawn(work);
         while !task.is_finished() {
             self.run_for(poll_interval).await?;
         }
-        task.await.expect("a panic ends the run");
-        Ok(())
+        Ok(task.await.expect("a panic ends the run"))
     }
 
     /// Waits until all members have the same applied index.

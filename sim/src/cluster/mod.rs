@@ -1,17 +1,13 @@
 //! Cluster simulation: each member runs on its own machine, and the network delays, drops, duplicates and partitions
 //! messages.
 //!
-//! A member is the [`World`](crate::world::World) of an engine run plus a [`node_config`], which holds its slot in the
+//! A member is the [`World`](crate::member::world::World) of an engine run plus a `NodeConfig`: its slot in the
 //! cluster and its connection to the peers. Everything behind that connection is production code, and so is the wire
 //! format. [`check::consensus`](crate::check::consensus) checks the members during the run, and they are checked again
 //! at the end.
 //!
 //! Reading order:
 //!
-//! - [`options`]: parameters of a cluster run
-//! - [`net`]: Raft messages
-//! - [`forward`]: non-Raft calls between members
-//! - [`node_config`]: a member's name, address and connection
 //! - [`partitions`]: network partitions
 //! - `leader_mover`: leadership transfers
 //! - `operator`: membership changes
@@ -22,12 +18,8 @@
 
 pub mod corrupt_rows;
 pub mod departure;
-pub mod forward;
 pub(crate) mod leader_mover;
 pub mod members;
-pub mod net;
-pub mod node_config;
 pub(crate) mod operator;
-pub mod options;
 pub mod partitions;
 pub mod sweep;

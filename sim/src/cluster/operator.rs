@@ -22,14 +22,14 @@ use madsim::time::Instant;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::net::{Net, initial_member_ids};
-use super::node_config::peer_url;
-use super::options::MembershipChanges;
 use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
-use crate::operator_commands::OperatorAction;
-use crate::options::{chance, pick, rng_for};
+use crate::member::net::{Net, initial_member_ids};
+use crate::member::node_config::peer_url;
+use crate::member::operator_commands::OperatorAction;
+use crate::random::{chance, pick, rng_for};
 use crate::record::Trace;
+use crate::scenario::cluster::MembershipChanges;
 
 /// Timeout of one membership request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

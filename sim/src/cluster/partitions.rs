@@ -8,12 +8,13 @@ use std::time::Duration;
 use detcd_io::entropy::Entropy;
 use madsim::time::Instant;
 
-use super::net::Net;
-use super::options::{NetworkFaults, PartitionOptions};
 use crate::check::consensus::ConsensusLedger;
-use crate::leases::LeaseRecorder;
 use crate::machine::{Crash, Machine};
-use crate::options::{Options, chance, pick, rng_for};
+use crate::member::net::Net;
+use crate::random::{chance, pick, rng_for};
+use crate::record::leases::LeaseRecorder;
+use crate::scenario::cluster::{NetworkFaults, PartitionOptions};
+use crate::scenario::options::Options;
 
 /// Minimum duration of a partition.
 const SHORTEST_MILLIS: u64 = 50;

@@ -12,17 +12,16 @@ use std::time::Duration;
 
 use super::members::Cluster;
 use super::operator::Action;
-use super::options::{ClusterOptions, MembershipChanges};
 use super::partitions::links_where;
 use crate::check::Violation;
 use crate::check::quiet_period::QuietPeriod;
 use crate::clients::Client;
-use crate::clients::context::ClientContext;
 use crate::machine::{Crash, CrashPoint};
 use crate::mutants::Mutant;
-use crate::options::{Kind, Options};
 use crate::record::{Recorder, Trace, TraceOutput};
-use crate::run::{run_on_thread, stop_and_check};
+use crate::scenario::cluster::{ClusterOptions, MembershipChanges};
+use crate::scenario::options::{Kind, Options};
+use crate::supervise::{client_context, run_on_thread, stop_and_check};
 use crate::sweep::crash_seed;
 
 /// Client operations before the partition, during it, and in each later phase.
@@ -88,7 +87,7 @@ async fn run_steps(
 ) -> Result<ScenarioResult, Violation> {
     let recorder = Recorder::default();
     let mut cluster = Cluster::new(options, mutant, &trace, &recorder);
-    let context = ClientContext::new(options, &cluster.worlds, &trace, &recorder);
+    let context = client_context(options, &cluster.worlds, &trace, &recorder);
     let client = |id: u64| Client::new(id, &context);
     cluster.recover().await?;
     cluster.supervise(POLL_INTERVAL, client(0).run_operations(OPERATIONS[0])).await?;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::suspects::Suspect;
 use super::{FOCUS_MAX, FOCUS_MIN, ReportInput, truncate};
-use crate::json::{Object, list, text};
-use crate::timeline::{TimelineEntry, TraceEvent};
+use crate::record::timeline::{TimelineEntry, TraceEvent};
+use crate::report::json::{Object, list, text};
 
 /// Byte budget of each list. Together with the page header, they stay below the page size limit.
 const MESSAGES_BYTES: usize = 3 << 20;

@@ -5,6 +5,9 @@
 //! reports how many. Text from members and clients is always escaped, never treated as markup.
 
 mod data;
+pub mod history;
+pub(crate) mod json;
+pub mod run_spec;
 mod suspects;
 
 use std::fmt::Write as _;
@@ -13,11 +16,11 @@ use std::time::Duration;
 use self::data::DiagramData;
 use self::suspects::Suspect;
 use crate::check::Violation;
-use crate::options::Options;
-use crate::overrides::Overrides;
 use crate::record::History;
+use crate::record::timeline::TimelineEntry;
 use crate::run::Verdict;
-use crate::timeline::TimelineEntry;
+use crate::scenario::options::Options;
+use crate::scenario::overrides::Overrides;
 
 /// Maximum page size. The budgets of all parts add up to less than this.
 pub const PAGE_BYTES_MAX: usize = 8 << 20;

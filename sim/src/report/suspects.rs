@@ -1,8 +1,7 @@
 //! Finds the conflicting operations: those that the oracle names, and those that wrote or returned a revision it names.
 
 use crate::check::Violation;
-use crate::check::durability::revision_of;
-use crate::record::{History, KvResponse, Operation, Outcome};
+use crate::record::{History, KvResponse, Operation, Outcome, revision_of};
 
 /// Limits the table to what a reader can follow.
 const SUSPECTS_MAX: usize = 8;

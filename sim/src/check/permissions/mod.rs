@@ -18,7 +18,6 @@
 //! partitioned member keeps serving local reads until it learns of a revocation.
 
 pub mod model;
-pub mod needs;
 
 use bytes::Bytes;
 use detcd_core::raft::{Entry, EntryKind};
@@ -27,75 +26,19 @@ use detcd_proto::etcdserverpb as pb;
 use prost::Message as _;
 
 use self::model::AuthModel;
-use self::needs::Requirement;
 use super::linear::may_write;
 use super::log_progress::LogProgress;
 use super::replay::EntryResult;
 use super::rows::Rows;
 use super::{Invariant, Violation};
-use crate::leases::Span;
+use crate::record::auth::{AUTH_FAILED, AUTH_OLD_REVISION, AuthObservation, AuthOutcome, AuthView, PERMISSION_DENIED};
+use crate::record::needs::{self, Requirement};
 use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
-
-/// The error for a missing permission.
-pub const PERMISSION_DENIED: &str = "etcdserver: permission denied";
-/// The error for a wrong password or an unknown user.
-pub const AUTH_FAILED: &str = "etcdserver: authentication failed, invalid user ID or password";
-/// The error for a request that was authorized before the auth store changed.
-pub const AUTH_OLD_REVISION: &str = "etcdserver: revision of auth store is old";
 
 /// Whether an error is an auth rejection, which means that the request had no effect.
 #[must_use]
 pub fn is_auth_error(text: &str) -> bool {
     matches!(text, PERMISSION_DENIED | AUTH_FAILED | AUTH_OLD_REVISION)
-}
-
-/// Which auth state a request is checked against.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum AuthView {
-    /// A state that includes everything committed at request time.
-    Linearizable,
-    /// The applied state of the member in this slot.
-    Local(usize),
-}
-
-/// The outcome of a request, as far as auth is concerned.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum AuthOutcome {
-    /// The request was served. For a read, holds the revision in the response header.
-    Served(Option<i64>),
-    /// [`PERMISSION_DENIED`].
-    Denied,
-    /// [`AUTH_FAILED`].
-    AuthFailed,
-    /// [`AUTH_OLD_REVISION`].
-    OldRevision,
-}
-
-impl AuthOutcome {
-    /// Classifies an error message. Returns `None` if it is not an auth error.
-    #[must_use]
-    pub fn from_error(text: &str) -> Option<Self> {
-        match text {
-            PERMISSION_DENIED => Some(Self::Denied),
-            AUTH_FAILED => Some(Self::AuthFailed),
-            AUTH_OLD_REVISION => Some(Self::OldRevision),
-            _ => None,
-        }
-    }
-}
-
-/// A user's request and its observed auth outcome.
-#[derive(Clone, Debug)]
-pub struct AuthObservation {
-    pub user: String,
-    /// The permissions that the request requires.
-    pub needs: Vec<Requirement>,
-    pub view: AuthView,
-    /// From request to response.
-    pub time: Span,
-    pub outcome: AuthOutcome,
-    /// The index of the entry that issued the presented token, if the token's validity is to be checked.
-    pub token: Option<u64>,
 }
 
 /// The inputs of the permissions oracle.
@@ -378,9 +321,9 @@ mod tests {
     use detcd_proto::mvccpb::KeyValue;
 
     use super::model::tests::{grant_request, request, setup_requests};
-    use super::needs::Access;
     use super::*;
     use crate::check::rows::Table;
+    use crate::record::needs::Access;
 
     /// A log whose entries commit 10 ms apart. The member in slot 0 applies them immediately, and the one in slot 1
     /// stops at entry 7.
@@ -589,7 +532,7 @@ mod tests {
             scenario.check_history(&history)
         };
         assert_eq!(check_as("u"), Ok(()));
-        let violation = check_as(model::ROOT).expect_err("root did not send the put");
+        let violation = check_as(crate::scenario::users::ROOT).expect_err("root did not send the put");
         assert_eq!(violation.invariant, Invariant::Rights);
     }
 }

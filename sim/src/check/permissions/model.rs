@@ -9,10 +9,8 @@ use bytes::Bytes;
 use detcd_proto::authpb::permission::Type;
 use detcd_proto::etcdserverpb as pb;
 
-use super::needs::{Access, Requirement};
-
-/// Name of the superuser and of the superuser role.
-pub const ROOT: &str = "root";
+use crate::record::needs::{Access, Requirement};
+use crate::scenario::users::ROOT;
 
 /// Users, roles and the auth-enabled flag at one point in the log.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -1,0 +1,112 @@
+//! Simulates the non-Raft calls between members, which the binary makes over HTTP. The request or the response may be
+//! lost or delayed.
+
+use std::future::Future;
+use std::time::Duration;
+
+use detcd_core::ids::{LeaseId, MemberId};
+use detcd_core::membership;
+use detcd_proto::etcdserverpb as pb;
+use detcd_services::auth::Authorizer;
+use detcd_services::cluster::membership::Members;
+use detcd_services::cluster::publish::CLUSTER_VERSION;
+use detcd_services::context::ServerContext;
+use detcd_services::grpc::maintenance::MaintenanceService;
+use detcd_services::lease::Leases;
+use detcd_services::peers::forward::{ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerHash, Versions};
+use detcd_services::peers::promotions::PromoteError;
+use detcd_services::request::caller::{Administrator, Caller};
+use tonic::Status;
+
+use super::net::Net;
+use crate::machine::store::SimBackend;
+
+/// Timeout of one call, including both directions.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One member's client for calls to other members.
+pub struct SimForward {
+    net: Net,
+    slot: usize,
+}
+
+impl SimForward {
+    /// Creates the client for the member at `slot`.
+    #[must_use]
+    pub const fn new(net: Net, slot: usize) -> Self {
+        Self { net, slot }
+    }
+
+    fn call<T, F>(
+        &self,
+        urls: &[String],
+        handler: impl FnOnce(ServerContext<SimBackend>) -> F + Send + 'static,
+    ) -> ForwardFuture<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let (net, from) = (self.net.clone(), self.slot);
+        let Some(to) = urls.iter().find_map(|url| net.slot_of(url)) else {
+            return Box::pin(std::future::ready(Err(ForwardError::Retry)));
+        };
+        Box::pin(async move {
+            let round_trip = async {
+                net.transmit(from, to).await?;
+                let (member, node) = net.server_at(to)?;
+                // The handler runs on the target's node, so it pauses or dies with that node.
+                let result = node.spawn(handler(member)).await.ok()?;
+                net.transmit(to, from).await?;
+                result.ok()
+            };
+            tokio::time::timeout(CALL_TIMEOUT, round_trip).await.ok().flatten().ok_or(ForwardError::Retry)
+        })
+    }
+}
+
+impl MemberClient for SimForward {
+    fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>> {
+        self.call(&urls, move |member| async move {
+            let ttl = Leases::new(&member).renew_lease_locally(id).await?;
+            Ok((ttl > 0).then_some(ttl))
+        })
+    }
+
+    fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>> {
+        self.call(
+            &urls,
+            move |member| async move { Leases::new(&member).lease_time_to_live_locally(id, wants_keys).await },
+        )
+    }
+
+    fn clears_checkpoints(&self, urls: Vec<String>) -> ForwardFuture<bool> {
+        self.call(&urls, |_| std::future::ready(Ok(true)))
+    }
+
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
+        let response = self.call(&urls, move |member| async move {
+            // As in the binary, only errors about the learner have their own HTTP status. Any other error leads to a
+            // retry.
+            let caller = Caller::with_token::<pb::MemberPromoteRequest>(token.as_deref().map(str::as_bytes));
+            let admin = Authorizer::new(&member).require_admin(caller).await?;
+            match Members::new(&member).promote_as_leader(&admin, MemberId(id)).await {
+                Ok(members) => Ok(Ok(members)),
+                Err(PromoteError::Learner(error)) => Ok(Err(ForwardError::NotPromoted(error))),
+                Err(error) => Err(error.into()),
+            }
+        });
+        Box::pin(async { response.await? })
+    }
+
+    fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions> {
+        self.call(&urls, |_| std::future::ready(Ok(Versions { server: CLUSTER_VERSION })))
+    }
+
+    fn hash_keys(&self, urls: Vec<String>, _cluster: u64, revision: i64) -> ForwardFuture<PeerHash> {
+        self.call(&urls, move |member| async move {
+            let response = MaintenanceService::new(member).kv_hash(&Administrator::MEMBER, revision).await?;
+            let revision = response.header.map_or(0, |header| header.revision);
+            Ok(PeerHash { hash: response.hash, compact_revision: response.compact_revision, revision })
+        })
+    }
+}

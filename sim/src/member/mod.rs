@@ -1,0 +1,11 @@
+//! A simulated member: its process, supervisor, network and faults.
+
+pub(crate) mod fault_schedule;
+pub mod forward;
+pub mod gauges;
+pub mod net;
+pub mod node_config;
+pub(crate) mod operator_commands;
+pub(crate) mod pauses;
+pub(crate) mod process;
+pub mod world;

@@ -1,0 +1,580 @@
+//! The simulated peer network, which delays, duplicates, reorders and drops messages as determined by the seed.
+//!
+//! A slot is an address, and the member behind it changes with the membership. Like the real transport, each member
+//! sends to the addresses that it knows, and a message for a member that has left its address is dropped. A removed
+//! member learns of its removal from the peers that it still dials.
+//!
+//! Messages travel in wire format, and one task delivers all of them. Faults are chosen when a message is sent, and
+//! whether the receiver is present is decided on arrival. As with the real transport, the sender is notified of some
+//! losses, but not all. Each link is bounded and drops messages when it is full.
+
+mod transport;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::ids::MemberId;
+use detcd_core::membership;
+use detcd_core::raft::Message;
+use detcd_io::boot::identity::initial_members;
+use detcd_io::boot::options::parse_members;
+use detcd_io::clock::{DeadlineTimer, Instant};
+use detcd_io::copier::Format;
+use detcd_io::driver::Peers;
+use detcd_io::entropy::Entropy;
+use detcd_io::peer::codec::{self, Decoded};
+use detcd_io::peer::limits::STREAM_MESSAGES_MAX;
+use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
+use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, inbox};
+use detcd_io::wal::Metadata;
+use detcd_services::context::ServerContext;
+use madsim::runtime::NodeHandle;
+use prost::Message as _;
+use tokio::sync::Notify;
+
+use self::transport::SimTransport;
+use super::node_config::{initial_cluster, peer_url};
+use crate::check::consensus::ConsensusLedger;
+use crate::check::{Invariant, Violation};
+use crate::machine::store::SimBackend;
+use crate::random::{chance, rng_for};
+use crate::record::Trace;
+use crate::record::leases::now;
+use crate::record::timeline::TraceEvent;
+use crate::scenario::cluster::{ClusterOptions, NetworkFaults};
+
+/// The default of `--initial-cluster-token`.
+const TOKEN: &str = "etcd-cluster";
+/// Per-mille chance that the sender is notified of a lost message.
+const LOSS_REPORT_CHANCE: u64 = 300;
+/// Maximum extra delay of a stray message.
+const STRAY_MILLIS_MAX: u64 = 4_000;
+/// Maximum extra delay of a reordered message.
+const REORDER_MICROS_MAX: u64 = 30_000;
+/// Packets that are due within the same window are delivered together.
+const BATCH_WINDOW: Duration = Duration::from_millis(1);
+/// How often a member redials its peers.
+const DIAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A handle to the simulated network. Clones share the same state.
+#[derive(Clone)]
+pub struct Net {
+    inner: Arc<Mutex<Inner>>,
+    changed: Arc<Notify>,
+    ledger: ConsensusLedger,
+}
+
+struct Inner {
+    faults: NetworkFaults,
+    snapshot_format: Option<Format>,
+    rng: Entropy,
+    sockets: Vec<Socket>,
+    blocked_links: BTreeSet<(usize, usize)>,
+    /// The state of each directed link, indexed by source slot and then by destination slot.
+    links: Vec<Vec<LinkState>>,
+    queue: BTreeMap<(Duration, u64), Packet>,
+    /// When the delivery task next polls the queue, unless it is woken earlier.
+    next_poll: Duration,
+    sequence: u64,
+    trace: Trace,
+    violation: Option<Violation>,
+}
+
+/// One member's end of the network.
+#[derive(Default)]
+struct Socket {
+    id: MemberId,
+    inbox: Option<Inbox>,
+    active_since: Option<Instant>,
+    is_paused: bool,
+    buffered: Vec<Packet>,
+    receiver_handle: Option<SnapshotReceiverHandle>,
+    /// The slot at which this member reaches each peer.
+    peers: BTreeMap<MemberId, usize>,
+    directory: Option<Directory>,
+    server: Option<(ServerContext<SimBackend>, NodeHandle)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct LinkState {
+    last_arrival: Duration,
+    in_flight: usize,
+}
+
+/// A member and its slot.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+struct Endpoint {
+    slot: usize,
+    id: MemberId,
+}
+
+/// A message or notification in flight.
+struct Packet {
+    from: Endpoint,
+    to: Endpoint,
+    payload: Payload,
+    /// The message's sequence number, or zero for a notification.
+    number: u64,
+}
+
+enum Payload {
+    Bytes(Bytes),
+    /// Local notification that a message did not reach this member.
+    Unreachable(MemberId),
+    /// A peer reports that the receiver was removed from the cluster.
+    Removed,
+    /// Local notification of whether this member received a snapshot.
+    SnapshotSent(MemberId, bool),
+}
+
+/// The result of sending or delivering a message.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum MessageOutcome {
+    Sent,
+    Lost,
+    NoReceiver,
+    Cut,
+    Full,
+    Held,
+    Arrived,
+    Removed,
+}
+
+impl MessageOutcome {
+    /// The label shown in the timeline.
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Sent => "sent",
+            Self::Lost => "lost",
+            Self::NoReceiver => "no receiver",
+            Self::Cut => "cut",
+            Self::Full => "full",
+            Self::Held => "held",
+            Self::Arrived => "arrived",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+/// Rounds a due time up to the end of its batch window. Packets in one window arrive together and in order, so a driver
+/// handles them in one step.
+fn batch_deadline(due: Duration) -> Duration {
+    let windows = due.as_nanos() / BATCH_WINDOW.as_nanos() + 1;
+    BATCH_WINDOW * u32::try_from(windows).unwrap_or(u32::MAX)
+}
+
+impl Net {
+    /// Creates a network whose slots are all empty.
+    #[must_use]
+    pub fn new(options: &ClusterOptions, seed: u64, ledger: ConsensusLedger, trace: Trace) -> Self {
+        let slot_count = options.slot_count();
+        let inner = Inner {
+            faults: NetworkFaults::HEALTHY,
+            snapshot_format: options.snapshot_format,
+            rng: rng_for(seed, "net"),
+            sockets: (0..slot_count).map(|_| Socket::default()).collect(),
+            blocked_links: BTreeSet::new(),
+            links: vec![vec![LinkState::default(); slot_count]; slot_count],
+            queue: BTreeMap::new(),
+            next_poll: Duration::ZERO,
+            sequence: 0,
+            trace,
+            violation: None,
+        };
+        Self { inner: Arc::new(Mutex::new(inner)), changed: Arc::new(Notify::new()), ledger }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[must_use]
+    pub fn slot_count(&self) -> usize {
+        self.lock().sockets.len()
+    }
+
+    /// Returns the current or most recent member of every slot that has had one.
+    #[must_use]
+    pub fn ids(&self) -> Vec<MemberId> {
+        self.lock().sockets.iter().map(|socket| socket.id).filter(|id| id.0 != 0).collect()
+    }
+
+    /// Returns the current or most recent member at `slot`, or zero if there has been none.
+    #[must_use]
+    pub fn id_at(&self, slot: usize) -> MemberId {
+        self.lock().sockets[slot].id
+    }
+
+    /// Whether the member at `slot` knows no peers.
+    #[must_use]
+    pub fn has_no_peers(&self, slot: usize) -> bool {
+        self.lock().sockets[slot].peers.is_empty()
+    }
+
+    /// Returns the slot with this peer URL.
+    #[must_use]
+    pub fn slot_of(&self, url: &str) -> Option<usize> {
+        (0..self.slot_count()).find(|slot| peer_url(*slot) == url)
+    }
+
+    /// Checks that all delivered messages were valid.
+    ///
+    /// # Errors
+    /// The violation for the first invalid message.
+    pub fn check(&self) -> Result<(), Violation> {
+        self.lock().violation.clone().map_or(Ok(()), Err)
+    }
+
+    /// Connects a new incarnation of the member at `slot`. Incoming snapshots go to `receiver_handle`. For a joining
+    /// member, `others` lists the existing members.
+    #[must_use]
+    pub fn join(
+        &self,
+        slot: usize,
+        metadata: Metadata,
+        receiver_handle: SnapshotReceiverHandle,
+        others: &[membership::Member],
+    ) -> Peers {
+        let (inbox, inbox_receiver) = inbox();
+        let directory = Directory::new(metadata.cluster, metadata.member);
+        let mut inner = self.lock();
+        let socket = &mut inner.sockets[slot];
+        *socket = Socket { id: metadata.member, is_paused: socket.is_paused, ..Socket::default() };
+        (socket.inbox, socket.receiver_handle, socket.active_since) =
+            (Some(inbox), Some(receiver_handle), Some(Instant::now()));
+        socket.directory = Some(directory.clone());
+        drop(inner);
+        let transport = Arc::new(SimTransport::new(self.clone(), slot));
+        let initial_peers = others.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
+        Peers { transport, inbox: inbox_receiver, directory, initial_peers }
+    }
+
+    /// Makes the member at `slot` available for non-Raft calls.
+    pub fn register_server(&self, slot: usize, member: ServerContext<SimBackend>, node: NodeHandle) {
+        self.lock().sockets[slot].server = Some((member, node));
+    }
+
+    /// Returns the server and node at `slot`, if a member is running there.
+    #[must_use]
+    pub fn server_at(&self, slot: usize) -> Option<(ServerContext<SimBackend>, NodeHandle)> {
+        self.lock().sockets[slot].server.clone()
+    }
+
+    /// Calls `visit` with the slot and server of every running member.
+    pub fn visit(&self, mut visit: impl FnMut(usize, &ServerContext<SimBackend>)) {
+        for (slot, socket) in self.lock().sockets.iter().enumerate() {
+            if let Some((member, _)) = &socket.server {
+                visit(slot, member);
+            }
+        }
+    }
+
+    /// Disconnects the member at `slot`.
+    pub fn leave(&self, slot: usize) {
+        let mut inner = self.lock();
+        let socket = &mut inner.sockets[slot];
+        *socket = Socket { id: socket.id, ..Socket::default() };
+    }
+
+    /// Stops delivery to the member at `slot`.
+    pub fn pause(&self, slot: usize) {
+        self.lock().sockets[slot].is_paused = true;
+    }
+
+    /// Resumes delivery, starting with the packets buffered during the pause.
+    pub fn resume(&self, slot: usize) {
+        let mut inner = self.lock();
+        let socket = &mut inner.sockets[slot];
+        socket.is_paused = false;
+        for packet in std::mem::take(&mut socket.buffered) {
+            inner.enqueue(packet, Duration::ZERO);
+        }
+        self.wake(inner);
+    }
+
+    /// Sets the faults that apply to messages from now on.
+    pub fn set_faults(&self, faults: NetworkFaults) {
+        let mut inner = self.lock();
+        inner.faults = faults;
+        inner.trace.log(|| format!("weather: {faults:?}"));
+    }
+
+    /// Blocks exactly these directed links, given as `(from, to)` slots.
+    pub fn partition(&self, links: &[(usize, usize)]) {
+        let mut inner = self.lock();
+        inner.trace.log(|| format!("cut: {links:?}"));
+        inner.trace.record_event(|| TraceEvent::Partition(links.to_vec()));
+        inner.blocked_links = links.iter().copied().collect();
+    }
+
+    /// Unblocks all links.
+    pub fn heal_partition(&self) {
+        let mut inner = self.lock();
+        inner.trace.log(|| "mended".to_owned());
+        inner.trace.record_event(|| TraceEvent::Partition(Vec::new()));
+        inner.blocked_links.clear();
+    }
+
+    /// Simulates one direction of a non-Raft call between two members. Returns `None` if it is lost.
+    pub async fn transmit(&self, from: usize, to: usize) -> Option<()> {
+        let delay = {
+            let mut inner = self.lock();
+            if inner.blocked_links.contains(&(from, to)) {
+                return None;
+            }
+            let loss = inner.faults.loss;
+            if chance(&mut inner.rng, loss) {
+                return None;
+            }
+            inner.draw_delay()
+        };
+        tokio::time::sleep(delay).await;
+        Some(())
+    }
+
+    fn send(&self, from: usize, to: MemberId, message: &Message) {
+        let mut inner = self.lock();
+        let from = inner.endpoint(from);
+        // Members with conflicting logs would exchange messages forever.
+        if !self.ledger.on_send(from.id, to, message) {
+            return;
+        }
+        let Some(to) = inner.route(from.slot, to) else { return };
+        let bytes = Bytes::from(codec::to_proto(from.id, to.id, message).encode_to_vec());
+        let outcome = inner.draw_outcome((from.slot, to.slot));
+        inner.sequence += 1;
+        let crc = u64::from(crc32c::crc32c(&bytes));
+        let hash_inputs = [inner.sequence, from.slot as u64, to.slot as u64, outcome as u64, crc];
+        inner.trace.log_values(&hash_inputs, || {
+            format!("{} -> {} {}: {outcome:?} {message}", from.slot, to.slot, hash_inputs[0])
+        });
+        inner.add_to_timeline(hash_inputs[0], outcome, || TraceEvent::Sent {
+            number: hash_inputs[0],
+            from: from.slot,
+            to: to.slot,
+            text: message.to_string(),
+        });
+        match outcome {
+            MessageOutcome::Sent => inner.dispatch(from, to, &bytes, message),
+            MessageOutcome::Held | MessageOutcome::Arrived | MessageOutcome::Removed => {
+                unreachable!("this outcome is only decided on delivery")
+            }
+            MessageOutcome::Lost | MessageOutcome::Cut if !chance(&mut inner.rng, LOSS_REPORT_CHANCE) => return,
+            MessageOutcome::Lost | MessageOutcome::Cut | MessageOutcome::NoReceiver | MessageOutcome::Full => {
+                let delay = inner.draw_delay();
+                inner
+                    .enqueue(Packet { from, to: from, payload: Payload::Unreachable(to.id), number: 0 }, now() + delay);
+            }
+        }
+        self.wake(inner);
+    }
+
+    /// Delivers a local notification to the member at `slot` after a short delay.
+    fn notify_local(&self, slot: usize, payload: Payload) {
+        let mut inner = self.lock();
+        let (due, local) = (now() + inner.draw_delay(), inner.endpoint(slot));
+        inner.enqueue(Packet { from: local, to: local, payload, number: 0 }, due);
+        self.wake(inner);
+    }
+
+    /// Wakes the delivery task if a packet is due before its next poll.
+    fn wake(&self, inner: MutexGuard<'_, Inner>) {
+        let is_early = inner.queue.first_key_value().is_some_and(|(key, _)| batch_deadline(key.0) < inner.next_poll);
+        drop(inner);
+        if is_early {
+            self.changed.notify_one();
+        }
+    }
+
+    /// The delivery task. Never returns.
+    pub async fn run(self) {
+        let (mut next_dial, mut timer) = (now() + DIAL_INTERVAL, DeadlineTimer::default());
+        loop {
+            let current_time = now();
+            let next = {
+                let mut inner = self.lock();
+                while let Some(entry) = inner.queue.first_entry().filter(|entry| entry.key().0 <= current_time) {
+                    let packet = entry.remove();
+                    inner.deliver(packet);
+                }
+                if next_dial <= current_time {
+                    inner.dial();
+                    next_dial = current_time + DIAL_INTERVAL;
+                }
+                inner.next_poll =
+                    batch_deadline(inner.queue.first_key_value().map_or(next_dial, |(key, _)| key.0.min(next_dial)));
+                inner.next_poll
+            };
+            let due = Instant::now() + next.saturating_sub(current_time);
+            tokio::select! {
+                biased;
+                () = self.changed.notified() => {}
+                () = timer.until(Some(due)) => {}
+            }
+        }
+    }
+}
+
+impl Inner {
+    fn endpoint(&self, slot: usize) -> Endpoint {
+        Endpoint { slot, id: self.sockets[slot].id }
+    }
+
+    /// Resolves a member as seen from `slot`: to its known address or, if there is none, to the slot that it sends
+    /// from.
+    fn route(&self, slot: usize, to: MemberId) -> Option<Endpoint> {
+        let find_by_id = || self.sockets.iter().position(|socket| socket.id == to);
+        let slot = self.sockets[slot].peers.get(&to).copied().or_else(find_by_id)?;
+        Some(Endpoint { slot, id: to })
+    }
+
+    /// Every member dials its peers. A removed member is notified of its removal.
+    fn dial(&mut self) {
+        for slot in 0..self.sockets.len() {
+            let (local, socket) = (self.endpoint(slot), &self.sockets[slot]);
+            if socket.is_paused || socket.inbox.is_none() {
+                continue;
+            }
+            let reports_removal = |other: &usize| {
+                let is_open =
+                    !self.blocked_links.contains(&(slot, *other)) && !self.blocked_links.contains(&(*other, slot));
+                is_open && !self.sockets[*other].is_paused && self.sockets[*other].has_removed(local.id)
+            };
+            if let Some(reporter) = socket.peers.values().copied().find(reports_removal) {
+                let (from, due) = (self.endpoint(reporter), now() + self.draw_delay());
+                self.enqueue(Packet { from, to: local, payload: Payload::Removed, number: 0 }, due);
+            }
+        }
+    }
+
+    fn draw_outcome(&mut self, link: (usize, usize)) -> MessageOutcome {
+        let is_cut = self.blocked_links.contains(&link);
+        let is_lost = chance(&mut self.rng, self.faults.loss);
+        let has_receiver = self.sockets[link.1].inbox.as_ref().is_some_and(|inbox| !inbox.is_closed());
+        let is_full = STREAM_MESSAGES_MAX <= self.links[link.0][link.1].in_flight;
+        if is_cut {
+            MessageOutcome::Cut
+        } else if !has_receiver {
+            MessageOutcome::NoReceiver
+        } else if is_full {
+            MessageOutcome::Full
+        } else if is_lost {
+            MessageOutcome::Lost
+        } else {
+            MessageOutcome::Sent
+        }
+    }
+
+    fn draw_delay(&mut self) -> Duration {
+        let (min, max) = self.faults.delay_micros;
+        Duration::from_micros(self.rng.draw(min, max))
+    }
+
+    /// Queues a message, and possibly a duplicate.
+    fn dispatch(&mut self, from: Endpoint, to: Endpoint, bytes: &Bytes, message: &Message) {
+        // A duplicated proposal would be applied twice. Neither our transport nor etcd's resends proposals.
+        let may_duplicate = !matches!(message, Message::Propose { .. });
+        let number = self.sequence;
+        let copies = 1 + u64::from(chance(&mut self.rng, self.faults.duplicate) && may_duplicate);
+        for copy in 0..copies {
+            let mut due = now() + self.draw_delay();
+            if chance(&mut self.rng, self.faults.stray) {
+                due += Duration::from_millis(self.rng.draw(1, STRAY_MILLIS_MAX));
+            } else if copy > 0 || chance(&mut self.rng, self.faults.reorder) {
+                due += Duration::from_micros(self.rng.draw(1, REORDER_MICROS_MAX));
+            } else {
+                let link = &mut self.links[from.slot][to.slot];
+                due = due.max(link.last_arrival);
+                link.last_arrival = due;
+            }
+            self.enqueue(Packet { from, to, payload: Payload::Bytes(bytes.clone()), number }, due);
+        }
+    }
+
+    fn enqueue(&mut self, packet: Packet, due: Duration) {
+        self.links[packet.from.slot][packet.to.slot].in_flight += 1;
+        self.sequence += 1;
+        self.queue.insert((due, self.sequence), packet);
+    }
+
+    fn deliver(&mut self, packet: Packet) {
+        let (from, to) = (packet.from, packet.to);
+        let (link, number) = ((from.slot, to.slot), packet.number);
+        self.links[link.0][link.1].in_flight -= 1;
+        let is_cut = self.blocked_links.contains(&link);
+        let should_buffer = self.faults.buffers_while_paused;
+        let socket = &mut self.sockets[to.slot];
+        if socket.is_paused {
+            let has_capacity = socket.buffered.len() < STREAM_MESSAGES_MAX;
+            if should_buffer && has_capacity && !is_cut {
+                socket.buffered.push(packet);
+            }
+            return self.trace_delivery(link, number, MessageOutcome::Held);
+        }
+        let is_addressee = socket.id == to.id;
+        let Some(inbox) = socket.inbox.as_ref().filter(|_| !is_cut && is_addressee) else {
+            return self.trace_delivery(
+                link,
+                number,
+                if is_cut { MessageOutcome::Cut } else { MessageOutcome::NoReceiver },
+            );
+        };
+        let incoming = match packet.payload {
+            Payload::Unreachable(member) => Incoming::Unreachable { member },
+            Payload::SnapshotSent(to, is_received) => Incoming::SnapshotSent { to, is_received },
+            Payload::Removed => Incoming::Removed { by: from.id },
+            // Messages from a removed member are dropped. It learns of its removal when it requests a stream.
+            Payload::Bytes(_) if socket.has_removed(from.id) => {
+                return self.trace_delivery(link, number, MessageOutcome::Removed);
+            }
+            Payload::Bytes(bytes) => match decode_message(bytes, from.id, to.id) {
+                Ok(message) => Incoming::Message { from: from.id, message },
+                Err(error) => {
+                    let description = format!("member {} sent a bad message to {}: {error}", from.slot, to.slot);
+                    self.violation.get_or_insert_with(|| Violation::new(Invariant::Consensus, description));
+                    return;
+                }
+            },
+        };
+        // A full inbox drops the message. The real transport leaves it in the sender's bounded queue.
+        let is_accepted = inbox.try_deliver(incoming);
+        self.trace_delivery(link, number, if is_accepted { MessageOutcome::Arrived } else { MessageOutcome::Full });
+    }
+
+    /// Adds a sent message to the timeline, and its outcome if it is dropped at the sender.
+    fn add_to_timeline(&self, number: u64, outcome: MessageOutcome, sent: impl FnOnce() -> TraceEvent) {
+        self.trace.record_event(sent);
+        if outcome != MessageOutcome::Sent {
+            self.trace.record_event(|| TraceEvent::Ended { number, delivery: outcome.label() });
+        }
+    }
+
+    fn trace_delivery(&self, (from, to): (usize, usize), number: u64, outcome: MessageOutcome) {
+        self.trace.record_event(|| TraceEvent::Ended { number, delivery: outcome.label() });
+        self.trace.log_values(&[from as u64, to as u64, outcome as u64], || format!("{from} -> {to}: {outcome:?}"));
+    }
+}
+
+impl Socket {
+    fn has_removed(&self, id: MemberId) -> bool {
+        self.directory.as_ref().is_some_and(|directory| directory.status_of(id) == PeerStatus::Removed)
+    }
+}
+
+/// Returns the IDs of the initial members, indexed by slot.
+#[must_use]
+pub fn initial_member_ids(members: usize) -> Vec<MemberId> {
+    let parsed = parse_members(&initial_cluster(members)).expect("the generated URLs are valid");
+    let ids = initial_members(&parsed, TOKEN);
+    let id_at = |slot: usize| ids.iter().find(|member| member.peer_urls[0].as_str() == peer_url(slot));
+    (0..members).map(|slot| id_at(slot).expect("every slot has an initial member").id).collect()
+}
+
+/// Decodes a Raft message and checks that it is valid on this link.
+fn decode_message(bytes: Bytes, remote: MemberId, local: MemberId) -> Result<Message, String> {
+    let received: Decoded = codec::decode(bytes).map_err(|error| error.to_string())?;
+    let message = received.accept_from(remote, local).map_err(|dropped| dropped.to_string())?;
+    message.ok_or_else(|| "no Raft message".to_owned())
+}

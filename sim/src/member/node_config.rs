@@ -1,0 +1,134 @@
+//! A member's identity in a simulated cluster: its name, address, peer connection and Raft probe.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use detcd_core::membership::Member;
+use detcd_io::driver::{Driver, Peers};
+use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
+use detcd_io::store::backend::Backend;
+use detcd_io::wal::Metadata;
+use detcd_services::context;
+use detcd_services::peers::forward::MemberClient;
+use madsim::runtime::NodeHandle;
+
+use super::forward::SimForward;
+use super::net::Net;
+use crate::check::Violation;
+use crate::check::bounds::raft_log::RaftLogOracle;
+use crate::check::consensus::{ConsensusLedger, ConsensusObserver};
+use crate::machine::store::SimBackend;
+use crate::scenario::addresses::ip;
+
+/// The cluster configuration of one member.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The member's zero-based slot in the network.
+    pub slot: usize,
+    /// The number of initial members. They occupy the first slots.
+    pub initial_members: usize,
+    /// Whether Raft pre-vote is enabled.
+    pub pre_vote: bool,
+    pub net: Net,
+    /// The observed Raft state of all members.
+    pub ledger: ConsensusLedger,
+}
+
+/// The peer URL of the member at `slot`.
+#[must_use]
+pub fn peer_url(slot: usize) -> String {
+    format!("http://{}:2380", ip(slot))
+}
+
+/// The name of the member at `slot`.
+#[must_use]
+pub fn name(slot: usize) -> String {
+    format!("m{slot}")
+}
+
+/// The value of `--initial-cluster` for this many members.
+#[must_use]
+pub fn initial_cluster(members: usize) -> String {
+    (0..members).map(|slot| format!("{}={}", name(slot), peer_url(slot))).collect::<Vec<_>>().join(",")
+}
+
+impl NodeConfig {
+    #[must_use]
+    pub fn name(&self) -> String {
+        name(self.slot)
+    }
+
+    #[must_use]
+    pub fn ip(&self) -> IpAddr {
+        ip(self.slot)
+    }
+
+    /// The command-line flags for starting as an initial member.
+    #[must_use]
+    pub fn bootstrap_args(&self) -> Vec<String> {
+        // A member in a spare slot gets different flags when it joins.
+        let member_count = self.initial_members.max(self.slot + 1);
+        self.args_with(&initial_cluster(member_count), "new")
+    }
+
+    /// The command-line flags for joining an existing cluster. `members` includes this member.
+    #[must_use]
+    pub fn join_args(&self, members: &[Member]) -> Vec<String> {
+        let urls = members.iter().filter_map(|member| member.peer_urls.first());
+        let entries = urls.filter_map(|url| Some(format!("{}={url}", name(self.net.slot_of(url)?))));
+        self.args_with(&entries.collect::<Vec<_>>().join(","), "existing")
+    }
+
+    fn args_with(&self, cluster: &str, state: &str) -> Vec<String> {
+        [
+            format!("--name={}", self.name()),
+            format!("--initial-cluster={cluster}"),
+            format!("--initial-cluster-state={state}"),
+            format!("--initial-advertise-peer-urls={}", peer_url(self.slot)),
+            format!("--listen-peer-urls={}", peer_url(self.slot)),
+            format!("--pre-vote={}", self.pre_vote),
+        ]
+        .into()
+    }
+
+    /// Connects a new incarnation to its peers. Incoming snapshots go to `receiver_handle`. For a joining member,
+    /// `others` lists the existing members.
+    #[must_use]
+    pub fn connect(
+        &self,
+        metadata: Metadata,
+        receiver_handle: SnapshotReceiverHandle,
+        others: &[Member],
+    ) -> (Peers, Arc<dyn MemberClient>) {
+        let peers = self.net.join(self.slot, metadata, receiver_handle, others);
+        self.ledger.on_stopped(self.slot);
+        (peers, Arc::new(SimForward::new(self.net.clone(), self.slot)))
+    }
+
+    /// Registers the member, which runs on `node`, for non-Raft calls, and attaches the oracles' probe to its driver.
+    #[must_use]
+    pub fn attach<B: Backend>(
+        &self,
+        driver: Driver<B>,
+        member: &context::ServerContext<SimBackend>,
+        node: &NodeHandle,
+    ) -> Driver<B> {
+        self.net.register_server(self.slot, member.clone(), node.clone());
+        let probe = Arc::new(ConsensusObserver::new(self.slot, self.ledger.clone()));
+        driver.with_observer(RaftLogOracle::wrap(probe, member.driver().memory()))
+    }
+
+    /// Checks the consensus invariants and the validity of peer messages.
+    ///
+    /// # Errors
+    /// The first violation that was observed.
+    pub fn check(&self) -> Result<(), Violation> {
+        self.ledger.check().and_then(|()| self.net.check())
+    }
+
+    /// Disconnects the member and ends its incarnation.
+    pub fn leave(&self) {
+        self.net.leave(self.slot);
+        self.ledger.on_stopped(self.slot);
+    }
+}
