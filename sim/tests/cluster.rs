@@ -2,6 +2,7 @@
 #![cfg(madsim)]
 
 use detcd_sim::cluster::corrupt_rows::{self, Check};
+use detcd_sim::cluster::prefix_quotas;
 use detcd_sim::record::TraceOutput;
 use detcd_sim::run::run;
 use detcd_sim::scenario::options::{Kind, Options};
@@ -49,5 +50,12 @@ fn corruption_check_flags_only_the_member_with_a_corrupt_row() {
         };
         let was_leader: Vec<bool> = (1..=seeds).map(run_seed).collect();
         assert!(was_leader.contains(&true) && was_leader.contains(&false), "{check:?}: {was_leader:?}");
+    }
+}
+
+#[test]
+fn prefix_quotas_are_counted_and_enforced_after_faults() {
+    for seed in 1..=std::env::var("SEEDS").map_or(12, |seeds| seeds.parse().expect("SEEDS is a number")) {
+        assert_eq!(prefix_quotas::run_scenario(seed, TraceOutput::Discard), Ok(()), "seed {seed}");
     }
 }

@@ -15,6 +15,7 @@
 //! - [`sweep`]: crash-point sweep
 //! - [`departure`]: a leader that stops or is removed
 //! - [`corrupt_rows`]: a member with corrupt data
+//! - [`prefix_quotas`]: prefix quotas under faults
 
 pub mod corrupt_rows;
 pub mod departure;
@@ -22,4 +23,5 @@ pub(crate) mod leader_mover;
 pub mod members;
 pub(crate) mod operator;
 pub mod partitions;
+pub mod prefix_quotas;
 pub mod sweep;
