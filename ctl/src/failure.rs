@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::process::ExitCode;
 
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 

@@ -17,4 +17,5 @@ mod failure;
 mod new_file;
 pub mod offline;
 mod output;
+mod text;
 mod usage;

@@ -12,7 +12,8 @@ use crate::command_line::RawArg;
 use crate::failure::Outcome;
 use crate::output::json::{self, Object};
 use crate::output::screen::Screen;
-use crate::output::{Printer, table, text};
+use crate::output::{Printer, table};
+use crate::text;
 
 #[derive(Args, Debug)]
 pub(crate) struct UsageOptions {

@@ -43,7 +43,7 @@ use self::endpoint::Endpoint;
 use self::error::CallError;
 use self::rpc::Rpc;
 use crate::failure::{Exit, Outcome};
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 /// The delay between two attempts, and between the first connection attempts to successive endpoints.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);

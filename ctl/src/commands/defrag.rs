@@ -7,8 +7,9 @@ use detcd_proto::etcdserverpb as pb;
 
 use super::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::output::print_line;
 use crate::output::progress::Progress;
-use crate::output::{print_line, text};
+use crate::text;
 
 /// Defragments members one at a time, to reclaim the disk space freed by compaction.
 #[derive(Args)]

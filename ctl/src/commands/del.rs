@@ -8,9 +8,9 @@ use detcd_proto::etcdserverpb as pb;
 use super::Context;
 use super::key_range::KeyRange;
 use crate::failure::Outcome;
+use crate::output::Lines;
 use crate::output::fields::Fields;
-use crate::output::text::quoted;
-use crate::output::{Lines, eprint_line};
+use crate::text::{eprint_line, quoted};
 
 /// Deletes a key, or a range of keys.
 #[derive(Args)]

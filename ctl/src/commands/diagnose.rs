@@ -18,7 +18,8 @@ use super::findings::{MemberState, findings};
 use crate::client::endpoint::Endpoint;
 use crate::failure::{Exit, Outcome};
 use crate::new_file::NewFile;
-use crate::output::{eprint_line, json, print_line};
+use crate::output::{json, print_line};
+use crate::text::eprint_line;
 
 /// Collects the status, metrics, settings and recent logs of members into one archive for a bug report.
 ///

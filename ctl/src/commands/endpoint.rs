@@ -16,7 +16,8 @@ use crate::command_line::number;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::fields::Fields;
 use crate::output::json::{self, HasSchema, Object};
-use crate::output::{Format, Printer, eprint_line, text};
+use crate::output::{Format, Printer};
+use crate::text::{self, eprint_line};
 
 const STATUS_HEADER: [&str; 16] = [
     "endpoint",

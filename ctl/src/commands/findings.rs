@@ -7,7 +7,7 @@ use detcd_proto::etcdserverpb as pb;
 use crate::client::Client;
 use crate::client::metrics::Metrics;
 use crate::failure::Outcome;
-use crate::output::text;
+use crate::text;
 
 /// The lag, in entries, that is normal between members of a busy cluster.
 const LAG_MAX: u64 = 1_000;

@@ -18,7 +18,8 @@ use crate::client::discovery::discover;
 use crate::client::endpoint::Endpoint;
 use crate::client::tls::{Tls, TlsOptions};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Printer, eprint_line};
+use crate::output::Printer;
+use crate::text::eprint_line;
 
 #[derive(Args)]
 pub(super) struct Globals {

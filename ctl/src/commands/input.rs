@@ -8,8 +8,8 @@ use clap::Parser;
 
 use crate::command_line::{RawArg, lenient};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::text::{ESCAPES, quoted};
-use crate::output::{eprint_line, print};
+use crate::output::print;
+use crate::text::{ESCAPES, eprint_line, quoted};
 
 /// Size limit of a line or value, far above any request size that a member accepts.
 const BYTES_MAX: usize = 256 << 20;

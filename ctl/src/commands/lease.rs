@@ -14,7 +14,8 @@ use crate::client::session::keep_alive;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::fields::Fields;
 use crate::output::json::{self, Object};
-use crate::output::{Format, Printer, print_line, text};
+use crate::output::{Format, Printer, print_line};
+use crate::text;
 
 /// Manages leases. Keys attached to a lease are deleted when it expires.
 #[derive(Subcommand)]

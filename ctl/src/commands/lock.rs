@@ -13,7 +13,8 @@ use crate::client::keys::revision;
 use crate::client::session::Session;
 use crate::command_line::{RawArg, number};
 use crate::failure::{Exit, Outcome};
-use crate::output::{Printer, eprint_line};
+use crate::output::Printer;
+use crate::text::eprint_line;
 
 /// The default session TTL in seconds, as in etcd's client.
 pub(super) const SESSION_TTL: i64 = 60;

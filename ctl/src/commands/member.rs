@@ -7,8 +7,8 @@ use detcd_proto::etcdserverpb as pb;
 use super::{Context, get};
 use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, HasSchema};
-use crate::output::text::quoted;
 use crate::output::{Lines, Output, Printer};
+use crate::text::quoted;
 
 /// Manages cluster membership.
 #[derive(Subcommand)]

@@ -13,7 +13,8 @@ use crate::client::Client;
 use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, Object};
-use crate::output::{eprint_line, table, text};
+use crate::output::table;
+use crate::text::{self, eprint_line};
 
 /// Manages per-prefix quotas, so that several teams can share one cluster.
 #[derive(Subcommand)]

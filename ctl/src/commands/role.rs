@@ -13,8 +13,8 @@ use crate::client::keys::{ZERO, prefix_range};
 use crate::client::rpc::Rpc;
 use crate::failure::{Exit, Outcome};
 use crate::output::json::HasSchema;
-use crate::output::text::quoted;
 use crate::output::{Lines, Printer};
+use crate::text::quoted;
 
 /// Manages roles and their key permissions.
 #[derive(Subcommand)]

@@ -24,7 +24,8 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::Object;
 use crate::output::progress::Progress;
 use crate::output::screen::Screen;
-use crate::output::{Format, eprint_line, print, text};
+use crate::output::{Format, print};
+use crate::text::{self, eprint_line};
 use crate::usage::{self, Section, Usage, UsageOptions};
 
 /// The maximum number of pages of watched ranges to read from each member.

@@ -9,7 +9,8 @@ use pb::response_op::Response;
 use super::{Context, del, get, input, lease, put};
 use crate::failure::{Exit, Outcome};
 use crate::output::fields::Fields;
-use crate::output::{Lines, print_line, text};
+use crate::output::{Lines, print_line};
+use crate::text;
 
 /// Runs a transaction read from standard input.
 ///

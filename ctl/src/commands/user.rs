@@ -8,7 +8,8 @@ use super::globals::non_empty;
 use super::role::{self, send_auth_change};
 use super::{Context, input};
 use crate::failure::{Exit, Outcome};
-use crate::output::{eprint_line, print_line};
+use crate::output::print_line;
+use crate::text::eprint_line;
 
 /// Manages users, their passwords and their roles.
 #[derive(Subcommand)]

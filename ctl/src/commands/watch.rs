@@ -15,8 +15,8 @@ use crate::client::watcher::{Watcher, cancel_error};
 use crate::command_line::{RawArg, number};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::{self, Object};
-use crate::output::text::{quoted, sanitize};
-use crate::output::{Printer, eprint_line, print_line};
+use crate::output::{Printer, print_line};
+use crate::text::{eprint_line, quoted, sanitize};
 
 /// Prints changes to a key or range as they happen. On a terminal, values are pretty-printed.
 #[derive(Args)]

@@ -9,7 +9,7 @@ use detcd_io::fault::Fault;
 use sha2::{Digest as _, Sha256};
 
 use crate::offline::{ToolError, refused};
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 const DIGEST_BYTES: usize = 32;
 /// The size of every database file is a multiple of this.

@@ -14,7 +14,7 @@ use super::bbolt_copy::{self, Edits};
 use super::source::{Format, LMDB_FILE, Source};
 use super::{block_on, inherit_owner, lmdb_copy, remove_dir_if_exists, rename_durably};
 use crate::failure::{Failure, Outcome};
-use crate::output::{eprint_line, text};
+use crate::text::{self, eprint_line};
 
 /// Reclaims the disk space freed by compaction. Requires free space for a second copy of the store.
 #[derive(Args)]

@@ -12,8 +12,9 @@ use super::source::Source;
 use super::times::{self, RevisionTimes};
 use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
+use crate::output::Printer;
 use crate::output::json::{self, Object};
-use crate::output::{Printer, eprint_line, text};
+use crate::text::{self, eprint_line};
 
 /// Prints each uncompacted change to a key, oldest first. For a detcd data directory, also prints its time.
 #[derive(Args)]

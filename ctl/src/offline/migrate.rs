@@ -18,7 +18,7 @@ use prost::Message as _;
 use super::source::{Format, Source};
 use super::{ToolError, bbolt_copy, block_on, lmdb_copy};
 use crate::failure::{Exit, Outcome};
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 const OLDEST: Version = Version::new(3, 5, 0);
 

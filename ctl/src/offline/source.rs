@@ -21,7 +21,7 @@ use detcd_io::store::lmdb::Lmdb;
 use tempfile::TempDir;
 
 use super::block_on;
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 pub(super) const LMDB_FILE: &str = "data.mdb";
 const LMDB_MAGIC: [u8; 4] = 0xBEEF_C0DE_u32.to_ne_bytes();

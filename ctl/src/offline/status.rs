@@ -8,8 +8,9 @@ use super::checksum;
 use super::database::Digest;
 use super::source::Source;
 use crate::failure::Outcome;
+use crate::output::Printer;
 use crate::output::json::Object;
-use crate::output::{Printer, text};
+use crate::text;
 
 pub(super) fn run(source: &Source, printer: Printer) -> Outcome {
     checksum::warn_if_corrupt(&source.path);

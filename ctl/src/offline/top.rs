@@ -10,7 +10,7 @@ use detcd_io::store::buckets::{Bucket, RowKind};
 use super::source::Source;
 use crate::failure::Outcome;
 use crate::output::Printer;
-use crate::output::text::size;
+use crate::text::size;
 use crate::usage::{self, Usage, UsageOptions};
 
 /// Shows storage use by prefix, key and lease, including history.

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use detcd_proto::etcdserverpb::ResponseHeader;
 use detcd_proto::mvccpb::KeyValue;
 
-use super::text;
+use crate::text;
 
 pub(crate) struct Fields {
     is_hex: bool,

@@ -9,7 +9,6 @@ pub(crate) mod progress;
 mod readable;
 pub(crate) mod screen;
 pub(crate) mod table;
-pub(crate) mod text;
 
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
@@ -19,6 +18,7 @@ use detcd_proto::mvccpb::KeyValue;
 
 use self::fields::Fields;
 use crate::failure::{Exit, Outcome};
+use crate::text;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum Format {
@@ -165,10 +165,4 @@ pub(crate) fn print(bytes: &[u8]) -> Outcome {
 /// Prints a line regardless of the output format.
 pub(crate) fn print_line(line: impl AsRef<[u8]>) -> Outcome {
     Printer::new("simple", false, false)?.output().line(line).print()
-}
-
-/// Prints a line to stderr, with control characters escaped.
-pub(crate) fn eprint_line(line: impl AsRef<[u8]>) {
-    // There is nowhere to report a failure to write to stderr.
-    let _ = writeln!(io::stderr(), "{}", text::sanitize(line.as_ref()));
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use detcd_common::program::is_called_as_etcd;
 
-use super::text;
+use crate::text;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -3,7 +3,7 @@
 use detcd_io::codec::wire::{self, Value};
 use serde::de::IgnoredAny;
 
-use super::text;
+use crate::text;
 
 /// The prefix of a protobuf-encoded Kubernetes object.
 const KUBERNETES_PREFIX: &[u8] = b"k8s\0";

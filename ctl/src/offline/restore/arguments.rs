@@ -17,7 +17,7 @@ use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
 use crate::offline::times::{self, RevisionTimes};
 use crate::offline::{ToolError, refused};
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 /// Leaves half of the revision space to the restored cluster.
 const BUMP_MAX: i64 = i64::MAX / 2;

@@ -13,7 +13,7 @@ use detcd_io::workers::replay::replay;
 
 use crate::offline::source::Source;
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store, refused};
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 /// Builds a store in `scratch` and replays the WAL until it reaches `revision` or the WAL ends.
 pub(super) fn roll_forward(

@@ -16,7 +16,7 @@ use detcd_io::store::leases::{decode_lease, encode_lease, lease_key};
 use super::Restore;
 use crate::offline::bbolt_copy::{BboltCopy, Edits};
 use crate::offline::source::{Format, Source, bucket_by_name, invalid_store};
-use crate::output::eprint_line;
+use crate::text::eprint_line;
 
 /// TTL in seconds for a lease that ended after the restored revision. Its original TTL was deleted with it.
 const REVIVED_TTL: i64 = 300;

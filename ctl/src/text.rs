@@ -1,5 +1,6 @@
 //! Formats bytes, sizes and durations as Go's tools do.
 
+use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use detcd_common::go_syntax::format_duration;
@@ -89,6 +90,12 @@ pub(crate) fn size(bytes: u64) -> String {
             format!("{whole} {}", UNITS[unit])
         }
     }
+}
+
+/// Prints a line to stderr, with control characters escaped.
+pub(crate) fn eprint_line(line: impl AsRef<[u8]>) {
+    // There is nowhere to report a failure to write to stderr.
+    let _ = writeln!(io::stderr(), "{}", sanitize(line.as_ref()));
 }
 
 #[cfg(test)]
