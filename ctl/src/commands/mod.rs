@@ -118,12 +118,39 @@ fn root_command() -> clap::Command {
     lenient(Arguments::command()).mut_args(|flag| flag.global(true))
 }
 
+/// The sections of `--help`, as in etcdctl.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "watch"]),
+    (
+        "Cluster maintenance commands",
+        &["alarm", "defrag", "downgrade", "endpoint", "member", "move-leader", "quota", "snapshot"],
+    ),
+    ("Troubleshooting commands", &["diagnose", "top"]),
+    ("Concurrency commands", &["elect", "lock"]),
+    ("Authentication commands", &["auth", "role", "user"]),
+    ("Utility commands", &["check", "completion", "make-mirror", "options", "version"]),
+];
+
+/// clap has no headings for subcommands, so they are written into the template.
+fn with_groups(command: clap::Command) -> clap::Command {
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, names) in GROUPS {
+        template += &format!("\n{title}:\n");
+        for name in names {
+            let about = command.find_subcommand(name).and_then(clap::Command::get_about).expect("a documented command");
+            template += &format!("  {name:<12} {about}\n");
+        }
+    }
+    command.help_template(template + "\nOptions:\n{options}{after-help}")
+}
+
 fn with_options_hint(command: clap::Command) -> clap::Command {
     command.after_help(OPTIONS_HINT).mut_subcommands(with_options_hint)
 }
 
 fn run() -> Outcome {
-    let mut parser = with_options_hint(root_command()).mut_args(|flag| globals::with_env_var(flag).hide(true));
+    let mut parser =
+        with_options_hint(with_groups(root_command())).mut_args(|flag| globals::with_env_var(flag).hide(true));
     let to_failure = |error| parse_failure(&error, Exit::ERROR);
     let args = move_flags_last(&parser, std::env::args_os());
     let matches = parser.try_get_matches_from_mut(args).map_err(to_failure)?;
@@ -175,6 +202,19 @@ impl Online {
             Self::Auth(command) => command.run(context).await,
             Self::User(command) => command.run(context).await,
             Self::Role(command) => command.run(context).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn help_lists_every_command_in_one_group() {
+        let help = with_groups(root_command()).render_help().to_string();
+        for command in root_command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            assert_eq!(help.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{}", command.get_name());
         }
     }
 }

@@ -65,7 +65,7 @@ fn argument(flag: &'static Flag) -> Arg {
         Support::NoEffect(reason) => format!("has no effect: {reason}"),
     };
     let argument = Arg::new(flag.name).long(flag.name).help(help).help_heading(flag.group.title());
-    let argument = argument.value_name(if flag.is_boolean() { "true|false" } else { "value" });
+    let argument = argument.value_name(flag.kind.value_name());
     if flag.default.is_empty() { argument } else { argument.default_value(flag.default) }
 }
 
@@ -80,6 +80,7 @@ mod tests {
             let option = format!("--{} <", flag.name);
             assert_eq!(help.matches(&option).count(), 1, "{option}");
         }
+        assert!(help.contains("--grpc-keepalive-timeout <duration>") && help.contains("--listen-peer-urls <urls>"));
         assert!(!help.contains("--cluster-active-size"));
         assert!(help.contains("[default: http://localhost:2379]"));
     }

@@ -68,6 +68,24 @@ pub enum Kind {
     Ignored,
 }
 
+impl Kind {
+    /// The type as the help and the manual name it.
+    #[must_use]
+    pub const fn value_name(self) -> &'static str {
+        match self {
+            Text | Ignored => "string",
+            Bool => "true|false",
+            Uint | Uint64 | Uint32 => "uint",
+            Int | Int64 => "int",
+            Duration => "duration",
+            Urls | Origins => "urls",
+            Texts | UniqueTexts | SomeOf(_) => "list",
+            OneOf(_) => "choice",
+            Gates => "name=bool,...",
+        }
+    }
+}
+
 /// Whether a flag has an effect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Support {
