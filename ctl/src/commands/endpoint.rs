@@ -201,8 +201,40 @@ fn print_health(printer: Printer, results: &[Health]) -> Outcome {
 
 fn print_status(printer: Printer, responses: &[(Client, pb::StatusResponse)]) -> Outcome {
     let rows: Vec<_> = responses.iter().map(|(client, status)| status_row(client.name(), status)).collect();
-    let output = printer.output().rows(&STATUS_HEADER, &rows).json(|| json_list("Status", responses));
+    let mut output = printer.output();
+    if printer.is_terminal {
+        let blocks = responses.iter().map(|(client, status)| labelled_status(client.name(), status));
+        output = output.simple(|lines| blocks.for_each(|block| lines.line(block)));
+    }
+    let output = output.rows(&STATUS_HEADER, &rows).json(|| json_list("Status", responses));
     output.fields(|out| responses.iter().for_each(|(client, status)| status_fields(out, client.name(), status))).print()
+}
+
+/// The status for a terminal. etcd's single line has 16 unlabelled fields.
+fn labelled_status(endpoint: &str, status: &pb::StatusResponse) -> String {
+    let id = status.header.unwrap_or_default().member_id;
+    let role = match status.leader {
+        _ if status.is_learner => "learner",
+        0 => "no leader",
+        leader if leader == id => "leader",
+        _ => "follower",
+    };
+    let [size, in_use, quota] =
+        [status.db_size, status.db_size_in_use, status.db_size_quota].map(|bytes| text::size(bytes.cast_unsigned()));
+    let mut lines = vec![
+        format!("{endpoint}: {role}"),
+        format!("  member     {id:x}"),
+        format!("  version    {} (storage {})", status.version, status.storage_version),
+        format!("  db size    {size}, {in_use} in use, quota {quota}"),
+        format!(
+            "  raft       term {}, index {}, applied {}",
+            status.raft_term, status.raft_index, status.raft_applied_index
+        ),
+    ];
+    let downgrade = status.downgrade_info.iter().filter(|downgrade| downgrade.enabled);
+    lines.extend(downgrade.map(|downgrade| format!("  downgrade  to {}", downgrade.target_version)));
+    lines.extend(status.errors.iter().map(|error| format!("  error      {}", error.trim())));
+    lines.join("\n")
 }
 
 fn status_row(endpoint: &str, status: &pb::StatusResponse) -> Vec<String> {
@@ -266,4 +298,24 @@ fn print_hashes(printer: Printer, responses: &[(Client, pb::HashKvResponse)]) ->
             }
         })
         .print()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn terminal_status_is_labelled_and_fits_80_columns() {
+        let errors = vec!["memberID:18446744073709551615 alarm:NOSPACE ".to_owned()];
+        let status = pb::StatusResponse {
+            raft_term: 9,
+            raft_index: 1 << 40,
+            raft_applied_index: 1 << 40,
+            errors,
+            ..Default::default()
+        };
+        let text = labelled_status("https://10.0.0.1:2379", &status);
+        assert!(text.starts_with("https://10.0.0.1:2379: no leader\n") && text.ends_with("alarm:NOSPACE"), "{text}");
+        assert!(text.contains("  raft       term 9,") && text.lines().all(|line| line.len() <= 80), "{text}");
+    }
 }
