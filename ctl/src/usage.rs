@@ -15,6 +15,9 @@ use crate::output::screen::Screen;
 use crate::output::{Printer, table};
 use crate::text;
 
+/// The terminal columns reserved for a number and its separator.
+const NUMBER_COLUMN_WIDTH: usize = 11;
+
 #[derive(Args, Debug)]
 pub(crate) struct UsageOptions {
     /// Includes only keys with this prefix.
@@ -180,7 +183,13 @@ pub(crate) fn print(
 ) -> Outcome {
     let render = |draw: fn(&[&str], &[Vec<String>]) -> String| {
         let non_empty = sections.iter().filter(|section| !section.rows.is_empty());
-        let tables: Vec<_> = non_empty.map(|section| (section.header, section.cells())).collect();
+        let mut tables: Vec<_> = non_empty.map(|section| (section.header, section.cells())).collect();
+        if let Some(terminal) = Screen::of_stdout().filter(|_| printer.is_terminal) {
+            for row in tables.iter_mut().flat_map(|(_, cells)| cells) {
+                let (name, numbers) = row.split_last_mut().expect("a row ends with its name");
+                *name = terminal.shorten(name, 4 + NUMBER_COLUMN_WIDTH * numbers.len());
+            }
+        }
         let with_rows = |rows_max: usize| {
             let rendered = tables.iter().map(|(header, cells)| draw(header, &cells[..rows_max.min(cells.len())]));
             rendered.fold(format!("{summary}\n"), |text, table| text + "\n" + &table)

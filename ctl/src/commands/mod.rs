@@ -21,6 +21,7 @@ mod get;
 mod globals;
 mod input;
 mod key_range;
+mod keyboard;
 mod lease;
 mod lock;
 mod make_mirror;

@@ -15,6 +15,8 @@ use detcd_proto::{detcdpb, etcdserverpb as pb};
 use futures_util::future::join_all;
 
 use super::Context;
+use super::keyboard::Keyboard;
+use super::process::Interrupt;
 use crate::client::Client;
 use crate::client::keys::prefix_range;
 use crate::client::rpc::Rpc;
@@ -41,7 +43,7 @@ pub(super) struct Top {
     /// Sampling interval for writes and requests.
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     interval: Duration,
-    /// Number of reports; 0 means unlimited. By default, runs until Ctrl-C on a terminal and prints one report
+    /// Number of reports; 0 means unlimited. By default, runs until q or Ctrl-C on a terminal and prints one report
     /// otherwise.
     #[arg(short = 'n', long)]
     count: Option<u64>,
@@ -86,8 +88,21 @@ impl Top {
                 watcher.events().await?.into_iter().filter_map(|event| event.kv).for_each(record);
             }
         };
+        let quit = async {
+            let is_interactive = context.printer.is_terminal && self.count.is_none_or(|count| count == 0);
+            let Some(keyboard) = is_interactive.then(Keyboard::open).flatten() else {
+                return std::future::pending().await;
+            };
+            // A signal must not end the process before the terminal's mode is restored.
+            let mut interrupt = Interrupt::listen()?;
+            tokio::select! {
+                () = keyboard.quit() => Ok(()),
+                () = interrupt.wait() => Ok(()),
+            }
+        };
         tokio::select! {
             failed = watching => failed,
+            result = quit => result,
             result = self.report(context, &client, &usage) => result,
         }
     }
@@ -104,14 +119,18 @@ impl Top {
         join_all(members.iter_mut().map(Member::poll_requests)).await;
         join_all(members.iter_mut().map(|member| member.poll_writes(self.interval))).await;
         let count = self.count.unwrap_or_else(|| (!printer.is_terminal).into());
-        for _ in 0..if count == 0 { u64::MAX } else { count } {
+        for round in 0..if count == 0 { u64::MAX } else { count } {
             tokio::time::sleep(self.interval).await;
             let mut omissions = unreachable_members.clone();
             let writes = sum_counts(
                 join_all(members.iter_mut().map(|member| member.poll_writes(self.interval))).await,
                 &mut omissions,
             );
-            let requests = sum_counts(join_all(members.iter_mut().map(Member::poll_requests)).await, &mut omissions);
+            let mut requests =
+                sum_counts(join_all(members.iter_mut().map(Member::poll_requests)).await, &mut omissions);
+            // Leave out this command's own calls. Its Status call counts in the next round.
+            requests.retain(|method, _| !["Writers", "WatchedRanges"].contains(&method.as_str()));
+            requests.entry("Status".to_owned()).and_modify(|calls| *calls = calls.saturating_sub((round > 0).into()));
             let watched = sum_counts(
                 join_all(members.iter().map(|member| member.watched_ranges(self.interval))).await,
                 &mut omissions,

@@ -1,6 +1,8 @@
 //! Fits a repeatedly redrawn report into the terminal window, so that its first lines do not scroll away.
 
-use unicode_width::UnicodeWidthStr as _;
+use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
+
+const NAME_WIDTH_MIN: usize = 11;
 
 /// The terminal area available to a report.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +28,24 @@ impl Screen {
         (Self { rows: self.rows - rows, ..self }, line_count)
     }
 
+    /// Shortens a name in the middle, so that it fits beside `reserved` columns. Both ends of a key tell it apart.
+    pub(crate) fn shorten(self, name: &str, reserved: usize) -> String {
+        let width = self.columns.saturating_sub(reserved).max(NAME_WIDTH_MIN);
+        if name.width() <= width {
+            return name.to_owned();
+        }
+        let half = |chars: &mut dyn Iterator<Item = char>| -> Vec<char> {
+            let mut used = 0;
+            let fits = |ch: &char| {
+                used += ch.width().unwrap_or(0);
+                used <= (width - 1) / 2
+            };
+            chars.take_while(fits).collect()
+        };
+        let (head, tail) = (half(&mut name.chars()), half(&mut name.chars().rev()));
+        head.into_iter().chain(['…']).chain(tail.into_iter().rev()).collect()
+    }
+
     /// Returns as many leading lines of `text` as fit.
     pub(crate) fn truncate(self, text: &str) -> String {
         text.split_inclusive('\n').take(self.fit(text.lines()).0).collect()
@@ -44,6 +64,14 @@ impl Screen {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_names_lose_their_middle() {
+        let screen = Screen { rows: 1, columns: 21 };
+        assert_eq!(screen.shorten("/registry/pods/default/web-0", 8), "/regis…/web-0");
+        assert_eq!(screen.shorten("/registry/pods", 7), "/registry/pods");
+        assert_eq!(screen.shorten(&"\u{65e5}".repeat(20), 8).width(), 13);
+    }
 
     #[test]
     fn truncation_drops_last_lines_and_accounts_for_wrapping() {

@@ -20,6 +20,9 @@ fn top_reports_live_usage_and_backup_history() {
     let report_with_write = || reports(&member.read("top")).into_iter().find(|report| report["writes"] == 1);
     eventually(|| report_with_write().is_some() && member.read("top").contains(r#"{"name":"Put","requests":1}"#));
     eventually(|| member.read("top").contains(r#""clients":[{"name":"127.0.0.1","writes":1,"sent":15}]"#));
+    for own_call in ["Writers", "WatchedRanges", "Status"] {
+        assert!(!member.read("top").contains(own_call), "{own_call}");
+    }
     let live = report_with_write().unwrap();
     assert_eq!(live["prefixes"], json!([{"name": "/r/pods/*", "keys": 2, "size": 31, "writes": 1, "written": 11}]));
     assert_eq!(live["largest_keys"][0], json!({"name": "/r/pods/a", "size": 20}));
