@@ -1,8 +1,9 @@
 //! Converts between times and revisions, using the samples that a member records in [`detcd_io::revision_times`].
 
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use detcd_common::go_syntax::parse_duration;
 use detcd_io::fault::Fault;
 use detcd_io::revision_times::{self, RevisionTime};
 use time::OffsetDateTime;
@@ -48,6 +49,10 @@ pub(super) fn format_millis(millis: u64) -> String {
 
 /// Parses a time into milliseconds since the Unix epoch. A time without a zone could be hours off, so it is rejected.
 pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
+    if let Some(age) = text.trim().to_lowercase().strip_suffix("ago") {
+        let time = parse_age(age).and_then(|age| SystemTime::now().checked_sub(age)?.duration_since(UNIX_EPOCH).ok());
+        return time.map(|time| time.as_millis() as u64).ok_or("expected an age like \"5m ago\" or \"2 hours ago\"");
+    }
     let text = text.trim().to_uppercase().replace("UTC", "Z");
     let text = if text.contains('T') { text } else { text.replacen(' ', "T", 1) }.replace(' ', "");
     // Go logs have colons in the time but not in the zone. Removing all separators gives the ISO 8601 basic format.
@@ -57,9 +62,27 @@ pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
     millis.ok_or("expected date, time and zone, like 2026-03-01T14:05:00Z or \"2026-03-01 15:05 +01:00\"")
 }
 
+/// Parses a Go duration such as `1h30m`. Units may be spelled out.
+fn parse_age(text: &str) -> Option<Duration> {
+    let units = [("second", "s"), ("minute", "m"), ("hour", "h"), ("sec", "s"), ("min", "m")];
+    let shorten =
+        |text: String, (word, unit): (&str, &str)| text.replace(&format!("{word}s"), unit).replace(word, unit);
+    let nanos = parse_duration(&units.into_iter().fold(text.replace(' ', ""), shorten)).ok()?;
+    u64::try_from(nanos).ok().map(Duration::from_nanos)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ages_are_relative_to_now() {
+        for (text, seconds) in [("5m", 300), ("1h30m ", 5_400), ("5 minutes", 300), ("1 hour 2 secs", 3_602)] {
+            assert_eq!(parse_age(text), Some(Duration::from_secs(seconds)), "{text}");
+        }
+        assert!(parse("2h ago").unwrap() < parse(" 5M Ago").unwrap());
+        assert!(parse("-5m ago").is_err() && parse("5 ago").is_err());
+    }
 
     #[test]
     fn common_time_formats_are_parsed_and_zone_is_required() {

@@ -66,7 +66,8 @@ struct RestorePoint {
     /// Restores the keys as of this revision. Use detcdutl history to find the revision before a mistake.
     #[arg(long, value_name = "REV", value_parser = value_parser!(i64).range(1..))]
     to_revision: Option<i64>,
-    /// Restores the keys as of this time, or up to a second earlier. Requires a time zone and a detcd data directory.
+    /// Restores the keys as of this time, or up to a second earlier. Takes a time with a zone, or an age such
+    /// as "5m ago". Requires a detcd data directory.
     #[arg(long, value_name = "TIME", value_parser = times::parse, conflicts_with = "to_revision")]
     to_time: Option<u64>,
     /// Replays this member's WAL on top of the backup, up to --to-revision, --to-time or the end of the WAL.
