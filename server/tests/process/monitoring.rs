@@ -76,7 +76,7 @@ async fn status_page_shows_escaped_members_alarms_and_slow_requests() {
     let mut test_dir = TestDir::cluster_member(directory.path(), "<script>", free_port(), free_port());
     test_dir.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}"), "--quota-backend-bytes=500000"]);
     let (_member, mut kv) = test_dir.start().await;
-    assert!(test_dir.get(port, "/").contains("There is a leader, and no alarm."));
+    assert!(test_dir.get(port, "/").contains("Healthy: there is a leader"));
     kv.put(pb::PutRequest { key: "secret".into(), value: vec![0; 600_000].into(), ..Default::default() })
         .await
         .unwrap_err();
@@ -92,7 +92,8 @@ async fn status_page_shows_escaped_members_alarms_and_slow_requests() {
         "leader<td>this member<td>0",
         "learner<td>NOT CONNECTED",
         "Alarm NOSPACE",
-        "0.5 MB",
+        "0.5 MiB",
+        "is down or unreachable.</p>",
         " s ago<td>",
     ] {
         assert!(page.contains(part), "no {part} in {page}");

@@ -68,8 +68,13 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
         gauges.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
     );
     problems.extend(gauges.is_disk_full().then(|| "The disk is full.".to_owned()));
+    let is_down =
+        |other: &&Member| other.id != member.identity().member && member.transport().active_since(other.id).is_none();
+    for other in member.store().membership().iter().filter(is_down) {
+        problems.push(format!("Member {} {} is down or unreachable.", other.id, escape_html(&other.name)));
+    }
     if problems.is_empty() {
-        return "<p>There is a leader, and no alarm.</p>".to_owned();
+        return "<p>Healthy: there is a leader, all members are connected, and no alarm is active.</p>".to_owned();
     }
     format!(r#"<p class="trouble">{}</p>"#, problems.join("<br>"))
 }
@@ -101,13 +106,13 @@ fn log_row<B: Backend>(member: &ServerContext<B>) -> [String; 3] {
 }
 
 fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
-    let (store, megabytes) = (member.store(), |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6));
-    let quota = u64::try_from(member.limits().quota_bytes).map_or_else(|_| "none".to_owned(), megabytes);
+    let (store, mebibytes) = (member.store(), |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)));
+    let quota = u64::try_from(member.limits().quota_bytes).map_or_else(|_| "none".to_owned(), mebibytes);
     [
         store.live_keys().to_string(),
         store.current().to_string(),
-        megabytes(store.size().allocated),
-        megabytes(store.size().in_use),
+        mebibytes(store.size().allocated),
+        mebibytes(store.size().in_use),
         quota,
     ]
 }
