@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use detcd_common::tls::files::TlsFileError;
 use tokio::sync::{mpsc, watch};
@@ -18,6 +18,8 @@ use tokio::time::timeout;
 
 /// How long a check of the files may take before the previous value is used.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after a failed load unchanged files are tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a version of a file: device, inode, size, mtime and ctime.
 type FileStamp = Option<(u64, u64, u64, [i64; 4])>;
@@ -107,10 +109,17 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
 
 impl<T> FileChecker<T> {
     fn run(mut self) {
+        let mut failed_at = None;
         while self.requests.blocking_recv().is_some() {
             let check = self.checks_started.fetch_add(1, Ordering::SeqCst) + 1;
             let stamps = stamps(&self.paths);
-            let reloaded = (self.stamps != stamps).then(|| (self.load)());
+            let is_changed = self.stamps != stamps;
+            // A load can also fail for a passing cause, such as a lack of file descriptors.
+            let should_retry = failed_at.is_some_and(|at: Instant| RETRY_INTERVAL <= at.elapsed());
+            let reloaded = (is_changed || should_retry).then(|| (self.load)());
+            if let Some(result) = &reloaded {
+                failed_at = result.is_err().then(Instant::now);
+            }
             self.stamps = stamps;
             self.state.send_modify(|state| {
                 state.check = check;
@@ -120,6 +129,7 @@ impl<T> FileChecker<T> {
                         tracing::info!(port = self.port, "reloaded certificates");
                         (state.value, state.is_outdated) = (Arc::new(value), false);
                     }
+                    Some(Err(_)) if !is_changed => {}
                     Some(Err(error)) => {
                         let hint = error.hint.as_str();
                         tracing::warn!(port = self.port, %error, hint, "failed to reload certificates; keeping the previous ones");
@@ -138,4 +148,28 @@ fn stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
         Some((file.dev(), file.ino(), file.size(), times))
     };
     paths.iter().map(stamp).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_load_is_retried_without_a_further_change() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (path, loads) = (file.path().to_owned(), AtomicU64::new(0));
+        let load = move || match loads.fetch_add(1, Ordering::SeqCst) {
+            1 => Err(TlsFileError::new(&path, "too many open files".to_owned(), "")),
+            count => Ok(count),
+        };
+        let files = Reloadable::new("tests", vec![file.path().to_owned()], load).unwrap();
+        fs::write(file.path(), "renewed").unwrap();
+        for _ in 0..600 {
+            if files.current().await == (Arc::new(2), false) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("the old value stayed");
+    }
 }
