@@ -6,7 +6,7 @@
 //!
 //! Suggested reading order:
 //! - [`types`]: types shared by all modules
-//! - [`raft`]: consensus
+//! - [`raft`]: Raft consensus
 //! - `mvcc`: the multi-version key-value store
 //! - `lease`: key expiry
 //! - `auth`: users, roles and permissions

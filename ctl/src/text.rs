@@ -1,6 +1,6 @@
 //! Formats bytes, sizes and durations as Go's tools do.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 use std::time::Duration;
 
 use detcd_common::go_syntax::format_duration;

@@ -14,7 +14,7 @@
 //! - [`driver`]: the task that owns Raft
 //! - [`workers::leases`]: lease expiry
 //! - [`peer`]: the peer protocol
-//! - [`boot`]: startup
+//! - [`boot`]: member startup
 //! - [`stats`]: counters and histograms
 
 pub mod bbolt;

@@ -133,7 +133,7 @@ fn run_info(options: &Options) -> io::Result<RunInfo> {
     for (kind, program) in &options.programs {
         versions.push((*kind, version_of(program)?));
     }
-    let machine = Machine::machine();
+    let machine = Machine::detect();
     let pauses = Pauses::measure(machine.cores, &options.directory, options.warm_up * 3)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", options.directory.display())))?;
     Ok(RunInfo {

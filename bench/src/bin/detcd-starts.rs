@@ -70,7 +70,7 @@ async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     for (kind, program) in &programs {
         println!("- {kind}: {}", version(program)?);
     }
-    let Machine { cores, processor, .. } = Machine::machine();
+    let Machine { cores, processor, .. } = Machine::detect();
     println!("- {cores} cores, {processor}; {} spinning threads", arguments.busy);
     println!("- median, minimum and maximum of {} starts\n\n{}", arguments.rounds, table(&times));
     Ok(())

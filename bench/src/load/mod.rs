@@ -3,7 +3,7 @@
 //! - [`requests`]: request generation.
 //! - [`client`], [`access`], [`framing`]: the transport.
 //! - [`mod@run`]: pacing and duration of a run.
-//! - [`report`]: results.
+//! - [`report`]: the measured results.
 //! - [`background`]: dedicated threads, so that [`watchers`] and background loads ([`background_load`]) do not delay
 //!   the clients.
 //! - [`leases`], [`gateway`]: lease and JSON workloads with their own loops, measured in a [`window`].

@@ -16,7 +16,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn machine() -> Self {
+    pub fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         Self {
             cores: available_parallelism().map_or(1, usize::from),
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn current_machine_reports_cores_memory_and_kernel() {
-        let machine = Machine::machine();
+        let machine = Machine::detect();
         assert!(0 < machine.cores);
         assert!(0 < machine.memory_mib);
         assert!(!machine.kernel.is_empty());

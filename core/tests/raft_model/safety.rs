@@ -77,7 +77,7 @@ fn thesis_section_6_4_reads_are_fresh() {
 }
 
 #[test]
-#[ignore = "larger bounds: make model-larger"]
+#[ignore = "larger bounds: make model-large"]
 fn reads_are_fresh_with_crashes_and_writes() {
     let bounds = Bounds { elections: 1, proposals: 1, crashes: 1, reads: 1, ..Bounds::default() };
     check_model(starts::with_leader(3, bounds).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER]);
@@ -130,7 +130,7 @@ fn thesis_section_4_2_2_a_leader_removes_itself() {
 }
 
 #[test]
-#[ignore = "larger bounds: make model-larger"]
+#[ignore = "larger bounds: make model-large"]
 fn leader_removes_itself_during_crash_and_election() {
     let bounds = Bounds { elections: 1, changes: 1, crashes: 1, ..Bounds::default() };
     let cluster = starts::with_leader(3, bounds).with_plan(&[Change::Remove(id_of(0))]).without_empty_appends();

@@ -257,12 +257,7 @@ fn join(options: &StartOptions, initial_cluster: &Members) -> Result<Plan, Start
     }
     let member = local.id;
     let existing_members = cluster.members.iter().filter(|other| other.id != member).cloned().collect();
-    Ok(Plan::Create(Create {
-        member,
-        cluster: cluster.cluster,
-        initial_members: Vec::new(),
-        existing_members: existing_members,
-    }))
+    Ok(Plan::Create(Create { member, cluster: cluster.cluster, initial_members: Vec::new(), existing_members }))
 }
 
 fn check_unique(members: &Members) -> Result<(), StartRefusal> {

@@ -136,7 +136,7 @@ mod tests {
         ];
         for write in writes {
             let (options, member) = (Options { dir: "wal".into(), segment_bytes: 512 }, MemberId(1));
-            let metadata = Metadata { member: member, cluster: 2 };
+            let metadata = Metadata { member, cluster: 2 };
             let mut wal = ready(Wal::create(MemoryDisk::new(), options, metadata, &EMPTY_WRITE)).unwrap();
             wal.append(&write);
             assert!(wal.pending_bytes() as u64 <= write_bytes_max(&write));

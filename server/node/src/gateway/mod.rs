@@ -7,7 +7,7 @@
 //! - [`routes`]: maps paths to methods
 //! - [`headers`]: header forwarding
 //! - [`requests`], [`answers`]: the bodies
-//! - [`status`]: errors
+//! - [`status`]: error responses
 //! - [`websocket`]: the WebSocket transport
 
 mod headers;

@@ -55,7 +55,7 @@ impl AsRef<[u8]> for BufferedJson {
 }
 
 impl ResponseBody {
-    /// Wraps a gRPC response body. `patience` is the client's timeout for the whole response.
+    /// Wraps a gRPC response body. `timeout` is the client's timeout for the whole response.
     pub(super) fn new(method: &'static Method, body: Body, timeout: Option<Duration>, memory: MemoryBudget) -> Self {
         Self {
             body,

@@ -250,7 +250,7 @@ mod tests {
         let (_close, closed) = watch::channel(false);
         let handlers = Handlers::http_only(Router::new().route("/", any(async || "here")));
         let interval = Duration::from_secs(100);
-        let keepalive = Keepalive { interval: interval, timeout: interval, client_interval: interval };
+        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval };
         let config =
             ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
         tokio::spawn(serve(Listener::for_test(listener), handlers, config, closed));
@@ -281,7 +281,7 @@ mod tests {
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (_close, closed) = watch::channel(false);
         let interval = Duration::from_secs(100);
-        let keepalive = Keepalive { interval: interval, timeout: interval, client_interval: interval };
+        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval };
         let config =
             ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
         tokio::spawn(serve(Listener::for_test(listener), Handlers::http_only(Router::new()), config, closed));

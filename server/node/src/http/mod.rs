@@ -7,7 +7,7 @@
 //! - [`invalid_grpc`]: malformed gRPC requests
 //! - [`paths`]: responses sent before routing
 //! - [`status_page`]: the HTML status page
-//! - [`vars`]: `/debug/vars`
+//! - [`vars`]: the path `/debug/vars`
 
 pub(crate) mod access;
 mod invalid_grpc;
@@ -255,7 +255,7 @@ const fn alarm_name(kind: AlarmKind) -> &'static str {
 async fn probe<B: Backend>(member: &ServerContext<B>, serializable: bool) -> Result<(), String> {
     let key = bytes::Bytes::from_static(b"\0");
     let request = RangeRequest { key, limit: 1, keys_only: true, serializable, ..Default::default() };
-    Ranges::new(&member)
+    Ranges::new(member)
         .range(&Caller::MEMBER, &request, None)
         .await
         .map(drop)

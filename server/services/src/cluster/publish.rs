@@ -100,7 +100,7 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
         }
         // A follower that cannot store the leader's newest entries never passes the barrier.
         let barrier = async {
-            while read_barrier(&member, &Caller::MEMBER).await.is_err() {
+            while read_barrier(member, &Caller::MEMBER).await.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
@@ -139,7 +139,7 @@ pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>) {
         {
             let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
             if let Err(status) =
-                Proposer::new(&member).propose(&Caller::MEMBER, Field::ClusterVersionSet, &request).await
+                Proposer::new(member).propose(&Caller::MEMBER, Field::ClusterVersionSet, &request).await
             {
                 tracing::warn!(%status, "failed to set cluster version; retrying");
             } else {
@@ -180,7 +180,7 @@ async fn propose_until_applied<B: Backend>(member: &ServerContext<B>, field: Fie
         tokio::time::sleep(LEADER_POLL).await;
     }
     let mut logged = LogLimiter::new(LOGGED_REASONS_MAX);
-    while let Err(status) = Proposer::new(&member).propose(&Caller::MEMBER, field, message).await {
+    while let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, field, message).await {
         if logged.should_log(status.message().to_owned()) {
             tracing::warn!(%status, "failed to publish member attributes; retrying");
         }

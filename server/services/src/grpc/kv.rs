@@ -280,7 +280,7 @@ async fn stream_range<B: Backend>(
             Progress::More => coop::yield_now().await,
             Progress::Rejected(reason) => return Err(rejection_status(reason)),
             Progress::Done(chunk) => {
-                Authorizer::new(&member).recheck(permit)?;
+                Authorizer::new(member).recheck(permit)?;
                 let is_last = chunk.end.is_some();
                 add(&stats.ranges, 1);
                 stats.range.observe(true, started.elapsed());

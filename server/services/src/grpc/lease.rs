@@ -168,7 +168,7 @@ async fn keep_alive<B: Backend>(
 ) -> Result<(), Status> {
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? {
         let header = header(member);
-        let ttl = Leases::new(&member).renew_lease(caller, LeaseId(id)).await?;
+        let ttl = Leases::new(member).renew_lease(caller, LeaseId(id)).await?;
         if responses.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
             return Ok(());
         }

@@ -34,7 +34,7 @@ impl<B: Backend> Lock for LockService<B> {
         respond(LockResponse { header: ownership.acquire_header, key: ownership.contender.key })
     }
 
-    /// Deletes the given key, whichever it is and whoever holds it. As in etcd, only the caller's permissions restrict
+    /// Deletes the given key, regardless of which client holds it. As in etcd, only the caller's permissions restrict
     /// this.
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;

@@ -219,7 +219,7 @@ impl JsonWriter {
             _ if length == 0 => Some(State::KEY),
             _ => {
                 self.start_field(field, out)?;
-                Some(State::varint(VarintRole::Element { field: field, end, is_first: true }))
+                Some(State::varint(VarintRole::Element { field, end, is_first: true }))
             }
         }
     }
