@@ -1,6 +1,6 @@
 //! Serves a Raft model in Stateright's browser explorer, to step through states by hand and inspect search results.
 //!
-//! Start it with `make explore`. `MODEL` selects the model and `ADDRESS` the listen address. The models and their
+//! Start it with `make model-explore`. `MODEL` selects the model and `ADDRESS` the listen address. The models and their
 //! bounds are those of the tests.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "an interactive tool")]
 #![allow(dead_code, unused_imports, reason = "some parts of the models are used only by the tests")]

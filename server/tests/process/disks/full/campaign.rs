@@ -1,4 +1,4 @@
-//! Disks are filled at random moments of a mixed workload: `make full-disks`. Without `FILLS` it runs a sample.
+//! Disks are filled at random moments of a mixed workload: `make full-disk-test`. Without `FILLS` it runs a sample.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
