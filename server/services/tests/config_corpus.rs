@@ -103,7 +103,7 @@ fn documented_flag_table_matches_the_code() {
         fs::write(&path, format!("{before}<!-- flags -->\n{expected}\n<!-- end of flags -->{after}")).unwrap();
         return;
     }
-    let command = "REWRITE=1 cargo test -p detcd-server --test config_corpus documented_flag_table";
+    let command = "REWRITE=1 cargo test -p detcd-services --test config_corpus documented_flag_table";
     assert_eq!(
         table, expected,
         "docs/reference/compatibility.md differs from flags/table.rs; regenerate it: {command}"
@@ -129,4 +129,53 @@ proptest! {
         }
         let _ = fuzz_config(&input);
     }
+}
+
+const CONFIGURATION_INTRO: &str = "# Configuration reference
+
+<!-- Generated from the flag table. Do not edit. -->
+
+detcd takes etcd 3.7's flags. There are three ways to set one:
+
+- On the command line: `--data-dir=/var/lib/detcd`.
+- In an environment variable: `ETCD_` and the flag's name in upper case, such as `ETCD_DATA_DIR`.
+- In the YAML file of `--config-file`. Flags and environment variables are then ignored.
+
+A key in that file has the flag's name, unless the description names another. Durations use Go's syntax, such as
+`1m30s`. [Compatibility](compatibility.md) lists the differences from etcd.
+";
+
+fn configuration_row(flag: &Flag) -> String {
+    let effect = match flag.support {
+        Support::Supported => flag.help.to_owned(),
+        Support::NoEffect(reason) => format!("has no effect: {reason}"),
+    };
+    let key = match flag.yaml {
+        Some(key) if key == flag.name => String::new(),
+        Some(key) => format!(" (file key: `{key}`)"),
+        None => " (not in the file)".to_owned(),
+    };
+    let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
+    let cells = [format!("`--{}`", flag.name), flag.kind.value_name().to_owned(), default, effect + &key];
+    format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|").replace('<', "&lt;")).join(" | "))
+}
+
+/// `REWRITE=1` regenerates the page.
+#[test]
+fn configuration_reference_matches_the_flag_table() {
+    let listed = || FLAGS.iter().filter(|flag| !flag.help.is_empty());
+    let (mut page, mut groups) = (CONFIGURATION_INTRO.to_owned(), Vec::new());
+    for group in listed().map(|flag| flag.group) {
+        if !groups.contains(&group) {
+            groups.push(group);
+            page += &format!("\n## {}\n\n| Flag | Type | Default | Description |\n|---|---|---|---|\n", group.title());
+            page.extend(listed().filter(|flag| flag.group == group).map(configuration_row));
+        }
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
+    if std::env::var_os("REWRITE").is_some() {
+        fs::write(&path, &page).unwrap();
+    }
+    let command = "REWRITE=1 cargo test -p detcd-services --test config_corpus";
+    assert!(fs::read_to_string(&path).unwrap() == page, "the page is outdated; regenerate it: {command}");
 }
