@@ -10,6 +10,8 @@
 //!
 //! Writes for which no space can be allocated wait here, in order. Meanwhile the driver stops accepting entries, which
 //! bounds their number, and sends empty batches to trigger retries.
+//!
+//! The writer has its own thread. Syncing on a runtime worker saves little CPU, and a slow disk would stall requests.
 
 use std::collections::VecDeque;
 
