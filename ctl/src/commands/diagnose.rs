@@ -95,8 +95,8 @@ impl EndpointReport {
     }
 }
 
-fn join_lines(join_lines: &[String]) -> String {
-    join_lines.iter().flat_map(|line| [line, "\n"]).collect()
+fn join_lines(lines: &[String]) -> String {
+    lines.iter().flat_map(|line| [line, "\n"]).collect()
 }
 
 fn write_archive(path: &Path, files: &[(String, String)]) -> io::Result<()> {

@@ -264,7 +264,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         Ok(())
     }
 
-    /// Removes one WAL segment, so that jobs can run in between. After the last one, schedules the purge of `.snap` files.
+    /// Removes one WAL segment, so that jobs can run in between. After the last one, schedules the purge of `.snap`
+    /// files.
     async fn purge(&mut self) -> Result<Option<Completion>, Fault> {
         let Some(snapshot_index) = self.purging else { return Ok(None) };
         if let Some(file) =

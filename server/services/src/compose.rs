@@ -128,8 +128,7 @@ pub fn assemble<D: Disk, B: Backend>(
     let (worker_queues, worker_ends) = worker_queues();
     let (fault_sender, faults) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel();
-    let disk = booted.wal.disk().clone();
-    let commit_config = committer_settings(config);
+    let (disk, commit_config) = (booted.wal.disk().clone(), committer_settings(config));
     let (defragment_sender, defragment_receiver) = mpsc::channel(limits::DEFRAGMENT_REQUESTS_MAX);
     let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk);
     let committer =

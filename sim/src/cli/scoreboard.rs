@@ -1,4 +1,5 @@
-//! Measures how many seeds it takes to detect each mutant, for `docs/internals/scoreboard.md`. Built only with `--cfg mutants`.
+//! Measures how many seeds it takes to detect each mutant, for `docs/internals/scoreboard.md`. Built only with
+//! `--cfg mutants`.
 
 use std::fs::File;
 use std::io::{self, Read as _};

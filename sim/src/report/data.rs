@@ -72,70 +72,9 @@ impl DiagramData {
         let end = input.timeline.iter().map(micros).max().unwrap_or(0);
         let operations = operations(input.timeline);
         let names = short_names(input.timeline);
-        let quote = |raw: &str, max: usize| text(&truncate(&shorten_ids(&names, raw), max));
         let (violation_at, focus) = focus(input, suspects, &operations, end);
         let moment = violation_at.unwrap_or(end);
-        let distance = |from: u64, to: u64| {
-            if (from..=to).contains(&moment) { 0 } else { moment.abs_diff(from).min(moment.abs_diff(to)) }
-        };
-        let is_single_member = !input.options.kind.is_multi_member();
-        let mut lists: BTreeMap<&'static str, BoundedList> = BTreeMap::new();
-        let mut add = |name: &'static str, item_distance: u64, item: String| {
-            lists.entry(name).or_default().items.push((item_distance, item))
-        };
-        for message in message_spans(input.timeline).values() {
-            let (end, fate) = message.ends.first().copied().unwrap_or((message.sent, "under way"));
-            let duplicate_at = message.ends.iter().skip(1).map(|(end, _)| *end).max().unwrap_or(0);
-            let weight = if message.text.starts_with("heartbeat") { HEARTBEAT_WEIGHT } else { 1 };
-            let MessageSpan { sent, from, to, text: description, .. } = message;
-            let quoted = quote(description, TEXT_MAX);
-            add(
-                "messages",
-                weight * distance(*sent, end),
-                format!("[{sent},{end},{from},{to},\"{fate}\",{quoted},{duplicate_at}]"),
-            );
-        }
-        // In multi-member runs, the member that each operation was last sent to.
-        let member_indexes: BTreeMap<u64, usize> =
-            input.history.operations.iter().map(|operation| (operation.invoked, operation.member_index)).collect();
-        for (invoked, span) in &operations {
-            let member_index = member_indexes
-                .get(invoked)
-                .filter(|_| !is_single_member)
-                .map_or(-1, |member_index| *member_index as i64);
-            add(
-                "operations",
-                distance(span.sent_at, span.completed_at.unwrap_or(end)),
-                span.to_json(*invoked, member_index),
-            );
-        }
-        for entry in input.timeline {
-            let (at, member_index) = (micros(entry), entry.member_index.map_or(-1, |member_index| member_index as i64));
-            let member_index = if is_single_member && entry.member_index.is_none() { 0 } else { member_index };
-            match &entry.event {
-                TraceEvent::Stage(stage) => add("stages", 0, format!("[{member_index},{at},\"{}\"]", stage.name())),
-                TraceEvent::Role { term, is_leader, .. } => {
-                    add("roles", 0, format!("[{member_index},{at},{term},{is_leader}]"))
-                }
-                TraceEvent::Partition(links) => {
-                    let links: Vec<_> = links.iter().map(|(from, to)| format!("[{from},{to}]")).collect();
-                    add("cuts", 0, format!("[{at},{}]", list(&links)));
-                }
-                // The consensus oracle stops at the first violation, so its later notes are meaningless.
-                TraceEvent::Note(note) if note.starts_with("member ") && moment < at => {}
-                TraceEvent::Note(note) => {
-                    let member_index = if is_non_member_note(note) { -1 } else { member_index };
-                    add("notes", distance(at, at), format!("[{member_index},{at},{}]", quote(note, TEXT_MAX)));
-                }
-                TraceEvent::Sent { .. }
-                | TraceEvent::Ended { .. }
-                | TraceEvent::Invoked { .. }
-                | TraceEvent::Completed { .. } => {}
-            }
-        }
-        for name in ["messages", "operations", "notes", "stages", "roles", "cuts"] {
-            lists.entry(name).or_default().trim_to(budget(name));
-        }
+        let lists = event_lists(input, &operations, &names, moment, end);
         let clients = operations.values().map(|span| span.client).collect();
         let suspects: Vec<_> =
             suspects.iter().map(|suspect| format!("[{},{}]", suspect.operation.invoked, suspect.is_primary)).collect();
@@ -196,6 +135,77 @@ impl DiagramData {
         }
         object.finish()
     }
+}
+
+/// The events of the diagram by kind. A list that is too long keeps the events closest to `moment`.
+fn event_lists(
+    input: &ReportInput<'_>,
+    operations: &BTreeMap<u64, OperationSpan>,
+    names: &BTreeMap<String, String>,
+    moment: u64,
+    end: u64,
+) -> BTreeMap<&'static str, BoundedList> {
+    let quote = |raw: &str, max: usize| text(&truncate(&shorten_ids(names, raw), max));
+    let distance = |from: u64, to: u64| {
+        if (from..=to).contains(&moment) { 0 } else { moment.abs_diff(from).min(moment.abs_diff(to)) }
+    };
+    let is_single_member = !input.options.kind.is_multi_member();
+    let mut lists: BTreeMap<&'static str, BoundedList> = BTreeMap::new();
+    let mut add = |name: &'static str, item_distance: u64, item: String| {
+        lists.entry(name).or_default().items.push((item_distance, item))
+    };
+    for message in message_spans(input.timeline).values() {
+        let (end, fate) = message.ends.first().copied().unwrap_or((message.sent, "under way"));
+        let duplicate_at = message.ends.iter().skip(1).map(|(end, _)| *end).max().unwrap_or(0);
+        let weight = if message.text.starts_with("heartbeat") { HEARTBEAT_WEIGHT } else { 1 };
+        let MessageSpan { sent, from, to, text: description, .. } = message;
+        let quoted = quote(description, TEXT_MAX);
+        add(
+            "messages",
+            weight * distance(*sent, end),
+            format!("[{sent},{end},{from},{to},\"{fate}\",{quoted},{duplicate_at}]"),
+        );
+    }
+    // In multi-member runs, the member that each operation was last sent to.
+    let member_indexes: BTreeMap<u64, usize> =
+        input.history.operations.iter().map(|operation| (operation.invoked, operation.member_index)).collect();
+    for (invoked, span) in operations {
+        let member_index =
+            member_indexes.get(invoked).filter(|_| !is_single_member).map_or(-1, |member_index| *member_index as i64);
+        add(
+            "operations",
+            distance(span.sent_at, span.completed_at.unwrap_or(end)),
+            span.to_json(*invoked, member_index),
+        );
+    }
+    for entry in input.timeline {
+        let (at, member_index) = (micros(entry), entry.member_index.map_or(-1, |member_index| member_index as i64));
+        let member_index = if is_single_member && entry.member_index.is_none() { 0 } else { member_index };
+        match &entry.event {
+            TraceEvent::Stage(stage) => add("stages", 0, format!("[{member_index},{at},\"{}\"]", stage.name())),
+            TraceEvent::Role { term, is_leader, .. } => {
+                add("roles", 0, format!("[{member_index},{at},{term},{is_leader}]"))
+            }
+            TraceEvent::Partition(links) => {
+                let links: Vec<_> = links.iter().map(|(from, to)| format!("[{from},{to}]")).collect();
+                add("cuts", 0, format!("[{at},{}]", list(&links)));
+            }
+            // The consensus oracle stops at the first violation, so its later notes are meaningless.
+            TraceEvent::Note(note) if note.starts_with("member ") && moment < at => {}
+            TraceEvent::Note(note) => {
+                let member_index = if is_non_member_note(note) { -1 } else { member_index };
+                add("notes", distance(at, at), format!("[{member_index},{at},{}]", quote(note, TEXT_MAX)));
+            }
+            TraceEvent::Sent { .. }
+            | TraceEvent::Ended { .. }
+            | TraceEvent::Invoked { .. }
+            | TraceEvent::Completed { .. } => {}
+        }
+    }
+    for name in ["messages", "operations", "notes", "stages", "roles", "cuts"] {
+        lists.entry(name).or_default().trim_to(budget(name));
+    }
+    lists
 }
 
 impl BoundedList {

@@ -41,7 +41,7 @@ pub(crate) fn purge() {
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-/// Leaves purging to [`spawn_purge_thread`]. Must be called first in `main`, before any other thread exists.
+/// Leaves purging to `spawn_purge_thread`. Must be called first in `main`, before any other thread exists.
 #[expect(unsafe_code, reason = "allocator FFI call without pointers")]
 pub fn defer_purging() {
     // SAFETY: the option ID is valid, and no other thread exists yet that could read the option.

@@ -27,7 +27,7 @@ pub enum HashError {
 /// Computes the KV hash at a revision (zero for the current one), yielding between batches.
 ///
 /// # Errors
-/// See [`NotHashed`].
+/// See [`HashError`].
 pub async fn hash_keys<B: Backend>(store: &Store<B>, revision: i64) -> Result<KeysHash, HashError> {
     run_hasher(|| HashKeys::new(store, revision).map_err(HashError::Rejected)).await
 }

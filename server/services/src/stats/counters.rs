@@ -16,7 +16,7 @@ pub struct ServiceCounters {
     pub proposals_pending: AtomicU64,
     /// Failed linearizable reads.
     pub reads_failed: AtomicU64,
-    /// The latency of proposed requests from proposal to reply, by [`Op`].
+    /// The latency of proposed requests from proposal to reply, by [`ops::Op`].
     pub requests: Box<[OutcomeHistograms]>,
     /// Range latency, including the ReadIndex wait.
     pub ranges: OutcomeHistograms,
