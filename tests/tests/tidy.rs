@@ -338,6 +338,68 @@ fn every_injected_known_bug_is_on_the_scoreboard() {
     assert_eq!(missing, Vec::<&&str>::new());
 }
 
+/// Words of an earlier private vocabulary that have no legitimate use, with the term to use instead.
+const RETIRED: &[(&str, &str)] = &[
+    ("patience", "timeout"),
+    ("wish", "request"),
+    ("heir", "transferee"),
+    ("onlooker", "observer"),
+    ("harvest", "apply report"),
+    ("founder", "initial member"),
+    ("twin", "reference implementation"),
+    ("whoever", "the name of the actor"),
+    ("planted", "injected"),
+];
+
+/// Splits prose and identifiers, in snake case or camel case, into lower-case words.
+fn words(text: &str) -> BTreeSet<String> {
+    let mut spaced = String::new();
+    for (previous, letter) in std::iter::once(' ').chain(text.chars()).zip(text.chars()) {
+        if previous.is_lowercase() && letter.is_uppercase() {
+            spaced.push(' ');
+        }
+        spaced.push(letter.to_ascii_lowercase());
+    }
+    spaced.split(|letter: char| !letter.is_alphabetic()).map(str::to_owned).collect()
+}
+
+#[test]
+fn retired_words_are_not_used() {
+    let pages = documents().into_iter().map(|(path, text)| (path.display().to_string(), text));
+    let mut found = Vec::new();
+    for (name, text) in all_sources().into_iter().chain(pages).filter(|(name, _)| name != "tests/tests/tidy.rs") {
+        let words = words(&text);
+        let used = RETIRED.iter().filter(|(word, _)| words.contains(*word) || words.contains(&format!("{word}s")));
+        found.extend(used.map(|(word, term)| format!("{name}: {word}; use {term}")));
+    }
+    assert_eq!(found, Vec::<String>::new());
+}
+
+/// The locations of the source lines for which `is_wrong` holds.
+fn lines_where(is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, text) in all_sources().iter().filter(|(name, _)| name != "tests/tests/tidy.rs") {
+        found.extend((1..).zip(text.lines()).filter(|(_, line)| is_wrong(line)).map(|(at, _)| format!("{name}:{at}")));
+    }
+    found
+}
+
+#[test]
+fn comments_wrap_at_120_columns() {
+    assert_eq!(lines_where(|line| line.trim_start().starts_with("//") && line.chars().count() > 120), [""; 0]);
+}
+
+#[test]
+fn injected_bugs_are_separate_guards() {
+    let is_woven = |line: &str| {
+        let line = line.trim_start();
+        line.contains("mutated!(")
+            && !line.starts_with("//")
+            && (!line.starts_with("if mutated!(") || line.contains(" else "))
+    };
+    assert_eq!(lines_where(is_woven), [""; 0]);
+}
+
 /// The modules of a package that its `lib.rs` declares.
 fn modules(package: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(root().join(package).join("src/lib.rs")).unwrap();
@@ -373,7 +435,7 @@ fn module_dependencies(package: &str) -> BTreeMap<String, BTreeSet<String>> {
 
 #[test]
 fn modules_have_no_dependency_cycles() {
-    for package in ["core", "io"] {
+    for package in ["core", "io", "server/common", "server/services", "server/node", "sim", "ctl", "bench"] {
         let mut uses = module_dependencies(package);
         // A module with no remaining dependencies is not part of a cycle.
         while let Some(leaf) = uses.iter().find(|(_, used)| used.is_empty()).map(|(module, _)| module.clone()) {
