@@ -19,8 +19,8 @@ pub fn wall_millis() -> u64 {
 }
 
 /// Sleeps until the deadline, or forever if there is none.
-pub(crate) async fn sleep_until_deadline(sleep_until_deadline: Option<Instant>) {
-    match sleep_until_deadline {
+pub(crate) async fn sleep_until_deadline(deadline: Option<Instant>) {
+    match deadline {
         // Even an expired timer would take a millisecond to fire.
         Some(deadline) if deadline <= Instant::now() => {}
         Some(deadline) => tokio::time::sleep_until(deadline).await,

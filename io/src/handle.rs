@@ -335,8 +335,8 @@ impl DriverHandle {
         self.requests.closed().await;
     }
 
-    async fn send_request(&self, send_request: Request, when_full: WhenFull) -> Result<(), ProposeError> {
-        match self.requests.try_send(send_request) {
+    async fn send_request(&self, request: Request, when_full: WhenFull) -> Result<(), ProposeError> {
+        match self.requests.try_send(request) {
             Ok(()) => Ok(()),
             Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
             Err(TrySendError::Full(_)) if when_full == WhenFull::Refuse => Err(ProposeError::TooManyRequests),

@@ -189,19 +189,19 @@ pub fn link_heartbeat() -> raftpb::Message {
 }
 
 /// Converts an entry to protobuf, with the same encoding as in the WAL.
-pub(super) fn entry_to_proto(entry_to_proto: &Entry) -> raftpb::Entry {
+pub(super) fn entry_to_proto(entry: &Entry) -> raftpb::Entry {
     raftpb::Entry {
-        r#type: kind_number(entry_to_proto.kind),
-        term: Some(entry_to_proto.term.0),
-        index: Some(entry_to_proto.index.0),
-        data: (!entry_to_proto.payload.is_empty()).then(|| entry_to_proto.payload.clone()),
+        r#type: kind_number(entry.kind),
+        term: Some(entry.term.0),
+        index: Some(entry.index.0),
+        data: (!entry.payload.is_empty()).then(|| entry.payload.clone()),
     }
 }
 
 /// Converts a snapshot to protobuf, without the v2 store data.
-fn snapshot_to_proto(snapshot_to_proto: &Snapshot) -> raftpb::Snapshot {
+fn snapshot_to_proto(snapshot: &Snapshot) -> raftpb::Snapshot {
     let list = |members: &BTreeSet<MemberId>| members.iter().map(|member| member.0).collect();
-    let Configuration { voters, learners } = &snapshot_to_proto.configuration;
+    let Configuration { voters, learners } = &snapshot.configuration;
     let conf_state = raftpb::ConfState {
         voters: list(voters),
         learners: list(learners),
@@ -210,8 +210,8 @@ fn snapshot_to_proto(snapshot_to_proto: &Snapshot) -> raftpb::Snapshot {
     };
     let metadata = raftpb::SnapshotMetadata {
         conf_state: Some(conf_state),
-        index: Some(snapshot_to_proto.mark.index.0),
-        term: Some(snapshot_to_proto.mark.term.0),
+        index: Some(snapshot.mark.index.0),
+        term: Some(snapshot.mark.term.0),
     };
     raftpb::Snapshot { data: None, metadata: Some(metadata) }
 }

@@ -137,8 +137,8 @@ impl FanoutShared {
         }
     }
 
-    fn notify_fanout(&self, notify_fanout: impl FnOnce(&mut StreamNotifications)) {
-        notify_fanout(&mut self.notifications.lock().expect("a panic aborts the process"));
+    fn notify_fanout(&self, update: impl FnOnce(&mut StreamNotifications)) {
+        update(&mut self.notifications.lock().expect("a panic aborts the process"));
         self.notify.notify_one();
     }
 }
