@@ -80,8 +80,7 @@ pub enum Received {
 
 /// A leader's heartbeat commits entries that this member acknowledged and does not have: its log lost them. The member
 /// halts, because its votes and acknowledgements could lose committed entries. The caller should exit, and must not
-/// restart
-/// the member from the same log. See [`Raft::log_lost`](super::Raft::log_lost).
+/// restart the member from the same log. See [`Raft::log_lost`](super::Raft::log_lost).
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct LogLost {
     /// The leader.

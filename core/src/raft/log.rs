@@ -4,8 +4,7 @@
 //! subtraction, and a term by binary search. Durability is tracked in [`durable`](super::durable).
 //!
 //! A host may evict the oldest entries ([`Raft::evict`](super::Raft::evict)). They remain part of the log and keep
-//! their
-//! terms, but only the *resident* entries after them can be read.
+//! their terms, but only the *resident* entries after them can be read.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -145,8 +144,7 @@ impl Log {
     }
 
     /// The bytes of the entries after `after` and up to `upto`. Evicted entries count only if they were uncommitted
-    /// when
-    /// this log evicted them.
+    /// when this log evicted them.
     #[must_use]
     pub fn bytes(&self, after: Index, upto: Index) -> u64 {
         assert!(self.base.index <= after && after <= upto);
