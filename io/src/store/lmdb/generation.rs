@@ -56,6 +56,8 @@ pub(super) struct Generation {
     page_bytes: u64,
     /// Length up to which the file is known to be preallocated, in bytes.
     reserved: AtomicU64,
+    /// The part of the reserve that puts must leave, in bytes.
+    put_floor: AtomicU64,
     /// The directory in which the environment was opened.
     pub(super) directory: PathBuf,
     /// Whether commits skip fsync.
@@ -79,7 +81,8 @@ impl Generation {
         let page_bytes = u64::from(tables[0].stat(&transaction).map_err(to_fault("read"))?.page_size);
         drop(transaction);
         let (reserved, directory) = (AtomicU64::new(0), directory.to_owned());
-        Ok(Self { env, tables, file, page_bytes, reserved, directory, skips_fsync })
+        let put_floor = AtomicU64::new(MINIMUM_RESERVE_BYTES);
+        Ok(Self { env, tables, file, page_bytes, reserved, put_floor, directory, skips_fsync })
     }
 
     /// Returns a `map_err` adapter for an LMDB error that occurred during `action`.
@@ -112,7 +115,8 @@ impl Generation {
         let row_bytes: u64 = batch.rows.iter().map(|row| row_size(&row)).chain(values).sum();
         // A follower cannot reject the leader's puts, but they must leave space for a delete and a compaction.
         let has_puts = batch.rows.iter().any(|row| matches!(row.change, Change::Put(_)));
-        self.reserve(pages * self.page_bytes + row_bytes + if has_puts { MINIMUM_RESERVE_BYTES } else { 0 })
+        let floor = if has_puts { self.put_floor.load(Ordering::Relaxed) } else { 0 };
+        self.reserve(pages * self.page_bytes + row_bytes + floor)
     }
 
     pub(super) fn reserve_for_rows(&self, rows: &[RawRow]) -> std::io::Result<()> {
@@ -162,7 +166,10 @@ impl Generation {
         }
         let path = self.directory.join("data.mdb");
         match disk::allocate(&self.file, target_length).map_err(Fault::disk("grow", &path)) {
-            Ok(()) => self.reserved.store(target_length, Ordering::Relaxed),
+            Ok(()) => {
+                self.reserved.store(target_length, Ordering::Relaxed);
+                self.put_floor.store(MINIMUM_RESERVE_BYTES, Ordering::Relaxed);
+            }
             Err(fault) if fault.is_no_space() => {
                 // Claim the space that a defragmentation released before the next WAL segment takes it.
                 self.fill_minimum_reserve()?;
@@ -192,6 +199,8 @@ impl Generation {
         let new_length = disk::free_bytes(&self.file).and_then(|free| length_for_copy(size, length, &free));
         let Some(new_length) = new_length else { return Ok(false) };
         self.reserved.store(0, Ordering::Relaxed);
+        // Puts in flight were admitted against the whole reserve. If they stalled, so would all compactions after them.
+        self.put_floor.store(MINIMUM_RESERVE_BYTES / 2, Ordering::Relaxed);
         self.file.set_len(new_length).map_err(Fault::disk("truncate", &path))?;
         Ok(true)
     }
