@@ -387,7 +387,7 @@ mod tests {
         assert_eq!(line["msg"], "serving clients");
         assert_eq!((&line["port"], &line["ok"]), (&Value::from(2379), &Value::from(true)));
         assert_eq!((&line["who"], &line["from"]), (&Value::from("me"), &Value::from("display")));
-        assert!(line["caller"].as_str().unwrap().starts_with("server/log.rs:"), "{line}");
+        assert!(line["caller"].as_str().unwrap().starts_with("common/log.rs:"), "{line}");
     }
 
     #[test]
@@ -397,7 +397,7 @@ mod tests {
         log.write(&Line::new(Severity::Error, "hidden"));
         log.write(&Line::new(Severity::Fatal, "shown"));
         assert!(sink.text().contains("shown") && !sink.text().contains("hidden"));
-        assert!(sink.text().contains("\"caller\":\"server/log.rs:"));
+        assert!(sink.text().contains("\"caller\":\"common/log.rs:"));
         assert_eq!(Severity::parse("WARN"), Some(Severity::Warn));
         assert_eq!(Severity::parse("x"), None);
     }
