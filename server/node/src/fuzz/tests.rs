@@ -25,7 +25,7 @@ const EXPECTED: [(&str, &str); 12] = [
     ("grpc-range", "seed-value"),
     ("http2-health", "\"health\":\"true\""),
     ("metrics-scrape", "etcd_server_has_leader"),
-    ("metrics-status-page", "There is a leader"),
+    ("metrics-status-page", "Healthy: there is a leader"),
     ("raw-chunked", "user name is empty"),
     ("readyz", "linearizable_read ok"),
     ("websocket-watch", "\"created\":true"),
