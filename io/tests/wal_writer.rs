@@ -46,7 +46,7 @@ fn run(wal: Wal<MemoryDisk>, batches: Vec<Batch>) -> Vec<String> {
         reports.push(match report {
             Report::Persisted { writes } => format!("persisted {writes}"),
             Report::SnapshotSaved { index } => format!("marked {index}"),
-            Report::Space(DiskSpace::Low) => "no room".to_owned(),
+            Report::Space(DiskSpace::Low) => "no space".to_owned(),
             Report::Space(DiskSpace::Exhausted) => "exhausted".to_owned(),
             Report::Space(DiskSpace::Enough) => "room".to_owned(),
             Report::Failed(Fault::Disk { op, .. }) => format!("failed {op}"),
@@ -144,7 +144,7 @@ fn writer_reports_full_disk_and_recovered_space() {
     let disk = MemoryDisk::new();
     let wal = new_wal(&disk);
     disk.limit_allocation(Some(0));
-    assert_eq!(run(wal, vec![batch(1..=2)]), ["no room", "persisted 2"]);
+    assert_eq!(run(wal, vec![batch(1..=2)]), ["no space", "persisted 2"]);
     let options = Options { segment_bytes: 4096, ..Options::new(dir()) };
     let (wal, recovered) = ready(Wal::open(disk.clone(), options, LogPosition::ZERO)).unwrap();
     assert_eq!(recovered.entries.len(), 2);

@@ -33,13 +33,13 @@ fn script_fails_if_members_do_not_start() {
 #[test]
 fn member_exit_is_reported_while_others_keep_running() {
     let detcd = std::env::temp_dir().join(format!("detcd-cluster-fake-{}", std::process::id()));
-    std::fs::write(&detcd, "case $2 in m1) echo no room >&2; exit 3 ;; *) exec sleep 600 ;; esac\n").unwrap();
+    std::fs::write(&detcd, "case $2 in m1) echo no space >&2; exit 3 ;; *) exec sleep 600 ;; esac\n").unwrap();
     std::fs::set_permissions(&detcd, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let (mut command, directory) = cluster("partly", &detcd);
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr_lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(stderr_lines.any(|line| line.starts_with("m1 ended with status 3; the end of ")));
-    assert_eq!(stderr_lines.next().as_deref(), Some("no room"));
+    assert_eq!(stderr_lines.next().as_deref(), Some("no space"));
     assert_eq!(child.try_wait().unwrap(), None, "the other members keep running");
     assert!(Command::new("kill").arg(child.id().to_string()).status().unwrap().success());
     assert_eq!(child.wait().unwrap().code(), Some(1));

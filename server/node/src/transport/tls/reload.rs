@@ -114,7 +114,7 @@ impl<T> FileChecker<T> {
             let check = self.checks_started.fetch_add(1, Ordering::SeqCst) + 1;
             let stamps = stamps(&self.paths);
             let is_changed = self.stamps != stamps;
-            // A load can also fail for a passing cause, such as a lack of file descriptors.
+            // A load can also fail transiently, for example from a lack of file descriptors.
             let should_retry = failed_at.is_some_and(|at: Instant| RETRY_INTERVAL <= at.elapsed());
             let reloaded = (is_changed || should_retry).then(|| (self.load)());
             if let Some(result) = &reloaded {
