@@ -30,6 +30,7 @@ use crate::store::overlay::OverlayLimits;
 use crate::wal::{self, DiskSpace, SnapshotRecord};
 use crate::workers::apply::ApplyBudget;
 use crate::workers::commit::{Completion, Job};
+use crate::workers::defragment;
 
 /// The interval between attempts to allocate space on a full disk.
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -295,6 +296,13 @@ impl<B: Backend> Durability<B> {
         self.store.retire(size);
     }
 
+    fn on_defragmented(&self, finished: defragment::Finished) {
+        self.store.record_size(finished.size);
+        for request in finished.requests {
+            let _ = request.send(Ok(()));
+        }
+    }
+
     /// Handles a completion from the committer.
     pub(super) fn on_completion(&mut self, completion: Option<Completion>) -> Result<(), Fault> {
         match completion {
@@ -311,7 +319,7 @@ impl<B: Backend> Durability<B> {
             }
             Some(Completion::Space(store)) => self.set_space(self.space.wal, store),
             Some(Completion::ReserveLent(is_reserve_lent)) => self.space.is_reserve_lent = is_reserve_lent,
-            Some(Completion::Defragmented { size }) => self.store.record_size(size),
+            Some(Completion::Defragmented(finished)) => self.on_defragmented(finished),
             Some(Completion::NoSpaceForSnapshot { index }) => {
                 self.snapshots.state = LogSnapshotState::Idle(index);
                 self.snapshots.force_at = self.snapshots.force_at.max(Some(index.next()));
@@ -484,13 +492,14 @@ impl<B: Backend> Durability<B> {
                 biased;
                 completion = self.workers.completions.recv() => match completion {
                     Some(Completion::Committed { size, .. }) => self.store.retire(size),
+                    Some(Completion::Defragmented(finished)) => self.on_defragmented(finished),
                     Some(Completion::Failed(fault)) => return Err(fault),
                     Some(Completion::Space(DiskSpace::Exhausted)) | None => return Ok(()),
                     Some(
                         Completion::Snapshotted { .. }
                         | Completion::NoSpaceForSnapshot { .. }
                         | Completion::Space(_) | Completion::ReserveLent(_)
-                        | Completion::Defragmented { .. } | Completion::Installed,
+                        | Completion::Installed,
                     ) => {}
                 },
                 () = &mut timeout => return Ok(()),

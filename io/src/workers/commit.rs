@@ -25,7 +25,7 @@ use crate::store::Store;
 use crate::store::backend::{Backend, CommitOutcome, Size};
 use crate::store::batch::{Applied, Batch};
 use crate::wal::{self, DiskSpace};
-use crate::workers::defragment::Defragmenter;
+use crate::workers::defragment::{self, Defragmenter};
 
 /// Delay between commit attempts on a full disk.
 const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,10 +65,7 @@ pub enum Completion {
     /// A defragmentation has started and may use the store's reserve (`true`), or has ended (`false`).
     ReserveLent(bool),
     /// The store has switched to its defragmented file.
-    Defragmented {
-        /// The store's new size.
-        size: Size,
-    },
+    Defragmented(defragment::Finished),
     /// There was no disk space for the `.snap` file at this index. A later snapshot replaces it.
     NoSpaceForSnapshot { index: Index },
     /// The `.snap` file at this index is durable.
@@ -226,8 +223,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             let _ = self.completions.send(Completion::ReserveLent(true)).await;
             self.space.is_lent = Some(self.store.backend().release_reserve().await?);
         }
-        let size = self.defragmenter.advance(self.store.backend(), &self.stats).await?;
-        Ok(size.map(|size| Completion::Defragmented { size }))
+        Ok(self.defragmenter.advance(self.store.backend(), &self.stats).await?.map(Completion::Defragmented))
     }
 
     async fn execute(&mut self, job: Job) -> Result<Option<Completion>, Fault> {

@@ -26,6 +26,14 @@ pub type Response = Result<(), String>;
 /// A defragmentation request. The response is sent once the store has switched to the new file.
 pub type Request = oneshot::Sender<Response>;
 
+/// A successful defragmentation. The driver publishes the size and then responds, so that a status request that follows
+/// the response reports the new size.
+#[derive(Debug)]
+pub struct Finished {
+    pub size: Size,
+    pub requests: Vec<Request>,
+}
+
 /// Defragments the store on request. Requests that arrive during a run are served together by the next run.
 pub struct Defragmenter<B> {
     requests: mpsc::Receiver<Request>,
@@ -74,11 +82,11 @@ impl<B: Backend> Defragmenter<B> {
         }
     }
 
-    /// Performs the next step. Returns the store's new size if it has switched to the new file.
+    /// Performs the next step. Returns a result if the store has switched to the new file.
     ///
     /// # Errors
     /// The store itself failed. A failure of the copy is only reported to the requesters.
-    pub async fn advance(&mut self, store: &B, stats: &CommitStats) -> Result<Option<Size>, Fault> {
+    pub async fn advance(&mut self, store: &B, stats: &CommitStats) -> Result<Option<Finished>, Fault> {
         if self.release_due.is_some() {
             self.release(store).await;
             return Ok(None);
@@ -88,7 +96,7 @@ impl<B: Backend> Defragmenter<B> {
         result
     }
 
-    async fn work(&mut self, store: &B, stats: &CommitStats) -> Result<Option<Size>, Fault> {
+    async fn work(&mut self, store: &B, stats: &CommitStats) -> Result<Option<Finished>, Fault> {
         let started = Instant::now();
         let Some(mut run) = self.running.take() else {
             return self.begin(store).await.map(|()| None);
@@ -119,10 +127,7 @@ impl<B: Backend> Defragmenter<B> {
                 let size = store.size().await?;
                 stats.defragment.observe(run.started.elapsed());
                 tracing::info!(size = size.allocated, in_use = size.in_use, "finished defragmenting");
-                for request in run.requests {
-                    let _ = request.send(Ok(()));
-                }
-                Ok(Some(size))
+                Ok(Some(Finished { size, requests: run.requests }))
             }
             Err(error) => abort_run(store, run, error).await.map(|()| None),
         }
