@@ -141,6 +141,8 @@ struct Transitions {
     removal_deadline: Option<Instant>,
     /// Held from when Raft accepts the leader's snapshot until it is installed.
     installing: Option<InstallGuard>,
+    /// The leader that was last logged.
+    leader: Option<MemberId>,
     /// The last term in which this member requested votes.
     campaign_term: Term,
     /// The earliest time of the next leadership transfer because of a full disk.
@@ -438,20 +440,7 @@ impl<B: Backend> Driver<B> {
                     }
                 }
                 Effect::Refused { ticket, why } => self.pending.reject(ticket, to_propose_error(why)),
-                Effect::LeaderChanged { term, leader } => {
-                    self.timers.reset_heartbeats();
-                    if leader.is_some() {
-                        increment(&self.handle.gauges().counters().leader_changes);
-                    }
-                    let id = self.raft.id();
-                    if leader == Some(id) {
-                        tracing::info!("{id} became leader at term {term}");
-                    }
-                    match leader {
-                        Some(leader) => tracing::info!("raft.node: {id} elected leader {leader} at term {term}"),
-                        None => tracing::info!("raft.node: {id} lost its leader at term {term}"),
-                    }
-                }
+                Effect::LeaderChanged { term, leader } => self.on_leader_changed(term, leader),
                 Effect::Ignored { from, why } => {
                     tracing::debug!(from = from.map(|id| id.to_string()), ?why, "ignored");
                 }
@@ -479,6 +468,21 @@ impl<B: Backend> Driver<B> {
             self.step(input);
         }
         Ok(())
+    }
+
+    /// Uses etcd's log messages, because scripts wait for them.
+    fn on_leader_changed(&mut self, term: Term, leader: Option<MemberId>) {
+        self.timers.reset_heartbeats();
+        let (id, previous) = (self.raft.id(), std::mem::replace(&mut self.transitions.leader, leader));
+        if let Some(leader) = leader {
+            increment(&self.handle.gauges().counters().leader_changes);
+            if leader == id {
+                tracing::info!("{id} became leader at term {term}");
+            }
+            tracing::info!("raft.node: {id} elected leader {leader} at term {term}");
+        } else if let Some(previous) = previous {
+            tracing::info!("raft.node: {id} lost leader {previous} at term {term}");
+        }
     }
 
     /// Logs the cause of a campaign once per term, to distinguish a leadership transfer from a failover.
