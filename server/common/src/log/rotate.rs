@@ -6,6 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::ErrorKind::NotFound;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
@@ -59,8 +60,10 @@ impl RotatedFile {
     fn rotate(&mut self) {
         self.bytes = 0;
         let backup = backup_path(&self.path, SystemTime::now());
+        // The file is missing if an earlier rotation renamed it and failed to create the next, or if it was deleted.
+        let is_moved = || fs::rename(&self.path, &backup).map_or_else(|error| error.kind() == NotFound, |()| true);
         if !backup.exists()
-            && fs::rename(&self.path, backup).is_ok()
+            && is_moved()
             && let Ok(file) = append(&self.path)
         {
             self.file = file;
@@ -197,6 +200,18 @@ mod tests {
         // An existing file is appended to.
         let reopened = RotatedFile::open(&path, rotation).unwrap();
         assert_eq!(reopened.bytes, 6);
+    }
+
+    #[test]
+    fn rotation_recreates_a_missing_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("detcd.log");
+        let rotation = Rotation { file_bytes_max: 10, days_max: 0, files_max: 0, compress: false };
+        let mut file = RotatedFile::open(&path, rotation).unwrap();
+        file.write_all(b"0123456789\n").unwrap();
+        fs::remove_file(&path).unwrap();
+        file.write_all(b"next\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "next\n");
     }
 
     #[test]
