@@ -6,8 +6,8 @@ use detcd_core::raft::{Entry, EntryKind, LogPosition, Raft};
 use super::Inner;
 
 impl Inner {
-    /// Updates the recorded copy of a member's log. If the log got shorter, returns its new and its previous last
-    /// index.
+    /// Updates the recorded copy of a member's log. If entries were removed or overwritten, returns the last retained
+    /// index and the previous last index.
     pub(super) fn sync_log(&mut self, raft: &Raft) -> Result<Option<(Index, Index)>, String> {
         let (log, last) = (raft.log(), raft.last());
         let state = self.members.get_mut(&raft.id()).expect("member is registered");
@@ -38,6 +38,7 @@ impl Inner {
         if matched < state.commit {
             return Err(format!("{} is committed, and its log changes after {matched}", state.commit));
         }
+        let retained = matched;
         state.log.truncate(matched.distance_from(state.base.index) as usize);
         while state.conf_changes.back().is_some_and(|index| matched < *index) {
             state.conf_changes.pop_back();
@@ -73,7 +74,6 @@ impl Inner {
                 state.conf_changes.push_back(matched);
             }
         }
-        let retained = previous_last.min(last.index);
         Ok((retained < previous_last).then_some((retained, previous_last)))
     }
 }
