@@ -98,7 +98,8 @@ func without(op script.Op, part int) (script.Op, bool) {
 	if !isTxn || !cut(smaller, &part) {
 		return op, false
 	}
-	return script.Op{Kind: op.Kind, Via: op.Via, Request: smaller}, true
+	op.Request = smaller
+	return op, true
 }
 
 // cut removes the part-th element of the transaction, counted depth-first, outer elements first.
