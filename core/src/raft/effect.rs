@@ -89,7 +89,7 @@ pub struct LogLost {
 
 impl fmt::Display for LogLost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} has entries committed that this member acknowledged and does not have", self.leader)
+        write!(f, "leader {} committed entries that this member acknowledged and then lost", self.leader)
     }
 }
 
