@@ -107,7 +107,7 @@ sim: ## Simulate N seeds of a KIND from SEED (OVERRIDES, JOBS, REPORT, TRACE, HI
 	$(if $(and $(MUTANT),$(GUIDED)),$(error GUIDED=1 is for the product as it is, not for a MUTANT))
 	$(if $(MUTANT),$(SIM_MUTANTS) --mutant $(MUTANT),$(if $(GUIDED),$(SIM_GUIDED),$(SIM))) --kind $(KIND) --seed $(SEED) --count $(N) --jobs $(JOBS) --commit "$(COMMIT)" $(if $(OVERRIDES),--overrides $(OVERRIDES)) $(if $(filter-out 0,$(REPORT)),--report) $(if $(filter-out 0,$(TRACE)),--trace) $(if $(filter-out 0,$(TWICE)),--check-determinism) $(if $(HISTORY),--history $(HISTORY))
 
-sim-test: ## Run the simulator's tests and crash-point sweeps (ARGS: for cargo test)
+sim-test: ## Run the simulator's tests and crash-point sweeps (SWEEP_STRIDE; ARGS: for cargo test)
 	RUSTFLAGS="--cfg madsim" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --no-deps --all-targets -- -D warnings
 	RUSTFLAGS="--cfg madsim" RUSTDOCFLAGS="--cfg madsim -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet
 	RUSTFLAGS="--cfg madsim" cargo test --profile sim --target-dir target/sim -p detcd-sim $(ARGS)
@@ -198,7 +198,7 @@ alert-drill: build alert-test ## Fire the alerts with real faults (ONLY; needs P
 deploy-test: build ## Test the systemd and container files (PARTS)
 	./tests/deploy/run.sh $(RELEASE) $(PARTS)
 
-install-test: ## Test make install, make package and cargo install
+install-test: ## Test make install, make package and cargo install (WITH_CARGO)
 	./tests/install.sh
 
 ##@ Benchmark

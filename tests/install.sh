@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs detcd outside the checkout with make, from the tarball and with cargo. Tests each installation by starting a
 # member, writing a key, taking a backup and restoring it.
-# cargo installs the committed source. It rebuilds everything, so it uses the quick profile.
+# cargo installs the committed source. It rebuilds everything, so it uses the quick profile; WITH_CARGO=0 skips it.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$(mktemp -d)
@@ -10,12 +10,16 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$root"' EXIT
 make --no-print-directory install package PREFIX="$root/make" PACKAGES="$root"
 mkdir "$root/tarball"
 tar -C "$root/tarball" --strip-components=1 -xzf "$root"/detcd-*-"$(uname -m)".tar.gz
-# cargo cannot fetch from a shallow clone, which is what CI often has.
-git init --quiet "$root/source"
-git archive HEAD | tar -x -C "$root/source"
-git -C "$root/source" add --force .
-git -C "$root/source" -c user.name=detcd -c user.email= commit --quiet --no-gpg-sign --message source
-CARGO_NET_GIT_FETCH_WITH_CLI=true cargo install --quiet --locked --git "file://$root/source" --root "$root/cargo" --profile quick --target-dir target detcd-server detcd-ctl
+methods=(make tarball)
+if [ "${WITH_CARGO:-1}" != 0 ]; then
+    methods+=(cargo)
+    # cargo cannot fetch from a shallow clone.
+    git init --quiet "$root/source"
+    git archive HEAD | tar -x -C "$root/source"
+    git -C "$root/source" add --force .
+    git -C "$root/source" -c user.name=detcd -c user.email= commit --quiet --no-gpg-sign --message source
+    CARGO_NET_GIT_FETCH_WITH_CLI=true cargo install --quiet --locked --git "file://$root/source" --root "$root/cargo" --profile quick --target-dir target detcd-server detcd-ctl
+fi
 
 for method in make tarball; do
     share=$root/$method/share
@@ -33,7 +37,7 @@ serve() {
 }
 
 export ETCDCTL_ENDPOINTS=unix://127.0.0.1:2379 ETCDCTL_COMMAND_TIMEOUT=30s
-for method in make tarball cargo; do
+for method in "${methods[@]}"; do
     cd "$root/$method"
     serve first
     bin/detcdctl put installed "by $method" >/dev/null

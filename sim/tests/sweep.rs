@@ -23,14 +23,16 @@ const RESTART_POINTS_MIN: usize = 5_000;
 /// Minimum number of calls that the crashed machine makes in the cluster scenario.
 const CALLS_MIN: usize = 60;
 
-/// Runs all crash points on two threads.
+/// Runs the crash points on two threads: all of them, or one in `SWEEP_STRIDE`. Each call has four points, so an odd
+/// stride covers every kind of crash.
 fn sweep<P: Copy + Debug + Send + Sync, T>(points: &[P], run_point: impl Fn(P) -> Result<T, Violation> + Sync) {
+    let stride = std::env::var("SWEEP_STRIDE").map_or(1, |text| text.parse().expect("SWEEP_STRIDE is a number"));
     let failures: Mutex<Vec<(P, String)>> = Mutex::default();
     std::thread::scope(|scope| {
         for worker in 0..2 {
             let (run_point, failures) = (&run_point, &failures);
             scope.spawn(move || {
-                for point in points.iter().skip(worker).step_by(2) {
+                for point in points.iter().step_by(stride).skip(worker).step_by(2) {
                     if let Err(violation) = run_point(*point) {
                         failures.lock().expect("runs catch their panics").push((*point, violation.to_string()));
                     }
