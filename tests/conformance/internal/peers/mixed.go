@@ -29,6 +29,10 @@ func runMixedCluster(ctx context.Context, binaries pair.Binaries, kinds, dir str
 		if err := c.Lead(ctx, member); err != nil {
 			return steps, fmt.Errorf("transfer leadership to %s: %w", member.Name, err)
 		}
+		// An etcd leader drops the proposals of a follower that has not heard of the transfer yet.
+		if err := c.Settle(ctx); err != nil {
+			return steps, err
+		}
 		if err := c.exercise(ctx); err != nil {
 			return steps, fmt.Errorf("while %s leads: %w", member.Name, err)
 		}
@@ -54,16 +58,19 @@ func runMixedCluster(ctx context.Context, binaries pair.Binaries, kinds, dir str
 	return steps + more, err
 }
 
+// write retries each put by itself, so that a slow disk does not exhaust one deadline for all of them.
 func (c *workload) write(ctx context.Context, via, count int) error {
-	return ensemble.Until(ctx, "write", func(ctx context.Context) error {
-		for range count {
-			c.puts++
-			if _, err := c.Members[via].Client.Put(ctx, fmt.Sprint("key ", c.puts%100), fmt.Sprint("value ", c.puts)); err != nil {
-				return fmt.Errorf("via %s: %w", c.Members[via].Name, err)
-			}
+	for range count {
+		c.puts++
+		err := ensemble.Until(ctx, "write via "+c.Members[via].Name, func(ctx context.Context) error {
+			_, err := c.Members[via].Client.Put(ctx, fmt.Sprint("key ", c.puts%100), fmt.Sprint("value ", c.puts))
+			return err
+		})
+		if err != nil {
+			return err
 		}
-		return nil
-	})
+	}
+	return nil
 }
 
 // exercise writes, reads, and grants and renews leases through every member.
