@@ -28,7 +28,7 @@ pub fn section(options: &Options, results: &[ScenarioResult]) -> Vec<String> {
     );
     lines.extend([
         String::new(),
-        "| scene | figure | detcd | etcd | detcd / etcd | bar | verdict |".to_owned(),
+        "| scenario | figure | detcd | etcd | detcd / etcd | goal | verdict |".to_owned(),
         "|---|---|--:|--:|--:|---|---|".to_owned(),
     ]);
     for result in results {
@@ -234,7 +234,7 @@ fn verdict(bound: Bound, measured: Option<Spread>) -> String {
     match measured {
         None => "not measured",
         Some(spread) if bound.is_met_by(spread.median) => "pass",
-        Some(_) => "**short**",
+        Some(_) => "**missed**",
     }
     .to_owned()
 }
@@ -279,15 +279,15 @@ mod tests {
                       at most 0.4 × etcd | pass |";
         assert!(text.contains(fanout), "{text}");
         assert!(text.contains("| at most 0.33 × etcd | pass |"), "{text}");
-        assert!(text.contains("put p99, disturbed / quiet | 0.20 (0.20–0.20) | 2.00 (2.00–2.00) |"), "{text}");
-        assert!(text.contains("requests refused | 0 (0–0) | 2 (2–2) | 0.10 (0.10–0.10) | at most 0 | **short** |"));
+        assert!(text.contains("put p99, during / before | 0.20 (0.20–0.20) | 2.00 (2.00–2.00) |"), "{text}");
+        assert!(text.contains("requests refused | 0 (0–0) | 2 (2–2) | 0.10 (0.10–0.10) | at most 0 | **missed** |"));
     }
 
     #[test]
     fn absolute_goal_ignores_etcd_result() {
         let results = [scenario_result(Scenario::UnderLoad(Background::Snapshot), Some(2.0), 2.0)];
         let text = section(&options(), &results).join("\n");
-        let expected = "put p99, disturbed / quiet | 2.00 (2.00–2.00) | 2.00 (2.00–2.00) | 1.00 (1.00–1.00) | at most 1.5 | **short** |";
+        let expected = "put p99, during / before | 2.00 (2.00–2.00) | 2.00 (2.00–2.00) | 1.00 (1.00–1.00) | at most 1.5 | **missed** |";
         assert!(text.contains(expected), "{text}");
     }
 

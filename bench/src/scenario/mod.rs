@@ -171,7 +171,7 @@ const GRANT: &[Metric] = &[
     metric("all granted, s", 2),
     metric("grant p99 ms", 2),
     metric("CPU µs/grant", 1),
-    metric("last one gone after its time, s", 1),
+    metric("last expiry after its TTL, s", 1),
     metric("CPU µs/expiry", 1),
 ];
 const USERS: &[Metric] = &[
@@ -190,7 +190,7 @@ const JSON_PUT: &[Metric] =
     &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.4, "CPU µs/put", 1), GENERATOR];
 const TOOL_PUTS: &[Metric] = &[at_most_of_etcd(0.5, "all puts, s", 2)];
 const TOOL_RESTORE: &[Metric] =
-    &[at_most_of_etcd(0.5, "restored, s", 2), at_most(200.0, "most memory, MB", 0), metric("its size, MB", 0)];
+    &[at_most_of_etcd(0.5, "restored, s", 2), at_most(200.0, "peak memory, MB", 0), metric("backup size, MB", 0)];
 const MILLION: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, after the puts", 0),
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, restarted", 0),
@@ -199,21 +199,21 @@ const MILLION: &[Metric] = &[
     at_most_of_etcd(0.1, "start to `/readyz`, s", 3),
 ];
 const POPULATION: &[Metric] = &[
-    metric("all there, s", 2),
+    metric("all created, s", 2),
     metric("anonymous memory MB", 0),
     metric("idle, % of a core", 2),
     metric("put p99 ms", 2),
     metric("CPU µs/put", 1),
 ];
 const UNDER_LOAD: &[Metric] = &[
-    metric("put p99 ms, quiet", 2),
-    metric("put p99 ms, disturbed", 2),
-    at_most(1.5, "put p99, disturbed / quiet", 2),
-    metric("range p99 ms, quiet", 2),
-    metric("range p99 ms, disturbed", 2),
-    at_most(1.5, "range p99, disturbed / quiet", 2),
+    metric("put p99 ms, before", 2),
+    metric("put p99 ms, during", 2),
+    at_most(1.5, "put p99, during / before", 2),
+    metric("range p99 ms, before", 2),
+    metric("range p99 ms, during", 2),
+    at_most(1.5, "range p99, during / before", 2),
     at_most(0.0, "requests refused", 0),
-    metric("one disturbance takes, s", 2),
+    metric("background operation, s", 2),
     GENERATOR,
 ];
 const CLUSTER_PUT_ONE: &[Metric] = &[
@@ -241,12 +241,12 @@ const CLUSTER_IDLE: &[Metric] = &[at_most_of_etcd(0.2, "% of a core, all members
 const CLUSTER_FAILOVER: &[Metric] =
     &[at_most_of_etcd(1.0, "kill to next put, mean ms", 0), metric("kill to next put, longest ms", 0)];
 const CLUSTER_CATCH_UP: &[Metric] = &[
-    at_most_of_etcd(1.0 / 3.0, "start to level, s", 2),
-    metric("put p99 ms, quiet", 2),
-    metric("put p99 ms, meanwhile", 2),
-    metric("put p99 ms, afterwards", 2),
-    at_most(1.5, "put p99, meanwhile / quiet", 2),
-    metric("put p99, meanwhile / afterwards", 2),
+    at_most_of_etcd(1.0 / 3.0, "start to caught up, s", 2),
+    metric("put p99 ms, before", 2),
+    metric("put p99 ms, during", 2),
+    metric("put p99 ms, after", 2),
+    at_most(1.5, "put p99, during / before", 2),
+    metric("put p99, during / after", 2),
 ];
 
 impl Scenario {
@@ -296,33 +296,45 @@ impl Scenario {
             Self::KeepAlive => "lease keep-alive",
             Self::Grant => "lease grant",
             Self::Users => "users",
-            Self::TlsPut => "put by TLS",
-            Self::TlsRange => "range by TLS",
+            Self::TlsPut => "put over TLS",
+            Self::TlsRange => "range over TLS",
             Self::JsonPut => "put in JSON",
             Self::ToolPuts => "tools, a loop of puts",
             Self::ToolRestore => "tools, a backup",
             Self::Million => "store",
             Self::TenMillion => "ten times the data",
-            Self::Population(Population::Watchers) => "crowd of watchers",
-            Self::Population(Population::Leases) => "crowd of leases",
-            Self::Population(Population::Connections) => "crowd of connections",
-            Self::UnderLoad(Background::Compaction) => "disturbed by compaction",
-            Self::UnderLoad(Background::HotCompaction) => "disturbed by hot compaction",
-            Self::UnderLoad(Background::Defragmentation) => "disturbed by defragmentation",
-            Self::UnderLoad(Background::Snapshot) => "disturbed by snapshot",
-            Self::UnderLoad(Background::StuckWatchers) => "disturbed by stuck watchers",
-            Self::UnderLoad(Background::LateWatcher) => "disturbed by late watcher",
-            Self::UnderLoad(Background::LargeRange) => "disturbed by large range",
-            Self::UnderLoad(Background::WholeRange) => "disturbed by whole range",
-            Self::UnderLoad(Background::SortedRange) => "disturbed by sorted range",
-            Self::UnderLoad(Background::WrongPasswords) => "disturbed by wrong passwords",
-            Self::UnderLoad(Background::NoisyTenant) => "disturbed by noisy tenant",
+            Self::Population(Population::Watchers) => "many watchers",
+            Self::Population(Population::Leases) => "many leases",
+            Self::Population(Population::Connections) => "many connections",
+            Self::UnderLoad(Background::Compaction) => "during compaction",
+            Self::UnderLoad(Background::HotCompaction) => "during hot compaction",
+            Self::UnderLoad(Background::Defragmentation) => "during defragmentation",
+            Self::UnderLoad(Background::Snapshot) => "during snapshot",
+            Self::UnderLoad(Background::StuckWatchers) => "during stuck watchers",
+            Self::UnderLoad(Background::LateWatcher) => "during late watcher",
+            Self::UnderLoad(Background::LargeRange) => "during large range",
+            Self::UnderLoad(Background::WholeRange) => "during whole range",
+            Self::UnderLoad(Background::SortedRange) => "during sorted range",
+            Self::UnderLoad(Background::WrongPasswords) => "during wrong passwords",
+            Self::UnderLoad(Background::NoisyTenant) => "during noisy tenant",
             Self::Cluster(ClusterScenario::PutOne) => "cluster put one",
             Self::Cluster(ClusterScenario::PutMany) => "cluster put many",
             Self::Cluster(ClusterScenario::RangeMany) => "cluster range",
             Self::Cluster(ClusterScenario::Idle) => "cluster idle",
-            Self::Cluster(ClusterScenario::Failover) => "cluster leader lost",
+            Self::Cluster(ClusterScenario::Failover) => "cluster failover",
             Self::Cluster(ClusterScenario::CatchUp) => "cluster catch-up",
+        }
+    }
+
+    /// The name in earlier releases, which `--rows` still accepts.
+    pub fn former_name(self) -> String {
+        let name = self.name();
+        match self {
+            Self::UnderLoad(_) => name.replace("during", "disturbed by"),
+            Self::Population(_) => name.replace("many", "crowd of"),
+            Self::TlsPut | Self::TlsRange => name.replace("over", "by"),
+            Self::Cluster(ClusterScenario::Failover) => "cluster leader lost".to_owned(),
+            _ => name.to_owned(),
         }
     }
 
@@ -445,6 +457,16 @@ mod tests {
         for scenario in Scenario::ALL {
             let metrics: BTreeSet<_> = scenario.metrics().iter().map(|metric| metric.name).collect();
             assert_eq!(metrics.len(), scenario.metrics().len(), "{}", scenario.name());
+        }
+    }
+
+    #[test]
+    fn renamed_scenarios_keep_their_former_names() {
+        let names: BTreeSet<_> = Scenario::ALL.into_iter().map(Scenario::former_name).collect();
+        for name in
+            ["disturbed by snapshot", "crowd of leases", "put by TLS", "cluster leader lost", "cluster put many"]
+        {
+            assert!(names.contains(name), "{name}");
         }
     }
 

@@ -226,7 +226,9 @@ pub async fn run_scenarios(
     options: &Options,
     mut on_sample: impl FnMut(Scenario, Kind, &Sample),
 ) -> Result<Vec<ScenarioResult>, RunnerError> {
-    let selected = Scenario::ALL.into_iter().filter(|scenario| options.is_selected(scenario.name()));
+    let selected = Scenario::ALL
+        .into_iter()
+        .filter(|scenario| options.is_selected(scenario.name()) || options.is_selected(&scenario.former_name()));
     let mut results: Vec<ScenarioResult> =
         selected.map(|scenario| ScenarioResult { scenario, samples: BTreeMap::new() }).collect();
     let kinds: Vec<Kind> = kinds(options).map(|(kind, _)| *kind).collect();

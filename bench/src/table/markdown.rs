@@ -177,9 +177,9 @@ fn comparisons(table: &[RowResult]) -> Vec<String> {
 
 fn verdicts(table: &[RowResult]) -> Vec<String> {
     let mut lines = vec![
-        "## Bars".to_owned(),
+        "## Goals".to_owned(),
         String::new(),
-        "| load | clients | figure | bar | measured | verdict |".to_owned(),
+        "| load | clients | figure | goal | measured | verdict |".to_owned(),
         "|---|--:|---|---|--:|---|".to_owned(),
     ];
     for goal in goals() {
@@ -190,7 +190,7 @@ fn verdicts(table: &[RowResult]) -> Vec<String> {
         };
         let verdict = match verdict {
             Verdict::Pass => "pass",
-            Verdict::Fail => "**short**",
+            Verdict::Fail => "**missed**",
             Verdict::Unknown => "not measured",
         };
         let measured = ratio.map_or_else(dash, |spread| format_spread(&spread, format_ratio));
@@ -283,7 +283,7 @@ mod tests {
         let extra_lines = vec!["## More".to_owned(), String::new(), "of it".to_owned(), String::new()];
         let without = render(&run_info(), &[], extra_lines.clone());
         assert!(without.ends_with("\n\n## More\n\nof it\n"), "{without}");
-        assert!(!without.contains("## Figures") && !without.contains("## Bars"));
+        assert!(!without.contains("## Figures") && !without.contains("## Goals"));
         let with = render(&run_info(), &table(&[(Kind::Etcd, cell(1.0, 1.0, 1.0))]), extra_lines);
         assert!(with.contains("| not measured |\n\n## More\n"), "{with}");
     }
@@ -299,7 +299,9 @@ mod tests {
             report.contains("| put | 1000 | requests/s | at least 2 × etcd | 3.00 (3.00–3.00) | pass |"),
             "{report}"
         );
-        assert!(report.contains("| put | 1000 | CPU µs/request | at most 0.4 × etcd | 0.50 (0.50–0.50) | **short** |"));
+        assert!(
+            report.contains("| put | 1000 | CPU µs/request | at most 0.4 × etcd | 0.50 (0.50–0.50) | **missed** |")
+        );
         assert!(report.contains("--rounds 1 --seconds 5 --keys 10000 --connections-max 100 --dataset 1000000 --out"));
         assert!(report.contains("- etcd: etcd Version: 3.7.3"));
         let mixed = Row { workload: Workload::Mixed { reads_percent: 90 }, clients: 100 }.name();
