@@ -1,81 +1,70 @@
 #!/usr/bin/env bash
-# Takes the figures of a report of detcd-bench over into the tables of a page, for `make bench`:
+# Replaces the figures of a page with the medians of one detcd-bench report, and draws its charts:
 #   bench/figures.sh REPORT PAGE COMMIT
-# A row is filled if the report has figures of detcd and etcd for it, and else stays as it is; a new row needs only its name. The page names each machine by a letter.
+# All figures are replaced together, so the page never mixes commits or machines.
 set -euo pipefail
 report=$1
 page=$2
+commit=$3
+images=$(dirname "$page")/images
 
-machine=$(awk '/^## / { here = /Machine$/ } here && /^- / && ++found < 3 { printf "%s%s", comma, substr($0, 3); comma = ", " }' "$report")
-# Kernels keep a few MiB more or less for themselves.
-if [[ $machine =~ ([0-9]+)\ MiB ]]; then machine=${machine/"${BASH_REMATCH[0]}"/$(((BASH_REMATCH[1] + 512) / 1024)) GiB}; fi
-letter=$(awk -v machine="$machine" '/^- Machine [A-Z]: / && substr($0, 14) == machine "." { print substr($3, 1, 1) }' "$page")
-if [ -z "$letter" ]; then
-  echo "$page stays as it is: it has no line \"- Machine X: $machine.\" The figures of this run are in $report." >&2
+if ! grep -q '^| put | [0-9]* | etcd |' "$report"; then
+  echo "$page is unchanged, because the run has no puts against etcd. Its figures are in $report." >&2
   exit
 fi
 
-new=$(mktemp)
-trap 'rm -f "$new"' EXIT
-awk -F '|' -v commit="$3 $letter" '
-  function cell(n,  text) { text = $n; gsub(/^ +| +$/, "", text); return text }
-  # Of a figure the median, without the range behind it.
-  function take(name, figure, server, n,  text) {
-    text = cell(n)
-    sub(/ \(.*/, "", text)
-    if (text ~ /[0-9]/) { value[name, figure, server] = text; measured[name] = 1 }
-  }
-  # All loads have the same four figures, whatever they ask for.
-  function common(figure) {
-    if (figure ~ /\/s$/) return "requests/s"
-    if (figure ~ /^CPU/) return "CPU µs"
-    sub(/^put to event /, "", figure)
-    return figure
-  }
-  function compared(name, figure,  text) {
-    if (!((name, figure, "detcd") in value && (name, figure, "etcd") in value)) return "–"
-    text = value[name, figure, "detcd"] " / " value[name, figure, "etcd"]
-    return (name, figure, "floor") in value ? text " / " value[name, figure, "floor"] : text
-  }
+# Shared by the programs below. A median is followed by its range in brackets.
+cell='function cell(n,  text) { text = $(n + 1); gsub(/^ +| +$/, "", text); if (text ~ /^[0-9.]+ \(/) sub(/ .*/, "", text); return text }
+  /^## / { section = substr($0, 4) }'
 
-  # The first line of a table names its columns.
-  !/^\|/ { columns = 0 }
-  /^\|/ && !columns {
-    columns = NF - 2
-    for (n = 1; n <= columns; n++) column[n] = cell(n + 1)
-    if (FNR != NR) print
-    next
-  }
-
-  # The report: requests have a line for each server, scenes one for each figure.
-  FNR == NR && column[3] == "server" {
-    name = cell(2) ", " cell(3) (cell(3) == 1 ? " client" : " clients")
-    for (n = 4; n <= columns; n++) take(name, common(column[n]), cell(4), n + 1)
-  }
-  FNR == NR && column[1] == "scene" {
-    if (cell(2) != scene) { scene = cell(2); is_load = cell(3) ~ /\/s$/ }
-    figure = is_load ? common(cell(3)) : cell(3)
-    take(scene, figure, "detcd", 4)
-    take(scene, figure, "etcd", 5)
-  }
-  FNR == NR { next }
-
-  # The page.
-  column[columns] == "commit" && /^\|/ {
-    name = cell(2)
-    row = "| " name " |"
-    has_figures = 0
-    for (n = 2; n < columns; n++) {
-      if (column[n] == "figure") text = figure = cell(n + 1)
-      else if (column[n] == "detcd / etcd") text = compared(name, figure)
-      else text = compared(name, column[n])
-      has_figures = has_figures || text ~ / \/ [0-9]/
-      row = row " " text " |"
+# Draws one column of the request table as bars: chart COLUMN TITLE
+chart() {
+  awk -F '|' -v column="$1" -v title="$2" "$cell"'
+    section == "Figures" && (cell(3) == "detcd" || cell(3) == "etcd") {
+      name = cell(1) ", " cell(2) (cell(2) == 1 ? " client" : " clients")
+      if (name != names[count]) names[++count] = name
+      value[name, cell(3)] = cell(column)
+      if (cell(column) + 0 > largest) largest = cell(column) + 0
     }
-    shown[name] = 1
-    if (has_figures) { print row " " commit " |"; next }
-  }
-  { print }
-  END { for (name in measured) if (!(name in shown)) print "no row of " FILENAME " is named " name > "/dev/stderr" }
-' "$report" "$page" > "$new"
-cat "$new" > "$page"
+    function bar(name, server, y, colour,  width) {
+      width = 330 * value[name, server] / largest
+      printf "<rect x=\"250\" y=\"%d\" width=\"%.1f\" height=\"14\" fill=\"%s\"/>", y, width, colour
+      printf "<text x=\"%.1f\" y=\"%d\">%s %s</text>\n", 256 + width, y + 11, value[name, server], server
+    }
+    END {
+      printf "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"680\" height=\"%d\" font-family=\"sans-serif\" font-size=\"12\">\n", 44 + 38 * count
+      print "<rect width=\"100%\" height=\"100%\" fill=\"white\"/>"
+      printf "<text x=\"10\" y=\"22\" font-size=\"14\" font-weight=\"bold\">%s</text>\n", title
+      for (row = 1; row <= count; row++) {
+        printf "<text x=\"242\" y=\"%d\" text-anchor=\"end\">%s</text>\n", 38 * row + 19, names[row]
+        bar(names[row], "detcd", 38 * row, "#1f6feb")
+        bar(names[row], "etcd", 38 * row + 15, "#a0a7b0")
+      }
+      print "</svg>"
+    }' "$report"
+}
+
+figures() {
+  printf '## Run\n\n- Commit %s\n' "$commit"
+  awk -F '|' "$cell"'
+    section == "Machine" && /^- / && !/^- detcd:/
+    /detcd-bench --detcd/ { sub(/.*ETCD /, ""); sub(/ --out .*/, ""); print "- Options: `" $0 "`" }
+    section == "Figures" && /^## / {
+      print "\n## Requests\n\n![Requests per second](images/throughput.svg)\n\n![CPU per request](images/cpu.svg)\n"
+    }
+    section == "Figures" && /^\|/ { row(8) }
+    section == "Scenarios" && /^## / { print "\n## Scenarios\n" }
+    section == "Scenarios" && /^- /
+    section == "Scenarios" && /^\| scenario/ { print "" }
+    section == "Scenarios" && /^\|/ && cell(2) !~ /^generator/ && cell(3) != "–" { row(4) }
+    function row(columns,  n, line) {
+      for (n = 1; n <= columns; n++) line = line "| " cell(n) " "
+      print line "|"
+    }' "$report"
+}
+
+mkdir -p "$images"
+chart 4 'Requests per second (more is better)' >"$images/throughput.svg"
+chart 8 'Server CPU per request, µs (less is better)' >"$images/cpu.svg"
+text=$(sed '/^<!-- Generated/q' "$page")
+printf '%s\n\n%s\n' "$text" "$(figures)" >"$page"
