@@ -11,6 +11,7 @@ T ?= wal
 ROUNDS ?= 5
 CUTS ?= 10
 KILLS ?= 1000
+DAMAGES ?= 1000
 FILLS ?= 200
 FILE_SYSTEM ?= ext4
 MODEL ?= elections
@@ -54,7 +55,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 .DEFAULT_GOAL := build
 .PHONY: help run cluster build build-quick install package test check fix sim sim-test sim-coverage report-check \
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
-  conformance-test upstream-tests clients corpus crash-test crash-images full-disk-test memory-drill upgrade-drill \
+  conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   alert-test alert-drill deploy-test install-test bench bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs
 
@@ -174,6 +175,9 @@ corpus: ## Regenerate the golden files that etcd writes
 
 crash-test: ## Kill a loaded member KILLS times
 	KILLS=$(KILLS) cargo test -p detcd-server --test process kills_under_load -- --nocapture
+
+store-damage: ## Damage real stores DAMAGES times, starting at SEED
+	DAMAGES=$(DAMAGES) SEED=$(SEED) cargo test -p detcd-server --test process store_damage::campaign -- --nocapture
 
 crash-images: ## Cut the power CUTS times at each disk call of the store and WAL
 	CRASH_IMAGES=$(CUTS) cargo test -p detcd-io --test crash_images -- --nocapture

@@ -73,6 +73,8 @@ pub enum Format {
 enum CopyMode {
     File,
     Stream(Format),
+    /// A row stream even after a stream has timed out, because the receiver accepts nothing else.
+    RowsOnly,
 }
 
 #[derive(Debug)]
@@ -285,6 +287,14 @@ impl CopierHandle {
         self.create_with_mode(CopyMode::Stream(format)).await
     }
 
+    /// Like [`Self::stream`], but always as rows.
+    ///
+    /// # Errors
+    /// As [`Self::create`].
+    pub async fn stream_rows(&self) -> Result<StoreCopy, CopyError> {
+        self.create_with_mode(CopyMode::RowsOnly).await
+    }
+
     async fn create_with_mode(&self, mode: CopyMode) -> Result<StoreCopy, CopyError> {
         let (responder, response) = oneshot::channel();
         self.requests.send(CopyRequest::Create { mode, responder }).await.map_err(|_| CopyError::Stopping)?;
@@ -344,7 +354,8 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                     Some(CopyRequest::Read { id, offset, bytes, responder }) => {
                         // The reader cancelled the read and dropped the copy, so it expects no response.
                         let Some(source) = self.copies.open.get_mut(&id) else { continue };
-                        let _ = responder.send(source.read(offset, bytes, (self.chunk, &self.directory)).await);
+                        let result = source.read(offset, bytes, (self.chunk, &self.directory)).await;
+                        let _ = responder.send(result.map_err(|error| self.report(error)));
                     }
                     None => return,
                 },
@@ -355,6 +366,14 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         }
     }
 
+    /// A copy reads every row, so it may be the first to find corruption.
+    fn report(&self, error: CopyError) -> CopyError {
+        if let CopyError::Failed(fault) = &error {
+            self.write_activity.gauges.store_health().on_read_error(fault);
+        }
+        error
+    }
+
     fn on_create(&mut self, mode: CopyMode, responder: CreateResponder) {
         self.waiting.retain(|(_, waiting)| !waiting.is_closed());
         if self.waiting.len() == limits::COPY_REQUESTS_MAX {
@@ -363,8 +382,8 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         if self.copies.open.len() == limits::COPIES_MAX {
             tracing::warn!(copies = limits::COPIES_MAX, "too many open snapshots; waiting for one to finish");
         }
-        let is_stream = mode != CopyMode::File && !std::mem::take(&mut self.copies.was_too_slow);
-        self.waiting.push_back((if is_stream { mode } else { CopyMode::File }, responder));
+        let needs_file = matches!(mode, CopyMode::Stream(_)) && std::mem::take(&mut self.copies.was_too_slow);
+        self.waiting.push_back((if needs_file { CopyMode::File } else { mode }, responder));
     }
 
     /// Starts the next requested copy if a slot is free.
@@ -383,8 +402,8 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                         .map(Some)
                 }
                 CopyMode::Stream(Format::Bbolt) => Ok(None),
-                CopyMode::Stream(Format::Rows) => {
-                    let _ = responder.send(self.start_row_stream().await.map_err(CopyError::from));
+                CopyMode::Stream(Format::Rows) | CopyMode::RowsOnly => {
+                    let _ = responder.send(self.start_row_stream().await.map_err(|fault| self.report(fault.into())));
                     continue;
                 }
             };
@@ -397,7 +416,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                     let (export, due) = (Export::default(), Instant::now());
                     self.in_progress = Some(CopyInProgress { frozen, snapshot, export, file, due, responder });
                 }
-                Err(fault) => drop(responder.send(Err(fault.into()))),
+                Err(fault) => drop(responder.send(Err(self.report(fault.into())))),
             }
         }
     }
@@ -454,7 +473,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                 // If the request was cancelled, the slot is dropped here, which releases the copy.
                 let _ = copy.responder.send(Ok(slot));
             }
-            Err(fault) => drop(copy.responder.send(Err(fault.into()))),
+            Err(fault) => drop(copy.responder.send(Err(self.report(fault.into())))),
         }
     }
 }

@@ -45,7 +45,10 @@ pub enum Fault {
     /// An earlier operation on the file failed, so its contents are unknown and it must not be written again.
     #[error("{} cannot be written after an earlier failure", .path.display())]
     Poisoned { path: PathBuf },
-    /// The storage engine failed, or its contents are invalid.
+    /// The store's contents are not what was written. The member repairs this if it can (see `repair`).
+    #[error("the store is corrupt: {cause}")]
+    StoreCorrupt { cause: String },
+    /// The storage engine failed.
     #[error("cannot {action} the store: {cause}")]
     Store {
         /// The operation, as a verb.
@@ -142,11 +145,23 @@ impl Fault {
             Self::Entry { .. } | Self::Unsupported(_) => {
                 "no data was modified; run the version that wrote the WAL, or remove this member and add it again"
             }
+            Self::StoreCorrupt { .. } => {
+                "stop the member and run detcdutl verify on its data directory to list the damage; restore a backup, or add --salvage FILE to save the intact keys"
+            }
             Self::Store { .. } => {
                 "restart the member to resume from its last consistent state; if that fails, remove it and add it again, or restore a snapshot"
             }
             Self::Inconsistent { .. } | Self::Poisoned { .. } | Self::LogLost { .. } | Self::TaskExited(_) => "",
         }
+    }
+
+    pub fn store_corrupt(cause: impl Into<String>) -> Self {
+        Self::StoreCorrupt { cause: cause.into() }
+    }
+
+    #[must_use]
+    pub const fn is_store_corrupt(&self) -> bool {
+        matches!(self, Self::StoreCorrupt { .. })
     }
 
     /// Returns a `map_err` adapter for an entry whose payload fails to decode.

@@ -8,6 +8,7 @@ use detcd_core::raft::Raft;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
+use crate::store_health::StoreHealth;
 use crate::wal::DiskSpace;
 
 /// The member's current state. Each value is atomic, but several values do not form a consistent snapshot.
@@ -24,6 +25,7 @@ pub struct Gauges {
     leading: LeaderState,
     disk_space: AtomicU8,
     is_stalled: AtomicBool,
+    store_health: StoreHealth,
     counters: DriverCounters,
 }
 
@@ -125,6 +127,9 @@ impl Gauges {
     /// Whether the WAL or the store waits for disk space. Entries may still be accepted, and applied in memory.
     pub fn waits_for_space(&self) -> bool {
         self.is_stalled.load(Ordering::Relaxed)
+    }
+    pub const fn store_health(&self) -> &StoreHealth {
+        &self.store_health
     }
     pub const fn counters(&self) -> &DriverCounters {
         &self.counters

@@ -15,6 +15,7 @@
 //! - [`workers::leases`]: lease expiry
 //! - [`peer`]: the peer protocol
 //! - [`boot`]: member startup
+//! - [`store_health`] and [`repair`]: what happens to a corrupt store
 //! - [`stats`]: counters and histograms
 
 pub mod bbolt;
@@ -33,11 +34,13 @@ pub mod limits;
 pub mod memory;
 pub mod mutants;
 pub mod peer;
+pub mod repair;
 pub mod revision_times;
 pub mod snap;
 pub mod snapshots;
 pub mod stats;
 pub mod store;
+pub mod store_health;
 pub mod wal;
 pub mod workers;
 

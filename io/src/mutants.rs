@@ -13,6 +13,20 @@ use std::cell::Cell;
 pub enum Mutant {
     /// The WAL writer reports writes before their fsync (similar to etcd issue 14370).
     ReportBeforeSync,
+    /// A lookup does not verify the row's checksum.
+    GetUnchecked,
+    /// A scan does not verify checksums.
+    ScanUnchecked,
+    /// A scan does not verify the links between history rows.
+    LinkUnchecked,
+    /// A full pass does not verify the table's digest.
+    DigestUnchecked,
+    /// A store that has reverted to an earlier transaction is used.
+    StaleSummaryAccepted,
+    /// The background scrub never runs.
+    NeverScrubbed,
+    /// A repair always discards the Raft log, including entries that the new store does not cover.
+    RepairDropsLog,
     /// An fsync error is ignored.
     SyncErrorIgnored,
     /// A failed fsync is retried, although the kernel has marked the pages clean.

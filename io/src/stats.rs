@@ -156,6 +156,16 @@ pub struct CommitStats {
     pub defragment: Histogram,
     /// 1 while a defragmentation is running, otherwise 0.
     pub defragmenting: AtomicU64,
+    pub scrub: ScrubStats,
+}
+
+/// The progress of the background scrub.
+#[derive(Debug, Default)]
+pub struct ScrubStats {
+    /// How much of the current or last pass is done, in parts per million.
+    pub progress_ppm: AtomicU64,
+    /// The Unix time at which the last pass ended, or zero.
+    pub last_success_seconds: AtomicU64,
 }
 
 impl Default for CommitStats {
@@ -166,6 +176,7 @@ impl Default for CommitStats {
             snap_encode: Histogram::new(DISK),
             snap_sync: Histogram::new(DISK),
             defragment: Histogram::new(DEFRAGMENT),
+            scrub: ScrubStats::default(),
             defragmenting: AtomicU64::new(0),
         }
     }

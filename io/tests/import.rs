@@ -247,10 +247,10 @@ fn invalid_rows_are_reported() {
     let message = put("authUsers", b"u", b"\x0a\x01v");
     assert_eq!(
         message,
-        db_error("cannot be imported: cannot load the store: table authUsers, row u: user name mismatch")
+        db_error("cannot be imported: the store is corrupt: table authUsers, row u: user name mismatch")
     );
     let message = put("cluster", b"downgrade", b"{");
-    assert!(message.starts_with(&db_error("cannot be imported: cannot load the store: downgrade: ")), "{message}");
+    assert!(message.starts_with(&db_error("cannot be imported: the store is corrupt: downgrade: ")), "{message}");
     assert_eq!(put("meta", b"storageVersion", b"3.8.0"), db_error("version \"3.8.0\" is not supported"));
     assert_eq!(put("meta", b"storageVersion", b"soon"), db_error("storage version \"soon\": not a version"));
     assert_eq!(put("meta", b"consistent_index", b"1"), db_error("consistent_index: not eight bytes"));
@@ -262,7 +262,7 @@ fn invalid_rows_are_reported() {
     let message = put("key", b"not a revision", b"");
     assert!(message.contains("is corrupt at byte") && message.ends_with("which is not a revision"), "{message}");
     let message = put("lease", b"short", b"");
-    assert!(message.starts_with(&db_error("cannot be imported: cannot load the store: lease short: ")), "{message}");
+    assert!(message.starts_with(&db_error("cannot be imported: the store is corrupt: lease short: ")), "{message}");
     let message = boot_error_with_rows(|tables| {
         tables.get_mut(&b"authUsers"[..]).unwrap().insert(vec![b'u'; 600], Vec::new());
     });

@@ -9,10 +9,12 @@ use std::path::Path;
 use detcd_core::ids::{Index, Revision, Term};
 use detcd_core::mvcc::KeyValue;
 use detcd_io::Fault;
+use detcd_io::disk::RealDisk;
 use detcd_io::store::backend::{Backend, ScanRange, Visit};
 use detcd_io::store::batch::{Applied, Batch, Change, Row};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::lmdb::Lmdb;
+use detcd_io::store::lmdb::pages::PageFile;
 use detcd_io::store::meta;
 use detcd_io::wal::fuzz::ready;
 
@@ -45,8 +47,7 @@ fn open_and_scan(directory: &Path, bytes: &[u8]) -> Option<usize> {
     fs::write(directory.join("data.mdb"), bytes).unwrap();
     let lmdb = match Lmdb::open(directory) {
         Ok(lmdb) => lmdb,
-        Err(Fault::Corrupt { file, cause, .. }) => {
-            assert!(file.ends_with("data.mdb") && !cause.is_empty());
+        Err(Fault::StoreCorrupt { .. }) => {
             assert_eq!(fs::read(directory.join("data.mdb")).unwrap(), bytes, "a rejected file is unchanged");
             return None;
         }
@@ -77,8 +78,8 @@ fn truncated_file_is_rejected_before_mapping() {
     let lengths = (1..=2 * PAGE_BYTES).chain((2 * PAGE_BYTES..bytes.len()).step_by(512));
     for length in lengths.rev() {
         file.set_len(length as u64).unwrap();
-        match meta::check(&path) {
-            Err(Fault::Corrupt { file, .. }) => assert_eq!(file, path),
+        match meta::check(&path).and_then(|_| PageFile::open(&path)?.check_length()) {
+            Err(Fault::StoreCorrupt { cause }) => assert!(cause.starts_with(path.to_str().unwrap()), "{cause}"),
             other => panic!("a file of {length} bytes out of {} was accepted: {other:?}", bytes.len()),
         }
     }
@@ -118,6 +119,33 @@ fn invalid_root_page_is_rejected() {
     let mut corrupted = bytes;
     corrupted[root as usize * PAGE_BYTES] ^= 1;
     assert_eq!(open_and_scan(directory.path(), &corrupted), None, "the root has the wrong page number");
+}
+
+/// A member maps a store that is marked corrupt only after these checks, so they must stop whatever crashes LMDB.
+#[test]
+fn file_that_passes_the_page_checks_is_safe_to_read_and_write() {
+    let (bytes, directory) = (sample(), tempfile::tempdir().unwrap());
+    let (path, mut refused, mut accepted) = (directory.path().join("data.mdb"), 0, 0);
+    let is_structure = |offset: &usize| offset % PAGE_BYTES < 24 || bytes[*offset] != 0 && bytes[*offset] != 7;
+    for offset in (2 * PAGE_BYTES..bytes.len()).filter(is_structure).step_by(5) {
+        let mut corrupted = bytes.clone();
+        corrupted[offset] ^= [0xff, 0x01, 0x80][offset % 3];
+        fs::write(&path, corrupted).unwrap();
+        let check = || {
+            let mut pages = PageFile::open(&path)?;
+            pages.check_tables().and_then(|()| pages.check_free_list())
+        };
+        if check().is_err() {
+            refused += 1;
+        } else if let Ok(lmdb) = Lmdb::open_on(RealDisk { skips_fsync: true }, directory.path()) {
+            Bucket::ALL
+                .into_iter()
+                .for_each(|bucket| drop(lmdb.scan(ScanRange::all(bucket), &mut |_, _| Visit::Continue)));
+            drop(ready(lmdb.commit(&Batch::default())));
+            accepted += 1;
+        }
+    }
+    assert!(refused > 10 && accepted > 10, "{refused} refused, {accepted} accepted");
 }
 
 #[test]

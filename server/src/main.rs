@@ -77,7 +77,8 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
     detcd_node::configure_peer_timeouts(config.raft.timeouts);
     let info = ProcessInfo { settings, log: log.clone() };
-    let prepared = check_mangled_data_dir(config).and_then(|()| lock_memory(config));
+    let prepared =
+        check_mangled_data_dir(config).and_then(|()| lock_memory(config)).and_then(|()| handle_store_crashes(config));
     let result = prepared.and_then(|()| run(config, shutdown, &info).map_err(|failure| failure.line()));
     match &result {
         Ok(_) => log.write(&Line::new(Severity::Info, "closed etcd server")),
@@ -100,6 +101,12 @@ fn check_mangled_data_dir(config: &Config) -> Result<(), Line> {
     }
     let line = Line::new(Severity::Fatal, "--data-dir is not UTF-8, and an earlier build stored this member elsewhere");
     Err(line.with("found", &*mangled).with("hint", "rename that directory to the value of --data-dir"))
+}
+
+fn handle_store_crashes(config: &Config) -> Result<(), Line> {
+    detcd_node::platform::store_crash::install(&config.data.paths.corruption_marker()).map_err(|error| {
+        Line::new(Severity::Fatal, "failed to install signal handlers").with("error", error.to_string())
+    })
 }
 
 fn lock_memory(config: &Config) -> Result<(), Line> {

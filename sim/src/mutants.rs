@@ -183,7 +183,14 @@ mod with {
     ];
 
     /// Mutants that need several members to show, plus single-member mutants that show differently in a cluster.
-    const CLUSTER_MUTANTS: [(Mutant, &str); 35] = [
+    const CLUSTER_MUTANTS: [(Mutant, &str); 42] = [
+        (Mutant::Io(io::Mutant::GetUnchecked), "a lookup does not verify the row's checksum"),
+        (Mutant::Io(io::Mutant::ScanUnchecked), "a scan does not verify checksums"),
+        (Mutant::Io(io::Mutant::LinkUnchecked), "a history scan does not notice a lost row"),
+        (Mutant::Io(io::Mutant::DigestUnchecked), "a full pass does not verify the table's digest"),
+        (Mutant::Io(io::Mutant::StaleSummaryAccepted), "a store that has lost commits stays in use"),
+        (Mutant::Io(io::Mutant::NeverScrubbed), "the scrub never runs"),
+        (Mutant::Io(io::Mutant::RepairDropsLog), "a repair discards acknowledged entries"),
         (Mutant::Io(io::Mutant::HeldProposalSentTwice), "a proposal held during a transfer is forwarded twice"),
         (Mutant::Raft(raft::Mutant::VoteBeforeDurable), "a vote is sent before it is durable"),
         (Mutant::Raft(raft::Mutant::VoteTwice), "a second candidate gets a vote in the same term"),

@@ -124,8 +124,8 @@ impl Budget {
         self.entries = self.entries.saturating_sub(entries);
     }
 
-    fn read_row<V: View>(&mut self, view: &V, at: Revision) -> Result<KeyValue, V::Fault> {
-        let row = view.row(at)?;
+    fn read_row<V: View>(&mut self, view: &V, key: &[u8], at: Revision) -> Result<KeyValue, V::Fault> {
+        let row = view.row_of(key, at)?;
         self.bytes = self.bytes.saturating_sub(row.value.len());
         Ok(row)
     }
@@ -266,7 +266,7 @@ impl RangeRead {
         }
         let mut candidate = Candidate { key, value: Bytes::new(), lease: LeaseId(0) };
         if matches!(values, Values::Candidates | Values::CandidatesThenDropped) {
-            let row = budget.read_row(view, candidate.key.metadata.modified)?;
+            let row = budget.read_row(view, &candidate.key.key, candidate.key.metadata.modified)?;
             (candidate.value, candidate.lease) = (row.value, row.lease);
         }
         let Some(sort) = *sort else { return self.add_result(view, candidate, budget) };
@@ -315,7 +315,7 @@ impl RangeRead {
         budget.spend(self.options.result_cost());
         let Candidate { key: KeyAt { key, metadata }, value, lease } = candidate;
         let kv = match self.options.values {
-            Values::Results => budget.read_row(view, metadata.modified)?,
+            Values::Results => budget.read_row(view, &key, metadata.modified)?,
             Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
                 let (created, modified, version) = (metadata.created, metadata.modified.main, metadata.version);
                 let value = if self.options.values == Values::Candidates { value } else { Bytes::new() };

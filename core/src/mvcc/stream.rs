@@ -188,7 +188,7 @@ impl StreamRead {
             *budget -= 1;
             let KeyAt { key, metadata } = &self.selected[self.kvs.len()];
             self.kvs.push(match self.values {
-                Values::Read | Values::SortedBy => view.row(metadata.modified)?,
+                Values::Read | Values::SortedBy => view.row_of(key, metadata.modified)?,
                 Values::Omitted => KeyValue {
                     key: key.clone(),
                     created: metadata.created,

@@ -339,9 +339,9 @@ impl Compare {
             CompareTarget::Version => metadata.version,
             CompareTarget::Create => metadata.created,
             CompareTarget::Mod => metadata.modified.main,
-            CompareTarget::Lease => view.row(metadata.modified)?.lease.0,
+            CompareTarget::Lease => view.row_of(&key.key, metadata.modified)?.lease.0,
             CompareTarget::Value => {
-                let row = view.row(metadata.modified)?;
+                let row = view.row_of(&key.key, metadata.modified)?;
                 let operand: &[u8] = if let CompareOperand::Value(value) = &self.operand { value } else { &[] };
                 return Ok(self.relation_holds(row.value.as_ref().cmp(operand)));
             }

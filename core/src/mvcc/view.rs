@@ -43,6 +43,11 @@ pub trait View {
     /// The row written at exactly this revision.
     fn row(&self, at: Revision) -> Result<KeyValue, Self::Fault>;
 
+    /// Like [`View::row`], for a row that the index attributes to `key`. A store may verify that.
+    fn row_of(&self, _key: &[u8], at: Revision) -> Result<KeyValue, Self::Fault> {
+        self.row(at)
+    }
+
     /// The lease with this ID, if it exists.
     fn lease(&self, id: LeaseId) -> Option<LeaseRow>;
 

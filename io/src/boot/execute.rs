@@ -23,6 +23,7 @@ use super::force_new_cluster;
 use super::import::import;
 use super::inspect::{DataDirLock, MemberPaths, inspect, lock_data_dir, sync_ancestors};
 use super::machine::Machine;
+use super::marker;
 use super::options::{Recovery, StartOptions};
 use super::plan::{Create, Plan, Restart, StartPlan, StartWarning, plan};
 use super::refusal::StartRefusal;
@@ -56,6 +57,12 @@ pub struct BootConfig {
     pub index_batch_rows_max: usize,
 }
 
+impl BootConfig {
+    pub(crate) fn wal_options(&self) -> Options {
+        Options { segment_bytes: self.segment_bytes, ..Options::new(self.paths.wal_dir.clone()) }
+    }
+}
+
 /// A member that has been recovered from disk and is ready to run.
 pub struct Booted<D: Disk, B> {
     /// The Raft state machine, restored but not started.
@@ -70,6 +77,8 @@ pub struct Booted<D: Disk, B> {
     pub warnings: Vec<StartWarning>,
     /// When joining a cluster, its existing members, used for the first peer connections.
     pub existing_members: Vec<Member>,
+    /// Whether the store has corrupt values, so that the member may serve only reads.
+    pub is_read_only: bool,
     /// The data directory lock, which must be held for as long as the member runs.
     pub lock: DataDirLock<D::File>,
 }
@@ -83,6 +92,9 @@ pub enum BootError {
     /// A local I/O error, or corrupt files.
     #[error(transparent)]
     Fault(#[from] Fault),
+    /// The store is missing, or too old for the WAL to bring it up to date.
+    #[error(transparent)]
+    StoreLost(Fault),
     /// The WAL cannot be read.
     #[error("failed to read WAL, cannot be repaired: {0}")]
     Wal(#[from] WalError),
@@ -92,13 +104,19 @@ pub enum BootError {
 }
 
 impl BootError {
+    /// Whether a good copy of the store would let the member start.
+    #[must_use]
+    pub const fn needs_new_store(&self) -> bool {
+        matches!(self, Self::StoreLost(_) | Self::Fault(Fault::StoreCorrupt { .. }))
+    }
+
     /// The label value for `etcd_bootstrap_errors_total`.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Refused(refusal) => refusal.reason(),
             Self::Fault(Fault::Unsupported(_)) => "not_built",
-            Self::Fault(_) => "fault",
+            Self::Fault(_) | Self::StoreLost(_) => "fault",
             Self::Wal(_) => "wal",
             Self::Malformed(_) => "log_malformed",
         }
@@ -109,7 +127,7 @@ impl BootError {
     pub fn hint(&self) -> String {
         match self {
             Self::Refused(refusal) => refusal.hint(),
-            Self::Fault(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
+            Self::Fault(fault) | Self::StoreLost(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
             Self::Wal(WalError::Corrupt(_)) => CORRUPTION_HINT.to_owned(),
             Self::Wal(_) | Self::Malformed(_) => String::new(),
         }
@@ -128,9 +146,33 @@ where
     F: Future<Output = Result<B, Fault>>,
     O: Fn(PathBuf) -> F,
 {
+    boot_with(disk, boot_config, open, OnCorruption::Fail).await
+}
+
+/// Like [`boot`], for a member that is marked corrupt and has no peers. It verifies every row, and starts read-only if
+/// only values are corrupt. If nothing is, it removes the marker.
+pub(crate) async fn boot_read_only<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
+    disk: &D,
+    boot_config: &BootConfig,
+    open: impl Fn(PathBuf) -> F,
+) -> Result<Booted<D, B>, BootError> {
+    boot_with(disk, boot_config, open, OnCorruption::TolerateValues).await
+}
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum OnCorruption {
+    Fail,
+    TolerateValues,
+}
+
+async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
+    disk: &D,
+    boot_config: &BootConfig,
+    open: impl Fn(PathBuf) -> F,
+    on_corruption: OnCorruption,
+) -> Result<Booted<D, B>, BootError> {
     let (lock, StartPlan { plan, warnings }) = lock_and_plan(disk, boot_config).await?;
-    let wal_options =
-        Options { segment_bytes: boot_config.segment_bytes, ..Options::new(boot_config.paths.wal_dir.clone()) };
+    let wal_options = boot_config.wal_options();
     let wal_parent =
         wal_options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
@@ -140,6 +182,7 @@ where
         // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
         Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
         Plan::Import(import_kind) => import(disk, boot_config, *import_kind, &open).await?,
+        Plan::Restart(_) if on_corruption == OnCorruption::Fail => marker::check(disk, &boot_config.paths).await?,
         Plan::Restart(_) => {}
     }
     let existing_members = if let Plan::Create(create) = &plan { create.existing_members.clone() } else { Vec::new() };
@@ -152,8 +195,7 @@ where
     let directory = boot_config.paths.store();
     let backend = open(directory.clone()).await?;
     sync_store_directory(disk, &directory).await?;
-    let saved_index = SavedIndex::read(disk, &boot_config.paths.key_index()).await;
-    let store = Store::load_batched(boot_config.index_batch_rows_max, backend, boot_config.leases, saved_index).await?;
+    let (store, is_read_only) = load_store(disk, boot_config, backend, on_corruption).await?;
     #[cfg(mutants)]
     store.inject_startup_bugs()?;
     let Opened { mut wal, mut recovered, snapshot: base } = Wal::open_newest_within(
@@ -164,7 +206,10 @@ where
         replay_bytes_max(boot_config),
     )
     .await?;
-    check_applied(store.applied(), base, &recovered).map_err(|cause| Fault::Inconsistent { path: directory, cause })?;
+    if let Err(cause) = check_applied(store.applied(), base, &recovered) {
+        let fault = Fault::Inconsistent { path: directory, cause };
+        return Err(if store.applied().index < base.index { BootError::StoreLost(fault) } else { fault.into() });
+    }
     let metadata = recovered.metadata;
     check_membership(&store, metadata.member, boot_config.options.learners_max)?;
     if boot_config.options.recovery == Recovery::ForceNewCluster && !matches!(plan, Plan::Create(_)) {
@@ -179,7 +224,26 @@ where
     // The saved index is stale once the first entry is applied. If the removal fails, the stale file is ignored.
     let _ = disk.remove_file(&boot_config.paths.key_index()).await;
     super::rollback::clean_up(disk, &boot_config.paths).await;
-    Ok(Booted { raft, store, wal, metadata, snapshot_index: base.index, warnings, existing_members, lock })
+    if !is_read_only && (on_corruption == OnCorruption::TolerateValues || !matches!(plan, Plan::Restart(_))) {
+        // The marker was about another store.
+        marker::remove(disk, &boot_config.paths).await?;
+    }
+    let snapshot_index = base.index;
+    Ok(Booted { raft, store, wal, metadata, snapshot_index, warnings, existing_members, is_read_only, lock })
+}
+
+/// Also returns whether the store has corrupt values.
+async fn load_store<D: Disk, B: Backend>(
+    disk: &D,
+    config: &BootConfig,
+    backend: B,
+    on_corruption: OnCorruption,
+) -> Result<(Store<B>, bool), Fault> {
+    if on_corruption == OnCorruption::TolerateValues {
+        return Store::load_tolerantly(backend, config.leases).await;
+    }
+    let saved_index = SavedIndex::read(disk, &config.paths.key_index()).await;
+    Ok((Store::load_batched(config.index_batch_rows_max, backend, config.leases, saved_index).await?, false))
 }
 
 /// The storage engine syncs its files but not their directory entries. If those were lost, a WAL snapshot record would
@@ -193,7 +257,7 @@ async fn sync_store_directory<D: Disk>(disk: &D, directory: &Path) -> Result<(),
 
 /// The bytes of entries that replay keeps in memory: 4 MB with etcd's segment size, which fits the smallest budget. The
 /// driver reads older entries back when apply or a follower needs them.
-const fn replay_bytes_max(boot_config: &BootConfig) -> u64 {
+pub(crate) const fn replay_bytes_max(boot_config: &BootConfig) -> u64 {
     boot_config.segment_bytes / 16
 }
 
@@ -227,13 +291,13 @@ async fn check_wal_is_complete<D: Disk>(
         Index::ZERO => Ok(()),
         base => {
             let cause = format!("the store is missing, and the WAL begins only after entry {base}");
-            Err(Fault::Inconsistent { path: boot_config.paths.store(), cause }.into())
+            Err(BootError::StoreLost(Fault::Inconsistent { path: boot_config.paths.store(), cause }))
         }
     }
 }
 
 /// Locks the directory, and plans again while no other process can change it.
-async fn lock_and_plan<D: Disk>(
+pub(crate) async fn lock_and_plan<D: Disk>(
     disk: &D,
     boot_config: &BootConfig,
 ) -> Result<(DataDirLock<D::File>, StartPlan), BootError> {

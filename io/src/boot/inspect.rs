@@ -60,6 +60,24 @@ impl MemberPaths {
         self.member().join("lmdb.stale")
     }
 
+    /// The directory into which a repair fetches a peer's store.
+    #[must_use]
+    pub fn repaired_store(&self) -> PathBuf {
+        self.member().join("lmdb.repair")
+    }
+
+    /// The corrupt store that the last repair replaced, kept for inspection.
+    #[must_use]
+    pub fn corrupt_store(&self) -> PathBuf {
+        self.member().join("corrupt.mdb")
+    }
+
+    /// Exists from when corruption is found until it is repaired.
+    #[must_use]
+    pub fn corruption_marker(&self) -> PathBuf {
+        self.member().join("corrupt")
+    }
+
     /// The saved key index, which exists from a clean shutdown until the next start.
     #[must_use]
     pub fn key_index(&self) -> PathBuf {

@@ -16,7 +16,7 @@
 //! Reading order:
 //! - Inputs: [`data_dir`], [`options`], [`machine`].
 //! - Decision: [`plan`], [`refusal`], [`identity`] (IDs).
-//! - Disk access: [`inspect`], [`start_counters`] (counters that survive a failed start).
+//! - Disk access: [`inspect`], [`start_counters`] (counters that survive a failed start), [`marker`] (corruption).
 //! - Support: [`url`], [`fuzz`] (startup on arbitrary file trees).
 
 pub mod data_dir;
@@ -27,6 +27,7 @@ pub mod identity;
 pub(crate) mod import;
 pub mod inspect;
 pub mod machine;
+pub mod marker;
 pub mod options;
 pub mod plan;
 pub(crate) mod received;

@@ -9,8 +9,10 @@
 
 mod durability;
 mod full_disk;
+mod halt;
 mod idle;
 mod log_memory;
+mod logging;
 mod milestones;
 mod observer;
 mod peers;
@@ -26,9 +28,7 @@ use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::role::Role;
-use detcd_core::raft::{
-    Cause, Change, Effect, Effects, Input, Limits, LogLost, Message, Raft, Received, Refusal, Timer, coalesce,
-};
+use detcd_core::raft::{Effect, Effects, Input, Limits, LogLost, Message, Raft, Received, Refusal, Timer, coalesce};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::gauges::{Gauges, increment};
@@ -230,6 +230,7 @@ impl<B: Backend> Driver<B> {
             let mut urgent = None;
             self.queues.log.request_missing(&self.raft)?;
             match self.wait().await {
+                Wake::Stop if self.is_halted() => return Ok(ExitReason::Stopped),
                 Wake::Stop => return self.durability.finish().await.map(|()| ExitReason::Stopped),
                 Wake::Request(request) => self.durability.first_request = Some(request),
                 Wake::Deadline | Wake::WalBatchSent => {}
@@ -240,7 +241,10 @@ impl<B: Backend> Driver<B> {
                 Wake::Urgent(request) => urgent = Some(request),
                 Wake::Report(report) => self.on_report(report)?,
                 Wake::Completion(Some(Completion::Installed)) => self.on_installed()?,
-                Wake::Completion(completion) => self.durability.on_completion(completion)?,
+                Wake::Completion(completion) => {
+                    let result = self.durability.on_completion(completion);
+                    self.halt_on_corruption(result)?;
+                }
             }
             let mut now = Instant::now();
             if self.removal_deadline().is_some_and(|due| due <= now) {
@@ -256,7 +260,8 @@ impl<B: Backend> Driver<B> {
                 self.network.update_membership(&self.durability.store.membership(), None);
             }
             self.pending.milestones.record(&self.raft, self.applier.applied(), self.durability.can_apply(), now);
-            now = self.apply()?.unwrap_or(now);
+            let applied_at = self.apply();
+            now = self.halt_on_corruption(applied_at)?.unwrap_or(now);
             // A ReadIndex request may just have completed, so the next one can be sent.
             self.request_read_index();
             self.execute_effects(now)?;
@@ -345,6 +350,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn on_request(&mut self, request: Request, unapplied_max: u64, now: Instant) {
+        let Some(request) = self.reject_if_halted(request) else { return };
         match request {
             Request::Propose { ticket, kind, payload, only_in, responder, queued: _ } => {
                 let no_space = (!self.has_space_for(kind, &payload)).then_some(ProposeError::NoSpace);
@@ -407,7 +413,9 @@ impl<B: Backend> Driver<B> {
 
     fn fire_timers(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop_expired(now) {
-            self.step(Input::Expired(timer));
+            if !self.ignores_timer(timer) {
+                self.step(Input::Expired(timer));
+            }
         }
     }
 
@@ -470,45 +478,15 @@ impl<B: Backend> Driver<B> {
         Ok(())
     }
 
-    /// Uses etcd's log messages, because scripts wait for them.
-    fn on_leader_changed(&mut self, term: Term, leader: Option<MemberId>) {
-        self.timers.reset_heartbeats();
-        let (id, previous) = (self.raft.id(), std::mem::replace(&mut self.transitions.leader, leader));
-        if let Some(leader) = leader {
-            increment(&self.handle.gauges().counters().leader_changes);
-            if leader == id {
-                tracing::info!("{id} became leader at term {term}");
-            }
-            tracing::info!("raft.node: {id} elected leader {leader} at term {term}");
-        } else if let Some(previous) = previous {
-            tracing::info!("raft.node: {id} lost leader {previous} at term {term}");
-        }
-    }
-
-    /// Logs the cause of a campaign once per term, to distinguish a leadership transfer from a failover.
-    fn log_campaign(&mut self, term: Term, cause: Cause) {
-        if std::mem::replace(&mut self.transitions.campaign_term, term) != term {
-            let why = match cause {
-                Cause::Timeout => "election timeout",
-                Cause::Transfer => "leadership transfer",
-            };
-            tracing::info!(term = term.0, why, "{} is starting a new election at term {term}", self.raft.id());
-        }
-    }
-
-    /// Warns about a late heartbeat, which may soon cost this member its leadership.
-    fn check_heartbeat_delay(&mut self, to: MemberId, now: Instant) {
-        if let Some(late) = self.timers.late_by(to, now) {
-            tracing::warn!(%to, ?late, "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk");
-            increment(&self.handle.gauges().counters().late_heartbeats);
-        }
+    fn has_entries_to_apply(&self) -> bool {
+        !self.applier.is_idle() && self.durability.can_apply() && !self.is_halted()
     }
 
     /// Runs one apply step, responds to its proposers, and releases the reads that it unblocks. Returns when the step
     /// finished, or `None` if nothing was applied.
     fn apply(&mut self) -> Result<Option<Instant>, Fault> {
         let mut finished_at = None;
-        if !self.applier.is_idle() && self.durability.can_apply() {
+        if self.has_entries_to_apply() {
             self.applier.work(self.durability.apply_budget(), &mut self.apply_report)?;
             self.propagate_membership_changes();
             let upto = self.applier.applied();
@@ -537,7 +515,7 @@ impl<B: Backend> Driver<B> {
             return;
         }
         for (index, change) in std::mem::take(&mut self.apply_report.changes) {
-            change.into_iter().for_each(log_change);
+            change.into_iter().for_each(logging::log_change);
             self.step(Input::ConfigurationChanged { index, change });
         }
         let membership = self.durability.store.membership();
@@ -577,15 +555,6 @@ impl<B: Backend> Driver<B> {
 
 /// How long a removed member keeps running, so that clients waiting for the removal get their response.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
-
-/// Uses etcd's log messages, because scripts wait for them.
-fn log_change(change: Change) {
-    match change {
-        Change::AddVoter(id) => tracing::info!("added-peer-id" = %id, "added-peer-is-learner" = false, "added member"),
-        Change::AddLearner(id) => tracing::info!("added-peer-id" = %id, "added-peer-is-learner" = true, "added member"),
-        Change::Remove(id) => tracing::info!("removed-remote-peer-id" = %id, "removed member"),
-    }
-}
 
 const fn to_propose_error(refusal: Refusal) -> ProposeError {
     match refusal {

@@ -31,7 +31,7 @@ impl TransferBuffer {
 impl<B: Backend> Driver<B> {
     /// Passes a peer's message to Raft, unless it is held or there is no disk space for it.
     pub(super) fn on_message(&mut self, from: MemberId, message: Message) -> Result<(), Fault> {
-        let is_admitted = self.admit_message(from, &message);
+        let is_admitted = self.admit_message(from, &message) && !self.ignores_message(&message);
         let held = &mut self.network.held;
         // Checked for every message, because this one may end the transfer.
         let is_holding = held.proposals.is_holding(Leadership::of(&self.raft));

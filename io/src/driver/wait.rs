@@ -64,7 +64,7 @@ impl Queues {
 impl<B: Backend> Driver<B> {
     /// Waits for the next event. Only yields if there are entries to apply.
     pub(super) async fn wait(&mut self) -> Wake {
-        if !self.applier.is_idle() && self.durability.can_apply() {
+        if self.has_entries_to_apply() {
             // Lets other tasks, such as the WAL writer, run between two apply steps.
             tokio::task::yield_now().await;
             return Wake::Deadline;

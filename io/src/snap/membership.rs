@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use serde_json::Value;
 
+use detcd_core::ids::MemberId;
 use detcd_core::membership::Membership;
 
 use crate::codec::json::go_json;
@@ -45,6 +47,19 @@ pub fn json(membership: &Membership) -> Vec<u8> {
         current_version: STORE_VERSION,
     };
     go_json(&store).into_bytes()
+}
+
+/// Reads the members' peer URLs from v2 store JSON. Whatever is missing or invalid is skipped.
+#[must_use]
+pub fn peer_urls(json: &[u8]) -> Vec<(MemberId, Vec<String>)> {
+    let store: Value = serde_json::from_slice(json).unwrap_or_default();
+    let members = store.pointer("/Root/Children/0/Children/members/Children").and_then(Value::as_object);
+    let parse = |(id, node): (&String, &Value)| {
+        let attributes: Value = serde_json::from_str(node.pointer("/Children/raftAttributes/Value")?.as_str()?).ok()?;
+        let urls = serde_json::from_value(attributes.get("peerURLs")?.clone()).ok()?;
+        Some((MemberId(u64::from_str_radix(id, 16).ok()?), urls))
+    };
+    members.into_iter().flatten().filter_map(parse).collect()
 }
 
 #[derive(Clone, Copy, Eq, PartialEq, Serialize)]

@@ -73,7 +73,7 @@ pub(super) fn load<B: Backend>(backend: &B) -> Result<AuthStore, Fault> {
             }
         })?;
     }
-    failure.map_or(Ok(store), |cause| Err(Fault::Store { action: "load", cause }))
+    failure.map_or(Ok(store), |cause| Err(Fault::store_corrupt(cause)))
 }
 
 fn encode_user(user: &User) -> Bytes {

@@ -3,7 +3,7 @@
 //! Two implementations share the same overlay and batching: LMDB in production, and a crash-injecting one in the
 //! simulator. A batch is one transaction: its rows, its table changes and the applied index become durable atomically.
 //! Reads see the last committed batch. A scan sees one consistent view for its whole duration, so callers keep scans
-//! short and resume at a pinned revision.
+//! short and resume at a pinned revision. Reads are verified ([`super::checked`]).
 
 use std::future::Future;
 use std::ops::Bound;
@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::batch::Batch;
 use super::buckets::Bucket;
+use super::checked::summary::Digests;
 use crate::fault::Fault;
 
 /// The result of a commit. Any failure other than a full disk is a [`Fault`] and stops the member.
@@ -61,6 +62,22 @@ pub struct ScanRange<'a> {
     pub end: Bound<&'a [u8]>,
 }
 
+impl ScanRange<'_> {
+    /// A whole bucket.
+    #[must_use]
+    pub const fn all(bucket: Bucket) -> Self {
+        Self { bucket, start: Bound::Unbounded, end: Bound::Unbounded }
+    }
+}
+
+/// What [`Backend::scan_history_tolerantly`] found in a row.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum RowHealth {
+    Intact,
+    /// Only the key, its creation revision and its version can be used.
+    CorruptValue,
+}
+
 /// Whether a scan continues.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Visit {
@@ -92,6 +109,11 @@ pub enum Release {
 pub trait Frozen: Send + 'static {
     /// Visits the rows of `slice` in key order until `visit` stops the scan.
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
+
+    /// The committed digests of the tables, if the store has any.
+    fn digests(&self) -> Result<Option<Digests>, Fault> {
+        Ok(None)
+    }
 }
 
 /// A transactional, ordered key-value store with a few buckets. Clones share one store.
@@ -104,6 +126,26 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Visits the rows of `slice` in key order, from one consistent view, until `visit` stops the scan.
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
+
+    /// Visits all of bucket `key`, including rows with a corrupt value.
+    fn scan_history_tolerantly(&self, visit: &mut dyn FnMut(&[u8], &[u8], RowHealth) -> Visit) -> Result<(), Fault> {
+        self.scan(ScanRange::all(Bucket::Key), &mut |key, value| visit(key, value, RowHealth::Intact))
+    }
+
+    /// The digests of the tables as of the last committed batch, if the store has any.
+    fn digests(&self) -> Result<Option<Digests>, Fault> {
+        Ok(None)
+    }
+
+    /// Whether the store is in an older format without checksums. A sibling always has the current format.
+    fn needs_migration(&self) -> bool {
+        false
+    }
+
+    /// Whether a copy of the store is sure to fit on the disk, without using any reserve.
+    fn has_space_for_copy(&self) -> bool {
+        true
+    }
 
     /// Makes `batch` durable as one transaction.
     fn commit(&self, batch: &Batch) -> impl Future<Output = Result<CommitOutcome, Fault>> + Send;

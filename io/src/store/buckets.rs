@@ -57,6 +57,23 @@ impl Bucket {
         Self::Meta,
     ];
 
+    /// The bucket's position in [`Self::ALL`]. Checksums cover it, so a new bucket must not change it.
+    #[must_use]
+    pub const fn position(self) -> usize {
+        match self {
+            Self::Alarm => 0,
+            Self::Auth => 1,
+            Self::AuthRoles => 2,
+            Self::AuthUsers => 3,
+            Self::Cluster => 4,
+            Self::Key => 5,
+            Self::Lease => 6,
+            Self::Members => 7,
+            Self::MembersRemoved => 8,
+            Self::Meta => 9,
+        }
+    }
+
     /// etcd's name of the bucket.
     #[must_use]
     pub const fn name(self) -> &'static str {

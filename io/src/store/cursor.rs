@@ -4,6 +4,8 @@ use std::ops::Bound;
 
 use super::backend::{Frozen, ScanRange, Visit};
 use super::buckets::Bucket;
+use super::checked::row;
+use super::checked::summary::TableDigest;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
@@ -14,6 +16,8 @@ pub(super) struct Cursor {
     tables: usize,
     /// The last visited key in the current bucket.
     key: Option<Vec<u8>>,
+    /// The digest of the visited rows in the current bucket. Only [`Self::advance_frozen`] maintains it.
+    digest: TableDigest,
 }
 
 impl Cursor {
@@ -29,7 +33,7 @@ impl Cursor {
 
     /// Whether the cursor has passed this row's position.
     pub(super) fn has_passed(&self, bucket: Bucket, key: &[u8]) -> bool {
-        let table = Bucket::ALL.iter().position(|candidate| *candidate == bucket).expect("every bucket is listed");
+        let table = bucket.position();
         table < self.tables || table == self.tables && self.key.as_deref().is_some_and(|last| key <= last)
     }
 
@@ -53,15 +57,26 @@ impl Cursor {
         Ok(())
     }
 
-    /// Like `advance`, on the frozen view of a snapshot.
+    /// Like `advance`, on the frozen view of a snapshot. Verifies each bucket's digest at its end.
     pub(super) fn advance_frozen(
         &mut self,
         store: &impl Frozen,
-        visit: impl FnMut(&[u8], &[u8]) -> Visit,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Visit,
     ) -> Result<(), Fault> {
-        if mutated!(LeasesNotExported) && self.table() == Some(Bucket::Lease) {
+        let Some(bucket) = self.table() else { return Ok(()) };
+        if mutated!(LeasesNotExported) && bucket == Bucket::Lease {
             return self.advance(|_, _| Ok(()), visit);
         }
-        self.advance(|slice, visit| store.scan(slice, visit), visit)
+        let mut digest = std::mem::take(&mut self.digest);
+        let visit = |key: &[u8], value: &[u8]| {
+            digest.add(row::checksum(bucket, key, value));
+            visit(key, value)
+        };
+        self.advance(|slice, visit| store.scan(slice, visit), visit)?;
+        if self.is_within_table() {
+            self.digest = digest;
+            return Ok(());
+        }
+        store.digests()?.map_or(Ok(()), |digests| digest.verify(bucket, digests[bucket.position()]))
     }
 }

@@ -41,7 +41,7 @@ impl Export {
             })?;
             if is_out_of_order {
                 let cause = format!("the rows of table {} are out of order", bucket.name());
-                return Err(Fault::Store { action: "read", cause });
+                return Err(Fault::store_corrupt(cause));
             }
             if self.cursor.is_within_table() {
                 return Ok(None);

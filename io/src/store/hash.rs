@@ -129,7 +129,7 @@ impl<B: Backend> HashKeys<B> {
             if visited == budget || invalid_key.is_some() { Visit::Stop } else { Visit::Continue }
         })?;
         if let Some(key) = invalid_key {
-            return Err(Fault::Store { action: "hash", cause: format!("row {key}: not a revision") });
+            return Err(Fault::store_corrupt(format!("row {key}: not a revision")));
         }
         self.after = last;
         Ok(visited)

@@ -199,7 +199,7 @@ impl<B: Backend> Store<B> {
                 Visit::Stop
             }
         })?;
-        failure.map_or(Ok(history), |cause| Err(Fault::Store { action: "read the history", cause }))
+        failure.map_or(Ok(history), |cause| Err(Fault::store_corrupt(cause)))
     }
 
     /// The key's value before a change. `None` if the key did not exist or that revision is compacted.
@@ -235,8 +235,7 @@ impl<B: Backend> Store<B> {
             }
             previous
         };
-        let corrupt =
-            |cause: String| Fault::Store { action: "read a row", cause: format!("revision {previous}: {cause}") };
+        let corrupt = |cause: String| Fault::store_corrupt(format!("revision {previous}: {cause}"));
         match self.shared.backend.get(Bucket::Key, RevisionKey::put(previous).as_slice())? {
             Some(bytes) => buckets::decode_key_value(bytes).map(Some).map_err(|error| corrupt(error.to_string())),
             // Compacted since the check above.

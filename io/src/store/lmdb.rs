@@ -4,8 +4,12 @@
 //! transactions last for one call, except those of a snapshot. [`super::meta`] validates the file before LMDB maps it,
 //! because LMDB trusts what it maps.
 
+mod access;
 mod generation;
+pub mod pages;
 mod replaced;
+mod tables;
+mod transaction;
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,11 +21,16 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use bytes::Bytes;
 use heed::{RoTxn, WithoutTls};
 
+use self::access::AccessGuard;
+pub use self::access::is_accessing_store;
 use self::generation::Generation;
 use self::replaced::ReplacedFile;
-use super::backend::{Backend, CommitOutcome, Frozen, RawRow, Release, ScanRange, Size, Visit};
+use self::transaction::Transaction;
+use super::backend::{Backend, CommitOutcome, Frozen, RawRow, Release, RowHealth, ScanRange, Size, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
+use super::checked::summary::Digests;
+use super::checked::{self, RawTables};
 use crate::disk::RealDisk;
 use crate::fault::{Fault, OsErrorKind};
 
@@ -49,14 +58,14 @@ pub struct LmdbFrozen {
     // Drop order matters: once a generation has no other references, none of its transactions may remain open.
     transaction: RoTxn<'static, WithoutTls>,
     generation: Arc<Generation>,
+    sequence_min: u64,
 }
 
 impl Lmdb {
-    /// Opens the store in the existing `directory`, creates missing buckets, and removes copies left by a previous
-    /// process.
+    /// Opens the store in the existing `directory`, or creates it. Removes copies left by a previous process.
     ///
     /// # Errors
-    /// [`Fault::Corrupt`] if the file is not a valid LMDB file, or [`Fault::Store`] if LMDB fails to open it.
+    /// [`Fault::StoreCorrupt`] if the file is not a valid LMDB file, or [`Fault::Store`] if LMDB fails to open it.
     pub fn open(directory: &Path) -> Result<Self, Fault> {
         Self::open_on(RealDisk::default(), directory)
     }
@@ -113,21 +122,33 @@ impl Backend for Lmdb {
         if key.is_empty() {
             return Ok(None);
         }
-        let generation = self.generation();
-        let transaction = generation.env.read_txn().map_err(generation.fault("read"))?;
-        let value = generation.table(bucket).get(&transaction, key).map_err(generation.fault("read"))?;
-        Ok(value.map(Bytes::copy_from_slice))
+        self.generation().read(|transaction| Ok(checked::get(transaction, bucket, key)?.map(Bytes::copy_from_slice)))
     }
 
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
-        let generation = self.generation();
-        let transaction = generation.env.read_txn().map_err(generation.fault("read"))?;
-        scan(&generation, &transaction, slice, visit)
+        self.generation().read(|transaction| scan(transaction, slice, visit))
+    }
+
+    fn scan_history_tolerantly(&self, visit: &mut dyn FnMut(&[u8], &[u8], RowHealth) -> Visit) -> Result<(), Fault> {
+        self.generation().read(|transaction| checked::scan_history_tolerantly(transaction, visit))
+    }
+
+    fn digests(&self) -> Result<Option<Digests>, Fault> {
+        self.generation().read(|transaction| checked::digests(transaction))
+    }
+
+    fn needs_migration(&self) -> bool {
+        self.generation().needs_migration()
+    }
+
+    fn has_space_for_copy(&self) -> bool {
+        self.generation().has_space_for_copy()
     }
 
     async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
         let generation = self.generation();
-        commit_if_reserved(&generation, generation.reserve_for_batch(batch), || generation.write_batch(batch))
+        let write = || generation.write(|transaction| checked::write_batch(transaction, batch));
+        commit_if_reserved(&generation, generation.reserve_for_batch(batch), write)
     }
 
     async fn fill_reserve(&self) -> Result<bool, Fault> {
@@ -152,14 +173,16 @@ impl Backend for Lmdb {
     }
 
     fn freeze(&self) -> Result<LmdbFrozen, Fault> {
-        let generation = self.generation();
+        let (generation, _access) = (self.generation(), AccessGuard::enter());
+        let sequence_min = generation.sequence();
         let transaction = generation.env.clone().static_read_txn().map_err(generation.fault("read"))?;
-        Ok(LmdbFrozen { transaction, generation })
+        Ok(LmdbFrozen { transaction, generation, sequence_min })
     }
 
     async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
         let generation = self.generation();
-        commit_if_reserved(&generation, generation.reserve_for_rows(rows), || generation.write_rows(rows))
+        let write = || generation.write(|transaction| checked::write_rows(transaction, rows));
+        commit_if_reserved(&generation, generation.reserve_for_rows(rows), write)
     }
 
     async fn create_sibling(&self) -> Result<Self, Fault> {
@@ -224,37 +247,40 @@ impl Backend for Lmdb {
     }
 }
 
+impl LmdbFrozen {
+    fn transaction(&self) -> impl RawTables {
+        Transaction { generation: &self.generation, inner: &self.transaction, sequence_min: self.sequence_min }
+    }
+}
+
 impl Frozen for LmdbFrozen {
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
-        scan(&self.generation, &self.transaction, slice, visit)
+        let _access = AccessGuard::enter();
+        scan(&self.transaction(), slice, visit)
+    }
+
+    fn digests(&self) -> Result<Option<Digests>, Fault> {
+        let _access = AccessGuard::enter();
+        checked::digests(&self.transaction())
     }
 }
 
 fn scan(
-    generation: &Generation,
-    transaction: &RoTxn<'_, WithoutTls>,
+    tables: &impl RawTables,
     slice: ScanRange<'_>,
     visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit,
 ) -> Result<(), Fault> {
     if is_empty(&slice) {
         return Ok(());
     }
-    let range = (normalize_start(slice.start), slice.end);
-    let rows = generation.table(slice.bucket).range(transaction, &range).map_err(generation.fault("read"))?;
-    for row in rows {
-        let (key, value) = row.map_err(generation.fault("read"))?;
-        if visit(key, value) == Visit::Stop {
-            break;
-        }
-    }
-    Ok(())
+    checked::scan(tables, ScanRange { start: normalize_start(slice.start), ..slice }, visit)
 }
 
 /// Runs `write` if its disk space was reserved, and classifies the result.
 fn commit_if_reserved(
     generation: &Generation,
     reserved: std::io::Result<()>,
-    write: impl FnOnce() -> Result<(), heed::Error>,
+    write: impl FnOnce() -> Result<(), Fault>,
 ) -> Result<CommitOutcome, Fault> {
     if let Err(error) = reserved {
         return if is_no_space(&error) {
@@ -264,7 +290,7 @@ fn commit_if_reserved(
         };
     }
     // LMDB reports a failed write and a failed fsync alike, so from here on even ENOSPC is fatal.
-    write().map(|()| CommitOutcome::Done).map_err(generation.fault("write"))
+    write().map(|()| CommitOutcome::Done)
 }
 
 fn is_no_space(error: &std::io::Error) -> bool {
@@ -319,7 +345,7 @@ mod tests {
                 Some(format!("cannot write the store: {}: it has outgrown", file.display())),
             ),
         ] {
-            match (commit_if_reserved(&generation, Ok(()), || Err(error)), expected) {
+            match (commit_if_reserved(&generation, Ok(()), || Err(generation.fault("write")(error))), expected) {
                 (Err(fault), Some(expected)) => {
                     assert!(fault.to_string().starts_with(&expected) && !fault.hint().is_empty(), "{fault}");
                 }

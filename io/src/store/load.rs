@@ -5,7 +5,6 @@
 //!
 //! Every row is validated as it is read, and one that violates etcd's rules yields a typed error. Loading never writes.
 
-use std::ops::Bound;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
@@ -20,7 +19,7 @@ use detcd_core::mvcc::KeyIndex;
 use detcd_core::mvcc::index::{IndexLoader, MisplacedRow, RowMetadata};
 use tokio::sync::Notify;
 
-use super::backend::{Backend, ScanRange, Visit};
+use super::backend::{Backend, RowHealth, ScanRange, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use super::compaction::Compactions;
@@ -33,6 +32,22 @@ use crate::codec::{downgrade, member};
 use crate::coop;
 use crate::fault::Fault;
 use crate::stats::StoreStats;
+use crate::stats::slow::excerpt;
+
+/// The most corrupt values that are logged one by one.
+const LOGGED_KEYS_MAX: usize = 100;
+
+/// How to build the key index.
+struct IndexScan {
+    rows_max: usize,
+    between_batches: fn(),
+    /// Counts the rows with a corrupt value. With `None`, the first one is an error.
+    corrupt_values: Option<usize>,
+}
+
+impl IndexScan {
+    const DEFAULT: Self = Self { rows_max: IndexLoader::ROWS_MAX, between_batches: || (), corrupt_values: None };
+}
 
 impl<B: Backend> Store<B> {
     /// Loads the store from `backend`.
@@ -45,7 +60,20 @@ impl<B: Backend> Store<B> {
 
     /// Like [`Self::load`], but periodically yields the CPU to other threads. Used while the member is serving.
     pub(crate) async fn load_yielding(backend: B, lease_settings: LeaseSettings) -> Result<Self, Fault> {
-        Self::load_with((IndexLoader::ROWS_MAX, coop::yield_cpu), backend, lease_settings, None).await
+        let mut scan = IndexScan { between_batches: coop::yield_cpu, ..IndexScan::DEFAULT };
+        Self::load_with(&mut scan, backend, lease_settings, None).await
+    }
+
+    /// Like [`Self::load`], but indexes rows with a corrupt value, whose reads then fail. Returns whether it found any.
+    pub(crate) async fn load_tolerantly(backend: B, lease_settings: LeaseSettings) -> Result<(Self, bool), Fault> {
+        let mut scan = IndexScan { corrupt_values: Some(0), ..IndexScan::DEFAULT };
+        let store = Self::load_with(&mut scan, backend, lease_settings, None).await?;
+        let rows = scan.corrupt_values.unwrap_or_default();
+        if 0 < rows {
+            let hint = Fault::store_corrupt("").hint();
+            tracing::error!(rows, hint, "the store has corrupt values and no other copy; serving only reads");
+        }
+        Ok((store, 0 < rows))
     }
 
     /// Like [`Self::load`], but indexes `rows_max` rows per batch. Skips the scan if `saved_index` matches this store.
@@ -58,16 +86,20 @@ impl<B: Backend> Store<B> {
         lease_settings: LeaseSettings,
         saved_index: Option<SavedIndex>,
     ) -> Result<Self, Fault> {
-        Self::load_with((rows_max, || ()), backend, lease_settings, saved_index).await
+        Self::load_with(&mut IndexScan { rows_max, ..IndexScan::DEFAULT }, backend, lease_settings, saved_index).await
     }
 
     async fn load_with(
-        (rows_max, between_batches): (usize, fn()),
+        scan: &mut IndexScan,
         backend: B,
         lease_settings: LeaseSettings,
         saved_index: Option<SavedIndex>,
     ) -> Result<Self, Fault> {
         let started = saved_index.as_ref().map_or_else(Instant::now, |saved_index| saved_index.started);
+        // Lookups cannot tell a lost row from one that never existed, but a scan can.
+        for bucket in Bucket::ALL.into_iter().filter(|bucket| !matches!(bucket, Bucket::Key | Bucket::Lease)) {
+            scan_bucket(&backend, bucket, &mut |_, _| Visit::Continue)?;
+        }
         check_storage_version(&backend)?;
         let mut leases = load_leases(&backend)?;
         let (index, last_revision, index_from) = match saved_index {
@@ -78,8 +110,7 @@ impl<B: Backend> Store<B> {
             outdated => {
                 // Free the outdated index before building another of the same size.
                 drop(outdated);
-                let loader = IndexLoader::with_batch_size(rows_max).with_yield(between_batches);
-                let (index, last_revision) = load_index(loader, &backend, &mut leases)?;
+                let (index, last_revision) = load_index(scan, &backend, &mut leases)?;
                 (index, last_revision, "rows")
             }
         };
@@ -117,7 +148,7 @@ impl<B: Backend> Store<B> {
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
                 revision_notifier: super::recent_revisions::RevisionNotifier::default(),
-                index_batch_rows: rows_max,
+                index_batch_rows: scan.rows_max,
             }),
         };
         store.record_size(size);
@@ -146,7 +177,7 @@ impl<B: Backend> Store<B> {
 }
 
 fn corrupt(context: &str, cause: impl std::fmt::Display) -> Fault {
-    Fault::Store { action: "load", cause: format!("{context}: {cause}") }
+    Fault::store_corrupt(format!("{context}: {cause}"))
 }
 
 /// Formats a key for an error message, truncating it if it is long.
@@ -159,7 +190,8 @@ fn display_key(key: &[u8]) -> String {
 fn check_storage_version<B: Backend>(backend: &B) -> Result<(), Fault> {
     match read_version(backend, Bucket::Meta, buckets::STORAGE_VERSION)? {
         Some(version) if storage_version_for(version) != Some(version) => {
-            Err(corrupt("storage version", format!("version {:?} is not supported", version.to_string())))
+            let cause = format!("storage version: version {:?} is not supported", version.to_string());
+            Err(Fault::Store { action: "load", cause })
         }
         _ => Ok(()),
     }
@@ -170,7 +202,7 @@ fn scan_bucket<B: Backend>(
     bucket: Bucket,
     visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit,
 ) -> Result<(), Fault> {
-    backend.scan(ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded }, visit)
+    backend.scan(ScanRange::all(bucket), visit)
 }
 
 fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
@@ -192,12 +224,13 @@ fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
 /// Builds the key index in one pass over the rows in revision order, attaching keys to their leases. Also returns the
 /// newest main revision.
 fn load_index<B: Backend>(
-    mut loader: IndexLoader,
+    scan: &mut IndexScan,
     backend: &B,
     leases: &mut LeaseTable,
 ) -> Result<(KeyIndex, i64), Fault> {
+    let mut loader = IndexLoader::with_batch_size(scan.rows_max).with_yield(scan.between_batches);
     let (mut last_revision, mut failure) = (0, None);
-    scan_bucket(backend, Bucket::Key, &mut |key, value| match load_row(&mut loader, leases, key, value) {
+    let mut visit = |key: &[u8], value: &[u8]| match load_row(&mut loader, leases, key, value) {
         Ok(main) => {
             last_revision = main;
             Visit::Continue
@@ -206,12 +239,28 @@ fn load_index<B: Backend>(
             failure = Some(corrupt(&format!("table key of data.mdb, row {}", display_key(key)), cause));
             Visit::Stop
         }
-    })?;
+    };
+    match &mut scan.corrupt_values {
+        None => scan_bucket(backend, Bucket::Key, &mut visit)?,
+        Some(count) => backend.scan_history_tolerantly(&mut |key, value, health| {
+            *count += usize::from(health == RowHealth::CorruptValue);
+            if health == RowHealth::CorruptValue && *count <= LOGGED_KEYS_MAX {
+                log_corrupt_value(key, value);
+            }
+            visit(key, value)
+        })?,
+    }
     if let Some(fault) = failure {
         return Err(fault);
     }
     let index = loader.finish().map_err(|error| corrupt("table key of data.mdb", describe_misplaced_row(error)))?;
     Ok((index, last_revision))
+}
+
+fn log_corrupt_value(key: &[u8], value: &[u8]) {
+    let revision = RevisionKey::parse(key).map(|(revision, _)| revision.main);
+    let key = RowHead::read(value).map(|head| excerpt(head.key));
+    tracing::error!(key, revision, "a value is corrupt and cannot be read");
 }
 
 fn load_row(loader: &mut IndexLoader, leases: &mut LeaseTable, key: &[u8], value: &[u8]) -> Result<i64, String> {
@@ -280,7 +329,7 @@ fn load_alarms<B: Backend>(backend: &B) -> Result<Alarms, Fault> {
     failure.map_or_else(|| Ok(alarms.into_iter().collect()), Err)
 }
 
-fn load_membership<B: Backend>(backend: &B) -> Result<Membership, Fault> {
+pub(crate) fn load_membership<B: Backend>(backend: &B) -> Result<Membership, Fault> {
     let mut members: Vec<Member> = Vec::new();
     let mut failure = None;
     scan_bucket(backend, Bucket::Members, &mut |key, value| match member::decode(value) {

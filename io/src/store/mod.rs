@@ -6,6 +6,7 @@
 //! Suggested reading order:
 //!
 //! - Storage: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`]
+//! - Integrity: [`checked`] (checksums), [`scrub`]
 //! - State: [`leases`], [`auth`], [`tokens`], [`tenants`]
 //! - Startup: [`load`], [`index_file`]
 //! - Maintenance: [`hash`], [`compaction`], [`online_copy`] (defragmentation)
@@ -16,6 +17,7 @@ pub mod auth;
 pub mod backend;
 pub mod batch;
 pub mod buckets;
+pub mod checked;
 pub mod compaction;
 pub(crate) mod crc;
 mod cursor;
@@ -35,6 +37,7 @@ pub mod online_copy;
 pub mod overlay;
 pub mod recent_revisions;
 pub mod row_stream;
+pub mod scrub;
 pub mod snapshot_metadata;
 pub mod tenants;
 pub mod tokens;
@@ -437,10 +440,18 @@ impl<B: Backend> View for ReadView<B> {
         }
         let key = RevisionKey::put(revision);
         let bytes = self.store.shared.backend.get(Bucket::Key, key.as_slice())?;
-        let corrupt =
-            |cause: String| Fault::Store { action: "read a row", cause: format!("revision {revision}: {cause}") };
+        let corrupt = |cause: String| Fault::store_corrupt(format!("revision {revision}: {cause}"));
         let bytes = bytes.ok_or_else(|| corrupt("in the index but missing from the store".to_owned()))?;
         buckets::decode_key_value(bytes).map_err(|error| corrupt(error.to_string()))
+    }
+
+    fn row_of(&self, key: &[u8], revision: Revision) -> Result<KeyValue, Fault> {
+        let row = self.row(revision)?;
+        if row.key != key {
+            // A stale page from another history has valid checksums.
+            return Err(Fault::store_corrupt(format!("revision {revision}: the key index has another key there")));
+        }
+        Ok(row)
     }
 
     fn lease(&self, id: LeaseId) -> Option<LeaseRow> {

@@ -120,7 +120,20 @@ impl<B: Backend> OnlineCopy<B> {
         if !rows.is_empty() {
             self.load(&rows).await?;
         }
-        Ok(if self.cursor.table().is_none() { CopyProgress::CaughtUp } else { CopyProgress::More })
+        if self.cursor.table().is_some() {
+            return Ok(CopyProgress::More);
+        }
+        self.verify(store).map(|()| CopyProgress::CaughtUp)
+    }
+
+    /// The copy's digests describe the rows that were read, so a difference means that the store has lost some.
+    fn verify(&self, store: &B) -> Result<(), OnlineCopyError> {
+        let copied = self.copy.digests().map_err(|fault| OnlineCopyError::Copy(fault.to_string()))?;
+        let Some((copied, committed)) = copied.zip(store.digests().map_err(OnlineCopyError::Store)?) else {
+            return Ok(());
+        };
+        let verify = |bucket: Bucket| copied[bucket.position()].verify(bucket, committed[bucket.position()]);
+        Bucket::ALL.into_iter().try_for_each(verify).map_err(OnlineCopyError::Store)
     }
 
     /// Applies a batch that the store has just committed to the part that is already copied.

@@ -1,7 +1,5 @@
 //! Reads the Raft snapshot metadata of a frozen store: its log position and its membership at that position.
 
-use std::ops::Bound;
-
 use detcd_core::ids::{Index, Term};
 use detcd_core::raft::snapshot::Snapshot;
 use detcd_core::raft::{Configuration, LogPosition};
@@ -18,10 +16,8 @@ use crate::fault::Fault;
 /// # Errors
 /// The store cannot be read or is corrupt.
 pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
-    let corrupt = |cause: String| Fault::Store { action: "read", cause };
     let (mut position, mut configuration, mut failure) = (LogPosition::ZERO, Configuration::default(), None);
-    let whole_bucket = |bucket| ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
-    store.scan(whole_bucket(Bucket::Meta), &mut |key, value| {
+    store.scan(ScanRange::all(Bucket::Meta), &mut |key, value| {
         let field = match key {
             buckets::APPLIED_INDEX => &mut position.index.0,
             buckets::APPLIED_TERM => &mut position.term.0,
@@ -33,7 +29,7 @@ pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
         }
         Visit::Continue
     })?;
-    store.scan(whole_bucket(Bucket::Members), &mut |key, value| {
+    store.scan(ScanRange::all(Bucket::Members), &mut |key, value| {
         match member::decode(value) {
             Ok(member) if member.is_learner => drop(configuration.learners.insert(member.id)),
             Ok(member) => drop(configuration.voters.insert(member.id)),
@@ -42,7 +38,7 @@ pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
         Visit::Continue
     })?;
     match failure {
-        Some(cause) => Err(corrupt(cause)),
+        Some(cause) => Err(Fault::store_corrupt(cause)),
         None => Ok(Snapshot { mark: LogPosition::new(Index(position.index.0), Term(position.term.0)), configuration }),
     }
 }

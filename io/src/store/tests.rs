@@ -585,7 +585,7 @@ fn corrupt_rows_yield_typed_errors() {
     ];
     for (cause, rows) in cases {
         let message = load_error(rows);
-        assert!(message.starts_with("cannot load the store: ") && message.contains(cause), "{cause}: {message}");
+        assert!(message.starts_with("the store is corrupt: ") && message.contains(cause), "{cause}: {message}");
     }
     let good = load(&[
         (Bucket::Key, at.as_slice(), kv),

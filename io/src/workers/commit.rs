@@ -1,7 +1,7 @@
 //! The committer: commits sealed batches, writes `.snap` files, purges old WAL segments and installs snapshots.
 //!
-//! Jobs run one at a time, in order. When none is queued, the committer advances a defragmentation. In production it
-//! has its own thread, because its jobs block.
+//! Jobs run one at a time, in order. When none is queued, the committer advances a defragmentation or the scrub. In
+//! production it has its own thread, because its jobs block.
 //!
 //! A batch that fails for lack of disk space is retried, while purges and defragmentation continue to free space. Any
 //! other failure is fatal to the member.
@@ -26,6 +26,7 @@ use crate::store::backend::{Backend, CommitOutcome, Size};
 use crate::store::batch::{Applied, Batch};
 use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::{self, Defragmenter};
+use crate::workers::scrub::Scrubber;
 
 /// Delay between commit attempts on a full disk.
 const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -93,6 +94,7 @@ pub struct Committer<B, D: Disk> {
     jobs: mpsc::Receiver<Job>,
     completions: mpsc::Sender<Completion>,
     defragmenter: Defragmenter<B>,
+    scrubber: Scrubber,
     stats: Arc<CommitStats>,
     /// The snapshot index of a pending purge. WAL segments and `.snap` files not needed from there on are removed.
     purging: Option<Index>,
@@ -137,12 +139,18 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             jobs,
             completions,
             defragmenter,
+            scrubber: Scrubber::DISABLED,
             stats,
             purging: None,
             shrinking: None,
             snap_purge_at: None,
             space,
         }
+    }
+
+    #[must_use]
+    pub fn with_scrubber(self, scrubber: Scrubber) -> Self {
+        Self { scrubber, ..self }
     }
 
     #[must_use]
@@ -154,8 +162,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     pub async fn run(mut self) {
         loop {
             if let Err(fault) = self.check_space().await {
-                let _ = self.completions.send(Completion::Failed(fault)).await;
-                return;
+                return self.fail(fault).await;
             }
             let result = tokio::select! {
                 biased;
@@ -171,17 +178,24 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                     self.shrink().await;
                     continue;
                 }
+                () = self.scrubber.due() => self.scrubber.advance(self.store.backend(), &self.stats.scrub).map(|()| None),
             };
             let completion = match result {
                 Ok(Some(completion)) => completion,
                 Ok(None) => continue,
-                Err(fault) => Completion::Failed(fault),
+                Err(fault) => return self.fail(fault).await,
             };
-            let failed = matches!(completion, Completion::Failed(_));
-            if self.completions.send(completion).await.is_err() || failed {
+            if self.completions.send(completion).await.is_err() {
                 return;
             }
         }
+    }
+
+    async fn fail(mut self, fault: Fault) {
+        let is_store_corrupt = fault.is_store_corrupt();
+        let _ = self.completions.send(Completion::Failed(fault)).await;
+        // The driver keeps running to transfer leadership, and would take a closed queue for another failure.
+        while is_store_corrupt && self.jobs.recv().await.is_some() {}
     }
 
     /// Refills the store's reserve and reports changes in the available space. Send errors are ignored: a closed
@@ -255,6 +269,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         let next = self.store.staged().take().expect("a snapshot is staged before Raft sees it");
         assert_eq!(next.applied().index, position.index, "only one snapshot is staged at a time");
         self.defragmenter.on_replaced(self.store.backend()).await;
+        self.scrubber.on_replaced();
         received::install(&self.disk, &self.config.paths, position).await?;
         self.store.install(next).await;
         Ok(())
@@ -295,12 +310,13 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         if let Some(completion) = self.commit_in_parts(&batch).await? {
             return Ok(Some(completion));
         }
-        let started = Instant::now();
+        let (started, adjustment) = (Instant::now(), self.scrubber.prepare(self.store.backend(), &batch)?);
         if self.store.backend().commit(&batch).await? == CommitOutcome::NoSpace {
             self.space.stalled = Some(batch);
             return Ok(None);
         }
         self.stats.commit.observe(started.elapsed());
+        self.scrubber.on_committed(adjustment);
         self.defragmenter.on_committed(self.store.backend(), &batch).await?;
         let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))

@@ -7,7 +7,7 @@
 //! Until the record is durable, the file is an orphan that the next startup deletes. From then on it is the store, even
 //! after a crash (`boot::received`).
 
-mod rows;
+pub(crate) mod rows;
 
 use std::path::{Path, PathBuf};
 

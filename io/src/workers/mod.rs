@@ -8,4 +8,5 @@ pub mod install_snapshot;
 pub mod leases;
 pub mod read_entries;
 pub mod replay;
+pub mod scrub;
 pub mod send_snapshot;

@@ -29,6 +29,7 @@ use detcd_io::workers::defragment::Defragmenter;
 use detcd_io::workers::install_snapshot::{self, Installer};
 use detcd_io::workers::leases::LessorTask;
 use detcd_io::workers::read_entries::EntryReadWorker;
+use detcd_io::workers::scrub::Scrubber;
 use detcd_io::workers::send_snapshot::SnapshotSender;
 use tokio::sync::{mpsc, oneshot};
 
@@ -131,8 +132,11 @@ pub fn assemble<D: Disk, B: Backend>(
     let (disk, commit_config) = (booted.wal.disk().clone(), committer_settings(config));
     let (defragment_sender, defragment_receiver) = mpsc::channel(limits::DEFRAGMENT_REQUESTS_MAX);
     let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk);
+    // A read-only member knows that its store is corrupt.
+    let scrub_interval = config.store.scrub_interval.filter(|_| !booted.is_read_only);
     let committer =
-        Committer::new(booted.store.clone(), disk, commit_config, job_queue, completion_sender, defragmenter);
+        Committer::new(booted.store.clone(), disk, commit_config, job_queue, completion_sender, defragmenter)
+            .with_scrubber(Scrubber::new(scrub_interval, config.store.copy_chunk));
     let (wal_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
     let disk_stats = DiskStats { wal: wal_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
     booted.store.set_token_ttl(config.auth.token_ttl);
@@ -152,6 +156,9 @@ pub fn assemble<D: Disk, B: Backend>(
         entropy,
         stop: stopped,
     });
+    if booted.is_read_only {
+        handle.gauges().store_health().set_read_only();
+    }
     let compactor =
         Compactor::new(booted.store.clone(), handle.clone(), config.store.compaction_pace, fault_sender.clone());
     let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());

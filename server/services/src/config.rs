@@ -208,6 +208,8 @@ pub struct Store {
     pub retention: Option<Retention>,
     /// Defragment after startup if at least this many bytes can be reclaimed; `None` disables this.
     pub defragment_free_bytes: Option<u64>,
+    /// The time between two scrubs of the store; `None` disables them and the comparison of members.
+    pub scrub_interval: Option<Duration>,
     /// Whether the process's memory is locked into RAM.
     pub memory_lock: bool,
 }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_common::log::repeats::LogLimiter;
-use detcd_common::status::Refused;
+use detcd_common::status::{self, Refused};
 use detcd_core::ids::MemberId;
+use detcd_core::reply::Rejected;
 use detcd_io::clock::Instant;
 use detcd_io::copier::CopierHandle;
 use detcd_io::fault::Fault;
@@ -305,8 +306,14 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Reports a fatal local error, which stops the member. Returns the "server stopped" status for the client.
+    /// Reports a fatal local error, which stops the member. Returns the "server stopped" status, on which clients retry
+    /// elsewhere. A read-only member has no peers and expects corrupt values, so only this request fails there.
     pub fn fail(&self, fault: Fault) -> Status {
+        let health = self.inner.driver.gauges().store_health();
+        health.on_read_error(&fault);
+        if health.is_read_only() && fault.is_store_corrupt() {
+            return status::status(status::rejected(Rejected::Corrupt));
+        }
         // If the queue is full, another fault is already pending.
         let _ = self.inner.faults.try_send(fault);
         Refused::Stopped.into()

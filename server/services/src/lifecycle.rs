@@ -4,12 +4,15 @@
 //! Clients are served only after the member has published its attributes. On shutdown, it first transfers leadership
 //! and checkpoints lease TTLs while still serving. It then stops, in order: the clients, the driver, the peer
 //! connections and the disk writers. Finally it saves the key index and releases the data directory lock.
+//!
+//! A member that finds corruption in its store shuts down in the same way, after writing a marker. Its host then boots
+//! it again, which repairs the store.
 
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use detcd_io::boot::rollback;
+use detcd_io::boot::{marker, rollback};
 use detcd_io::disk::Disk;
 use detcd_io::driver;
 use detcd_io::fault::Fault;
@@ -25,13 +28,16 @@ use crate::cluster::{election, publish};
 use crate::compose::{Assembled, SnapshotWorkers};
 use crate::config::{Config, Data, Features};
 use crate::context::ServerContext;
+use crate::corruption::alarm::raise_alarm;
+use crate::corruption::continuous;
 use crate::corruption::initial::{self, Inconsistent};
 use crate::corruption::periodic::{self, Comparison};
 use crate::lease::Leases;
-use crate::maintenance::{auto_compact, startup_defragment};
+use crate::maintenance::{auto_compact, migrate, startup_defragment};
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
+const ALARM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const PENDING_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The environment that a member runs in: threads, client and peer connections, and the shutdown signal.
@@ -145,12 +151,17 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
     // Exits by itself once the driver has stopped.
     tokio::spawn(lessor.run());
     let engine = Engine { driver, faults: parts.faults, stop: parts.stop };
-    let result = serve(&parts.member, engine, config, host).await;
+    let result = serve(&parts.member, engine, &disk, config, host).await;
     // The driver has stopped and closed the writers' queues, so they exit.
     for done in writers_done {
         let _ = done.await;
     }
-    if let Ok(ExitReason::Signal(_)) = result {
+    // Corruption may also be found during a shutdown.
+    let health = parts.member.driver().gauges().store_health();
+    if let Some(fault) = health.halt_fault() {
+        marker::write(&disk, &config.data.paths, &fault).await;
+    }
+    if matches!(result, Ok(ExitReason::Signal(_))) && !health.is_corrupt() {
         let (store, data) = (parts.member.store().clone(), config.data.clone());
         let _ = spawn_tracked(host, "detcd-index", async move { save_at_stop(&disk, &store, &data).await })?.await;
     }
@@ -198,11 +209,11 @@ fn with_done_signal(worker: impl Future<Output = ()>) -> (impl Future<Output = (
 async fn serve<B: Backend, H: Host<B>>(
     member: &ServerContext<B>,
     mut engine: Engine,
+    disk: &impl Disk,
     config: &Config,
     host: &mut H,
 ) -> Result<ExitReason<H::Signal>, Failure> {
-    let client_urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
-    let publishing = publish::publish(member, &client_urls);
+    let (health, publishing) = (member.driver().gauges().store_health(), prepare_to_serve(member, config));
     tokio::pin!(publishing);
     if config.raft.initial_election_tick_advance {
         let (context, raft) = (member.clone(), config.raft.clone());
@@ -216,7 +227,14 @@ async fn serve<B: Backend, H: Host<B>>(
                 driver_stopped = true;
                 break on_driver_exit(joined);
             }
-            Some(fault) = engine.faults.recv() => break Err(Failure::Fault(fault)),
+            fault = health.halted() => {
+                marker::write(disk, &config.data.paths, &fault).await;
+                break Err(Failure::Fault(fault));
+            }
+            Some(fault) = engine.faults.recv() => match fault {
+                Fault::StoreCorrupt { .. } => health.on_read_error(&fault),
+                fault => break Err(Failure::Fault(fault)),
+            },
             signal = host.signal() => break Ok(ExitReason::Signal(signal)),
             () = &mut publishing, if !is_published => {
                 is_published = true;
@@ -226,7 +244,7 @@ async fn serve<B: Backend, H: Host<B>>(
         }
     };
     let is_graceful = matches!(exit, Ok(ExitReason::Signal(_)));
-    if is_graceful {
+    if is_graceful || health.is_halted() && !driver_stopped {
         Members::new(member).transfer_leadership_on_shutdown().await;
     }
     let mut driver_result = Ok(());
@@ -252,6 +270,16 @@ async fn serve<B: Backend, H: Host<B>>(
     exit.and_then(|reason| driver_result.map(|()| reason))
 }
 
+/// Returns when the member may serve clients.
+async fn prepare_to_serve<B: Backend>(member: &ServerContext<B>, config: &Config) {
+    let client_urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
+    publish::publish(member, &client_urls).await;
+    while member.driver().gauges().store_health().is_read_only() && !raise_alarm(member, member.identity().member).await
+    {
+        tokio::time::sleep(ALARM_RETRY_INTERVAL).await;
+    }
+}
+
 /// Ends all streams at once, and returns when waiting longer for clients is pointless.
 async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) {
     member.driver().begin_shutdown();
@@ -269,6 +297,12 @@ async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) 
 
 /// Starts the background tasks that run once the member serves clients.
 fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, config: &Config) {
+    if member.driver().gauges().store_health().is_read_only() {
+        return;
+    }
+    if member.store().backend().needs_migration() {
+        tokio::spawn(migrate::run(member.clone()));
+    }
     if let Some(retention) = config.store.retention {
         tokio::spawn(auto_compact::run(member.clone(), retention));
     }
@@ -282,6 +316,9 @@ fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, config: &Config
         if let Some(interval) = interval {
             tokio::spawn(periodic::run(member.clone(), comparison, interval));
         }
+    }
+    if let (Some(interval), None) = (config.store.scrub_interval, corrupt_check_interval) {
+        tokio::spawn(continuous::run(member.clone(), interval));
     }
     tokio::spawn(prefix_quota::count_usage(member.clone()));
 }

@@ -2,7 +2,7 @@
 //! format version, with the responses that version gave.
 //!
 //! Format version 1 was written by commit 7559d16: a member that shut down gracefully, one that was killed with its WAL
-//! ahead of its store, and a snapshot restored by `etcdutl`.
+//! ahead of its store, and a snapshot restored by `etcdutl`. Format version 2 is the first of these after its migration.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ async fn assert_opens_intact(case: &str) {
     let test_dir = TestDir::new(directory.path());
     let (files, expected) = golden(case);
     copy(&files, &test_dir.data_dir().join("member"));
-    // The second start opens the files as the first one left them.
+    // The second start opens the files as the first one left them, migrated to the current format.
     for _ in 0..2 {
         let (mut member, mut kv) = test_dir.start().await;
         let address = format!("http://127.0.0.1:{}", test_dir.client_port);
@@ -71,6 +71,7 @@ async fn assert_opens_intact(case: &str) {
         let members = cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
         assert_eq!((members.len(), &*members[0].peer_ur_ls[0]), (1, "http://127.0.0.1:23800"));
 
+        test_dir.wait_for_metric("\netcd_store_format_version 2\n").await;
         member.signal(Signal::SIGTERM);
         member.wait();
     }
@@ -89,4 +90,9 @@ async fn format_1_data_dir_of_killed_member_opens_intact() {
 #[tokio::test]
 async fn format_1_snapshot_opens_intact() {
     assert_opens_intact("format-1-snapshot").await;
+}
+
+#[tokio::test]
+async fn format_2_data_dir_opens_intact() {
+    assert_opens_intact("format-2-stopped").await;
 }

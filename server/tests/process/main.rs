@@ -31,6 +31,7 @@ mod refusals;
 mod settings;
 mod signals;
 mod startup;
+mod store_damage;
 mod tls;
 mod traces;
 mod watch;

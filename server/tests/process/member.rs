@@ -178,6 +178,12 @@ impl TestDir {
 
     /// Waits until the member serves requests.
     pub(crate) async fn wait_until_serving(&self, member: &mut Member) -> KvClient<Channel> {
+        let result = self.try_wait_until_serving(member).await;
+        result.unwrap_or_else(|status| panic!("member exited: {status}\n{}", self.log()))
+    }
+
+    /// Waits until the member serves requests or exits.
+    pub(crate) async fn try_wait_until_serving(&self, member: &mut Member) -> Result<KvClient<Channel>, ExitStatus> {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", self.client_port)).unwrap();
         let started = Instant::now();
         loop {
@@ -189,15 +195,13 @@ impl TestDir {
                 // A member that has not joined yet holds requests.
                 let result = tokio::time::timeout(TIMEOUT, client.range(probe)).await;
                 if result.is_ok_and(|response| response.map_or_else(is_served, |_| true)) {
-                    return client;
+                    return Ok(client);
                 }
             }
-            let exit_status = member.child.try_wait().unwrap();
-            assert!(
-                exit_status.is_none() && started.elapsed() < TIMEOUT,
-                "member not serving: {exit_status:?}\n{}",
-                self.log()
-            );
+            if let Some(status) = member.exit_status() {
+                return Err(status);
+            }
+            assert!(started.elapsed() < TIMEOUT, "member not serving\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -243,6 +247,10 @@ impl Member {
 
     pub(crate) fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
+    }
+
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().unwrap()
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

@@ -27,7 +27,7 @@ use crate::scenario::overrides::Overrides;
 use crate::supervise::{Members as _, client_context, run_on_thread};
 
 /// A short run with fixed membership, in which nothing is compacted or rejected after the clients have finished.
-const OVERRIDES: &str = "operations,laggard,quota,retention,crowd,large-values,trouble=10,rate=60";
+const OVERRIDES: &str = "operations,store-faults,laggard,quota,retention,crowd,large-values,trouble=10,rate=60";
 /// Interval between corruption checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 /// Time for the rows to reach every member's store.
@@ -116,7 +116,7 @@ async fn compact(link: Link, revision: i64) {
 /// Flips a bit in the stored value of a key, and returns the row's revision.
 fn flip_bit(machine: &Machine, key: &Bytes, bit: u64) -> i64 {
     let (mut inner, mut revision) = (machine.lock(), None);
-    for (_, row) in inner.stores.values_mut().filter_map(|memberships| memberships.get_mut(&Bucket::Key)).flatten() {
+    for (_, row) in inner.stores.tables.values_mut().filter_map(|tables| tables.get_mut(&Bucket::Key)).flatten() {
         let stored = KeyValue::decode(row.clone()).expect("the row is a valid KeyValue");
         if stored.key == key {
             revision = Some(stored.mod_revision);

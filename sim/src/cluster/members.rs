@@ -1,6 +1,7 @@
 //! Manages the members of a simulated cluster: starts them, injects and heals faults, waits for convergence and stops
 //! them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use madsim::time::Instant;
 use super::leader_mover::LeaderMover;
 use super::operator::Operator;
 use super::partitions::{Blackouts, Partitions};
+use super::store_faults;
 use crate::check::consensus::ConsensusLedger;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Invariant, Violation};
@@ -67,6 +69,7 @@ impl Cluster {
         let world = |slot: usize| {
             let seed = member_seed(options, slot);
             let machine = Machine::new(seed, seed ^ CRASH_SEED_SALT, trace.for_member(slot), recorder.for_member(slot));
+            machine.lock().stores.checked = (options.cluster.store_fault_millis > 0).then(BTreeMap::new);
             let (net, ledger) = (net.clone(), ledger.clone());
             let node_config = NodeConfig { slot, initial_members, pre_vote: options.cluster.pre_vote, net, ledger };
             let mut world = World::with_node_config(&options.for_member(slot), machine, mutant, Some(node_config));
@@ -108,8 +111,9 @@ impl Cluster {
         loop {
             self.run_for(POLL_INTERVAL).await?;
             self.kill_orphaned_members().await;
-            let is_pending =
-                |world: &&World| world.should_run() != world.is_serving() || self.is_removed_but_running(world);
+            let is_pending = |world: &&World| {
+                world.should_run() != world.is_serving() || self.is_removed_but_running(world) || self.is_corrupt(world)
+            };
             let pending: Vec<usize> =
                 self.worlds.iter().enumerate().filter(|(_, world)| is_pending(world)).map(|(slot, _)| slot).collect();
             let is_settled = self.is_settled.load(Ordering::Relaxed);
@@ -149,6 +153,13 @@ impl Cluster {
                 self.worlds[slot].decommission().await;
             }
         }
+    }
+
+    /// Whether a member's store still has to be repaired.
+    fn is_corrupt(&self, world: &World) -> bool {
+        let member = world.index().and_then(|slot| self.net.server_at(slot));
+        member.is_some_and(|(member, _)| member.driver().gauges().store_health().is_corrupt())
+            || !world.machine().is_store_intact()
     }
 
     /// Whether a member is still running although it was removed.
@@ -234,7 +245,10 @@ impl Members for Cluster {
         let partitions =
             Partitions::new(options.seed, network_options, self.net.clone(), self.ledger.clone(), self.leases.clone());
         let partitions = tokio::spawn(partitions.run(deadline));
-        let machines = self.worlds.iter().map(|world| world.machine().clone()).collect();
+        let machines: Vec<Machine> = self.worlds.iter().map(|world| world.machine().clone()).collect();
+        if options.cluster.store_fault_millis > 0 {
+            tokio::spawn(store_faults::run(options.clone(), machines.clone(), deadline));
+        }
         let blackouts = tokio::spawn(Blackouts::new(options, machines).run(deadline));
         let run_faults = |mut world: World, slot: usize| {
             let (faults, seed) = (options.faults.clone(), member_seed(options, slot));

@@ -14,7 +14,8 @@
 //! - [`members`]: all members of a run
 //! - [`sweep`]: crash-point sweep
 //! - [`departure`]: a leader that stops or is removed
-//! - [`corrupt_rows`]: a member with corrupt data
+//! - `store_faults`: corruption that checksums detect
+//! - [`corrupt_rows`]: a member with divergent data
 //! - [`prefix_quotas`]: prefix quotas under faults
 
 pub mod corrupt_rows;
@@ -24,4 +25,5 @@ pub mod members;
 pub(crate) mod operator;
 pub mod partitions;
 pub mod prefix_quotas;
+mod store_faults;
 pub mod sweep;

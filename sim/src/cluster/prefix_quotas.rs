@@ -23,7 +23,7 @@ use crate::scenario::overrides::Overrides;
 use crate::supervise::{Members as _, client_context, run_on_thread};
 
 /// A short run with fixed membership and no backend quota.
-const OVERRIDES: &str = "operations,laggard,quota,crowd,large-values,trouble=10";
+const OVERRIDES: &str = "operations,store-faults,laggard,quota,crowd,large-values,trouble=10";
 const PREFIX: &[u8] = b"t/";
 const PREFIX_END: &[u8] = b"t0";
 const QUOTA_KEY: &[u8] = b"/_detcd/quota/t/";

@@ -9,6 +9,7 @@
 pub mod corruption;
 pub mod disk;
 pub mod store;
+pub mod store_corruption;
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -345,7 +346,7 @@ impl MachineState {
     pub fn tables(&self) -> &Tables {
         static EMPTY: Tables = Tables::new();
         match self.image.node(Path::new(STORE_FILE)) {
-            Ok(Node::File(inode)) => self.stores.get(&inode).unwrap_or(&EMPTY),
+            Ok(Node::File(inode)) => self.stores.tables.get(&inode).unwrap_or(&EMPTY),
             _ => &EMPTY,
         }
     }

@@ -16,6 +16,9 @@ use detcd_io::fault::Fault;
 use detcd_io::store::backend::{Backend, CommitOutcome, Frozen, RawRow, ScanRange, Size, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::{self, Bucket};
+use detcd_io::store::checked;
+use detcd_io::store::checked::map::MapTables;
+use detcd_io::store::checked::summary::Digests;
 
 use crate::machine::disk::image::Inode;
 use crate::machine::disk::{SimDisk, device_error};
@@ -31,8 +34,22 @@ pub const ROW_BYTES: u64 = 128;
 /// Tables by bucket.
 pub type Tables = BTreeMap<Bucket, BTreeMap<Bytes, Bytes>>;
 
-/// The tables of every store file, by inode.
-pub type Stores = BTreeMap<Inode, Tables>;
+/// The contents of every store file, by inode.
+#[derive(Default)]
+pub struct Stores {
+    /// What was written. The oracles read this.
+    pub tables: BTreeMap<Inode, Tables>,
+    /// The stored bytes, which the member reads in runs with store faults. Other runs save the cost of checksums.
+    pub checked: Option<BTreeMap<Inode, MapTables>>,
+    /// Whether a fault has been injected.
+    pub was_corrupted: bool,
+}
+
+impl Stores {
+    fn checked(&mut self, inode: Inode) -> Option<&mut MapTables> {
+        self.checked.as_mut().map(|stores| stores.entry(inode).or_default())
+    }
+}
 
 /// The store as seen by one incarnation of a member. Clones share the same store.
 #[derive(Clone)]
@@ -48,7 +65,10 @@ pub struct SimBackend {
 }
 
 /// A point-in-time copy of the tables.
-pub struct SimFrozen(Tables);
+pub enum SimFrozen {
+    Plain(Tables),
+    Checked(Box<MapTables>),
+}
 
 impl SimBackend {
     /// Opens the store in `directory`.
@@ -61,6 +81,11 @@ impl SimBackend {
         let inode = result.map_err(Fault::disk("open", &path))?.inode();
         let backend = Self::new(process, directory, inode);
         backend.remove_copies().await?;
+        if let Some(stored) = backend.process.lock_machine().stores.checked(inode) {
+            // A new process does not know what the previous one committed.
+            stored.sequence_min = 0;
+            stored.sequence_min = checked::summary(stored)?.map_or(0, |summary| summary.sequence);
+        }
         Ok(backend)
     }
 
@@ -98,6 +123,7 @@ impl SimBackend {
         name: impl FnOnce() -> String,
         bytes: usize,
         change: impl FnOnce(&mut Tables),
+        change_checked: impl FnOnce(&mut MapTables) -> Result<u64, Fault>,
     ) -> Result<CommitOutcome, Fault> {
         let inode = self.inode();
         let call = self.process.call(CallKind::Commit, name, |inner| {
@@ -107,7 +133,10 @@ impl SimBackend {
             let fails = inner.should_fail(|failing| &mut failing.commits);
             // A failed commit may still have written the page that makes the transaction visible.
             if !fails || chance(&mut inner.rngs.data_loss, 500) {
-                change(inner.stores.entry(inode).or_default());
+                if let Some(stored) = inner.stores.checked(inode) {
+                    stored.sequence_min = change_checked(stored)?;
+                }
+                change(inner.stores.tables.entry(inode).or_default());
             }
             if fails { Err(Fault::disk("commit", &self.directory)(device_error())) } else { Ok(CommitOutcome::Done) }
         });
@@ -150,19 +179,25 @@ impl Backend for SimBackend {
     type Frozen = SimFrozen;
 
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        let inner = self.process.lock_machine();
-        let tables = inner.stores.get(&self.inode());
+        let mut inner = self.process.lock_machine();
+        if let Some(stored) = inner.stores.checked(self.inode()) {
+            return Ok(checked::get(stored, bucket, key)?.map(Bytes::copy_from_slice));
+        }
+        let tables = inner.stores.tables.get(&self.inode());
         Ok(tables.and_then(|tables| tables.get(&bucket)).and_then(|table| table.get(key)).cloned())
     }
 
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         let mut inner = self.process.lock_machine();
         let (mut rows, is_history) = (0, is_history_scan(&slice));
-        if let Some(tables) = inner.stores.get(&self.inode()) {
-            scan(tables, slice, &mut |key, value| {
-                rows += 1;
-                visit(key, value)
-            });
+        let mut visit = |key: &[u8], value: &[u8]| {
+            rows += 1;
+            visit(key, value)
+        };
+        if let Some(stored) = inner.stores.checked(self.inode()) {
+            checked::scan(stored, slice, &mut visit)?;
+        } else if let Some(tables) = inner.stores.tables.get(&self.inode()) {
+            scan(tables, slice, &mut visit);
         }
         if is_history {
             inner.counts.max_rows_per_read = inner.counts.max_rows_per_read.max(rows);
@@ -170,15 +205,20 @@ impl Backend for SimBackend {
         Ok(())
     }
 
+    fn digests(&self) -> Result<Option<Digests>, Fault> {
+        self.process.lock_machine().stores.checked(self.inode()).map_or(Ok(None), |stored| checked::digests(stored))
+    }
+
     async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
         let name = || format!("commit {} rows at {}", batch.rows.len(), batch.applied.index);
-        self.commit_change(name, batch.row_bytes, |tables| apply_batch(tables, batch)).await
+        let change_checked = |stored: &mut MapTables| checked::write_batch(stored, batch);
+        self.commit_change(name, batch.row_bytes, |tables| apply_batch(tables, batch), change_checked).await
     }
 
     async fn size(&self) -> Result<Size, Fault> {
         let inode = self.inode();
         let measure = |inner: &mut MachineState| {
-            let tables = inner.stores.get(&inode);
+            let tables = inner.stores.tables.get(&inode);
             let rows = tables.map_or(0, |tables| tables.values().map(BTreeMap::len).sum::<usize>()) as u64;
             let bytes = rows * ROW_BYTES;
             inner.recorder.record_size(tables.map_or(0, |tables| meta_u64(tables, buckets::APPLIED_INDEX)), bytes);
@@ -188,7 +228,11 @@ impl Backend for SimBackend {
     }
 
     fn freeze(&self) -> Result<SimFrozen, Fault> {
-        Ok(SimFrozen(self.process.lock_machine().stores.get(&self.inode()).cloned().unwrap_or_default()))
+        let stores = &mut self.process.lock_machine().stores;
+        Ok(match stores.checked(self.inode()) {
+            Some(stored) => SimFrozen::Checked(Box::new(stored.clone())),
+            None => SimFrozen::Plain(stores.tables.get(&self.inode()).cloned().unwrap_or_default()),
+        })
     }
 
     async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
@@ -202,7 +246,13 @@ impl Backend for SimBackend {
                 }
             }
         };
-        self.commit_change(|| format!("load {} rows", rows.len()), bytes, change).await
+        self.commit_change(
+            || format!("load {} rows", rows.len()),
+            bytes,
+            change,
+            |stored| checked::write_rows(stored, rows),
+        )
+        .await
     }
 
     async fn create_sibling(&self) -> Result<Self, Fault> {
@@ -250,8 +300,15 @@ impl Backend for SimBackend {
 
 impl Frozen for SimFrozen {
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
-        scan(&self.0, slice, visit);
+        match self {
+            Self::Plain(tables) => scan(tables, slice, visit),
+            Self::Checked(stored) => checked::scan(&**stored, slice, visit)?,
+        }
         Ok(())
+    }
+
+    fn digests(&self) -> Result<Option<Digests>, Fault> {
+        if let Self::Checked(stored) = self { checked::digests(&**stored) } else { Ok(None) }
     }
 }
 

@@ -11,9 +11,12 @@ use detcd_services::auth::Authorizer;
 use detcd_services::cluster::membership::Members;
 use detcd_services::cluster::publish::CLUSTER_VERSION;
 use detcd_services::context::ServerContext;
+use detcd_services::corruption::continuous::history_digest;
 use detcd_services::grpc::maintenance::MaintenanceService;
 use detcd_services::lease::Leases;
-use detcd_services::peers::forward::{ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerHash, Versions};
+use detcd_services::peers::forward::{
+    ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerDigest, PeerHash, Versions,
+};
 use detcd_services::peers::promotions::PromoteError;
 use detcd_services::request::caller::{Administrator, Caller};
 use tonic::Status;
@@ -107,6 +110,13 @@ impl MemberClient for SimForward {
             let response = MaintenanceService::new(member).kv_hash(&Administrator::MEMBER, revision).await?;
             let revision = response.header.map_or(0, |header| header.revision);
             Ok(PeerHash { hash: response.hash, compact_revision: response.compact_revision, revision })
+        })
+    }
+
+    fn history_digest(&self, urls: Vec<String>, _cluster: u64, after: i64, last: i64) -> ForwardFuture<PeerDigest> {
+        self.call(&urls, move |member| async move {
+            let digest = history_digest(&member, after, last).await;
+            digest.map(PeerDigest::Digest).ok_or_else(|| Status::out_of_range("compacted or in the future"))
         })
     }
 }

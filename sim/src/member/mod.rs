@@ -8,4 +8,5 @@ pub mod node_config;
 pub(crate) mod operator_commands;
 pub(crate) mod pauses;
 pub(crate) mod process;
+mod store_source;
 pub mod world;

@@ -7,12 +7,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use detcd_core::integrity::RepairLimit;
 use detcd_io::boot::execute::{BootConfig, BootError, boot};
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::peer::snapshot_receiver::receiver;
+use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
 use detcd_proto::etcdserverpb::kv_server::KvServer;
@@ -55,6 +57,8 @@ use crate::scenario::options::Kind;
 
 /// Interval between checks for in-flight requests while draining.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const REPAIR_LIMIT: RepairLimit = RepairLimit { repairs: 3, window: Duration::from_secs(8) };
 
 /// A state change that a member reports to its supervisor.
 #[derive(Debug)]
@@ -207,7 +211,16 @@ pub(crate) async fn run_incarnation(
     }
     let disk = SimDisk::new(incarnation.clone());
     let open_backend = |directory: PathBuf| crate::mutants::open(incarnation.clone(), directory, setup.mutant);
-    let booted = match boot(&disk, &start, open_backend).await {
+    // Without store faults, a repair would hide a bug that corrupts the store.
+    let has_store_faults = incarnation.lock_machine().stores.checked.is_some();
+    let result = match setup.node_config.as_ref().filter(|_| has_store_faults) {
+        Some(source) => {
+            boot_with_repair(&disk, &start, open_backend, RepairConfig { source, limit: REPAIR_LIMIT, found: None })
+                .await
+        }
+        None => boot(&disk, &start, open_backend).await,
+    };
+    let booted = match result {
         Ok(booted) => booted,
         Err(error) if incarnation.lock_machine().undo_corruption() => {
             return MemberEvent::BootFailedOnCorruptWal(error);

@@ -41,6 +41,8 @@ use crate::scenario::options::{CHECKPOINT_MILLIS, LEASE_TTL_MIN, MemberOptions, 
 const SEPARATE_WAL_DIR: &str = "/log/wal";
 /// Probability, per mille, that a removed member is restarted.
 const RESTART_REMOVED_PER_MILLE: u64 = 300;
+/// In runs with store faults. Long enough for clients to reach corrupt rows first.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time from start until a member serves requests, in the absence of faults.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -95,6 +97,9 @@ pub(crate) fn with_sim_settings(mut config: Config, options: &Options, index: us
     config.watch.limits = watch_load.limits;
     config.limits.memory = options.memory_shares();
     config.store.overlay_max = options.member.overlay_max;
+    if options.cluster.store_fault_millis > 0 {
+        config.store.scrub_interval = Some(SCRUB_INTERVAL);
+    }
     let drift = options.cluster.clocks.drift;
     if drift > 0 {
         let mut rng = rng_for(options.seed ^ index as u64, "drift\0");
@@ -457,8 +462,12 @@ impl World {
     }
 
     /// A member may exit with a disk fault only if the disk failed during this incarnation. A full disk does not count
-    /// as a failure; it may only prevent the creation of a new member's WAL.
+    /// as a failure; it may only prevent the creation of a new member's WAL, or a repair.
     fn check_fault(&self, fault: &Fault) -> Option<Violation> {
+        let was_corrupted = self.machine.lock().stores.was_corrupted;
+        if was_corrupted && (fault.is_store_corrupt() || fault.is_no_space() && self.state == State::Starting) {
+            return None;
+        }
         if fault.is_no_space()
             && self.state == State::Starting
             && self.machine.lock().image.list(self.wal_dir()).is_err()

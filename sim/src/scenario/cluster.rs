@@ -7,7 +7,7 @@ use detcd_io::store::online_copy::ChunkLimits;
 use crate::machine::store::ROW_BYTES;
 use crate::random::{chance, pick, rng_for};
 use crate::scenario::keyspace::LargeKeyspace;
-use crate::scenario::options::{MemberOptions, Options, SWEEP_ROWS, draw_overlay_max};
+use crate::scenario::options::{Kind, MemberOptions, Options, SWEEP_ROWS, draw_overlay_max};
 
 /// Numbers of entries kept in memory for slow followers. With the default, no run compacts any. The smaller values
 /// force snapshots, but exceed the number of entries written while a snapshot is in transit.
@@ -46,6 +46,8 @@ pub struct ClusterOptions {
     /// The format of snapshots sent to members. With `None`, members with an even ID receive rows and the others bbolt
     /// files.
     pub snapshot_format: Option<Format>,
+    /// Mean interval between corruptions of the stores of a minority. Zero disables them.
+    pub store_fault_millis: u64,
 }
 
 /// Clock drift and wall clock jumps.
@@ -188,6 +190,7 @@ impl ClusterOptions {
         mixed_seed: None,
         has_slow_follower: false,
         snapshot_format: Some(Format::Rows),
+        store_fault_millis: 0,
     };
 }
 
@@ -214,6 +217,7 @@ pub(crate) fn extend_to_cluster(options: &mut Options) {
         mixed_seed: None,
         has_slow_follower: false,
         snapshot_format: pick(&mut rng_for(options.seed, "format"), &[Some(Format::Rows), Some(Format::Bbolt), None]),
+        store_fault_millis: 0,
     };
     options.cluster.partitions.swizzles = pick(&mut rng_for(options.seed, "swizzle\0"), &[0, 0, 400]);
     if chance(&mut rng, 400) {
@@ -257,9 +261,21 @@ pub(crate) fn extend_to_cluster(options: &mut Options) {
         && options.cluster.membership_changes == MembershipChanges::NONE
         && options.load.timeout_millis >= 2_000
         && chance(&mut rng_for(options.seed, "laggard\0"), 300);
+    draw_store_faults(options);
     let mut mixed_rng = rng_for(options.seed, "mixture\0");
     if chance(&mut mixed_rng, 300) {
         options.cluster.mixed_seed = Some(mixed_rng.draw(0, u64::MAX));
+    }
+}
+
+/// A corrupt member counts as failed, so these runs have a fixed membership in which a minority may fail.
+fn draw_store_faults(options: &mut Options) {
+    let (mut rng, cluster) = (rng_for(options.seed, "sealed"), &mut options.cluster);
+    let is_eligible = cluster.members >= 3 && cluster.membership_changes == MembershipChanges::NONE;
+    if is_eligible && options.kind == Kind::Cluster && chance(&mut rng, 350) {
+        cluster.store_fault_millis = pick(&mut rng, &[1_500, 4_000, 10_000]);
+        // A repair writes to the WAL, so corruption there could not be undone.
+        options.faults.wal_corruption_per_mille = 0;
     }
 }
 

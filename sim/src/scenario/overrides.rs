@@ -10,7 +10,7 @@ use crate::scenario::cluster::{ClockFaults, MembershipChanges, NetworkFaults, Pa
 use crate::scenario::options::{Kind, Options, StepLimits};
 
 /// Overrides without a number, in the order that the shrinker tries them. Those that clutter a diagram most come first.
-pub const SWITCHES: [&str; 39] = [
+pub const SWITCHES: [&str; 40] = [
     "operations",
     "cuts",
     "weather",
@@ -27,6 +27,7 @@ pub const SWITCHES: [&str; 39] = [
     "full-disks",
     "slow-disks",
     "rot",
+    "store-faults",
     "watchers",
     "lists",
     "trust",
@@ -160,6 +161,7 @@ fn disable(options: &mut Options, name: &str) {
         "full-disks" => faults.disk_full_millis = 0,
         "slow-disks" => (faults.slow.millis, faults.disk_millis) = (0, 0),
         "rot" => faults.wal_corruption_per_mille = 0,
+        "store-faults" => cluster.store_fault_millis = 0,
         "watchers" => options.watch.clients = 0,
         "lists" => options.watch.page_size = None,
         "trust" => options.watch.relies_on_progress_notify = false,
@@ -202,6 +204,9 @@ fn set(options: &mut Options, name: &str, number: u64) {
         "calm" => options.quiet_seconds = at_most(options.quiet_seconds),
         "members" => {
             options.cluster.members = usize::try_from(at_most(options.cluster.members as u64)).unwrap_or(1);
+            if options.cluster.members < 3 {
+                options.cluster.store_fault_millis = 0;
+            }
             options.cluster.has_slow_follower &= options.cluster.members >= 3;
         }
         "clients" => load.clients = at_most(load.clients),

@@ -10,13 +10,16 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use heed::types::Bytes as Raw;
-use heed::{Database, Env, EnvFlags, EnvOpenOptions, MdbError, PutFlags, RwTxn, WithoutTls};
+use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls};
 
 use super::super::backend::{MINIMUM_RESERVE_BYTES, RawRow, Size};
 use super::super::batch::{Batch, Change, Row};
 use super::super::buckets::Bucket;
+use super::super::checked::{self, Format};
 use super::super::meta;
+use super::access::AccessGuard;
+use super::tables::{self, Table, Tables};
+use super::transaction::Transaction;
 use crate::disk;
 use crate::fault::Fault;
 
@@ -39,19 +42,19 @@ const LAST_RESORT_BYTES: u64 = 1 << 20;
 /// Upper bound on the pages in a root-to-leaf path, including those freed and allocated when the path changes.
 const PATH_PAGES: u64 = 8;
 /// Per-row overhead in addition to the key and value.
-const ROW_OVERHEAD_BYTES: u64 = 128;
+const ROW_OVERHEAD_BYTES: u64 = 144;
 /// Overhead of a tombstone, which has no revisions, version or lease.
-const TOMBSTONE_OVERHEAD_BYTES: u64 = 40;
+const TOMBSTONE_OVERHEAD_BYTES: u64 = 56;
 
 /// Subdirectory in which a new environment is created before it is renamed into place.
 const STAGING_DIR: &str = "new";
 
-type Table = Database<Raw, Raw>;
-
 /// The LMDB environment in one directory.
 pub(super) struct Generation {
     pub(super) env: Env<WithoutTls>,
-    tables: [Table; Bucket::ALL.len()],
+    pub(super) tables: Tables,
+    /// The sequence number of the last committed summary.
+    sequence: AtomicU64,
     file: fs::File,
     page_bytes: u64,
     /// Length up to which the file is known to be preallocated, in bytes.
@@ -65,7 +68,7 @@ pub(super) struct Generation {
 }
 
 impl Generation {
-    /// Opens the environment in `directory`, which must exist, and creates any missing tables.
+    /// Opens the environment in `directory`, which must exist. Creates an empty store if it has none.
     pub(super) fn open(directory: &Path, skips_fsync: bool) -> Result<Self, Fault> {
         let path = directory.join("data.mdb");
         if !is_nonempty_file(&path)? {
@@ -73,16 +76,70 @@ impl Generation {
         }
         meta::check(&path)?;
         preallocate_lock_file(directory)?;
+        let _access = AccessGuard::enter();
         let env = open_env(directory, skips_fsync)?;
         let to_fault = |action| move |error| fault(directory, action, error);
-        let tables = open_tables(&env).map_err(to_fault("create the tables of"))?;
+        let tables = tables::open(&env).map_err(to_fault("open"))?;
         let file = fs::File::options().read(true).write(true).open(&path).map_err(Fault::disk("open", &path))?;
-        let transaction = env.read_txn().map_err(to_fault("read"))?;
-        let page_bytes = u64::from(tables[0].stat(&transaction).map_err(to_fault("read"))?.page_size);
-        drop(transaction);
+        let page_bytes = u64::from(env.stat().page_size);
         let (reserved, directory) = (AtomicU64::new(0), directory.to_owned());
         let put_floor = AtomicU64::new(MINIMUM_RESERVE_BYTES);
-        Ok(Self { env, tables, file, page_bytes, reserved, put_floor, directory, skips_fsync })
+        let sequence = AtomicU64::new(0);
+        let this = Self { env, tables, sequence, file, page_bytes, reserved, put_floor, directory, skips_fsync };
+        if let Some(summary) = this.read(|transaction| checked::summary(transaction))? {
+            this.sequence.store(summary.sequence, Ordering::Release);
+            this.check_length(&path)?;
+        }
+        Ok(this)
+    }
+
+    /// Every format 2 commit allocates its pages first, so a shorter file was truncated.
+    fn check_length(&self, path: &Path) -> Result<(), Fault> {
+        let (length, used) = (self.file.metadata().map_err(Fault::disk("stat", path))?.len(), self.used_bytes());
+        if length < used {
+            let path = path.display();
+            return Err(Fault::store_corrupt(format!("{path} is truncated: it has {length} of {used} bytes")));
+        }
+        Ok(())
+    }
+
+    /// The lowest sequence number that a transaction opened after this call may see.
+    pub(super) fn sequence(&self) -> u64 {
+        self.sequence.load(Ordering::Acquire)
+    }
+
+    /// Runs `work` in a read transaction.
+    pub(super) fn read<T>(
+        &self,
+        work: impl FnOnce(&Transaction<'_, &RoTxn<'_, WithoutTls>>) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let (_access, sequence_min) = (AccessGuard::enter(), self.sequence());
+        let inner = self.env.read_txn().map_err(self.fault("read"))?;
+        work(&Transaction { generation: self, inner: &inner, sequence_min })
+    }
+
+    /// Runs `work`, which returns the new sequence number, in a write transaction, and commits it.
+    pub(super) fn write(
+        &self,
+        work: impl FnOnce(&mut Transaction<'_, RwTxn<'_>>) -> Result<u64, Fault>,
+    ) -> Result<(), Fault> {
+        let (_access, sequence_min) = (AccessGuard::enter(), self.sequence());
+        let inner = self.env.write_txn().map_err(self.fault("write"))?;
+        let mut transaction = Transaction { generation: self, inner, sequence_min };
+        let sequence = work(&mut transaction)?;
+        transaction.inner.commit().map_err(self.fault("write"))?;
+        self.sequence.fetch_max(sequence, Ordering::AcqRel);
+        Ok(())
+    }
+
+    pub(super) fn needs_migration(&self) -> bool {
+        self.tables.format == Format::V1
+    }
+
+    pub(super) fn has_space_for_copy(&self) -> bool {
+        // Headers enlarge small rows by up to a half, and the copy needs a reserve of its own.
+        let needed = self.size().map_or(u64::MAX, |size| size.in_use.saturating_mul(3) / 2 + HEADROOM_BYTES_MIN);
+        disk::free_bytes(&self.file).is_none_or(|free| needed <= *free.end())
     }
 
     /// Returns a `map_err` adapter for an LMDB error that occurred during `action`.
@@ -96,8 +153,7 @@ impl Generation {
     }
 
     pub(super) fn table(&self, bucket: Bucket) -> &Table {
-        let index = Bucket::ALL.iter().position(|candidate| *candidate == bucket).expect("every bucket is listed");
-        &self.tables[index]
+        &self.tables.buckets[bucket.position()]
     }
 
     pub(super) fn reserve_for_batch(&self, batch: &Batch) -> std::io::Result<()> {
@@ -139,13 +195,14 @@ impl Generation {
     fn changed_pages(&self, buckets: impl IntoIterator<Item = Bucket>, rows: usize) -> u64 {
         let rows = rows as u64;
         let from_stats = || {
-            let transaction = self.env.read_txn().ok()?;
-            let (mut leaves, mut branches) = (0, 0);
+            let (_access, transaction) = (AccessGuard::enter(), self.env.read_txn().ok()?);
+            let (mut leaves, mut branches) = (0_u64, 0_u64);
             for bucket in buckets {
                 let stat = self.table(bucket).stat(&transaction).ok()?;
-                (leaves, branches) = (leaves + stat.leaf_pages as u64, branches + stat.branch_pages as u64);
+                leaves = leaves.checked_add(stat.leaf_pages as u64)?;
+                branches = branches.checked_add(stat.branch_pages as u64)?;
             }
-            Some(leaves.min(2 * rows) + branches)
+            leaves.min(2 * rows).checked_add(branches)
         };
         // Reading the statistics needs a transaction, which is not worth it for a few rows.
         let tighter_bound = if PATH_PAGES < rows { from_stats() } else { None };
@@ -154,7 +211,9 @@ impl Generation {
 
     /// Offset of the end of the last page ever used.
     fn used_bytes(&self) -> u64 {
-        (self.env.info().last_page_number as u64 + 1) * self.page_bytes
+        let _access = AccessGuard::enter();
+        // The limit keeps arithmetic on a corrupt meta page from overflowing.
+        (self.env.info().last_page_number.min(MAP_BYTES_INITIAL) as u64 + 1) * self.page_bytes
     }
 
     pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
@@ -224,50 +283,22 @@ impl Generation {
         Ok(())
     }
 
-    pub(super) fn write_batch(&self, batch: &Batch) -> Result<(), heed::Error> {
-        let mut transaction = self.env.write_txn()?;
-        let rows = self.table(Bucket::Key);
-        let mut value = Vec::new();
-        for row in &batch.rows {
-            value.clear();
-            row.encode_value(&mut value);
-            rows.put_with_flags(&mut transaction, PutFlags::APPEND, row.key().as_slice(), &value)?;
-        }
-        for key in &batch.compacted_rows {
-            rows.delete(&mut transaction, key.as_slice())?;
-        }
-        for (bucket, key, value) in batch.table_changes() {
-            match value {
-                Some(value) => self.table(bucket).put(&mut transaction, key, &value)?,
-                None => drop(self.table(bucket).delete(&mut transaction, key)?),
-            }
-        }
-        transaction.commit()
-    }
-
-    pub(super) fn write_rows(&self, rows: &[RawRow]) -> Result<(), heed::Error> {
-        let mut transaction = self.env.write_txn()?;
-        for RawRow { bucket, key, value } in rows {
-            let table = self.table(*bucket);
-            match value {
-                Some(value) => append_or_put(table, &mut transaction, key, value)?,
-                None => drop(table.delete(&mut transaction, key)?),
-            }
-        }
-        transaction.commit()
-    }
-
     pub(super) fn size(&self) -> Result<Size, Fault> {
-        let info = self.env.info();
+        let _access = AccessGuard::enter();
         let transaction = self.env.read_txn().map_err(self.fault("read"))?;
         // The two meta pages and the root of the main database.
-        let mut pages = 3;
-        for table in &self.tables {
+        let mut pages = 3_usize;
+        for table in &self.tables.buckets {
             let stat = table.stat(&transaction).map_err(self.fault("read"))?;
-            pages += (stat.branch_pages + stat.leaf_pages + stat.overflow_pages) as u64;
+            pages = [stat.branch_pages, stat.leaf_pages, stat.overflow_pages]
+                .into_iter()
+                .fold(pages, usize::saturating_add);
         }
-        let allocated = (info.last_page_number as u64 + 1) * self.page_bytes;
-        Ok(Size { allocated, in_use: pages * self.page_bytes })
+        let (in_use, allocated) = ((pages as u64).saturating_mul(self.page_bytes), self.used_bytes());
+        if allocated < in_use {
+            return Err(Fault::store_corrupt(format!("its tables claim {in_use} of {allocated} bytes")));
+        }
+        Ok(Size { allocated, in_use })
     }
 }
 
@@ -284,25 +315,6 @@ fn length_for_copy(size: Size, length: u64, free: &RangeInclusive<u64>) -> Optio
     let new_length = if is_last_resort { size.allocated + LAST_RESORT_BYTES } else { default_length };
     (*free.start() < needed_max && new_length < length && needed_min <= free.end() + released(new_length))
         .then_some(new_length)
-}
-
-/// Appends the row, which fills pages completely. Falls back to a normal put if the key is out of order.
-fn append_or_put(table: &Table, transaction: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), heed::Error> {
-    match table.put_with_flags(transaction, PutFlags::APPEND, key, value) {
-        Err(heed::Error::Mdb(MdbError::KeyExist)) => table.put(transaction, key, value),
-        result => result,
-    }
-}
-
-/// Opens the tables, creating any that are missing.
-fn open_tables(env: &Env<WithoutTls>) -> Result<[Table; Bucket::ALL.len()], heed::Error> {
-    let mut transaction = env.write_txn()?;
-    let mut tables = Vec::with_capacity(Bucket::ALL.len());
-    for bucket in Bucket::ALL {
-        tables.push(env.create_database(&mut transaction, Some(bucket.name()))?);
-    }
-    transaction.commit()?;
-    Ok(tables.try_into().expect("one table per bucket"))
 }
 
 /// Whether `path` exists and is not empty.
@@ -327,7 +339,7 @@ fn create_env(directory: &Path, path: &Path) -> Result<(), Fault> {
     fs::create_dir(&staging_dir).map_err(Fault::disk("create", &staging_dir))?;
     preallocate_lock_file(&staging_dir)?;
     let env = open_env(&staging_dir, false)?;
-    open_tables(&env).map_err(|error| fault(&staging_dir, "create the tables of", error))?;
+    tables::create(&env).map_err(|error| fault(&staging_dir, "create the tables of", error))?;
     // Dropping the last handle closes the environment.
     drop(env);
     fs::rename(staging_dir.join("data.mdb"), path).map_err(Fault::disk("rename", path))?;
@@ -382,6 +394,19 @@ fn fault(directory: &Path, action: &'static str, error: heed::Error) -> Fault {
         heed::Error::Mdb(MdbError::MapFull) => {
             "it has outgrown the address space limit of this process; raise the limit (ulimit -v, LimitAS=)".to_owned()
         }
+        heed::Error::Mdb(
+            error @ (MdbError::Corrupted
+            | MdbError::PageNotFound
+            | MdbError::CursorFull
+            | MdbError::PageFull
+            | MdbError::Invalid
+            | MdbError::Incompatible
+            | MdbError::BadTxn
+            | MdbError::Problem
+            // A missing table, and a row after the newest revision.
+            | MdbError::NotFound
+            | MdbError::KeyExist),
+        ) => return Fault::store_corrupt(format!("{}: {error}", path.display())),
         error => error.to_string(),
     };
     Fault::Store { action, cause: format!("{}: {cause}", path.display()) }

@@ -1,9 +1,11 @@
 //! Loads a leader's row stream into an empty store as it arrives.
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::raft::snapshot::Snapshot;
+use nix::errno::Errno;
 use tokio::sync::mpsc;
 
 use crate::clock::Instant;
@@ -33,18 +35,32 @@ pub(super) async fn receive<B: Backend>(
     store: &B,
     lease_settings: LeaseSettings,
     snapshot: &Snapshot,
-    mut charge: Charge,
+    charge: Charge,
 ) -> Result<Store<B>, Fault> {
+    tokio::select! {
+        biased;
+        () = driver.closed() => return Err(receive_error("the member is stopping")),
+        result = load_stream(chunks, store, charge) => result?,
+    }
+    let new_store = Store::load_yielding(store.clone(), lease_settings).await?;
+    new_store.snapshot_mismatch(snapshot).map_or(Ok(new_store), |cause| Err(receive_error(cause)))
+}
+
+/// Writes a whole stream to `store`, durably.
+///
+/// # Errors
+/// The stream is truncated or corrupt, or the store cannot be written.
+pub(crate) async fn load_stream<B: Backend>(
+    chunks: &mut mpsc::Receiver<Bytes>,
+    store: &B,
+    mut charge: Charge,
+) -> Result<(), Fault> {
     let mut decoder = RowDecoder::default();
     let (mut pending_rows, mut bytes, mut fastest) = (Vec::new(), 0, None);
     loop {
         charge.set(bytes + decoder.buffered_bytes());
         match decoder.read().map_err(receive_error)? {
-            None => tokio::select! {
-                biased;
-                () = driver.closed() => return Err(receive_error("the member is stopping")),
-                chunk = chunks.recv() => decoder.feed(&chunk.ok_or(RowStreamError::Truncated).map_err(receive_error)?),
-            },
+            None => decoder.feed(&chunks.recv().await.ok_or(RowStreamError::Truncated).map_err(receive_error)?),
             Some(Frame::End) => break,
             Some(Frame::Rows(rows)) => {
                 bytes += rows.iter().map(row_bytes).sum::<usize>();
@@ -57,10 +73,7 @@ pub(super) async fn receive<B: Backend>(
             }
         }
     }
-    load(store, &pending_rows).await?;
-    drop((decoder, pending_rows, charge));
-    let new_store = Store::load_yielding(store.clone(), lease_settings).await?;
-    new_store.snapshot_mismatch(snapshot).map_or(Ok(new_store), |cause| Err(receive_error(cause)))
+    load(store, &pending_rows).await.map(drop)
 }
 
 /// Memory used by a buffered row.
@@ -78,7 +91,7 @@ async fn load<B: Backend>(store: &B, rows: &[RawRow]) -> Result<Duration, Fault>
     let started = Instant::now();
     match store.load(rows).await? {
         CommitOutcome::Done => Ok(started.elapsed()),
-        CommitOutcome::NoSpace => Err(receive_error("no space left on device")),
+        CommitOutcome::NoSpace => Err(Fault::disk("write", Path::new("the received store"))(Errno::ENOSPC.into())),
     }
 }
 

@@ -286,6 +286,9 @@ impl Check {
             Self::DataCorruption if member.store().alarms().any(AlarmKind::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
+            Self::DataCorruption if member.driver().gauges().store_health().is_corrupt() => {
+                Err("the store is corrupt".to_owned())
+            }
             Self::DataCorruption => Ok(()),
             Self::SerializableRead => probe(member, true).await,
             Self::LinearizableRead => probe(member, false).await,

@@ -46,6 +46,7 @@ use crate::peer::{self, Network};
 use crate::platform::descriptors;
 use crate::telemetry::metrics::Metrics;
 use crate::transport::connection_limit::{ConnectionSlots, Listener};
+use crate::transport::dialer::Dialer;
 use crate::transport::sockets::{self, Acceptor};
 use crate::transport::tls::PortTls;
 
@@ -263,8 +264,9 @@ const fn connection_config(protocols: Protocols, config: &Config) -> connections
 }
 
 /// The routes that a running member serves to its peers.
-pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>, network: Network) -> Router {
-    http::peer_router(member.clone()).merge(peer::router(network)).merge(peer::members_api::router(member))
+pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>, network: Network, dialer: Dialer) -> Router {
+    let member_api = peer::members_api::router(member.clone()).merge(peer::repair::router(member.clone(), dialer));
+    http::peer_router(member).merge(peer::router(network)).merge(member_api)
 }
 
 /// Serves the peer listeners.

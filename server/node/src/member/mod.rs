@@ -2,6 +2,7 @@
 
 pub mod failure;
 mod listeners;
+mod repairing;
 mod revision_times;
 pub mod run;
 mod snap_note;

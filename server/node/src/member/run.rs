@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use detcd_common::log::{Line, Log, Severity};
 use detcd_common::tls;
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::RepairLimit;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_core::raft;
-use detcd_io::boot::execute::{BootConfig, BootError, Booted, boot};
-use detcd_io::boot::inspect::inspect;
+use detcd_io::boot::execute::{BootConfig, BootError, Booted};
+use detcd_io::boot::inspect::{MemberPaths, inspect};
 use detcd_io::boot::machine::{Machine, go_arch};
 use detcd_io::boot::options::{StartOptions, single_member_cluster};
 use detcd_io::boot::plan::{Plan, StartPlan, StartWarning, plan};
@@ -26,12 +27,16 @@ use detcd_io::clock::wall_millis;
 use detcd_io::disk::RealDisk;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
+use detcd_io::fault::Fault;
 use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::peer::limits::ByteLimits;
 use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
 use detcd_io::peer::{Directory, Peer, Transport as _, inbox_with_budget};
+use detcd_io::repair::history::RepairHistory;
+use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
+use detcd_io::store::lmdb::pages::PageFile;
 use detcd_io::wal::SEGMENT_BYTES;
 use detcd_services::compose::{Dependencies, assemble, lease_settings};
 use detcd_services::config::Config;
@@ -41,14 +46,16 @@ use detcd_services::credentials::passwords::{Lane, Verify, verify};
 use detcd_services::grpc::diagnostics::ProcessInfo;
 use detcd_services::lifecycle::{ExitReason, Host, run_member};
 use nix::libc::c_int;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::discovery::{DiscoveryError, discover};
 use crate::member::failure::Failure;
 use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
+use crate::member::repairing::{self, PeerSource};
 use crate::member::{revision_times, snap_note, start_lines};
 use crate::peer::discovery::fetch_running_cluster;
 use crate::peer::member_client::HttpMemberClient;
+use crate::peer::repair::RepairToken;
 use crate::peer::starting::Starting;
 use crate::peer::{Membership, Network};
 use crate::platform::one_worker::{EventFdWaker, on_one_worker};
@@ -107,6 +114,46 @@ pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Re
     allocator::spawn_purge_thread().map_err(Failure::Process)?;
     descriptors::raise_limit();
     let manager = &ServiceManager::from_env().map_err(Failure::Process)?;
+    let mut corruption = None;
+    loop {
+        let mut threads = Vec::new();
+        let outcome = run_once(config, (shutdown, info, manager), corruption.take(), &mut threads);
+        let is_clean = matches!(outcome, Ok(_) | Err(Stop::ForRepair(_)));
+        // The runtime is gone, and with it the last copier handles. The copier exits, and is the last user of the store.
+        // After any other failure a thread may be stuck on the disk.
+        for thread in threads.into_iter().filter(|_| is_clean) {
+            let _ = thread.join();
+        }
+        match (outcome, shutdown.received()) {
+            (Ok(exit_reason), _) => return Ok(exit_reason),
+            (Err(Stop::Failed(failure)), _) => return Err(failure),
+            (Err(Stop::ForRepair(_)), Some(signal)) => return Ok(ExitReason::Signal(signal)),
+            (Err(Stop::ForRepair(fault)), None) => corruption = Some(fault),
+        }
+        tracing::warn!("restarting the member to repair its store");
+    }
+}
+
+/// Why a member stopped without being told to.
+enum Stop {
+    /// It found corruption in its store.
+    ForRepair(Fault),
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// Starts and runs a member. `corruption` is why it last stopped. The caller joins `threads`.
+fn run_once(
+    config: &Config,
+    (shutdown, info, manager): (&ShutdownSignal, &ProcessInfo, &ServiceManager),
+    corruption: Option<Fault>,
+    threads: &mut Vec<JoinHandle<()>>,
+) -> Result<ExitReason<c_int>, Stop> {
     let started = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let shared = Shared { shutdown, info, manager, workers: &runtime.activity() };
@@ -123,7 +170,8 @@ pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Re
         Failure::Discovery(error)
     })?;
     manager.enter(Stage::Starting("loading the store and the WAL"));
-    let booted = runtime.block_on(start(config, options)).map_err(|error| {
+    let token = RepairToken::random().map_err(Failure::Process)?;
+    let booted = runtime.block_on(start(config, options, &ports, manager, (token, corruption))).map_err(|error| {
         counters.update(|journal| journal.on_bootstrap_error(error.reason()));
         info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
@@ -137,14 +185,12 @@ pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Re
     allocator::purge();
     manager.enter(Stage::Starting("waiting for quorum"));
     let _running = shutdown.mark_running();
-    let (exit_reason, threads) =
-        runtime.block_on(assemble_and_run(config, shared, booted, ports, (counters, started)))?;
-    // Dropping the services drops the last copier handles. The copier then exits, and it is the last user of the store.
-    drop(runtime);
-    for thread in threads {
-        let _ = thread.join();
+    let is_read_only = booted.is_read_only;
+    match runtime.block_on(assemble_and_run(config, shared, booted, ports, (counters, started), threads)) {
+        // A read-only member has already found that it cannot repair its store.
+        Err(Failure::Fault(fault)) if fault.is_store_corrupt() && !is_read_only => Err(Stop::ForRepair(fault)),
+        result => Ok(result?),
     }
-    Ok(exit_reason)
 }
 
 /// The member's listeners. Peers are served immediately, and clients once the member has published its attributes.
@@ -170,7 +216,13 @@ impl Ports {
     }
 }
 
-async fn start(config: &Config, options: StartOptions) -> Result<Booted<RealDisk, Lmdb>, BootError> {
+async fn start(
+    config: &Config,
+    options: StartOptions,
+    ports: &Ports,
+    manager: &ServiceManager,
+    (token, found): (RepairToken, Option<Fault>),
+) -> Result<Booted<RealDisk, Lmdb>, BootError> {
     let start = BootConfig {
         paths: config.data.paths.clone(),
         options,
@@ -184,7 +236,29 @@ async fn start(config: &Config, options: StartOptions) -> Result<Booted<RealDisk
     if disk.skips_fsync {
         tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
     }
-    boot(&disk, &start, |directory| async move { Lmdb::open_on(disk, &directory) }).await
+    let (paths, started) = (&config.data.paths, Notify::new());
+    let source = PeerSource { dialer: &ports.dialer, starting: &ports.starting, manager, token, started: &started };
+    let repair = RepairConfig { source, limit: RepairLimit::DEFAULT, found };
+    let probes = async {
+        started.notified().await;
+        let repairs = RepairHistory::read(&disk, paths).await.total;
+        repairing::serve_probes(&ports.clients, &ports.monitors, repairs).await
+    };
+    tokio::select! {
+        biased;
+        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, paths, &directory) }, repair) => result,
+        never = probes => match never {},
+    }
+}
+
+/// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.
+fn open_store(disk: RealDisk, paths: &MemberPaths, directory: &Path) -> Result<Lmdb, Fault> {
+    let file = directory.join("data.mdb");
+    if paths.corruption_marker().exists() && file.exists() {
+        let mut pages = PageFile::open(&file)?;
+        pages.check_tables().and_then(|()| pages.check_free_list())?;
+    }
+    Lmdb::open_on(disk, directory)
 }
 
 /// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
@@ -259,14 +333,15 @@ fn check_mode(directory: &Path) {
     }
 }
 
-/// Assembles the member and runs it. Also returns the threads that remain to be joined.
+/// Assembles the member and runs it.
 async fn assemble_and_run(
     config: &Config,
     shared: Shared<'_>,
     booted: Booted<RealDisk, Lmdb>,
     ports: Ports,
     (counters, started): (Counters, Instant),
-) -> Result<(ExitReason<c_int>, Vec<JoinHandle<()>>), Failure> {
+    threads: &mut Vec<JoinHandle<()>>,
+) -> Result<ExitReason<c_int>, Failure> {
     let Ports { clients, monitors, peers, starting, closing_peers, places: connection_limits, dialer } = ports;
     start_lines::starting(config, booted.metadata);
     let memory = MemoryBudget::new(config.limits.memory);
@@ -275,15 +350,16 @@ async fn assemble_and_run(
         entropy: entropy()?,
         wall_millis: wall_millis(),
         peers: driver_peers,
-        forward: Arc::new(HttpMemberClient::new(dialer)),
+        forward: Arc::new(HttpMemberClient::new(dialer.clone())),
         memory,
     };
     let parts = assemble(booted, config, surroundings);
     let (tracer, exporter) = tracer(config, closing_peers.subscribe())?.unzip();
-    let sources =
-        Sources { disk: parts.disk_stats.clone(), peers: Arc::clone(network.counts()), connection_limits, tracer };
+    let repairs = RepairHistory::read(&RealDisk::default(), &config.data.paths).await.total;
+    let (disk, peer_counters) = (parts.disk_stats.clone(), Arc::clone(network.counts()));
+    let sources = Sources { disk, peers: peer_counters, connection_limits, repairs, tracer };
     let metrics = Metrics::new(&parts.member, &counters.journal, sources, config);
-    let (router, transport) = (listeners::peer_router(parts.member.clone(), network.clone()), network.clone());
+    let (router, transport) = (listeners::peer_router(parts.member.clone(), network.clone(), dialer), network.clone());
     if config.features.initial_corrupt_check {
         starting.serve_hashes(router.clone());
     }
@@ -299,7 +375,7 @@ async fn assemble_and_run(
         counters,
         started,
         metrics,
-        threads: Vec::new(),
+        threads,
         clients: Clients::Bound(clients, shared.info.clone()),
         closing_clients: watch::Sender::new(false),
         monitors: Some(monitors),
@@ -315,7 +391,7 @@ async fn assemble_and_run(
         // An unreachable collector must not delay shutdown.
         let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, exporter).await;
     }
-    Ok((exit_reason, process.threads))
+    Ok(exit_reason)
 }
 
 fn entropy() -> Result<Entropy, Failure> {
@@ -342,7 +418,7 @@ struct Process<'a> {
     counters: Counters,
     started: Instant,
     metrics: Metrics,
-    threads: Vec<JoinHandle<()>>,
+    threads: &'a mut Vec<JoinHandle<()>>,
     clients: Clients,
     closing_clients: watch::Sender<bool>,
     monitors: Option<ListenerTasks>,

@@ -16,12 +16,14 @@ use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
 use detcd_proto::{etcdserverpb as pb, leasepb};
-use detcd_services::peers::forward::{ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerHash, Versions};
+use detcd_services::peers::forward::{
+    ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerDigest, PeerHash, Versions,
+};
 use detcd_services::peers::promotions::NotPromotable;
 use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
-use super::members_api::{CHECKPOINTS_PATH, HASH_KV_PATH};
+use super::members_api::{CHECKPOINTS_PATH, DIGEST_PATH, HASH_KV_PATH};
 use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
@@ -261,6 +263,20 @@ impl MemberClient for HttpMemberClient {
             let request = PeerRequest::new(HASH_KV_PATH, Payload::Json(body.into(), headers::id_value(cluster)));
             let (status, body) = client.send(&urls, &PeerRequest { timeout: timeouts::HASH, ..request }).await?;
             parse_hash(status, &body)
+        })
+    }
+
+    fn history_digest(&self, urls: Vec<String>, cluster: u64, after: i64, last: i64) -> ForwardFuture<PeerDigest> {
+        let (client, path) = (self.clone(), format!("{DIGEST_PATH}/{after}/{last}"));
+        Box::pin(async move {
+            let request = PeerRequest::new(path, Payload::Json(Bytes::new(), headers::id_value(cluster)));
+            match client.send(&urls, &PeerRequest { timeout: timeouts::HASH, ..request }).await? {
+                (StatusCode::OK, body) => {
+                    u64::from_str_radix(&body_text(&body), 16).map(PeerDigest::Digest).map_err(|_| ForwardError::Retry)
+                }
+                (StatusCode::NOT_FOUND, _) => Ok(PeerDigest::Unsupported),
+                _ => Err(ForwardError::Retry),
+            }
         })
     }
 }

@@ -6,7 +6,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
 use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
-use axum::routing::any;
+use axum::routing::{any, get};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
 use detcd_core::ids::{LeaseId, MemberId};
@@ -17,6 +17,7 @@ use detcd_proto::{etcdserverpb as pb, leasepb};
 use detcd_services::auth::Authorizer;
 use detcd_services::cluster::membership::Members;
 use detcd_services::context::ServerContext;
+use detcd_services::corruption::continuous::history_digest;
 use detcd_services::grpc::maintenance::MaintenanceService;
 use detcd_services::lease::Leases;
 use detcd_services::peers::promotions::{NotPromotable, PromoteError};
@@ -40,6 +41,9 @@ pub(super) const CHECKPOINTS_PATH: &str = "/leases/checkpoints";
 /// Serves the hash of the key-value store.
 pub(super) const HASH_KV_PATH: &str = "/members/hashkv";
 
+/// detcd extension: followed by `/<after>/<last>`, serves the digest of these revisions.
+pub(super) const DIGEST_PATH: &str = "/members/digest";
+
 struct MembersApi<B>(ServerContext<B>);
 
 impl<B> Clone for MembersApi<B> {
@@ -53,6 +57,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
     Router::new()
         .route("/members", any(members::<B>))
         .route(HASH_KV_PATH, any(hash::<B>))
+        .route(&format!("{DIGEST_PATH}/{{after}}/{{last}}"), get(digest::<B>))
         .route("/members/promote/", any(promote::<B>))
         .route("/members/promote/{*id}", any(promote::<B>))
         .route("/downgrade/enabled", any(downgrade_enabled::<B>))
@@ -164,6 +169,20 @@ async fn hash<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, reque
     match service.kv_hash(&Administrator::MEMBER, revision).await {
         Ok(hash_response) => with_cluster_id(&member, ok_response(JSON, hash_json(&hash_response))),
         Err(status) => bad_request(status.message().trim_start_matches("etcdserver: ")),
+    }
+}
+
+async fn digest<B: Backend>(
+    State(MembersApi(member)): State<MembersApi<B>>,
+    Path((after, last)): Path<(i64, i64)>,
+    headers: HeaderMap,
+) -> Response<Body> {
+    if is_cluster_id_mismatch(&member, &headers) {
+        return text(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n".to_owned());
+    }
+    match history_digest(&member, after, last).await {
+        Some(digest) => ok_response("text/plain", format!("{digest:x}")),
+        None => text(StatusCode::BAD_REQUEST, "these revisions are compacted or in the future\n".to_owned()),
     }
 }
 

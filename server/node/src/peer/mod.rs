@@ -16,6 +16,7 @@
 //! - [`pipeline`]: messages and snapshots sent by POST
 //! - [`routes`], [`receive`]: handlers for peers' requests
 //! - [`members_api`], [`member_client`]: server and client of the member API
+//! - [`repair`]: the transfer of a store to a member whose own is corrupt
 //! - [`serve`]: peer connections
 //! - [`starting`], [`discovery`]: the peer port and membership lookup during startup
 //! - [`headers`], [`client`], [`timeouts`]: HTTP helpers and timeouts
@@ -30,6 +31,7 @@ mod pipeline;
 mod probe;
 mod receive;
 mod remote;
+pub(crate) mod repair;
 mod routes;
 pub(crate) mod serve;
 pub(crate) mod starting;

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use tower_service::Service as _;
 
 use super::members_api::HASH_KV_PATH;
-use super::routes::abort_connection;
+use super::repair::RepairToken;
+use super::routes::{abort_connection, empty};
 use crate::http::text;
 
 /// How far startup has progressed.
@@ -23,6 +24,8 @@ enum Stage {
     Inspecting,
     /// The member has never run.
     New,
+    /// Waiting for a peer's store. Requests are rejected, because that peer may be waiting for this member's.
+    Repairing(RepairToken),
     /// Running the initial corruption check. Peers may be running theirs at the same time, so hash requests are served.
     CheckingCorruption(Router),
     /// All requests are served.
@@ -46,6 +49,11 @@ impl Starting {
         self.stage.send_replace(Stage::New);
     }
 
+    /// Records that the member is repairing its store, and confirms requests for a store that carry `token`.
+    pub(crate) fn repairing(&self, token: RepairToken) {
+        self.stage.send_replace(Stage::Repairing(token));
+    }
+
     /// Starts serving hash requests. The member has loaded its data and is waiting for its peers' hashes.
     pub(crate) fn serve_hashes(&self, router: Router) {
         self.stage.send_replace(Stage::CheckingCorruption(router));
@@ -64,7 +72,7 @@ async fn handle_request(State(mut stage): State<watch::Receiver<Stage>>, request
         Stage::Inspecting => false,
         Stage::New => is_members_request,
         Stage::CheckingCorruption(_) => is_hash_request,
-        Stage::Up(_) => true,
+        Stage::Repairing(_) | Stage::Up(_) => true,
     });
     let reached = reached.await.map(|stage| Stage::clone(&stage));
     match reached {
@@ -72,6 +80,10 @@ async fn handle_request(State(mut stage): State<watch::Receiver<Stage>>, request
             Ok(response) => response,
             Err(never) => match never {},
         },
+        Ok(Stage::Repairing(token)) if token.is_confirmed_by(request.uri().path()) => empty(StatusCode::NO_CONTENT),
+        Ok(Stage::Repairing(_)) => {
+            text(StatusCode::SERVICE_UNAVAILABLE, "its store is corrupt and is being repaired\n".to_owned())
+        }
         // An error rather than an empty list, so that an etcd peer tries the next member.
         Ok(_) => text(StatusCode::SERVICE_UNAVAILABLE, "this member is starting for the first time\n".to_owned()),
         Err(_) => abort_connection(),

@@ -7,5 +7,6 @@ mod monitor_timer;
 pub(crate) mod one_worker;
 pub(crate) mod priority;
 pub mod signals;
+pub mod store_crash;
 pub(crate) mod systemd;
 pub(crate) mod worker_threads;

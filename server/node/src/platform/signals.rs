@@ -97,6 +97,11 @@ impl ShutdownSignal {
         RunningGuard(self)
     }
 
+    /// The shutdown signal, if one has arrived.
+    pub(crate) fn received(&self) -> Option<c_int> {
+        *self.received.borrow()
+    }
+
     /// Waits for a shutdown signal and returns it.
     pub(crate) async fn wait(&self) -> c_int {
         let received = self.received.clone().wait_for(Option::is_some).await.ok().and_then(|signal| *signal);

@@ -13,6 +13,7 @@ mod memory;
 mod peers;
 mod process;
 pub(crate) mod rpc;
+pub(crate) mod store_health;
 mod tenants;
 mod tls;
 
@@ -47,6 +48,8 @@ pub(crate) struct Sources {
     pub(crate) peers: Arc<PeerCounters>,
     /// Connection limits and counters, one per listener.
     pub(crate) connection_limits: Vec<Arc<ConnectionSlots>>,
+    /// The number of store repairs before this start.
+    pub(crate) repairs: u64,
     /// Receives sampled requests if tracing is enabled.
     pub(crate) tracer: Option<Arc<Tracer>>,
 }
@@ -215,6 +218,7 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
+        store_health::add(&mut out, member, &self.inner.sources.disk.commits.scrub, self.inner.sources.repairs);
         tenants::add(&mut out, member.store());
         memory::add(&mut out, member);
         member_stats::add_driver(&mut out, member.driver().gauges().counters());

@@ -107,7 +107,7 @@ impl Listener {
     }
 
     /// Accepts the next connection and waits, without a timeout, for a free slot.
-    async fn accept(&self) -> (Accepted, ConnectionSlot) {
+    pub(crate) async fn accept(&self) -> (Accepted, ConnectionSlot) {
         let socket = loop {
             match self.socket.accept().await {
                 Ok(socket) => break socket,

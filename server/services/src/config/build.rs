@@ -234,6 +234,7 @@ fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
             0 => None,
             megabytes => Some(megabytes.saturating_mul(1 << 20)),
         },
+        scrub_interval: Some(duration(settings, "store-scrub-interval")).filter(|interval| !interval.is_zero()),
         memory_lock: settings.boolean("memory-mlock"),
     })
 }

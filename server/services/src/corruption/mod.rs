@@ -8,9 +8,14 @@
 //! - [`hashes`]: local and peer hashes
 //! - [`initial`]: the check before a member starts
 //! - [`periodic`]: the leader's periodic checks
+//! - [`continuous`]: the leader's default check
 //! - [`divergence`]: finds the first divergent revision
+//! - [`repair_source`]: sends the store to a peer whose own fails its checksums
 
+pub(crate) mod alarm;
+pub mod continuous;
 pub mod divergence;
 pub mod hashes;
 pub mod initial;
 pub mod periodic;
+pub mod repair_source;

@@ -6,20 +6,16 @@
 
 use std::time::Duration;
 
-use detcd_core::alarm::Alarm;
-use detcd_core::command::AlarmKind;
 use detcd_core::ids::MemberId;
 use detcd_core::integrity::{Observation, Verdict, decide};
-use detcd_io::codec::entry::Field;
 use detcd_io::stats::slow::excerpt;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::KeysHash;
-use detcd_proto::etcdserverpb as pb;
 
+use super::alarm::raise_alarm;
 use super::{divergence, hashes};
 use crate::context::ServerContext;
 use crate::peers::forward::PeerHash;
-use crate::proposals::Proposer;
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
 use crate::stats::findings::Divergence;
@@ -54,33 +50,51 @@ struct Mismatch {
     members: Vec<MemberId>,
 }
 
-struct Checker<B> {
+/// What follows a confirmed mismatch.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Reaction {
+    /// Raise the CORRUPT alarm for the members that differ from the majority, as etcd does.
+    Accuse,
+    /// Raise the CORRUPT alarm for the whole cluster.
+    Alarm,
+    /// Only log the mismatch and set the metric.
+    Log,
+}
+
+pub(super) struct Checker<B> {
     member: ServerContext<B>,
     comparison: Comparison,
     /// The latest compaction revision at which all members agreed.
     verified_revision: i64,
 }
 
-/// Runs the check every `pause` while `member` is the leader, until the member stops.
+/// Runs the check every `interval` while `member` is the leader, until the member stops.
 pub async fn run<B: Backend>(member: ServerContext<B>, comparison: Comparison, interval: Duration) {
-    let mut checker = Checker { member, comparison, verified_revision: 0 };
+    let mut checker = Checker::new(member, comparison);
     while checker.sleep_unless_stopped(interval).await {
-        if !checker.member.driver().gauges().is_leader() {
-            continue;
-        }
-        let Some(first) = checker.check_until_decided().await else { continue };
-        if !checker.sleep_unless_stopped(RECHECK_DELAY).await {
-            return;
-        }
-        match checker.check().await {
-            Some(again) if again.members == first.members => checker.report(&again).await,
-            again => tracing::warn!(?first, ?again, "ignoring transient hash mismatch between members"),
+        if checker.member.driver().gauges().is_leader() {
+            checker.check_and_report(Reaction::Accuse).await;
         }
     }
 }
 
 impl<B: Backend> Checker<B> {
-    async fn sleep_unless_stopped(&self, duration: Duration) -> bool {
+    pub(super) const fn new(member: ServerContext<B>, comparison: Comparison) -> Self {
+        Self { member, comparison, verified_revision: 0 }
+    }
+
+    pub(super) async fn check_and_report(&mut self, reaction: Reaction) {
+        let Some(first) = self.check_until_decided().await else { return };
+        if !self.sleep_unless_stopped(RECHECK_DELAY).await {
+            return;
+        }
+        match self.check().await {
+            Some(again) if again.members == first.members => self.report(again, reaction).await,
+            again => tracing::warn!(?first, ?again, "ignoring transient hash mismatch between members"),
+        }
+    }
+
+    pub(super) async fn sleep_unless_stopped(&self, duration: Duration) -> bool {
         tokio::select! {
             biased;
             () = self.member.driver().stopped() => false,
@@ -173,9 +187,10 @@ impl<B: Backend> Checker<B> {
         }
     }
 
-    /// Logs the corrupt members, raises the CORRUPT alarm, which stops writes, and searches for the first divergent
-    /// revision.
-    async fn report(&self, mismatch: &Mismatch) {
+    /// Logs the mismatch, reacts to it, and searches for the first divergent revision.
+    async fn report(&self, mismatch: Mismatch, reaction: Reaction) {
+        let is_outvoted = mismatch.has_majority;
+        let mismatch = &Mismatch { has_majority: is_outvoted && reaction == Reaction::Accuse, ..mismatch };
         let Mismatch { revision, has_majority, members, .. } = mismatch;
         // As in etcd, an alarm for member 0 applies to all members.
         let suspects = if *has_majority { members.as_slice() } else { &[MemberId(0)] };
@@ -184,11 +199,14 @@ impl<B: Backend> Checker<B> {
         let members = names.join(", ");
         if *has_majority {
             tracing::error!(members, revision, "members' data differs from the majority");
+        } else if is_outvoted {
+            let hint = "the majority may be wrong too: compare the members' values before you replace a store";
+            tracing::error!(minority = members, revision, hint, "members' data is inconsistent");
         } else {
             tracing::error!(members, revision, "members' data is inconsistent, and no majority agrees");
         }
-        for member in suspects {
-            self.raise_alarm(*member).await;
+        for member in suspects.iter().filter(|_| reaction != Reaction::Log) {
+            raise_alarm(&self.member, *member).await;
         }
         for member in suspects {
             let members = if *has_majority { self.describe_member(*member) } else { members.clone() };
@@ -218,20 +236,6 @@ impl<B: Backend> Checker<B> {
     fn describe_member(&self, id: MemberId) -> String {
         let membership = self.member.store().membership();
         membership.get(id).map_or_else(|| id.to_string(), |member| format!("{id} ({})", member.name))
-    }
-
-    async fn raise_alarm(&self, member_id: MemberId) {
-        if self.member.store().alarms().contains(Alarm { member: member_id, kind: AlarmKind::Corrupt }) {
-            return;
-        }
-        let request = pb::AlarmRequest {
-            action: pb::alarm_request::AlarmAction::Activate.into(),
-            member_id: member_id.0,
-            alarm: pb::AlarmType::Corrupt.into(),
-        };
-        if let Err(status) = Proposer::new(&self.member).propose(&Caller::MEMBER, Field::Alarm, &request).await {
-            tracing::warn!(%status, member = %member_id, "failed to raise CORRUPT alarm; the next check retries");
-        }
     }
 
     /// Finds where the data of `accused` diverges. This member can only compare itself with another member.

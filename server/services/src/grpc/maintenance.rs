@@ -7,7 +7,7 @@ use detcd_core::apply::permit::Action;
 use detcd_core::command::{AlarmAction, AlarmKind};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Membership;
-use detcd_core::reply::Reply;
+use detcd_core::reply::{Rejected, Reply};
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::coop;
@@ -176,6 +176,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         if let AlarmAction::Unknown(number) = AlarmAction::from_number(request.action) {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
         }
+        let is_disarming = AlarmAction::from_number(request.action) == AlarmAction::Deactivate
+            && AlarmKind::from_number(request.alarm) == AlarmKind::Corrupt;
+        if is_disarming && self.member.driver().gauges().store_health().is_read_only() {
+            return Err(Status::failed_precondition("the store is still corrupt; restore a backup or salvage it"));
+        }
         if is_get && self.member.driver().gauges().is_disk_full() {
             return self.read_alarms(&caller, &request).await;
         }
@@ -192,6 +197,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        if self.member.driver().gauges().store_health().is_read_only() {
+            return Err(status::status(status::rejected(Rejected::Corrupt)));
+        }
         let maintenance = self.member.maintenance().clone();
         let guard = self.member.limits().stop_grpc_on_defrag.then(|| maintenance.report_not_serving());
         // A separate task, so that defragmentation continues if the client cancels.

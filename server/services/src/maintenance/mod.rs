@@ -1,4 +1,5 @@
 //! Automatic background maintenance.
 
 pub mod auto_compact;
+pub mod migrate;
 pub mod startup_defragment;

@@ -37,6 +37,14 @@ pub struct PeerHash {
     pub revision: i64,
 }
 
+/// A peer's response to a request for a digest of some revisions.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum PeerDigest {
+    Digest(u64),
+    /// The peer is etcd, or an earlier detcd.
+    Unsupported,
+}
+
 /// The versions that a peer reports.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Versions {
@@ -64,6 +72,9 @@ pub trait MemberClient: Send + Sync + 'static {
 
     /// Gets the KV hash at `revision` from a member of this cluster.
     fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> ForwardFuture<PeerHash>;
+
+    /// Gets the digest of the revisions after `after`, up to `last`, from a member of this cluster.
+    fn history_digest(&self, urls: Vec<String>, cluster: u64, after: i64, last: i64) -> ForwardFuture<PeerDigest>;
 }
 
 /// A client without peers: every request fails.
@@ -96,6 +107,10 @@ impl MemberClient for NoMembers {
     }
 
     fn hash_keys(&self, _: Vec<String>, _: u64, _: i64) -> ForwardFuture<PeerHash> {
+        unreachable_peer()
+    }
+
+    fn history_digest(&self, _: Vec<String>, _: u64, _: i64, _: i64) -> ForwardFuture<PeerDigest> {
         unreachable_peer()
     }
 }

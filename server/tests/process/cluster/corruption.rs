@@ -1,9 +1,12 @@
-//! Corrupts the store of a stopped member, as a faulty disk would. The corruption must be detected and attributed, and
-//! the member excluded and replaced.
+//! Changes the store of a stopped member without breaking a checksum, as a bug in apply would. Comparisons between the
+//! members must detect that.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use detcd_io::store::backend::{Backend as _, RawRow, ScanRange, Visit};
+use detcd_io::store::buckets::Bucket;
+use detcd_io::store::lmdb::Lmdb;
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 
@@ -12,17 +15,19 @@ use super::{Cluster, TIMEOUT};
 const ORIGINAL: &str = "what was written";
 const CORRUPTED: &str = "what was w~itten";
 
-/// Corrupts a value in a stopped member's store.
-fn corrupt_store(data_dir: &Path) {
-    let path = data_dir.join("member/lmdb/data.mdb");
-    let mut bytes = std::fs::read(&path).unwrap();
-    let offsets: Vec<usize> =
-        (0..bytes.len() - ORIGINAL.len()).filter(|offset| bytes[*offset..].starts_with(ORIGINAL.as_bytes())).collect();
-    assert!(!offsets.is_empty(), "the value is not in the store");
-    for offset in offsets {
-        bytes[offset..offset + CORRUPTED.len()].copy_from_slice(CORRUPTED.as_bytes());
-    }
-    std::fs::write(&path, bytes).unwrap();
+/// Changes a value in a stopped member's store, with valid checksums.
+async fn corrupt_store(data_dir: &Path) {
+    let (store, mut rows) = (Lmdb::open(&data_dir.join("member/lmdb")).unwrap(), Vec::new());
+    let mut visit = |key: &[u8], value: &[u8]| {
+        if let Some(head) = value.strip_suffix(ORIGINAL.as_bytes()) {
+            let value = Some([head, CORRUPTED.as_bytes()].concat().into());
+            rows.push(RawRow { bucket: Bucket::Key, key: key.to_vec().into(), value });
+        }
+        Visit::Continue
+    };
+    store.scan(ScanRange::all(Bucket::Key), &mut visit).unwrap();
+    assert_eq!(rows.len(), 1, "the value is not in the store");
+    store.load(&rows).await.unwrap();
 }
 
 fn stop(cluster: &mut Cluster, index: usize) {
@@ -64,7 +69,7 @@ async fn wait_for(message: &str, cluster: &Cluster, condition: impl AsyncFn() ->
 async fn leader_identifies_corrupt_member_and_replacement_repairs_cluster() {
     let mut cluster = Cluster::start_with_flags(3, &["--corrupt-check-time=500ms"]).await;
     let (index, id, revision) = write_and_stop_follower(&mut cluster).await;
-    corrupt_store(&cluster.nodes[index].test_dir.data_dir());
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir()).await;
     cluster.nodes[index].start().await;
     let expected_alarms = vec![(id, pb::AlarmType::Corrupt.into())];
     wait_for("no CORRUPT alarm", &cluster, async || alarms(&cluster, index).await == expected_alarms).await;
@@ -113,7 +118,7 @@ async fn compact_hash_check_identifies_corrupt_member() {
     let flags = ["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=500ms"];
     let mut cluster = Cluster::start_with_flags(3, &flags).await;
     let (index, id, _) = write_and_stop_follower(&mut cluster).await;
-    corrupt_store(&cluster.nodes[index].test_dir.data_dir());
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir()).await;
     cluster.nodes[index].start().await;
     let leader = cluster.leader_except(Some(index)).await;
     let revision = cluster.nodes[leader].put("f", "x").await;
@@ -134,7 +139,7 @@ async fn initial_corrupt_check_stops_only_the_corrupt_member() {
         node.wait_until_serving().await;
     }
     stop(&mut cluster, index);
-    corrupt_store(&cluster.nodes[index].test_dir.data_dir());
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir()).await;
     cluster.nodes[index].spawn();
     assert_eq!(cluster.nodes[index].wait_for_exit().code(), Some(1));
     let log = cluster.nodes[index].test_dir.log();
@@ -150,4 +155,22 @@ async fn initial_corrupt_check_stops_only_the_corrupt_member() {
     cluster.nodes[others[0]].start().await;
     let log = cluster.nodes[others[0]].test_dir.log();
     assert!(log.contains("peer's data differs from the majority"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn default_comparison_raises_the_alarm_without_accusing_or_repairing_a_member() {
+    let mut cluster = Cluster::start_with_flags(3, &["--store-scrub-interval=500ms"]).await;
+    let (index, id, _) = write_and_stop_follower(&mut cluster).await;
+    corrupt_store(&cluster.nodes[index].test_dir.data_dir()).await;
+    cluster.nodes[index].start().await;
+    let expected_alarms = vec![(0, pb::AlarmType::Corrupt.into())];
+    wait_for("no CORRUPT alarm", &cluster, async || alarms(&cluster, index).await == expected_alarms).await;
+    let leader = cluster.leader_except(Some(index)).await;
+    cluster.nodes[leader].test_dir.wait_for_log(&format!("\"minority\":\"{id:x} (m{index})\"")).await;
+    cluster.nodes[index].test_dir.wait_for_metric("\netcd_store_repairs_total 0\n").await;
+    let digest = |node: usize| {
+        let test_dir = &cluster.nodes[node].test_dir;
+        test_dir.get(test_dir.peer_port, "/members/digest/1/6").rsplit_once("\r\n").unwrap().1.to_owned()
+    };
+    assert!(digest((index + 1) % 3) == digest((index + 2) % 3) && digest(index) != digest(leader), "{}", digest(index));
 }

@@ -89,6 +89,15 @@ impl Node {
         self.test_dir.wait_until_serving(self.process.as_mut().unwrap()).await;
     }
 
+    pub(crate) async fn try_wait_until_serving(&mut self) -> Result<(), std::process::ExitStatus> {
+        self.test_dir.try_wait_until_serving(self.process.as_mut().unwrap()).await.map(drop)
+    }
+
+    /// The exit status, once, if the process has exited by itself.
+    pub(crate) fn take_exit_status(&mut self) -> Option<std::process::ExitStatus> {
+        self.process.as_mut()?.exit_status().inspect(|_| self.process = None)
+    }
+
     pub(crate) async fn start(&mut self) {
         self.spawn();
         self.wait_until_serving().await;

@@ -50,8 +50,13 @@ var faults = []fault{
 	{name: "full-disk", clusters: singleDetcd, inject: fillDisk, detcdAlerts: []string{"DetcdDiskFull"}},
 	{name: "fragmentation", clusters: singleDetcd, inject: fragmentStore, etcdAlerts: []string{"etcdDatabaseHighFragmentationRatio"}},
 	{
-		name: "corruption", clusters: []string{"ddd", "eee"}, flags: []string{"--corrupt-check-time=2s"}, inject: corruptStore,
+		name: "corruption", clusters: []string{"ddd", "eee"}, flags: []string{"--corrupt-check-time=2s"}, inject: divergeStore,
 		detcdAlerts: []string{"DetcdMembersDiffer"},
+	},
+	{name: "store-repair", clusters: []string{"ddd"}, inject: corruptStore, detcdAlerts: []string{"DetcdStoreRepaired"}},
+	{
+		name: "store-corruption", clusters: singleDetcd, flags: []string{"--snapshot-count=1"}, inject: corruptStore,
+		detcdAlerts: []string{"DetcdStoreCorrupt", "DetcdMembersDiffer"},
 	},
 	{name: "crashes", clusters: []string{"d", "e"}, inject: crashLoop, detcdAlerts: []string{"DetcdRestartsOften"}},
 	{name: "start-without-log", clusters: singleDetcd, inject: failStart(hideWAL), detcdAlerts: []string{"DetcdStartsFailed"}},

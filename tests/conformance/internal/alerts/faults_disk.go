@@ -123,25 +123,41 @@ func (s *testEnv) putMegabytes(ctx context.Context, prefix string, count int) er
 	return nil
 }
 
-// corruptStore stops the target, changes one byte of a value in its backend file, and restarts it.
+var written, corrupted = []byte("what was written"), []byte("what was w~itten")
+
+// divergeStore changes one byte of a value in the target's store, without breaking a checksum.
+func divergeStore(ctx context.Context, s *testEnv) error {
+	return s.changeStore(ctx, func() error { return s.target.Diverge(written, corrupted) })
+}
+
+// corruptStore changes one byte of a value in the target's backend file.
 func corruptStore(ctx context.Context, s *testEnv) error {
-	const written, corrupted = "what was written", "what was w~itten"
-	err := ensemble.Until(ctx, "put", func(ctx context.Context) error {
-		_, err := s.target.Client.Put(ctx, "spoiled", written)
-		return err
+	return s.changeStore(ctx, func() error {
+		path := s.backendPath(s.target.DataDir())
+		data, err := os.ReadFile(path)
+		if err != nil {
+			return err
+		}
+		return os.WriteFile(path, bytes.ReplaceAll(data, written, corrupted), 0o600)
 	})
-	if err != nil {
-		return err
+}
+
+// changeStore writes the value, and runs change while the target is stopped.
+func (s *testEnv) changeStore(ctx context.Context, change func() error) error {
+	// With --snapshot-count=1, the further puts keep the WAL from rebuilding the store.
+	for _, key := range []string{"spoiled", "a", "b"} {
+		err := ensemble.Until(ctx, "put", func(ctx context.Context) error {
+			_, err := s.target.Client.Put(ctx, key, string(written))
+			return err
+		})
+		if err != nil {
+			return err
+		}
 	}
 	if _, err := s.target.Stop(); err != nil {
 		return err
 	}
-	path := s.backendPath(s.target.DataDir())
-	data, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
-	if err := os.WriteFile(path, bytes.ReplaceAll(data, []byte(written), []byte(corrupted)), 0o600); err != nil {
+	if err := change(); err != nil {
 		return err
 	}
 	return s.target.Launch()

@@ -1,12 +1,9 @@
 package clusters
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -49,7 +46,7 @@ func corruption(ctx context.Context, t *recorder) error {
 	if _, err := last.Stop(); err != nil {
 		return err
 	}
-	if err := corruptStore(last); err != nil {
+	if err := last.Diverge(written, corrupted); err != nil {
 		return err
 	}
 	if err := last.Restart(); err != nil {
@@ -97,20 +94,4 @@ func (t *recorder) corruptMembers(ctx context.Context) ([]int, error) {
 		}
 	}
 	return indexes, nil
-}
-
-// corruptStore changes a value in the backend file of a stopped member.
-func corruptStore(member *ensemble.Member) error {
-	path := filepath.Join(member.DataDir(), "member", "snap", "db")
-	if member.Kind == ensemble.Detcd {
-		path = filepath.Join(member.DataDir(), "member", "lmdb", "data.mdb")
-	}
-	data, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
-	if !bytes.Contains(data, written) {
-		return fmt.Errorf("%s does not contain the value", path)
-	}
-	return os.WriteFile(path, bytes.ReplaceAll(data, written, corrupted), 0o600)
 }

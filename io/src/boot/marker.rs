@@ -1,0 +1,48 @@
+//! The file `member/corrupt`, with which a member remembers across restarts that its store is corrupt.
+//!
+//! Only the file's existence matters. Its text is the cause, for the operator.
+
+use std::io::ErrorKind;
+
+use super::inspect::MemberPaths;
+use crate::disk::{Access, Disk, File as _, exists, read_all};
+use crate::fault::Fault;
+
+const CAUSE_BYTES_MAX: u64 = 4096;
+
+/// Writes the marker unless it exists. If that fails, the corruption is found again when the row is next read.
+pub async fn write<D: Disk>(disk: &D, paths: &MemberPaths, fault: &Fault) {
+    let Fault::StoreCorrupt { cause } = fault else { return };
+    let write = async {
+        let file = disk.open(&paths.corruption_marker(), Access::CreateNew).await?;
+        disk.sync_dir(&paths.member()).await?;
+        file.write_all_at(format!("{cause}\n").as_bytes(), 0).await
+    };
+    match write.await {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => {
+            tracing::warn!(%error, path = %paths.corruption_marker().display(), "failed to write the corruption marker");
+        }
+        Ok(()) | Err(_) => {}
+    }
+}
+
+/// # Errors
+/// [`Fault::StoreCorrupt`] if the marker exists.
+pub async fn check<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+    let path = paths.corruption_marker();
+    if !exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
+        return Ok(());
+    }
+    let text = read_all(disk, &path, CAUSE_BYTES_MAX).await.unwrap_or_default();
+    let cause = String::from_utf8_lossy(text.trim_ascii());
+    Err(Fault::store_corrupt(format!("{} exists{}{cause}", path.display(), if cause.is_empty() { "" } else { ": " })))
+}
+
+pub(crate) async fn remove<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+    let (path, member) = (paths.corruption_marker(), paths.member());
+    if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
+        disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
+        disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,49 @@
+//! Finds the other members without the store, which normally holds the membership.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use detcd_core::ids::MemberId;
+use detcd_core::membership::ConfChangeKind;
+
+use super::Log;
+use crate::boot::execute::BootConfig;
+use crate::boot::options::parse_members;
+use crate::codec::entry::decode_conf_change;
+use crate::disk::Disk;
+use crate::fault::Fault;
+use crate::snap;
+
+/// The peer URLs to ask for a store, or `None` if this is the only member.
+///
+/// The list may be out of date. That is safe, because a peer checks the cluster ID.
+pub(super) async fn urls<D: Disk>(disk: &D, config: &BootConfig, log: &Log) -> Result<Option<Vec<String>>, Fault> {
+    let snap_dir = config.paths.snap();
+    disk.create_dir_all(&snap_dir).await.map_err(Fault::disk("create", &snap_dir))?;
+    let snapshot = snap::newest(disk, &snap_dir).await?;
+    let mut members: BTreeMap<_, _> = log.members.iter().map(|id| (MemberId(*id), Vec::new())).collect();
+    members.extend(snapshot.iter().flat_map(|snapshot| snap::membership::peer_urls(&snapshot.data)));
+    for entry in log.recovered.changes() {
+        let Ok(change) = decode_conf_change(entry.payload) else { continue };
+        match change.kind {
+            ConfChangeKind::AddVoter(member) | ConfChangeKind::AddLearner(member) => {
+                members.entry(change.node).or_default().extend(member.peer_urls);
+            }
+            ConfChangeKind::Update { peer_urls } => {
+                members.entry(change.node).and_modify(|urls| urls.extend(peer_urls));
+            }
+            ConfChangeKind::Remove if entry.index <= log.recovered.hard_state.commit => {
+                members.remove(&change.node);
+            }
+            ConfChangeKind::Remove | ConfChangeKind::Promote => {}
+        }
+    }
+    members.remove(&log.recovered.metadata.member);
+    if members.is_empty() {
+        return Ok(None);
+    }
+    // The operator can name a member that this one has never heard of.
+    let initial = parse_members(&config.options.initial_cluster).unwrap_or_default();
+    let initial = initial.into_iter().filter(|(name, _)| *name != config.options.name).flat_map(|(_, urls)| urls);
+    let urls: BTreeSet<String> = members.into_values().flatten().chain(initial.map(|url| url.to_string())).collect();
+    Ok(Some(urls.into_iter().collect()))
+}

@@ -1,0 +1,170 @@
+//! Verified reads.
+
+use std::ops::{Bound, RangeBounds};
+
+use super::row::{self, Link, StoredRow};
+use super::summary::{Digests, Summary, TableDigest};
+use super::{Format, RawTables};
+use crate::fault::Fault;
+use crate::mutants::mutated;
+use crate::store::backend::{RowHealth, ScanRange, Visit};
+use crate::store::buckets::Bucket;
+
+/// The committed summary, or `None` in format 1.
+///
+/// # Errors
+/// The summary is missing, corrupt or stale.
+pub fn summary(tables: &impl RawTables) -> Result<Option<Summary>, Fault> {
+    if tables.format() == Format::V1 {
+        return Ok(None);
+    }
+    let summary = Summary::decode(tables.summary()?.ok_or_else(|| Fault::store_corrupt("the summary is missing"))?)?;
+    if mutated!(StaleSummaryAccepted) {
+        return Ok(Some(summary));
+    }
+    let (found, committed) = (summary.sequence, tables.sequence_min());
+    if found < committed {
+        return Err(Fault::store_corrupt(format!("it has reverted from transaction {committed} to {found}")));
+    }
+    Ok(Some(summary))
+}
+
+/// The committed digests, or `None` in format 1.
+///
+/// # Errors
+/// As [`summary`].
+pub fn digests(tables: &impl RawTables) -> Result<Option<Digests>, Fault> {
+    Ok(summary(tables)?.map(|summary| summary.digests))
+}
+
+/// The value of a row. Only the caller can tell whether a missing row should exist.
+///
+/// # Errors
+/// The row is corrupt, or the backend failed.
+pub fn get<'a>(tables: &'a impl RawTables, bucket: Bucket, key: &[u8]) -> Result<Option<&'a [u8]>, Fault> {
+    let Some(stored) = tables.get(bucket, key)? else { return Ok(None) };
+    if tables.format() == Format::V1 {
+        return Ok(Some(stored));
+    }
+    let row = parse(bucket, key, stored)?;
+    if mutated!(GetUnchecked) {
+        return Ok(Some(row.value));
+    }
+    if row.is_intact(bucket, key) { Ok(Some(row.value)) } else { Err(checksum_mismatch(bucket, key)) }
+}
+
+/// Visits the rows of `range` in key order. A scan that turns out to be incomplete fails after its last visit.
+///
+/// # Errors
+/// The table is corrupt, or the backend failed.
+pub fn scan(
+    tables: &impl RawTables,
+    range: ScanRange<'_>,
+    visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit,
+) -> Result<(), Fault> {
+    scan_rows(tables, range, false, |key, value, _| visit(key, value))
+}
+
+/// Visits all of table `key`, including rows whose value is corrupt while the fields for the key index are intact.
+///
+/// # Errors
+/// The table has any other corruption, or the backend failed.
+pub fn scan_history_tolerantly(
+    tables: &impl RawTables,
+    visit: &mut dyn FnMut(&[u8], &[u8], RowHealth) -> Visit,
+) -> Result<(), Fault> {
+    scan_rows(tables, ScanRange::all(Bucket::Key), true, visit)
+}
+
+fn scan_rows(
+    tables: &impl RawTables,
+    ScanRange { bucket, start, end }: ScanRange<'_>,
+    is_tolerant: bool,
+    mut visit: impl FnMut(&[u8], &[u8], RowHealth) -> Visit,
+) -> Result<(), Fault> {
+    let is_after_start = |key: &[u8]| RangeBounds::<[u8]>::contains(&(start, Bound::Unbounded), key);
+    let is_before_end = |key: &[u8]| RangeBounds::<[u8]>::contains(&(Bound::Unbounded, end), key);
+    let summary = summary(tables)?;
+    let chain = summary.as_ref().filter(|_| bucket == Bucket::Key).map(Chain);
+    let mut previous = if chain.is_some() { tables.key_before(bucket, start)? } else { None };
+    if let Some(key) = previous.filter(|key| is_after_start(key)) {
+        return Err(row::corrupt(bucket, key, "out of order"));
+    }
+    let mut digest = TableDigest::default();
+    for entry in tables.rows_from(bucket, start)? {
+        let (key, stored) = entry?;
+        if previous.is_some_and(|previous| key <= previous) || digest.rows == 0 && !is_after_start(key) {
+            return Err(row::corrupt(bucket, key, "out of order"));
+        }
+        // The first row after the range is verified too: its key and its link prove that the range is complete.
+        let (value, health) = if summary.is_some() {
+            let row = parse(bucket, key, stored)?;
+            let health = health(bucket, key, &row, is_tolerant)?;
+            chain.as_ref().map_or(Ok(()), |chain| chain.verify_link(previous, key, row.link))?;
+            digest.add(row.checksum);
+            (row.value, health)
+        } else {
+            (stored, RowHealth::Intact)
+        };
+        if !is_before_end(key) || visit(key, value, health) == Visit::Stop {
+            return Ok(());
+        }
+        previous = Some(key);
+    }
+    chain.map_or(Ok(()), |chain| chain.verify_end(previous))?;
+    match summary {
+        Some(summary) if start == Bound::Unbounded => digest.verify(bucket, summary.digests[bucket.position()]),
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn health(bucket: Bucket, key: &[u8], row: &StoredRow<'_>, is_tolerant: bool) -> Result<RowHealth, Fault> {
+    if mutated!(ScanUnchecked) {
+        return Ok(RowHealth::Intact);
+    }
+    if row.is_intact(bucket, key) {
+        Ok(RowHealth::Intact)
+    } else if is_tolerant && row.intact_head(key).is_some() {
+        Ok(RowHealth::CorruptValue)
+    } else {
+        Err(checksum_mismatch(bucket, key))
+    }
+}
+
+/// The links between the uncompacted rows of table `key`.
+struct Chain<'a>(&'a Summary);
+
+impl<'a> Chain<'a> {
+    /// The row that the successor of `previous` links to. It is a removed row if that was the later one.
+    fn predecessor(&self, previous: Option<&'a [u8]>) -> &'a [u8] {
+        previous.unwrap_or_default().max(&self.0.unlinked)
+    }
+
+    fn verify_link(&self, previous: Option<&'a [u8]>, key: &[u8], link: Link) -> Result<(), Fault> {
+        if mutated!(LinkUnchecked) {
+            return Ok(());
+        }
+        if *key <= *self.0.unlinked || link == row::link_to(self.predecessor(previous)) {
+            return Ok(());
+        }
+        Err(row::corrupt(Bucket::Key, key, "the row before it is missing"))
+    }
+
+    fn verify_end(&self, last: Option<&'a [u8]>) -> Result<(), Fault> {
+        if mutated!(LinkUnchecked) {
+            return Ok(());
+        }
+        if *self.predecessor(last) == *self.0.newest {
+            return Ok(());
+        }
+        Err(row::corrupt(Bucket::Key, &self.0.newest, "the table does not end with this row"))
+    }
+}
+
+pub(super) fn parse<'a>(bucket: Bucket, key: &[u8], stored: &'a [u8]) -> Result<StoredRow<'a>, Fault> {
+    StoredRow::parse(stored).ok_or_else(|| row::corrupt(bucket, key, "too short for a checksum"))
+}
+
+fn checksum_mismatch(bucket: Bucket, key: &[u8]) -> Fault {
+    row::corrupt(bucket, key, "checksum mismatch")
+}

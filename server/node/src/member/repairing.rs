@@ -1,0 +1,86 @@
+//! What a member's ports do while it waits for a good copy of its store.
+//!
+//! It is alive but not ready, so an orchestrator neither kills it nor sends it clients. The client port speaks only
+//! HTTP/1: a gRPC client fails to connect and uses another member, instead of sending writes that it cannot retry.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{Request, Response, StatusCode};
+use bytes::Bytes;
+use detcd_io::repair::{FetchError, FetchRequest, StoreSource};
+use futures_util::future::join_all;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use tokio::sync::{Notify, mpsc};
+
+use crate::http::text;
+use crate::member::listeners::ClientListener;
+use crate::peer::repair::{self, RepairToken};
+use crate::peer::starting::Starting;
+use crate::platform::systemd::{ServiceManager, Stage};
+use crate::telemetry::metrics::store_health;
+use crate::transport::connection_limit::{ConnectionSlot, Listener};
+use crate::transport::dialer::Dialer;
+use crate::transport::sockets::Accepted;
+
+/// A probe's connection is closed after this time, whatever it does.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Fetches stores over the peer transport.
+pub(super) struct PeerSource<'a> {
+    pub(super) dialer: &'a Dialer,
+    pub(super) starting: &'a Starting,
+    pub(super) manager: &'a ServiceManager,
+    pub(super) token: RepairToken,
+    /// Notified when a repair starts.
+    pub(super) started: &'a Notify,
+}
+
+impl StoreSource for PeerSource<'_> {
+    async fn fetch(&self, url: &str, request: FetchRequest) -> Result<mpsc::Receiver<Bytes>, FetchError> {
+        repair::fetch(self.dialer, &self.token, url, request).await
+    }
+
+    fn on_repair_started(&self) {
+        self.starting.repairing(self.token.clone());
+        self.manager.enter(Stage::Starting("repairing the store"));
+        self.started.notify_one();
+    }
+}
+
+/// Responds to probes until it is cancelled. `repairs` is the number of earlier repairs.
+pub(super) async fn serve_probes(clients: &[ClientListener], monitors: &[Listener], repairs: u64) -> Infallible {
+    let listeners = clients.iter().map(|(_, listener)| (listener, true));
+    let accept_loops =
+        listeners.chain(monitors.iter().map(|listener| (listener, false))).map(async |(listener, is_client_port)| {
+            loop {
+                let connection = serve_connection(listener.accept().await, is_client_port, repairs);
+                tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
+            }
+        });
+    let _: Vec<Infallible> = join_all(accept_loops).await;
+    std::future::pending().await
+}
+
+async fn serve_connection((accepted, _slot): (Accepted, ConnectionSlot), is_client_port: bool, repairs: u64) {
+    let Some(socket) = accepted.open().await else { return };
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().keep_alive(false);
+    let builder = if is_client_port { builder.http1_only() } else { builder };
+    let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(respond(&request, repairs))));
+    let _ = builder.serve_connection(TokioIo::new(socket), service).await;
+}
+
+fn respond(request: &Request<Incoming>, repairs: u64) -> Response<Body> {
+    let unavailable = |body: &str| text(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"));
+    match request.uri().path() {
+        "/livez" => text(StatusCode::OK, "ok\n".to_owned()),
+        "/metrics" => text(StatusCode::OK, store_health::render_while_repairing(repairs)),
+        "/health" => unavailable(r#"{"health":"false","reason":"STORE CORRUPT"}"#),
+        _ => unavailable("[-]data_corruption failed: the store is corrupt and is being repaired"),
+    }
+}

@@ -1,0 +1,153 @@
+//! Transfers a store to a member that is repairing its own: both ends of `GET /members/store`.
+//!
+//! A snapshot goes only to a member's registered peer URL, but this response goes to whoever asks. So the sender first
+//! calls that URL to confirm a random token, and reaching a peer port without mTLS is not enough to read the store.
+
+use std::io;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header::HeaderName;
+use axum::http::{HeaderMap, Request, Response, StatusCode};
+use axum::routing::get;
+use bytes::Bytes;
+use detcd_core::ids::Index;
+use detcd_io::boot::url::Url;
+use detcd_io::copier::StoreCopy;
+use detcd_io::repair::{FetchError, FetchRequest};
+use detcd_io::store::backend::Backend;
+use detcd_io::wal::Metadata;
+use detcd_services::context::ServerContext;
+use detcd_services::corruption::repair_source;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::client::{BUFFER_BYTES, Connection, full_body, read_body};
+use super::{headers, timeouts};
+use crate::http::text;
+use crate::transport::dialer::Dialer;
+
+const STORE_PATH: &str = "/members/store";
+/// A repairing member responds with 204 to this path followed by its token.
+const CONFIRM_PATH: &str = "/members/repair/";
+const TOKEN: HeaderName = HeaderName::from_static("x-detcd-repair-token");
+const APPLIED_MIN: HeaderName = HeaderName::from_static("x-detcd-applied-min");
+/// The sender confirms the token, commits its store and may wait for other copies before it responds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Chunks buffered between the network and the store.
+const CHUNKS_MAX: usize = 16;
+
+/// The secret of one repairing process.
+#[derive(Clone, Debug)]
+pub(crate) struct RepairToken(String);
+
+impl RepairToken {
+    pub(crate) fn random() -> io::Result<Self> {
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(Self(format!("{:032x}", u128::from_ne_bytes(bytes))))
+    }
+
+    pub(super) fn is_confirmed_by(&self, path: &str) -> bool {
+        path.strip_prefix(CONFIRM_PATH) == Some(&self.0)
+    }
+}
+
+/// Requests the store of the member at `url`.
+pub(crate) async fn fetch(
+    dialer: &Dialer,
+    token: &RepairToken,
+    url: &str,
+    FetchRequest { requester, applied_min }: FetchRequest,
+) -> Result<mpsc::Receiver<Bytes>, FetchError> {
+    let exchange = async {
+        let mut connection = Connection::open(dialer, &Url::parse(url).map_err(io::Error::other)?).await?;
+        let request = Request::get(STORE_PATH)
+            .header(headers::CLUSTER, headers::id_value(requester.cluster))
+            .header(headers::FROM, headers::id_value(requester.member.0))
+            .header(APPLIED_MIN, applied_min.0)
+            .header(TOKEN, &token.0);
+        let request = request.body(full_body(Bytes::new())).map_err(io::Error::other)?;
+        io::Result::Ok((connection.send(request, RESPONSE_TIMEOUT).await?, connection))
+    };
+    let (response, connection) = exchange.await.map_err(|error| FetchError::Unavailable(error.to_string()))?;
+    let cause = match response.status() {
+        StatusCode::OK => {
+            let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+            tokio::spawn(forward_body(connection, response.into_body(), sender));
+            return Ok(chunks);
+        }
+        StatusCode::GONE => return Err(FetchError::Removed),
+        StatusCode::NOT_FOUND => "it runs etcd or an earlier detcd, whose store has no checksums".to_owned(),
+        _ => String::from_utf8_lossy(read_body(response).await.unwrap_or_default().trim_ascii()).into_owned(),
+    };
+    Err(FetchError::Unavailable(cause))
+}
+
+/// An error or a stall closes the channel, which the receiver sees as a truncated stream.
+async fn forward_body(_connection: Connection, mut body: Incoming, chunks: mpsc::Sender<Bytes>) {
+    while let Ok(Some(Ok(frame))) = timeout(timeouts::read(), body.frame()).await {
+        if let Ok(chunk) = frame.into_data()
+            && chunks.send(chunk).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer) -> Router {
+    Router::new().route(STORE_PATH, get(send_store::<B>)).with_state((member, dialer))
+}
+
+async fn send_store<B: Backend>(
+    State((member, dialer)): State<(ServerContext<B>, Dialer)>,
+    headers: HeaderMap,
+) -> Response<Body> {
+    let Some((request, token)) = parse_request(&headers) else {
+        return text(StatusCode::BAD_REQUEST, "invalid store request\n".to_owned());
+    };
+    let open = async {
+        if !is_confirmed(&dialer, &repair_source::requester_urls(&member, request)?, token).await {
+            let id = request.requester.member;
+            return Err(FetchError::Unavailable(format!("member {id} does not confirm the request at its peer URLs")));
+        }
+        repair_source::open(&member, request).await
+    };
+    match open.await {
+        Ok(copy) => Response::new(Body::from_stream(futures_util::stream::try_unfold(copy, next_chunk))),
+        Err(FetchError::Removed) => text(StatusCode::GONE, "removed member\n".to_owned()),
+        Err(FetchError::Unavailable(cause)) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")),
+    }
+}
+
+fn parse_request(map: &HeaderMap) -> Option<(FetchRequest, &str)> {
+    let id = |name| headers::text(map, &name).and_then(headers::parse_id);
+    let requester = Metadata { member: id(headers::FROM)?, cluster: id(headers::CLUSTER)?.0 };
+    let applied_min = Index(headers::text(map, &APPLIED_MIN)?.parse().ok()?);
+    let token = headers::text(map, &TOKEN).filter(|token| token.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+    Some((FetchRequest { requester, applied_min }, token))
+}
+
+async fn is_confirmed(dialer: &Dialer, urls: &[String], token: &str) -> bool {
+    for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
+        let status = async {
+            let request = Request::get(format!("{CONFIRM_PATH}{token}")).body(full_body(Bytes::new())).ok()?;
+            let mut connection = Connection::open(dialer, &url).await.ok()?;
+            Some(connection.send(request, timeouts::RESPONSE).await.ok()?.status())
+        };
+        if status.await == Some(StatusCode::NO_CONTENT) {
+            return true;
+        }
+    }
+    false
+}
+
+async fn next_chunk(copy: StoreCopy) -> io::Result<Option<(Bytes, StoreCopy)>> {
+    // A row stream ignores the offset.
+    let chunk = copy.read(0, BUFFER_BYTES).await.map_err(io::Error::other)?;
+    Ok((!chunk.is_empty()).then_some((chunk, copy)))
+}

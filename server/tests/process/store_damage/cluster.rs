@@ -1,0 +1,111 @@
+//! A corrupt value in the store of a cluster member.
+
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+use tonic::{Code, Status};
+
+use super::{SHORT_WAL, replace_in_store};
+use crate::cluster::{Cluster, Node};
+
+/// Starts three members whose stores all hold the value.
+async fn start(flags: &[&str]) -> Cluster {
+    let cluster = Cluster::start_with_flags(3, &[&SHORT_WAL, flags].concat()).await;
+    cluster.nodes[0].put("account", "balance=1000").await;
+    for node in &cluster.nodes {
+        for _ in 0..10 {
+            node.put("other", "x").await;
+        }
+        node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
+        node.test_dir.wait_for_log("saved snapshot to disk").await;
+    }
+    cluster
+}
+
+async fn balance(node: &Node) -> Result<bytes::Bytes, Status> {
+    let response = node.kv().range(pb::RangeRequest { key: "account".into(), ..Default::default() }).await?;
+    Ok(response.into_inner().kvs.remove(0).value)
+}
+
+async fn assert_repaired(node: &mut Node, repairs: usize) {
+    node.test_dir.wait_for_log("repaired the store").await;
+    node.wait_until_serving().await;
+    assert_eq!(balance(node).await.unwrap(), "balance=1000");
+    node.test_dir.wait_for_metric(&format!("\netcd_store_repairs_total {repairs}\n")).await;
+    assert_eq!(node.status().await.unwrap().errors, [""; 0]);
+    assert!(!node.test_dir.data_dir().join("member/corrupt").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_transfers_leadership_and_repairs_itself() {
+    let mut cluster = start(&[]).await;
+    let leader = cluster.leader().await;
+    let node = &mut cluster.nodes[leader];
+    let id = node.id().await;
+    replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
+    assert_eq!(balance(node).await.unwrap_err().code(), Code::Unavailable);
+    assert_repaired(node, 1).await;
+    assert_eq!(node.id().await, id);
+    assert!(node.test_dir.log().contains("leadership transfer finished"), "{}", node.test_dir.log());
+    let kept = std::fs::read(node.test_dir.data_dir().join("member/corrupt.mdb")).unwrap();
+    assert!(kept.windows(12).any(|window| window == b"balance=9000"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_finds_corruption_that_no_client_reads() {
+    let mut cluster = start(&["--store-scrub-interval=300ms"]).await;
+    let node = &mut cluster.nodes[1];
+    node.test_dir.wait_for_metric("\netcd_store_scrub_progress_ratio 1\n").await;
+    replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
+    assert_repaired(node, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_members_wait_for_the_only_good_one() {
+    let mut cluster = start(&[]).await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for node in &mut cluster.nodes[..2] {
+        replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
+        node.spawn();
+    }
+    for Node { test_dir, .. } in &cluster.nodes[..2] {
+        test_dir.wait_for_log("its store is corrupt and is being repaired").await;
+        assert!(test_dir.get(test_dir.client_port, "/livez").starts_with("HTTP/1.1 200"));
+        assert!(test_dir.get(test_dir.client_port, "/readyz").starts_with("HTTP/1.1 503"));
+        test_dir.wait_for_metric("\netcd_store_corrupt 1\n").await;
+        assert!(!test_dir.data_dir().join("member/corrupt.mdb").exists(), "nothing is replaced without a good copy");
+    }
+    cluster.nodes[2].spawn();
+    for node in &mut cluster.nodes[..2] {
+        assert_repaired(node, 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fourth_repair_within_an_hour_waits() {
+    let mut cluster = start(&[]).await;
+    let node = &mut cluster.nodes[2];
+    for repairs in 1..=4 {
+        node.signal(Signal::SIGTERM);
+        node.wait_for_exit();
+        std::fs::write(node.test_dir.data_dir().join("member/corrupt"), "").unwrap();
+        node.spawn();
+        if repairs < 4 {
+            assert_repaired(node, repairs).await;
+        }
+    }
+    node.test_dir.wait_for_log("too many store repairs").await;
+    node.test_dir.wait_for_metric("\netcd_store_repairs_total 3\n").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_is_not_sent_to_a_caller_that_only_claims_to_be_a_member() {
+    let cluster = start(&[]).await;
+    let header = cluster.nodes[1].status().await.unwrap().header.unwrap();
+    let headers = format!(
+        "X-Etcd-Cluster-ID: {:x}\r\nX-Server-From: {:x}\r\nX-Detcd-Applied-Min: 0\r\nX-Detcd-Repair-Token: ab\r\n",
+        header.cluster_id, header.member_id
+    );
+    let test_dir = &cluster.nodes[0].test_dir;
+    let response = test_dir.request(test_dir.peer_port, "GET /members/store", &headers, b"");
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("does not confirm"), "{response}");
+}

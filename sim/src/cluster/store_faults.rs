@@ -1,0 +1,33 @@
+//! Corrupts the stores of a minority of members throughout the fault phase, during whatever else they are doing.
+
+use std::time::Duration;
+
+use madsim::time::Instant;
+
+use crate::machine::Machine;
+use crate::machine::store_corruption::StoreCorrupter;
+use crate::random::{chance, rng_for};
+use crate::scenario::options::Options;
+
+/// The longest pause within a burst of faults. A burst hits a member while it stops or has just been repaired.
+const BURST_MILLIS_MAX: u64 = 300;
+
+/// Runs until `deadline`.
+pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Instant) {
+    let (mut rng, members) = (rng_for(options.seed, "bitrot"), options.cluster.members as u64);
+    let first = rng.draw(0, members - 1);
+    let corrupter = |offset| {
+        let slot = (first + offset) % members;
+        StoreCorrupter::new(machines[slot as usize].clone(), rng_for(options.seed ^ slot << 56, "pages"))
+    };
+    let mut victims: Vec<StoreCorrupter> = (0..(members - 1) / 2).map(corrupter).collect();
+    while let Some(last) = victims.len().checked_sub(1) {
+        let millis_max = if chance(&mut rng, 300) { BURST_MILLIS_MAX } else { 2 * options.cluster.store_fault_millis };
+        let due = Instant::now() + Duration::from_millis(rng.draw(1, millis_max));
+        if deadline <= due {
+            return;
+        }
+        tokio::time::sleep_until(due).await;
+        victims[rng.draw(0, last as u64) as usize].inject();
+    }
+}
