@@ -9,7 +9,7 @@ use detcd_io::boot::inspect::MemberPaths;
 
 use super::restore::arguments::RestoreArguments;
 use super::source::Source;
-use super::{block_on, defrag, export, hashkv, history, migrate, status, top};
+use super::{block_on, defrag, export, hashkv, history, migrate, status, top, verify};
 use crate::command_line::{CommonCommand, duration, lenient, move_flags_last, parse_failure};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::{Printer, print_line};
@@ -39,6 +39,7 @@ enum Command {
     Top(top::Top),
     History(history::History),
     Hashkv(hashkv::HashKv),
+    Verify(verify::Verify),
     Defrag(defrag::Defrag),
     #[command(alias = "m")]
     Migrate(migrate::Migrate),
@@ -92,6 +93,7 @@ fn run() -> Outcome {
         Command::Top(top) => top.run(timeout, printer),
         Command::History(history) => history.run(timeout, printer),
         Command::Hashkv(hashkv) => hashkv.run(timeout, printer),
+        Command::Verify(verify) => verify.run(timeout, printer),
         Command::Defrag(defrag) => defrag.run(timeout),
         Command::Migrate(migrate) => migrate.run(timeout),
         Command::Export { data_dir, wal_dir, output_dir: None, in_place: true } => {

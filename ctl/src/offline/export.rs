@@ -19,6 +19,7 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 
 use crate::offline::database::{self, Digest};
+use crate::offline::source::open_lmdb;
 use crate::offline::{ToolError, inherit_owner, refused, rename_durably};
 
 const HAS_DATABASE: &str = "already contains an etcd database (member/snap/db)";
@@ -47,7 +48,7 @@ pub async fn export(paths: &MemberPaths, output: &Path) -> Result<ExportSummary,
     if !rollback::is_unused(&disk, paths).await {
         ensure_no_etcd_store(&disk, paths).await?;
     }
-    let backend = Lmdb::open(&paths.store())?;
+    let backend = open_lmdb(&paths.store())?;
     let applied = applied_index(&backend, paths)?;
     let snapshots = wal::snapshot_records(&disk, &paths.wal_dir).await?;
     if let Some(snapshot_index) = snapshots.last().filter(|record| applied < record.position.index.0) {
@@ -83,7 +84,7 @@ pub async fn export_in_place(paths: &MemberPaths) -> Result<Digest, ToolError> {
     let _wal = lock_wal(&disk, &paths.wal_dir).await.map_err(to_error)?;
     rollback::remove_if_unused(&disk, paths).await?;
     ensure_no_etcd_store(&disk, paths).await?;
-    let digest = rollback::export(&disk, paths, &Lmdb::open(&paths.store())?).await.map_err(to_error)?;
+    let digest = rollback::export(&disk, paths, &open_lmdb(&paths.store())?).await.map_err(to_error)?;
     let data = paths.store().join("data.mdb");
     let owner = data.metadata().map_err(Fault::disk("stat", &data))?;
     for path in [paths.etcd_store(), rollback::marker(paths)] {

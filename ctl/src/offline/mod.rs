@@ -7,6 +7,7 @@
 //! - [`cli`]: the command line.
 //! - `source`: reads the rows of any store.
 //! - One file per command.
+//! - `inspection` and `salvage`: read a corrupt store, for `verify`.
 //! - `bbolt_copy`, `lmdb_copy` and [`database`]: write stores.
 
 mod bbolt_copy;
@@ -17,13 +18,16 @@ mod direct_writer;
 pub mod export;
 mod hashkv;
 mod history;
+mod inspection;
 mod lmdb_copy;
 mod migrate;
 mod restore;
+mod salvage;
 mod source;
 mod status;
 mod times;
 mod top;
+mod verify;
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -83,6 +87,7 @@ impl From<ToolError> for Failure {
             ToolError::Fault(Fault::Locked { .. }) => {
                 failure.hint("stop the member first, or work on a backup: detcdctl snapshot save")
             }
+            ToolError::Fault(fault @ Fault::StoreCorrupt { .. }) => failure.hint(fault.hint()),
             _ => failure,
         }
     }

@@ -18,6 +18,7 @@ use detcd_io::fault::Fault;
 use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
 use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use detcd_io::store::lmdb::Lmdb;
+use detcd_io::store::lmdb::pages::PageFile;
 use tempfile::TempDir;
 
 use super::block_on;
@@ -60,12 +61,10 @@ impl Source {
             return Self::open_data_dir(path, timeout);
         }
         let absolute = fs::canonicalize(path).map_err(Fault::disk("open", path))?;
-        // A running member may be writing this file, and the lock is in its data directory.
-        if let Some(data_dir) = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/lmdb/data.mdb")) {
+        if let Some(data_dir) = data_dir_of(&absolute) {
             return Self::open_data_dir(data_dir, timeout);
         }
-        let (file, mut prefix) = (File::open(path).map_err(Fault::disk("open", path))?, Vec::new());
-        file.take(20).read_to_end(&mut prefix).map_err(Fault::disk("read", path))?;
+        let prefix = read_prefix(path)?;
         if prefix.starts_with(GZIP_MAGIC) {
             return Err(invalid_store(path, "is compressed: decompress it with gunzip first"));
         }
@@ -78,7 +77,7 @@ impl Source {
         let copy_result = fs::create_dir(&store)
             .and_then(|()| std::io::copy(&mut File::open(path)?, &mut File::create(store.join(LMDB_FILE))?));
         copy_result.map_err(Fault::disk("make a copy in", copy.path()))?;
-        let format = Format::Lmdb(Lmdb::open(&store)?);
+        let format = Format::Lmdb(open_lmdb(&store)?);
         Ok(Self { path: path.to_owned(), format, _guard: Guard { _copy: Some(copy), ..Guard::default() } })
     }
 
@@ -86,19 +85,13 @@ impl Source {
     pub(super) fn open_data_dir(data_dir: &Path, timeout: Duration) -> Result<Self, Fault> {
         let paths = MemberPaths::new(data_dir.to_owned(), None);
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
-        let (path, lock_path, mut member_lock) = (paths.store().join(LMDB_FILE), paths.lock(), None);
-        if exists(&lock_path)? {
-            let file = block_on(RealDisk::default().open(&lock_path, Access::Write))
-                .map_err(Fault::disk("open", &lock_path))?;
-            wait_for_lock(&lock_path, timeout, || block_on(file.lock()).map(|lock| lock == Lock::Acquired))?;
-            member_lock = Some(file);
-        }
+        let (path, member_lock) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
         let has_store = exists(&path)?;
         let is_exported = || has_store && block_on(rollback::is_unused(&RealDisk::default(), &paths));
         match (has_store, exists(&paths.etcd_store())? && !is_exported()) {
             (true, false) => Ok(Self {
                 path,
-                format: Format::Lmdb(Lmdb::open(&paths.store())?),
+                format: Format::Lmdb(open_lmdb(&paths.store())?),
                 _guard: Guard { _member: member_lock, ..Guard::default() },
             }),
             (false, true) => Self::open_bbolt(&paths.etcd_store(), timeout, File::try_lock, member_lock),
@@ -217,6 +210,54 @@ impl Source {
     pub(super) fn corrupt(&self, cause: &str) -> Fault {
         invalid_store(&self.path, format!("{cause}: the file is corrupt, use another one"))
     }
+}
+
+/// The file of a detcd store that no member is using.
+pub(super) struct LockedStore {
+    pub(super) file: PathBuf,
+    _member: Option<RealFile>,
+}
+
+/// Finds the detcd store at `path` without opening it. `None` if `path` is a backup or belongs to etcd.
+pub(super) fn locate_lmdb(path: &Path, timeout: Duration) -> Result<Option<LockedStore>, Fault> {
+    let absolute = fs::canonicalize(path).map_err(Fault::disk("open", path))?;
+    let Some(data_dir) = (if path.is_dir() { Some(path) } else { data_dir_of(&absolute) }) else {
+        let is_lmdb =
+            path.extension().is_some_and(|extension| extension == "mdb") || read_prefix(path)?.ends_with(&LMDB_MAGIC);
+        return Ok(is_lmdb.then(|| LockedStore { file: path.to_owned(), _member: None }));
+    };
+    let paths = MemberPaths::new(data_dir.to_owned(), None);
+    let (file, member) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
+    Ok(file.exists().then_some(LockedStore { file, _member: member }))
+}
+
+/// Opens an existing store after checking its pages, because a corrupt one could crash LMDB.
+pub(super) fn open_lmdb(directory: &Path) -> Result<Lmdb, Fault> {
+    PageFile::open(&directory.join(LMDB_FILE))?.check_tables()?;
+    Lmdb::open(directory)
+}
+
+/// The data directory of a store file. A running member may be writing the file, and its lock is there.
+fn data_dir_of(absolute: &Path) -> Option<&Path> {
+    absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/lmdb/data.mdb"))
+}
+
+/// The bytes up to the end of LMDB's magic number.
+fn read_prefix(path: &Path) -> Result<Vec<u8>, Fault> {
+    let (file, mut prefix) = (File::open(path).map_err(Fault::disk("open", path))?, Vec::new());
+    file.take(20).read_to_end(&mut prefix).map_err(Fault::disk("read", path))?;
+    Ok(prefix)
+}
+
+/// Locks a data directory, unless no detcd member has run in it.
+fn lock_member(paths: &MemberPaths, timeout: Duration) -> Result<Option<RealFile>, Fault> {
+    let path = paths.lock();
+    if !path.try_exists().map_err(Fault::disk("look for", &path))? {
+        return Ok(None);
+    }
+    let file = block_on(RealDisk::default().open(&path, Access::Write)).map_err(Fault::disk("open", &path))?;
+    wait_for_lock(&path, timeout, || block_on(file.lock()).map(|lock| lock == Lock::Acquired))?;
+    Ok(Some(file))
 }
 
 pub(super) fn bucket_by_name(name: &[u8]) -> Option<Bucket> {

@@ -58,3 +58,43 @@ fn snapshot_status_warns_about_wrong_checksum() {
         r#"head -c 32 /dev/zero | cat "$GOLDEN/etcd/auth/member/snap/db" - > b; detcdutl snapshot status b 2>&1"#;
     assert!(Member::stopped().run(script).contains("is corrupt, use another backup"));
 }
+
+/// Overwrites a text in the store of the stopped member.
+fn replace_in_store(member: &Member, original: &str, replacement: &str) {
+    let file = "d/member/lmdb/data.mdb";
+    member.run(&format!(
+        "for offset in $(head -c 1000000 {file} | grep -abo {original} | cut -d : -f 1); do
+           printf {replacement} | dd of={file} bs=1 seek=$offset conv=notrunc status=none
+         done"
+    ));
+}
+
+#[test]
+fn verify_lists_corruption_and_salvage_saves_the_rest() {
+    let mut member = Member::new();
+    member.run(
+        "for put in 'account old' 'account balance=1000' 'kept 1' 'gone 1' 'unknowable 1'; do detcdctl put $put; done",
+    );
+    member.run("detcdctl put kept 2; detcdctl del gone; detcdctl snapshot save good.db");
+    member.stop();
+    assert!(member.run("detcdutl verify d; detcdutl verify good.db").matches("problems: 0\n").count() == 2);
+    member.assert_fails("head -c -32 good.db >cut.db; detcdutl verify cut.db", 1, "cut.db is corrupt");
+
+    replace_in_store(&member, "balance=1000", "balance=9000");
+    replace_in_store(&member, "unknowable", "Unknowable");
+    let report = member.run("detcdutl verify d || echo exit $?");
+    assert!(report.starts_with("table key, revision 3_0: corrupt value of key account\n"), "{report}");
+    assert!(
+        report.contains("rows are lost between revision 5 and revision 7") && report.ends_with("exit 1\n"),
+        "{report}"
+    );
+    for command in ["defrag --data-dir d", "export --data-dir d --output-dir e", "snapshot restore d --data-dir e"] {
+        member.assert_fails(&format!("detcdutl {command}"), 1, "checksum mismatch");
+    }
+
+    assert!(member.run("detcdutl verify d --salvage rest.db 2>&1").contains("lost key: account\n"));
+    member.run("detcdutl verify rest.db; detcdutl snapshot restore rest.db --data-dir r");
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl get '' --prefix"), "kept\n2\n");
+    assert!(member.run("detcdctl put new 1 -w json").contains("\"revision\":9"));
+}

@@ -1,0 +1,131 @@
+//! Checks the rows of a detcd store that may be corrupt, and describes what is lost.
+
+use std::collections::BTreeSet;
+
+use detcd_io::fault::Fault;
+use detcd_io::store::buckets::{Bucket, RevisionKey};
+use detcd_io::store::checked::Format;
+use detcd_io::store::checked::row::{StoredRow, describe};
+use detcd_io::store::checked::summary::{Summary, TableDigest};
+use detcd_io::store::lmdb::pages::{Found, PageFile};
+
+use crate::text;
+
+/// The most problems that are listed. All are counted.
+const PROBLEMS_MAX: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Inspection {
+    /// The number of intact rows.
+    pub(super) rows: u64,
+    pub(super) problems: Vec<String>,
+    pub(super) problem_count: usize,
+    pub(super) corrupt_tables: BTreeSet<Bucket>,
+    /// Whether rows of the history are lost without a trace of the keys that they changed.
+    pub(super) has_unknown_losses: bool,
+}
+
+impl Inspection {
+    pub(super) fn report(&mut self, problem: String) {
+        self.problem_count += 1;
+        if self.problems.len() < PROBLEMS_MAX {
+            self.problems.push(problem);
+        }
+    }
+}
+
+/// What a walk of a table found at one position.
+pub(super) enum Checked<'a> {
+    Intact {
+        key: &'a [u8],
+        value: &'a [u8],
+        checksum: u64,
+    },
+    /// A history row whose value is corrupt. `user_key` is intact.
+    CorruptValue {
+        key: &'a [u8],
+        user_key: &'a [u8],
+        checksum: u64,
+    },
+    Lost(String),
+}
+
+impl<'a> Checked<'a> {
+    pub(super) fn new(format: Format, bucket: Bucket, found: Found<'a>) -> Self {
+        let (key, stored) = match found {
+            Found::Row { key, stored } if format == Format::V1 => {
+                return Self::Intact { key, value: stored, checksum: 0 };
+            }
+            Found::Row { key, stored } => (key, StoredRow::parse(stored)),
+            Found::Unreadable(cause) => return Self::Lost(cause),
+        };
+        match stored {
+            Some(row) if row.is_intact(bucket, key) => Self::Intact { key, value: row.value, checksum: row.checksum },
+            Some(row) if let Some(head) = row.intact_head(key).filter(|_| bucket == Bucket::Key) => {
+                Self::CorruptValue { key, user_key: head.key, checksum: row.checksum }
+            }
+            Some(_) | None => Self::Lost("a row fails its checksum".to_owned()),
+        }
+    }
+}
+
+pub(super) fn inspect_table(
+    pages: &mut PageFile,
+    bucket: Bucket,
+    summary: Option<&Summary>,
+    inspection: &mut Inspection,
+) -> Result<(), Fault> {
+    let (format, problems_before) = (pages.format(), inspection.problem_count);
+    let (mut digest, mut previous, mut has_losses) = (TableDigest::default(), Vec::new(), false);
+    // Consecutive losses are reported together, with the rows around them.
+    let mut gap: Option<String> = None;
+    pages.walk(bucket, &mut |found| {
+        let (key, checksum) = match Checked::new(format, bucket, found) {
+            Checked::Lost(cause) => {
+                has_losses = true;
+                gap.get_or_insert(cause);
+                return Ok(());
+            }
+            Checked::Intact { key, checksum, .. } => {
+                inspection.rows += 1;
+                (key, checksum)
+            }
+            Checked::CorruptValue { key, user_key, checksum } => {
+                let (row, user_key) = (describe(bucket, key), text::one_line(user_key));
+                inspection.report(format!("{row}: corrupt value of key {user_key}"));
+                (key, checksum)
+            }
+        };
+        if let Some(cause) = gap.take() {
+            inspection.report(describe_gap(bucket, &previous, key, &cause));
+        }
+        digest.add(checksum);
+        key.clone_into(&mut previous);
+        Ok(())
+    })?;
+    if let Some(cause) = gap {
+        inspection.report(describe_gap(bucket, &previous, b"", &cause));
+    }
+    if let Some(Err(Fault::StoreCorrupt { cause })) =
+        summary.map(|summary| digest.verify(bucket, summary.digests[bucket.position()]))
+    {
+        has_losses = true;
+        inspection.report(cause);
+    }
+    inspection.has_unknown_losses |= has_losses && bucket == Bucket::Key;
+    if problems_before < inspection.problem_count {
+        inspection.corrupt_tables.insert(bucket);
+    }
+    Ok(())
+}
+
+/// An empty key stands for the start or the end of the table.
+fn describe_gap(bucket: Bucket, after: &[u8], before: &[u8], cause: &str) -> String {
+    let name = |key: &[u8], otherwise: &str| match RevisionKey::parse(key).filter(|_| bucket == Bucket::Key) {
+        Some((revision, _)) => format!("revision {}", revision.main),
+        None if key.is_empty() => otherwise.to_owned(),
+        None => format!("row {}", key.escape_ascii()),
+    };
+    let (table, after, before) = (bucket.name(), name(after, "its start"), name(before, "its end"));
+    format!("table {table}: rows are lost between {after} and {before}: {cause}")
+}

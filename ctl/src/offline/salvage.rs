@@ -1,0 +1,181 @@
+//! Writes what is intact in a corrupt detcd store as a backup.
+//!
+//! The backup has the newest row of each key and no history, because a history with holes cannot be served. A key whose
+//! newest value is corrupt is left out, so that no client mistakes an older value for the current one.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use detcd_core::ids::Revision;
+use detcd_io::bbolt::write::Writer;
+use detcd_io::fault::Fault;
+use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
+use detcd_io::store::lmdb::pages::PageFile;
+use sha2::{Digest as _, Sha256};
+
+use super::inspection::{Checked, Inspection};
+use crate::failure::Outcome;
+use crate::new_file::NewFile;
+use crate::text::{self, eprint_line};
+
+/// Bytes to buffer before they are written.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// The newest row of each key that is not deleted.
+#[derive(Default)]
+struct LiveKeys {
+    /// `None` if the value is corrupt.
+    rows: BTreeMap<Box<[u8]>, Option<Revision>>,
+    /// The store's revision.
+    revision: i64,
+}
+
+pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outcome {
+    let live = LiveKeys::read(&mut PageFile::open(store)?)?;
+    // If the setting is lost, a cluster with users must not come back without authentication.
+    let enables_auth = inspection.corrupt_tables.contains(&Bucket::Auth) && has_users(&mut PageFile::open(store)?)?;
+    let mut backup = Backup::create(output)?;
+    let mut pages = PageFile::open(store)?;
+    for bucket in Bucket::ALL {
+        backup.writer.bucket(bucket.name().as_bytes());
+        match bucket {
+            Bucket::Key => copy_keys(&mut pages, &live, &mut backup)?,
+            // A CORRUPT alarm would make the restored cluster read-only.
+            Bucket::Alarm => {}
+            _ => copy_table(&mut pages, bucket, &live, enables_auth, &mut backup)?,
+        }
+    }
+    backup.finish()?;
+    let lost: Vec<_> = live.rows.iter().filter(|(_, row)| row.is_none()).map(|(key, _)| key).collect();
+    lost.iter().for_each(|key| eprint_line(format!("lost key: {}", text::one_line(key))));
+    if inspection.has_unknown_losses {
+        eprint_line("Warning: keys that the lost rows changed are missing, outdated or no longer deleted");
+    }
+    let (saved, revision) = (live.rows.len() - lost.len(), live.revision);
+    eprint_line(format!("salvaged {saved} keys at revision {revision} to {}", output.display()));
+    Ok(())
+}
+
+fn has_users(pages: &mut PageFile) -> Result<bool, Fault> {
+    let mut has_users = false;
+    pages.walk(Bucket::AuthUsers, &mut |_| {
+        has_users = true;
+        Ok(())
+    })?;
+    Ok(has_users)
+}
+
+impl LiveKeys {
+    fn read(pages: &mut PageFile) -> Result<Self, Fault> {
+        let main_revision = |key: &[u8]| RevisionKey::parse(key).map_or(1, |(revision, _)| revision.main);
+        let newest = pages.summary().map_or(1, |summary| main_revision(&summary.newest));
+        let (mut live, format) = (Self { revision: newest, ..Self::default() }, pages.format());
+        pages.walk(Bucket::Key, &mut |found| {
+            let (key, user_key, is_intact) = match Checked::new(format, Bucket::Key, found) {
+                Checked::Intact { key, value, .. } => (key, RowHead::read(value).unwrap_or_default().key, true),
+                Checked::CorruptValue { key, user_key, .. } => (key, user_key, false),
+                Checked::Lost(_) => return Ok(()),
+            };
+            live.revision = live.revision.max(main_revision(key));
+            match RevisionKey::parse(key).filter(|_| !user_key.is_empty()) {
+                Some((revision, RowKind::Put)) => live.rows.insert(user_key.into(), is_intact.then_some(revision)),
+                Some((_, RowKind::Tombstone)) => live.rows.remove(user_key),
+                None => None,
+            };
+            Ok(())
+        })?;
+        pages.walk(Bucket::Meta, &mut |found| {
+            if let Checked::Intact { key: buckets::SCHEDULED_COMPACTION, value, .. } =
+                Checked::new(format, Bucket::Meta, found)
+            {
+                live.revision = live.revision.max(main_revision(value));
+            }
+            Ok(())
+        })?;
+        Ok(live)
+    }
+}
+
+fn copy_keys(pages: &mut PageFile, live: &LiveKeys, backup: &mut Backup<'_>) -> Result<(), Fault> {
+    let (format, mut last_revision) = (pages.format(), 1);
+    pages.walk(Bucket::Key, &mut |found| {
+        let Checked::Intact { key, value, .. } = Checked::new(format, Bucket::Key, found) else { return Ok(()) };
+        let newest = RowHead::read(value).and_then(|head| *live.rows.get(head.key)?);
+        let Some(revision) = newest.filter(|revision| RevisionKey::put(*revision).as_slice() == key) else {
+            return Ok(());
+        };
+        last_revision = revision.main;
+        backup.write_row(key, value)
+    })?;
+    if last_revision < live.revision {
+        // A restore bumps the revision from the last row. etcd's own bump leaves such an empty row too.
+        backup.write_row(RevisionKey::put(Revision::new(live.revision, 0)).as_slice(), &[])?;
+    }
+    Ok(())
+}
+
+fn copy_table(
+    pages: &mut PageFile,
+    bucket: Bucket,
+    live: &LiveKeys,
+    enables_auth: bool,
+    backup: &mut Backup<'_>,
+) -> Result<(), Fault> {
+    let (format, mut rows) = (pages.format(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
+    pages.walk(bucket, &mut |found| {
+        if let Checked::Intact { key, value, .. } = Checked::new(format, bucket, found) {
+            rows.insert(key.into(), value.into());
+        }
+        Ok(())
+    })?;
+    if bucket == Bucket::Meta {
+        let compacted = RevisionKey::put(Revision::new(live.revision, 0));
+        rows.insert(buckets::SCHEDULED_COMPACTION.into(), compacted.as_slice().into());
+        rows.remove(buckets::FINISHED_COMPACTION);
+    }
+    if bucket == Bucket::Auth && enables_auth {
+        eprint_line("Warning: it is unknown whether authentication was enabled; the backup has it enabled");
+        rows.insert(buckets::AUTH_ENABLED.into(), vec![1]);
+    }
+    rows.iter().try_for_each(|(key, value)| backup.write_row(key, value))
+}
+
+/// A backup file that is being written.
+struct Backup<'a> {
+    writer: Writer,
+    file: NewFile,
+    path: &'a Path,
+}
+
+impl<'a> Backup<'a> {
+    fn create(path: &'a Path) -> Result<Self, Fault> {
+        Ok(Self { writer: Writer::new(), file: NewFile::create(path).map_err(Fault::disk("create", path))?, path })
+    }
+
+    fn write_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        // The walk yields only keys in order, but a format 1 store may have an empty one.
+        if self.writer.accepts(key) {
+            self.writer.row(key, value);
+        }
+        if self.writer.pending_bytes() < WRITE_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    fn flush(&mut self) -> Result<(), Fault> {
+        let (offset, pages) = self.writer.take();
+        self.file.file().write_all_at(&pages, offset).map_err(Fault::disk("write", self.path))
+    }
+
+    /// Appends the checksum, and renames the file into place.
+    fn finish(mut self) -> Result<(), Fault> {
+        let finished = self.writer.finish();
+        self.flush()?;
+        let (mut file, mut hasher) = (self.file.file(), Sha256::new());
+        file.write_all_at(&finished.metas, 0)
+            .and_then(|()| io::copy(&mut file, &mut hasher))
+            .and_then(|_| file.write_all(&hasher.finalize()))
+            .map_err(Fault::disk("write", self.path))?;
+        self.file.commit().map_err(Fault::disk("sync", self.path))
+    }
+}

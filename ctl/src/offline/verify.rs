@@ -1,0 +1,144 @@
+//! The `verify` command: checks a data directory or a backup, and lists what is corrupt.
+//!
+//! A detcd store is read without LMDB, so no corruption can crash the command or hide the rest of the file.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::marker;
+use detcd_io::disk::RealDisk;
+use detcd_io::fault::Fault;
+use detcd_io::store::buckets::Bucket;
+use detcd_io::store::checked::Format;
+use detcd_io::store::lmdb::pages::PageFile;
+use detcd_io::wal;
+
+use super::inspection::{Inspection, inspect_table};
+use super::source::{Source, locate_lmdb};
+use super::{block_on, checksum, salvage};
+use crate::failure::{Exit, Outcome};
+use crate::output::Printer;
+use crate::output::json::{self, Object};
+use crate::text::eprint_line;
+
+/// Checks every checksum of a data directory or a backup, and lists what is corrupt. Exits with 1 if anything is.
+#[derive(Args)]
+pub(super) struct Verify {
+    /// A backup file, a data directory or its data.mdb.
+    file: PathBuf,
+    /// The member's WAL directory, if separate.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Writes the intact keys of a detcd store to this new backup file, without their history.
+    #[arg(long, value_name = "BACKUP")]
+    salvage: Option<PathBuf>,
+}
+
+impl Verify {
+    pub(super) fn run(self, timeout: Duration, printer: Printer) -> Outcome {
+        if let Some(output) = self.salvage.as_ref().filter(|output| output.symlink_metadata().is_ok()) {
+            return Err(Exit::BAD_ARGUMENTS.with_message(format!("{} already exists", output.display())));
+        }
+        let store = locate_lmdb(&self.file, timeout)?;
+        let mut inspection = Inspection::default();
+        let result = match &store {
+            Some(store) => verify_lmdb(&store.file, &mut inspection),
+            None if self.salvage.is_some() => {
+                return Err(
+                    Exit::BAD_ARGUMENTS.with_message("--salvage needs a detcd store: only its rows have checksums")
+                );
+            }
+            None => verify_bbolt(&self.file, timeout, &mut inspection),
+        };
+        match result {
+            Err(fault @ (Fault::StoreCorrupt { .. } | Fault::Corrupt { .. })) => inspection.report(fault.to_string()),
+            result => result?,
+        }
+        if self.file.is_dir() {
+            self.verify_data_dir(&mut inspection);
+        }
+        print(printer, &inspection)?;
+        match (&self.salvage, store) {
+            (Some(output), Some(store)) => salvage::run(&store.file, &inspection, output),
+            _ if inspection.problem_count == 0 => Ok(()),
+            (_, None) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display()))),
+            (_, Some(_)) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display())).hint(
+                "a member with peers repairs its store when it starts; otherwise restore a backup, or add --salvage FILE",
+            )),
+        }
+    }
+
+    fn verify_data_dir(&self, inspection: &mut Inspection) {
+        let (disk, paths) = (RealDisk::default(), MemberPaths::new(self.file.clone(), self.wal_dir.clone()));
+        if !paths.wal_dir.exists() && self.wal_dir.is_none() {
+            eprint_line("Note: there is no member/wal; pass --wal-dir to check the WAL too");
+        } else if let Err(error) = block_on(wal::snapshot_records(&disk, &paths.wal_dir)) {
+            inspection.report(format!("WAL: {error}"));
+        }
+        if let Err(Fault::StoreCorrupt { cause }) = block_on(marker::check(&disk, &paths)) {
+            eprint_line(format!("Note: {cause}"));
+        }
+    }
+}
+
+fn verify_lmdb(path: &Path, inspection: &mut Inspection) -> Result<(), Fault> {
+    let mut pages = PageFile::open(path)?;
+    let summary = match pages.format() {
+        Format::V1 => {
+            eprint_line("Note: this store has format 1, without checksums; only its structure is checked");
+            None
+        }
+        Format::V2 => pages.summary().inspect_err(|fault| inspection.report(fault.to_string())).ok(),
+    };
+    for bucket in Bucket::ALL {
+        inspect_table(&mut pages, bucket, summary.as_ref(), inspection)?;
+    }
+    pages.check_length()?;
+    pages.check_free_list()
+}
+
+fn verify_bbolt(path: &Path, timeout: Duration, inspection: &mut Inspection) -> Result<(), Fault> {
+    if path.is_dir() {
+        eprint_line("Note: etcd's database has no checksums; only its structure is checked");
+    } else {
+        match checksum::read_trailer(path).map(|checksum| checksum.verify(path)) {
+            Ok(Ok(())) => {}
+            Ok(Err(mismatch)) => inspection.report(mismatch.to_string()),
+            Err(_) if path.file_name().is_some_and(|name| name == "db") => {
+                eprint_line("Note: etcd's database has no checksums; only its structure is checked");
+            }
+            Err(_) => {
+                inspection.report("the checksum is missing: the file is truncated, or is not a backup".to_owned())
+            }
+        }
+    }
+    let source = Source::open(path, timeout)?;
+    for name in source.bucket_names()? {
+        source.scan(&name, &mut |key, value| {
+            inspection.rows += 1;
+            if name == Bucket::Key.name()
+                && let Err(fault) = source.decode_key_row(key, value)
+            {
+                inspection.report(fault.to_string());
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn print(printer: Printer, inspection: &Inspection) -> Outcome {
+    let Inspection { rows, problems, problem_count, .. } = inspection;
+    let output = printer.output().simple(|out| {
+        problems.iter().for_each(|problem| out.line(problem));
+        if problems.len() < *problem_count {
+            out.line(format!("and {} more", problem_count - problems.len()));
+        }
+        out.line(format!("intact rows: {rows}, problems: {problem_count}"));
+    });
+    let problem = |problem: &String| Object::default().with_text("problem", problem);
+    let summary = Object::default().with("intact_rows", rows).with("problem_count", problem_count);
+    output.json(|| summary.with("problems", json::array_or_null(problems.iter().map(problem))).to_string()).print()
+}
