@@ -7,8 +7,8 @@ use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
 use futures_util::future::join_all;
 
-use super::Context;
 use super::findings::{MemberState, findings};
+use super::{Context, consistency};
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
 use crate::client::rpc::Rpc;
@@ -55,7 +55,7 @@ enum EndpointCommand {
     /// Prints version, database size and Raft state. On a terminal, also reports problems.
     Status {
         /// Always reports problems on stderr: lagging members, a nearly full quota, slow disks, clock skew and version
-        /// mismatches.
+        /// mismatches. Also compares the members' data.
         #[arg(long)]
         explain: bool,
     },
@@ -89,7 +89,11 @@ impl Endpoints {
                 print_status(printer, &responses)?;
                 if explains {
                     let observing = responses.iter().map(|(client, status)| MemberState::new(client, status.clone()));
-                    let problems = findings(&join_all(observing).await);
+                    let mut problems = findings(&join_all(observing).await);
+                    // Hashing reads every row, so it is done only on request.
+                    if explain {
+                        problems.extend(consistency::compare(&responses).await);
+                    }
                     problems.iter().for_each(|finding| eprint_line(format!("Note: {finding}")));
                     if explain && problems.is_empty() && failure.is_none() {
                         eprint_line("Note: no problems found");

@@ -10,6 +10,7 @@ mod alarm;
 mod auth;
 mod check;
 mod compaction;
+mod consistency;
 mod defrag;
 mod del;
 mod diagnose;
