@@ -266,9 +266,39 @@ tests:
           - exp_labels: {job: detcd, severity: critical}
             exp_annotations:
               summary: Members of detcd have inconsistent data (CORRUPT alarm).
-              cause: A disk corrupted data, or a data directory was modified.
-              next_step: Replace the member that `detcdctl alarm list` reports, then run `detcdctl alarm disarm`.
+              cause: Members have diverged, or the only member has corrupt values.
+              next_step: Find the inconsistent member in the leader's log, repair it, then run `detcdctl alarm disarm`.
       - {alertname: DetcdMembersDiffer, eval_time: 4m}
+
+  - name: a quick repair warns for an hour, and one that waits is critical
+    interval: 1m
+    input_series:
+      - series: etcd_store_corrupt{job="detcd", instance="a"}
+        values: 0 0 1 0x70
+      - series: etcd_store_repairs_total{job="detcd", instance="a"}
+        values: 2 2 2 3x70
+      - series: etcd_store_corrupt{job="detcd", instance="b"}
+        values: 0 0 1x70
+    alert_rule_test:
+      - {alertname: DetcdStoreRepaired, eval_time: 2m}
+      - alertname: DetcdStoreRepaired
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: warning}
+            exp_annotations:
+              summary: a has replaced a corrupt store within the last hour.
+              cause: Its disk or memory corrupted data.
+              next_step: Check the kernel log and the disk's health, and replace the hardware if it happens again.
+      - {alertname: DetcdStoreRepaired, eval_time: 70m}
+      - {alertname: DetcdStoreCorrupt, eval_time: 6m}
+      - alertname: DetcdStoreCorrupt
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: b, severity: critical}
+            exp_annotations:
+              summary: b has a corrupt store that it has not repaired.
+              cause: No peer has an intact store, or the member has reached its limit of repairs per hour.
+              next_step: Read the member's log, which names the cause.
 
   - name: an hour of failed starts or a port conflict, ignoring old failures
     interval: 1m

@@ -118,18 +118,34 @@ groups:
           cause: A member's store has reached the backend quota.
           next_step: Run `detcdctl compact`, `detcdctl defrag --cluster`, then `detcdctl alarm disarm`.
 
-      # Requires a corruption check to be enabled, for example with --corrupt-check-time.
       - alert: DetcdMembersDiffer
         expr: max by (job) (etcd_debugging_server_alarms{job=~".*etcd.*", alarm_type="CORRUPT"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "Members of {{ $labels.job }} have inconsistent data (CORRUPT alarm)."
-          cause: A disk corrupted data, or a data directory was modified.
-          next_step: Replace the member that `detcdctl alarm list` reports, then run `detcdctl alarm disarm`.
+          cause: Members have diverged, or the only member has corrupt values.
+          next_step: Find the inconsistent member in the leader's log, repair it, then run `detcdctl alarm disarm`.
 
   # etcd does not export these metrics, so etcd members never trigger these alerts.
   - name: detcd-only
     rules:
+      - alert: DetcdStoreCorrupt
+        expr: etcd_store_corrupt{job=~".*etcd.*"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a corrupt store that it has not repaired."
+          cause: No peer has an intact store, or the member has reached its limit of repairs per hour.
+          next_step: Read the member's log, which names the cause.
+
+      - alert: DetcdStoreRepaired
+        expr: increase(etcd_store_repairs_total{job=~".*etcd.*"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has replaced a corrupt store within the last hour."
+          cause: Its disk or memory corrupted data.
+          next_step: Check the kernel log and the disk's health, and replace the hardware if it happens again.
+
       # A reason has no series until it first occurs, so increase() would miss that failure. This sum starts at 0.
       - record: instance:etcd_failed_starts:sum
         expr: sum by (job, instance) ({__name__=~"etcd_bootstrap_errors_total|etcd_listener_failure_total", job=~".*etcd.*"})
