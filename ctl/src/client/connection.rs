@@ -54,7 +54,9 @@ impl Connection {
         let hint = match CONNECT_HINTS.iter().find(|(pattern, _)| cause.contains(pattern)) {
             Some((_, hint)) => hint,
             None if config.tls.is_used_for(endpoint) => "check that it serves TLS and accepts this --cert and --key",
-            None => "check that this is a client port; for TLS, use https:// and pass --cacert",
+            None => {
+                "check that this is a client port and that its /readyz passes; for TLS, use https:// and pass --cacert"
+            }
         };
         Err(format!("cannot reach {}: {cause}; {hint}", endpoint.name))
     }

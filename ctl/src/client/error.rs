@@ -39,7 +39,10 @@ const HINTS: [(&str, &str); 17] = [
     ("unhealthy cluster", "members must have been connected for five seconds: wait, or start those that are down"),
     ("in sync with leader", "start the learner and wait for it to catch up: detcdctl endpoint status --cluster"),
     ("not supported for learner", "use a voting member in --endpoints"),
-    ("corrupt cluster", "members have inconsistent data: detcdctl alarm list shows the one to replace"),
+    (
+        "corrupt cluster",
+        "the members' data is inconsistent, or the only member's store is corrupt: the leader's log names the keys",
+    ),
 ];
 
 /// Hints for the causes that a member attaches to `database space exceeded`.

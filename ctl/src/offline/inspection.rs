@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use detcd_io::fault::Fault;
-use detcd_io::store::buckets::{Bucket, RevisionKey};
+use detcd_io::store::buckets::{APPLIED_INDEX, Bucket, RevisionKey};
 use detcd_io::store::checked::Format;
 use detcd_io::store::checked::row::{StoredRow, describe};
 use detcd_io::store::checked::summary::{Summary, TableDigest};
@@ -23,6 +23,10 @@ pub(super) struct Inspection {
     pub(super) corrupt_tables: BTreeSet<Bucket>,
     /// Whether rows of the history are lost without a trace of the keys that they changed.
     pub(super) has_unknown_losses: bool,
+    /// Whether the table of users has any row, intact or not.
+    pub(super) has_users: bool,
+    /// The store's applied index, if it is known.
+    pub(super) applied: Option<u64>,
 }
 
 impl Inspection {
@@ -80,13 +84,17 @@ pub(super) fn inspect_table(
     // Consecutive losses are reported together, with the rows around them.
     let mut gap: Option<String> = None;
     pages.walk(bucket, &mut |found| {
+        inspection.has_users |= bucket == Bucket::AuthUsers;
         let (key, checksum) = match Checked::new(format, bucket, found) {
             Checked::Lost(cause) => {
                 has_losses = true;
                 gap.get_or_insert(cause);
                 return Ok(());
             }
-            Checked::Intact { key, checksum, .. } => {
+            Checked::Intact { key, value, checksum } => {
+                if (bucket, key) == (Bucket::Meta, APPLIED_INDEX) {
+                    inspection.applied = value.try_into().ok().map(u64::from_be_bytes);
+                }
                 inspection.rows += 1;
                 (key, checksum)
             }
@@ -121,11 +129,15 @@ pub(super) fn inspect_table(
 
 /// An empty key stands for the start or the end of the table.
 fn describe_gap(bucket: Bucket, after: &[u8], before: &[u8], cause: &str) -> String {
-    let name = |key: &[u8], otherwise: &str| match RevisionKey::parse(key).filter(|_| bucket == Bucket::Key) {
+    let name = |key: &[u8]| match RevisionKey::parse(key).filter(|_| bucket == Bucket::Key) {
         Some((revision, _)) => format!("revision {}", revision.main),
-        None if key.is_empty() => otherwise.to_owned(),
         None => format!("row {}", key.escape_ascii()),
     };
-    let (table, after, before) = (bucket.name(), name(after, "its start"), name(before, "its end"));
-    format!("table {table}: rows are lost between {after} and {before}: {cause}")
+    let position = match (after, before) {
+        (b"", b"") => "all rows are lost".to_owned(),
+        (b"", _) => format!("rows are lost before {}", name(before)),
+        (_, b"") => format!("rows are lost after {}", name(after)),
+        _ => format!("rows are lost between {} and {}", name(after), name(before)),
+    };
+    format!("table {}: {position}: {cause}", bucket.name())
 }

@@ -13,6 +13,8 @@ use detcd_io::bbolt::write::Writer;
 use detcd_io::fault::Fault;
 use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use detcd_io::store::lmdb::pages::PageFile;
+use detcd_proto::authpb;
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::inspection::{Checked, Inspection};
@@ -20,6 +22,7 @@ use crate::failure::Outcome;
 use crate::new_file::NewFile;
 use crate::text::{self, eprint_line};
 
+const ROOT: &str = "root";
 /// Bytes to buffer before they are written.
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -34,8 +37,6 @@ struct LiveKeys {
 
 pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outcome {
     let live = LiveKeys::read(&mut PageFile::open(store)?)?;
-    // If the setting is lost, a cluster with users must not come back without authentication.
-    let enables_auth = inspection.corrupt_tables.contains(&Bucket::Auth) && has_users(&mut PageFile::open(store)?)?;
     let mut backup = Backup::create(output)?;
     let mut pages = PageFile::open(store)?;
     for bucket in Bucket::ALL {
@@ -44,7 +45,7 @@ pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outco
             Bucket::Key => copy_keys(&mut pages, &live, &mut backup)?,
             // A CORRUPT alarm would make the restored cluster read-only.
             Bucket::Alarm => {}
-            _ => copy_table(&mut pages, bucket, &live, enables_auth, &mut backup)?,
+            _ => copy_table(&mut pages, bucket, &live, inspection, &mut backup)?,
         }
     }
     backup.finish()?;
@@ -56,15 +57,6 @@ pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outco
     let (saved, revision) = (live.rows.len() - lost.len(), live.revision);
     eprint_line(format!("salvaged {saved} keys at revision {revision} to {}", output.display()));
     Ok(())
-}
-
-fn has_users(pages: &mut PageFile) -> Result<bool, Fault> {
-    let mut has_users = false;
-    pages.walk(Bucket::AuthUsers, &mut |_| {
-        has_users = true;
-        Ok(())
-    })?;
-    Ok(has_users)
 }
 
 impl LiveKeys {
@@ -120,7 +112,7 @@ fn copy_table(
     pages: &mut PageFile,
     bucket: Bucket,
     live: &LiveKeys,
-    enables_auth: bool,
+    inspection: &Inspection,
     backup: &mut Backup<'_>,
 ) -> Result<(), Fault> {
     let (format, mut rows) = (pages.format(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
@@ -135,7 +127,16 @@ fn copy_table(
         rows.insert(buckets::SCHEDULED_COMPACTION.into(), compacted.as_slice().into());
         rows.remove(buckets::FINISHED_COMPACTION);
     }
-    if bucket == Bucket::Auth && enables_auth {
+    if bucket == Bucket::AuthUsers && inspection.corrupt_tables.contains(&bucket) && !rows.contains_key(ROOT.as_bytes())
+    {
+        eprint_line(
+            "Warning: user root is lost and gets no valid password; see \"Reset a lost root password\" in the manual",
+        );
+        let root = authpb::User { name: ROOT.into(), roles: vec![ROOT.into()], ..Default::default() };
+        rows.insert(ROOT.into(), root.encode_to_vec());
+    }
+    // If the setting is lost, a cluster with users must not come back without authentication.
+    if bucket == Bucket::Auth && inspection.corrupt_tables.contains(&bucket) && inspection.has_users {
         eprint_line("Warning: it is unknown whether authentication was enabled; the backup has it enabled");
         rows.insert(buckets::AUTH_ENABLED.into(), vec![1]);
     }

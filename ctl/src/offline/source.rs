@@ -228,7 +228,8 @@ pub(super) fn locate_lmdb(path: &Path, timeout: Duration) -> Result<Option<Locke
     };
     let paths = MemberPaths::new(data_dir.to_owned(), None);
     let (file, member) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
-    Ok(file.exists().then_some(LockedStore { file, _member: member }))
+    let is_detcd = file.exists() || paths.store().exists() && !paths.etcd_store().exists();
+    Ok(is_detcd.then_some(LockedStore { file, _member: member }))
 }
 
 /// Opens an existing store after checking its pages, because a corrupt one could crash LMDB.

@@ -23,7 +23,10 @@ use crate::output::Printer;
 use crate::output::json::{self, Object};
 use crate::text::eprint_line;
 
-/// Checks every checksum of a data directory or a backup, and lists what is corrupt. Exits with 1 if anything is.
+const RESTORE_HINT: &str = "restore a backup; with --from-data-dir, the restore also replays this member's WAL";
+
+/// Checks every checksum of a data directory or a backup, and lists what is corrupt. Exits with 1 if anything is,
+/// unless --salvage succeeds.
 #[derive(Args)]
 pub(super) struct Verify {
     /// A backup file, a data directory or its data.mdb.
@@ -61,6 +64,9 @@ impl Verify {
         }
         print(printer, &inspection)?;
         match (&self.salvage, store) {
+            (Some(_), Some(_)) if inspection.rows == 0 => {
+                Err(Exit::ERROR.with_message("nothing can be salvaged").hint(RESTORE_HINT))
+            }
             (Some(output), Some(store)) => salvage::run(&store.file, &inspection, output),
             _ if inspection.problem_count == 0 => Ok(()),
             (_, None) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display()))),
@@ -74,12 +80,30 @@ impl Verify {
         let (disk, paths) = (RealDisk::default(), MemberPaths::new(self.file.clone(), self.wal_dir.clone()));
         if !paths.wal_dir.exists() && self.wal_dir.is_none() {
             eprint_line("Note: there is no member/wal; pass --wal-dir to check the WAL too");
-        } else if let Err(error) = block_on(wal::snapshot_records(&disk, &paths.wal_dir)) {
-            inspection.report(format!("WAL: {error}"));
+        } else {
+            match block_on(wal::snapshot_records(&disk, &paths.wal_dir)) {
+                Ok(records) => {
+                    records.last().inspect(|record| check_store_is_recent(&paths, record.position.index.0, inspection));
+                }
+                Err(error) => inspection.report(format!("WAL: {error}")),
+            }
         }
         if let Err(Fault::StoreCorrupt { cause }) = block_on(marker::check(&disk, &paths)) {
             eprint_line(format!("Note: {cause}"));
         }
+    }
+}
+
+/// A store from before the WAL's newest snapshot record has valid checksums, but the member cannot use it.
+fn check_store_is_recent(paths: &MemberPaths, snapshot_index: u64, inspection: &mut Inspection) {
+    // After a crash, a snapshot from the leader may still be waiting to replace the store.
+    let mut entries = std::fs::read_dir(paths.member()).into_iter().flatten().flatten();
+    let has_received = entries.any(|entry| entry.file_name().to_string_lossy().starts_with("lmdb.received-"));
+    if let Some(applied) = inspection.applied.filter(|applied| *applied < snapshot_index && !has_received) {
+        inspection.has_unknown_losses = true;
+        inspection.report(format!(
+            "the store is stale: it ends at entry {applied}, before the WAL's newest snapshot at {snapshot_index}"
+        ));
     }
 }
 
@@ -94,6 +118,10 @@ fn verify_lmdb(path: &Path, inspection: &mut Inspection) -> Result<(), Fault> {
     };
     for bucket in Bucket::ALL {
         inspect_table(&mut pages, bucket, summary.as_ref(), inspection)?;
+    }
+    if !inspection.corrupt_tables.contains(&Bucket::Meta) {
+        // A store that has applied nothing has no such row.
+        inspection.applied.get_or_insert(0);
     }
     pages.check_length()?;
     pages.check_free_list()

@@ -98,3 +98,31 @@ fn verify_lists_corruption_and_salvage_saves_the_rest() {
     assert_eq!(member.run("detcdctl get '' --prefix"), "kept\n2\n");
     assert!(member.run("detcdctl put new 1 -w json").contains("\"revision\":9"));
 }
+
+#[test]
+fn verify_reports_a_stale_or_missing_store() {
+    let mut member = Member::new();
+    member.stop();
+    member.run("cp d/member/lmdb/data.mdb old.mdb");
+    member.start("--data-dir d --snapshot-count 1");
+    member.run("for i in 1 2 3 4 5; do detcdctl put a $i; done");
+    member.stop();
+    assert!(member.run("cp old.mdb d/member/lmdb/data.mdb; detcdutl verify d || true").contains("the store is stale"));
+    member.assert_fails("rm d/member/lmdb/data.mdb; detcdutl verify d --salvage x", 1, "nothing can be salvaged");
+}
+
+#[test]
+fn salvage_keeps_authentication_enabled_and_recreates_a_lost_root_user() {
+    let mut member = Member::new();
+    member.run("detcdctl put k v; detcdctl user add root:pw; detcdctl auth enable");
+    member.stop();
+    replace_in_store(&member, "authEnabled", "authEnabler");
+    replace_in_store(&member, "root", "roox");
+    let warnings =
+        member.run("detcdutl verify d --salvage rest.db 2>&1; detcdutl snapshot restore rest.db --data-dir r");
+    assert!(warnings.contains("the backup has it enabled") && warnings.contains("user root is lost"), "{warnings}");
+    member.run("grep -c root rest.db");
+    member.start("--data-dir r");
+    member.assert_fails("detcdctl get k", 1, "user name is empty");
+    member.assert_fails("detcdctl --user root:pw get k", 1, "authentication failed");
+}

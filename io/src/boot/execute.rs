@@ -127,7 +127,10 @@ impl BootError {
     pub fn hint(&self) -> String {
         match self {
             Self::Refused(refusal) => refusal.hint(),
-            Self::Fault(fault) | Self::StoreLost(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
+            Self::StoreLost(_) => {
+                "there is no peer to fetch a store from: restore a backup with detcdutl snapshot restore --from-data-dir, which also replays this WAL".to_owned()
+            }
+            Self::Fault(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
             Self::Wal(WalError::Corrupt(_)) => CORRUPTION_HINT.to_owned(),
             Self::Wal(_) | Self::Malformed(_) => String::new(),
         }

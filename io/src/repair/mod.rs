@@ -89,7 +89,8 @@ where
             let is_lost = matches!(error, BootError::StoreLost(_));
             return if is_lost { Err(error) } else { boot_read_only(disk, config, &open).await };
         }
-        tracing::error!(%error, hint = "check this machine's disk and memory", "repairing the store");
+        let hint = "unless you asked for this repair, check this machine's disk and memory";
+        tracing::error!(%error, hint, "repairing the store");
         repair_config.source.on_repair_started();
         let history = RepairHistory::read(disk, &config.paths).await;
         history.wait_for_limit(repair_config.limit).await;
@@ -146,7 +147,7 @@ async fn replace_from_peer<D: Disk, B: Backend, F: Future<Output = Result<B, Fau
                 Err(cause) => failures.push(format!("{url}: {cause}")),
             }
         }
-        let hint = "start a healthy detcd member; if none is left, see the disaster recovery guide";
+        let hint = "a peer must be running, with an intact store in format 2; see the data corruption guide";
         tracing::warn!(errors = failures.join("; "), hint, "no peer has provided a verified store; retrying");
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(RETRY_DELAY_MAX);

@@ -54,7 +54,8 @@ impl PageFile {
     /// # Errors
     /// The file cannot be read, or is so corrupt that its tables cannot be found.
     pub fn open(path: &Path) -> Result<Self, Fault> {
-        let meta = meta::check(path)?.ok_or_else(|| Fault::store_corrupt(format!("{} is empty", path.display())))?;
+        let meta = meta::check(path)?
+            .ok_or_else(|| Fault::store_corrupt(format!("{} is missing or empty", path.display())))?;
         let file = File::open(path).map_err(Fault::disk("open", path))?;
         let length = file.metadata().map_err(Fault::disk("stat", path))?.len();
         let pages = (length / u64::from(meta.page_bytes)).min(meta.last_page + 1);
