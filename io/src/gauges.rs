@@ -23,8 +23,7 @@ pub struct Gauges {
     applied: AtomicU64,
     applied_term: AtomicU64,
     leading: LeaderState,
-    disk_space: AtomicU8,
-    is_stalled: AtomicBool,
+    disk: DiskState,
     store_health: StoreHealth,
     counters: DriverCounters,
 }
@@ -46,6 +45,12 @@ pub struct DriverCounters {
 
 pub(crate) fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
+}
+
+#[derive(Debug, Default)]
+struct DiskState {
+    space: AtomicU8,
+    is_stalled: AtomicBool,
 }
 
 /// This member's leadership state.
@@ -118,15 +123,15 @@ impl Gauges {
     }
     /// Whether the disk is full, so that requests that add data are refused.
     pub fn is_disk_full(&self) -> bool {
-        self.disk_space.load(Ordering::Relaxed) != DiskSpace::Enough as u8
+        self.disk.space.load(Ordering::Relaxed) != DiskSpace::Enough as u8
     }
     /// Whether the reserve is used up, too, so that no entries are accepted.
     pub fn is_reserve_exhausted(&self) -> bool {
-        self.disk_space.load(Ordering::Relaxed) == DiskSpace::Exhausted as u8
+        self.disk.space.load(Ordering::Relaxed) == DiskSpace::Exhausted as u8
     }
     /// Whether the WAL or the store waits for disk space. Entries may still be accepted, and applied in memory.
     pub fn waits_for_space(&self) -> bool {
-        self.is_stalled.load(Ordering::Relaxed)
+        self.disk.is_stalled.load(Ordering::Relaxed)
     }
     pub const fn store_health(&self) -> &StoreHealth {
         &self.store_health
@@ -164,7 +169,7 @@ impl Gauges {
         self.applied_term.store(term.0, Ordering::Relaxed);
     }
     pub(crate) fn set_disk_space(&self, space: DiskSpace, is_stalled: bool) {
-        self.is_stalled.store(is_stalled, Ordering::Relaxed);
-        self.disk_space.store(space as u8, Ordering::Relaxed);
+        self.disk.is_stalled.store(is_stalled, Ordering::Relaxed);
+        self.disk.space.store(space as u8, Ordering::Relaxed);
     }
 }

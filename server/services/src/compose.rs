@@ -23,9 +23,9 @@ use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_io::wal::{Metadata, Writer};
-use detcd_io::workers::commit::{Committer, CommitterConfig};
+use detcd_io::workers::commit::{Committer, CommitterConfig, Completion, Job};
 use detcd_io::workers::compact::Compactor;
-use detcd_io::workers::defragment::Defragmenter;
+use detcd_io::workers::defragment::{self, Defragmenter};
 use detcd_io::workers::install_snapshot::{self, Installer};
 use detcd_io::workers::leases::LessorTask;
 use detcd_io::workers::read_entries::EntryReadWorker;
@@ -129,14 +129,7 @@ pub fn assemble<D: Disk, B: Backend>(
     let (worker_queues, worker_ends) = worker_queues();
     let (fault_sender, faults) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel();
-    let (disk, commit_config) = (booted.wal.disk().clone(), committer_settings(config));
-    let (defragment_sender, defragment_receiver) = mpsc::channel(limits::DEFRAGMENT_REQUESTS_MAX);
-    let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk);
-    // A read-only member knows that its store is corrupt.
-    let scrub_interval = config.store.scrub_interval.filter(|_| !booted.is_read_only);
-    let committer =
-        Committer::new(booted.store.clone(), disk, commit_config, job_queue, completion_sender, defragmenter)
-            .with_scrubber(Scrubber::new(scrub_interval, config.store.copy_chunk));
+    let (committer, defragment_sender) = committer(&booted, config, job_queue, completion_sender);
     let (wal_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
     let disk_stats = DiskStats { wal: wal_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
     booted.store.set_token_ttl(config.auth.token_ttl);
@@ -191,6 +184,22 @@ pub fn assemble<D: Disk, B: Backend>(
         disk_stats,
         data_dir_lock: booted.lock,
     }
+}
+
+/// Also returns the queue for defragmentation requests.
+fn committer<D: Disk, B: Backend>(
+    booted: &Booted<D, B>,
+    config: &Config,
+    jobs: mpsc::Receiver<Job>,
+    completions: mpsc::Sender<Completion>,
+) -> (Committer<B, D>, mpsc::Sender<defragment::Request>) {
+    let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
+    let (defragment_sender, defragment_receiver) = mpsc::channel(limits::DEFRAGMENT_REQUESTS_MAX);
+    let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk);
+    // A read-only member knows that its store is corrupt.
+    let scrubber = Scrubber::new(config.store.scrub_interval.filter(|_| !booted.is_read_only), config.store.copy_chunk);
+    let committer = Committer::new(store, disk, committer_settings(config), jobs, completions, defragmenter);
+    (committer.with_scrubber(scrubber), defragment_sender)
 }
 
 /// The queues between the driver and the snapshot workers.

@@ -2,7 +2,9 @@
 //! format version, with the responses that version gave.
 //!
 //! Format version 1 was written by commit 7559d16: a member that shut down gracefully, one that was killed with its WAL
-//! ahead of its store, and a snapshot restored by `etcdutl`. Format version 2 is the first of these after its migration.
+//! ahead of its store, and a snapshot restored by `etcdutl`.
+//!
+//! Format version 2 is the first of these after its migration.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -119,8 +119,8 @@ pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Re
         let mut threads = Vec::new();
         let outcome = run_once(config, (shutdown, info, manager), corruption.take(), &mut threads);
         let is_clean = matches!(outcome, Ok(_) | Err(Stop::ForRepair(_)));
-        // The runtime is gone, and with it the last copier handles. The copier exits, and is the last user of the store.
-        // After any other failure a thread may be stuck on the disk.
+        // The runtime has dropped the last copier handles. The copier exits, and is the last user of the store. After
+        // any other failure, a thread may be stuck on the disk.
         for thread in threads.into_iter().filter(|_| is_clean) {
             let _ = thread.join();
         }
@@ -130,7 +130,7 @@ pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Re
             (Err(Stop::ForRepair(_)), Some(signal)) => return Ok(ExitReason::Signal(signal)),
             (Err(Stop::ForRepair(fault)), None) => corruption = Some(fault),
         }
-        tracing::warn!("restarting the member to repair its store");
+        tracing::warn!("restarting the member because its store is corrupt");
     }
 }
 

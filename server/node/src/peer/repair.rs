@@ -1,6 +1,6 @@
 //! Transfers a store to a member that is repairing its own: both ends of `GET /members/store`.
 //!
-//! A snapshot goes only to a member's registered peer URL, but this response goes to whoever asks. So the sender first
+//! A snapshot goes only to a member's registered peer URL, but this response goes to any caller. So the sender first
 //! calls that URL to confirm a random token, and reaching a peer port without mTLS is not enough to read the store.
 
 use std::io;

@@ -15,7 +15,6 @@ use detcd_io::coop;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::checked::row::checksum;
-use detcd_io::store::history::ChunkSize;
 
 use super::periodic::{Checker, Comparison, Reaction};
 use crate::context::ServerContext;
@@ -25,8 +24,6 @@ const DIGEST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const FIRST_HASH_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 /// How often the KV hash is compared with members that do not serve digests.
 const FALLBACK_INTERVAL: Duration = Duration::from_secs(3600);
-/// How much history is read before yielding.
-const READ_CHUNK: ChunkSize = ChunkSize { rows: 256, bytes: 256 << 10 };
 
 /// Runs until the member stops. `hash_interval` is the time between two comparisons of the whole KV hash.
 pub async fn run<B: Backend>(member: ServerContext<B>, hash_interval: Duration) {
@@ -82,7 +79,7 @@ pub async fn history_digest<B: Backend>(member: &ServerContext<B>, after: i64, l
     }
     let (mut next, mut digest) = ((after < last).then(|| Revision::new(after + 1, 0)), 0_u64);
     while let Some(first) = next {
-        let chunk = store.changes(first, Revision::end_of(last), READ_CHUNK);
+        let chunk = store.changes(first, Revision::end_of(last), member.fanout().limits().stream_step());
         let chunk = chunk.map_err(|fault| member.fail(fault)).ok()?;
         digest = chunk.rows.iter().fold(digest, |digest, (revision, change)| add_row(digest, *revision, change));
         next = chunk.next;
