@@ -11,7 +11,7 @@
 //! Invariant: the decision for a row depends only on the row, the two revisions and the index.
 
 use super::key_range::KeyRange;
-use super::view::{KeyAt, Scan, View};
+use super::view::{CountChunk, KeyAt, Scan, View};
 use crate::ids::Revision;
 use crate::reply::Rejected;
 
@@ -132,7 +132,22 @@ impl HashRule {
     /// Whether `row` is the latest row of `key` at the hashed revision. If no key is live there, the compact revision
     /// is used instead, which selects the rows that survive compaction.
     pub fn is_newest(&self, view: &impl View, key: &[u8], row: Revision) -> bool {
-        let at = if self.live_keys == LiveKeys::Some { self.revision } else { self.compacted };
-        view.key_at(key, Revision::end_of(at)).is_some_and(|metadata| metadata.modified == row)
+        view.key_at(key, self.newest_at()).is_some_and(|metadata| metadata.modified == row)
+    }
+
+    /// Counts the rows that the hash includes because of [`HashRule::is_newest`], among the next `budget` index entries
+    /// after `after`. A store that has fewer has lost some.
+    pub fn count_newest(&self, view: &impl View, after: Option<&[u8]>, budget: usize) -> CountChunk {
+        if self.compacted <= 0 {
+            return CountChunk::default();
+        }
+        let (range, at) = (KeyRange::all(), self.newest_at());
+        let chunk = view.keys(&Scan { range: &range, at, after, keys_max: budget, visits_max: budget });
+        let is_counted = |entry: &&KeyAt| self.includes(entry.metadata.modified, RowKind::Put).is_none();
+        CountChunk { count: chunk.keys.iter().filter(is_counted).count(), visited: chunk.visited, resume: chunk.resume }
+    }
+
+    fn newest_at(&self) -> Revision {
+        Revision::end_of(if self.live_keys == LiveKeys::Some { self.revision } else { self.compacted })
     }
 }

@@ -37,6 +37,18 @@ pub struct HashKeys<B> {
     sum: Crc32c,
     after: Option<RevisionKey>,
     overlay: Vec<Rows>,
+    kept: KeptRows,
+}
+
+/// Counts the hashed rows at or before the compact revision. A scan cannot tell whether one of them is lost, and a
+/// wrong hash would raise the CORRUPT alarm for corruption that the member can repair.
+#[derive(Default)]
+struct KeptRows {
+    found: usize,
+    /// How many the key index has, up to `after`.
+    expected: usize,
+    after: Option<Bytes>,
+    is_counted: bool,
 }
 
 /// The result of one step of a key hash.
@@ -75,7 +87,7 @@ impl<B: Backend> HashKeys<B> {
 
     fn from_start(view: ReadView<B>, start: HashStart) -> Self {
         let sum = Crc32c::of(Bucket::Key.name().as_bytes());
-        Self { view, start, rule: None, sum, after: None, overlay: Vec::new() }
+        Self { view, start, rule: None, sum, after: None, overlay: Vec::new(), kept: KeptRows::default() }
     }
 
     /// Processes up to `budget` rows.
@@ -92,6 +104,14 @@ impl<B: Backend> HashKeys<B> {
             }
             return Ok(HashProgress::More);
         };
+        if !self.kept.is_counted {
+            let chunk = rule.count_newest(&self.view, self.kept.after.as_deref(), budget);
+            self.kept.expected += chunk.count;
+            (self.kept.is_counted, self.kept.after) = (chunk.resume.is_none(), chunk.resume);
+            if !self.kept.is_counted {
+                return Ok(HashProgress::More);
+            }
+        }
         let visited = self.advance_backend(rule, budget)?;
         if visited == budget {
             return Ok(HashProgress::More);
@@ -99,6 +119,12 @@ impl<B: Backend> HashKeys<B> {
         self.add_overlay(rule);
         if rule.compacted() < self.view.store.swept() {
             return Ok(HashProgress::Compacted);
+        }
+        let KeptRows { found, expected, .. } = self.kept;
+        if found < expected {
+            return Err(Fault::store_corrupt(format!(
+                "table key has {found} of {expected} rows that compactions kept"
+            )));
         }
         Ok(HashProgress::Done(KeysHash {
             hash: self.sum.crc(),
@@ -113,11 +139,12 @@ impl<B: Backend> HashKeys<B> {
         let start = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_slice()));
         let slice = ScanRange { bucket: Bucket::Key, start, end: Bound::Excluded(end.as_slice()) };
         let (mut visited, mut last, mut invalid_key) = (0, after, None);
-        let (view, sum) = (&self.view, &mut self.sum);
+        let (view, sum, kept) = (&self.view, &mut self.sum, &mut self.kept.found);
         view.store.shared.backend.scan(slice, &mut |key, value| {
             match RevisionKey::parse(key) {
                 Some((revision, kind)) => {
                     if is_included(view, rule, revision, kind, value) {
+                        *kept += usize::from(revision.main <= rule.compacted());
                         sum.add(key);
                         sum.add(value);
                     }
@@ -147,6 +174,7 @@ impl<B: Backend> HashKeys<B> {
             let key = row.key();
             let (revision, kind) = RevisionKey::parse(key.as_slice()).expect("a row's own key is valid");
             if is_included(&self.view, rule, revision, kind, &value) {
+                self.kept.found += usize::from(revision.main <= rule.compacted());
                 self.sum.add(key.as_slice());
                 self.sum.add(&value);
             }

@@ -730,3 +730,22 @@ fn index_is_not_saved_for_small_store_or_during_sweep() {
     harness.commit_all();
     assert!(is_saved(&harness));
 }
+
+#[test]
+fn hash_fails_if_a_row_from_before_the_compaction_is_lost() {
+    let (backend, at) = (MemoryBackend::default(), Revision::new(2, 0));
+    let store = ready(Store::load(backend.clone(), lease_settings())).unwrap();
+    let kv = KeyValue { key: "k".into(), created: 2, modified: 2, version: 1, ..KeyValue::default() };
+    let event = Event { kind: detcd_core::apply::EventKind::Put, revision: at, prev: None };
+    store.apply_writes(vec![Write::Row { revision: at, kv }, Write::Compacted(2)], &[event], Index(1), Term(1));
+    ready(backend.commit(&store.seal())).unwrap();
+    store.retire(Size::default());
+    let hash = || {
+        let mut hasher = HashKeys::new(&store, 0).unwrap();
+        std::iter::repeat_with(|| hasher.advance(1)).find(|step| !matches!(step, Ok(HashProgress::More))).unwrap()
+    };
+    assert!(hash().is_ok());
+    let key = Bytes::copy_from_slice(RevisionKey::put(at).as_slice());
+    ready(backend.load(&[backend::RawRow { bucket: Bucket::Key, key, value: None }])).unwrap();
+    assert!(hash().unwrap_err().is_store_corrupt());
+}
