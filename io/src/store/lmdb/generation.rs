@@ -400,9 +400,13 @@ fn fault(directory: &Path, action: &'static str, error: heed::Error) -> Fault {
             | MdbError::CursorFull
             | MdbError::PageFull
             | MdbError::Invalid
+            | MdbError::VersionMismatch
             | MdbError::Incompatible
             | MdbError::BadTxn
             | MdbError::Problem
+            // A wrong last page number or table record. No other process writes to this file.
+            | MdbError::MapResized
+            | MdbError::BadDbi
             // A missing table, and a row after the newest revision.
             | MdbError::NotFound
             | MdbError::KeyExist),
