@@ -25,8 +25,8 @@ pub enum Mutant {
     StaleSummaryAccepted,
     /// The background scrub never runs.
     NeverScrubbed,
-    /// A repair always discards the Raft log, including entries that the new store does not cover.
-    RepairDropsLog,
+    /// A repair leaves the Raft log as it is, even if it does not reach the new store.
+    RepairKeepsShortLog,
     /// An fsync error is ignored.
     SyncErrorIgnored,
     /// A failed fsync is retried, although the kernel has marked the pages clean.

@@ -190,7 +190,7 @@ mod with {
         (Mutant::Io(io::Mutant::DigestUnchecked), "a full pass does not verify the table's digest"),
         (Mutant::Io(io::Mutant::StaleSummaryAccepted), "a store that has lost commits stays in use"),
         (Mutant::Io(io::Mutant::NeverScrubbed), "the scrub never runs"),
-        (Mutant::Io(io::Mutant::RepairDropsLog), "a repair discards acknowledged entries"),
+        (Mutant::Io(io::Mutant::RepairKeepsShortLog), "a repair leaves the store ahead of the WAL"),
         (Mutant::Io(io::Mutant::HeldProposalSentTwice), "a proposal held during a transfer is forwarded twice"),
         (Mutant::Raft(raft::Mutant::VoteBeforeDurable), "a vote is sent before it is durable"),
         (Mutant::Raft(raft::Mutant::VoteTwice), "a second candidate gets a vote in the same term"),

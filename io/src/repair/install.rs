@@ -30,8 +30,8 @@ pub(super) async fn install<D: Disk>(
     remove_dir(disk, &paths.repaired_store()).await?;
     set_aside(disk, paths, copy.has_reserve).await?;
     let mut log_has_position = log.recovered.term_at(log.base, position.index) == Some(position.term);
-    if mutated!(RepairDropsLog) {
-        log_has_position = position == log.base;
+    if mutated!(RepairKeepsShortLog) {
+        log_has_position = true;
     }
     if !log_has_position {
         record_snapshot(disk, config, log, copy).await?;
