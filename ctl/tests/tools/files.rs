@@ -124,5 +124,5 @@ fn salvage_keeps_authentication_enabled_and_recreates_a_lost_root_user() {
     member.run("grep -c root rest.db");
     member.start("--data-dir r");
     member.assert_fails("detcdctl get k", 1, "user name is empty");
-    member.assert_fails("detcdctl --user root:pw get k", 1, "authentication failed");
+    member.assert_fails("detcdctl --user root:pw get k", 2, "authentication failed");
 }
