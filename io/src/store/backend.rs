@@ -78,6 +78,9 @@ pub enum RowHealth {
     CorruptValue,
 }
 
+/// Receives the key, the value and the health of each row.
+pub type HealthVisitor<'a> = dyn FnMut(&[u8], &[u8], RowHealth) -> Visit + 'a;
+
 /// Whether a scan continues.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Visit {
@@ -128,7 +131,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
 
     /// Visits all of bucket `key`, including rows with a corrupt value.
-    fn scan_history_tolerantly(&self, visit: &mut dyn FnMut(&[u8], &[u8], RowHealth) -> Visit) -> Result<(), Fault> {
+    fn scan_history_tolerantly(&self, visit: &mut HealthVisitor<'_>) -> Result<(), Fault> {
         self.scan(ScanRange::all(Bucket::Key), &mut |key, value| visit(key, value, RowHealth::Intact))
     }
 

@@ -26,7 +26,7 @@ pub use self::access::is_accessing_store;
 use self::generation::Generation;
 use self::replaced::ReplacedFile;
 use self::transaction::Transaction;
-use super::backend::{Backend, CommitOutcome, Frozen, RawRow, Release, RowHealth, ScanRange, Size, Visit};
+use super::backend::{Backend, CommitOutcome, Frozen, HealthVisitor, RawRow, Release, ScanRange, Size, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
 use super::checked::summary::Digests;
@@ -129,7 +129,7 @@ impl Backend for Lmdb {
         self.generation().read(|transaction| scan(transaction, slice, visit))
     }
 
-    fn scan_history_tolerantly(&self, visit: &mut dyn FnMut(&[u8], &[u8], RowHealth) -> Visit) -> Result<(), Fault> {
+    fn scan_history_tolerantly(&self, visit: &mut HealthVisitor<'_>) -> Result<(), Fault> {
         self.generation().read(|transaction| checked::scan_history_tolerantly(transaction, visit))
     }
 

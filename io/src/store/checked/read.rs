@@ -7,7 +7,7 @@ use super::summary::{Digests, Summary, TableDigest};
 use super::{Format, RawTables};
 use crate::fault::Fault;
 use crate::mutants::mutated;
-use crate::store::backend::{RowHealth, ScanRange, Visit};
+use crate::store::backend::{HealthVisitor, RowHealth, ScanRange, Visit};
 use crate::store::buckets::Bucket;
 
 /// The committed summary, or `None` in format 1.
@@ -69,10 +69,7 @@ pub fn scan(
 ///
 /// # Errors
 /// The table has any other corruption, or the backend failed.
-pub fn scan_history_tolerantly(
-    tables: &impl RawTables,
-    visit: &mut dyn FnMut(&[u8], &[u8], RowHealth) -> Visit,
-) -> Result<(), Fault> {
+pub fn scan_history_tolerantly(tables: &impl RawTables, visit: &mut HealthVisitor<'_>) -> Result<(), Fault> {
     scan_rows(tables, ScanRange::all(Bucket::Key), true, visit)
 }
 

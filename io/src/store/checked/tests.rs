@@ -33,7 +33,9 @@ fn history(tables: &mut MapTables) -> &mut std::collections::BTreeMap<Bytes, Byt
     &mut tables.tables[Bucket::Key.position()]
 }
 
-fn read(tables: &MapTables, range: ScanRange<'_>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Fault> {
+type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+
+fn read(tables: &MapTables, range: ScanRange<'_>) -> Result<Rows, Fault> {
     let mut rows = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
         rows.push((key.to_vec(), value.to_vec()));

@@ -24,7 +24,8 @@ pub(super) async fn write_round(kv: &mut KvClient<Channel>, round: usize) -> i64
         let operation = |offset: usize| {
             let number = txn * 12 + offset;
             let key = format!("{}/{number:03}", number % PREFIXES).into();
-            let value = format!("{round}:{number};").repeat(if number % 40 == 0 { 900 } else { number % 30 }).into();
+            let value =
+                format!("{round}:{number};").repeat(if number.is_multiple_of(40) { 900 } else { number % 30 }).into();
             let request = match (number + round) % 17 {
                 0 => pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
                 _ => pb::request_op::Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }),
@@ -83,7 +84,8 @@ impl Expected {
         let mut result = Ok(());
         for (prefix, expected) in self.ranges.iter().enumerate() {
             let read = range(channel, prefix).await;
-            result = result.and(read.map(|kvs| assert!(kvs == *expected, "wrong range {prefix}: {context}")));
+            let checked = read.map(|kvs| assert!(kvs == *expected, "wrong range {prefix}: {context}"));
+            result = result.and(checked);
         }
         result
     }
