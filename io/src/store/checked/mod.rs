@@ -6,7 +6,7 @@
 //! table, or of uncompacted history, also returns all of them. Anything else is a [`Fault::StoreCorrupt`].
 //!
 //! - [`row`]: the header of a row
-//! - [`summary`]: the digests that each transaction commits
+//! - [`summary`](mod@summary): the digests that each transaction commits
 //! - `read`, `write`: the checks
 //! - [`map`]: tables in memory
 
