@@ -1,6 +1,6 @@
 //! Tests of the etcdutl commands on detcd stores, which etcdutl itself cannot read.
 
-use crate::member::Member;
+use crate::member::{Member, eventually};
 
 #[test]
 fn offline_commands_work_on_lmdb_store_only_while_member_is_stopped() {
@@ -105,7 +105,11 @@ fn verify_reports_a_stale_or_missing_store() {
     member.stop();
     member.run("cp d/member/lmdb/data.mdb old.mdb");
     member.start("--data-dir d --snapshot-count 1");
-    member.run("for i in 1 2 3 4 5; do detcdctl put a $i; done");
+    // The copy is stale only once the WAL has a later snapshot. The first one may be at the copy's own index.
+    eventually(|| {
+        member.run("detcdctl put a 1");
+        member.read("log").matches("saved snapshot to disk").count() >= 2
+    });
     member.stop();
     assert!(member.run("cp old.mdb d/member/lmdb/data.mdb; detcdutl verify d || true").contains("the store is stale"));
     member.assert_fails("rm d/member/lmdb/data.mdb; detcdutl verify d --salvage x", 1, "nothing can be salvaged");
