@@ -12,8 +12,9 @@ async fn start(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_with_flags(3, &[&SHORT_WAL, flags].concat()).await;
     cluster.nodes[0].put("account", "balance=1000").await;
     for node in &cluster.nodes {
+        // These rows fill the value's page. A commit that copied the page could otherwise undo a test's damage.
         for _ in 0..10 {
-            node.put("other", "x").await;
+            node.put("other", &"x".repeat(1000)).await;
         }
         node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
         node.test_dir.wait_for_log("saved snapshot to disk").await;
