@@ -63,7 +63,10 @@ async fn scrub_finds_corruption_that_no_client_reads() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_members_wait_for_the_only_good_one() {
     let mut cluster = start(&[]).await;
-    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    // A crash could leave its store behind the others' WAL snapshots, and without a quorum it cannot catch up.
+    cluster.nodes[2].signal(Signal::SIGTERM);
+    cluster.nodes[2].wait_for_exit();
     for node in &mut cluster.nodes[..2] {
         replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
         node.spawn();
