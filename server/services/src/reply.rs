@@ -163,23 +163,30 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// A fatal local error, or the previous value exceeds the memory budget.
     pub async fn put(&mut self, reply: &PutReply) -> Result<pb::PutResponse, Status> {
-        let prev_kv = self.previous_kvs(ListKind::PutPrev, reply.prev.as_slice()).await?.pop();
+        let prev_kv = self.previous_kvs(ListKind::PutPrev, reply.prev.as_slice(), reply.revision).await?.pop();
         Ok(pb::PutResponse { header: revision_header(reply.revision), prev_kv })
     }
 
     /// Reads the row that a command replaced. It is missing only if a compaction timed out waiting for this response.
-    fn previous_row(&self, revision: Revision) -> Result<KeyValue, Status> {
+    fn previous_row(&self, revision: Revision, replaced_at: i64) -> Result<KeyValue, Status> {
         self.view.row(revision).map_err(|fault| {
-            let is_swept = revision <= Revision::end_of(self.view.physically_compacted());
+            // An earlier compaction kept the row, so the store has lost it.
+            let compacted = self.view.physically_compacted();
+            let is_swept = replaced_at <= compacted && revision <= Revision::end_of(compacted);
             if is_swept { status::status(status::rejected(Rejected::Compacted)) } else { self.member.fail(fault) }
         })
     }
 
     /// Reads the rows that a command replaced, and returns those that were not already encoded into chunks.
-    async fn previous_kvs(&mut self, kind: ListKind, rows: &[Revision]) -> Result<Vec<mvccpb::KeyValue>, Status> {
+    async fn previous_kvs(
+        &mut self,
+        kind: ListKind,
+        rows: &[Revision],
+        replaced_at: i64,
+    ) -> Result<Vec<mvccpb::KeyValue>, Status> {
         let mut kvs = Vec::new();
         for row in rows {
-            let kv = self.previous_row(*row)?;
+            let kv = self.previous_row(*row, replaced_at)?;
             let bytes = kv.key.len() + kv.value.len();
             self.charge_to(self.held_bytes + bytes + RESULT_OVERHEAD_BYTES).await?;
             kvs.push(kv);
@@ -198,7 +205,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// A fatal local error, or the response exceeds the memory budget.
     pub async fn delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, Status> {
-        let prev_kvs = self.previous_kvs(ListKind::DeletePrev, &reply.prev).await?;
+        let prev_kvs = self.previous_kvs(ListKind::DeletePrev, &reply.prev, reply.revision).await?;
         Ok(pb::DeleteRangeResponse { header: revision_header(reply.revision), deleted: reply.deleted, prev_kvs })
     }
 
