@@ -423,7 +423,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
 
     /// A row stream needs no sizing pass, so it is ready immediately.
     async fn start_row_stream(&mut self) -> Result<Slot, Fault> {
-        let size_bytes = self.store.size().await?.in_use;
+        let size_bytes = self.store.size().await?.in_use + self.store.saved_bytes()?;
         let frozen = self.store.freeze()?;
         let snapshot = read_metadata(&frozen)?;
         let source = CopySource::Rows(Box::new(RowEncoder::new(frozen)), Instant::now() + stream_timeout(size_bytes));

@@ -257,3 +257,20 @@ proptest! {
         prop_assert_eq!(dump_tables(&lmdb), dump_tables(&memory));
     }
 }
+
+#[test]
+fn incompressible_values_are_not_rounded_up_to_whole_pages() {
+    let mut rng = detcd_io::entropy::Entropy::seeded(1);
+    for bytes in [1_500, 2_100, 5_000, 12_300] {
+        let (directory, mut batch) = (tempfile::tempdir().unwrap(), Batch::default());
+        let value: Bytes = (0..bytes).map(|_| rng.draw(0, 255) as u8).collect();
+        for main in 1..=1_000 {
+            let kv = KeyValue { key: "secret".into(), value: value.clone(), ..KeyValue::default() };
+            batch.push_row(Row { revision: Revision::new(main, 0), change: Change::Put(kv) });
+        }
+        let store = Lmdb::open(directory.path()).unwrap();
+        ready(store.commit(&batch)).unwrap();
+        let per_row = ready(store.size()).unwrap().in_use / 1_000;
+        assert!(per_row < bytes + 450, "{per_row} bytes for a value of {bytes}");
+    }
+}

@@ -1,5 +1,6 @@
 //! Checks the rows of a detcd store that may be corrupt, and describes what is lost.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use detcd_io::fault::Fault;
@@ -42,13 +43,13 @@ impl Inspection {
 pub(super) enum Checked<'a> {
     Intact {
         key: &'a [u8],
-        value: &'a [u8],
+        value: Cow<'a, [u8]>,
         checksum: u64,
     },
     /// A history row whose value is corrupt. `user_key` is intact.
     CorruptValue {
         key: &'a [u8],
-        user_key: &'a [u8],
+        user_key: Vec<u8>,
         checksum: u64,
     },
     Lost(String),
@@ -58,15 +59,15 @@ impl<'a> Checked<'a> {
     pub(super) fn new(format: Format, bucket: Bucket, found: Found<'a>) -> Self {
         let (key, stored) = match found {
             Found::Row { key, stored } if format == Format::V1 => {
-                return Self::Intact { key, value: stored, checksum: 0 };
+                return Self::Intact { key, value: stored.into(), checksum: 0 };
             }
             Found::Row { key, stored } => (key, StoredRow::parse(stored)),
             Found::Unreadable(cause) => return Self::Lost(cause),
         };
         match stored {
             Some(row) if row.is_intact(bucket, key) => Self::Intact { key, value: row.value, checksum: row.checksum },
-            Some(row) if let Some(head) = row.intact_head(key).filter(|_| bucket == Bucket::Key) => {
-                Self::CorruptValue { key, user_key: head.key, checksum: row.checksum }
+            Some(ref row) if let Some(head) = row.intact_head(key).filter(|_| bucket == Bucket::Key) => {
+                Self::CorruptValue { key, user_key: head.key.into(), checksum: row.checksum }
             }
             Some(_) | None => Self::Lost("a row fails its checksum".to_owned()),
         }
@@ -93,13 +94,13 @@ pub(super) fn inspect_table(
             }
             Checked::Intact { key, value, checksum } => {
                 if (bucket, key) == (Bucket::Meta, APPLIED_INDEX) {
-                    inspection.applied = value.try_into().ok().map(u64::from_be_bytes);
+                    inspection.applied = value.as_ref().try_into().ok().map(u64::from_be_bytes);
                 }
                 inspection.rows += 1;
                 (key, checksum)
             }
             Checked::CorruptValue { key, user_key, checksum } => {
-                let (row, user_key) = (describe(bucket, key), text::one_line(user_key));
+                let (row, user_key) = (describe(bucket, key), text::one_line(&user_key));
                 inspection.report(format!("{row}: corrupt value of key {user_key}"));
                 (key, checksum)
             }

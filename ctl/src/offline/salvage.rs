@@ -66,14 +66,16 @@ impl LiveKeys {
         let (mut live, format) = (Self { revision: newest, ..Self::default() }, pages.format());
         pages.walk(Bucket::Key, &mut |found| {
             let (key, user_key, is_intact) = match Checked::new(format, Bucket::Key, found) {
-                Checked::Intact { key, value, .. } => (key, RowHead::read(value).unwrap_or_default().key, true),
+                Checked::Intact { key, value, .. } => {
+                    (key, RowHead::read(&value).unwrap_or_default().key.to_vec(), true)
+                }
                 Checked::CorruptValue { key, user_key, .. } => (key, user_key, false),
                 Checked::Lost(_) => return Ok(()),
             };
             live.revision = live.revision.max(main_revision(key));
             match RevisionKey::parse(key).filter(|_| !user_key.is_empty()) {
                 Some((revision, RowKind::Put)) => live.rows.insert(user_key.into(), is_intact.then_some(revision)),
-                Some((_, RowKind::Tombstone)) => live.rows.remove(user_key),
+                Some((_, RowKind::Tombstone)) => live.rows.remove(&*user_key),
                 None => None,
             };
             Ok(())
@@ -82,7 +84,7 @@ impl LiveKeys {
             if let Checked::Intact { key: buckets::SCHEDULED_COMPACTION, value, .. } =
                 Checked::new(format, Bucket::Meta, found)
             {
-                live.revision = live.revision.max(main_revision(value));
+                live.revision = live.revision.max(main_revision(&value));
             }
             Ok(())
         })?;
@@ -94,12 +96,12 @@ fn copy_keys(pages: &mut PageFile, live: &LiveKeys, backup: &mut Backup<'_>) -> 
     let (format, mut last_revision) = (pages.format(), 1);
     pages.walk(Bucket::Key, &mut |found| {
         let Checked::Intact { key, value, .. } = Checked::new(format, Bucket::Key, found) else { return Ok(()) };
-        let newest = RowHead::read(value).and_then(|head| *live.rows.get(head.key)?);
+        let newest = RowHead::read(&value).and_then(|head| *live.rows.get(head.key)?);
         let Some(revision) = newest.filter(|revision| RevisionKey::put(*revision).as_slice() == key) else {
             return Ok(());
         };
         last_revision = revision.main;
-        backup.write_row(key, value)
+        backup.write_row(key, &value)
     })?;
     if last_revision < live.revision {
         // A restore bumps the revision from the last row. etcd's own bump leaves such an empty row too.

@@ -5,7 +5,7 @@ use crate::member::{Member, eventually};
 #[test]
 fn offline_commands_work_on_lmdb_store_only_while_member_is_stopped() {
     let mut member = Member::new();
-    member.run("for i in 1 2 3 4 5 6; do head -c 1000000 /dev/zero | detcdctl put a; done; detcdctl put a 1");
+    member.run("for i in 1 2 3 4 5 6; do head -c 1000000 /dev/urandom | detcdctl put a; done; detcdctl put a 1");
     let hash = member.run("detcdctl compaction 8 --physical >/dev/null; detcdctl endpoint hashkv | cut -d ' ' -f 2");
     member.assert_fails("detcdutl defrag --data-dir d --timeout 1ms", 1, "locked by another process");
     member.assert_fails("detcdutl hashkv d/member/lmdb/data.mdb --timeout 1ms", 1, "locked by another process");

@@ -147,7 +147,7 @@ async fn replace_from_peer<D: Disk, B: Backend, F: Future<Output = Result<B, Fau
                 Err(cause) => failures.push(format!("{url}: {cause}")),
             }
         }
-        let hint = "a peer must be running, with an intact store in format 2; see the data corruption guide";
+        let hint = "a peer must be running, with an intact store that has checksums; see the data corruption guide";
         tracing::warn!(errors = failures.join("; "), hint, "no peer has provided a verified store; retrying");
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(RETRY_DELAY_MAX);

@@ -140,6 +140,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// How much larger the rows are in a backup, an export or a snapshot, where they are not compressed.
+    fn saved_bytes(&self) -> Result<u64, Fault> {
+        Ok(0)
+    }
+
     /// Whether the store is in an older format without checksums. A sibling always has the current format.
     fn needs_migration(&self) -> bool {
         false

@@ -3,6 +3,8 @@
 //! Names and encodings match etcd's row for row, so that the same history has the same hash and a copy of the buckets
 //! is an etcd database. See `docs/reference/store-format.md`.
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 use detcd_core::alarm::Alarm;
 use detcd_core::command::AlarmKind;
@@ -262,6 +264,21 @@ impl<'a> RowHead<'a> {
             *target = number.cast_signed();
         }
         Some(head)
+    }
+}
+
+/// Where the user's value lies in a stored `mvccpb.KeyValue` that [`RowHead::read`] accepts.
+pub(super) fn value_span(row: &[u8]) -> Option<Range<usize>> {
+    let mut rest = row;
+    loop {
+        let (tag, number) = (*rest.split_off_first()?, wire::varint(&mut rest)?);
+        let start = row.len() - rest.len();
+        if matches!(tag, BYTES_1 | BYTES_5) {
+            rest = rest.get(usize::try_from(number).ok()?..)?;
+        }
+        if tag == BYTES_5 {
+            return Some(start..row.len() - rest.len());
+        }
     }
 }
 

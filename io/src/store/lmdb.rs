@@ -122,7 +122,7 @@ impl Backend for Lmdb {
         if key.is_empty() {
             return Ok(None);
         }
-        self.generation().read(|transaction| Ok(checked::get(transaction, bucket, key)?.map(Bytes::copy_from_slice)))
+        self.generation().read(|transaction| checked::get(transaction, bucket, key))
     }
 
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
@@ -135,6 +135,11 @@ impl Backend for Lmdb {
 
     fn digests(&self) -> Result<Option<Digests>, Fault> {
         self.generation().read(|transaction| checked::digests(transaction))
+    }
+
+    fn saved_bytes(&self) -> Result<u64, Fault> {
+        self.generation()
+            .read(|transaction| Ok(checked::summary(transaction)?.map_or(0, |summary| summary.saved_bytes)))
     }
 
     fn needs_migration(&self) -> bool {

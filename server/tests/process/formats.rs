@@ -73,7 +73,7 @@ async fn assert_opens_intact(case: &str) {
         let members = cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
         assert_eq!((members.len(), &*members[0].peer_ur_ls[0]), (1, "http://127.0.0.1:23800"));
 
-        test_dir.wait_for_metric("\netcd_store_format_version 2\n").await;
+        test_dir.wait_for_metric("\netcd_store_format_version 3\n").await;
         member.signal(Signal::SIGTERM);
         member.wait();
     }

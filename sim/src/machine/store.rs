@@ -181,7 +181,7 @@ impl Backend for SimBackend {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let mut inner = self.process.lock_machine();
         if let Some(stored) = inner.stores.checked(self.inode()) {
-            return Ok(checked::get(stored, bucket, key)?.map(Bytes::copy_from_slice));
+            return checked::get(stored, bucket, key);
         }
         let tables = inner.stores.tables.get(&self.inode());
         Ok(tables.and_then(|tables| tables.get(&bucket)).and_then(|table| table.get(key)).cloned())

@@ -61,7 +61,7 @@ async fn stage<D: Disk, B: Backend>(
     backend: &B,
     path: &Path,
 ) -> Result<Digest, BootError> {
-    let in_use = backend.size().await?.in_use;
+    let in_use = backend.size().await?.in_use + backend.saved_bytes()?;
     let probe = disk.open(path, Access::WriteOrCreate).await.map_err(Fault::disk("create", path))?;
     probe.allocate(in_use + in_use / 16 + SLACK_BYTES).await.map_err(Fault::disk("allocate disk space for", path))?;
     drop(probe);

@@ -72,9 +72,8 @@ impl RawTablesMut for MapTables {
         Ok(())
     }
 
-    fn delete(&mut self, bucket: Bucket, key: &[u8]) -> Result<(), Fault> {
-        self.tables[bucket.position()].remove(key);
-        Ok(())
+    fn delete(&mut self, bucket: Bucket, key: &[u8]) -> Result<bool, Fault> {
+        Ok(self.tables[bucket.position()].remove(key).is_some())
     }
 
     fn put_summary(&mut self, encoded: &[u8]) -> Result<(), Fault> {

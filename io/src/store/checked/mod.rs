@@ -6,10 +6,13 @@
 //! table, or of uncompacted history, also returns all of them. Anything else is a [`Fault::StoreCorrupt`].
 //!
 //! - [`row`]: the header of a row
+//! - `compression`, `fragment`: how large history rows are stored
 //! - [`summary`](mod@summary): the digests that each transaction commits
 //! - `read`, `write`: the checks
 //! - [`map`]: tables in memory
 
+mod compression;
+pub(crate) mod fragment;
 pub mod map;
 mod read;
 pub mod row;
@@ -28,7 +31,7 @@ use crate::fault::Fault;
 pub enum Format {
     /// Bare values. Such a store is used until it has been copied into format 2.
     V1,
-    /// Rows with checksums, and a summary.
+    /// Rows with checksums, and a summary. Also format 3, which only adds encodings to the rows.
     V2,
 }
 
@@ -65,7 +68,8 @@ pub trait RawTablesMut: RawTables {
 
     fn put(&mut self, bucket: Bucket, key: &[u8], stored: &[u8]) -> Result<(), Fault>;
 
-    fn delete(&mut self, bucket: Bucket, key: &[u8]) -> Result<(), Fault>;
+    /// Returns whether the entry existed.
+    fn delete(&mut self, bucket: Bucket, key: &[u8]) -> Result<bool, Fault>;
 
     fn put_summary(&mut self, encoded: &[u8]) -> Result<(), Fault>;
 }

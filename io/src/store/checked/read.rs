@@ -2,9 +2,11 @@
 
 use std::ops::{Bound, RangeBounds};
 
+use bytes::Bytes;
+
 use super::row::{self, Link, StoredRow};
 use super::summary::{Digests, Summary, TableDigest};
-use super::{Format, RawTables};
+use super::{Format, RawTables, fragment};
 use crate::fault::Fault;
 use crate::mutants::mutated;
 use crate::store::backend::{HealthVisitor, RowHealth, ScanRange, Visit};
@@ -41,16 +43,26 @@ pub fn digests(tables: &impl RawTables) -> Result<Option<Digests>, Fault> {
 ///
 /// # Errors
 /// The row is corrupt, or the backend failed.
-pub fn get<'a>(tables: &'a impl RawTables, bucket: Bucket, key: &[u8]) -> Result<Option<&'a [u8]>, Fault> {
-    let Some(stored) = tables.get(bucket, key)? else { return Ok(None) };
+pub fn get(tables: &impl RawTables, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+    let Some(first) = tables.get(bucket, key)? else { return Ok(None) };
     if tables.format() == Format::V1 {
-        return Ok(Some(stored));
+        return Ok(Some(Bytes::copy_from_slice(first)));
     }
-    let row = parse(bucket, key, stored)?;
+    let stored = if row::is_fragmented(first) {
+        let mut rows = fragment::join(Format::V2, bucket, tables.rows_from(bucket, Bound::Included(key))?);
+        rows.next().transpose()?.map(|(_, stored)| stored).unwrap_or_default()
+    } else {
+        first.into()
+    };
+    let row = parse(bucket, key, &stored)?;
     if mutated!(GetUnchecked) {
-        return Ok(Some(row.value));
+        return Ok(Some(row.value.into_owned().into()));
     }
-    if row.is_intact(bucket, key) { Ok(Some(row.value)) } else { Err(checksum_mismatch(bucket, key)) }
+    if row.is_intact(bucket, key) {
+        Ok(Some(row.value.into_owned().into()))
+    } else {
+        Err(checksum_mismatch(bucket, key))
+    }
 }
 
 /// Visits the rows of `range` in key order. A scan that turns out to be incomplete fails after its last visit.
@@ -84,26 +96,31 @@ fn scan_rows(
     let summary = summary(tables)?;
     let chain = summary.as_ref().filter(|_| bucket == Bucket::Key).map(Chain);
     let mut previous = if chain.is_some() { tables.key_before(bucket, start)? } else { None };
+    previous = previous.map(|key| fragment::owner(bucket, key).unwrap_or(key));
     if let Some(key) = previous.filter(|key| is_after_start(key)) {
         return Err(row::corrupt(bucket, key, "out of order"));
     }
     let mut digest = TableDigest::default();
-    for entry in tables.rows_from(bucket, start)? {
+    // The range may start between a row and its fragments.
+    let is_leftover = move |key: &[u8]| previous.is_some() && fragment::owner(bucket, key) == previous;
+    let entries =
+        tables.rows_from(bucket, start)?.skip_while(|entry| entry.as_ref().is_ok_and(|(key, _)| is_leftover(key)));
+    for entry in fragment::join(tables.format(), bucket, entries) {
         let (key, stored) = entry?;
         if previous.is_some_and(|previous| key <= previous) || digest.rows == 0 && !is_after_start(key) {
             return Err(row::corrupt(bucket, key, "out of order"));
         }
         // The first row after the range is verified too: its key and its link prove that the range is complete.
         let (value, health) = if summary.is_some() {
-            let row = parse(bucket, key, stored)?;
+            let row = parse(bucket, key, &stored)?;
             let health = health(bucket, key, &row, is_tolerant)?;
             chain.as_ref().map_or(Ok(()), |chain| chain.verify_link(previous, key, row.link))?;
             digest.add(row.checksum);
             (row.value, health)
         } else {
-            (stored, RowHealth::Intact)
+            (stored.as_ref().into(), RowHealth::Intact)
         };
-        if !is_before_end(key) || visit(key, value, health) == Visit::Stop {
+        if !is_before_end(key) || visit(key, &value, health) == Visit::Stop {
             return Ok(());
         }
         previous = Some(key);
@@ -158,8 +175,12 @@ impl<'a> Chain<'a> {
     }
 }
 
-pub(super) fn parse<'a>(bucket: Bucket, key: &[u8], stored: &'a [u8]) -> Result<StoredRow<'a>, Fault> {
-    StoredRow::parse(stored).ok_or_else(|| row::corrupt(bucket, key, "too short for a checksum"))
+fn parse<'a>(bucket: Bucket, key: &[u8], stored: &'a [u8]) -> Result<StoredRow<'a>, Fault> {
+    StoredRow::parse(stored).ok_or_else(|| invalid_header(bucket, key))
+}
+
+pub(super) fn invalid_header(bucket: Bucket, key: &[u8]) -> Fault {
+    row::corrupt(bucket, key, "invalid header")
 }
 
 fn checksum_mismatch(bucket: Bucket, key: &[u8]) -> Fault {

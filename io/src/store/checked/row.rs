@@ -1,13 +1,19 @@
 //! The header that precedes each value in format 2. `docs/reference/store-format.md` specifies it.
 
+use std::borrow::Cow;
+
 use twox_hash::XxHash3_64;
 
+use super::compression::{self, Compressor};
+use super::fragment;
 use crate::fault::Fault;
 use crate::store::buckets::{Bucket, RevisionKey, RowHead};
 
 pub const HEADER_BYTES: usize = 16;
-/// The only encoding so far: the value follows unchanged.
-const PLAIN: u8 = 0;
+const ENCODING_OFFSET: usize = 8;
+/// The bits of the encoding. With neither, the value follows the header unchanged.
+const COMPRESSED: u8 = 1;
+const FRAGMENTED: u8 = 2;
 /// Longer keys are truncated in messages.
 const DISPLAY_BYTES_MAX: usize = 64;
 
@@ -15,17 +21,18 @@ const DISPLAY_BYTES_MAX: usize = 64;
 pub(super) type Link = [u8; 3];
 
 /// A row as it was read, not yet verified.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct StoredRow<'a> {
     pub checksum: u64,
     encoding: u8,
     pub(super) link: Link,
     identity: [u8; 4],
-    pub value: &'a [u8],
+    /// Decompressed.
+    pub value: Cow<'a, [u8]>,
 }
 
 impl<'a> StoredRow<'a> {
-    /// `None` if the bytes are too short for a header.
+    /// Decodes a row whose fragments are joined. `None` if its header is invalid.
     #[must_use]
     pub fn parse(stored: &'a [u8]) -> Option<Self> {
         let (checksum, rest) = stored.split_first_chunk()?;
@@ -33,18 +40,19 @@ impl<'a> StoredRow<'a> {
         let (link, rest) = rest.split_first_chunk()?;
         let (identity, value) = rest.split_first_chunk()?;
         let checksum = u64::from_be_bytes(*checksum);
+        let value = if encoding & COMPRESSED == 0 { value.into() } else { compression::decompress(value)?.into() };
         Some(Self { checksum, encoding: *encoding, link: *link, identity: *identity, value })
     }
 
     #[must_use]
     pub fn is_intact(&self, bucket: Bucket, key: &[u8]) -> bool {
-        self.encoding == PLAIN && self.checksum == checksum(bucket, key, self.value)
+        self.encoding & !(COMPRESSED | FRAGMENTED) == 0 && self.checksum == checksum(bucket, key, &self.value)
     }
 
     /// The fields of a history row that the key index needs, if they are intact. The value may still be corrupt.
     #[must_use]
-    pub fn intact_head(&self, key: &[u8]) -> Option<RowHead<'a>> {
-        RowHead::read(self.value).filter(|head| self.identity == identity(key, head))
+    pub fn intact_head(&self, key: &[u8]) -> Option<RowHead<'_>> {
+        RowHead::read(&self.value).filter(|head| self.identity == identity(key, head))
     }
 }
 
@@ -66,16 +74,57 @@ fn identity(key: &[u8], head: &RowHead<'_>) -> [u8; 4] {
     identity
 }
 
-/// Fills in the first [`HEADER_BYTES`] of `stored`, which the value follows. Returns the checksum.
-pub(super) fn write_header(bucket: Bucket, key: &[u8], link: Link, stored: &mut [u8]) -> u64 {
-    let (header, value) = stored.split_at_mut(HEADER_BYTES);
-    let head = if bucket == Bucket::Key { RowHead::read(value) } else { None };
-    let checksum = checksum(bucket, key, value);
-    header[..8].copy_from_slice(&checksum.to_be_bytes());
-    header[8] = PLAIN;
-    header[9..12].copy_from_slice(&link);
-    header[12..].copy_from_slice(&head.map(|head| identity(key, &head)).unwrap_or_default());
-    checksum
+fn has_encoding(stored: &[u8], bit: u8) -> bool {
+    stored.get(ENCODING_OFFSET).is_some_and(|encoding| encoding & bit != 0)
+}
+
+/// Whether fragments follow this first part of a row.
+pub(crate) fn is_fragmented(stored: &[u8]) -> bool {
+    has_encoding(stored, FRAGMENTED)
+}
+
+/// What a row contributes to the summary.
+pub(super) struct Contribution {
+    pub(super) checksum: u64,
+    pub(super) saved_bytes: u64,
+}
+
+impl Contribution {
+    /// Reads the first part of a row, without decoding its value.
+    pub(super) fn of(stored: &[u8]) -> Option<Self> {
+        let (checksum, body) = (u64::from_be_bytes(*stored.first_chunk()?), stored.get(HEADER_BYTES..)?);
+        let saved_bytes = if has_encoding(stored, COMPRESSED) { compression::saved_bytes(body) } else { 0 };
+        Some(Self { checksum, saved_bytes })
+    }
+}
+
+/// Builds the stored form of rows, reusing its buffers.
+#[derive(Default)]
+pub(super) struct RowEncoder {
+    compressor: Compressor,
+    stored: Vec<u8>,
+}
+
+impl RowEncoder {
+    /// The caller splits the result if it [`is_fragmented`].
+    pub(super) fn encode(&mut self, bucket: Bucket, key: &[u8], link: Link, value: &[u8]) -> &[u8] {
+        let Self { compressor, stored } = self;
+        let head = if bucket == Bucket::Key { RowHead::read(value) } else { None };
+        stored.clear();
+        stored.extend(checksum(bucket, key, value).to_be_bytes());
+        stored.push(0);
+        stored.extend(link);
+        stored.extend(head.map(|head| identity(key, &head)).unwrap_or_default());
+        if head.is_some() && compressor.compress(value, stored) {
+            stored[ENCODING_OFFSET] |= COMPRESSED;
+        } else {
+            stored.extend_from_slice(value);
+        }
+        if fragment::is_needed(bucket, key, stored.len()) {
+            stored[ENCODING_OFFSET] |= FRAGMENTED;
+        }
+        stored
+    }
 }
 
 /// Names a row for the operator.

@@ -8,7 +8,11 @@ use crate::fault::Fault;
 use crate::mutants::mutated;
 use crate::store::buckets::Bucket;
 
-const VERSION: u8 = 2;
+/// The format version that commits write. Earlier releases refuse it, so they never mistake a compressed row for a
+/// corrupt one.
+pub const VERSION: u8 = 3;
+/// The version without compression and fragments.
+const VERSION_PLAIN: u8 = 2;
 
 /// The number of rows in a table and the wrapping sum of their checksums. It does not depend on the order of changes.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -57,6 +61,8 @@ pub struct Summary {
     pub newest: Vec<u8>,
     /// Rows of table `key` up to here may link to removed rows. All later ones form an unbroken chain.
     pub unlinked: Vec<u8>,
+    /// How much larger the rows would be without compression.
+    pub saved_bytes: u64,
 }
 
 impl Summary {
@@ -72,6 +78,7 @@ impl Summary {
             out.put_u16(u16::try_from(key.len()).expect("LMDB limits keys to 511 bytes"));
             out.put_slice(key);
         }
+        out.put_u64(self.saved_bytes);
         out.put_u64(XxHash3_64::oneshot(&out));
         out
     }
@@ -85,7 +92,9 @@ impl Summary {
             return Err(corrupt());
         }
         match body.split_first() {
-            Some((&VERSION, fields)) => Self::decode_fields(fields).ok_or_else(corrupt),
+            Some((&version @ (VERSION_PLAIN | VERSION), fields)) => {
+                Self::decode_fields(version, fields).ok_or_else(corrupt)
+            }
             Some((version, _)) => {
                 let cause = format!("its format version is {version}; run the release that wrote it");
                 Err(Fault::Store { action: "open", cause })
@@ -94,7 +103,7 @@ impl Summary {
         }
     }
 
-    fn decode_fields(mut fields: &[u8]) -> Option<Self> {
+    fn decode_fields(version: u8, mut fields: &[u8]) -> Option<Self> {
         let mut summary = Self { sequence: fields.try_get_u64().ok()?, ..Self::default() };
         for digest in &mut summary.digests {
             *digest = TableDigest { rows: fields.try_get_u64().ok()?, sum: fields.try_get_u64().ok()? };
@@ -102,6 +111,9 @@ impl Summary {
         for key in [&mut summary.newest, &mut summary.unlinked] {
             let length = fields.try_get_u16().ok()?;
             *key = fields.split_off(..usize::from(length))?.to_vec();
+        }
+        if version != VERSION_PLAIN {
+            summary.saved_bytes = fields.try_get_u64().ok()?;
         }
         fields.is_empty().then_some(summary)
     }

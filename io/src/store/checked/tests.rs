@@ -68,7 +68,7 @@ fn no_flipped_bit_changes_a_read() {
         let (mut tables, mut stored) = (store(), original.to_vec());
         stored[bit / 8] ^= 1 << (bit % 8);
         history(&mut tables).insert(key.clone(), stored.into());
-        assert!(get(&tables, Bucket::Key, &key).map_or(true, |read| read == Some(&value)), "bit {bit}");
+        assert!(get(&tables, Bucket::Key, &key).map_or(true, |read| read.as_deref() == Some(&value)), "bit {bit}");
         assert_no_wrong_range(&tables);
     }
 }
@@ -129,4 +129,80 @@ fn tolerant_scan_accepts_a_corrupt_value_but_not_a_corrupt_key() {
         });
         assert_eq!(result.ok().map(|()| corrupt_values), expected);
     }
+}
+
+/// `random_bytes` of noise, followed by as many zeros as needed.
+fn large_value(bytes: usize, random_bytes: usize) -> Bytes {
+    let mut rng = crate::entropy::Entropy::seeded(bytes as u64);
+    (0..bytes).map(|at| if at < random_bytes { rng.draw(0, 255) as u8 } else { 0 }).collect()
+}
+
+/// Revisions 2 to 4, each with this value, and the rows that a scan must return.
+fn store_of(value: &Bytes) -> (MapTables, Rows) {
+    let (mut tables, mut batch, mut rows) = (MapTables::default(), Batch::default(), Rows::new());
+    for main in 2..=4 {
+        let lease = detcd_core::ids::LeaseId(7);
+        let kv = KeyValue { key: "pod".into(), value: value.clone(), created: 2, modified: main, version: 1, lease };
+        let (row, mut encoded) = (Row { revision: Revision::new(main, 0), change: Change::Put(kv) }, Vec::new());
+        row.encode_value(&mut encoded);
+        rows.push((row.key().as_slice().to_vec(), encoded));
+        batch.push_row(row);
+    }
+    write_batch(&mut tables, &batch).unwrap();
+    (tables, rows)
+}
+
+#[test]
+fn values_around_every_size_boundary_are_read_back_and_deleted_completely() {
+    let sizes = (500..530).chain(1_280..1_340).chain(3_030..3_100).chain(4_040..4_120).chain([70_000]);
+    for (bytes, random_bytes) in sizes.flat_map(|bytes| [(bytes, 0), (bytes, bytes), (2 * bytes, bytes)]) {
+        let (mut tables, rows) = store_of(&large_value(bytes, random_bytes));
+        assert_eq!(read(&tables, ScanRange::all(Bucket::Key)).unwrap(), rows);
+        assert_eq!(get(&tables, Bucket::Key, &rows[1].0).unwrap().unwrap(), rows[1].1);
+        for start in [Bound::Excluded(&*rows[0].0), Bound::Included(&*rows[1].0)] {
+            let range = ScanRange { bucket: Bucket::Key, start, end: Bound::Included(&rows[1].0) };
+            assert_eq!(read(&tables, range).unwrap(), rows[1..2]);
+        }
+        let saved_bytes = |tables: &MapTables| summary(tables).unwrap().unwrap().saved_bytes;
+        assert_eq!(0 < saved_bytes(&tables), 512 <= bytes && random_bytes < bytes, "{bytes} {random_bytes}");
+        let compacted_rows = (2..=4).map(|main| revision_key(main, 0)).collect();
+        write_batch(&mut tables, &Batch { compacted_rows, ..Batch::default() }).unwrap();
+        assert_eq!((saved_bytes(&tables), history(&mut tables).len()), (0, 0));
+    }
+}
+
+#[test]
+fn no_lost_or_changed_fragment_changes_a_read() {
+    let (mut original, rows) = store_of(&large_value(9_000, 5_000));
+    let mut entries = history(&mut original).clone();
+    entries.retain(|key, _| key.starts_with(&rows[1].0));
+    assert!(3 <= entries.len());
+    for (key, stored) in entries {
+        let mut tables = original.clone();
+        history(&mut tables).remove(&key);
+        assert!(read(&tables, ScanRange::all(Bucket::Key)).unwrap_err().is_store_corrupt());
+        for bit in (0..stored.len() * 8).filter(|bit| *bit < 512 || bit % 61 == 0) {
+            let mut changed = stored.to_vec();
+            changed[bit / 8] ^= 1 << (bit % 8);
+            history(&mut tables).insert(key.clone(), changed.into());
+            assert!(get(&tables, Bucket::Key, &rows[1].0).map_or(true, |read| read.unwrap() == rows[1].1), "{bit}");
+            assert!(read(&tables, ScanRange::all(Bucket::Key)).map_or(true, |read| read == rows), "{bit}");
+        }
+    }
+}
+
+#[test]
+fn tolerant_scan_finds_the_key_of_an_undecodable_compressed_value() {
+    let (mut tables, rows) = store_of(&large_value(9_000, 100));
+    let mut stored = history(&mut tables)[&*rows[1].0].to_vec();
+    let end = stored.len() - 10;
+    stored[50..end].fill(0xff);
+    tables.put(Bucket::Key, &rows[1].0, &stored).unwrap();
+    let mut found = Vec::new();
+    let mut visit = |_: &[u8], value: &[u8], health| {
+        found.push((health, crate::store::buckets::RowHead::read(value).unwrap().key.to_vec()));
+        Visit::Continue
+    };
+    scan_history_tolerantly(&tables, &mut visit).unwrap();
+    assert_eq!(found[1], (RowHealth::CorruptValue, b"pod".to_vec()));
 }

@@ -1,8 +1,8 @@
 //! Writes rows with their headers, and keeps the summary in step.
 
-use super::row::{self, HEADER_BYTES, Link};
+use super::row::{self, Contribution, Link, RowEncoder};
 use super::summary::Summary;
-use super::{RawTablesMut, read};
+use super::{RawTablesMut, fragment, read};
 use crate::fault::Fault;
 use crate::store::backend::RawRow;
 use crate::store::batch::Batch;
@@ -14,8 +14,11 @@ use crate::store::buckets::Bucket;
 /// The store is corrupt, or the backend failed.
 pub fn write_batch(tables: &mut impl RawTablesMut, batch: &Batch) -> Result<u64, Fault> {
     let mut writer = Writer::new(tables)?;
+    let mut value = Vec::new();
     for row in &batch.rows {
-        writer.append_history(row.key().as_slice(), |out| row.encode_value(out))?;
+        value.clear();
+        row.encode_value(&mut value);
+        writer.append_history(row.key().as_slice(), &value)?;
     }
     for key in &batch.compacted_rows {
         if !writer.delete(Bucket::Key, key.as_slice())? && writer.summary.is_some() {
@@ -44,31 +47,29 @@ struct Writer<'a, T> {
     tables: &'a mut T,
     /// `None` in format 1.
     summary: Option<Summary>,
-    /// The row that is being written.
-    stored: Vec<u8>,
+    encoder: RowEncoder,
 }
 
 impl<'a, T: RawTablesMut> Writer<'a, T> {
     fn new(tables: &'a mut T) -> Result<Self, Fault> {
         let summary = read::summary(tables)?;
-        Ok(Self { tables, summary, stored: Vec::new() })
+        Ok(Self { tables, summary, encoder: RowEncoder::default() })
     }
 
     fn change(&mut self, bucket: Bucket, key: &[u8], value: Option<&[u8]>) -> Result<(), Fault> {
         let Some(value) = value else { return self.delete(bucket, key).map(drop) };
         if let Some(summary) = self.summary.as_mut().filter(|_| bucket == Bucket::Key) {
             if *summary.newest < *key {
-                return self.append_history(key, |out| out.extend_from_slice(value));
+                return self.append_history(key, value);
             }
             // Only a tool that edits history gets here.
             summary.unlinked.clone_from(&summary.newest);
         }
         self.subtract(bucket, key)?;
-        self.encode(bucket, key, Link::default(), |out| out.extend_from_slice(value));
-        self.tables.put(bucket, key, &self.stored)
+        self.write(bucket, key, Link::default(), value, T::put)
     }
 
-    fn append_history(&mut self, key: &[u8], encode_value: impl FnOnce(&mut Vec<u8>)) -> Result<(), Fault> {
+    fn append_history(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let mut link = Link::default();
         if let Some(Summary { newest, .. }) = &mut self.summary {
             if *key <= **newest {
@@ -77,8 +78,7 @@ impl<'a, T: RawTablesMut> Writer<'a, T> {
             link = row::link_to(newest);
             key.clone_into(newest);
         }
-        self.encode(Bucket::Key, key, link, encode_value);
-        self.tables.append(Bucket::Key, key, &self.stored)
+        self.write(Bucket::Key, key, link, value, T::append)
     }
 
     /// Returns whether the row existed.
@@ -90,26 +90,47 @@ impl<'a, T: RawTablesMut> Writer<'a, T> {
         {
             key.clone_into(&mut summary.unlinked);
         }
-        self.tables.delete(bucket, key).map(|()| true)
+        self.tables.delete(bucket, key)
     }
 
-    /// Takes a row out of its table's digest, and returns whether it exists. The value is not read: a corrupt checksum
-    /// leaves a wrong digest, which the next full pass reports.
+    /// Takes a row out of the summary, deletes its fragments, and returns whether it exists. The value is not read: a
+    /// corrupt checksum leaves a wrong digest, which the next full pass reports.
     fn subtract(&mut self, bucket: Bucket, key: &[u8]) -> Result<bool, Fault> {
         let Some(stored) = self.tables.get(bucket, key)? else { return Ok(false) };
-        if let Some(summary) = &mut self.summary {
-            summary.digests[bucket.position()].remove(read::parse(bucket, key, stored)?.checksum);
+        let Some(summary) = &mut self.summary else { return Ok(true) };
+        let removed = Contribution::of(stored).ok_or_else(|| read::invalid_header(bucket, key))?;
+        summary.digests[bucket.position()].remove(removed.checksum);
+        summary.saved_bytes = summary.saved_bytes.saturating_sub(removed.saved_bytes);
+        if row::is_fragmented(stored) {
+            for fragment_key in fragment::keys(key) {
+                if !self.tables.delete(bucket, &fragment_key)? {
+                    break;
+                }
+            }
         }
         Ok(true)
     }
 
-    /// Builds the stored form of a row, and adds it to its table's digest.
-    fn encode(&mut self, bucket: Bucket, key: &[u8], link: Link, encode_value: impl FnOnce(&mut Vec<u8>)) {
-        self.stored.clear();
-        let Some(summary) = &mut self.summary else { return encode_value(&mut self.stored) };
-        self.stored.resize(HEADER_BYTES, 0);
-        encode_value(&mut self.stored);
-        summary.digests[bucket.position()].add(row::write_header(bucket, key, link, &mut self.stored));
+    /// Stores a row through `insert`, and adds it to the summary.
+    fn write(
+        &mut self,
+        bucket: Bucket,
+        key: &[u8],
+        link: Link,
+        value: &[u8],
+        insert: impl Fn(&mut T, Bucket, &[u8], &[u8]) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let Some(summary) = &mut self.summary else { return insert(self.tables, bucket, key, value) };
+        let stored = self.encoder.encode(bucket, key, link, value);
+        let added = Contribution::of(stored).expect("an encoded row has a header");
+        summary.digests[bucket.position()].add(added.checksum);
+        summary.saved_bytes = summary.saved_bytes.saturating_add(added.saved_bytes);
+        if !row::is_fragmented(stored) {
+            return insert(self.tables, bucket, key, stored);
+        }
+        let (first, fragments) = fragment::split(stored);
+        insert(self.tables, bucket, key, first)?;
+        fragment::keys(key).zip(fragments).try_for_each(|(key, fragment)| insert(self.tables, bucket, &key, fragment))
     }
 
     fn finish(self) -> Result<u64, Fault> {

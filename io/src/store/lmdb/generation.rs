@@ -202,7 +202,8 @@ impl Generation {
                 leaves = leaves.checked_add(stat.leaf_pages as u64)?;
                 branches = branches.checked_add(stat.branch_pages as u64)?;
             }
-            leaves.min(2 * rows).checked_add(branches)
+            // The fragments of a row may straddle two leaves. Leaves between those are emptied and reused.
+            leaves.min(3 * rows).checked_add(branches)
         };
         // Reading the statistics needs a transaction, which is not worth it for a few rows.
         let tighter_bound = if PATH_PAGES < rows { from_stats() } else { None };

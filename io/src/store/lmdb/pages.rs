@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use super::tables::{SUMMARY_KEY, table_name};
 use crate::fault::Fault;
 use crate::store::buckets::Bucket;
-use crate::store::checked::Format;
 use crate::store::checked::summary::Summary;
+use crate::store::checked::{Format, fragment, row};
 use crate::store::meta::{self, Meta, NO_PAGE, PAGE_HEADER_BYTES, Tree};
 
 const BRANCH: u16 = 0x01;
@@ -92,9 +92,32 @@ impl PageFile {
     pub fn walk(&mut self, bucket: Bucket, visit: &mut Visitor<'_>) -> Result<(), Fault> {
         let record = self.catalog.get(table_name(self.format(), bucket).as_bytes());
         match record.filter(|record| record.len() == Tree::BYTES).and_then(|record| Tree::parse(record)) {
-            Some(tree) => self.walk_tree(tree, true, visit),
+            Some(tree) if self.format() == Format::V1 => self.walk_tree(tree, true, visit),
+            Some(tree) => self.walk_joined(bucket, tree, visit),
             None => visit(Found::Unreadable("the table is missing".to_owned())),
         }
+    }
+
+    /// Holds back each fragmented row until its last fragment has been read.
+    fn walk_joined(&mut self, bucket: Bucket, tree: Tree, visit: &mut Visitor<'_>) -> Result<(), Fault> {
+        let mut partial: Option<(Vec<u8>, Vec<u8>)> = None;
+        self.walk_tree(tree, true, &mut |found| {
+            if let (Found::Row { key, stored }, Some((row_key, joined))) = (&found, &mut partial)
+                && fragment::owner(bucket, key) == Some(row_key)
+            {
+                joined.extend_from_slice(stored);
+                return Ok(());
+            }
+            if let Some((key, stored)) = partial.take() {
+                visit(Found::Row { key: &key, stored: &stored })?;
+            }
+            match found {
+                Found::Row { key, stored } if row::is_fragmented(stored) => partial = Some((key.into(), stored.into())),
+                found => visit(found)?,
+            }
+            Ok(())
+        })?;
+        partial.map_or(Ok(()), |(key, stored)| visit(Found::Row { key: &key, stored: &stored }))
     }
 
     /// Checks that LMDB can read all tables.

@@ -86,8 +86,8 @@ impl RawTablesMut for Transaction<'_, RwTxn<'_>> {
         result.map_err(self.generation.fault("write"))
     }
 
-    fn delete(&mut self, bucket: Bucket, key: &[u8]) -> Result<(), Fault> {
-        self.generation.table(bucket).delete(&mut self.inner, key).map(drop).map_err(self.generation.fault("write"))
+    fn delete(&mut self, bucket: Bucket, key: &[u8]) -> Result<bool, Fault> {
+        self.generation.table(bucket).delete(&mut self.inner, key).map_err(self.generation.fault("write"))
     }
 
     fn put_summary(&mut self, encoded: &[u8]) -> Result<(), Fault> {

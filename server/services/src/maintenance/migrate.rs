@@ -16,13 +16,13 @@ pub async fn run<B: Backend>(member: ServerContext<B>) {
     let backend = member.store().backend();
     while backend.needs_migration() {
         let result = if backend.has_space_for_copy() {
-            tracing::info!("migrating the store to format 2");
+            tracing::info!("migrating the store to format 3");
             member.maintenance().defragment(&Administrator::MEMBER).await
         } else {
             Some(Err("not enough free disk space for a copy".to_owned()))
         };
         match result {
-            Some(Ok(())) => return tracing::info!("migrated the store to format 2"),
+            Some(Ok(())) => return tracing::info!("migrated the store to format 3"),
             Some(Err(cause)) => {
                 let hint = "free 1.5 times the store's size in use, plus 64 MiB; the member retries every minute";
                 tracing::warn!(cause, hint, "failed to migrate the store; it has no checksums yet");

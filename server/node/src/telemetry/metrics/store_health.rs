@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use detcd_io::stats::ScrubStats;
 use detcd_io::store::backend::Backend;
+use detcd_io::store::checked::summary::VERSION;
 use detcd_services::context::ServerContext;
 use prometheus::TextEncoder;
 
@@ -12,7 +13,12 @@ use super::families::Families;
 pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>, scrub: &ScrubStats, repairs: u64) {
     add_corruption(out, member.driver().gauges().store_health().is_corrupt(), repairs);
     let help = "Version of the store's format. Version 1 has no checksums.";
-    out.gauge("etcd_store_format_version", help, if member.store().backend().needs_migration() { 1.0 } else { 2.0 });
+    let backend = member.store().backend();
+    out.gauge("etcd_store_format_version", help, if backend.needs_migration() { 1.0 } else { VERSION.into() });
+    if let Ok(bytes) = backend.saved_bytes() {
+        let help = "Bytes that compression saves in the store. A backup or an export is this much larger.";
+        out.gauge("etcd_store_compression_saved_bytes", help, bytes as f64);
+    }
     let help = "Fraction of the store that the current or last scrub has verified.";
     out.gauge("etcd_store_scrub_progress_ratio", help, scrub.progress_ppm.load(Ordering::Relaxed) as f64 / 1e6);
     let help = "Unix time at which the last scrub found the store intact; 0 if none has finished since startup.";
