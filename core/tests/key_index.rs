@@ -7,6 +7,7 @@ use detcd_core::ids::Revision;
 use detcd_core::mvcc::hash::RowKind;
 use detcd_core::mvcc::index::{BadRow, IndexLoader, IndexUnpacker, MisplacedRow, RowMetadata};
 use detcd_core::mvcc::{KeyAt, KeyIndex, KeyMetadata, KeyRange, Scan};
+use detcd_core::types::TombstoneRun;
 use proptest::prelude::*;
 
 mod support;
@@ -433,4 +434,59 @@ fn unpack_restores_many_leaves_and_rejects_reordered_chunks() {
     }
     chunks.swap(1, 2);
     assert_eq!(unpack(&chunks), None);
+}
+
+fn numbered_key(number: u32) -> Bytes {
+    format!("/pods/{number:06}").into()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    /// Large enough for three levels of counts to split, merge and forget revisions.
+    #[test]
+    fn counts_match_listed_keys_in_a_large_index(
+        steps in prop::collection::vec((0_u8..8, 0_u32..12_000, 1_u32..6_000, prop::sample::select(vec![1, 2, 37])), 30),
+    ) {
+        let (mut index, mut main, mut compacted) = (KeyIndex::default(), 1, 1);
+        for (action, first, length, stride) in steps {
+            let keys: Vec<Bytes> = (first..first + length).step_by(stride).map(numbered_key).collect();
+            let mut live = keys.clone();
+            live.retain(|key| index.get(key, Revision::end_of(main)).is_some());
+            let revisions = (3 * (main + 1)..).map(|change| Revision::new(change / 3, change % 3));
+            match action {
+                0..=2 => keys.iter().zip(revisions).for_each(|(key, at)| index.put(key, at)),
+                3 => live.iter().zip(revisions).for_each(|(key, at)| index.delete(key, at)),
+                4 | 5 if !live.is_empty() => index.delete_run(&TombstoneRun::new(Revision::new(main + 1, 0), &live)),
+                6 => index = unpack(&pack(&index, 4_096)).unwrap(),
+                _ => {
+                    compacted = main;
+                    prop_assert_eq!(index.compact(main, None, usize::MAX).resume, None);
+                }
+            }
+            let (before, after) = (main, main + 1 + keys.len() as i64 / 3);
+            main = after;
+            let mains = [compacted, compacted.midpoint(before), before, before + 1, after - 1, after];
+            for at in mains.map(Revision::end_of).into_iter().chain([Revision::new(before + 1, 1)]) {
+                for range in [KeyRange::all(), KeyRange::parse(&numbered_key(length), &numbered_key(first + length))] {
+                    let (listed, count) = scan_all(&index, &range, at, (100, 100));
+                    prop_assert_eq!(listed.len(), count, "at {}", at);
+                }
+            }
+            let is_deleted = |key: &Bytes| index.get(key, Revision::end_of(main)).is_none();
+            prop_assert!(!(3..=5).contains(&action) || live.iter().all(is_deleted));
+        }
+    }
+}
+
+#[test]
+fn count_visits_only_the_ends_of_its_range_despite_later_changes() {
+    let mut index = KeyIndex::default();
+    (0..100_000).for_each(|number| index.put(&numbered_key(number), Revision::new(2, number.into())));
+    (0..5_000).for_each(|nth| index.delete(&numbered_key(20 * nth), Revision::new(3 + i64::from(nth), 0)));
+    let range = KeyRange::parse(&numbered_key(1_000), &numbered_key(99_000));
+    for (main, expected) in [(2, 98_000), (6_000, 93_100)] {
+        let scan = Scan { range: &range, at: Revision::end_of(main), after: None, keys_max: 1, visits_max: 256 };
+        assert_eq!((index.count(&scan).count, index.count(&scan).resume), (expected, None));
+    }
 }

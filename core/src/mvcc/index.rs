@@ -13,30 +13,46 @@
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::ops::ControlFlow;
+use core::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 
 use super::key_range::{KeyRange, KeyRangeEnd};
 use super::view::{CountChunk, KeyAt, KeyChunk, KeyMetadata, Scan};
 use crate::ids::Revision;
+use crate::types::TombstoneRun;
 
 mod bulk_load;
 mod compact;
+mod counts;
 mod key_map;
 mod packed;
 
 pub use bulk_load::{IndexLoader, MisplacedRow};
 pub use compact::CompactedStep;
+use counts::{CountNode, Delta, Span};
 use key_map::{Key, KeyMap};
 pub use packed::IndexUnpacker;
 
+/// Deleting a run passes over this many other keys before it searches for its next key instead.
+const SKIPPED_KEYS_MAX: usize = 16;
+
 /// All keys and their histories.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub struct KeyIndex {
     keys: KeyMap<Slot>,
     live: usize,
+    /// Derived from `keys`.
+    counts: CountNode,
 }
+
+impl PartialEq for KeyIndex {
+    fn eq(&self, other: &Self) -> bool {
+        self.live == other.live && self.keys == other.keys
+    }
+}
+
+impl Eq for KeyIndex {}
 
 /// One key's history: either just the put that created it, or a full list of changes.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -115,23 +131,49 @@ impl KeyIndex {
         let change = Change::new(at, Kind::Put).expect("sub-revisions start at zero and fit in u32");
         let Some(slot) = self.keys.get_mut(key) else {
             self.keys.insert(key, Slot::Single { sub: change.sub, main: change.main });
-            self.live += 1;
-            return;
+            return self.record(key, Delta { entries: 1, live: 1, main: at.main });
         };
         let was_live = slot.last().kind == Kind::Put;
         assert!(slot.last().at() < at, "a key's changes must be in revision order");
         slot.push(change);
-        self.live += usize::from(!was_live);
+        if !was_live {
+            self.record(key, Delta { entries: 0, live: 1, main: at.main });
+        }
     }
 
     /// Records the deletion of `key`, which must be live.
     pub fn delete(&mut self, key: &[u8], at: Revision) {
-        let change = Change::new(at, Kind::Tombstone).expect("sub-revisions start at zero and fit in u32");
-        let slot = self.keys.get_mut(key).expect("a deleted key is in the index");
-        let last = slot.last();
-        assert!(last.kind == Kind::Put && last.at() < at, "apply deletes only live keys, in order");
-        slot.push(change);
-        self.live -= 1;
+        self.keys.get_mut(key).expect("a deleted key is in the index").delete(at);
+        self.record(key, Delta { entries: 0, live: -1, main: at.main });
+    }
+
+    /// Like [`Self::delete`] for each tombstone, without a search for adjacent keys.
+    pub fn delete_run(&mut self, run: &TombstoneRun) {
+        let mut tombstones = run.iter().peekable();
+        while let Some((at, first)) = tombstones.next() {
+            self.keys.get_mut(first).expect("a deleted key is in the index").delete(at);
+            let mut skipped = 0;
+            self.keys.walk_mut(Bound::Excluded(first), |key, slot| {
+                skipped += 1;
+                if let Some((at, _)) = tombstones.next_if(|(_, next)| key.is(next)) {
+                    slot.delete(at);
+                    skipped = 0;
+                }
+                if skipped < SKIPPED_KEYS_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+        }
+        self.live -= run.count();
+        self.counts.on_deleted(run, 0..run.count());
+    }
+
+    fn record(&mut self, key: &[u8], delta: Delta) {
+        self.live = self.live.strict_add_signed(delta.live);
+        self.counts.update(&self.keys, key, delta);
+    }
+
+    fn remove_deleted(&mut self, key: &[u8]) {
+        self.keys.remove(key);
+        self.record(key, Delta { entries: -1, live: 0, main: 0 });
     }
 
     /// Restores one row from the store at startup. Rows must be in revision order. [`IndexLoader`] does this in bulk.
@@ -139,6 +181,16 @@ impl KeyIndex {
     /// A key's first row may be a tombstone: a compaction at exactly its revision keeps it, and so must the index (etcd
     /// issue 19179). A tombstone for a key that is already deleted is ignored.
     pub fn restore(&mut self, at: Revision, row: RowMetadata<'_>) -> Result<(), BadRow> {
+        let (RowMetadata::Put { key, .. } | RowMetadata::Tombstone { key }) = row;
+        let (entries, live) = (self.indexed().cast_signed(), self.live.cast_signed());
+        self.restore_uncounted(at, row)?;
+        let (entries, live) = (self.indexed().cast_signed() - entries, self.live.cast_signed() - live);
+        self.counts.update(&self.keys, key, Delta { entries, live, main: at.main });
+        Ok(())
+    }
+
+    /// Leaves `counts` out of date.
+    fn restore_uncounted(&mut self, at: Revision, row: RowMetadata<'_>) -> Result<(), BadRow> {
         let (key, kind) = match row {
             RowMetadata::Put { key, .. } => (key, Kind::Put),
             RowMetadata::Tombstone { key } => (key, Kind::Tombstone),
@@ -173,15 +225,28 @@ impl KeyIndex {
         KeyChunk { keys, visited, resume }
     }
 
-    /// Counts the live keys in the next chunk of a range.
+    /// Counts the live keys in the next chunk of a range. At a recent revision, only the ends of the range are visited.
     #[must_use]
     pub fn count(&self, scan: &Scan<'_>) -> CountChunk {
-        let mut count = 0;
-        let (visited, resume) = self.walk(scan, |_, _| {
-            count += 1;
-            true
+        assert!(0 < scan.visits_max, "the step budget must be positive");
+        let mut chunk = CountChunk::default();
+        let Some(range) = scan.range.bounds(scan.after) else { return chunk };
+        let _ = self.counts.visit_spans(None, range, scan.at, &mut |span| {
+            match span {
+                Span::Counted(live) => chunk.count += live,
+                Span::Unknown(bounds) => self.keys.walk(bounds, |key, slot| {
+                    chunk.count += usize::from(slot.metadata(scan.at).is_some());
+                    chunk.visited += 1;
+                    if chunk.visited < scan.visits_max {
+                        return ControlFlow::Continue(());
+                    }
+                    chunk.resume = Some(key.to_bytes());
+                    ControlFlow::Break(())
+                }),
+            }
+            if chunk.resume.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        CountChunk { count, visited, resume }
+        chunk
     }
 
     /// Calls `visit` on live keys until it returns false or the visit limit is reached. Returns the number of entries
@@ -234,6 +299,12 @@ impl Slot {
             Self::Single { sub, main } => Change { main: *main, sub: *sub, kind: Kind::Put },
             Self::Multiple(history) => *history.changes.last().expect("a history has a change"),
         }
+    }
+
+    fn delete(&mut self, at: Revision) {
+        let last = self.last();
+        assert!(last.kind == Kind::Put && last.at() < at, "apply deletes only live keys, in order");
+        self.push(Change::new(at, Kind::Tombstone).expect("sub-revisions start at zero and fit in u32"));
     }
 
     /// Appends a further row restored from the store.

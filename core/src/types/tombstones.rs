@@ -81,19 +81,32 @@ impl TombstoneRun {
     /// Whether the run deletes `key`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
+        let position = self.position(key);
+        position < self.count() && self.key(position) == key
+    }
+
+    /// Whether the run deletes a key with this prefix.
+    #[must_use]
+    pub fn has_prefix(&self, prefix: &[u8]) -> bool {
+        let position = self.position(prefix);
+        position < self.count() && self.key(position).starts_with(prefix)
+    }
+
+    /// The number of keys before `key`.
+    pub(crate) fn position(&self, key: &[u8]) -> usize {
         let (mut low, mut high) = (0, self.count());
         while low < high {
             let middle = low.midpoint(high);
             if self.key(middle) < key { low = middle + 1 } else { high = middle }
         }
-        low < self.count() && self.key(low) == key
+        low
     }
 
     const fn revision(&self, nth: usize) -> Revision {
         Revision::new(self.first.main, self.first.sub + nth as i64)
     }
 
-    fn key(&self, nth: usize) -> &[u8] {
+    pub(crate) fn key(&self, nth: usize) -> &[u8] {
         let start = nth.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         &self.keys[start..self.ends[nth]]
     }

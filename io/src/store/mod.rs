@@ -312,7 +312,7 @@ impl State {
             Write::Row { revision, kv } => self.index.put(&kv.key, *revision),
             Write::Tombstone { revision, key } => self.index.delete(key, *revision),
             Write::Tombstones(run) => {
-                run.iter().for_each(|(revision, key)| self.index.delete(key, revision));
+                self.index.delete_run(run);
                 return run.count();
             }
             _ => return 0,

@@ -7,7 +7,7 @@
 use alloc::vec::Vec;
 
 use super::key_map::common_prefix_len;
-use super::{BadRow, Change, KeyIndex, Kind, RowMetadata, Slot};
+use super::{BadRow, Change, CountNode, KeyIndex, Kind, RowMetadata, Slot};
 use crate::ids::Revision;
 
 /// Maximum bytes of buffered keys.
@@ -106,6 +106,7 @@ impl IndexLoader {
     /// A buffered row is corrupt.
     pub fn finish(mut self) -> Result<KeyIndex, MisplacedRow> {
         self.flush()?;
+        self.index.counts = CountNode::build(&self.index.keys);
         Ok(self.index)
     }
 
@@ -115,7 +116,7 @@ impl IndexLoader {
         if rows.len() * MERGE_RATIO_MAX < index.keys.len() {
             for entry in order {
                 let row = &rows[entry.row as usize];
-                index.restore(row.change.at(), row.metadata(keys)).map_err(|reason| row.misplaced(reason))?;
+                index.restore_uncounted(row.change.at(), row.metadata(keys)).map_err(|reason| row.misplaced(reason))?;
             }
         } else {
             merge(index, (rows, keys), &order, *on_yield)?;

@@ -52,7 +52,7 @@ impl KeyIndex {
             ControlFlow::Continue(())
         });
         for key in emptied_keys {
-            self.keys.remove(&key);
+            self.remove_deleted(&key);
         }
         step
     }
@@ -165,7 +165,7 @@ impl KeyIndex {
             ControlFlow::Continue(())
         });
         for key in emptied_keys {
-            self.keys.remove(&key);
+            self.remove_deleted(&key);
         }
     }
 }

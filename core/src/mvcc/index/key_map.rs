@@ -22,7 +22,7 @@ mod leaf;
 #[cfg(test)]
 mod tests;
 
-type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 #[derive(Clone)]
 pub(super) struct KeyMap<V> {

@@ -14,7 +14,7 @@ use core::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 
 use super::key_map::{KeyMapBuilder, common_prefix_len};
-use super::{Change, History, KeyIndex, Kind, Slot};
+use super::{Change, CountNode, History, KeyIndex, Kind, Slot};
 
 impl KeyIndex {
     /// Appends entries from the key `from` onwards until `chunk` holds at least `bytes_max` bytes. Returns the key at
@@ -97,7 +97,8 @@ impl IndexUnpacker {
 
     #[must_use]
     pub fn finish(self) -> KeyIndex {
-        KeyIndex { keys: self.keys.finish(), live: self.live }
+        let keys = self.keys.finish();
+        KeyIndex { counts: CountNode::build(&keys), keys, live: self.live }
     }
 }
 

@@ -33,6 +33,10 @@ impl Key<'_> {
         key
     }
 
+    pub(in super::super) fn is(self, key: &[u8]) -> bool {
+        key.strip_suffix(self.suffix) == Some(self.shared)
+    }
+
     /// Overwrites `key` with this key.
     pub(in super::super) fn copy_to(self, key: &mut Vec<u8>) {
         key.clear();
