@@ -57,6 +57,15 @@ fn first_revocation(lessor: &mut Lessor, from: u64, upto: u64) -> Option<(u64, V
 }
 
 #[test]
+fn leases_with_many_keys_expire_one_per_tick_without_delaying_a_small_one() {
+    let mut lessor = promoted(config(300_000), 0, &[1, 2, 3, 4].map(|id| row(id, 1, 0)));
+    assert_eq!(first_revocation(&mut lessor, 0, 1_900), None);
+    let key_count = |id| if id == LeaseId(4) { 1 } else { 1_000 };
+    let revoked = [2_000, 2_100, 2_200].map(|now| lessor.tick_paced(now, Some(Term(1)), key_count).revoke);
+    assert_eq!(revoked, [vec![LeaseId(1), LeaseId(4)], vec![LeaseId(2)], vec![LeaseId(3)]]);
+}
+
+#[test]
 fn new_leader_extends_only_leases_without_checkpoint() {
     let mut lessor = promoted(config(300_000), 0, &[row(1, 5, 0), row(2, 50, 3)]);
     assert_eq!(lessor.remaining(LeaseId(1), 0), Some(6_000));

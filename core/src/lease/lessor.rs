@@ -9,7 +9,8 @@
 //!   than the new leader grants. A lease with a stored checkpoint is not extended, because no renewal was acknowledged
 //!   since the checkpoint.
 //! - **Bounded lateness.** Expiry is late by at most one tick per [`LessorConfig::revokes_max`] leases that expire
-//!   together. A leader change adds at most the extension plus the time since the last checkpoint, which is at most the
+//!   together. Leases with many keys also wait for each other ([`Lessor::tick_paced`]).
+//!   A leader change adds at most the extension plus the time since the last checkpoint, which is at most the
 //!   smaller of the TTL and the checkpoint interval. A leader that shuts down gracefully or transfers leadership
 //!   checkpoints all leases first ([`Lessor::checkpoint_all`]), which adds less than a second.
 //! - **Queued renewals go first.** After a stall (a process pause, a starved machine), renewals are queued that could
@@ -108,6 +109,9 @@ struct EarlyGrants {
     granted: BTreeMap<LeaseId, u64>,
 }
 
+/// A tick deletes about this many keys for each revocation that it may propose: 40,000 keys a second in production.
+const KEYS_PER_REVOKE: usize = 40;
+
 /// Maximum early grants to track. Further ones are treated like leases from an earlier leader.
 const EARLY_GRANTS_MAX: usize = 4_096;
 
@@ -179,6 +183,17 @@ impl Lessor {
 
     /// Advances time. `leader_term` is the term in which this member believes it is the leader.
     pub fn tick(&mut self, now: u64, leader_term: Option<Term>) -> LeaseActions {
+        self.tick_paced(now, leader_term, |_| 0)
+    }
+
+    /// Like [`Self::tick`], but spreads the revocations of leases with many keys over several ticks, because other
+    /// writes wait while keys are deleted. They never delay a lease with few keys.
+    pub fn tick_paced(
+        &mut self,
+        now: u64,
+        leader_term: Option<Term>,
+        key_count: impl Fn(LeaseId) -> usize,
+    ) -> LeaseActions {
         let Some(term) = leader_term else {
             self.role = Role::Following;
             return LeaseActions::default();
@@ -191,7 +206,8 @@ impl Lessor {
         let Role::Leading(leading) = &mut self.role else { unreachable!("the role was checked above") };
         leading.record_tick(now, &config);
         let confirm_leadership = leading.needs_confirmation(now, &config).then_some(term);
-        let revoke = if leading.may_revoke(now, &config) { leading.revoke(now, &config) } else { Vec::new() };
+        let revoke =
+            if leading.may_revoke(now, &config) { leading.revoke(now, &config, key_count) } else { Vec::new() };
         let checkpoint = leading.checkpoint(now, &config);
         LeaseActions { confirm_leadership, revoke, checkpoint }
     }
@@ -448,11 +464,18 @@ impl Leading {
         self.resumed_at.is_none() && is_confirmed
     }
 
-    fn revoke(&mut self, now: u64, config: &LessorConfig) -> Vec<LeaseId> {
+    fn revoke(&mut self, now: u64, config: &LessorConfig, key_count: impl Fn(LeaseId) -> usize) -> Vec<LeaseId> {
+        let mut keys_left = config.revokes_max.saturating_mul(KEYS_PER_REVOKE);
+        let fits = |(_, id): &&(u64, LeaseId)| {
+            let (keys, has_budget) = (key_count(*id), 0 < keys_left);
+            keys_left = keys_left.saturating_sub(keys);
+            has_budget || keys <= KEYS_PER_REVOKE
+        };
         let due: Vec<(u64, LeaseId)> = self
             .revocations
             .iter()
             .take_while(|(revoke_at, _)| *revoke_at <= now)
+            .filter(fits)
             .take(config.revokes_max)
             .copied()
             .collect();

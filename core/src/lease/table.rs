@@ -11,8 +11,8 @@ use core::ops::Bound;
 use bytes::Bytes;
 
 use crate::ids::LeaseId;
-use crate::types::Write;
 pub use crate::types::rows::LeaseRow;
+use crate::types::{TombstoneRun, Write};
 
 /// All leases and their keys.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
@@ -34,7 +34,7 @@ impl LeaseTable {
         match write {
             Write::Row { kv, .. } => self.attach(&kv.key, kv.lease),
             Write::Tombstone { key, .. } => self.detach(key),
-            Write::Tombstones(run) => run.iter().for_each(|(_, key)| self.detach(key)),
+            Write::Tombstones(run) => self.detach_run(run),
             Write::Lease(row) => {
                 let entry = self.leases.entry(row.id).or_default();
                 (entry.ttl, entry.remaining) = (row.ttl, row.remaining);
@@ -74,6 +74,19 @@ impl LeaseTable {
             let entry = self.leases.get_mut(&lease).expect("an attached key's lease exists");
             assert!(entry.keys.remove(key), "both sides of an attachment agree");
         }
+    }
+
+    fn detach_run(&mut self, run: &TombstoneRun) {
+        let bounds = (Bound::Included(run.key(0)), Bound::Included(run.key(run.count() - 1)));
+        if self.attached.range::<[u8], _>(bounds).next().is_some() {
+            run.iter().for_each(|(_, key)| self.detach(key));
+        }
+    }
+
+    /// The number of keys attached to a lease.
+    #[must_use]
+    pub fn key_count(&self, id: LeaseId) -> usize {
+        self.leases.get(&id).map_or(0, |entry| entry.keys.len())
     }
 
     #[must_use]

@@ -26,7 +26,6 @@ use crate::snap::{self, Snapshot};
 use crate::store::Store;
 use crate::store::backend::{Backend, Size};
 use crate::store::batch::Applied;
-use crate::store::overlay::OverlayLimits;
 use crate::wal::{self, DiskSpace, SnapshotRecord};
 use crate::workers::apply::ApplyBudget;
 use crate::workers::commit::{Completion, Job};
@@ -223,9 +222,7 @@ impl<B: Backend> Durability<B> {
         if mutated!(OverlayUnbounded) {
             return true;
         }
-        let (operations, bytes) = self.store.pending();
-        let OverlayLimits { operations: operations_max, bytes: bytes_max } = self.settings.overlay_max;
-        operations < operations_max && bytes < bytes_max
+        self.store.is_overlay_within(self.settings.overlay_max)
     }
 
     /// The limit on apply work per iteration of the driver loop.

@@ -88,6 +88,12 @@ impl Rows {
         })
     }
 
+    /// The number and the key bytes of the tombstones that the first large delete has in runs.
+    pub(super) fn first_large_delete(&self) -> Option<(usize, usize)> {
+        let runs = self.runs.chunk_by(|left, right| left.first().main == right.first().main).next()?;
+        Some(runs.iter().fold((0, 0), |(count, bytes), run| (count + run.count(), bytes + run.key_bytes())))
+    }
+
     fn is_before(&self, revision: Revision) -> bool {
         self.single.last().is_none_or(|last| last.revision < revision)
             && self.runs.last().is_none_or(|run| run.last() < revision)

@@ -232,6 +232,12 @@ impl<B: Backend> Store<B> {
         self.shared.lessor.granted.notified().await;
     }
 
+    /// Like [`Self::with_lessor`], with access to the lease table.
+    pub(crate) fn with_lessor_and_table(&self, action: impl FnOnce(&mut Lessor, &LeaseTable, u64)) {
+        let state = self.read();
+        self.with_lessor(|lessor, now| action(lessor, &state.leases, now));
+    }
+
     /// Calls `action` with the locked lessor and its current time. The closure must not access the store, because of
     /// the lock order.
     pub(crate) fn with_lessor<T>(&self, action: impl FnOnce(&mut Lessor, u64) -> T) -> T {

@@ -265,6 +265,10 @@ impl<B: Backend> Store<B> {
         self.read().overlay.pending()
     }
 
+    pub(crate) fn is_overlay_within(&self, limits: overlay::OverlayLimits) -> bool {
+        self.read().overlay.is_within(limits)
+    }
+
     /// The number of operations in the open batch, and whether another batch is being committed.
     pub(crate) fn batch_status(&self) -> (usize, bool) {
         let state = self.read();

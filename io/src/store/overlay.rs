@@ -48,6 +48,16 @@ impl Overlay {
         (self.open.operations() + sealed.0, self.open.row_bytes + sealed.1)
     }
 
+    /// Whether apply may add more. One large delete does not count: it exceeds the limits by itself, and would stall
+    /// all writes until it is committed.
+    #[must_use]
+    pub fn is_within(&self, limits: OverlayLimits) -> bool {
+        let mut batches = self.sealed.as_deref().into_iter().chain([&self.open]);
+        let (tombstones, key_bytes) = batches.find_map(|batch| batch.rows.first_large_delete()).unwrap_or_default();
+        let (operations, bytes) = self.pending();
+        operations - tombstones < limits.operations && bytes - key_bytes < limits.bytes
+    }
+
     /// The number of operations in the open batch.
     #[must_use]
     pub fn open_operations(&self) -> usize {

@@ -13,6 +13,7 @@ use detcd_core::ids::Revision;
 use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::mvcc::{KeyValue, Scan, View as _};
 use detcd_core::tenant::{QUOTAS, Tenants, Usage, UsageCount};
+use detcd_core::types::TombstoneRun;
 use tokio::sync::Notify;
 
 use super::backend::Backend;
@@ -52,10 +53,9 @@ fn written_key_value(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
     }
 }
 
-/// The keys of a run of tombstones. There are too many to read their rows, so their tenants are recounted.
-fn deleted_in_run(write: &Write) -> impl Iterator<Item = &[u8]> {
-    let run = if let Write::Tombstones(run) = write { Some(run) } else { None };
-    run.into_iter().flat_map(|run| run.iter().map(|(_, key)| key))
+/// A run has too many keys to read their rows, so their tenants are recounted.
+const fn tombstone_run(write: &Write) -> Option<&TombstoneRun> {
+    if let Write::Tombstones(run) = write { Some(run) } else { None }
 }
 
 impl<B: Backend> ReadView<B> {
@@ -67,7 +67,8 @@ impl<B: Backend> ReadView<B> {
             if let Some((key, value)) = written_key_value(write).filter(|(key, _)| key.starts_with(QUOTAS)) {
                 quotas.push((key.slice(QUOTAS.len()..), value.cloned()));
             }
-            let prefixes = deleted_in_run(write).filter_map(|key| key.strip_prefix(QUOTAS));
+            let run = tombstone_run(write).filter(|run| run.has_prefix(QUOTAS));
+            let prefixes = run.into_iter().flat_map(TombstoneRun::iter).filter_map(|(_, key)| key.strip_prefix(QUOTAS));
             quotas.extend(prefixes.map(|prefix| (Bytes::copy_from_slice(prefix), None)));
         }
         if quotas.is_empty() && !self.store.has_tenants() {
@@ -87,7 +88,8 @@ impl<B: Backend> ReadView<B> {
                 }
             }
         }
-        for prefix in outcome.writes.iter().flat_map(deleted_in_run).flat_map(|key| tenants.prefixes_of(key)) {
+        let runs = outcome.writes.iter().filter_map(tombstone_run);
+        for prefix in runs.flat_map(|run| tenants.all().keys().filter(|prefix| run.has_prefix(prefix))) {
             changes.usage.entry(prefix.clone()).or_default();
             changes.is_estimated = true;
         }

@@ -638,6 +638,18 @@ fn overlay_returns_newest_value_across_both_batches() {
     assert_eq!(overlay.pending(), (2, 1 + "new".len()));
 }
 
+#[test]
+fn one_large_delete_does_not_fill_the_overlay_but_a_second_does() {
+    let (mut overlay, limits) = (Overlay::default(), overlay::OverlayLimits { operations: 2, bytes: 2 });
+    let run = |main, sub| detcd_core::types::TombstoneRun::new(Revision::new(main, sub), &[key(0), key(1)]);
+    overlay.open().push_run(run(2, 0));
+    overlay.open().push_run(run(2, 2));
+    overlay.seal();
+    assert!(overlay.is_within(limits));
+    overlay.open().push_run(run(3, 0));
+    assert!(!overlay.is_within(limits));
+}
+
 const INDEX_FILE: &str = "/m/key-index";
 
 impl Harness {

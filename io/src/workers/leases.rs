@@ -150,9 +150,10 @@ impl<B: Backend> LessorTask<B> {
         let store = self.store.clone();
         // Read this first: the store must not be locked while holding the lessor's lock.
         let auth_info = store.auth().as_root();
-        store.with_lessor(|lessor, now| {
+        store.with_lessor_and_table(|lessor, table, now| {
             let leading = self.driver.gauges().leader_term();
-            let LeaseActions { confirm_leadership, revoke, checkpoint } = lessor.tick(now, leading);
+            let LeaseActions { confirm_leadership, revoke, checkpoint } =
+                lessor.tick_paced(now, leading, |id| table.key_count(id));
             if let Some(term) = confirm_leadership {
                 self.confirm_leadership(term, now);
             }
