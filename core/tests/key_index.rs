@@ -388,7 +388,7 @@ fn pack(index: &KeyIndex, bytes_max: usize) -> Vec<Vec<u8>> {
     let (mut chunks, mut from) = (Vec::new(), None::<Bytes>);
     loop {
         let mut chunk = Vec::new();
-        from = index.pack(from.as_deref(), bytes_max, &mut chunk);
+        from = index.pack(i64::MAX, from.as_deref(), bytes_max, &mut chunk);
         chunks.push(chunk);
         if from.is_none() {
             return chunks;

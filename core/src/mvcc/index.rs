@@ -126,6 +126,17 @@ impl KeyIndex {
         self.keys.len()
     }
 
+    /// The number of rows that the index refers to. Visits every key.
+    #[must_use]
+    pub fn rows(&self) -> u64 {
+        let mut rows = 0;
+        self.keys.walk((Bound::Unbounded, Bound::Unbounded), |_, slot| {
+            rows += if let Slot::Multiple(history) = slot { history.changes.len() as u64 } else { 1 };
+            ControlFlow::Continue(())
+        });
+        rows
+    }
+
     /// Records a put of `key`.
     pub fn put(&mut self, key: &[u8], at: Revision) {
         let change = Change::new(at, Kind::Put).expect("sub-revisions start at zero and fit in u32");

@@ -12,11 +12,13 @@
 //! - [`validate`]: checks made before a request is proposed
 //! - [`hash`]: the rows that a hash includes
 //! - [`auto_compact`]: the auto-compaction schedule
+//! - [`checkpoint`]: when the index is saved
 //!
 //! Invariant: nothing here blocks or does unbounded work. An operation that may touch many keys is advanced in bounded
 //! steps.
 
 pub mod auto_compact;
+pub mod checkpoint;
 pub mod delete;
 pub mod hash;
 pub mod index;

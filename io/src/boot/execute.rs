@@ -181,6 +181,10 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
     sync_ancestors(disk, &boot_config.paths.member()).await?;
     sync_ancestors(disk, wal_parent).await?;
+    if !matches!(plan, Plan::Restart(Restart { store: Presence::Present })) {
+        // It belongs to another store. If the removal fails, its fingerprint shows that.
+        let _ = disk.remove_file(&boot_config.paths.key_index()).await;
+    }
     match &plan {
         // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
         Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
@@ -224,8 +228,6 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
     let config = Config { id: metadata.member, ..boot_config.raft.clone() };
     let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
-    // The saved index is stale once the first entry is applied. If the removal fails, the stale file is ignored.
-    let _ = disk.remove_file(&boot_config.paths.key_index()).await;
     super::rollback::clean_up(disk, &boot_config.paths).await;
     if !is_read_only && (on_corruption == OnCorruption::TolerateValues || !matches!(plan, Plan::Restart(_))) {
         // The marker was about another store.

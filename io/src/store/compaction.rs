@@ -21,6 +21,7 @@ use super::Store;
 use super::backend::Backend;
 use super::buckets::{self, Bucket, RevisionKey};
 use super::hash::KeysHash;
+use crate::fault::Fault;
 
 /// How long a sweep waits for readers that started before its compaction. Slower readers get a "compacted" error.
 pub(crate) const READERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,11 +97,6 @@ impl Compactions {
 
     pub(super) const fn swept(&self) -> i64 {
         self.swept
-    }
-
-    /// Whether no sweep is queued or running.
-    pub(super) fn is_idle(&self) -> bool {
-        self.queue.is_empty()
     }
 
     pub(super) fn pin(&self) -> Pin {
@@ -183,9 +179,9 @@ impl<B: Backend> Store<B> {
         let _ = receiver.await;
     }
 
-    /// Waits for a compaction to be applied.
-    pub(crate) async fn compaction_applied(&self) {
-        self.shared.compacted.notified().await;
+    /// Waits for a compaction to be applied, or for a checkpoint to become due.
+    pub(crate) async fn compactor_work(&self) {
+        self.shared.compactor_work.notified().await;
     }
 
     /// The next sweep to run.
@@ -230,6 +226,13 @@ impl<B: Backend> Store<B> {
             HashedKind::Tombstone => RevisionKey::tombstone(row_revision),
         });
         (row_keys.collect(), swept.resume)
+    }
+
+    /// The rows that an interrupted sweep has not removed. An index that was loaded from a checkpoint has the others
+    /// too.
+    pub(crate) fn remaining_rows(&self, row_keys: &[RevisionKey]) -> Result<Vec<RevisionKey>, Fault> {
+        let find = |key: &RevisionKey| Ok(self.backend().get(Bucket::Key, key.as_slice())?.map(|_| *key));
+        row_keys.iter().map(find).filter_map(Result::transpose).collect()
     }
 
     /// Adds the deletion of these rows to the open batch.

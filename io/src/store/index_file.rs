@@ -1,54 +1,64 @@
-//! Saves the key index to a file on clean shutdown, so that the next start need not scan every row.
+//! Checkpoints the key index in a file, so that a start reads only the rows that were written since.
 //!
-//! The file is only a cache. It is not synced, and if anything is wrong with it, the rows are scanned instead. It is
-//! valid only for the exact store state that it was written from. The format is in `docs/reference/store-format.md`.
+//! The file is only a cache. If anything is wrong with it, all rows are scanned instead. Apply continues while it is
+//! written, but no sweep may run. The format is in `docs/reference/store-format.md`.
 
 use std::io::{self, ErrorKind};
 use std::ops::Bound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use detcd_core::ids::{LeaseId, Revision};
 use detcd_core::mvcc::KeyIndex;
+use detcd_core::mvcc::checkpoint::{Checkpoint, CheckpointPolicy};
 use detcd_core::mvcc::index::IndexUnpacker;
 
 use super::Store;
 use super::backend::{Backend, ScanRange, Visit};
-use super::buckets::{Bucket, RevisionKey};
+use super::buckets::{self, Bucket, RevisionKey};
 use super::crc::Crc32c;
+use super::load::read_revision;
 use crate::clock::Instant;
+use crate::coop;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 
-/// The target size of a chunk. Its last key, with all of its history, may exceed it.
-const CHUNK_BYTES: usize = 256 << 10;
+/// The target size of a chunk, which is packed under the store's lock. Its last key may exceed it.
+const CHUNK_BYTES: usize = 32 << 10;
+/// Bytes between two syncs, so that a WAL fsync never waits behind many dirty pages.
+const SYNC_BYTES: u64 = 1 << 20;
 /// Keys of a lease that are fetched per lookup.
 const LEASE_KEYS: usize = 64;
 /// Rows per bucket that go into a fingerprint.
 const FINGERPRINT_ROWS: usize = 100;
 
-/// Chunk types, in file order. A new format must use different numbers.
-const HEAD: u8 = 1;
+/// Chunk types, in file order. A new format must start with a different number.
+const HEAD: u8 = 5;
 const KEYS: u8 = 2;
 const ATTACHED: u8 = 3;
 const END: u8 = 4;
 /// The chunk header: its type, its length, and the running CRC-32C of all types and payloads so far.
 const FRAME_BYTES: usize = 1 + 8 + 4;
 
-/// The result of a full row scan, loaded from the file instead.
+/// The result of a row scan up to some revision, loaded from the file instead.
 pub struct SavedIndex {
     pub(super) index: KeyIndex,
+    /// Each key's lease at some revision up to `revision_at_end`. The later rows correct it.
     pub(super) attached: Vec<(LeaseId, Bytes)>,
-    pub(super) revision: i64,
+    pub(super) checkpoint: Checkpoint,
+    /// The last compaction whose rows the index lacks.
+    pub(super) swept: i64,
+    /// The store's revision when the file was complete.
+    pub(super) revision_at_end: i64,
     /// When loading started.
     pub(super) started: Instant,
-    fingerprint: Bytes,
+    fingerprint: u32,
 }
 
 impl SavedIndex {
     /// Loads the file. `None` if it is missing or invalid.
     pub async fn read<D: Disk>(disk: &D, path: &Path) -> Option<Self> {
-        let load = async { Self::from_chunks(ChunkFile::new(disk.open(path, Access::Read).await?)).await };
+        let load = async { Self::from_chunks(ChunkFile::open(disk, path, Access::Read).await?).await };
         match load.await {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 tracing::warn!(%error, path = %path.display(), "failed to load the saved key index; scanning all rows");
@@ -61,7 +71,7 @@ impl SavedIndex {
     async fn from_chunks<F: File>(mut chunks: ChunkFile<F>) -> io::Result<Self> {
         let (started, size) = (Instant::now(), chunks.file.size().await?);
         let (HEAD, mut head) = chunks.read(size).await? else { return Err(invalid_file()) };
-        let (revision, fingerprint) = (head.try_get_i64()?, head);
+        let (revision, swept, fingerprint) = (head.try_get_i64()?, head.try_get_i64()?, head.try_get_u32()?);
         let (mut keys, mut attached) = (IndexUnpacker::default(), Vec::new());
         loop {
             match chunks.read(size).await? {
@@ -73,55 +83,92 @@ impl SavedIndex {
                             .push((lease, (len <= chunk.len()).then(|| chunk.split_to(len)).ok_or_else(invalid_file)?));
                     }
                 }
-                (END, _) => return Ok(Self { index: keys.finish(), attached, revision, started, fingerprint }),
+                (END, mut end) => {
+                    let (index, checkpoint) = (keys.finish(), Checkpoint { revision, bytes: size });
+                    let revision_at_end = end.try_get_i64()?;
+                    return Ok(Self { index, attached, checkpoint, swept, revision_at_end, started, fingerprint });
+                }
                 _ => return Err(invalid_file()),
             }
         }
     }
 
-    /// Whether it was saved from this store in its current state.
+    /// Whether it was saved from this store, and the store still has every row that was written since.
     pub(super) fn matches_store<B: Backend>(&self, backend: &B) -> Result<bool, Fault> {
-        Ok(fingerprint(backend, self.revision)? == self.fingerprint)
+        let scheduled = read_revision(backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
+        let (finished, revision) = (finished_compaction(backend)?, self.checkpoint.revision);
+        Ok(self.swept <= finished
+            && scheduled.max(finished) <= revision
+            && fingerprint(backend, revision)? == self.fingerprint)
     }
 }
 
+pub(super) fn finished_compaction(backend: &impl Backend) -> Result<i64, Fault> {
+    Ok(read_revision(backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1))
+}
+
 impl<B: Backend> Store<B> {
+    pub(crate) fn checkpoint_policy(&self) -> CheckpointPolicy {
+        self.read().checkpoints
+    }
+
     /// Saves the key index after apply has stopped. Skipped if the store is small enough to scan quickly, or if the
     /// index is ahead of the committed rows.
     pub async fn save_index<D: Disk>(&self, disk: &D, path: &Path) {
-        if !self.is_worth_saving() {
-            return;
+        if self.checkpoint_policy().is_due_at_shutdown()
+            && self.pending().0 == 0
+            && let Err(fault) = self.checkpoint_index(disk, path, || async { Ok::<_, Fault>(()) }).await
+        {
+            tracing::warn!(%fault, "failed to save the key index");
         }
-        let started = Instant::now();
-        let save = async {
-            let file = disk.open(path, Access::WriteOrCreate).await?;
-            file.set_size(0).await?;
-            self.write_index(ChunkFile::new(file)).await
-        };
-        match save.await {
-            Ok(bytes) => tracing::info!(bytes, took = ?started.elapsed(), "saved the key index"),
+    }
+
+    /// Replaces the checkpoint at `path`. `flush` commits everything that has been applied.
+    pub(crate) async fn checkpoint_index<D: Disk, E: From<Fault>, F: Future<Output = Result<(), E>>>(
+        &self,
+        disk: &D,
+        path: &Path,
+        flush: impl Fn() -> F,
+    ) -> Result<(), E> {
+        let (started, revision, swept) = (Instant::now(), self.current(), self.swept());
+        // After an interrupted sweep, the index and the backend disagree on which dead rows are left.
+        if finished_compaction(self.backend())? != swept {
+            return Ok(());
+        }
+        self.write().checkpoints.on_started(revision);
+        flush().await?;
+        let mut head = [revision.to_be_bytes(), swept.to_be_bytes()].concat();
+        head.put_u32(fingerprint(self.backend(), revision)?);
+        let staged = path.with_extension("tmp");
+        let mut result = self.write_index(disk, &staged, revision, head).await;
+        if let Ok(bytes) = result {
+            flush().await?;
+            result = disk.rename(&staged, path).await.map(|()| bytes);
+        }
+        match result {
+            Ok(bytes) => {
+                self.write().checkpoints.on_saved(Checkpoint { revision, bytes });
+                tracing::info!(revision, bytes, took = ?started.elapsed(), "saved the key index");
+            }
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "failed to save the key index; the next start scans all rows");
-                // The disk may be full. If the file remains, it lacks the end chunk and is ignored.
-                let _ = disk.remove_file(path).await;
+                let _ = disk.remove_file(&staged).await;
+                let error = match error.downcast::<Fault>() {
+                    Ok(failed_sync) => return Err(failed_sync.into()),
+                    Err(error) => error,
+                };
+                tracing::warn!(%error, path = %path.display(), "failed to save the key index; the next start reads more rows");
             }
         }
+        Ok(())
     }
 
-    fn is_worth_saving(&self) -> bool {
-        let state = self.read();
-        let revisions = state.current.abs_diff(state.compactions.compacted().max(1));
-        let is_large = (self.shared.index_batch_rows as u64) < revisions.max(state.index.indexed() as u64);
-        is_large && state.indexed_ahead == 0 && state.overlay.pending().0 == 0 && state.compactions.is_idle()
-    }
-
-    async fn write_index<F: File>(&self, mut chunks: ChunkFile<F>) -> io::Result<u64> {
-        let revision = self.current();
-        let fingerprint = fingerprint(self.backend(), revision).map_err(io::Error::other)?;
-        chunks.write(HEAD, &mut [&revision.to_be_bytes()[..], &fingerprint].concat()).await?;
+    async fn write_index<D: Disk>(&self, disk: &D, path: &Path, revision: i64, mut head: Vec<u8>) -> io::Result<u64> {
+        let mut chunks = ChunkFile::open(disk, path, Access::WriteOrCreate).await?;
+        chunks.file.set_size(0).await?;
+        chunks.write(HEAD, &mut head).await?;
         let (mut chunk, mut from) = (Vec::new(), None);
         loop {
-            from = self.read().index.pack(from.as_deref(), CHUNK_BYTES, &mut chunk);
+            from = self.read().index.pack(revision, from.as_deref(), CHUNK_BYTES, &mut chunk);
             chunks.write(KEYS, &mut chunk).await?;
             if from.is_none() {
                 break;
@@ -138,6 +185,7 @@ impl<B: Backend> Store<B> {
             }
         }
         chunks.write(ATTACHED, &mut chunk).await?;
+        chunk.put_i64(self.current());
         chunks.write(END, &mut chunk).await?;
         Ok(chunks.offset)
     }
@@ -154,17 +202,12 @@ impl<B: Backend> Store<B> {
     }
 }
 
-/// Identifies a store's state without a full scan: the `meta` bucket, which has the applied index and the compaction
-/// revisions, plus a checksum of the members and the newest rows.
-fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<Vec<u8>, Fault> {
-    let newest = RevisionKey::put(Revision::new(revision.max(0), 0));
-    let from = |bucket, start| ScanRange { bucket, start, end: Bound::Unbounded };
-    let (mut bytes, mut crc) = (Vec::new(), Crc32c::of(&[]));
-    backend.scan(from(Bucket::Meta, Bound::Unbounded), &mut |key, value| {
-        bytes.extend([key, value].concat());
-        Visit::Continue
-    })?;
-    for slice in [from(Bucket::Members, Bound::Unbounded), from(Bucket::Key, Bound::Included(newest.as_slice()))] {
+/// Identifies a history without a full scan: a checksum of the members and of the rows at `revision`.
+fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<u32, Fault> {
+    let (first, last) = (RevisionKey::put(Revision::new(revision, 0)), RevisionKey::put(Revision::end_of(revision)));
+    let (start, end) = (Bound::Included(first.as_slice()), Bound::Included(last.as_slice()));
+    let mut crc = Crc32c::of(&[]);
+    for slice in [ScanRange::all(Bucket::Members), ScanRange { bucket: Bucket::Key, start, end }] {
         let mut rows = 0;
         backend.scan(slice, &mut |key, value| {
             crc.add(key);
@@ -173,8 +216,7 @@ fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<Vec<u8>, Fault>
             if rows < FINGERPRINT_ROWS { Visit::Continue } else { Visit::Stop }
         })?;
     }
-    bytes.put_u32(crc.crc());
-    Ok(bytes)
+    Ok(crc.crc())
 }
 
 fn invalid_file() -> io::Error {
@@ -184,13 +226,14 @@ fn invalid_file() -> io::Error {
 /// A file of chunks, read or written sequentially.
 struct ChunkFile<F> {
     file: F,
+    path: PathBuf,
     offset: u64,
     crc: u32,
 }
 
 impl<F: File> ChunkFile<F> {
-    const fn new(file: F) -> Self {
-        Self { file, offset: 0, crc: 0 }
+    async fn open(disk: &impl Disk<File = F>, path: &Path, access: Access) -> io::Result<Self> {
+        Ok(Self { file: disk.open(path, access).await?, path: path.to_owned(), offset: 0, crc: 0 })
     }
 
     fn add_to_crc(&mut self, kind: u8, chunk: &[u8]) -> u32 {
@@ -198,7 +241,7 @@ impl<F: File> ChunkFile<F> {
         self.crc
     }
 
-    /// Leaves `chunk` empty.
+    /// Leaves `chunk` empty. The error of a failed sync wraps a [`Fault`], because it must stop the member.
     async fn write(&mut self, kind: u8, chunk: &mut Vec<u8>) -> io::Result<()> {
         let mut framed = Vec::with_capacity(FRAME_BYTES + chunk.len());
         framed.put_u8(kind);
@@ -207,6 +250,10 @@ impl<F: File> ChunkFile<F> {
         framed.append(chunk);
         self.file.write_all_at(&framed, self.offset).await?;
         self.offset += framed.len() as u64;
+        if kind == END || self.offset % SYNC_BYTES < framed.len() as u64 {
+            self.file.sync_data().await.map_err(Fault::disk("sync", &self.path)).map_err(io::Error::other)?;
+        }
+        coop::yield_cpu();
         Ok(())
     }
 

@@ -1,10 +1,11 @@
 //! Loads the store's in-memory state from the backend.
 //!
-//! One scan of the rows rebuilds the key index, unless a saved index is available. The other tables provide the
+//! One scan of the rows rebuilds the key index, or the part after its checkpoint. The other tables provide the
 //! membership, the applied index and the compaction revisions.
 //!
 //! Every row is validated as it is read, and one that violates etcd's rules yields a typed error. Loading never writes.
 
+use std::ops::Bound;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
@@ -12,10 +13,11 @@ use bytes::Bytes;
 use detcd_core::alarm::Alarms;
 use detcd_core::apply::Write;
 use detcd_core::command::AlarmKind;
-use detcd_core::ids::{Index, LeaseId, MemberId, Term};
+use detcd_core::ids::{Index, LeaseId, MemberId, Revision, Term};
 use detcd_core::lease::LeaseTable;
 use detcd_core::membership::{Member, Membership, Version};
 use detcd_core::mvcc::KeyIndex;
+use detcd_core::mvcc::checkpoint::{Checkpoint, CheckpointPolicy};
 use detcd_core::mvcc::index::{IndexLoader, MisplacedRow, RowMetadata};
 use tokio::sync::Notify;
 
@@ -23,7 +25,7 @@ use super::backend::{Backend, RowHealth, ScanRange, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use super::compaction::Compactions;
-use super::index_file::SavedIndex;
+use super::index_file::{SavedIndex, finished_compaction};
 use super::leases::{self, LeaseSettings, LessorState};
 use super::overlay::Overlay;
 use super::{Shared, State, Store, auth, storage_version_for};
@@ -76,7 +78,7 @@ impl<B: Backend> Store<B> {
         Ok((store, 0 < rows))
     }
 
-    /// Like [`Self::load`], but indexes `rows_max` rows per batch. Skips the scan if `saved_index` matches this store.
+    /// Like [`Self::load`], but indexes `rows_max` rows per batch. Resumes from `saved_index` if it matches this store.
     ///
     /// # Errors
     /// The backend failed, or a row is invalid for this version.
@@ -101,26 +103,19 @@ impl<B: Backend> Store<B> {
             scan_bucket(&backend, bucket, &mut |_, _| Visit::Continue)?;
         }
         check_storage_version(&backend)?;
-        let mut leases = load_leases(&backend)?;
-        let (index, last_revision, index_from) = match saved_index {
-            Some(saved_index) if saved_index.matches_store(&backend)? => {
-                saved_index.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
-                (saved_index.index, saved_index.revision, "file")
-            }
-            outdated => {
-                // Free the outdated index before building another of the same size.
-                drop(outdated);
-                let (index, last_revision) = load_index(scan, &backend, &mut leases)?;
-                (index, last_revision, "rows")
-            }
-        };
         let scheduled = read_revision(&backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
-        let finished = read_revision(&backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
+        let finished = finished_compaction(&backend)?;
+        let resumed = saved_index.map(|saved| resume_index(scan, &backend, saved, scheduled, finished)).transpose()?;
+        let (Indexed { index, leases, last_revision, checkpoints }, index_from) = match resumed.flatten() {
+            Some(indexed) => (indexed, "file"),
+            None => (load_index(scan, &backend, KeyIndex::default(), load_leases(&backend)?, None)?, "rows"),
+        };
         let mut overlay = Overlay::default();
         overlay.open().applied = load_applied(&backend)?;
         let state = State {
             indexed_ahead: 0,
             index,
+            checkpoints,
             overlay,
             recent: super::recent_revisions::RecentRevisions::default(),
             membership: Arc::new(load_membership(&backend)?),
@@ -139,7 +134,7 @@ impl<B: Backend> Store<B> {
             shared: Arc::new(Shared {
                 backend,
                 state: RwLock::new(state),
-                compacted: Notify::new(),
+                compactor_work: Notify::new(),
                 lessor: LessorState::new(lease_settings),
                 tokens: super::tokens::Tokens::default(),
                 installation: super::install::Installation::default(),
@@ -148,7 +143,6 @@ impl<B: Backend> Store<B> {
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
                 revision_notifier: super::recent_revisions::RevisionNotifier::default(),
-                index_batch_rows: scan.rows_max,
             }),
         };
         store.record_size(size);
@@ -221,18 +215,56 @@ fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
     failure.map_or(Ok(leases), Err)
 }
 
-/// Builds the key index in one pass over the rows in revision order, attaching keys to their leases. Also returns the
-/// newest main revision.
+/// What the rows of the history yield.
+struct Indexed {
+    index: KeyIndex,
+    leases: LeaseTable,
+    last_revision: i64,
+    checkpoints: CheckpointPolicy,
+}
+
+/// Brings a saved index up to date. `None` if it does not fit the store.
+fn resume_index<B: Backend>(
+    scan: &mut IndexScan,
+    backend: &B,
+    saved: SavedIndex,
+    scheduled: i64,
+    finished: i64,
+) -> Result<Option<Indexed>, Fault> {
+    if !saved.matches_store(backend)? {
+        return Ok(None);
+    }
+    let (mut index, mut leases, mut from) = (saved.index, load_leases(backend)?, None);
+    saved.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
+    if saved.swept < finished {
+        while let Some(resume) = index.compact(finished, from.as_deref(), scan.rows_max).resume {
+            from = Some(resume);
+        }
+    }
+    let indexed = load_index(scan, backend, index, leases, Some(saved.checkpoint))?;
+    // An interrupted sweep has removed an unknown number of rows.
+    let digests = backend.digests()?.filter(|_| scheduled <= finished);
+    let has_all_rows = digests.is_none_or(|digests| digests[Bucket::Key.position()].rows == indexed.index.rows());
+    Ok((has_all_rows && saved.revision_at_end <= indexed.last_revision).then_some(indexed))
+}
+
+/// Adds the rows after `checkpoint` to the key index in one pass, attaching keys to their leases.
 fn load_index<B: Backend>(
     scan: &mut IndexScan,
     backend: &B,
-    leases: &mut LeaseTable,
-) -> Result<(KeyIndex, i64), Fault> {
-    let mut loader = IndexLoader::with_batch_size(scan.rows_max).with_yield(scan.between_batches);
-    let (mut last_revision, mut failure) = (0, None);
-    let mut visit = |key: &[u8], value: &[u8]| match load_row(&mut loader, leases, key, value) {
+    index: KeyIndex,
+    mut leases: LeaseTable,
+    checkpoint: Option<Checkpoint>,
+) -> Result<Indexed, Fault> {
+    let mut loader = IndexLoader::with_batch_size(scan.rows_max).extending(index).with_yield(scan.between_batches);
+    let (mut last_revision, mut failure) = (checkpoint.map_or(0, |checkpoint| checkpoint.revision), None);
+    let mut checkpoints = CheckpointPolicy::new(scan.rows_max, checkpoint);
+    let after = RevisionKey::put(Revision::end_of(last_revision));
+    let start = if checkpoint.is_some() { Bound::Excluded(after.as_slice()) } else { Bound::Unbounded };
+    let mut visit = |key: &[u8], value: &[u8]| match load_row(&mut loader, &mut leases, key, value) {
         Ok(main) => {
             last_revision = main;
+            checkpoints.on_rows(1, value.len());
             Visit::Continue
         }
         Err(cause) => {
@@ -241,7 +273,7 @@ fn load_index<B: Backend>(
         }
     };
     match &mut scan.corrupt_values {
-        None => scan_bucket(backend, Bucket::Key, &mut visit)?,
+        None => backend.scan(ScanRange { bucket: Bucket::Key, start, end: Bound::Unbounded }, &mut visit)?,
         Some(count) => backend.scan_history_tolerantly(&mut |key, value, health| {
             *count += usize::from(health == RowHealth::CorruptValue);
             if health == RowHealth::CorruptValue && *count <= LOGGED_KEYS_MAX {
@@ -254,7 +286,7 @@ fn load_index<B: Backend>(
         return Err(fault);
     }
     let index = loader.finish().map_err(|error| corrupt("table key of data.mdb", describe_misplaced_row(error)))?;
-    Ok((index, last_revision))
+    Ok(Indexed { index, leases, last_revision, checkpoints })
 }
 
 fn log_corrupt_value(key: &[u8], value: &[u8]) {
@@ -302,7 +334,7 @@ fn load_applied<B: Backend>(backend: &B) -> Result<Applied, Fault> {
     Ok(Applied { index: Index(read_u64(buckets::APPLIED_INDEX)?), term: Term(read_u64(buckets::APPLIED_TERM)?) })
 }
 
-fn read_revision<B: Backend>(backend: &B, key: &[u8]) -> Result<Option<i64>, Fault> {
+pub(super) fn read_revision<B: Backend>(backend: &B, key: &[u8]) -> Result<Option<i64>, Fault> {
     let Some(bytes) = backend.get(Bucket::Meta, key)? else { return Ok(None) };
     let parsed =
         RevisionKey::parse(&bytes).ok_or_else(|| corrupt(&key.escape_ascii().to_string(), "not a revision"))?;

@@ -53,6 +53,7 @@ use detcd_core::auth::AuthStore;
 use detcd_core::ids::{Index, LeaseId, Revision, Term};
 use detcd_core::lease::{LeaseRow, LeaseTable};
 use detcd_core::membership::{Membership, Version};
+use detcd_core::mvcc::checkpoint::CheckpointPolicy;
 use detcd_core::mvcc::{CountChunk, KeyChunk, KeyIndex, KeyMetadata, KeyValue, Scan, View};
 use tokio::sync::Notify;
 
@@ -94,8 +95,8 @@ impl<B> Clone for Store<B> {
 struct Shared<B> {
     backend: B,
     state: RwLock<State>,
-    /// Notified when a compaction is applied.
-    compacted: Notify,
+    /// Notified when a compaction is applied, and when a checkpoint of the index is due.
+    compactor_work: Notify,
     lessor: LessorState,
     tokens: Tokens,
     installation: install::Installation<B>,
@@ -105,12 +106,11 @@ struct Shared<B> {
     stats: StoreStats,
     /// Notifies watchers of new revisions.
     revision_notifier: recent_revisions::RevisionNotifier,
-    /// Number of rows indexed per batch at startup.
-    index_batch_rows: usize,
 }
 
 struct State {
     index: KeyIndex,
+    checkpoints: CheckpointPolicy,
     /// Number of writes of the current entry that are already indexed; see [`Store::index_ahead`].
     indexed_ahead: usize,
     overlay: Overlay,
@@ -249,7 +249,7 @@ impl<B: Backend> Store<B> {
         }
         for write in writes {
             if matches!(write, Write::Compacted(_)) {
-                self.shared.compacted.notify_one();
+                self.shared.compactor_work.notify_one();
             }
             self.shared.lessor.on_write(&mut state.leases, &write, term);
             if let Write::Auth(write) = &write {
@@ -277,12 +277,19 @@ impl<B: Backend> Store<B> {
 
     /// Closes the open batch for commit.
     pub(crate) fn seal(&self) -> Arc<Batch> {
-        self.write().overlay.seal()
+        let mut state = self.write();
+        let (batch, was_due) = (state.overlay.seal(), state.checkpoints.is_due());
+        state.checkpoints.on_rows(batch.rows.len(), batch.row_bytes);
+        if !was_due && state.checkpoints.is_due() {
+            self.shared.compactor_work.notify_one();
+        }
+        batch
     }
 
     /// Drops the sealed batch once it is durable, and records the backend's new size.
     pub(crate) fn retire(&self, size: Size) {
-        self.write().overlay.retire();
+        // Freeing a large batch takes too long to hold the lock.
+        let _batch = self.write().overlay.retire();
         self.record_size(size);
     }
 

@@ -80,10 +80,9 @@ impl Overlay {
         batch
     }
 
-    /// Drops the sealed batch once it is durable.
-    pub fn retire(&mut self) {
-        assert!(self.sealed.is_some(), "no sealed batch to retire");
-        self.sealed = None;
+    /// Removes the sealed batch once it is durable.
+    pub fn retire(&mut self) -> Arc<Batch> {
+        self.sealed.take().expect("no sealed batch to retire")
     }
 
     /// The row at `revision`.

@@ -670,12 +670,17 @@ impl Harness {
     /// Asserts that startup yields the same state with and without `disk`. Returns whether the saved index was used.
     fn check_restart(&self, disk: &MemoryDisk) -> bool {
         let (backend, saved) = (self.store.backend(), ready(SavedIndex::read(disk, Path::new(INDEX_FILE))));
-        let is_used = saved.as_ref().is_some_and(|saved| saved.matches_store(backend).unwrap());
         let [from_file, from_rows] =
             [saved, None].map(|saved| ready(Store::load_batched(9, backend.clone(), lease_settings(), saved)).unwrap());
         assert_eq!(observable_state(&from_file), observable_state(&from_rows));
+        assert_eq!(from_file.read().leases, from_rows.read().leases);
+        // Both resume an interrupted sweep, and must remove the same rows.
+        let dead_rows = |store: &Store<_>| {
+            store.next_sweep().map(|due| store.remaining_rows(&store.sweep(due.revision, None, usize::MAX).0).unwrap())
+        };
+        assert_eq!(dead_rows(&from_file), dead_rows(&from_rows));
         assert_eq!(from_file.read().index, from_rows.read().index);
-        is_used
+        from_file.checkpoint_policy().is_invalidated_by(i64::MAX)
     }
 }
 
@@ -683,7 +688,7 @@ proptest! {
     #[test]
     fn saved_index_matches_rows_or_is_ignored(
         actions in prop::collection::vec(action(), 0..60),
-        later in prop::collection::vec(action(), 0..4),
+        later in prop::collection::vec(action(), 0..12),
     ) {
         let mut harness = Harness::new();
         actions.iter().for_each(|action| harness.run(action));
@@ -694,10 +699,36 @@ proptest! {
         harness.commit_all();
         let disk = harness.save_index();
         prop_assert!(harness.check_restart(&disk));
-        // Modify the store like a release that does not know about the index file.
         later.iter().for_each(|action| harness.run(action));
         harness.commit_all();
         harness.check_restart(&disk);
+    }
+
+    #[test]
+    fn checkpoint_written_during_apply_matches_rows(
+        [before, during, after] in prop::array::uniform3(prop::collection::vec(action(), 0..20)),
+    ) {
+        let (harness, disk) = (std::cell::RefCell::new(harness_after(&before)), MemoryDisk::new());
+        ready(disk.create_dir_all(Path::new("/m"))).unwrap();
+        let store = harness.borrow().store.clone();
+        let revision = store.current();
+        let run = |actions: &[Action], may_sweep: bool| {
+            for action in actions {
+                match action {
+                    Action::AddMember(_) | Action::RemoveMember(_) => {}
+                    Action::Sweep(_) if !may_sweep => {}
+                    action => harness.borrow_mut().run(action),
+                }
+            }
+            harness.borrow_mut().commit_all();
+        };
+        let flush = || async {
+            run(&during, false);
+            Ok::<_, Fault>(())
+        };
+        ready(store.checkpoint_index(&disk, Path::new(INDEX_FILE), flush)).unwrap();
+        run(&after, true);
+        prop_assert_eq!(harness.borrow().check_restart(&disk), store.compacted() <= revision);
     }
 }
 
@@ -706,6 +737,16 @@ fn harness_after(actions: &[Action]) -> Harness {
     actions.iter().for_each(|action| harness.run(action));
     harness.commit_all();
     harness
+}
+
+#[test]
+fn checkpoint_survives_a_crash_in_the_middle_of_a_sweep() {
+    let mut harness = harness_after(&[0, 0, 1, 1, 2].map(|key| Action::Put(key, 1)));
+    let disk = harness.save_index();
+    [Action::Compact(0), Action::Delete(2, 3)].iter().for_each(|action| harness.run(action));
+    harness.store.remove(&[RevisionKey::put(Revision::new(2, 0))]);
+    harness.commit_all();
+    assert!(harness.check_restart(&disk));
 }
 
 #[test]
@@ -734,8 +775,9 @@ fn saved_index_of_another_store_at_same_log_position_is_ignored() {
 #[test]
 fn index_is_not_saved_for_small_store_or_during_sweep() {
     let is_saved = |harness: &Harness| harness.save_index().bytes(Path::new(INDEX_FILE)).is_some();
-    assert!(!is_saved(&harness_after(&[Action::Put(0, 0)])));
+    assert!(!is_saved(&harness_after(&[Action::Grant(1)])));
     let mut harness = harness_after(&[Action::Put(0, 0), Action::Put(0, 1), Action::Put(1, 1), Action::Compact(0)]);
+    harness.store.begin_sweep(4);
     assert!(!is_saved(&harness));
     harness.sweep(1);
     assert!(!is_saved(&harness), "the swept rows are still in the backend");

@@ -3,15 +3,20 @@
 //! One sweep runs at a time. It yields between batches of visited keys and pauses after each batch of removed rows. It
 //! also computes etcd's compaction hash, which members compare. A crash during a sweep loses nothing: the scheduled
 //! compaction is in the store, and the sweep restarts at the next startup.
+//!
+//! Between sweeps it checkpoints the key index. In production it has its own thread, because it reads the whole store
+//! and writes a file.
 
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::clock::{Instant, wall_millis};
+use crate::clock::{Instant, sleep_until_deadline, wall_millis};
 use crate::coop;
+use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::handle::{DriverHandle, ProposeError};
 use crate::mutants::mutated;
@@ -29,6 +34,9 @@ const WORK_PER_STEP: usize = 500;
 const BATCHES_PER_SORT: usize = 256;
 /// Upper bound on the rows sorted together, regardless of the batch size. The history of the last key may exceed it.
 const ROWS_PER_SORT_MAX: usize = 256_000;
+
+/// The shortest time between two checkpoints that new rows cause.
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Throttling of a sweep.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -74,12 +82,17 @@ impl<B: Backend> Compactor<B> {
         Self { store, driver, pace, faults }
     }
 
-    /// Runs until the driver stops or a fatal error occurs.
-    pub async fn run(self) {
+    /// Runs until the driver stops or a fatal error occurs. `index_path` is the checkpoint of the key index.
+    pub async fn run<D: Disk>(self, disk: D, index_path: PathBuf) {
         loop {
-            match self.store.unless_replaced(self.sweep_all()).await {
+            let outcome = tokio::select! {
+                biased;
+                () = self.driver.stopped() => return,
+                outcome = self.store.unless_replaced(self.work(&disk, &index_path)) => outcome,
+            };
+            match outcome {
                 // A snapshot replaced the store. Start over with the new store's pending sweeps.
-                None => {}
+                None => drop(disk.remove_file(&index_path).await),
                 Some(Interrupted::Stopped) => return,
                 // If the channel is full, another fault is already queued.
                 Some(Interrupted::Faulted(fault)) => return drop(self.faults.try_send(fault)),
@@ -87,17 +100,29 @@ impl<B: Backend> Compactor<B> {
         }
     }
 
-    async fn sweep_all(&self) -> Interrupted {
+    async fn work<D: Disk>(&self, disk: &D, index_path: &Path) -> Interrupted {
+        let mut checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL_MIN;
         loop {
-            while let Some(due) = self.store.next_sweep() {
-                if let Err(reason) = self.sweep(due).await {
+            let (policy, sweep) = (self.store.checkpoint_policy(), self.store.next_sweep());
+            if policy.is_invalidated_by(self.store.compacted()) || policy.is_due() && checkpoint_at <= Instant::now() {
+                let flush = || async { Ok(self.driver.flush().await?) };
+                if !self.driver.gauges().store_health().is_corrupt()
+                    && let Err(reason) = self.store.checkpoint_index(disk, index_path, flush).await
+                {
                     return reason;
+                }
+                checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL_MIN;
+            }
+            if let Some(due) = sweep {
+                match self.sweep(due).await {
+                    Ok(()) => continue,
+                    Err(reason) => return reason,
                 }
             }
             tokio::select! {
                 biased;
-                () = self.driver.stopped() => return Interrupted::Stopped,
-                () = self.store.compaction_applied() => {}
+                () = self.store.compactor_work() => {}
+                () = sleep_until_deadline(policy.is_due().then_some(checkpoint_at)) => {}
             }
         }
     }
@@ -111,7 +136,7 @@ impl<B: Backend> Compactor<B> {
             Some(previous) => Some(self.hash(due.revision, previous).await?),
             None => None,
         };
-        let revision = due.revision;
+        let (revision, is_resumed) = (due.revision, self.store.swept() == due.revision);
         self.store.begin_sweep(revision);
         let (mut from, mut is_done, mut rows) = (None::<Bytes>, false, 0);
         let stats = &self.store.stats().sweeps;
@@ -128,7 +153,11 @@ impl<B: Backend> Compactor<B> {
             }
             for batch in dead.chunks(batch_rows) {
                 let step_started = Instant::now();
-                self.store.remove(batch);
+                if is_resumed {
+                    self.store.remove(&self.store.remaining_rows(batch)?);
+                } else {
+                    self.store.remove(batch);
+                }
                 self.driver.flush().await?;
                 stats.step.observe(step_started.elapsed());
                 tokio::time::sleep(self.pace.pause).await;

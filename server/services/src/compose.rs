@@ -55,7 +55,7 @@ pub struct Assembled<D: Disk, B: Backend> {
     /// Writes the store. Blocks.
     pub committer: Committer<B, D>,
     pub snapshot_workers: SnapshotWorkers<D, B>,
-    /// Deletes compacted revisions from the store. Runs on the gRPC runtime.
+    /// Deletes compacted revisions from the store, and checkpoints the key index. Blocks.
     pub compactor: Compactor<B>,
     /// Sends events to watchers. Runs on the gRPC runtime.
     pub fanout: Fanout<B>,

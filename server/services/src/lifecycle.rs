@@ -139,13 +139,13 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
         wal_done,
         spawn_tracked(host, "detcd-store", committer.run())?,
         spawn_tracked(host, "detcd-install", install_worker)?,
+        spawn_tracked(host, "detcd-compact", compactor.run(disk.clone(), config.data.paths.key_index()))?,
     ];
     // These workers exit when their handles are dropped, and need no shutdown step.
     host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-wal-read", entry_reader.run()).map_err(Failure::Process)?;
     let driver = host.run_driver(driver.run());
-    tokio::spawn(compactor.run());
     tokio::spawn(snapshot_sender.run());
     tokio::spawn(fanout.run());
     // Exits by itself once the driver has stopped.

@@ -86,7 +86,7 @@ async fn two_of_three_members_serve_after_restart() {
 }
 
 #[tokio::test]
-async fn key_index_loads_from_file_after_clean_stop_and_from_rows_otherwise() {
+async fn key_index_loads_from_its_checkpoint_unless_a_compaction_has_passed_it() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path()).with_args(&["--max-txn-ops", "1024"]);
     let (mut member, mut client) = test_dir.start().await;
@@ -98,16 +98,21 @@ async fn key_index_loads_from_file_after_clean_stop_and_from_rows_otherwise() {
         client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
         keys += 1024;
     }
-    let mut first_index = None;
-    // The last restart finds the stale index file from the first stop.
-    for (restart, (signal, source)) in
-        [(Signal::SIGTERM, "file"), (Signal::SIGKILL, "rows"), (Signal::SIGTERM, "rows")].into_iter().enumerate()
-    {
+    let started = Instant::now();
+    while !file.exists() && started.elapsed() < TIMEOUT {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let first_index = std::fs::read(&file).unwrap();
+    let restarts = [(Signal::SIGKILL, "file"), (Signal::SIGKILL, "file"), (Signal::SIGTERM, "rows")];
+    for (restart, (signal, source)) in restarts.into_iter().enumerate() {
+        let revision = client.put(put(0)).await.unwrap().into_inner().header.unwrap().revision;
+        if restart == 1 {
+            client.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+        }
         member.signal(signal);
         member.wait();
-        assert_eq!(file.exists(), signal == Signal::SIGTERM, "{}", test_dir.log());
-        if file.exists() {
-            std::fs::write(&file, first_index.get_or_insert_with(|| std::fs::read(&file).unwrap())).unwrap();
+        if source == "rows" {
+            std::fs::write(&file, &first_index).unwrap();
         }
         (member, client) = test_dir.start().await;
         let loads = || {

@@ -68,6 +68,12 @@ impl IndexLoader {
         Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max, on_yield: || () }
     }
 
+    /// Adds the rows to `index`, which has all earlier ones.
+    #[must_use]
+    pub fn extending(self, index: KeyIndex) -> Self {
+        Self { index, ..self }
+    }
+
     /// Makes the loader call `on_yield` every few hundred rows. This does not affect the result.
     #[must_use]
     pub fn with_yield(self, on_yield: fn()) -> Self {

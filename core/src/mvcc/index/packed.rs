@@ -18,20 +18,27 @@ use super::{Change, CountNode, History, KeyIndex, Kind, Slot};
 
 impl KeyIndex {
     /// Appends entries from the key `from` onwards until `chunk` holds at least `bytes_max` bytes. Returns the key at
-    /// which the next chunk starts.
+    /// which the next chunk starts. Changes after `revision` are left out, so apply may continue between chunks.
     #[must_use]
-    pub fn pack(&self, from: Option<&[u8]>, bytes_max: usize, chunk: &mut Vec<u8>) -> Option<Bytes> {
+    pub fn pack(&self, revision: i64, from: Option<&[u8]>, bytes_max: usize, chunk: &mut Vec<u8>) -> Option<Bytes> {
         let (mut previous, mut current, mut resume, start) = (Vec::new(), Vec::new(), None, chunk.len());
         self.keys.walk((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), |key, slot| {
             if start < chunk.len() && bytes_max <= chunk.len() {
                 resume = Some(key.to_bytes());
                 return ControlFlow::Break(());
             }
+            let first = match slot {
+                Slot::Single { main, .. } => *main,
+                Slot::Multiple(history) => history.changes[0].main,
+            };
+            if revision < first {
+                return ControlFlow::Continue(());
+            }
             key.copy_to(&mut current);
             let shared = common_prefix_len(&previous, &current);
             put_varints(chunk, [shared as u64, (current.len() - shared) as u64]);
             chunk.extend_from_slice(&current[shared..]);
-            pack_slot(slot, chunk);
+            pack_slot(slot, revision, chunk);
             core::mem::swap(&mut previous, &mut current);
             ControlFlow::Continue(())
         });
@@ -39,11 +46,12 @@ impl KeyIndex {
     }
 }
 
-fn pack_slot(slot: &Slot, chunk: &mut Vec<u8>) {
+fn pack_slot(slot: &Slot, revision: i64, chunk: &mut Vec<u8>) {
     match slot {
         Slot::Single { sub, main } => put_varints(chunk, [0, main.cast_unsigned(), u64::from(*sub)]),
         Slot::Multiple(history) => {
             let History { created, version, changes, .. } = &**history;
+            let changes = &changes[..changes.partition_point(|change| change.main <= revision)];
             put_varints(chunk, [changes.len() as u64, created.cast_unsigned(), version.cast_unsigned()]);
             let mut previous = 0;
             for Change { main, sub, kind } in changes {
