@@ -37,6 +37,11 @@ const SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a graceful shutdown waits for the final commit.
 const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A start reads the WAL from its newest snapshot record, and older segments are purged. Large values therefore force a
+/// snapshot after this many bytes for each entry of `--snapshot-count`, but no more often than once per WAL segment.
+const SNAPSHOT_BYTES_PER_ENTRY: u64 = 8 << 10;
+const SNAPSHOT_BYTES_MIN: u64 = 64_000_000;
+
 pub(super) struct Durability<B> {
     pub(super) store: Store<B>,
     pub(super) workers: WorkerQueues,
@@ -101,6 +106,8 @@ struct LogSnapshots {
     /// Forces a snapshot once the store is durable at this index, regardless of the number of entries since the last
     /// one.
     force_at: Option<Index>,
+    /// Bytes of keys and values that were sealed since the last snapshot.
+    row_bytes: u64,
     /// The last membership and its JSON. It rarely changes between snapshots.
     cached_json: Option<(Arc<Membership>, Bytes)>,
 }
@@ -148,6 +155,7 @@ impl<B: Backend> Durability<B> {
                 installed: Index::ZERO,
                 cluster_version,
                 force_at: None,
+                row_bytes: 0,
                 cached_json: None,
             },
             settings,
@@ -389,6 +397,7 @@ impl<B: Backend> Durability<B> {
             assert!(pending.index <= raft.commit(), "only committed entries are applied");
             self.batching = Batching::Idle;
             let batch = self.store.seal();
+            self.snapshots.row_bytes += batch.row_bytes as u64;
             self.flushes.sealed = std::mem::take(&mut self.flushes.open);
             if mutated!(OverlayDroppedAtSeal) {
                 self.store.retire(self.store.size());
@@ -412,11 +421,13 @@ impl<B: Backend> Durability<B> {
             return Ok(());
         }
         let membership = self.store.membership();
-        let is_forced = self.snapshots.force_at.is_some_and(|from| from <= applied.index);
+        let bytes_max = self.settings.snapshot_entries.saturating_mul(SNAPSHOT_BYTES_PER_ENTRY).max(SNAPSHOT_BYTES_MIN);
+        let is_forced =
+            bytes_max < self.snapshots.row_bytes || self.snapshots.force_at.is_some_and(|from| from <= applied.index);
         if !is_forced && applied.index.distance_from(last) <= self.settings.snapshot_entries {
             return Ok(());
         }
-        self.snapshots.force_at = None;
+        (self.snapshots.force_at, self.snapshots.row_bytes) = (None, 0);
         let position = LogPosition { index: applied.index, term: applied.term };
         let conf_state = wal::entry::conf_state(&Configuration::of(&membership));
         self.snapshots.state =

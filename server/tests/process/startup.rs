@@ -130,6 +130,24 @@ async fn key_index_loads_from_its_checkpoint_unless_a_compaction_has_passed_it()
     }
 }
 
+#[tokio::test]
+async fn large_values_trigger_a_log_snapshot_before_the_entry_count_does() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path()).with_args(&["--snapshot-count", "1000"]);
+    let (_member, mut client) = test_dir.start().await;
+    for _ in 0..65 {
+        client
+            .put(pb::PutRequest { key: "k".into(), value: vec![0; 1_000_000].into(), ..Default::default() })
+            .await
+            .unwrap();
+    }
+    let started = Instant::now();
+    while !test_dir.log().contains("saved snapshot to disk") {
+        assert!(started.elapsed() < TIMEOUT, "{}", test_dir.log());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// Spawns a member with `NOTIFY_SOCKET` set to `socket`.
 fn spawn_with_notify_socket(test_dir: &TestDir, socket: impl AsRef<OsStr>) -> Member {
     let mut command = test_dir.command();
