@@ -28,6 +28,15 @@ impl Watchers {
         watchers.all(|id| self.is_caught_up(id)).then_some(self.position)
     }
 
+    /// Whether a watcher of the stream is unsynced.
+    #[must_use]
+    pub fn is_catching_up(&self, stream: StreamId) -> bool {
+        self.registry
+            .of_stream(stream)
+            .filter_map(|id| self.registry.get(id))
+            .any(|watcher| watcher.state == State::Unsynced)
+    }
+
     /// Handles the progress interval. Returns the watchers of `stream` to notify, at the current position.
     #[must_use]
     pub fn tick(&mut self, stream: StreamId) -> Vec<WatcherId> {

@@ -330,6 +330,27 @@ async fn progress_notifications_reach_all_of_many_watchers() {
     child.wait().unwrap();
 }
 
+#[tokio::test]
+async fn progress_requested_during_catch_up_follows_the_events() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let _member = test_dir.start().await;
+    let mut watcher = Watcher::open(&test_dir).await;
+    // More than the stream buffers, so the watcher stays unsynced until the client reads.
+    for _ in 0..40 {
+        watcher.put("a", vec![0; 1_000_000]).await;
+    }
+    let current = watcher.put("b", "unwatched").await;
+    watcher.create(pb::WatchCreateRequest { start_revision: 1, ..prefix("a") }).await;
+    watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    let mut events = 0;
+    while events < 40 {
+        events += watcher.next().await.events.len();
+    }
+    let progress = watcher.next().await;
+    assert_eq!((progress.watch_id, revision(&progress)), (-1, current));
+}
+
 /// With hundreds of synced watchers, event delivery pauses between batches, and a progress request must wait for the
 /// next batch. Later requests on the stream must wait too, because a new unsynced watcher would suppress the progress
 /// response.

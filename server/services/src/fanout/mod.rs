@@ -147,6 +147,8 @@ struct Steps<B> {
     /// Pending progress requests, each with the store revision at the time of the request. That revision must be
     /// delivered first.
     progress_requests: VecDeque<(i64, StreamId)>,
+    /// Streams whose progress request waits for an unsynced watcher.
+    progress_after_catch_up: BTreeSet<StreamId>,
     timer: DeadlineTimer,
 }
 
@@ -200,6 +202,7 @@ impl<B: Backend> Fanout<B> {
                 scanning: None,
                 pacing: CatchUpPacing::default(),
                 progress_requests: VecDeque::new(),
+                progress_after_catch_up: BTreeSet::new(),
                 timer: DeadlineTimer::default(),
             },
             rng,
@@ -263,6 +266,7 @@ impl<B: Backend> Fanout<B> {
         let mut now = Instant::now();
         self.advance(now);
         self.serve_progress_requests();
+        let unsynced = self.watchers.slow();
         // A scan is not paced, because all of the member's watchers may be waiting behind it.
         if let Some((scan, next)) = self.steps.scanning.take() {
             self.scan(scan, next)?;
@@ -271,6 +275,9 @@ impl<B: Backend> Fanout<B> {
             self.catch_up()?;
             now = Instant::now();
             self.steps.pacing.schedule_next(started, now, self.store.current());
+        }
+        if self.watchers.slow() < unsynced {
+            self.report_progress_after_catch_up();
         }
         self.tick(now);
         self.check_leader(now);
@@ -318,7 +325,7 @@ impl<B: Backend> Fanout<B> {
     }
 
     /// Executes a stream's command. Before a progress request gets here, all revisions written before it have been
-    /// offered. No progress is reported while one of the stream's watchers is unsynced or starts at a future revision.
+    /// offered.
     fn execute(&mut self, stream: StreamId, command: StreamCommand) {
         let Some(state) = self.streams.get(&stream) else { return };
         let outbox = Arc::clone(&state.outbox);
@@ -334,9 +341,7 @@ impl<B: Backend> Fanout<B> {
                 }
             }
             StreamCommand::Progress(credit) => {
-                if let Some(revision) = self.watchers.progress(stream) {
-                    let _ = outbox.offer_progress(NO_ID, revision);
-                }
+                self.report_progress(stream);
                 drop(credit);
             }
         }
@@ -391,6 +396,7 @@ impl<B: Backend> Fanout<B> {
     fn close(&mut self, stream: StreamId) {
         let Some(state) = self.streams.remove(&stream) else { return };
         self.watchers.close(stream);
+        self.steps.progress_after_catch_up.remove(&stream);
         if let Some(tick) = state.next_tick {
             self.ticks.remove(&(tick, stream));
         }

@@ -4,10 +4,27 @@ use detcd_core::watch::{SendResult, StreamId};
 use detcd_io::clock::Instant;
 use detcd_io::store::backend::Backend;
 
-use super::Fanout;
 use super::handle::StreamCommand;
+use super::{Fanout, NO_ID};
 
 impl<B: Backend> Fanout<B> {
+    /// Responds to a progress request, or defers it while a watcher catches up. etcd drops it then, and a consistent
+    /// read in Kubernetes waits 100 ms for its next request.
+    pub(super) fn report_progress(&mut self, stream: StreamId) {
+        self.steps.progress_after_catch_up.remove(&stream);
+        if let Some((state, revision)) = self.streams.get(&stream).zip(self.watchers.progress(stream)) {
+            let _ = state.outbox.offer_progress(NO_ID, revision);
+        } else if self.watchers.is_catching_up(stream) {
+            self.steps.progress_after_catch_up.insert(stream);
+        }
+    }
+
+    pub(super) fn report_progress_after_catch_up(&mut self) {
+        for stream in std::mem::take(&mut self.steps.progress_after_catch_up) {
+            self.report_progress(stream);
+        }
+    }
+
     /// Executes the progress requests whose revisions have now been offered, each followed by the stream's deferred
     /// commands up to its next progress request.
     pub(super) fn serve_progress_requests(&mut self) {
