@@ -57,6 +57,9 @@ enum Command {
         /// Writes member/snap/db into the data directory itself. Both etcd and detcd can then start on it.
         #[arg(long)]
         in_place: bool,
+        /// The quota that etcd will run with. The export is not compressed, and the command warns if it is larger.
+        #[arg(long, default_value = "2GiB", value_parser = quota, value_name = "SIZE")]
+        quota_backend_bytes: u64,
     },
     #[command(flatten)]
     About(CommonCommand),
@@ -71,6 +74,15 @@ enum Snapshot {
         /// A backup file or a data directory.
         file: PathBuf,
     },
+}
+
+/// As in etcd, zero is the default and a negative number disables the quota.
+fn quota(text: &str) -> Result<u64, &'static str> {
+    match text.parse::<i64>() {
+        Ok(0) => Ok(2 << 30),
+        Ok(..0) => Ok(u64::MAX),
+        _ => detcd_common::size::parse(text).ok_or("expected a size such as 8GiB or 8589934592"),
+    }
 }
 
 /// Runs `detcdutl`.
@@ -96,8 +108,9 @@ fn run() -> Outcome {
         Command::Verify(verify) => verify.run(timeout, printer),
         Command::Defrag(defrag) => defrag.run(timeout),
         Command::Migrate(migrate) => migrate.run(timeout),
-        Command::Export { data_dir, wal_dir, output_dir: None, in_place: true } => {
+        Command::Export { data_dir, wal_dir, output_dir: None, in_place: true, quota_backend_bytes } => {
             let digest = block_on(export::export_in_place(&MemberPaths::new(data_dir.clone(), wal_dir)))?;
+            export::warn_if_over_quota(&data_dir, quota_backend_bytes);
             print_line(format!(
                 "exported {} in place: {} rows (hash {:x})",
                 data_dir.display(),
@@ -108,8 +121,9 @@ fn run() -> Outcome {
         Command::Export { output_dir: None, .. } | Command::Export { in_place: true, .. } => {
             Err(Exit::BAD_ARGUMENTS.with_message("specify either --output-dir or --in-place"))
         }
-        Command::Export { data_dir, wal_dir, output_dir: Some(output_dir), .. } => {
+        Command::Export { data_dir, wal_dir, output_dir: Some(output_dir), quota_backend_bytes, .. } => {
             let exported = block_on(export::export(&MemberPaths::new(data_dir.clone(), wal_dir), &output_dir))?;
+            export::warn_if_over_quota(&output_dir, quota_backend_bytes);
             print_line(format!(
                 "exported {} to {}: {} rows (hash {:x}) up to entry {}, {} log files, {} .snap files",
                 data_dir.display(),

@@ -21,6 +21,7 @@ use detcd_io::wal;
 use crate::offline::database::{self, Digest};
 use crate::offline::source::open_lmdb;
 use crate::offline::{ToolError, inherit_owner, refused, rename_durably};
+use crate::text;
 
 const HAS_DATABASE: &str = "already contains an etcd database (member/snap/db)";
 
@@ -92,6 +93,18 @@ pub async fn export_in_place(paths: &MemberPaths) -> Result<Digest, ToolError> {
         result.map_err(Fault::disk("set the owner of", &path))?;
     }
     Ok(digest)
+}
+
+/// Warns if etcd would raise the NOSPACE alarm on the export in `data_dir`.
+pub(super) fn warn_if_over_quota(data_dir: &Path, quota_bytes: u64) {
+    let database = MemberPaths::new(data_dir.to_owned(), None).etcd_store();
+    if let Some(bytes) = database.metadata().ok().map(|metadata| metadata.len()).filter(|bytes| quota_bytes <= *bytes) {
+        let (size, quota) = (text::size(bytes), text::size(quota_bytes));
+        text::eprint_line(format!(
+            "Warning: the export has {size}, which exceeds the quota of {quota}; etcd will refuse writes unless its \
+             --quota-backend-bytes is well above {bytes}"
+        ));
+    }
 }
 
 /// Locks the data directory, and checks that it belongs to a stopped detcd member.

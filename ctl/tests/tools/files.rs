@@ -130,3 +130,20 @@ fn salvage_keeps_authentication_enabled_and_recreates_a_lost_root_user() {
     member.assert_fails("detcdctl get k", 1, "user name is empty");
     member.assert_fails("detcdctl --user root:pw get k", 2, "authentication failed");
 }
+
+#[test]
+fn compressed_values_are_verified_salvaged_and_exported_with_a_quota_warning() {
+    let mut member = Member::new();
+    member.run("seq 100000 | sed 's/$/ is a line/' | head -c 1000000 | detcdctl put a");
+    let value = member.run("detcdctl get a | cksum");
+    member.stop();
+    assert!(member.run("detcdutl verify d --salvage s.db").contains("problems: 0"));
+    member.run("detcdutl snapshot restore s.db --data-dir r");
+    assert!(!member.run("detcdutl export --data-dir d --output-dir e 2>&1").contains("Warning"));
+    let output = member.run("detcdutl export --data-dir d --in-place --quota-backend-bytes 900kB 2>&1");
+    assert!(output.contains("exceeds the quota of 900 kB"), "{output}");
+    for directory in ["e", "r"] {
+        member.start(&format!("--data-dir {directory}"));
+        assert_eq!(member.run("detcdctl get a | cksum"), value, "{directory}");
+    }
+}
