@@ -23,6 +23,7 @@ use crate::table::cpu::CpuClock;
 use crate::table::node_config::NodeConfig;
 use crate::table::rows::Size;
 use crate::table::server::{Kind, Server};
+use crate::table::stats::Spread;
 
 pub const MEMBERS: usize = 3;
 const VALUE_BYTES: usize = 256;
@@ -240,8 +241,8 @@ impl ScenarioRunner<'_> {
             cluster.wait_until_caught_up(leader, others[0]).await?;
             sleep(Duration::from_millis(self.scale.settle_ms / 5)).await;
         }
-        let mean = times.iter().sum::<f64>() / times.len() as f64;
-        Ok(vec![mean, times.iter().copied().fold(0.0, f64::max)])
+        let spread = Spread::of(&times).ok_or(LoadError::NoResponses)?;
+        Ok(vec![spread.median, spread.max])
     }
 
     /// Restarts a follower that has missed many entries, while the other members serve requests.

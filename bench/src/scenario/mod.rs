@@ -239,7 +239,7 @@ const CLUSTER_RANGE_MANY: &[Metric] = &[
 ];
 const CLUSTER_IDLE: &[Metric] = &[at_most_of_etcd(0.2, "% of a core, all members", 2)];
 const CLUSTER_FAILOVER: &[Metric] =
-    &[at_most_of_etcd(1.0, "kill to next put, mean ms", 0), metric("kill to next put, longest ms", 0)];
+    &[at_most_of_etcd(0.25, "kill to next put, median ms", 0), metric("kill to next put, longest ms", 0)];
 const CLUSTER_CATCH_UP: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "start to caught up, s", 2),
     metric("put p99 ms, before", 2),
@@ -423,7 +423,7 @@ impl Scale {
                 stuck_watchers: 100,
                 window_ms: 10_000,
                 settle_ms: 5_000,
-                cluster: ClusterScale { clients: 1_000, failovers: 5 },
+                cluster: ClusterScale { clients: 1_000, failovers: 20 },
                 population: PopulationScale { watchers: 100_000, leases: 100_000, connections: 10_000, puts: 2_000 },
             },
             Size::Smoke => Self {
