@@ -1,7 +1,9 @@
 //! Client connection settings: plaintext or TLS, anonymous or authenticated.
 
+use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use http::header::{HeaderValue, InvalidHeaderValue};
@@ -45,6 +47,14 @@ impl Certificate {
             generate_simple_self_signed([HOST.to_owned(), "127.0.0.1".to_owned()]).map_err(io::Error::other)?;
         let access = Access { tls: Some(Arc::new(client_config(cert.der().clone())?)), token: None };
         Ok(Self { certificate: cert.pem(), key: signing_key.serialize_pem(), access })
+    }
+
+    /// Writes the certificate and the key into `directory`, and returns their paths in that order.
+    pub fn save(&self, directory: &Path) -> io::Result<[PathBuf; 2]> {
+        let files = ["certificate.pem", "key.pem"].map(|name| directory.join(name));
+        fs::write(&files[0], &self.certificate)?;
+        fs::write(&files[1], &self.key)?;
+        Ok(files)
     }
 }
 

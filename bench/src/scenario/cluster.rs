@@ -16,6 +16,7 @@ use super::empty_store::{micros, millis};
 use super::process::Meter;
 use super::runner::{ScenarioError, ScenarioRunner};
 use super::{ClusterScale, ClusterScenario, Scale};
+use crate::load::access::{Access, Certificate};
 use crate::load::client::{CallError, Caller, Response};
 use crate::load::requests::Requests;
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, WindowEdge, Workload, run};
@@ -41,30 +42,81 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Cluster {
     kind: Kind,
     program: PathBuf,
+    configs: Vec<NodeConfig>,
+    access: Access,
+    members: Vec<Option<Server>>,
+    /// Declared last, so that the members are killed before their directories are removed.
     temp_dir: TempDir,
-    configs: [NodeConfig; MEMBERS],
-    members: [Option<Server>; MEMBERS],
 }
 
 impl Cluster {
-    /// Starts the members on empty directories and waits until each has acknowledged a put.
+    /// Starts three plaintext members on empty directories and waits until each has acknowledged a put.
     pub async fn start(kind: Kind, program: &Path, parent: &Path) -> Result<Self, ScenarioError> {
-        std::fs::create_dir_all(parent)?;
-        let temp_dir = tempfile::Builder::new().prefix(&format!("{kind}-cluster-")).tempdir_in(parent)?;
-        let configs = NodeConfig::new_cluster(temp_dir.path())?;
-        let mut cluster = Self { kind, program: program.to_owned(), temp_dir, configs, members: Default::default() };
-        for member in 0..MEMBERS {
-            cluster.start_member(member)?;
-        }
-        for member in 0..MEMBERS {
-            cluster.wait_until_serving(member).await?;
-        }
-        Ok(cluster)
+        Self::configure(kind, program, parent, MEMBERS)?.bootstrap().await
     }
 
-    /// The members' client addresses.
+    /// Like `start`, with client and peer TLS. `flags` replace the common flags.
+    pub async fn start_tls(
+        kind: Kind,
+        program: &Path,
+        parent: &Path,
+        members: usize,
+        flags: &[String],
+    ) -> Result<Self, ScenarioError> {
+        let mut cluster = Self::configure(kind, program, parent, members)?;
+        let certificate = Certificate::generate()?;
+        let files = certificate.save(cluster.temp_dir.path())?;
+        for config in &mut cluster.configs {
+            *config = NodeConfig { flags: flags.to_vec(), ..config.clone().with_tls(&files) };
+        }
+        cluster.access = certificate.access;
+        cluster.bootstrap().await
+    }
+
+    fn configure(kind: Kind, program: &Path, parent: &Path, members: usize) -> Result<Self, ScenarioError> {
+        std::fs::create_dir_all(parent)?;
+        let temp_dir = tempfile::Builder::new().prefix(&format!("{kind}-cluster-")).tempdir_in(parent)?;
+        let configs = match members {
+            1 => NodeConfig::new_cluster::<1>(temp_dir.path())?.to_vec(),
+            3 => NodeConfig::new_cluster::<3>(temp_dir.path())?.to_vec(),
+            5 => NodeConfig::new_cluster::<5>(temp_dir.path())?.to_vec(),
+            _ => return Err(LoadError::Plan("a cluster must have 1, 3 or 5 members").into()),
+        };
+        let members = configs.iter().map(|_| None).collect();
+        Ok(Self { kind, program: program.to_owned(), configs, access: Access::default(), members, temp_dir })
+    }
+
+    async fn bootstrap(mut self) -> Result<Self, ScenarioError> {
+        for member in 0..self.configs.len() {
+            self.start_member(member)?;
+        }
+        for member in 0..self.configs.len() {
+            self.wait_until_serving(member).await?;
+        }
+        Ok(self)
+    }
+
+    /// The client addresses of the first three members. A single member's address is repeated.
     pub fn addresses(&self) -> [SocketAddr; MEMBERS] {
-        self.configs.each_ref().map(|config| config.client)
+        std::array::from_fn(|index| self.configs[index % self.configs.len()].client)
+    }
+
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    pub fn configs(&self) -> &[NodeConfig] {
+        &self.configs
+    }
+
+    /// The PIDs of the running members.
+    pub fn process_ids(&self) -> Vec<u32> {
+        self.members.iter().flatten().map(Server::process_id).collect()
+    }
+
+    /// Fails if a member has exited without being killed.
+    pub fn check_alive(&mut self) -> Result<(), ScenarioError> {
+        Ok(self.members.iter_mut().flatten().try_for_each(Server::check_alive)?)
     }
 
     /// The CPU clocks of the running members.
@@ -72,34 +124,37 @@ impl Cluster {
         self.members.iter().flatten().map(Server::cpu_clock).collect()
     }
 
-    fn start_member(&mut self, member: usize) -> Result<(), ScenarioError> {
+    pub fn start_member(&mut self, member: usize) -> Result<(), ScenarioError> {
         let server = Server::start_member(self.kind, &self.program, self.temp_dir.path(), &self.configs[member])?;
         self.members[member] = Some(server);
         Ok(())
     }
 
     /// Kills a member with SIGKILL, simulating a machine failure.
-    fn kill(&mut self, member: usize) {
+    pub fn kill(&mut self, member: usize) {
         self.members[member] = None;
     }
 
-    async fn wait_until_serving(&self, member: usize) -> Result<(), ScenarioError> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while !try_put(self.configs[member].client).await {
-            if deadline < Instant::now() {
-                return Err(LoadError::Aborted(format!("member {} did not start serving", member + 1)).into());
+    /// Waits until `member` acknowledges a put. Attempts overlap, so a dropped proposal does not prolong a measured
+    /// start. Their interval grows to 5 % of the elapsed time, which limits the open connections.
+    pub async fn wait_until_serving(&mut self, member: usize) -> Result<(), ScenarioError> {
+        let (started, mut attempts) = (Instant::now(), JoinSet::new());
+        while started.elapsed() < WAIT_TIMEOUT {
+            attempts.spawn(try_put(self.configs[member].client, self.access.clone()));
+            if any_succeeds(&mut attempts, POLL_INTERVAL.max(started.elapsed() / 20)).await? {
+                return Ok(());
             }
-            sleep(POLL_INTERVAL).await;
+            self.check_alive()?;
         }
-        Ok(())
+        Err(LoadError::Aborted(format!("member {} did not start serving", member + 1)).into())
     }
 
     /// Returns the member that reports itself as leader.
-    async fn leader(&self) -> Result<usize, ScenarioError> {
+    pub async fn leader(&self) -> Result<usize, ScenarioError> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             for (member, config) in self.configs.iter().enumerate() {
-                if let Some(status) = status(config.client).await
+                if let Some(status) = status(config.client, &self.access).await
                     && status.header.as_ref().is_some_and(|header| header.member_id == status.leader)
                 {
                     return Ok(member);
@@ -112,12 +167,15 @@ impl Cluster {
 
     /// Waits until `member` reaches the current applied index of another member.
     async fn wait_until_caught_up(&self, member: usize, other: usize) -> Result<(), ScenarioError> {
-        let target = status(self.configs[other].client).await.map(|status| status.raft_applied_index);
+        let target = status(self.configs[other].client, &self.access).await.map(|status| status.raft_applied_index);
         let Some(target) = target else {
             return Err(LoadError::Aborted("failed to get a running member's status".to_owned()).into());
         };
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        while status(self.configs[member].client).await.is_none_or(|status| status.raft_applied_index < target) {
+        while status(self.configs[member].client, &self.access)
+            .await
+            .is_none_or(|status| status.raft_applied_index < target)
+        {
             if deadline < Instant::now() {
                 return Err(LoadError::Aborted(format!("member {} did not catch up", member + 1)).into());
             }
@@ -128,10 +186,12 @@ impl Cluster {
 }
 
 /// Fetches a member's status. Returns `None` on any error or timeout.
-async fn status(server: SocketAddr) -> Option<StatusResponse> {
+async fn status(server: SocketAddr, access: &Access) -> Option<StatusResponse> {
     let attempt = async {
-        let response =
-            Caller::connect(server).await?.unary("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await?;
+        let response = Caller::connect_as(server, access)
+            .await?
+            .unary("/etcdserverpb.Maintenance/Status", &StatusRequest {})
+            .await?;
         let Response::Message(message) = response else { return Ok(None) };
         Ok::<_, CallError>(StatusResponse::decode(message).ok())
     };
@@ -139,10 +199,10 @@ async fn status(server: SocketAddr) -> Option<StatusResponse> {
 }
 
 /// Returns whether a put succeeds.
-async fn try_put(server: SocketAddr) -> bool {
+async fn try_put(server: SocketAddr, access: Access) -> bool {
     let shape =
         Shape { workload: Workload::Put, key_order: KeyOrder::Sequential, keys: 1, value_bytes: VALUE_BYTES, seed: 0 };
-    let attempt = async { Caller::connect(server).await?.call(Requests::new(shape).generate(0)).await };
+    let attempt = async { Caller::connect_as(server, &access).await?.call(Requests::new(shape).generate(0)).await };
     matches!(timeout(ATTEMPT_TIMEOUT, attempt).await, Ok(Ok(Response::Message(_))))
 }
 
@@ -151,19 +211,27 @@ async fn wait_for_put(servers: &[SocketAddr]) -> io::Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut attempts = JoinSet::new();
     for &server in servers.iter().cycle() {
-        attempts.spawn(try_put(server));
-        let next_probe = Instant::now() + PROBE_INTERVAL;
-        while let Ok(Some(succeeded)) = tokio::time::timeout_at(next_probe, attempts.join_next()).await {
-            if succeeded? {
-                return Ok(());
-            }
+        attempts.spawn(try_put(server, Access::default()));
+        if any_succeeds(&mut attempts, PROBE_INTERVAL).await? {
+            return Ok(());
         }
-        tokio::time::sleep_until(next_probe).await;
         if deadline < Instant::now() {
             break;
         }
     }
     Err(io::Error::new(io::ErrorKind::TimedOut, "no leader was elected"))
+}
+
+/// Returns true as soon as an attempt succeeds, or false after `interval`.
+async fn any_succeeds(attempts: &mut JoinSet<bool>, interval: Duration) -> io::Result<bool> {
+    let deadline = Instant::now() + interval;
+    while let Ok(Some(succeeded)) = tokio::time::timeout_at(deadline, attempts.join_next()).await {
+        if succeeded? {
+            return Ok(true);
+        }
+    }
+    tokio::time::sleep_until(deadline).await;
+    Ok(false)
 }
 
 impl ScenarioRunner<'_> {

@@ -25,6 +25,10 @@ pub struct NodeConfig {
     pub cluster: String,
     /// Certificate and key files, if clients connect over TLS.
     pub tls: Option<[PathBuf; 2]>,
+    /// Certificate and key files, if peers use mutual TLS. The certificate is its own CA.
+    pub peer_tls: Option<[PathBuf; 2]>,
+    /// All other flags. Defaults to [`COMMON_FLAGS`].
+    pub flags: Vec<String>,
 }
 
 impl NodeConfig {
@@ -38,6 +42,8 @@ impl NodeConfig {
             data,
             cluster: format!("default=http://{peer}"),
             tls: None,
+            peer_tls: None,
+            flags: COMMON_FLAGS.map(str::to_owned).into(),
         })
     }
 
@@ -49,14 +55,29 @@ impl NodeConfig {
         let cluster = names.iter().zip(&addresses).map(entry).collect::<Vec<_>>().join(",");
         Ok(array::from_fn(|i| {
             let (name, (client, peer)) = (names[i].clone(), addresses[i]);
-            Self { data: parent.join(&name), name, client, peer, cluster: cluster.clone(), tls: None }
+            Self {
+                data: parent.join(&name),
+                name,
+                client,
+                peer,
+                cluster: cluster.clone(),
+                tls: None,
+                peer_tls: None,
+                flags: COMMON_FLAGS.map(str::to_owned).into(),
+            }
         }))
+    }
+
+    /// Switches clients and peers to TLS. Every member needs the same certificate and key files.
+    pub fn with_tls(self, files: &[PathBuf; 2]) -> Self {
+        let cluster = self.cluster.replace("=http://", "=https://");
+        Self { cluster, tls: Some(files.clone()), peer_tls: Some(files.clone()), ..self }
     }
 
     /// The server's command-line arguments.
     pub fn arguments(&self, kind: Kind) -> Vec<String> {
-        let Self { name, client, peer, data, cluster, tls } = self;
-        let scheme = if tls.is_some() { "https" } else { "http" };
+        let Self { name, client, peer, data, cluster, tls, peer_tls, flags } = self;
+        let [scheme, peer_scheme] = [tls, peer_tls].map(|files| if files.is_some() { "https" } else { "http" });
         let data_dir = format!("--data-dir={}", data.display());
         if kind == Kind::Floor {
             return vec![data_dir, format!("--listen={client}")];
@@ -66,11 +87,16 @@ impl NodeConfig {
             format!("--name={name}"),
             format!("--listen-client-urls={scheme}://{client}"),
             format!("--advertise-client-urls={scheme}://{client}"),
-            format!("--listen-peer-urls=http://{peer}"),
-            format!("--initial-advertise-peer-urls=http://{peer}"),
+            format!("--listen-peer-urls={peer_scheme}://{peer}"),
+            format!("--initial-advertise-peer-urls={peer_scheme}://{peer}"),
             format!("--initial-cluster={cluster}"),
         ];
-        arguments.extend(COMMON_FLAGS.map(str::to_owned));
+        arguments.extend_from_slice(flags);
+        if let Some([certificate, key]) = peer_tls {
+            let files = [("cert", certificate), ("key", key), ("trusted-ca", certificate)];
+            arguments.extend(files.map(|(flag, file)| format!("--peer-{flag}-file={}", file.display())));
+            arguments.push("--peer-client-cert-auth=true".to_owned());
+        }
         if let Some([certificate, key]) = tls {
             arguments
                 .extend([format!("--cert-file={}", certificate.display()), format!("--key-file={}", key.display())]);

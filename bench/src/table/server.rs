@@ -189,9 +189,7 @@ impl Server {
 
     fn spawn_tls(kind: Kind, program: &Path, parent: &Path) -> io::Result<(Self, Access)> {
         let (temp_dir, identity) = (create_temp_dir(kind, parent)?, Certificate::generate()?);
-        let files = ["certificate.pem", "key.pem"].map(|name| temp_dir.path().join(name));
-        fs::write(&files[0], identity.certificate)?;
-        fs::write(&files[1], identity.key)?;
+        let files = identity.save(temp_dir.path())?;
         let config = NodeConfig { tls: Some(files), ..NodeConfig::standalone(temp_dir.path().join("data"))? };
         Ok((Self::spawn_in(temp_dir, kind, program, &config)?, identity.access))
     }
@@ -209,7 +207,8 @@ impl Server {
         Err(ServerError::TimedOut { kind: self.kind, log_tail: self.log_tail() })
     }
 
-    fn check_alive(&mut self) -> Result<(), ServerError> {
+    /// Fails with the end of the server log if the process has exited.
+    pub fn check_alive(&mut self) -> Result<(), ServerError> {
         let kind = self.kind;
         match self.child.try_wait().map_err(|error| ServerError::Start { kind, error })? {
             Some(status) => Err(ServerError::Exited { kind, status, log_tail: self.log_tail() }),
