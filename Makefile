@@ -56,14 +56,14 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 .PHONY: help run cluster build build-quick install package test check fix sim sim-test sim-coverage report-check \
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  alert-test alert-drill deploy-test install-test bench bench-smoke bench-startup same-answers second-opinion-mutants \
+  alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
 
 # One cargo call, so that shared libraries are built once.
-bench bench-smoke bench-startup: PROGRAMS += detcd-bench
+bench bench-kubernetes bench-smoke bench-startup: PROGRAMS += detcd-bench
 
 ##@ Build and run
 
@@ -211,6 +211,9 @@ bench: build ## Compare with ETCD (ROUNDS, ROWS, DATASET); updates docs/performa
 	mkdir -p $(dir $(BENCH_REPORT))
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)
 	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)$(if $(IS_GUIDED), guided)")
+
+bench-kubernetes: build ## Imitate Kubernetes (ETCD, NODES: 5000 or 100000, ROWS, OUT, ARGS: see detcd-bench --help)
+	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rows '$(or $(ROWS),kubernetes load)' $(if $(NODES),--profile $(NODES)) $(if $(OUT),--out $(OUT)) $(ARGS)
 
 bench-smoke: build ## Check that the benchmark runs
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --smoke

@@ -49,6 +49,8 @@ figures() {
   awk -F '|' "$cell"'
     section == "Machine" && /^- / && !/^- detcd:/
     /detcd-bench --detcd/ { sub(/.*ETCD /, ""); sub(/ --out .*/, ""); print "- Options: `" $0 "`" }
+    section == "Kubernetes" && /^## / { print "" }
+    section == "Kubernetes" { if ($0 == "") gap = "\n"; else { print gap $0; gap = "" } }
     section == "Figures" && /^## / {
       print "\n## Requests\n\n![Requests per second](images/throughput.svg)\n\n![CPU per request](images/cpu.svg)\n"
     }

@@ -5,6 +5,7 @@
 //! - [`floor`]: the baseline server, with the same gRPC stack, a group-committed fdatasync and nothing else.
 //! - [`table`]: runs detcd, etcd and the baseline alternately under the same load and writes the report.
 //! - [`scenario`]: does the same for watchers, leases, large stores and background load.
+//! - [`kubernetes`]: imitates the apiservers of a large Kubernetes cluster.
 //! - [`starts`]: measures how long three members take to start serving.
 //! - [`stop`]: stops a benchmark on a signal.
 //!
@@ -12,6 +13,7 @@
 //! returned an error or a malformed response reports no results.
 
 pub mod floor;
+pub mod kubernetes;
 pub mod load;
 pub mod scenario;
 pub mod starts;

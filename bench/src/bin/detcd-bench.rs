@@ -12,6 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use detcd_bench::kubernetes::{self, Overrides};
 use detcd_bench::scenario::Scenario;
 use detcd_bench::scenario::markdown::section;
 use detcd_bench::scenario::runner::{Sample, run_scenarios};
@@ -29,15 +30,8 @@ use detcd_bench::table::server::{Kind, version};
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
-    /// Path of the detcd binary.
-    #[arg(long)]
-    detcd: Option<PathBuf>,
-    /// Path of the etcd binary.
-    #[arg(long)]
-    etcd: Option<PathBuf>,
-    /// Path of the detcd-floor binary, the baseline server.
-    #[arg(long)]
-    floor: Option<PathBuf>,
+    #[command(flatten)]
+    programs: Programs,
     /// Number of times each measurement is repeated.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -66,6 +60,24 @@ struct Arguments {
     /// Also write the report to this file.
     #[arg(long)]
     out: Option<PathBuf>,
+    /// Write 1,000 generated pods into this directory, one per file, and exit.
+    #[arg(long)]
+    dump_pods: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Kubernetes scenarios")]
+    kubernetes: Overrides,
+}
+
+#[derive(Debug, clap::Args)]
+struct Programs {
+    /// Path of the detcd binary.
+    #[arg(long)]
+    detcd: Option<PathBuf>,
+    /// Path of the etcd binary.
+    #[arg(long)]
+    etcd: Option<PathBuf>,
+    /// Path of the detcd-floor binary, the baseline server.
+    #[arg(long)]
+    floor: Option<PathBuf>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -81,15 +93,20 @@ async fn main() -> ExitCode {
 
 async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let options = arguments.options();
+    let settings = arguments.kubernetes.settings(options.size);
+    if let Some(directory) = &arguments.dump_pods {
+        return Ok(kubernetes::dump_pods(&settings, directory)?);
+    }
     if options.programs.is_empty() {
         return Err("at least one of --detcd, --etcd and --floor is required".into());
     }
     let run_info = run_info(&options)?;
+    let headline = kubernetes::run(&options, &settings, &|line| eprintln!("{line}")).await?;
     let table = measure(&options, |row, kind, cell| eprintln!("{}", row_progress(row, kind, cell))).await?;
     let scenarios =
         run_scenarios(&options, |scenario, kind, sample| eprintln!("{}", scenario_progress(scenario, kind, sample)))
             .await?;
-    let report = render(&run_info, &table, section(&options, &scenarios));
+    let report = render(&run_info, headline, &table, section(&options, &scenarios));
     println!("{report}");
     if let Some(out) = &arguments.out {
         fs::write(out, report)?;
@@ -99,7 +116,8 @@ async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
 
 impl Arguments {
     fn options(&self) -> Options {
-        let paths = [(Kind::Detcd, &self.detcd), (Kind::Etcd, &self.etcd), (Kind::Floor, &self.floor)];
+        let Programs { detcd, etcd, floor } = &self.programs;
+        let paths = [(Kind::Detcd, detcd), (Kind::Etcd, etcd), (Kind::Floor, floor)];
         let programs = paths.into_iter().filter_map(|(kind, path)| Some((kind, path.clone()?))).collect();
         let full = Options {
             programs,

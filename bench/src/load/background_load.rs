@@ -30,9 +30,9 @@ use super::tenants::flood;
 use super::users::{AUTHENTICATE, USER};
 use super::watchers::{WATCH, create_request, next_response};
 
-const COMPACT: &str = "/etcdserverpb.KV/Compact";
-const TXN: &str = "/etcdserverpb.KV/Txn";
-const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
+pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// Protobuf field number of `RangeResponse.kvs`.
@@ -273,7 +273,7 @@ fn count_kvs(mut message: Bytes) -> Result<usize, DecodeError> {
     Ok(count)
 }
 
-async fn download_snapshot(caller: &mut Caller) -> Result<(), LoadError> {
+pub(crate) async fn download_snapshot(caller: &mut Caller) -> Result<(), LoadError> {
     let mut call = caller.open(SNAPSHOT).await?;
     call.send(&SnapshotRequest {})?;
     call.close()?;
@@ -294,14 +294,14 @@ async fn download_snapshot(caller: &mut Caller) -> Result<(), LoadError> {
     }
 }
 
-fn into_message(response: Response) -> Result<Bytes, LoadError> {
+pub(crate) fn into_message(response: Response) -> Result<Bytes, LoadError> {
     match response {
         Response::Message(message) => Ok(message),
         Response::Refused(refusal) => Err(refusal_to_error(refusal)),
     }
 }
 
-fn refusal_to_error(refusal: Refusal) -> LoadError {
+pub(crate) fn refusal_to_error(refusal: Refusal) -> LoadError {
     match refusal.code {
         UNIMPLEMENTED => LoadError::Unimplemented(refusal),
         _ => LoadError::Refused { count: 1, refusal },

@@ -20,7 +20,7 @@ use super::run::{LoadError, STALL_TIMEOUT, WindowEdge};
 use super::stream::StreamItem;
 use super::window::{Window, WindowReport, join_all};
 
-const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+pub(crate) const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 /// TTL of the leases in the keep-alive workload.

@@ -12,8 +12,8 @@ use prost::Message;
 use super::client::CallError;
 use super::framing::{Malformed, PREFIX_BYTES, Refusal, frame, parse_status};
 
-/// Maximum accepted message size. The largest message requested is 10 MB.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Maximum accepted message size. A lagging watch can receive 1,000 large pods with their previous values at once.
+const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 /// The next item of a response stream.
 #[derive(Clone, Debug, Eq, PartialEq)]

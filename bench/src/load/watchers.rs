@@ -24,7 +24,7 @@ use super::run::{LoadError, STALL_TIMEOUT};
 use super::stream::{Call, StreamItem};
 use super::timestamp;
 
-pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// Interval for polling whether all events have arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -124,7 +124,7 @@ pub(super) fn create_request(key: Bytes, end: Bytes, start_revision: i64) -> Wat
 }
 
 /// Reads the next watch response. Fails if the stream ends or a watcher is cancelled.
-pub(super) async fn next_response(call: &mut Call) -> Result<WatchResponse, LoadError> {
+pub(crate) async fn next_response(call: &mut Call) -> Result<WatchResponse, LoadError> {
     let message = match call.next().await? {
         StreamItem::Message(message) => message,
         StreamItem::Ended(Some(refusal)) => return Err(LoadError::Aborted(refusal.to_string())),

@@ -9,7 +9,7 @@ use prost::Message;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::process::{anonymous_bytes, copy_directory, disk_bytes};
+use super::process::{anonymous_bytes, copy_directory, disk_bytes, store_bytes};
 use super::runner::ScenarioError;
 use crate::load::client::{Caller, Response};
 use crate::load::requests::WrongReply;
@@ -130,8 +130,7 @@ impl Dataset {
 
     /// Allocated bytes of the store alone, at detcd's or etcd's path.
     pub fn store_bytes(&self) -> io::Result<u64> {
-        let member = self.path().join("member");
-        Ok(disk_bytes(&member.join("lmdb"))? + disk_bytes(&member.join("snap").join("db"))?)
+        store_bytes(&self.path())
     }
 }
 

@@ -177,11 +177,11 @@ impl ScenarioRunner<'_> {
 }
 
 /// A quantile in milliseconds.
-pub(super) fn millis(latency: &Latency, quantile: f64) -> f64 {
+pub(crate) fn millis(latency: &Latency, quantile: f64) -> f64 {
     latency.quantile(quantile).as_secs_f64() * 1e3
 }
 
 /// Microseconds per operation.
-pub(super) fn micros(time: Duration, count: u64) -> f64 {
+pub(crate) fn micros(time: Duration, count: u64) -> f64 {
     time.as_secs_f64() * 1e6 / count as f64
 }

@@ -202,11 +202,7 @@ fn row(result: &ScenarioResult, index: usize, metric: &Metric) -> String {
     };
     let ratio = result.ratio(index);
     let detcd = result.spread(Kind::Detcd, index);
-    let (goal, verdict) = match metric.goal {
-        None => (dash(), dash()),
-        Some(MetricGoal::Relative(bound)) => (format!("{} × etcd", format_bound(bound)), verdict(bound, ratio)),
-        Some(MetricGoal::Absolute(bound)) => (format_bound(bound), verdict(bound, detcd)),
-    };
+    let (goal, verdict) = goal_cells(metric, detcd, ratio);
     format!(
         "| {} | {} | {} | {} | {} | {goal} | {verdict} |",
         result.scenario.name(),
@@ -215,6 +211,15 @@ fn row(result: &ScenarioResult, index: usize, metric: &Metric) -> String {
         figure(Kind::Etcd),
         ratio.map_or_else(dash, |spread| format_spread(&spread, format_ratio)),
     )
+}
+
+/// The goal and verdict cells of a row.
+pub(crate) fn goal_cells(metric: &Metric, detcd: Option<Spread>, ratio: Option<Spread>) -> (String, String) {
+    match metric.goal {
+        None => (dash(), dash()),
+        Some(MetricGoal::Relative(bound)) => (format!("{} × etcd", format_bound(bound)), verdict(bound, ratio)),
+        Some(MetricGoal::Absolute(bound)) => (format_bound(bound), verdict(bound, detcd)),
+    }
 }
 
 fn format_bound(bound: Bound) -> String {

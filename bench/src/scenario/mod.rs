@@ -131,11 +131,11 @@ pub enum MetricGoal {
     Absolute(Bound),
 }
 
-const fn metric(name: &'static str, decimals: usize) -> Metric {
+pub(crate) const fn metric(name: &'static str, decimals: usize) -> Metric {
     Metric { name, decimals, goal: None }
 }
 
-const fn at_most_of_etcd(limit: f64, name: &'static str, decimals: usize) -> Metric {
+pub(crate) const fn at_most_of_etcd(limit: f64, name: &'static str, decimals: usize) -> Metric {
     Metric { name, decimals, goal: Some(MetricGoal::Relative(Bound::AtMost(limit))) }
 }
 
@@ -143,13 +143,13 @@ const fn at_least_of_etcd(limit: f64, name: &'static str, decimals: usize) -> Me
     Metric { name, decimals, goal: Some(MetricGoal::Relative(Bound::AtLeast(limit))) }
 }
 
-const fn at_most(limit: f64, name: &'static str, decimals: usize) -> Metric {
+pub(crate) const fn at_most(limit: f64, name: &'static str, decimals: usize) -> Metric {
     Metric { name, decimals, goal: Some(MetricGoal::Absolute(Bound::AtMost(limit))) }
 }
 
 /// CPU seconds per second used by all generator threads. A value near the core count means that the generator is the
 /// bottleneck.
-const GENERATOR: Metric = metric("generator, cores busy", 2);
+pub(crate) const GENERATOR: Metric = metric("generator, cores busy", 2);
 
 const FANOUT: &[Metric] = &[
     metric("events/s", 0),

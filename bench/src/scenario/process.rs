@@ -58,6 +58,11 @@ pub fn disk_bytes(path: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
+/// Bytes allocated to the store in a detcd or etcd data directory. Excludes the WAL.
+pub fn store_bytes(data: &Path) -> io::Result<u64> {
+    Ok(disk_bytes(&data.join("member/lmdb"))? + disk_bytes(&data.join("member/snap/db"))?)
+}
+
 /// Copies a directory recursively.
 pub fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;

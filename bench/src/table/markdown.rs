@@ -50,10 +50,11 @@ pub fn evaluate(goal: &Goal, table: &[RowResult]) -> (Verdict, Option<Spread>) {
     (verdict, ratio)
 }
 
-/// Renders the whole report as Markdown. The lines in `extra_lines` are appended after the tables.
-pub fn render(run_info: &RunInfo, table: &[RowResult], extra_lines: Vec<String>) -> String {
+/// Renders the whole report as Markdown. `headline` precedes the tables, and `extra_lines` follow them.
+pub fn render(run_info: &RunInfo, headline: Vec<String>, table: &[RowResult], extra_lines: Vec<String>) -> String {
     let mut lines = introduction(run_info);
     lines.extend(reproduction(run_info));
+    lines.extend(headline);
     if !table.is_empty() {
         lines.extend(figures(table));
         lines.extend(comparisons(table));
@@ -273,7 +274,7 @@ mod tests {
             let expected = if goal.against == Kind::Floor { Verdict::Pass } else { Verdict::Unknown };
             assert_eq!(evaluate(&goal, &without_etcd).0, expected, "{goal:?}");
         }
-        let report = render(&run_info(), &without_etcd, Vec::new());
+        let report = render(&run_info(), Vec::new(), &without_etcd, Vec::new());
         assert!(report.contains("not measured"));
         assert!(!report.contains("| etcd |"));
     }
@@ -281,17 +282,17 @@ mod tests {
     #[test]
     fn extra_sections_are_appended_with_or_without_table() {
         let extra_lines = vec!["## More".to_owned(), String::new(), "of it".to_owned(), String::new()];
-        let without = render(&run_info(), &[], extra_lines.clone());
+        let without = render(&run_info(), Vec::new(), &[], extra_lines.clone());
         assert!(without.ends_with("\n\n## More\n\nof it\n"), "{without}");
         assert!(!without.contains("## Figures") && !without.contains("## Goals"));
-        let with = render(&run_info(), &table(&[(Kind::Etcd, cell(1.0, 1.0, 1.0))]), extra_lines);
+        let with = render(&run_info(), Vec::new(), &table(&[(Kind::Etcd, cell(1.0, 1.0, 1.0))]), extra_lines);
         assert!(with.contains("| not measured |\n\n## More\n"), "{with}");
     }
 
     #[test]
     fn report_shows_results_ratios_and_verdicts() {
         let both = table(&[(Kind::Detcd, cell(3000.0, 1.0, 30.0)), (Kind::Etcd, cell(1000.0, 4.0, 60.0))]);
-        let report = render(&run_info(), &both, Vec::new());
+        let report = render(&run_info(), Vec::new(), &both, Vec::new());
         let detcd = "| put | 1 | detcd | 3000 (3000–3000) | 1.00 (1.00–1.00) | 1.00 (1.00–1.00) | 1.00 (1.00–1.00) | \
                      30.0 (30.0–30.0) |";
         assert!(report.contains(detcd), "{report}");

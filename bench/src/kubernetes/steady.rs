@@ -1,0 +1,283 @@
+//! The *kubernetes load* scenario: a preload, then writes at fixed rates through compactions, relists and a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+
+use super::api::{APISERVERS, Client, ListMode, expect_count};
+use super::arrivals::{Arrivals, IN_FLIGHT_MAX, open_loop};
+use super::cache::{Cache, WatchTasks};
+use super::host::{self, MEGA};
+use super::objects::{Objects, Resource};
+use super::operations;
+use super::report::{Interval, Results, quantile_ms};
+use super::settings::{Schedule, Settings};
+use super::writes::{Writer, grant_leases};
+use crate::load::background::BackgroundWork;
+use crate::load::background_load::download_snapshot;
+use crate::load::client::Caller;
+use crate::load::{Latency, LoadError};
+use crate::scenario::cluster::Cluster;
+use crate::scenario::process::Meter;
+use crate::scenario::runner::ScenarioError;
+use crate::scenario::{GENERATOR, at_most_of_etcd, metric};
+
+/// Longer than any run. Expiry has its own scenario.
+const EVENT_TTL: Duration = Duration::from_secs(7 * 86_400);
+/// Both servers commit their store lazily, so its size lags behind the last response.
+const COMMIT_DELAY: Duration = Duration::from_millis(500);
+
+pub(super) fn describe(settings: &Settings) -> String {
+    let Settings { nodes, pods, pod_bytes, schedule, .. } = settings;
+    let Schedule { lease_rate, pod_rate, event_rate, get_rate, duration, compactions, .. } = schedule;
+    let relists = " Three relists of all pods, two paged and one streamed, start with the first compaction.";
+    format!(
+        "{nodes} nodes and {pods} pods, with a mean pod size of {pod_bytes} bytes. For {} s, three apiservers send \
+         {lease_rate} node lease updates, {pod_rate} pod updates, {event_rate} events and {get_rate} consistent GETs \
+         per second, with at most {IN_FLIGHT_MAX} of each in flight. Each apiserver watches every resource with \
+         `prev_kv` and counts it once per interval. Each of {compactions} compactions keeps one interval of \
+         history.{}{}\n\n\
+         A client cannot observe the commit, so commit-to-watcher latency counts from sending the write. Memory and \
+         store size are the largest member's. CPU is the sum of all members. Bytes written are the whole block device's.",
+        duration.as_secs(),
+        if schedule.has_relists { relists } else { "" },
+        if schedule.has_backup { " A backup starts with the second compaction." } else { "" },
+    )
+}
+
+pub(super) async fn run(
+    cluster: &mut Cluster,
+    settings: &Settings,
+    log: &dyn Fn(&str),
+) -> Result<Results, ScenarioError> {
+    let objects = Arc::new(Objects::new(settings.pods, settings.pod_bytes, settings.has_random_values));
+    let nodes = Writer::connect(cluster, &objects, Resource::NodeLeases, settings.nodes, Vec::new()).await?;
+    let pods = Writer::connect(cluster, &objects, Resource::Pods, settings.pods, Vec::new()).await?;
+    let event_count = settings.schedule.event_rate * (settings.schedule.duration.as_secs() + 1);
+    let leases = grant_leases(&nodes.clients[0], event_count, EVENT_TTL).await?;
+    let events = Writer::connect(cluster, &objects, Resource::Events, 0, leases).await?;
+    nodes.preload().await?;
+    let preloaded = preload(cluster, settings, &pods).await?;
+    log(&preloaded.summary());
+
+    let (writers, mut caches, mut tasks) = ([nodes, Arc::clone(&pods), events], Vec::new(), WatchTasks::new());
+    for writer in &writers {
+        caches.push(Cache::start_all(writer, &mut tasks).await?);
+    }
+    let load = Load { cluster, settings, writers, caches, log };
+    let measure = async {
+        let mut results = load.measure().await?;
+        log(&results.summary());
+        results.figures.extend(preloaded.figures);
+        operations::update_cpu(cluster, settings, &pods, &load.caches[Resource::Pods as usize], &mut results).await?;
+        Ok::<_, ScenarioError>(results)
+    };
+    let mut results = tokio::select! {
+        results = measure => results?,
+        Some(joined) = tasks.join_next() => {
+            return Err(joined.map_err(LoadError::from)?.err().unwrap_or(LoadError::NoResponses).into());
+        }
+    };
+    tasks.shutdown().await;
+    operations::reads(cluster, settings, &mut results).await?;
+    operations::restarts(cluster, settings, &pods, &mut results).await?;
+    Ok(results)
+}
+
+async fn preload(cluster: &Cluster, settings: &Settings, pods: &Arc<Writer>) -> Result<Results, ScenarioError> {
+    let (started, written, mut results) = (Instant::now(), host::written_megabytes(cluster)?, Results::default());
+    let (bytes, memory) = host::with_peak_memory(cluster, pods.preload()).await;
+    results.add(metric("preload, MB of pods", 0), bytes? as f64 / MEGA);
+    results.add(metric("preload, s", 1), started.elapsed().as_secs_f64());
+    for client in &pods.clients {
+        expect_count("preloaded pods", client.count(Resource::Pods).await?, settings.pods)?;
+    }
+    tokio::time::sleep(COMMIT_DELAY).await;
+    host::flush(settings.size);
+    results.add(metric("preload, peak anonymous memory, MB", 0), memory);
+    results.add(metric("preload, MB written", 0), host::written_megabytes(cluster)? - written);
+    results
+        .add(at_most_of_etcd(store_goal(settings), "store after the preload, MB", 0), host::store_megabytes(cluster)?);
+    Ok(results)
+}
+
+fn store_goal(settings: &Settings) -> f64 {
+    if settings.has_random_values { 1.05 } else { 0.5 }
+}
+
+struct Load<'a> {
+    cluster: &'a Cluster,
+    settings: &'a Settings,
+    /// By resource.
+    writers: [Arc<Writer>; 3],
+    /// By resource, then by apiserver.
+    caches: Vec<Vec<Arc<Cache>>>,
+    log: &'a dyn Fn(&str),
+}
+
+impl Load<'_> {
+    async fn measure(&self) -> Result<Results, ScenarioError> {
+        let (cluster, client) = (self.cluster, &self.writers[0].clients[0]);
+        let (first_revision, written) = (client.revision().await?, host::written_megabytes(cluster)?);
+        let (meter, started, retries) = (Meter::start(cluster.clocks()?)?, Instant::now(), self.retries());
+        let traffic = async { Ok((self.traffic(started).await?, meter.read()?, started.elapsed())) };
+        let all = async {
+            let (compactions, counts) = (self.compactions(started), self.counts(started));
+            tokio::try_join!(traffic, self.sizes(started), compactions, counts, self.bulk_reads(started))
+        };
+        let (outcome, memory) = host::with_peak_memory(cluster, all).await;
+        let (([leases, pods, events, gets], cost, elapsed), sizes, compactions, (), [paged, streamed, backup]) =
+            outcome?;
+
+        let (last_revision, mut watched) = (client.revision().await?, Latency::default());
+        for cache in self.caches.iter().flatten() {
+            cache.wait_for(last_revision).await?;
+            cache.merge_latency_into(&mut watched);
+        }
+        expect_count("watch events", watched.requests(), (last_revision - first_revision) as u64 * APISERVERS as u64)?;
+        host::flush(self.settings.size);
+
+        let figures = vec![
+            (at_most_of_etcd(0.3, "node lease write p99, ms", 1), quantile_ms(&leases.total, 0.99)),
+            (at_most_of_etcd(0.3, "pod write p99, ms", 1), quantile_ms(&pods.total, 0.99)),
+            (at_most_of_etcd(0.3, "commit-to-watcher p99, ms", 1), quantile_ms(&watched, 0.99)),
+            (metric("pod write p50, ms", 1), quantile_ms(&pods.total, 0.5)),
+            (metric("consistent GET p50, ms", 1), quantile_ms(&gets.total, 0.5)),
+            (metric("consistent GET p99, ms", 1), quantile_ms(&gets.total, 0.99)),
+            (metric("node lease writes per second", 0), leases.per_second),
+            (metric("pod writes per second", 0), pods.per_second),
+            (metric("event writes per second", 0), events.per_second),
+            (metric("consistent GETs per second", 0), gets.per_second),
+            (metric("compactions during the load", 0), f64::from(compactions)),
+            (metric("retries after an error status", 0), (self.retries() - retries) as f64),
+            (metric("slower paged relist, s", 2), paged),
+            (metric("streamed relist, s", 2), streamed),
+            (metric("backup, s", 2), backup),
+            (metric("peak anonymous memory, MB", 0), memory),
+            (
+                at_most_of_etcd(store_goal(self.settings), "store after the load, MB", 0),
+                host::store_megabytes(cluster)?,
+            ),
+            (metric("MB written", 0), host::written_megabytes(cluster)? - written),
+            (metric("servers, cores busy", 2), cost.server.div_duration_f64(elapsed)),
+            (GENERATOR, cost.generator),
+        ];
+        let intervals = sizes.into_iter().enumerate().map(|(index, (store_mb, memory_mb))| {
+            let [lease_p99_ms, pod_p99_ms] = [&leases, &pods]
+                .map(|arrivals| arrivals.intervals.get(index).map_or(f64::NAN, |latency| quantile_ms(latency, 0.99)));
+            Interval { store_mb, memory_mb, lease_p99_ms, pod_p99_ms }
+        });
+        Ok(Results { figures, intervals: intervals.collect() })
+    }
+
+    fn retries(&self) -> u64 {
+        self.writers.iter().flat_map(|writer| &writer.clients).map(Client::retries).sum()
+    }
+
+    /// Returns the results of node lease writes, pod writes, event writes and consistent GETs.
+    async fn traffic(&self, started: Instant) -> Result<[Arrivals; 4], LoadError> {
+        let schedule = self.settings.schedule;
+        let (interval, end) = (schedule.interval(), started + schedule.duration);
+        let writes = |resource: Resource, rate| {
+            let writer = &self.writers[resource as usize];
+            open_loop(rate, interval, sleep_until(end), move |number| Arc::clone(writer).write(number))
+        };
+        let gets = open_loop(schedule.get_rate, interval, sleep_until(end), |number| {
+            let (pods, apiserver) = (Resource::Pods as usize, number as usize % APISERVERS);
+            Arc::clone(&self.caches[pods][apiserver]).consistent_get(self.writers[pods].clients[apiserver].clone())
+        });
+        let arrivals = tokio::try_join!(
+            writes(Resource::NodeLeases, schedule.lease_rate),
+            writes(Resource::Pods, schedule.pod_rate),
+            writes(Resource::Events, schedule.event_rate),
+            gets,
+        )?;
+        Ok(arrivals.into())
+    }
+
+    /// Between intervals, compacts to the start of the interval that just ended, as Kubernetes does. Returns how many
+    /// compactions were acknowledged before the load ended: an overloaded server falls behind this schedule.
+    async fn compactions(&self, started: Instant) -> Result<u32, ScenarioError> {
+        let (schedule, nodes, mut during_load) = (self.settings.schedule, &self.writers[0], 0);
+        for index in 1..=schedule.compactions {
+            // Like the write of Kubernetes' `compact_rev_key`, this gives each compaction a new revision.
+            let revision = Arc::clone(nodes).write(self.settings.nodes - 1).await?;
+            sleep_until(started + schedule.interval() * index).await;
+            // Intervals are shorter than Kubernetes' five minutes, which must not get a lagging watch cancelled.
+            for cache in self.caches.iter().flatten() {
+                cache.wait_for(revision).await?;
+            }
+            nodes.clients[0].compact(revision, false).await?;
+            during_load += u32::from(started.elapsed() < schedule.duration);
+        }
+        Ok(during_load)
+    }
+
+    /// Returns each interval's final store size and peak memory, in MB.
+    async fn sizes(&self, started: Instant) -> Result<Vec<(f64, f64)>, ScenarioError> {
+        let (schedule, mut sizes) = (self.settings.schedule, Vec::new());
+        for index in 0..=schedule.compactions {
+            let end = sleep_until(started + schedule.interval() * (index + 1));
+            let ((), memory) = host::with_peak_memory(self.cluster, end).await;
+            let store = host::store_megabytes(self.cluster)?;
+            (self.log)(&format!("interval {index}: store {store:.0} MB, anonymous memory {memory:.0} MB"));
+            sizes.push((store, memory));
+        }
+        Ok(sizes)
+    }
+
+    async fn counts(&self, started: Instant) -> Result<(), ScenarioError> {
+        let (schedule, apiservers) = (self.settings.schedule, APISERVERS as u32);
+        for tick in 0..(schedule.compactions + 1) * apiservers {
+            sleep_until(started + schedule.interval() * tick / apiservers).await;
+            for writer in &self.writers {
+                let count = writer.clients[tick as usize % APISERVERS].count(writer.resource).await?;
+                if writer.resource == Resource::Pods {
+                    expect_count("counted pods", count, self.settings.pods)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the relists and the backup on another thread, so that decoding them delays no write. Returns the seconds
+    /// of the slower paged list, the streamed list and the backup; NaN if skipped.
+    async fn bulk_reads(&self, started: Instant) -> Result<[f64; 3], ScenarioError> {
+        let Settings { schedule, pods, .. } = *self.settings;
+        let (addresses, access) = (self.cluster.addresses(), self.cluster.access().clone());
+        let (sender, receiver) = oneshot::channel();
+        let thread = BackgroundWork::start(move |ready| async move {
+            ready.notify();
+            let relist = async |apiserver: usize, mode| {
+                if !schedule.has_relists {
+                    return Ok(f64::NAN);
+                }
+                sleep_until(started + schedule.interval()).await;
+                Client::new(Caller::connect_as(addresses[apiserver], &access).await?).list(mode, pods).await
+            };
+            let backup = async {
+                if !schedule.has_backup {
+                    return Ok(f64::NAN);
+                }
+                let due = started + schedule.interval() * 2;
+                sleep_until(due).await;
+                download_snapshot(&mut Caller::connect_as(addresses[0], &access).await?).await?;
+                Ok(due.elapsed().as_secs_f64())
+            };
+            let (first, second, streamed, backup) = tokio::try_join!(
+                relist(0, ListMode::Paged),
+                relist(1, ListMode::Paged),
+                relist(2, ListMode::Streamed),
+                backup
+            )?;
+            let _ = sender.send([first.max(second), streamed, backup]);
+            Ok(())
+        });
+        let thread = thread.await?;
+        let seconds = receiver.await;
+        thread.stop()?;
+        Ok(seconds.map_err(|_| LoadError::NoResponses)?)
+    }
+}
