@@ -245,8 +245,9 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
     metric("put p99 ms, before", 2),
     metric("put p99 ms, during", 2),
     metric("put p99 ms, after", 2),
-    at_most(1.5, "put p99, during / before", 2),
-    metric("put p99, during / after", 2),
+    metric("put p99, during / before", 2),
+    // The baseline is three up-to-date members. Before the catch-up, only two share the machine.
+    at_most(1.7, "put p99, during / after", 2),
 ];
 
 impl Scenario {
