@@ -29,7 +29,12 @@ fn sample() -> Vec<u8> {
     let lmdb = Lmdb::open(directory.path()).unwrap();
     for main in 2_i64..8 {
         let mut batch = Batch { applied: Applied { index: Index(main as u64), term: Term(1) }, ..Batch::default() };
-        let kv = KeyValue { key: "k".into(), value: vec![7; 900].into(), modified: main, ..KeyValue::default() };
+        let kv = KeyValue {
+            key: "k".into(),
+            value: detcd_tests::incompressible(900).into(),
+            modified: main,
+            ..KeyValue::default()
+        };
         batch.push_row(Row { revision: Revision::new(main, 0), change: Change::Put(kv) });
         batch.tables.insert((Bucket::Cluster, "clusterVersion".into()), Some("3.7.0".into()));
         ready(lmdb.commit(&batch)).unwrap();

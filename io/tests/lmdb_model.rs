@@ -99,7 +99,7 @@ fn batch(main: &mut i64, index: u64, rows: &[usize], tables: &[(Bucket, Bytes, O
         let key = Bytes::from_static(b"key");
         let kv = KeyValue {
             key: key.clone(),
-            value: vec![*main as u8; *length].into(),
+            value: (detcd_tests::incompressible(*length) + &main.to_string().repeat(*length % 2 * 2_000)).into(),
             created: 2,
             modified: *main,
             version: 1,
@@ -162,7 +162,7 @@ fn replaced_store_is_freed_in_steps_after_last_reader() {
     let directory = parent.path().join("lmdb");
     std::fs::create_dir(&directory).unwrap();
     let lmdb = Lmdb::open(&directory).unwrap();
-    let value = Bytes::from(vec![7; 1 << 20]);
+    let value = Bytes::from(detcd_tests::incompressible(1 << 20));
     let row = |key: u8, value: &Bytes| RawRow {
         bucket: Bucket::Cluster,
         key: Bytes::copy_from_slice(&[key]),
@@ -260,10 +260,9 @@ proptest! {
 
 #[test]
 fn incompressible_values_are_not_rounded_up_to_whole_pages() {
-    let mut rng = detcd_io::entropy::Entropy::seeded(1);
     for bytes in [1_500, 2_100, 5_000, 12_300] {
         let (directory, mut batch) = (tempfile::tempdir().unwrap(), Batch::default());
-        let value: Bytes = (0..bytes).map(|_| rng.draw(0, 255) as u8).collect();
+        let value = Bytes::from(detcd_tests::incompressible(bytes as usize));
         for main in 1..=1_000 {
             let kv = KeyValue { key: "secret".into(), value: value.clone(), ..KeyValue::default() };
             batch.push_row(Row { revision: Revision::new(main, 0), change: Change::Put(kv) });

@@ -19,3 +19,14 @@ pub mod apply;
 pub mod disk;
 pub mod script;
 pub mod seeds;
+
+/// Printable text that the store cannot compress, for tests that must fill pages, a quota or a disk.
+#[must_use]
+pub fn incompressible(bytes: usize) -> String {
+    let mut state = 1_u64;
+    let next = |_| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        char::from(b'0' + (state >> 58) as u8)
+    };
+    (0..bytes).map(next).collect()
+}

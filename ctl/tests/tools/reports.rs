@@ -78,7 +78,7 @@ fn diagnose_includes_settings_and_log_only_for_admins_and_no_secrets() {
 fn status_reports_nearly_full_quota_only_with_explain() {
     let mut member = Member::stopped();
     member.start("--data-dir d --quota-backend-bytes 1200000");
-    member.run("head -c 1000000 /dev/zero | detcdctl put a");
+    member.run("head -c 1000000 /dev/urandom | detcdctl put a");
     eventually(|| member.run("detcdctl endpoint status --explain 2>&1").contains("of its quota of 1.2 MB"));
     assert_eq!(member.run("detcdctl endpoint status 2>&1").lines().count(), 1);
 }

@@ -776,9 +776,10 @@ fn saved_index_of_another_store_at_same_log_position_is_ignored() {
 fn index_is_not_saved_for_small_store_or_during_sweep() {
     let is_saved = |harness: &Harness| harness.save_index().bytes(Path::new(INDEX_FILE)).is_some();
     assert!(!is_saved(&harness_after(&[Action::Grant(1)])));
-    let mut harness = harness_after(&[Action::Put(0, 0), Action::Put(0, 1), Action::Put(1, 1), Action::Compact(0)]);
-    harness.store.begin_sweep(4);
-    assert!(!is_saved(&harness));
+    let actions = [Action::Put(0, 0), Action::Put(0, 1), Action::Put(1, 1), Action::Compact(0)];
+    let (interrupted, mut harness) = (harness_after(&actions), harness_after(&actions));
+    interrupted.store.begin_sweep(4);
+    assert!(!is_saved(&interrupted));
     harness.sweep(1);
     assert!(!is_saved(&harness), "the swept rows are still in the backend");
     harness.commit_all();

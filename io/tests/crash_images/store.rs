@@ -93,7 +93,8 @@ impl Workload {
                 _ => self.entropy.draw(0, 300),
             };
             let key = Bytes::from(format!("key {}", self.entropy.draw(0, 30)));
-            let value = vec![self.newest as u8; length as usize].into();
+            let value =
+                detcd_tests::incompressible(length as usize).bytes().map(|byte| byte ^ self.newest as u8).collect();
             let (created, lease) = (2, LeaseId(0));
             let kv = KeyValue { key: key.clone(), value, created, modified: self.newest, version: 1, lease };
             let change = if length % 7 == 0 { Change::Tombstone(key) } else { Change::Put(kv) };

@@ -88,7 +88,7 @@ fn run_with_limits(test_dir: &TestDir, limits: &str) -> Member {
 /// Puts 1 MiB values until one fails, at most `puts_max`. Returns the number acknowledged, and the error.
 async fn fill(client: &mut KvClient<Channel>, puts_max: u32) -> (u32, Option<Status>) {
     for number in 0..puts_max {
-        let (key, value) = (format!("k{number:04}").into(), vec![b'v'; 1 << 20].into());
+        let (key, value) = (format!("k{number:04}").into(), detcd_tests::incompressible(1 << 20).into());
         if let Err(status) = client.put(pb::PutRequest { key, value, ..Default::default() }).await {
             return (number, Some(status));
         }

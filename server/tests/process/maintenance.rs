@@ -23,7 +23,7 @@ async fn maintenance(test_dir: &TestDir) -> MaintenanceClient<Channel> {
 /// Writes 8 kB values to ten keys.
 async fn fill(client: &mut KvClient<Channel>, puts: u32) {
     for number in 0..puts {
-        let value = Bytes::from(vec![b'a' + (number % 26) as u8; 8_000]);
+        let value = Bytes::from(format!("{number:08}{}", detcd_tests::incompressible(7_992)));
         let key = format!("big-{}", number % 10).into();
         client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
     }

@@ -12,7 +12,8 @@ use crate::member::TestDir;
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 async fn put(client: &mut KvClient<Channel>, bytes: usize) -> Result<(), tonic::Status> {
-    let request = pb::PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..Default::default() };
+    let request =
+        pb::PutRequest { key: "k".into(), value: detcd_tests::incompressible(bytes).into(), ..Default::default() };
     client.put(request).await.map(drop)
 }
 

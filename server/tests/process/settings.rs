@@ -120,7 +120,11 @@ async fn startup_defragmentation_and_memory_locking_work() {
     let mut test_dir = TestDir::new(directory.path());
     let (mut member, mut client) = test_dir.start().await;
     for key in ["a", "b", "c"] {
-        let put = pb::PutRequest { key: key.into(), value: vec![7; 1_000_000].into(), ..Default::default() };
+        let put = pb::PutRequest {
+            key: key.into(),
+            value: detcd_tests::incompressible(1_000_000).into(),
+            ..Default::default()
+        };
         client.put(put).await.unwrap();
     }
     let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "d".into(), ..Default::default() };

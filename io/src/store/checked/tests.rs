@@ -133,8 +133,7 @@ fn tolerant_scan_accepts_a_corrupt_value_but_not_a_corrupt_key() {
 
 /// `random_bytes` of noise, followed by as many zeros as needed.
 fn large_value(bytes: usize, random_bytes: usize) -> Bytes {
-    let mut rng = crate::entropy::Entropy::seeded(bytes as u64);
-    (0..bytes).map(|at| if at < random_bytes { rng.draw(0, 255) as u8 } else { 0 }).collect()
+    (detcd_tests::incompressible(random_bytes) + &"\0".repeat(bytes - random_bytes)).into()
 }
 
 /// Revisions 2 to 4, each with this value, and the rows that a scan must return.

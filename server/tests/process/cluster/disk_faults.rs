@@ -127,7 +127,7 @@ async fn member_with_full_disk_does_not_block_cluster_and_catches_up_later() {
     let started = Instant::now();
     while !cluster.nodes[full].test_dir.log().contains(message) {
         assert!(started.elapsed() < TIMEOUT, "{}", cluster.logs());
-        cluster.nodes[via].put(&format!("big-{written}"), &"x".repeat(256 << 10)).await;
+        cluster.nodes[via].put(&format!("big-{written}"), &detcd_tests::incompressible(256 << 10)).await;
         written += 1;
     }
     // The other members keep accepting writes, and the full one keeps serving reads.

@@ -169,7 +169,7 @@ async fn truncating_proxy(listener: TcpListener, port: u16) {
 async fn truncated_snapshot_leaves_no_files_and_is_resent() {
     let mut cluster = Cluster::start_with_flags(3, &["--snapshot-catchup-entries=5"]).await;
     let lagging = cluster.follower().await;
-    cluster.miss_entries(lagging, &"v".repeat(100_000)).await;
+    cluster.miss_entries(lagging, &detcd_tests::incompressible(100_000)).await;
     let (node, port) = (&mut cluster.nodes[lagging], free_port());
     tokio::spawn(truncating_proxy(TcpListener::bind(("127.0.0.1", node.test_dir.peer_port)).await.unwrap(), port));
     node.test_dir.add_args(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);

@@ -14,7 +14,7 @@ async fn start(flags: &[&str]) -> Cluster {
     for node in &cluster.nodes {
         // These rows fill the value's page. A commit that copied the page could otherwise undo a test's damage.
         for _ in 0..10 {
-            node.put("other", &"x".repeat(1000)).await;
+            node.put("other", &detcd_tests::incompressible(1000)).await;
         }
         node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
         node.test_dir.wait_for_log("saved snapshot to disk").await;

@@ -17,15 +17,15 @@ use tonic::transport::Channel;
 const PREFIXES: usize = 8;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Writes one version of about 300 keys in 24 transactions, some with overflow pages. Returns the last revision.
+/// Writes one version of about 300 keys in 24 transactions, some compressed and split. Returns the last revision.
 pub(super) async fn write_round(kv: &mut KvClient<Channel>, round: usize) -> i64 {
     let mut revision = 0;
     for txn in 0..24 {
         let operation = |offset: usize| {
             let number = txn * 12 + offset;
             let key = format!("{}/{number:03}", number % PREFIXES).into();
-            let value =
-                format!("{round}:{number};").repeat(if number.is_multiple_of(40) { 900 } else { number % 30 }).into();
+            let (noise, repeats) = if number.is_multiple_of(40) { (4_500, 900) } else { (0, number % 30) };
+            let value = (format!("{round}:{number};").repeat(repeats) + &detcd_tests::incompressible(noise)).into();
             let request = match (number + round) % 17 {
                 0 => pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
                 _ => pb::request_op::Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }),

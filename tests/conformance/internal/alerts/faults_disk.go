@@ -5,12 +5,12 @@ package alerts
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -113,7 +113,10 @@ func fragmentStore(ctx context.Context, s *testEnv) error {
 func (s *testEnv) putMegabytes(ctx context.Context, prefix string, count int) error {
 	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
-	value := strings.Repeat("x", 1<<20)
+	// Random, because the store compresses values.
+	noise := make([]byte, 1<<20)
+	rand.Read(noise)
+	value := string(noise)
 	for i := range count {
 		if _, err := s.target.Client.Put(ctx, fmt.Sprint(prefix, i), value); err != nil {
 			return err

@@ -33,7 +33,7 @@ pub(super) struct Ledger {
 }
 
 pub(super) fn put(key: impl Into<Bytes>, bytes: u64) -> pb::PutRequest {
-    pb::PutRequest { key: key.into(), value: vec![b'v'; bytes as usize].into(), ..Default::default() }
+    pb::PutRequest { key: key.into(), value: detcd_tests::incompressible(bytes as usize).into(), ..Default::default() }
 }
 
 impl Ledger {
