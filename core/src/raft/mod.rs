@@ -27,7 +27,7 @@
 //!
 //! Suggested reading order:
 //! - [`entry`], [`message`], [`input`], [`effect`]: the data types
-//! - [`role`], `elect`, [`transfer`]: leadership
+//! - [`role`], `elect`, [`failover`], [`transfer`]: leadership
 //! - `replicate`, [`progress`]: replication on the leader
 //! - `follow`: replication on the follower
 //! - [`snapshot`], [`coalesce()`]: used on both sides
@@ -47,6 +47,7 @@ pub mod effect;
 mod elect;
 pub mod entry;
 pub mod evicted;
+pub mod failover;
 mod follow;
 mod forward;
 mod halted;

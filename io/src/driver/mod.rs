@@ -8,6 +8,7 @@
 //! → [`crate::workers::apply`] → response.
 
 mod durability;
+mod failover;
 mod full_disk;
 mod halt;
 mod idle;
@@ -279,6 +280,7 @@ impl<B: Backend> Driver<B> {
     fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
         self.observer.on_step();
         self.timers.idle.on_message(&message);
+        self.timers.failover.on_message(&mut self.raft, from, &message, &mut self.effects);
         let resident = self.raft.log().resident_bytes();
         // A member that has lost its log exits, as in etcd.
         let received = self.raft.receive(from, message, &mut self.effects);
@@ -302,6 +304,10 @@ impl<B: Backend> Driver<B> {
         let input = match incoming {
             Incoming::Message { from, message } => return self.on_message(from, message),
             Incoming::Unreachable { member } => Input::Unreachable { member },
+            Incoming::Refused { member } => {
+                self.on_refused(member);
+                return Ok(());
+            }
             Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
             Incoming::Snapshot { from, message, store, responder } => {
                 return self.on_snapshot_received(from, message, store, responder);
@@ -412,6 +418,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn fire_timers(&mut self, now: Instant) {
+        self.poll_failover(now);
         while let Some(timer) = self.timers.pop_expired(now) {
             if !self.ignores_timer(timer) {
                 self.step(Input::Expired(timer));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
+use detcd_core::raft::failover::Failover;
 use detcd_core::raft::{Delay, Timer};
 
 use super::idle::IdleDetector;
@@ -21,6 +22,9 @@ pub(super) struct Timers {
     /// The interval between the last heartbeat round and the next.
     interval: Duration,
     pub(super) idle: IdleDetector,
+    pub(super) failover: Failover,
+    /// The origin of the times in `failover`.
+    pub(super) epoch: Instant,
     /// Wakes the driver at its earliest deadline.
     pub(super) wakeup: DeadlineTimer,
 }
@@ -36,6 +40,8 @@ impl Timers {
             heartbeats: BTreeMap::new(),
             interval: tick,
             idle,
+            failover: Failover::new(tick),
+            epoch: Instant::now(),
             wakeup: DeadlineTimer::default(),
         }
     }
@@ -75,7 +81,7 @@ impl Timers {
 
     /// The earliest deadline.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.armed.values().min().copied()
+        self.armed.values().copied().chain(self.failover.deadline().map(|deadline| self.epoch + deadline)).min()
     }
 
     /// Removes and returns one expired timer. Timers are checked in their own order, not by deadline.

@@ -56,6 +56,8 @@ pub enum Incoming {
     Message { from: MemberId, message: Message },
     /// A message to this peer could not be sent.
     Unreachable { member: MemberId },
+    /// The streams from this peer were lost, and it refused the reconnect. Its process has probably exited.
+    Refused { member: MemberId },
     /// An outgoing snapshot transfer finished.
     SnapshotSent {
         to: MemberId,
@@ -113,6 +115,11 @@ pub struct Peer {
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message.
     fn send(&self, to: MemberId, message: Message);
+
+    /// Whether a peer is known to run detcd. Only detcd accepts snapshots as rows.
+    fn is_detcd(&self, member: MemberId) -> bool {
+        self.snapshot_format(member) == Format::Rows
+    }
 
     /// The snapshot format that a peer is known to accept.
     fn snapshot_format(&self, _member: MemberId) -> Format {

@@ -136,11 +136,13 @@ impl Partitions {
         let links = self.draw();
         if !chance(&mut self.rng, self.options.flaps) {
             self.net.partition(&links);
+            self.net.maybe_refuse(&links);
             return self.sleep_random(SHORTEST_MILLIS, self.options.longest_millis, deadline).await;
         }
         let until = Instant::now() + Duration::from_millis(self.rng.draw(SHORTEST_MILLIS, self.options.longest_millis));
         while Instant::now() < until.min(deadline) {
             self.net.partition(&links);
+            self.net.maybe_refuse(&links);
             self.sleep_random(1, FLAP_MILLIS_MAX, deadline).await;
             self.net.heal_partition();
             self.sleep_random(1, FLAP_MILLIS_MAX, deadline).await;

@@ -8,6 +8,7 @@
 //! whether the receiver is present is decided on arrival. As with the real transport, the sender is notified of some
 //! losses, but not all. Each link is bounded and drops messages when it is full.
 
+mod refusals;
 mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +124,8 @@ enum Payload {
     Bytes(Bytes),
     /// Local notification that a message did not reach this member.
     Unreachable(MemberId),
+    /// Local notification that this member refused a reconnect.
+    Refused(MemberId),
     /// A peer reports that the receiver was removed from the cluster.
     Removed,
     /// Local notification of whether this member received a snapshot.
@@ -273,6 +276,7 @@ impl Net {
 
     /// Disconnects the member at `slot`.
     pub fn leave(&self, slot: usize) {
+        self.refuse_after_exit(slot);
         let mut inner = self.lock();
         let socket = &mut inner.sockets[slot];
         *socket = Socket { id: socket.id, ..Socket::default() };
@@ -524,6 +528,7 @@ impl Inner {
         let incoming = match packet.payload {
             Payload::Unreachable(member) => Incoming::Unreachable { member },
             Payload::SnapshotSent(to, is_received) => Incoming::SnapshotSent { to, is_received },
+            Payload::Refused(member) => Incoming::Refused { member },
             Payload::Removed => Incoming::Removed { by: from.id },
             // Messages from a removed member are dropped. It learns of its removal when it requests a stream.
             Payload::Bytes(_) if socket.has_removed(from.id) => {

@@ -1,7 +1,7 @@
 //! Receives Raft messages from a peer on the two streams that this member dials.
 //!
 //! A stream that fails, stays silent for too long or carries malformed data is closed and redialed after a delay,
-//! indefinitely.
+//! indefinitely. The first refused redial of a lost stream is reported to the driver, for fast failover.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use detcd_io::stats::add;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming as Body;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::{Connection, full_body, read_body, status_error};
 use super::remote::Remote;
@@ -25,18 +25,35 @@ use crate::platform::one_worker::on_one_worker;
 
 /// Maximum number of distinct errors logged per stream and rate-limit interval.
 const LOGGED_ERRORS_MAX: usize = 8;
+/// An exiting process may close its streams before its listener, so the first redials may be reset instead of refused.
+const QUICK_REDIALS: u32 = 4;
 
 /// Dials and reads one stream, reconnecting until the peer is stopped.
 pub(super) async fn run(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiver<bool>) {
     let mut log_limiter = LogLimiter::new(LOGGED_ERRORS_MAX);
+    let (mut was_established, mut quick_redials) = (false, 0);
     loop {
+        let mut is_established = false;
         let earliest_redial = Instant::now() + timeouts::REDIAL;
         let result = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = remote.shared.inbox.closed() => return,
-            result = dial_and_read(&remote, kind) => result,
+            result = dial_and_read(&remote, kind, &mut is_established) => result,
         };
+        if is_established {
+            was_established = true;
+            // A stream that breaks at once must not be redialed in a tight loop.
+            quick_redials = if earliest_redial <= Instant::now() { QUICK_REDIALS } else { 0 };
+        } else if was_established
+            && result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            (was_established, quick_redials) = (false, 0);
+            // The last stream to close reports, so that the report follows all messages of both.
+            if remote.active_since().is_none() {
+                let _ = remote.shared.inbox.deliver(Incoming::Refused { member: remote.id() }).await;
+            }
+        }
         if let Err(error) = result.map_err(|error| error.to_string())
             && log_limiter.should_log(error.clone())
         {
@@ -46,11 +63,12 @@ pub(super) async fn run(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiv
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             _ = async { tokio::join!(sleep_until(earliest_redial), remote.backoff().wait()) } => {}
+            () = sleep(timeouts::QUICK_REDIAL), if 0 < quick_redials => quick_redials -= 1,
         }
     }
 }
 
-async fn dial_and_read(remote: &Remote, kind: Kind) -> io::Result<()> {
+async fn dial_and_read(remote: &Remote, kind: Kind, is_established: &mut bool) -> io::Result<()> {
     let Some(url) = remote.url() else {
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "peer has no usable URL"));
     };
@@ -59,6 +77,7 @@ async fn dial_and_read(remote: &Remote, kind: Kind) -> io::Result<()> {
     let read_stream = async {
         let body = open(remote, kind, &mut connection).await.inspect_err(|error| remote.on_failure(&url, error))?;
         remote.backoff().reset();
+        *is_established = true;
         let _inbound = remote.track_inbound_stream();
         tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
         read_messages(remote, kind, body).await

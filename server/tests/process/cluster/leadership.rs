@@ -100,3 +100,27 @@ async fn without_quorum_writes_time_out_and_serializable_reads_succeed() {
     }
     cluster.wait_for_convergence().await;
 }
+
+/// The election timeout is longer than the test waits for a leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killed_leader_is_replaced_without_an_election_timeout() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    // Only the followers get the long timeout, so that the first election does not depend on it.
+    for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+        let node = &mut cluster.nodes[follower];
+        node.kill();
+        node.test_dir.add_args(&["--election-timeout=50000", "--initial-election-tick-advance=false"]);
+        let streams = |node: &super::Node| node.test_dir.log().matches("established TCP streaming").count();
+        let (before, started) = (streams(node), Instant::now());
+        node.start().await;
+        // Two streams in each direction, with each of two peers.
+        while streams(node) < before + 8 {
+            assert!(started.elapsed() < super::TIMEOUT, "{}", node.test_dir.log());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    cluster.nodes[leader].put("before", "the kill").await;
+    cluster.nodes[leader].kill();
+    cluster.nodes[cluster.leader().await].put("after", "the kill").await;
+}

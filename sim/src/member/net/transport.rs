@@ -159,6 +159,10 @@ impl Transport for SimTransport {
         self.net.send(self.slot, to, &message);
     }
 
+    fn is_detcd(&self, _: MemberId) -> bool {
+        true
+    }
+
     fn snapshot_format(&self, member: MemberId) -> Format {
         let by_parity = if member.0.is_multiple_of(2) { Format::Rows } else { Format::Bbolt };
         self.net.lock().snapshot_format.unwrap_or(by_parity)

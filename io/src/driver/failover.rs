@@ -1,0 +1,33 @@
+//! Supplies the clock and the transport's evidence to [`detcd_core::raft::failover`].
+
+use detcd_core::ids::MemberId;
+
+use super::Driver;
+use crate::clock::Instant;
+use crate::store::backend::Backend;
+
+impl<B: Backend> Driver<B> {
+    /// Starts a fast failover if `member` is the leader. It is off with etcd members, whose lessor does not confirm its
+    /// leadership as ours does.
+    pub(super) fn on_refused(&mut self, member: MemberId) {
+        let is_detcd = |id| id == self.raft.id() || self.network.transport().is_detcd(id);
+        if !self.raft.configuration().members().all(is_detcd) {
+            return;
+        }
+        self.observer.on_step();
+        if self.timers.failover.on_refused(&mut self.raft, member, self.timers.epoch.elapsed(), &mut self.effects) {
+            tracing::info!(leader = %member, "leader refused a reconnect; starting fast failover");
+        }
+    }
+
+    pub(super) fn poll_failover(&mut self, now: Instant) {
+        if self.timers.failover.deadline().is_none() {
+            return;
+        }
+        if self.is_halted() {
+            return self.timers.failover.cancel();
+        }
+        self.observer.on_step();
+        self.timers.failover.poll(&mut self.raft, now - self.timers.epoch, &mut self.effects);
+    }
+}
