@@ -12,6 +12,7 @@
 //! - `auth`: users, roles and permissions
 //! - `tenant`, `demand`: prefix quotas
 //! - `membership`, `reconfig`: members, and which changes to them are safe
+//! - `reclaim`: automatic defragmentation and quota recovery
 //! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
 //! - `watch`: event delivery
@@ -34,6 +35,7 @@ pub mod mutants;
 pub mod mvcc;
 pub mod quota;
 pub mod raft;
+pub mod reclaim;
 pub mod reconfig;
 pub mod tenant;
 pub mod types;

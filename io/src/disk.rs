@@ -107,6 +107,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
         async move { Ok(path) }
     }
 
+    /// The space that any user can allocate on the file system of `path`, if that is known.
+    fn available_bytes(&self, _path: &Path) -> impl Future<Output = Option<u64>> + Send {
+        async { None }
+    }
+
     /// Makes the entries of a directory durable.
     fn sync_dir(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
 }

@@ -50,6 +50,10 @@ impl RealFile {
 impl Disk for RealDisk {
     type File = RealFile;
 
+    async fn available_bytes(&self, path: &Path) -> Option<u64> {
+        free_bytes(&fs::File::open(path).ok()?).map(|free| *free.start())
+    }
+
     async fn open(&self, path: &Path, access: Access) -> io::Result<RealFile> {
         let mut options = fs::OpenOptions::new();
         options.read(true).mode(FILE_MODE);

@@ -29,6 +29,7 @@ use std::time::Duration;
 use detcd_common::log::{Format, Line, Output, Severity};
 use detcd_core::memory::Shares;
 use detcd_core::mvcc::auto_compact::Retention;
+use detcd_core::reclaim::ReclaimConfig;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::StartOptions;
 use detcd_io::boot::url::Url;
@@ -208,6 +209,7 @@ pub struct Store {
     pub retention: Option<Retention>,
     /// Defragment after startup if at least this many bytes can be reclaimed; `None` disables this.
     pub defragment_free_bytes: Option<u64>,
+    pub reclaim: ReclaimConfig,
     /// The time between two scrubs of the store; `None` disables them and the comparison of members.
     pub scrub_interval: Option<Duration>,
     /// Whether the process's memory is locked into RAM.

@@ -72,12 +72,14 @@ pub struct MaintenanceHandles {
     pub copier: CopierHandle,
     /// The number of live guards that make the health service report `NOT_SERVING`.
     pub not_serving: watch::Sender<usize>,
+    /// The number of announced or running defragmentations.
+    defragmenting: watch::Sender<usize>,
 }
 
-/// Makes the health service report `NOT_SERVING` until it is dropped.
-pub(crate) struct NotServingGuard(watch::Sender<usize>);
+/// Decrements a count when it is dropped.
+pub(crate) struct CountGuard(watch::Sender<usize>);
 
-impl Drop for NotServingGuard {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -87,17 +89,30 @@ impl MaintenanceHandles {
     /// The health status starts as `SERVING`.
     #[must_use]
     pub fn new(defragment: mpsc::Sender<defragment::Request>, copier: CopierHandle) -> Self {
-        Self { defragment, copier, not_serving: watch::Sender::new(0) }
+        Self { defragment, copier, not_serving: watch::Sender::new(0), defragmenting: watch::Sender::new(0) }
     }
 
     /// Makes the health service report `NOT_SERVING` while the guard lives, so that clients use other members.
-    pub(crate) fn report_not_serving(&self) -> NotServingGuard {
+    pub(crate) fn report_not_serving(&self) -> CountGuard {
         self.not_serving.send_modify(|count| *count += 1);
-        NotServingGuard(self.not_serving.clone())
+        CountGuard(self.not_serving.clone())
+    }
+
+    /// Makes peers postpone their automatic defragmentation while the guard lives.
+    pub(crate) fn announce_defragment(&self) -> CountGuard {
+        self.defragmenting.send_modify(|count| *count += 1);
+        CountGuard(self.defragmenting.clone())
+    }
+
+    /// Whether a defragmentation is announced or running.
+    #[must_use]
+    pub fn is_defragmenting(&self) -> bool {
+        0 < *self.defragmenting.borrow()
     }
 
     /// Defragments the store and returns once the new file is in place. Returns `None` if the member is stopping.
     pub async fn defragment(&self, _: &Administrator) -> Option<defragment::Response> {
+        let _announcement = self.announce_defragment();
         let (sender, receiver) = oneshot::channel();
         self.defragment.send(sender).await.ok()?;
         receiver.await.ok()

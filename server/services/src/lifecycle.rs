@@ -33,7 +33,7 @@ use crate::corruption::continuous;
 use crate::corruption::initial::{self, Inconsistent};
 use crate::corruption::periodic::{self, Comparison};
 use crate::lease::Leases;
-use crate::maintenance::{auto_compact, migrate, startup_defragment};
+use crate::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -239,7 +239,7 @@ async fn serve<B: Backend, H: Host<B>>(
             () = &mut publishing, if !is_published => {
                 is_published = true;
                 host.serve(member);
-                spawn_background_tasks(member, config);
+                spawn_background_tasks(member, disk, config);
             }
         }
     };
@@ -296,7 +296,7 @@ async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) 
 }
 
 /// Starts the background tasks that run once the member serves clients.
-fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, config: &Config) {
+fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, disk: &impl Disk, config: &Config) {
     if member.driver().gauges().store_health().is_read_only() {
         return;
     }
@@ -306,6 +306,7 @@ fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, config: &Config
     if let Some(retention) = config.store.retention {
         tokio::spawn(auto_compact::run(member.clone(), retention));
     }
+    tokio::spawn(reclaim::run(member.clone(), config.store.reclaim, disk.clone(), config.data.paths.snap()));
     if let Some(free_bytes) = config.store.defragment_free_bytes {
         tokio::spawn(startup_defragment::run(member.clone(), free_bytes));
     }

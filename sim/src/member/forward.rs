@@ -86,6 +86,10 @@ impl MemberClient for SimForward {
         self.call(&urls, |_| std::future::ready(Ok(true)))
     }
 
+    fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool> {
+        self.call(&urls, |member| async move { Ok(member.maintenance().is_defragmenting()) })
+    }
+
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
         let response = self.call(&urls, move |member| async move {
             // As in the binary, only errors about the learner have their own HTTP status. Any other error leads to a

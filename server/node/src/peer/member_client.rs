@@ -23,7 +23,7 @@ use detcd_services::peers::promotions::NotPromotable;
 use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
-use super::members_api::{CHECKPOINTS_PATH, DIGEST_PATH, HASH_KV_PATH};
+use super::members_api::{CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH};
 use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
@@ -235,6 +235,14 @@ impl MemberClient for HttpMemberClient {
         Box::pin(async move {
             let (status, _) = client.send(&urls, &PeerRequest::new(CHECKPOINTS_PATH, Payload::Empty)).await?;
             Ok(status == StatusCode::NO_CONTENT)
+        })
+    }
+
+    fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool> {
+        let client = self.clone();
+        Box::pin(async move {
+            let (status, body) = client.send(&urls, &PeerRequest::new(DEFRAGMENTING_PATH, Payload::Empty)).await?;
+            Ok(status == StatusCode::OK && body == "true")
         })
     }
 

@@ -44,6 +44,9 @@ pub(super) const HASH_KV_PATH: &str = "/members/hashkv";
 /// detcd extension: followed by `/<after>/<last>`, serves the digest of these revisions.
 pub(super) const DIGEST_PATH: &str = "/members/digest";
 
+/// detcd extension: whether this member has announced or is running a defragmentation.
+pub(super) const DEFRAGMENTING_PATH: &str = "/members/defragmenting";
+
 struct MembersApi<B>(ServerContext<B>);
 
 impl<B> Clone for MembersApi<B> {
@@ -64,6 +67,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
         .route("/leases", any(renew::<B>))
         .route("/leases/internal", any(lease_time_to_live::<B>))
         .route(CHECKPOINTS_PATH, any(checkpoints))
+        .route(DEFRAGMENTING_PATH, get(defragmenting::<B>))
         .with_state(MembersApi(member))
 }
 
@@ -89,6 +93,10 @@ async fn members<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, me
         return response;
     }
     with_cluster_id(&member, ok_response(JSON, members_json(member.store().membership().iter())))
+}
+
+async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
+    ok_response(JSON, member.maintenance().is_defragmenting().to_string())
 }
 
 async fn promote<B: Backend>(

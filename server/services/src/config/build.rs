@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use detcd_common::log::{Line, Severity};
 use detcd_core::memory::{Consumer, Shares};
+use detcd_core::reclaim::{FREE_BYTES_MIN, FREE_PERCENT_MIN, ReclaimConfig};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, single_member_cluster};
 use detcd_io::boot::url::Url;
@@ -233,6 +234,12 @@ fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
         defragment_free_bytes: match settings.unsigned("bootstrap-defrag-threshold-megabytes") {
             0 => None,
             megabytes => Some(megabytes.saturating_mul(1 << 20)),
+        },
+        reclaim: ReclaimConfig {
+            delay: Some(duration(settings, "auto-defrag-delay")).filter(|delay| !delay.is_zero()),
+            free_bytes_min: FREE_BYTES_MIN,
+            free_percent_min: FREE_PERCENT_MIN,
+            recovers_quota: settings.boolean("quota-auto-recover"),
         },
         scrub_interval: Some(duration(settings, "store-scrub-interval")).filter(|interval| !interval.is_zero()),
         memory_lock: settings.boolean("memory-mlock"),

@@ -294,6 +294,8 @@ pub const FLAGS: &[Flag] = &[
     supported("strict", Bool, "false", Other, "fail startup instead of warning about an expired certificate, --max-request-bytes above its cap, a negative backend batch setting, a feature gate without effect, or incomplete discovery credentials"),
     supported("memory-mlock", Bool, "false", Tuning, "lock the pages that the process has touched into RAM with mlockall, so that they are never swapped out; needs an unlimited RLIMIT_MEMLOCK"),
     supported("bootstrap-defrag-threshold-megabytes", Uint, "0", Tuning, "defragment the database after startup if that reclaims at least this many MiB; 0 disables this"),
+    supported("auto-defrag-delay", Duration, "15m0s", Tuning, "defragment online, one member at a time, once half of the store and at least 32MiB have stayed free for this long; 0 disables this"),
+    supported("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm this member's NOSPACE alarm"),
     supported("max-learners", Int, "1", Tuning, "maximum number of learners in the cluster; must be the same on all members"),
     supported("snapshot-catchup-entries", Uint64, "5000", Tuning, "number of applied Raft entries kept in memory so that slow followers can catch up; 0 means 5000"),
     supported("unsafe-no-fsync", Bool, "false", Unsafe, "disable fsync; a machine crash or power failure can lose acknowledged writes"),
@@ -329,7 +331,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (131, 109));
+        assert_eq!((names.len(), keys.len()), (133, 111));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

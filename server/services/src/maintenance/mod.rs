@@ -2,4 +2,5 @@
 
 pub mod auto_compact;
 pub mod migrate;
+pub mod reclaim;
 pub mod startup_defragment;

@@ -64,6 +64,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// feature gate that is off by default.
     fn clears_checkpoints(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
+    /// Whether a peer has announced or is running a defragmentation. False for etcd and earlier detcd.
+    fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
+
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
 
@@ -95,6 +98,10 @@ impl MemberClient for NoMembers {
     }
 
     fn clears_checkpoints(&self, _: Vec<String>) -> ForwardFuture<bool> {
+        unreachable_peer()
+    }
+
+    fn is_defragmenting(&self, _: Vec<String>) -> ForwardFuture<bool> {
         unreachable_peer()
     }
 

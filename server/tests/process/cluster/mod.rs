@@ -12,6 +12,7 @@ mod learner;
 mod leases;
 mod load;
 mod log_memory;
+mod reclaim;
 mod removal;
 mod slow_requests;
 mod snapshot;

@@ -1,0 +1,108 @@
+//! Automatic defragmentation and quota recovery. [`detcd_core::reclaim`] decides; this module samples the store,
+//! queries the peers and executes the actions.
+
+use std::path::PathBuf;
+
+use detcd_core::command::AlarmKind;
+use detcd_core::reclaim::{ReclaimAction, ReclaimConfig, Reclaimer, StoreSample};
+use detcd_io::clock::Instant;
+use detcd_io::codec::entry::Field;
+use detcd_io::disk::Disk;
+use detcd_io::store::backend::Backend;
+use detcd_proto::etcdserverpb as pb;
+
+use crate::context::ServerContext;
+use crate::proposals::Proposer;
+use crate::request::caller::{Administrator, Caller};
+
+/// Reclaims space until the member stops. `directory` is on the store's file system.
+pub async fn run<B: Backend>(member: ServerContext<B>, config: ReclaimConfig, disk: impl Disk, directory: PathBuf) {
+    let Some(interval) = config.poll_interval() else { return };
+    let mut reclaimer = Reclaimer::new(config, u64::try_from(member.limits().quota_bytes).ok());
+    let (started, id) = (Instant::now(), member.identity().member);
+    let reclaim = async {
+        loop {
+            tokio::time::sleep(interval).await;
+            let sample = sample(&member);
+            match reclaimer.poll(started.elapsed(), sample) {
+                Some(ReclaimAction::Compact(revision)) => compact(&member, revision).await,
+                Some(ReclaimAction::Disarm) => disarm(&member).await,
+                Some(ReclaimAction::Defragment) if !member.maintenance().is_defragmenting() => {
+                    let _announcement = member.maintenance().announce_defragment();
+                    if is_any_peer_defragmenting(&member).await {
+                        reclaimer.on_peer_busy(member.store().membership().iter().filter(|peer| peer.id < id).count());
+                    } else {
+                        defragment(&member, sample, disk.available_bytes(&directory).await).await;
+                        reclaimer.on_attempted(started.elapsed());
+                    }
+                }
+                Some(ReclaimAction::Defragment) | None => {}
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = member.driver().stopped() => {}
+        () = reclaim => {}
+    }
+}
+
+fn sample<B: Backend>(member: &ServerContext<B>) -> StoreSample {
+    let (store, size) = (member.store(), member.store().size());
+    StoreSample {
+        allocated: size.for_quota(),
+        in_use: size.in_use,
+        revision: store.current(),
+        compacted: store.compacted(),
+        has_alarm: store.alarms().of_kind(AlarmKind::NoSpace).any(|alarm| alarm.member == member.identity().member),
+    }
+}
+
+/// An unreachable peer counts as idle. Otherwise one failed member would block quota recovery on all others.
+async fn is_any_peer_defragmenting<B: Backend>(member: &ServerContext<B>) -> bool {
+    let membership = member.store().membership();
+    for peer in membership.iter() {
+        if peer.id != member.identity().member
+            && member.forward().is_defragmenting(peer.peer_urls.clone()).await == Ok(true)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+async fn defragment<B: Backend>(member: &ServerContext<B>, sample: StoreSample, available: Option<u64>) {
+    let StoreSample { allocated, in_use, .. } = sample;
+    if member.driver().gauges().is_disk_full() || available.is_some_and(|bytes| !sample.copy_fits(bytes)) {
+        let hint = "free disk space, or run detcdctl defrag";
+        tracing::warn!(in_use, available, hint, "skipped automatic defragmentation: no disk space for the copy");
+        return;
+    }
+    tracing::info!(allocated, in_use, "starting automatic defragmentation");
+    // The committer logs the result.
+    let _ = member.maintenance().defragment(&Administrator::MEMBER).await;
+}
+
+async fn compact<B: Backend>(member: &ServerContext<B>, revision: i64) {
+    // The sampled size is stale while an earlier compaction, perhaps another member's, is still deleting rows.
+    if member.store().compacted().max(0) <= member.store().swept().max(0) {
+        tracing::warn!(revision, "store is near its quota; compacting");
+        let request = pb::CompactionRequest { revision, physical: false };
+        if let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, Field::Compaction, &request).await {
+            tracing::warn!(revision, %status, "failed to compact for quota recovery");
+        }
+    }
+    member.store().compactions_done().await;
+}
+
+async fn disarm<B: Backend>(member: &ServerContext<B>) {
+    let request = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Deactivate.into(),
+        member_id: member.identity().member.0,
+        alarm: pb::AlarmType::Nospace.into(),
+    };
+    tracing::info!("store is below its quota; disarming the NOSPACE alarm");
+    if let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, Field::Alarm, &request).await {
+        tracing::warn!(%status, "failed to disarm the NOSPACE alarm");
+    }
+}
