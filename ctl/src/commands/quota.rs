@@ -21,6 +21,12 @@ use crate::text::{self, eprint_line};
 pub(super) enum Quotas {
     /// Sets the limits of a prefix. Limits that are not specified are unchanged.
     Set(Set),
+    /// Limits Kubernetes events, so that a flood of them cannot fill the store or delay node leases.
+    Kubernetes {
+        /// The --etcd-prefix of kube-apiserver.
+        #[arg(long, default_value = "/registry")]
+        etcd_prefix: String,
+    },
     /// Lists the prefixes that have a quota, with their usage.
     List,
     /// Removes the quota of a prefix. Its keys are not deleted.
@@ -51,6 +57,7 @@ impl Quotas {
         let client = context.client().await?;
         match self {
             Self::List => print(context, &list(&client).await?),
+            Self::Kubernetes { etcd_prefix } => limit_events(context, &client, &etcd_prefix).await,
             Self::Set(Set { prefix, bytes, keys, rate }) => {
                 let old = list(&client).await?.into_iter().find(|old| old.prefix == prefix.0).unwrap_or_default();
                 let merge = |new: Option<Limit>, old| new.map_or(old, |new| new.0);
@@ -88,6 +95,26 @@ impl Quotas {
             }
         }
     }
+}
+
+async fn limit_events(context: &Context, client: &Client, etcd_prefix: &str) -> Outcome {
+    // Fails on etcd, which would store the quota without enforcing it.
+    list(client).await?;
+    let backend_quota = client.call(pb::StatusRequest {}).await?.db_size_quota;
+    let quota = events_quota(u64::try_from(backend_quota).ok().filter(|bytes| 0 < *bytes).unwrap_or(8 << 30));
+    // kube-apiserver normalizes its prefix in the same way.
+    let segments: Vec<_> = etcd_prefix.split('/').filter(|segment| !segment.is_empty()).chain(["events"]).collect();
+    let key = [QUOTAS, b"/", segments.join("/").as_bytes(), b"/"].concat().into();
+    client.call(pb::PutRequest { key, value: encode(quota).into(), ..Default::default() }).await?;
+    print(context, &list(client).await?)
+}
+
+/// Gives live events an eighth of the backend quota, and their history a quarter.
+fn events_quota(backend_bytes: u64) -> Quota {
+    // Three members accept events of 1 KiB, and Kubernetes keeps up to 600 s of history.
+    const HISTORY_BYTES_PER_RATE: u64 = 3 * 1024 * 600;
+    let rate = (backend_bytes / 4 / HISTORY_BYTES_PER_RATE).clamp(10, 1000);
+    Quota { bytes: Some(backend_bytes / 8), keys: None, rate: Some(rate) }
 }
 
 fn quota_key(prefix: &RawArg) -> Bytes {

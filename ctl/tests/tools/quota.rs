@@ -41,3 +41,13 @@ fn only_admins_change_quotas_and_permissions_are_checked_first() {
     }
     member.assert_fails("detcdctl --user all:p put a/1 x", 1, FULL);
 }
+
+#[test]
+fn kubernetes_quota_limits_events_in_proportion_to_the_backend_quota() {
+    let member = Member::new();
+    member.run("detcdctl quota kubernetes --etcd-prefix other/");
+    let list = member.run("detcdctl quota kubernetes -w json");
+    for expected in [r#""/registry/events/""#, r#""/other/events/""#, r#""max_bytes":268435456"#, r#""max_rate":291"#] {
+        assert!(list.contains(expected), "{list}");
+    }
+}
