@@ -136,7 +136,7 @@ pub fn inject(mutant: Option<Mutant>) -> Option<Mutant> {
 
 /// Whether the mutant is enabled on this thread.
 #[cfg(mutants)]
-pub(crate) fn is_injected(mutant: Mutant) -> bool {
+pub fn is_injected(mutant: Mutant) -> bool {
     INJECTED.get() == Some(mutant)
 }
 

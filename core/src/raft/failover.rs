@@ -8,14 +8,22 @@
 //!
 //! The leader may be alive. That is safe: ReadIndex never relies on the leader's lease, and a new leader extends client
 //! leases by as long as the old one may renew them.
+//!
+//! The old leader must also not renew a client lease that its successor has revoked. So it acknowledges a renewal only
+//! within [`CONFIRMATION_WINDOW`] of a confirmation, and a refused follower withholds its vote for longer than that.
 
 use core::cmp::Reverse;
 use core::time::Duration;
 
-use super::role::Role;
+use super::role::{LeaderLease, Role};
 use super::{Cause, Effect, Effects, Message, Raft, Timer};
 use crate::ids::{MemberId, Term};
 
+/// No fast failover completes within this time of the start of a leader's successful ReadIndex request. Members rely on
+/// each other's value, so it is part of the peer protocol.
+pub const CONFIRMATION_WINDOW: Duration = Duration::from_millis(50);
+/// How long the leader's lease outlasts a refusal: the confirmation window, and a margin for clock drift.
+const LEASE_AFTER_REFUSAL: Duration = Duration::from_millis(60);
 /// Consecutive voters start a tick divided by this number apart.
 const SLOTS_PER_TICK: u32 = 4;
 
@@ -30,6 +38,8 @@ pub struct Failover {
 struct Schedule {
     /// The term of the leader that refused.
     term: Term,
+    /// When the leader's lease ends, unless it has ended.
+    lease_end: Option<Duration>,
     next: Duration,
     interval: Duration,
     end: Duration,
@@ -51,7 +61,7 @@ impl Failover {
     /// When to call [`Self::poll`].
     #[must_use]
     pub fn deadline(&self) -> Option<Duration> {
-        self.schedule.map(|schedule| schedule.next)
+        self.schedule.map(|schedule| schedule.lease_end.unwrap_or(schedule.next))
     }
 
     /// Reports that the connections to `member` were lost and a reconnect was refused. If it is the leader, Raft
@@ -69,11 +79,16 @@ impl Failover {
         let rivals = || raft.other_voters().filter(|voter| *voter != member);
         self.schedule = Some(Schedule {
             term,
-            next: now + rivals().filter(|voter| *voter < raft.id()).map(|_| slot).sum::<Duration>(),
+            lease_end: Some(now + LEASE_AFTER_REFUSAL),
+            next: now
+                + LEASE_AFTER_REFUSAL
+                + rivals().filter(|voter| *voter < raft.id()).map(|_| slot).sum::<Duration>(),
             interval: slot + rivals().map(|_| slot).sum::<Duration>(),
             end: now + self.tick * raft.config.election.min.0,
         });
+        let lease = if raft.in_lease() { LeaderLease::Running } else { LeaderLease::Over };
         raft.become_follower(term, None, effects);
+        set_lease(raft, lease);
         raft.finish_step((term, Some(member)), effects);
         true
     }
@@ -81,7 +96,7 @@ impl Failover {
     /// Yields to a candidate that Raft is about to grant a pre-vote. Call it before [`Raft::receive`].
     pub fn on_message(&mut self, raft: &mut Raft, from: MemberId, message: &Message, effects: &mut Effects) {
         let (Some(schedule), Message::PreVoteRequest { term, last }) = (&mut self.schedule, message) else { return };
-        if !schedule.is_current(raft) || *term <= raft.term() || *last < raft.last() {
+        if !schedule.is_current(raft) || raft.in_lease() || *term <= raft.term() || *last < raft.last() {
             return;
         }
         schedule.next = (schedule.next + schedule.interval).min(schedule.end);
@@ -98,7 +113,13 @@ impl Failover {
     /// Starts a pre-vote if one is due.
     pub fn poll(&mut self, raft: &mut Raft, now: Duration, effects: &mut Effects) {
         self.schedule = self.schedule.filter(|schedule| schedule.is_current(raft) && now < schedule.end);
-        let Some(schedule) = self.schedule.as_mut().filter(|schedule| schedule.next <= now) else { return };
+        let Some(schedule) = &mut self.schedule else { return };
+        if schedule.lease_end.take_if(|end| *end <= now).is_some() {
+            set_lease(raft, LeaderLease::Over);
+        }
+        if now < schedule.next {
+            return;
+        }
         schedule.next = now + schedule.interval;
         if raft.campaign_blocker().is_some() || raft.is_sole_voter() {
             return;
@@ -109,6 +130,12 @@ impl Failover {
         effects
             .extend(started.into_iter().filter(|effect| !matches!(effect, Effect::Arm { timer: Timer::Election, .. })));
         raft.finish_step((schedule.term, None), effects);
+    }
+}
+
+const fn set_lease(raft: &mut Raft, lease: LeaderLease) {
+    if let Role::Follower(follower) = &mut raft.role {
+        follower.lease = lease;
     }
 }
 
@@ -137,11 +164,11 @@ mod tests {
         (raft, Failover::new(Duration::from_millis(100)))
     }
 
-    /// Runs two followers for 300 ms and counts the candidates. The arguments are in milliseconds.
+    /// Runs two followers for 400 ms and counts the candidates. The arguments are in milliseconds.
     fn candidates(refused_at: [u64; 2], latency: u64, pre_vote: bool) -> usize {
         let mut members = [1, 2].map(|id| follower(id, pre_vote));
         let mut inboxes: [VecDeque<(u64, MemberId, Message)>; 2] = Default::default();
-        for millis in 0..300 {
+        for millis in 0..400 {
             for (i, (raft, failover)) in members.iter_mut().enumerate() {
                 let (now, mut effects) = (Duration::from_millis(millis), Effects::new());
                 if refused_at[i] == millis {
@@ -159,6 +186,11 @@ mod tests {
             }
         }
         members.iter().filter(|(raft, _)| matches!(raft.role, Role::Candidate(_))).count()
+    }
+
+    #[test]
+    fn refused_follower_withholds_its_vote_during_the_confirmation_window() {
+        assert_eq!(candidates([0, 400 - CONFIRMATION_WINDOW.as_millis() as u64], 1, true), 0);
     }
 
     #[test]

@@ -7,11 +7,11 @@ use crate::clock::Instant;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
-    /// Starts a fast failover if `member` is the leader. It is off with etcd members, whose lessor does not confirm its
-    /// leadership as ours does.
+    /// Starts a fast failover if `member` is the leader. It is off with etcd or earlier detcd members, which rely on
+    /// the full leader lease when they renew client leases.
     pub(super) fn on_refused(&mut self, member: MemberId) {
-        let is_detcd = |id| id == self.raft.id() || self.network.transport().is_detcd(id);
-        if !self.raft.configuration().members().all(is_detcd) {
+        let is_supported = |id| id == self.raft.id() || self.network.transport().supports_fast_failover(id);
+        if !self.raft.configuration().members().all(is_supported) {
             return;
         }
         self.observer.on_step();

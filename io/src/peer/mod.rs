@@ -116,9 +116,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a message.
     fn send(&self, to: MemberId, message: Message);
 
-    /// Whether a peer is known to run detcd. Only detcd accepts snapshots as rows.
-    fn is_detcd(&self, member: MemberId) -> bool {
-        self.snapshot_format(member) == Format::Rows
+    /// Whether a peer is known to follow the rules of [`detcd_core::raft::failover`].
+    fn supports_fast_failover(&self, _member: MemberId) -> bool {
+        false
     }
 
     /// The snapshot format that a peer is known to accept.

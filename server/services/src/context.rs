@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_common::log::repeats::LogLimiter;
 use detcd_common::status::{self, Refused};
-use detcd_core::ids::MemberId;
+use detcd_core::ids::{MemberId, Term};
 use detcd_core::reply::Rejected;
 use detcd_io::clock::Instant;
 use detcd_io::copier::CopierHandle;
@@ -343,16 +343,22 @@ pub(crate) fn respond<T>(message: T) -> Result<Response<T>, Status> {
 /// The most distinct rejections that are logged per rate-limit interval.
 const LOGGED_REJECTIONS_MAX: usize = 32;
 
-/// A member's state for tenant admission control.
+/// A member's state for admitting tenants' requests and lease renewals.
 #[derive(Debug)]
 pub(crate) struct Admission {
     /// The time origin of the rate limiters.
     pub(crate) started: Instant,
+    /// The term and start of the last ReadIndex request that confirmed this leader for a lease renewal.
+    pub(crate) renewals_confirmed: Mutex<Option<(Term, Instant)>>,
     pub(crate) log_limiter: Mutex<LogLimiter<(Bytes, &'static str)>>,
 }
 
 impl Default for Admission {
     fn default() -> Self {
-        Self { started: Instant::now(), log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)) }
+        Self {
+            started: Instant::now(),
+            renewals_confirmed: Mutex::default(),
+            log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)),
+        }
     }
 }

@@ -12,6 +12,8 @@ use detcd_core::apply::permit::Action;
 use detcd_core::auth::AuthInfo;
 use detcd_core::ids::{LeaseId, MemberId, Term};
 use detcd_core::lease::Renewal;
+use detcd_core::raft::failover::CONFIRMATION_WINDOW;
+use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::handle::ProposeError;
 use detcd_io::limits;
@@ -105,6 +107,31 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// Makes one attempt on the local lessor. `None` means that the caller should retry.
     async fn try_renewal(&self, id: LeaseId) -> Result<Option<i64>, Status> {
+        let (driver, started) = (self.member.driver(), Instant::now());
+        let Some(term) = driver.gauges().leader_term() else { return Ok(None) };
+        let confirmed = || self.member.admission().renewals_confirmed.lock().expect("a panic aborts the process");
+        let is_confirmed = confirmed().is_some_and(|(of, at)| of == term && started <= at + CONFIRMATION_WINDOW);
+        // Renew first, so that the lease does not expire during the confirmation.
+        let ttl = self.renew_on_lessor(id).await?;
+        if is_confirmed || ttl.is_none_or(|ttl| ttl == 0) || self.member.store().membership().iter().len() == 1 {
+            return Ok(ttl);
+        }
+        #[cfg(mutants)]
+        if detcd_core::mutants::is_injected(detcd_core::mutants::Mutant::RenewedUnproved) {
+            return Ok(ttl);
+        }
+        // After a fast failover, a new leader may already have revoked the lease.
+        match driver.read_barrier_urgently().await {
+            Ok(_) if driver.gauges().leader_term() == Some(term) => {
+                *confirmed() = Some((term, started));
+                Ok(ttl)
+            }
+            Err(ProposeError::Stopped) => Err(Refused::Stopped.into()),
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
+    async fn renew_on_lessor(&self, id: LeaseId) -> Result<Option<i64>, Status> {
         match self.member.store().renew_lease(id) {
             Renewal::Renewed { ttl } => return Ok(Some(ttl)),
             // The lease may have been granted through a member that applies faster than this one.

@@ -20,6 +20,8 @@ const CLUSTER_VERSION_MIN: HeaderName = HeaderName::from_static("x-min-cluster-v
 /// detcd extension: the snapshot formats that the sender accepts besides etcd's database file.
 const SNAPSHOT_FORMAT: HeaderName = HeaderName::from_static("x-detcd-snapshot-format");
 const ROWS: &str = "rows";
+/// detcd extension: present in the stream requests of a member that supports fast failover.
+pub(super) const FAST_FAILOVER: HeaderName = HeaderName::from_static("x-detcd-fast-failover");
 
 /// The oldest supported peer version.
 const VERSION_MIN: &str = "3.0.0";

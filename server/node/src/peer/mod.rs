@@ -198,6 +198,10 @@ impl Transport for Network {
         }
     }
 
+    fn supports_fast_failover(&self, member: MemberId) -> bool {
+        self.peer(member).is_some_and(|remote| remote.supports_fast_failover())
+    }
+
     fn snapshot_format(&self, of: MemberId) -> Format {
         self.any_remote(of).map_or(Format::Bbolt, |remote| remote.snapshots.format())
     }

@@ -80,6 +80,8 @@ struct Urls {
 struct InboundStreams {
     open: usize,
     since: Option<Instant>,
+    /// As announced in the peer's last stream request.
+    supports_fast_failover: bool,
 }
 
 /// Counts a stream from the peer as open until dropped.
@@ -223,6 +225,14 @@ impl Remote {
         }
         inbound.since.get_or_insert_with(Instant::now);
         InboundStream(self)
+    }
+
+    pub(super) fn supports_fast_failover(&self) -> bool {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).supports_fast_failover
+    }
+
+    pub(super) fn set_supports_fast_failover(&self, is_supported: bool) {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).supports_fast_failover = is_supported;
     }
 
     pub(super) fn active_since(&self) -> Option<Instant> {

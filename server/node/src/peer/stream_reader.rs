@@ -101,6 +101,7 @@ async fn dial_and_read(remote: &Remote, kind: Kind, is_established: &mut bool) -
 async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::Result<Body> {
     let shared = &remote.shared;
     let request = shared.with_identity(Request::get(format!("{}{:x}", kind.path(), remote.local().0)));
+    let request = request.header(headers::FAST_FAILOVER, "1");
     let request = request.header(headers::TO, headers::id_value(remote.id().0)).body(full_body(Bytes::new()));
     let response = connection.send(request.map_err(io::Error::other)?, timeouts::read()).await?;
     if !headers::supports_streams(response.headers()) {

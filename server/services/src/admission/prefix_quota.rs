@@ -120,7 +120,7 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
     }
 
     async fn reject_over_quota(&self, caller: &Caller, exceeded: &Exceeded) -> Status {
-        let (Admission { started, log_limiter }, resource) = (self.member.admission(), exceeded.resource.name());
+        let (Admission { started, log_limiter, .. }, resource) = (self.member.admission(), exceeded.resource.name());
         if log_limiter.lock().expect("a panic aborts the process").should_log((exceeded.prefix.clone(), resource)) {
             let hint = "check usage with detcdctl quota list; raise the limit with detcdctl quota set";
             tracing::warn!(prefix = excerpt(&exceeded.prefix), resource, hint, "a prefix has reached its quota");

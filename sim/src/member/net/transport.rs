@@ -159,7 +159,7 @@ impl Transport for SimTransport {
         self.net.send(self.slot, to, &message);
     }
 
-    fn is_detcd(&self, _: MemberId) -> bool {
+    fn supports_fast_failover(&self, _: MemberId) -> bool {
         true
     }
 
