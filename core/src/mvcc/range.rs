@@ -337,7 +337,7 @@ impl RangeRead {
 /// The approximate encoded size of a result, excluding its key and value.
 pub const RESULT_OVERHEAD_BYTES: usize = 24;
 /// A step ends after reading this many value bytes.
-pub const STEP_BYTES: usize = 1 << 20;
+pub const STEP_BYTES: usize = 256 << 10;
 
 /// The budget cost of reading a row, in index entries.
 const ROW_COST: usize = 8;

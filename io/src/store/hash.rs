@@ -9,11 +9,12 @@ use bytes::Bytes;
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::View as _;
 use detcd_core::mvcc::hash::{self, HashRule, HashStart};
+use detcd_core::mvcc::range::STEP_BYTES;
 use detcd_core::reply::Rejected;
 
 use super::backend::{Backend, ScanRange, Visit};
 use super::batch::{Change, Rows};
-use super::buckets::{self, Bucket, RevisionKey, RowKind};
+use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use super::crc::Crc32c;
 use super::{ReadView, Store};
 use crate::fault::Fault;
@@ -38,6 +39,7 @@ pub struct HashKeys<B> {
     after: Option<RevisionKey>,
     overlay: Vec<Rows>,
     kept: KeptRows,
+    rows_read: usize,
 }
 
 /// Counts the hashed rows at or before the compact revision. A scan cannot tell whether one of them is lost, and a
@@ -87,10 +89,15 @@ impl<B: Backend> HashKeys<B> {
 
     fn from_start(view: ReadView<B>, start: HashStart) -> Self {
         let sum = Crc32c::of(Bucket::Key.name().as_bytes());
-        Self { view, start, rule: None, sum, after: None, overlay: Vec::new(), kept: KeptRows::default() }
+        Self { view, start, rule: None, sum, after: None, overlay: Vec::new(), kept: KeptRows::default(), rows_read: 0 }
     }
 
-    /// Processes up to `budget` rows.
+    /// The rows read from the backend so far.
+    pub(crate) const fn rows_read(&self) -> usize {
+        self.rows_read
+    }
+
+    /// Processes up to `budget` rows, and about [`STEP_BYTES`].
     ///
     /// # Errors
     /// The backend failed or contains an invalid row.
@@ -112,8 +119,7 @@ impl<B: Backend> HashKeys<B> {
                 return Ok(HashProgress::More);
             }
         }
-        let visited = self.advance_backend(rule, budget)?;
-        if visited == budget {
+        if self.advance_backend(rule, budget)? {
             return Ok(HashProgress::More);
         }
         self.add_overlay(rule);
@@ -133,12 +139,14 @@ impl<B: Backend> HashKeys<B> {
         }))
     }
 
-    fn advance_backend(&mut self, rule: HashRule, budget: usize) -> Result<usize, Fault> {
+    /// Returns whether rows may remain.
+    fn advance_backend(&mut self, rule: HashRule, budget: usize) -> Result<bool, Fault> {
         let end = RevisionKey::put(Revision::new(rule.revision().saturating_add(1).max(0), 0));
         let after = self.after;
         let start = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_slice()));
         let slice = ScanRange { bucket: Bucket::Key, start, end: Bound::Excluded(end.as_slice()) };
-        let (mut visited, mut last, mut invalid_key) = (0, after, None);
+        let (mut visited, mut bytes, mut last, mut invalid_key) = (0, 0, after, None);
+        let is_spent = |visited, bytes| visited == budget || STEP_BYTES <= bytes;
         let (view, sum, kept) = (&self.view, &mut self.sum, &mut self.kept.found);
         view.store.shared.backend.scan(slice, &mut |key, value| {
             match RevisionKey::parse(key) {
@@ -152,14 +160,15 @@ impl<B: Backend> HashKeys<B> {
                 }
                 None => invalid_key = Some(key.escape_ascii().to_string()),
             }
-            visited += 1;
-            if visited == budget || invalid_key.is_some() { Visit::Stop } else { Visit::Continue }
+            (visited, bytes) = (visited + 1, bytes + value.len());
+            if is_spent(visited, bytes) || invalid_key.is_some() { Visit::Stop } else { Visit::Continue }
         })?;
         if let Some(key) = invalid_key {
             return Err(Fault::store_corrupt(format!("row {key}: not a revision")));
         }
         self.after = last;
-        Ok(visited)
+        self.rows_read += visited;
+        Ok(is_spent(visited, bytes))
     }
 
     fn add_overlay(&mut self, rule: HashRule) {
@@ -211,6 +220,9 @@ fn is_included<B: Backend>(
         RowKind::Tombstone => hash::RowKind::Tombstone,
     };
     rule.includes(revision, hash_kind).unwrap_or_else(|| {
+        if let Some(head) = RowHead::read(value) {
+            return rule.is_newest(view, head.key, revision);
+        }
         let kv = buckets::decode_key_value(Bytes::copy_from_slice(value));
         kv.is_ok_and(|kv| rule.is_newest(view, &kv.key, revision))
     })

@@ -214,9 +214,11 @@ impl<B: Backend> Compactor<B> {
     async fn hash(&self, revision: i64, previous: i64) -> Result<KeysHash, Fault> {
         let mut hasher = HashKeys::of_compaction(&self.store, revision, previous)?;
         loop {
+            let batch = hasher.rows_read() / self.pace.rows;
             match hasher.advance(self.pace.rows)? {
                 HashProgress::Done(hash) => return Ok(hash),
                 HashProgress::Compacted => unreachable!("only the compactor sweeps"),
+                HashProgress::More if hasher.rows_read() / self.pace.rows == batch => coop::yield_now().await,
                 HashProgress::More => tokio::time::sleep(self.pace.pause).await,
             }
         }
