@@ -23,6 +23,8 @@ pub async fn run<B: Backend>(member: ServerContext<B>, config: ReclaimConfig, di
     let reclaim = async {
         loop {
             tokio::time::sleep(interval).await;
+            // The size is stale while a compaction, perhaps another member's, is deleting rows.
+            member.store().compactions_done().await;
             let sample = sample(&member);
             match reclaimer.poll(started.elapsed(), sample) {
                 Some(ReclaimAction::Compact(revision)) => compact(&member, revision).await,
@@ -84,15 +86,11 @@ async fn defragment<B: Backend>(member: &ServerContext<B>, sample: StoreSample, 
 }
 
 async fn compact<B: Backend>(member: &ServerContext<B>, revision: i64) {
-    // The sampled size is stale while an earlier compaction, perhaps another member's, is still deleting rows.
-    if member.store().compacted().max(0) <= member.store().swept().max(0) {
-        tracing::warn!(revision, "store is near its quota; compacting");
-        let request = pb::CompactionRequest { revision, physical: false };
-        if let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, Field::Compaction, &request).await {
-            tracing::warn!(revision, %status, "failed to compact for quota recovery");
-        }
+    tracing::warn!(revision, "store is near its quota; compacting");
+    let request = pb::CompactionRequest { revision, physical: false };
+    if let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, Field::Compaction, &request).await {
+        tracing::warn!(revision, %status, "failed to compact for quota recovery");
     }
-    member.store().compactions_done().await;
 }
 
 async fn disarm<B: Backend>(member: &ServerContext<B>) {

@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 use tonic::Code;
 
@@ -11,8 +9,7 @@ use super::{Cluster, Node, TIMEOUT};
 
 /// A put whose value does not compress.
 fn random_put(bytes: usize) -> pb::PutRequest {
-    let mut rng = Entropy::seeded(1);
-    let value: Bytes = (0..bytes / 8).flat_map(|_| rng.draw(0, u64::MAX).to_le_bytes()).collect();
+    let value = detcd_tests::incompressible(bytes).into();
     pb::PutRequest { key: "k".into(), value, ..Default::default() }
 }
 
