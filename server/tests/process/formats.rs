@@ -4,7 +4,8 @@
 //! Format version 1 was written by commit 7559d16: a member that shut down gracefully, one that was killed with its WAL
 //! ahead of its store, and a snapshot restored by `etcdutl`.
 //!
-//! Format version 2 is the first of these after its migration.
+//! Format version 2 is the first of these after its migration. Version 3 adds a compressed row, a split one, and one
+//! that is both.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -97,4 +98,9 @@ async fn format_1_snapshot_opens_intact() {
 #[tokio::test]
 async fn format_2_data_dir_opens_intact() {
     assert_opens_intact("format-2-stopped").await;
+}
+
+#[tokio::test]
+async fn format_3_data_dir_opens_intact() {
+    assert_opens_intact("format-3-stopped").await;
 }
