@@ -490,3 +490,13 @@ fn count_visits_only_the_ends_of_its_range_despite_later_changes() {
         assert_eq!((index.count(&scan).count, index.count(&scan).resume), (expected, None));
     }
 }
+
+#[test]
+fn deleted_key_keeps_revisions_of_any_size() {
+    for (main, sub) in [(2, 0), ((1 << 40) - 1, 0), (2, 1 << 16), (2, 1 << 24)] {
+        let (mut index, put, tombstone) = (KeyIndex::default(), Revision::new(main, sub), Revision::new(main + 1, sub));
+        index.put(b"k", put);
+        index.delete(b"k", tombstone);
+        assert_eq!(index.compact(main + 2, None, 9).dead, [(put, RowKind::Put), (tombstone, RowKind::Tombstone)]);
+    }
+}

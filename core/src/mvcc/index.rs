@@ -3,7 +3,7 @@
 //! Only apply writes it, in revision order. At startup it is rebuilt by one scan of the rows, or loaded from its
 //! serialized form (`packed.rs`). It resolves a key at any revision since the last compaction. It holds every live key,
 //! so it is compact: a key that was written once costs 20 bytes plus the suffix that it does not share with its
-//! neighbours (`key_map.rs`). A history is allocated only on the second write. Keys are copied, because a slice of a
+//! neighbours (`key_map.rs`). A history is allocated only on the second put. Keys are copied, because a slice of a
 //! request would keep the whole request alive.
 //!
 //! Invariants: a key's changes are in strictly increasing revision order, and two tombstones are never adjacent. A
@@ -25,12 +25,14 @@ use crate::types::TombstoneRun;
 mod bulk_load;
 mod compact;
 mod counts;
+mod deleted;
 mod key_map;
 mod packed;
 
 pub use bulk_load::{IndexLoader, MisplacedRow};
 pub use compact::CompactedStep;
 use counts::{CountNode, Delta, Span};
+use deleted::Deleted;
 use key_map::{Key, KeyMap};
 pub use packed::IndexUnpacker;
 
@@ -54,10 +56,11 @@ impl PartialEq for KeyIndex {
 
 impl Eq for KeyIndex {}
 
-/// One key's history: either just the put that created it, or a full list of changes.
+/// One key's history: the put that created it, that put and a tombstone, or a full list of changes.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Slot {
     Single { sub: u32, main: i64 },
+    Deleted(Deleted),
     Multiple(Box<History>),
 }
 
@@ -131,7 +134,11 @@ impl KeyIndex {
     pub fn rows(&self) -> u64 {
         let mut rows = 0;
         self.keys.walk((Bound::Unbounded, Bound::Unbounded), |_, slot| {
-            rows += if let Slot::Multiple(history) = slot { history.changes.len() as u64 } else { 1 };
+            rows += match slot {
+                Slot::Single { .. } => 1,
+                Slot::Deleted(_) => 2,
+                Slot::Multiple(history) => history.changes.len() as u64,
+            };
             ControlFlow::Continue(())
         });
         rows
@@ -308,6 +315,7 @@ impl Slot {
     fn last(&self) -> Change {
         match self {
             Self::Single { sub, main } => Change { main: *main, sub: *sub, kind: Kind::Put },
+            Self::Deleted(deleted) => deleted.changes()[1],
             Self::Multiple(history) => *history.changes.last().expect("a history has a change"),
         }
     }
@@ -332,10 +340,14 @@ impl Slot {
 
     fn push(&mut self, change: Change) {
         match self {
-            Self::Single { main, .. } => {
-                let (created, changes) = (*main, vec![self.last(), change]);
-                *self =
-                    Self::Multiple(Box::new(History { created, version: 1, changes, generation_starts: Vec::new() }));
+            Self::Single { .. } => {
+                let put = self.last();
+                let allocate = || Self::Multiple(Box::new(History::new([put, change])));
+                *self = Deleted::new(put, change).map_or_else(allocate, Self::Deleted);
+            }
+            Self::Deleted(deleted) => {
+                *self = Self::Multiple(Box::new(History::new(deleted.changes())));
+                self.push(change);
             }
             Self::Multiple(history) => history.push(change),
         }
@@ -347,12 +359,32 @@ impl Slot {
                 let modified = Revision::new(*main, i64::from(*sub));
                 if modified <= at { Some(KeyMetadata { created: *main, modified, version: 1 }) } else { None }
             }
+            Self::Deleted(deleted) => {
+                let [put, tombstone] = deleted.changes();
+                let metadata = KeyMetadata { created: put.main, modified: put.at(), version: 1 };
+                (put.at()..tombstone.at()).contains(&at).then_some(metadata)
+            }
             Self::Multiple(history) => history.metadata(at),
         }
     }
 }
 
 impl History {
+    /// The put that created a key, and the next change.
+    fn new(changes: [Change; 2]) -> Self {
+        Self { created: changes[0].main, version: 1, changes: changes.into(), generation_starts: Vec::new() }
+    }
+
+    /// The same history as a slot without an allocation, if there is one.
+    fn as_inline(&self) -> Option<Slot> {
+        match *self.changes {
+            [first, ..] if (self.created, self.version) != (first.main, 1) => None,
+            [Change { main, sub, kind: Kind::Put }] => Some(Slot::Single { sub, main }),
+            [put, tombstone] => Deleted::new(put, tombstone).map(Slot::Deleted),
+            _ => None,
+        }
+    }
+
     fn push(&mut self, change: Change) {
         let last = self.changes.last().expect("a history has a change");
         if last.kind == Kind::Tombstone {

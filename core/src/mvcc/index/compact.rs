@@ -10,6 +10,7 @@
 //!
 //! Invariant: a step changes no read at or after C, and reports every row that it drops as dead.
 
+use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::{Bound, ControlFlow};
 
@@ -67,13 +68,16 @@ enum Retained {
 
 impl Slot {
     fn compact(&mut self, revision: i64, dead: &mut Vec<(Revision, RowKind)>) -> Retained {
+        if let Self::Deleted(deleted) = self {
+            *self = Self::Multiple(Box::new(History::new(deleted.changes())));
+        }
         // A single put is the latest change of a live key, so it always survives.
         let Self::Multiple(history) = self else { return Retained::Something };
         if history.compact(revision, dead) == Retained::Nothing {
             return Retained::Nothing;
         }
-        if let Some(single) = history.as_single() {
-            *self = single;
+        if let Some(inline) = history.as_inline() {
+            *self = inline;
         }
         Retained::Something
     }
@@ -126,16 +130,6 @@ impl History {
             *start -= u32::try_from(first).expect("change indices fit in u32");
         }
         self.generation_starts.shrink_to_fit();
-    }
-
-    /// The compact representation, if this history is only the key's initial put.
-    fn as_single(&self) -> Option<Slot> {
-        match self.changes.as_slice() {
-            [Change { main, sub, kind: Kind::Put }] if self.created == *main && self.version == 1 => {
-                Some(Slot::Single { sub: *sub, main: *main })
-            }
-            _ => None,
-        }
     }
 }
 

@@ -29,6 +29,7 @@ impl KeyIndex {
             }
             let first = match slot {
                 Slot::Single { main, .. } => *main,
+                Slot::Deleted(deleted) => deleted.changes()[0].main,
                 Slot::Multiple(history) => history.changes[0].main,
             };
             if revision < first {
@@ -49,19 +50,18 @@ impl KeyIndex {
 fn pack_slot(slot: &Slot, revision: i64, chunk: &mut Vec<u8>) {
     match slot {
         Slot::Single { sub, main } => put_varints(chunk, [0, main.cast_unsigned(), u64::from(*sub)]),
-        Slot::Multiple(history) => {
-            let History { created, version, changes, .. } = &**history;
-            let changes = &changes[..changes.partition_point(|change| change.main <= revision)];
-            put_varints(chunk, [changes.len() as u64, created.cast_unsigned(), version.cast_unsigned()]);
-            let mut previous = 0;
-            for Change { main, sub, kind } in changes {
-                put_varints(
-                    chunk,
-                    [main.abs_diff(previous), 2 * u64::from(*sub) + u64::from(*kind == Kind::Tombstone)],
-                );
-                previous = *main;
-            }
-        }
+        Slot::Deleted(deleted) => pack_history(&History::new(deleted.changes()), revision, chunk),
+        Slot::Multiple(history) => pack_history(history, revision, chunk),
+    }
+}
+
+fn pack_history(History { created, version, changes, .. }: &History, revision: i64, chunk: &mut Vec<u8>) {
+    let changes = &changes[..changes.partition_point(|change| change.main <= revision)];
+    put_varints(chunk, [changes.len() as u64, created.cast_unsigned(), version.cast_unsigned()]);
+    let mut previous = 0;
+    for Change { main, sub, kind } in changes {
+        put_varints(chunk, [main.abs_diff(previous), 2 * u64::from(*sub) + u64::from(*kind == Kind::Tombstone)]);
+        previous = *main;
     }
 }
 
@@ -128,7 +128,7 @@ fn unpack_slot(chunk: &mut &[u8]) -> Option<Slot> {
         history.push(change);
         previous = change;
     }
-    Some(Slot::Multiple(Box::new(history)))
+    Some(history.as_inline().unwrap_or_else(|| Slot::Multiple(Box::new(history))))
 }
 
 fn unpack_change(chunk: &mut &[u8], previous: i64) -> Option<Change> {
