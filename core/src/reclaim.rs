@@ -26,7 +26,7 @@ const HISTORY: Duration = Duration::from_secs(60);
 const HISTORY_IN_ALARM: Duration = Duration::from_secs(5);
 /// The minimum time between two defragmentations for the quota.
 const COOLDOWN: Duration = Duration::from_secs(15 * 60);
-const COOLDOWN_IN_ALARM: Duration = Duration::from_secs(10);
+const COOLDOWN_WHEN_FULL: Duration = Duration::from_secs(10);
 
 /// The settings of automatic defragmentation and quota recovery.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -130,8 +130,9 @@ impl Reclaimer {
         if sample.allocated < NEAR_PERCENT * percent {
             return None;
         }
-        let (history, cooldown) =
-            if sample.has_alarm { (HISTORY_IN_ALARM, COOLDOWN_IN_ALARM) } else { (HISTORY, COOLDOWN) };
+        let history = if sample.has_alarm { HISTORY_IN_ALARM } else { HISTORY };
+        // Only a member that clients write through raises the alarm, but the others are just as full.
+        let cooldown = if sample.allocated < DISARM_PERCENT * percent { COOLDOWN } else { COOLDOWN_WHEN_FULL };
         if TARGET_PERCENT * percent <= sample.in_use {
             let (_, old_enough) = self.revisions.iter().rfind(|(at, _)| *at + history <= now)?;
             let compacted = sample.compacted.max(0);
@@ -189,6 +190,16 @@ mod tests {
     fn copy_needs_more_disk_space_than_the_bytes_in_use() {
         let sample = StoreSample { in_use: 1000 * MB, ..StoreSample::default() };
         assert!(!sample.copy_fits(1100 * MB) && sample.copy_fits(2000 * MB));
+    }
+
+    #[test]
+    fn full_member_without_its_own_alarm_defragments_again_soon() {
+        for (allocated, expected) in [(92, None), (100, Some(Defragment))] {
+            let mut reclaimer = Reclaimer::new(ReclaimConfig { recovers_quota: true, ..CONFIG }, Some(100 * MB));
+            reclaimer.on_attempted(Duration::ZERO);
+            let sample = StoreSample { allocated: allocated * MB, in_use: 50 * MB, ..StoreSample::default() };
+            assert_eq!(reclaimer.poll(COOLDOWN_WHEN_FULL, sample), expected);
+        }
     }
 
     #[test]
