@@ -147,3 +147,13 @@ fn compressed_values_are_verified_salvaged_and_exported_with_a_quota_warning() {
         assert_eq!(member.run("detcdctl get a | cksum"), value, "{directory}");
     }
 }
+
+#[test]
+fn export_at_shutdown_warns_if_it_exceeds_the_quota() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --quota-backend-bytes 2000000");
+    member.run("for key in a b c; do head -c 1000000 /dev/zero | detcdctl put $key; done");
+    eventually(|| member.run("detcdctl downgrade enable 3.6 2>&1 || true").contains("success"));
+    member.stop();
+    assert!(member.read("log").contains("export exceeds the quota"), "{}", member.read("log"));
+}

@@ -162,19 +162,27 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
         marker::write(&disk, &config.data.paths, &fault).await;
     }
     if matches!(result, Ok(ExitReason::Signal(_))) && !health.is_corrupt() {
-        let (store, data) = (parts.member.store().clone(), config.data.clone());
-        let _ = spawn_tracked(host, "detcd-index", async move { save_at_stop(&disk, &store, &data).await })?.await;
+        let (store, data, quota) = (parts.member.store().clone(), config.data.clone(), config.limits.quota_bytes);
+        let save = async move { save_at_stop(&disk, &store, &data, quota).await };
+        let _ = spawn_tracked(host, "detcd-index", save)?.await;
     }
     drop(parts.data_dir_lock);
     result
 }
 
 /// Saves the key index to speed up the next start. Also exports the store if etcd may run on this directory next.
-async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Data) {
+async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Data, quota_bytes: i64) {
     if data.exports_on_stop || store.membership().downgrade().enabled {
         tracing::info!("exporting the store for etcd");
         match rollback::export(disk, &data.paths, store.backend()).await {
-            Ok(digest) => tracing::info!(rows = digest.rows, "exported the store; etcd can start on this directory"),
+            Ok(digest) => {
+                tracing::info!(rows = digest.rows, "exported the store; etcd can start on this directory");
+                let bytes = disk.stat(&data.paths.etcd_store()).await.map_or(0, |stat| stat.size_bytes);
+                if u64::try_from(quota_bytes).is_ok_and(|quota_bytes| quota_bytes <= bytes) {
+                    let hint = "start etcd with a higher --quota-backend-bytes, or it will refuse writes";
+                    tracing::warn!(bytes, quota_bytes, hint, "the uncompressed export exceeds the quota");
+                }
+            }
             Err(error) => {
                 let hint = "remove the cause and run detcdutl export --in-place before you start etcd";
                 tracing::error!(%error, hint, "failed to export the store for etcd");
