@@ -4,8 +4,11 @@
 //! out, and the same inputs always produce the same effects. This lets the same types serve production, simulation and
 //! model checking.
 //!
-//! Suggested reading order:
-//! - [`types`]: types shared by all modules
+//! The public API is the [`raft`] library and its [`ids`]. The other modules are internal to detcd, and may change in
+//! any release.
+//!
+//! Suggested reading order of the source:
+//! - `types`: types shared by all modules
 //! - [`raft`]: Raft consensus
 //! - `mvcc`: the multi-version key-value store
 //! - `lease`: key expiry
@@ -23,22 +26,41 @@ extern crate alloc;
 #[cfg(any(mutants, test))]
 extern crate std;
 
+#[doc(hidden)]
 pub mod alarm;
+#[doc(hidden)]
 pub mod apply;
+#[doc(hidden)]
 pub mod auth;
+#[doc(hidden)]
 pub mod demand;
+#[doc(hidden)]
 pub mod integrity;
+#[doc(hidden)]
 pub mod lease;
+#[doc(hidden)]
 pub mod membership;
+#[doc(hidden)]
 pub mod memory;
+#[doc(hidden)]
 pub mod mutants;
+#[doc(hidden)]
 pub mod mvcc;
+#[doc(hidden)]
 pub mod quota;
 pub mod raft;
+#[doc(hidden)]
 pub mod reclaim;
+#[doc(hidden)]
 pub mod reconfig;
+#[doc(hidden)]
 pub mod tenant;
+#[doc(hidden)]
 pub mod types;
+#[doc(hidden)]
 pub mod watch;
 
-pub use types::{command, ids, reply};
+#[doc(inline)]
+pub use types::ids;
+#[doc(hidden)]
+pub use types::{command, reply};

@@ -30,3 +30,21 @@ fn deprecated_raft_aliases_resolve_to_current_types() {
         assert_eq!(alias, current);
     }
 }
+
+/// Paths that rustdoc hides, so that `raft_api.sh` cannot check them.
+#[expect(unused_imports, reason = "the paths only have to resolve")]
+mod hidden_paths {
+    use detcd_core::raft::config::{Config, Delay, Limits, Ticks};
+    use detcd_core::raft::configuration::{Change, Configuration};
+    use detcd_core::raft::durable::{DeferredMessage, DurableState, TermAndVote};
+    use detcd_core::raft::effect::{Effect, Effects, Ignored, LogLost, Received, Refusal, Sync, Write};
+    use detcd_core::raft::entry::{ContiguousEntries, Entry, EntryKind, HardState, LogPosition, NotContiguous};
+    use detcd_core::raft::evicted::{EntryRange, EvictedEntries};
+    use detcd_core::raft::input::{Input, Timer};
+    use detcd_core::raft::message::{Cause, Message, Proposal};
+    use detcd_core::raft::quorum::{VoteReply, VoteResult, Votes, majority, reached};
+    use detcd_core::raft::read::{PendingReads, ReadOrigin};
+    use detcd_core::raft::restored::{Malformed, Restored};
+    use detcd_core::raft::snapshot::Snapshot;
+    use detcd_core::raft::transfer::Transfer;
+}

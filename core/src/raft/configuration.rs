@@ -38,6 +38,7 @@ impl Configuration {
 
     /// The Raft configuration for a membership.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(membership: &Membership) -> Self {
         let mut configuration = Self::default();
         for member in membership.iter() {

@@ -226,11 +226,14 @@ fn defer(deferred: &mut Vec<DeferredMessage>, message: DeferredMessage) {
 }
 
 /// Deprecated alias of [`DurableState`].
+#[doc(hidden)]
 #[deprecated = "renamed to `DurableState`"]
 pub type Durable = DurableState;
 /// Deprecated alias of [`TermAndVote`].
+#[doc(hidden)]
 #[deprecated = "renamed to `TermAndVote`"]
 pub type Ballot = TermAndVote;
 /// Deprecated alias of [`DeferredMessage`].
+#[doc(hidden)]
 #[deprecated = "renamed to `DeferredMessage`"]
 pub type Promise = DeferredMessage;

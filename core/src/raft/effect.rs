@@ -209,6 +209,7 @@ pub enum Ignored {
 
 impl Ignored {
     /// All variants, for the test that checks that some script covers each one.
+    #[doc(hidden)]
     pub const ALL: [Self; 31] = [
         Self::AcceptBeyondLog,
         Self::AnsweredBefore,

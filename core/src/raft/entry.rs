@@ -181,11 +181,14 @@ pub(super) const INDEX_MAX: Index = Index(u64::MAX / 2);
 const ENTRY_OVERHEAD: u64 = 32;
 
 /// Deprecated alias of [`LogPosition`].
+#[doc(hidden)]
 #[deprecated = "renamed to `LogPosition`"]
 pub type Mark = LogPosition;
 /// Deprecated alias of [`ContiguousEntries`].
+#[doc(hidden)]
 #[deprecated = "renamed to `ContiguousEntries`"]
 pub type Run = ContiguousEntries;
 /// Deprecated alias of [`NotContiguous`].
+#[doc(hidden)]
 #[deprecated = "renamed to `NotContiguous`"]
 pub type Broken = NotContiguous;

@@ -1,7 +1,7 @@
 //! The in-memory Raft log: contiguous entries after a base.
 //!
 //! Invariant: from the base on, indexes are consecutive and terms never decrease. An index is therefore located by
-//! subtraction, and a term by binary search. Durability is tracked in [`durable`](super::durable).
+//! subtraction, and a term by binary search. Durability is tracked in `durable`.
 //!
 //! A host may evict the oldest entries ([`Raft::evict`](super::Raft::evict)). They remain part of the log and keep
 //! their terms, but only the *resident* entries after them can be read.
@@ -31,6 +31,7 @@ pub struct Log {
 impl Log {
     /// A log that consists of these entries.
     #[must_use]
+    #[doc(hidden)]
     pub fn new(contiguous: ContiguousEntries) -> Self {
         Self::with_evicted(contiguous.after(), EvictedEntries::default(), contiguous)
     }
@@ -167,6 +168,7 @@ impl Log {
     /// The last position at or before `index` whose term is at most `term`: the last point at which another log may
     /// match this one. Uses binary search, since terms never decrease. `None` if that position is before the base.
     #[must_use]
+    #[doc(hidden)]
     pub fn newest_within(&self, index: Index, term: Term) -> Option<LogPosition> {
         let newest = match self.entries.partition_point(|entry| entry.term <= term) {
             0 => self.evicted.last_index_up_to_term(term).unwrap_or(self.base.index),
@@ -178,6 +180,7 @@ impl Log {
     }
 
     /// Appends an entry.
+    #[doc(hidden)]
     pub fn push(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.last().index.next());
         assert!(self.last().term <= entry.term);
@@ -186,6 +189,7 @@ impl Log {
     }
 
     /// Removes all entries after `keep`.
+    #[doc(hidden)]
     pub fn truncate(&mut self, keep: Index) {
         assert!(self.base.index <= keep);
         assert!(keep <= self.last().index);
@@ -197,6 +201,7 @@ impl Log {
     }
 
     /// Removes all entries up to `upto`, which becomes the base.
+    #[doc(hidden)]
     pub fn trim(&mut self, upto: Index) {
         let term = self.term_at(upto).expect("the trim index is within the log");
         if self.resident_base().index <= upto {
@@ -208,6 +213,7 @@ impl Log {
     }
 
     /// Removes all entries and restarts the log at `base`, which it must not have contained.
+    #[doc(hidden)]
     pub fn replace(&mut self, base: LogPosition) {
         assert_ne!(self.term_at(base.index), Some(base.term));
         self.remove_resident(..);

@@ -24,61 +24,78 @@
 //! - votes and acknowledgements are deferred internally until the preceding writes are durable;
 //! - a leader sends appends without waiting for its own disk, but counts its own replica only once it is durable;
 //! - entries reach the state machine only when they are committed and locally durable.
-//!
-//! Suggested reading order:
-//! - [`entry`], [`message`], [`input`], [`effect`]: the data types
-//! - [`role`], `elect`, [`failover`], [`transfer`]: leadership
-//! - `replicate`, [`progress`]: replication on the leader
-//! - `follow`: replication on the follower
-//! - [`snapshot`], [`coalesce()`]: used on both sides
-//! - [`log`], [`evicted`], `reload`, [`durable`]: storage
-//! - `commit`, [`quorum`]: commitment
-//! - [`configuration`], `conf_change`: membership
-//! - [`read`], `forward`, [`held`]: client requests on any member
-//! - `invariants`: assertions checked between steps
+
+// Suggested reading order:
+// - `entry`, `message`, `input`, `effect`: the data types
+// - `role`, `elect`, `failover`, `transfer`: leadership
+// - `replicate`, `progress`: replication on the leader
+// - `follow`: replication on the follower
+// - `snapshot`, `coalesce`: used on both sides
+// - `log`, `evicted`, `reload`, `durable`: storage
+// - `commit`, `quorum`: commitment
+// - `configuration`, `conf_change`: membership
+// - `read`, `forward`, `held`: client requests on any member
+// - `invariants`: assertions checked between steps
 
 mod coalesce;
 mod commit;
 mod conf_change;
+#[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
 pub mod configuration;
+#[doc(hidden)]
 pub mod durable;
+#[doc(hidden)]
 pub mod effect;
 mod elect;
+#[doc(hidden)]
 pub mod entry;
+#[doc(hidden)]
 pub mod evicted;
 pub mod failover;
 mod follow;
 mod forward;
 mod halted;
 pub mod held;
+#[doc(hidden)]
 pub mod input;
 mod invariants;
 pub mod log;
+#[doc(hidden)]
 pub mod message;
 pub mod progress;
+#[doc(hidden)]
 pub mod quorum;
+#[doc(hidden)]
 pub mod read;
 mod receive;
 mod reload;
 mod replicate;
+#[doc(hidden)]
 pub mod restored;
 pub mod role;
+#[doc(hidden)]
 pub mod snapshot;
+#[doc(hidden)]
 pub mod transfer;
 
 #[cfg(mutants)]
 pub use crate::mutants::RaftMutant as Mutant;
+#[doc(no_inline)]
+pub use bytes::Bytes;
 pub use coalesce::coalesce;
 pub use config::{Config, Delay, Limits, Ticks};
 pub use configuration::{Change, Configuration};
+pub use durable::TermAndVote;
 pub use effect::{Effect, Effects, Ignored, LogLost, Received, Refusal, Sync, Write};
-pub use entry::{Entry, EntryKind, HardState, LogPosition};
+pub use entry::{Entry, EntryKind, HardState, LogPosition, NotContiguous};
 pub use evicted::{EntryRange, EvictedEntries};
 pub use input::{Input, Timer};
 pub use message::{Cause, Message, Proposal};
 pub use restored::{Malformed, Restored};
 pub use snapshot::Snapshot;
+pub use transfer::Transfer;
 
 // Aliases for names from earlier releases.
 #[doc(hidden)]
@@ -90,7 +107,7 @@ pub use self::configuration as member;
 pub use self::entry::Mark;
 
 use crate::ids::{Index, MemberId, Term};
-use durable::{DurableState, TermAndVote};
+use durable::DurableState;
 use log::Log;
 use replicate::SendWhen;
 use role::{Follower, Role};

@@ -71,6 +71,7 @@ struct InFlight {
 impl Progress {
     /// A follower about which nothing is known. Probing starts at the end of the leader's log.
     #[must_use]
+    #[doc(hidden)]
     pub const fn new(next: Index) -> Self {
         Self {
             matched: Index::ZERO,
@@ -85,6 +86,7 @@ impl Progress {
     /// A member added while the leader's log ends at `last`. It counts as recently active, so it can get a snapshot at
     /// once.
     #[must_use]
+    #[doc(hidden)]
     pub fn joined(last: Index) -> Self {
         Self { heard: true, ..Self::new(last.max(Index(1))) }
     }
@@ -110,6 +112,7 @@ impl Progress {
     }
 
     /// Records an append with entries up to `upto` (`next - 1` if it was empty) and this commit index.
+    #[doc(hidden)]
     pub fn on_sent(&mut self, upto: Index, bytes: u64, commit: Index) {
         assert!(self.next.0 <= upto.0 + 1);
         self.told = self.told.max(commit);
@@ -129,6 +132,7 @@ impl Progress {
     /// Records that the follower has everything up to `index`; the leader's log starts after `base`. Returns whether
     /// the progress changed. An unchanged index still ends a probe. The snapshot state ends once the follower reaches
     /// `base`, by whatever means.
+    #[doc(hidden)]
     pub fn on_accepted(&mut self, index: Index, base: Index) -> bool {
         let is_progress =
             self.matched < index || (self.matched == index && matches!(self.flow, ProgressState::Probe(_)));
@@ -157,6 +161,7 @@ impl Progress {
 
     /// Records that the follower rejected an append after `index`, and that the logs may match at `hint`. Returns
     /// `false` for a stale rejection.
+    #[doc(hidden)]
     pub fn on_rejected(&mut self, index: Index, hint: Index) -> bool {
         match &self.flow {
             ProgressState::Stream(_) => {
@@ -179,6 +184,7 @@ impl Progress {
     }
 
     /// Records a heartbeat response. An outstanding probe may have been lost, so another one is allowed.
+    #[doc(hidden)]
     pub fn on_heartbeat_answered(&mut self) {
         self.heard = true;
         if let ProgressState::Probe(probe) = &mut self.flow {
@@ -187,6 +193,7 @@ impl Progress {
     }
 
     /// Records that a message to the follower was lost.
+    #[doc(hidden)]
     pub fn on_unreachable(&mut self) {
         if matches!(self.flow, ProgressState::Stream(_)) {
             self.become_probe();
@@ -195,6 +202,7 @@ impl Progress {
 
     /// Records that the follower needs compacted entries. Returns whether it gets a snapshot, which requires it to be
     /// recently active. Otherwise appends pause until it responds.
+    #[doc(hidden)]
     pub fn on_entries_gone(&mut self) -> bool {
         self.next = self.matched.next();
         self.flow = if self.heard {
@@ -206,6 +214,7 @@ impl Progress {
     }
 
     /// The snapshot was delivered. Replication resumes after it once the follower responds.
+    #[doc(hidden)]
     pub fn on_snapshot_received(&mut self) {
         let ProgressState::Snapshot(SnapshotState::Sent(index)) = self.flow else {
             unreachable!("a snapshot was sent")
@@ -215,6 +224,7 @@ impl Progress {
     }
 
     /// The snapshot could not be created or delivered. Another one follows once the follower responds.
+    #[doc(hidden)]
     pub fn on_snapshot_failed(&mut self) {
         assert!(matches!(self.flow, ProgressState::Snapshot(_)));
         self.next = self.matched.next();
@@ -250,14 +260,18 @@ impl Inflights {
 }
 
 /// Deprecated alias of [`ProgressState`].
+#[doc(hidden)]
 #[deprecated = "renamed to `ProgressState`"]
 pub type Flow = ProgressState;
 /// Deprecated alias of [`SnapshotState`].
+#[doc(hidden)]
 #[deprecated = "renamed to `SnapshotState`"]
 pub type Shipment = SnapshotState;
 /// Deprecated alias of [`ProbeState`].
+#[doc(hidden)]
 #[deprecated = "renamed to `ProbeState`"]
 pub type Probe = ProbeState;
 /// Deprecated alias of [`Inflights`].
+#[doc(hidden)]
 #[deprecated = "renamed to `Inflights`"]
 pub type Window = Inflights;

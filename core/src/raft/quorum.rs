@@ -78,8 +78,10 @@ impl Votes {
 }
 
 /// Deprecated alias of [`VoteReply`].
+#[doc(hidden)]
 #[deprecated = "renamed to `VoteReply`"]
 pub type Answer = VoteReply;
 /// Deprecated alias of [`VoteResult`].
+#[doc(hidden)]
 #[deprecated = "renamed to `VoteResult`"]
 pub type Verdict = VoteResult;

@@ -177,8 +177,10 @@ impl PendingReads {
 }
 
 /// Deprecated alias of [`PendingReads`].
+#[doc(hidden)]
 #[deprecated = "renamed to `PendingReads`"]
 pub type Reads = PendingReads;
 /// Deprecated alias of [`ReadOrigin`].
+#[doc(hidden)]
 #[deprecated = "renamed to `ReadOrigin`"]
 pub type Reader = ReadOrigin;

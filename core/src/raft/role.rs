@@ -59,6 +59,7 @@ pub struct Leader {
     /// The progress of every other member.
     pub members: BTreeMap<MemberId, Progress>,
     /// Pending ReadIndex requests.
+    #[doc(hidden)]
     pub reads: PendingReads,
     /// The last index that may hold an unapplied membership change. No other change is appended until it is applied.
     pub pending_change: Index,
@@ -176,5 +177,6 @@ impl Raft {
 }
 
 /// Deprecated alias of [`LeaderLease`].
+#[doc(hidden)]
 #[deprecated = "renamed to `LeaderLease`"]
 pub type Lease = LeaderLease;
