@@ -1,4 +1,4 @@
-//! Validates the persisted state from which a member starts.
+//! Builds and validates the persisted state from which a member starts.
 //!
 //! This state comes from a file, so an inconsistency is a typed error and never a panic.
 
@@ -6,11 +6,13 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use super::configuration::Configuration;
+use super::effect::Write;
 use super::entry::{ContiguousEntries, Entry, EntryKind, HardState, INDEX_MAX, LogPosition, NotContiguous};
 use super::evicted::EvictedEntries;
 use super::log::Log;
 use super::receive::TERM_MAX;
-use crate::ids::{Index, MemberId};
+use super::snapshot::Snapshot;
+use crate::ids::{Index, MemberId, Term};
 
 /// A member's persisted state, or the initial state created at bootstrap.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -63,6 +65,77 @@ pub enum Malformed {
 }
 
 impl Restored {
+    /// The state for the first boot of an initial member. All initial members need the same voters and the same initial
+    /// state machine.
+    ///
+    /// The log starts after index 1, as if a snapshot held the initial state. A member that joins later therefore gets
+    /// a snapshot, and learns the initial voters from it.
+    #[must_use]
+    pub fn bootstrap(voters: impl IntoIterator<Item = MemberId>) -> Self {
+        let base = LogPosition::new(Index(1), Term(1));
+        Self {
+            hard_state: HardState { term: base.term, vote: None, commit: base.index },
+            base,
+            configuration: Configuration::of_voters(voters),
+            entries: Vec::new(),
+            applied: base.index,
+        }
+    }
+
+    /// The state for the first boot of a member that joins a running cluster. It waits for the leader.
+    #[must_use]
+    pub fn joining() -> Self {
+        Self {
+            hard_state: HardState::default(),
+            base: LogPosition::ZERO,
+            configuration: Configuration::default(),
+            entries: Vec::new(),
+            applied: Index::ZERO,
+        }
+    }
+
+    /// Adds the next write of the WAL. If it has a snapshot, the state machine must start from that snapshot's data.
+    ///
+    /// # Errors
+    /// The write's entries start outside the log, so writes are missing or out of order. The state is unchanged.
+    pub fn replay(&mut self, write: Write) -> Result<(), Malformed> {
+        let (base, last) = match &write.snapshot {
+            Some(snapshot) => (snapshot.mark.index, snapshot.mark.index),
+            None => (self.base.index, self.entries.last().map_or(self.base.index, |entry| entry.index)),
+        };
+        if let Some(first) = write.entries.first() {
+            if first.index <= base || 1 < first.index.distance_from(last) {
+                return Err(Malformed::Entries(NotContiguous::Gap { after: last, found: first.index }));
+            }
+            self.entries.truncate(self.entries.partition_point(|entry| entry.index < first.index));
+        }
+        if let Some(snapshot) = write.snapshot {
+            self.entries.clear();
+            self.compact(snapshot);
+        }
+        self.entries.extend(write.entries);
+        if let Some(hard_state) = write.hard_state {
+            // The write may have been in flight during `compact`.
+            self.hard_state = HardState { commit: hard_state.commit.max(base), ..hard_state };
+        }
+        Ok(())
+    }
+
+    /// Discards the entries that a durable snapshot of this member's state machine includes. A snapshot before the
+    /// start of the log has no effect.
+    pub fn compact(&mut self, snapshot: Snapshot) {
+        let index = snapshot.mark.index;
+        if index < self.base.index {
+            return;
+        }
+        self.entries.retain(|entry| index < entry.index);
+        self.base = snapshot.mark;
+        self.hard_state.commit = self.hard_state.commit.max(index);
+        if self.applied <= index {
+            (self.applied, self.configuration) = (index, snapshot.configuration);
+        }
+    }
+
     /// Checks the fields against each other and builds the log, in which `evicted` precedes `entries`.
     pub(super) fn parse(self, id: MemberId, evicted: EvictedEntries) -> Result<(HardState, Self, Log), Malformed> {
         let mut restored = self;

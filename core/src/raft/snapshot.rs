@@ -30,6 +30,16 @@ pub struct Snapshot {
 
 /// The leader's side: a snapshot is created and sent, and the outcome is reported.
 impl Raft {
+    /// The metadata for a snapshot of the state machine at [`Raft::applied`]. `None` if that index is outside the log,
+    /// as it is until a received snapshot is installed.
+    ///
+    /// The host must have reported everything that the state machine has applied.
+    #[must_use]
+    pub fn applied_snapshot(&self) -> Option<Snapshot> {
+        let mark = LogPosition::new(self.applied, self.log.term_at(self.applied)?);
+        Some(Snapshot { mark, configuration: self.configuration.clone() })
+    }
+
     /// Handles the result of creating a snapshot for a follower.
     pub(super) fn on_snapshot_made(&mut self, to: MemberId, snapshot: Option<Snapshot>, effects: &mut Effects) {
         let (term, commit) = (self.hard_state.term, self.hard_state.commit);
