@@ -11,14 +11,41 @@ use bytes::Bytes;
 use super::Raft;
 use super::effect::{Effect, Effects, Ignored, Refusal};
 use super::entry::EntryKind;
+use super::input::Input;
 use super::message::{Message, Proposal};
 use super::read::ReadOrigin;
-use super::replicate::SendWhen;
+use super::replicate::{SendWhen, append_to};
 use super::role::Role;
 use crate::ids::{Index, MemberId, Term, Ticket};
 use crate::mutants::mutated;
 
 impl Raft {
+    /// Proposes commands in one step. Each is accepted, forwarded or refused like an [`Input::Proposed`] of kind
+    /// `Normal`, but a leader issues one write for all of them, and as few messages as the limits allow.
+    pub fn propose(&mut self, commands: impl IntoIterator<Item = (Ticket, Bytes)>, effects: &mut Effects) {
+        let kind = EntryKind::Normal;
+        if !self.is_leader() {
+            for (ticket, payload) in commands {
+                self.step(Input::Proposed { ticket, kind, payload, only_in: None }, effects);
+            }
+            return;
+        }
+        for (ticket, payload) in commands {
+            let proposal = Proposal { kind, payload };
+            match self.proposal_refusal(&proposal, None) {
+                Some(why) => effects.push(Effect::Refused { ticket, why }),
+                None => self.append_as_leader(proposal),
+            }
+        }
+        if let Some((leader, view)) = self.leader_with_view() {
+            let last = view.log.last().index;
+            for (&to, progress) in &mut leader.members {
+                while progress.next <= last && append_to(to, progress, SendWhen::NewEntries, &view, effects) {}
+            }
+        }
+        self.finish_step((self.term(), self.leader()), effects);
+    }
+
     /// Handles a proposal from a local client.
     pub(super) fn on_proposed(
         &mut self,
