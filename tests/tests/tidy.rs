@@ -229,7 +229,7 @@ fn packages_have_only_allowed_dependencies() {
             dependencies(package).into_iter().filter(|name| name.starts_with("detcd-")).collect();
         assert!(internal.is_subset(&allowed), "{package} uses {internal:?}, but may only use {allowed:?}");
     }
-    assert_eq!(dependencies("core"), BTreeSet::from(["bytes".to_owned()]), "the engine uses bytes only");
+    assert_eq!(Vec::from_iter(dependencies("core")), ["bytes", "serde", "serde_bytes"]);
     let core = fs::read_to_string(root().join("core/src/lib.rs")).unwrap();
     assert!(core.contains("#![no_std]"));
 }

@@ -11,6 +11,7 @@ use crate::membership::Membership;
 
 /// The members of the cluster, as one member knows them.
 #[derive(Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Configuration {
     /// Members that vote and count towards a quorum.
     pub voters: BTreeSet<MemberId>,
@@ -20,6 +21,7 @@ pub struct Configuration {
 
 /// A single-member configuration change.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub enum Change {
     /// Adds a voter, or promotes a learner.
     AddVoter(MemberId),

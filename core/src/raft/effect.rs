@@ -97,6 +97,7 @@ impl core::error::Error for LogLost {}
 
 /// One write to the WAL.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Write {
     /// Invalidates the preceding log. Entries continue after the snapshot's position. Written first.
     pub snapshot: Option<Snapshot>,
@@ -111,6 +112,7 @@ pub struct Write {
 
 /// Whether a write must be synced before it is reported as persisted.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub enum Sync {
     /// Only the commit index changed, which is safe to lose. It still counts as a write.
     NotNeeded,

@@ -12,17 +12,20 @@ use crate::ids::{Index, MemberId, Term};
 
 /// An entry of the replicated log. The payload is opaque to Raft.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
     pub index: Index,
     pub kind: EntryKind,
     /// Empty in the first entry of every term.
+    #[cfg_attr(feature = "serde", serde(with = "super::serde_payload"))]
     pub payload: Bytes,
 }
 
 /// etcd's entry types.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub enum EntryKind {
     /// A command for the state machine.
     #[default]
@@ -37,6 +40,7 @@ pub enum EntryKind {
 ///
 /// Ordered as Raft compares logs (paper, section 5.4.1): by term, then by index.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct LogPosition {
     /// The entry's term. Zero before the first entry.
     pub term: Term,
@@ -45,6 +49,7 @@ pub struct LogPosition {
 
 /// The state that a member must persist in addition to its entries.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct HardState {
     /// The latest term seen.
     pub term: Term,

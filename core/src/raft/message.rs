@@ -1,8 +1,8 @@
 //! Raft messages: one variant per etcd message type, with only the fields that the type uses.
 //!
 //! Local events such as an expired timer or a completed write are an [`Input`](super::Input), so no message needs a
-//! guard against arriving from the network. The wire's `from` and `to` are passed alongside the message. The codec is
-//! in `io`.
+//! guard against arriving from the network. The wire's `from` and `to` are passed alongside the message. etcd's codec
+//! is in `io`. With the `serde` feature, the names and order of variants and fields are part of users' formats.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -15,6 +15,7 @@ use crate::ids::{Index, MemberId, Term};
 
 /// A message between two members.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub enum Message {
     /// A follower forwards proposals to its leader. Carries no term.
     Propose {
@@ -91,6 +92,7 @@ pub enum Message {
         /// The leader's commit index, capped at the recipient's match index.
         commit: Index,
         /// A read token (8 bytes, little endian), or empty.
+        #[cfg_attr(feature = "serde", serde(with = "super::serde_payload"))]
         context: Bytes,
     },
     /// The response to a heartbeat.
@@ -98,6 +100,7 @@ pub enum Message {
         /// The sender's term.
         term: Term,
         /// The heartbeat's context, echoed unchanged.
+        #[cfg_attr(feature = "serde", serde(with = "super::serde_payload"))]
         context: Bytes,
     },
     /// InstallSnapshot. The snapshot data is transferred alongside the message.
@@ -119,6 +122,7 @@ pub enum Message {
         /// The recipient of the response: the wire's `from`, preserved when the request is forwarded.
         origin: MemberId,
         /// Echoed in the response.
+        #[cfg_attr(feature = "serde", serde(with = "super::serde_payload"))]
         token: Bytes,
     },
     /// A read at `index` or later is linearizable.
@@ -128,19 +132,23 @@ pub enum Message {
         /// The read index.
         index: Index,
         /// The request's token.
+        #[cfg_attr(feature = "serde", serde(with = "super::serde_payload"))]
         token: Bytes,
     },
 }
 
 /// A proposed entry that has no index yet.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Proposal {
     pub kind: EntryKind,
+    #[cfg_attr(feature = "serde", serde(with = "super::serde_payload"))]
     pub payload: Bytes,
 }
 
 /// The reason for a campaign.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub enum Cause {
     /// The election timeout expired.
     #[default]

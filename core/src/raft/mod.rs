@@ -75,6 +75,8 @@ mod replicate;
 #[doc(hidden)]
 pub mod restored;
 pub mod role;
+#[cfg(feature = "serde")]
+mod serde_payload;
 #[doc(hidden)]
 pub mod snapshot;
 #[doc(hidden)]

@@ -16,6 +16,7 @@ use crate::ids::{Index, MemberId, Term};
 
 /// A member's persisted state, or the initial state created at bootstrap.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Restored {
     /// The latest hard state.
     pub hard_state: HardState,

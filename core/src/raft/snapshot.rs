@@ -21,6 +21,7 @@ use crate::mutants::mutated;
 
 /// The metadata of a snapshot.
 #[derive(Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Snapshot {
     /// The position of the last entry that the snapshot includes.
     pub mark: LogPosition,

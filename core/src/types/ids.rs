@@ -7,14 +7,17 @@ use core::fmt;
 
 /// A member ID. Never zero for a real member.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct MemberId(pub u64);
 
 /// A Raft term (Raft paper, section 5.1). Zero is before the first election.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Term(pub u64);
 
 /// A Raft log index, starting at 1. Zero precedes the first entry.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Index(pub u64);
 
 /// A lease ID. Zero means "no lease". Negative IDs are valid, as in etcd.
@@ -24,6 +27,7 @@ pub struct LeaseId(pub i64);
 /// A request ID that matches the result of a proposal or read to its caller. A proposal carries it in its payload's
 /// header.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Ticket(pub u64);
 
 /// A point in the store's history: the transaction (`main`) and the change inside it (`sub`).
