@@ -1,6 +1,6 @@
 //! The sans-I/O core of detcd: consensus, storage rules and the state machine.
 //!
-//! Nothing here reads a clock, generates a random number, opens a file or starts a thread. Inputs go in, effects come
+//! Nothing here reads a clock, draws ambient randomness, opens a file or starts a thread. Inputs go in, effects come
 //! out, and the same inputs always produce the same effects. This lets the same types serve production, simulation and
 //! model checking.
 //!

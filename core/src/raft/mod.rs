@@ -17,7 +17,8 @@
 //! - reset a timer whenever it is armed;
 //! - pass `Apply` batches to the state machine and report `Applied`.
 //!
-//! Messages may be lost, duplicated, reordered and coalesced ([`coalesce()`]).
+//! Messages may be lost, duplicated, reordered and coalesced ([`coalesce()`]). A duplicate of a forwarded proposal is
+//! appended twice.
 //!
 //! The engine guarantees that:
 //! - an effect is safe to execute as soon as it is emitted;
@@ -57,6 +58,7 @@ pub mod failover;
 mod follow;
 mod forward;
 mod halted;
+pub mod harness;
 pub mod held;
 #[doc(hidden)]
 pub mod input;
@@ -190,7 +192,7 @@ impl Raft {
     }
 
     /// Processes a message like [`Raft::step`] with [`Input::Received`], and also returns what to do besides the
-    /// effects. Snapshot data must already be on disk, verified and ready to be swapped in.
+    /// effects. Snapshot data must be complete and verified, and become durable no later than its `Append`.
     ///
     /// # Errors
     /// This member lost acknowledged entries and has halted. Every later call returns the same error.
