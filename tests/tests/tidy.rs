@@ -139,12 +139,12 @@ fn structs_have_at_most_12_fields() {
     assert_eq!(wide.len(), WIDE_STRUCTS_ALLOWED, "{wide:#?}");
 }
 
-/// Each entry is a banned string, the packages it is banned in, and the exempt files.
+/// Each entry is a banned string, the packages it is banned in, and the exempt files or folders.
 const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("cfg(madsim)", &["proto", "core", "io", "server", "bench", "tests"], &["tests/tests/tidy.rs"]),
     ("spawn_blocking", &["core", "io", "server"], &[]),
     ("tokio::fs", &["core", "io", "server"], &[]),
-    ("thread::spawn", &["core", "io", "server"], &[]),
+    ("thread::spawn", &["core", "io", "server"], &["core/examples/"]),
     (
         "thread::Builder",
         &["core", "io", "server"],
@@ -163,12 +163,12 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("process::exit", &["core", "io", "server", "sim", "ctl", "bench"], &[]),
     ("HashMap", &["core", "io"], &[]),
     ("HashSet", &["core", "io"], &[]),
-    ("Instant::now", &["core"], &[]),
+    ("Instant::now", &["core"], &["core/examples/"]),
     ("SystemTime", &["core", "io"], &["io/src/clock.rs"]),
     ("TcpStream", &["server"], &["server/node/src/transport/sockets.rs"]),
     ("thread_rng", &["core", "io", "server", "sim"], &[]),
     ("rand::random", &["core", "io", "server", "sim"], &[]),
-    ("println!", &["core", "io", "server"], &["core/examples/explore.rs"]),
+    ("println!", &["core", "io", "server"], &["core/examples/"]),
     ("todo!(", &["core", "io", "server", "sim", "bench", "tests"], &["tests/tests/tidy.rs"]),
     ("unimplemented!(", &["core", "io", "server", "sim", "bench", "tests"], &["tests/tests/tidy.rs"]),
     ("FIXME", &["core", "io", "server", "sim", "bench", "tests"], &["tests/tests/tidy.rs"]),
@@ -181,7 +181,7 @@ fn banned_strings_are_absent_from_production_code() {
     for (word, packages, exempt) in BANNED {
         for (name, text) in packages.iter().flat_map(|package| sources(package)) {
             let is_violation = |line: &&str| !line.trim_start().starts_with("//") && line.contains(word);
-            if !exempt.contains(&name.as_str())
+            if !exempt.iter().any(|path| name.starts_with(path))
                 && !is_test(&name)
                 && production(&text).lines().any(|line| is_violation(&line))
             {
