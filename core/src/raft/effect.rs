@@ -33,7 +33,7 @@ pub enum Effect {
         /// In order and without gaps. Each entry is delivered exactly once since the start.
         entries: Vec<Entry>,
     },
-    /// Snapshot the store's durable state for a follower that needs compacted entries, then report `SnapshotMade`. The
+    /// Snapshot the state machine for a follower that needs compacted entries, then report `SnapshotMade`. The
     /// data is transferred with the `Send` of the snapshot message.
     MakeSnapshot {
         /// The follower.

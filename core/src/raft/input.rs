@@ -53,7 +53,7 @@ pub enum Input {
         /// The transferee.
         to: MemberId,
     },
-    /// The response to `MakeSnapshot`: the store was snapshotted at an index that is durable in it.
+    /// The response to `MakeSnapshot`: the state machine was snapshotted at an applied index.
     SnapshotMade {
         /// The follower that needs it.
         to: MemberId,

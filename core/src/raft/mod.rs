@@ -1,5 +1,7 @@
 //! A sans-I/O Raft implementation that is compatible with etcd's protocol.
 //!
+//! Start with the [`guide`]. The [`harness`] tests your state machine under faults.
+//!
 //! [`Raft::step`] is the entry point. An [`Input`] says what happened, and [`Effect`]s say what to do. A step cannot
 //! fail: a refused or ignored input produces an effect with the reason. For messages, [`Raft::receive`] runs the same
 //! step and also returns what the host must act on: that the member has to stop, or that snapshot data is needed.
@@ -57,6 +59,7 @@ pub mod evicted;
 pub mod failover;
 mod follow;
 mod forward;
+pub mod guide;
 mod halted;
 pub mod harness;
 pub mod held;
