@@ -92,10 +92,11 @@ package: build ## Build the same as a tarball, and the debug info as another (PA
 test: ## Run all tests that need only Rust and a C compiler
 	cargo test --workspace --exclude detcd-sim
 
-check: ## Check formatting, clippy, rustdoc and the tidy rules
+check: ## Check formatting, clippy, rustdoc, the Raft API and the tidy rules
 	cargo fmt --all --check
 	cargo clippy --workspace --exclude detcd-sim --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --exclude detcd-sim --no-deps --quiet
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --exclude detcd-sim --features detcd-core/serde --no-deps --quiet
+	./core/tests/raft_api.sh
 	cargo test --workspace --exclude detcd-sim --test tidy
 
 fix: ## Format, and apply the fixes that clippy suggests
