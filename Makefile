@@ -57,7 +57,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
-  second-opinion kills full-disks model-larger start-times explore programs
+  second-opinion kills full-disks model-larger start-times explore programs bench-raft
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -221,6 +221,9 @@ bench-smoke: build ## Check that the benchmark runs
 
 bench-startup: build ## Time N starts of a three-member cluster (ETCD, BUSY)
 	$(RELEASE)/detcd-starts --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rounds $(N) $(if $(BUSY),--busy $(BUSY))
+
+bench-raft: ## Compare the Raft library with raft-rs
+	cargo run --release --manifest-path bench/raft/Cargo.toml --target-dir target/bench-raft
 
 # Former names.
 same-answers: conformance-etcd
