@@ -39,6 +39,23 @@ fn parse(text: &str) -> ResolvConf {
 /// # Errors
 /// No name has SRV records. The message names a failed query, if there was one.
 pub async fn lookup_srv(name: &str, conf: &ResolvConf) -> Result<Vec<String>, String> {
+    Ok(lookup_srv_records(name, conf).await?.into_iter().map(|record| record.target).collect())
+}
+
+/// One SRV record.
+#[derive(Debug)]
+pub struct SrvRecord {
+    /// `host:port`.
+    pub target: String,
+    pub priority: u16,
+    pub weight: u16,
+}
+
+/// Like [`lookup_srv`], with priorities and weights.
+///
+/// # Errors
+/// No name has SRV records.
+pub async fn lookup_srv_records(name: &str, conf: &ResolvConf) -> Result<Vec<SrvRecord>, String> {
     let (resolver, mut cause) = (StubResolver::from_conf(conf.clone()), format!("{name} has no records"));
     for candidate in candidates(name, conf) {
         match targets(&resolver, &candidate).await {
@@ -50,7 +67,7 @@ pub async fn lookup_srv(name: &str, conf: &ResolvConf) -> Result<Vec<String>, St
     Err(cause)
 }
 
-async fn targets(resolver: &StubResolver, name: &str) -> Result<Vec<String>, Box<dyn std::error::Error>> {
+async fn targets(resolver: &StubResolver, name: &str) -> Result<Vec<SrvRecord>, Box<dyn std::error::Error>> {
     let name = Name::vec_from_str(name)?;
     let answer = resolver.query((name, Rtype::SRV)).await?;
     let mut targets = Vec::new();
@@ -58,7 +75,8 @@ async fn targets(resolver: &StubResolver, name: &str) -> Result<Vec<String>, Box
         let record = record?.into_data();
         // A target of `.` means that the service is not available.
         if !record.target().is_root() {
-            targets.push(format!("{}:{}", record.target(), record.port()));
+            let target = format!("{}:{}", record.target(), record.port());
+            targets.push(SrvRecord { target, priority: record.priority(), weight: record.weight() });
         }
     }
     Ok(targets)
