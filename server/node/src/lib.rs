@@ -8,8 +8,10 @@
 //! - `http`, `gateway`: the HTTP endpoints and the JSON gateway
 //! - `peer`, `discovery`: the peer protocol and cluster bootstrap
 //! - [`member`]: starts all of these, and runs the member until it stops
+//! - [`frontend`]: the runtime and listeners without a member, for the proxies
 
 mod discovery;
+pub mod frontend;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;

@@ -83,7 +83,6 @@ pub(crate) struct Handlers {
 }
 
 impl Handlers {
-    #[cfg(test)]
     pub(crate) fn http_only(http: Router) -> Self {
         Self { grpc: None, http, memory: MemoryBudget::new(detcd_core::memory::Shares::default()) }
     }

@@ -50,7 +50,7 @@ struct RegisteredService {
 }
 
 /// Whether this is a valid gRPC request. A browser page cannot send one to another origin.
-pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
+pub fn is_grpc<B>(request: &Request<B>) -> bool {
     request.version() == Version::HTTP_2 && request.method() == http::Method::POST && has_grpc_content_type(request)
 }
 

@@ -53,6 +53,15 @@ impl ServiceManager {
     }
 }
 
+/// Reports readiness once, for a process that has no stages and no watchdog.
+pub fn notify_ready() {
+    if let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty())
+        && let Err(error) = (Notifier { socket, watchdog: None }).send("READY=1\n")
+    {
+        tracing::warn!(%error, "failed to notify systemd for readiness");
+    }
+}
+
 /// The interval between watchdog pings, if the watchdog is enabled for this process.
 fn watchdog_interval() -> Option<Duration> {
     let is_own_pid = env::var("WATCHDOG_PID").map_or(true, |pid| pid.parse() == Ok(std::process::id()));

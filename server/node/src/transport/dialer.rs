@@ -48,7 +48,7 @@ impl Dialer {
 }
 
 /// Opens a connection without a TLS handshake.
-pub(super) async fn connect(
+pub(crate) async fn connect(
     resolver: &Resolver,
     url: &Url,
     local_address: Option<IpAddr>,

@@ -216,7 +216,25 @@ pub(super) const fn is_secure(url: &Url) -> bool {
 
 /// Splits `--cipher-suites` into supported TLS 1.2 suites and unsupported names. Returns `None` if the flag is unset.
 fn cipher_suites(settings: &Settings) -> Option<(Vec<&'static str>, Vec<&String>)> {
-    let configured = settings.texts("cipher-suites");
+    split_cipher_suites(settings.texts("cipher-suites"))
+}
+
+/// The supported TLS 1.2 suites among `names`, or `None` for an empty list. Weak suites are logged and ignored.
+///
+/// # Errors
+/// A name is unknown.
+pub fn select_cipher_suites(names: &[String]) -> Result<Option<Vec<&'static str>>, String> {
+    let Some((supported, unsupported)) = split_cipher_suites(names) else { return Ok(None) };
+    for name in unsupported {
+        if !WEAK_CIPHER_SUITES.contains(&name.as_str()) {
+            return Err(Invalid::CipherSuite(name.clone()).to_string());
+        }
+        tracing::warn!("cipher-suite" = name, "ignoring a cipher suite with known weaknesses");
+    }
+    Ok(Some(supported))
+}
+
+fn split_cipher_suites(configured: &[String]) -> Option<(Vec<&'static str>, Vec<&String>)> {
     let find = |name: &String| {
         let is_match =
             |known: &&&str| **known == name || known.strip_suffix("_SHA256") == Some(name) && is_legacy(name);
