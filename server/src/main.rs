@@ -4,7 +4,7 @@
 //! Exit codes:
 //! - 0: after `--help`, `--version`, or a shutdown signal when running as PID 1
 //! - 1: startup was refused, or a fatal local error occurred
-//! - 2: the command line is invalid
+//! - 2: a member's command line is invalid
 //!
 //! Otherwise, like etcd, a member stopped by a signal terminates by that signal.
 
@@ -34,6 +34,14 @@ fn main() -> ExitCode {
         }
     };
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    match detcd_proxy::net::Flags::parse(&args) {
+        Some(Ok(flags)) => return start_proxy(&flags),
+        Some(Err(error)) => {
+            let _ = error.print();
+            return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+        }
+        None => {}
+    }
     let outcome = config::read_bytes(&args, std::env::vars_os(), |path| std::fs::read(path));
     match outcome.result {
         Ok(Request::Help) => print(&help::help(), help::usage()),
@@ -89,6 +97,18 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
         exit_by_signal(signal);
     }
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs `grpc-proxy` or `gateway`. They have no durable state, so a signal terminates them immediately.
+fn start_proxy(flags: &detcd_proxy::net::Flags) -> ExitCode {
+    let threshold = if flags.is_debug() { Severity::Debug } else { Severity::Info };
+    let Some(log) = open_log(&Logging { threshold, ..Logging::default() }) else { return ExitCode::FAILURE };
+    let subscriber = tracing_subscriber::registry().with(log.clone());
+    tracing::subscriber::set_global_default(subscriber).expect("the subscriber is set only once");
+    let Err(error) = detcd_proxy::net::run(flags);
+    log.write(&Line::new(Severity::Fatal, "failed to start the proxy").with("error", error));
+    log.flush();
+    ExitCode::FAILURE
 }
 
 /// Earlier builds replaced invalid UTF-8 in `--data-dir` with U+FFFD. A member that ran with such a path must not start

@@ -161,9 +161,9 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ),
     ("runtime::Builder", &["core", "io", "server"], &["server/node/src/platform/worker_threads.rs"]),
     ("process::exit", &["core", "io", "server", "sim", "ctl", "bench"], &[]),
-    ("HashMap", &["core", "io"], &[]),
+    ("HashMap", &["core", "io", "server/proxy"], &[]),
     ("HashSet", &["core", "io"], &[]),
-    ("Instant::now", &["core"], &["core/examples/"]),
+    ("Instant::now", &["core", "server/proxy"], &["core/examples/"]),
     ("SystemTime", &["core", "io"], &["io/src/clock.rs"]),
     ("TcpStream", &["server"], &["server/node/src/transport/sockets.rs"]),
     ("thread_rng", &["core", "io", "server", "sim"], &[]),
@@ -200,8 +200,9 @@ const EDGES: &[(&str, &[&str])] = &[
     ("server/common", &["core", "io"]),
     ("server/services", &["common", "core", "io", "proto"]),
     ("server/node", &["common", "core", "io", "proto", "services"]),
-    ("server", &["common", "io", "node", "services"]),
-    ("sim", &["core", "io", "proto", "services"]),
+    ("server/proxy", &["common", "core", "io", "node", "proto"]),
+    ("server", &["common", "io", "node", "proxy", "services"]),
+    ("sim", &["core", "io", "proto", "proxy", "services"]),
     ("ctl", &["common", "core", "io", "proto"]),
     ("bench", &["proto"]),
 ];
@@ -435,7 +436,9 @@ fn module_dependencies(package: &str) -> BTreeMap<String, BTreeSet<String>> {
 
 #[test]
 fn modules_have_no_dependency_cycles() {
-    for package in ["core", "io", "server/common", "server/services", "server/node", "sim", "ctl", "bench"] {
+    for package in
+        ["core", "io", "server/common", "server/services", "server/node", "server/proxy", "sim", "ctl", "bench"]
+    {
         let mut uses = module_dependencies(package);
         // A module with no remaining dependencies is not part of a cycle.
         while let Some(leaf) = uses.iter().find(|(_, used)| used.is_empty()).map(|(module, _)| module.clone()) {

@@ -41,6 +41,12 @@ pub fn usage() -> &'static str {
 
   detcd --config-file
     Path to the configuration file. If one is given, other flags and environment variables are ignored.
+
+  detcd gateway start
+    Forward TCP connections to a cluster.
+
+  detcd grpc-proxy start
+    Coalesce watches, keep-alives and reads in front of a cluster.
 "
 }
 

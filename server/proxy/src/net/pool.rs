@@ -1,0 +1,251 @@
+//! Connections to the members. Requests go round-robin to the healthy ones, or to any connected one if none is healthy.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::body::Body;
+use detcd_io::boot::url::Url;
+use detcd_node::frontend::{Connector, Socket};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::dial::{self, DIAL_TIMEOUT};
+use super::flags::Flags;
+use super::tls::ClientTls;
+use super::wire::{self, Budget, MESSAGE_BYTES_MAX, Reader};
+use crate::service::{NO_LEADER, lock};
+use crate::state::Caller;
+
+pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+/// Also how long a caller that requires a leader waits for a connection.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// Members disconnect clients that ping more often.
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The maximum, so that the streams of slow clients do not block the others.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+
+/// A connected member.
+#[derive(Clone)]
+pub(super) struct Member {
+    url: Arc<Url>,
+    sender: SendRequest<Body>,
+    /// Whether it responds, has a leader and is not a learner.
+    is_healthy: bool,
+}
+
+pub(super) struct Pool {
+    pub(super) tls: ClientTls,
+    pub(super) send_bytes_max: usize,
+    budget: Budget,
+    connector: Connector,
+    builder: Builder<TokioExecutor>,
+    /// Dropping a sender stops the endpoint's task.
+    endpoints: Mutex<BTreeMap<String, (Url, oneshot::Sender<()>)>>,
+    members: watch::Sender<Vec<Member>>,
+    picks: AtomicUsize,
+}
+
+/// The members that requests may go to.
+fn usable(members: &[Member]) -> impl Iterator<Item = &Member> {
+    let is_any_healthy = members.iter().any(|member| member.is_healthy);
+    members.iter().filter(move |member| member.is_healthy == is_any_healthy)
+}
+
+fn authority(url: &Url) -> &str {
+    if url.scheme().is_local() { "localhost" } else { url.authority() }
+}
+
+impl Pool {
+    pub(super) async fn new(flags: &Flags) -> Result<Arc<Self>, String> {
+        let size = |name| usize::try_from(flags.integer(name)).ok().filter(|bytes| *bytes > 0);
+        let receive_bytes_max = size("max-recv-bytes").unwrap_or(usize::MAX).min(MESSAGE_BYTES_MAX);
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            // Frames for streams that clients have canceled must not close the shared connection.
+            .max_local_error_reset_streams(None)
+            .keep_alive_interval(flags.duration("dial-keepalive-time").map(|time| time.max(PING_INTERVAL_MIN)))
+            .keep_alive_timeout(flags.duration("dial-keepalive-timeout").unwrap_or(Duration::from_secs(20)))
+            .keep_alive_while_idle(flags.boolean("permit-without-stream"));
+        let pool = Arc::new(Self {
+            tls: ClientTls::new(flags)?,
+            send_bytes_max: size("max-send-bytes").unwrap_or(2 << 20).min(MESSAGE_BYTES_MAX),
+            budget: Budget::new(receive_bytes_max, receive_bytes_max.max(256 << 20)),
+            connector: Connector::default(),
+            builder,
+            endpoints: Mutex::default(),
+            members: watch::Sender::default(),
+            picks: AtomicUsize::new(0),
+        });
+        let endpoints = dial::endpoints(flags, "cacert", pool.tls.is_configured()).await?;
+        pool.set_endpoints(endpoints.into_iter().map(|endpoint| endpoint.url).collect());
+        Ok(pool)
+    }
+
+    pub(super) fn set_endpoints(self: &Arc<Self>, urls: Vec<Url>) {
+        let mut endpoints = lock(&self.endpoints);
+        endpoints.retain(|_, (url, _)| urls.contains(url));
+        for url in urls {
+            endpoints.entry(url.to_string()).or_insert_with(|| {
+                tracing::info!(endpoint = url.as_str(), "added an endpoint");
+                let (stop, stopped) = oneshot::channel();
+                tokio::spawn(Arc::clone(self).maintain(Arc::new(url.clone()), stopped));
+                (url, stop)
+            });
+        }
+    }
+
+    async fn maintain(self: Arc<Self>, url: Arc<Url>, mut stopped: oneshot::Receiver<()>) {
+        let mut last_error = String::new();
+        loop {
+            let result = tokio::select! {
+                _ = &mut stopped => Ok(()),
+                result = self.stay_connected(&url, &mut last_error) => result,
+            };
+            self.members.send_if_modified(|members| {
+                members.extract_if(.., |member| Arc::ptr_eq(&member.url, &url)).count() > 0
+            });
+            let Err(error) = result else { return tracing::info!(endpoint = url.as_str(), "removed an endpoint") };
+            if std::mem::replace(&mut last_error, error.to_string()) != last_error {
+                let hint = "check the member, --endpoints and the TLS flags";
+                tracing::warn!(endpoint = url.as_str(), %error, hint, "failed to reach an endpoint; retrying");
+            }
+            sleep(RECONNECT_DELAY).await;
+        }
+    }
+
+    async fn open(&self, url: &Url, alpn: &str) -> io::Result<TokioIo<Box<dyn Socket>>> {
+        let mut socket = self.connector.connect(url, DIAL_TIMEOUT).await?;
+        if url.scheme().is_secure() {
+            let host = url.host_port().map_or("localhost", |(host, _)| host);
+            socket = timeout(DIAL_TIMEOUT, self.tls.connect(socket, host, alpn)).await??;
+        }
+        Ok(TokioIo::new(socket))
+    }
+
+    /// Connects, and checks the member's health until the connection fails.
+    async fn stay_connected(&self, url: &Arc<Url>, last_error: &mut String) -> io::Result<()> {
+        let (sender, connection) =
+            self.builder.handshake(self.open(url, "h2").await?).await.map_err(io::Error::other)?;
+        let mut connection = tokio::spawn(connection);
+        let member = Member { url: Arc::clone(url), sender, is_healthy: false };
+        loop {
+            // A sole endpoint is checked only once, because requests have no other place to go.
+            let is_listed = self.members.borrow().iter().any(|member| Arc::ptr_eq(&member.url, url));
+            if !is_listed || lock(&self.endpoints).len() > 1 {
+                let caller = Caller { token: None, requires_leader: true };
+                let check = async { self.send(&member, TXN, &caller, wire::frame(&[]).into()).await?.single().await };
+                let is_healthy = match timeout(HEALTH_TIMEOUT, check).await {
+                    Ok(Err(status)) if !is_listed && status.message().starts_with("grpc-proxy:") => {
+                        return Err(io::Error::other(status.message()));
+                    }
+                    result => matches!(result, Ok(Ok(_))),
+                };
+                last_error.clear();
+                self.publish(Member { is_healthy, ..member.clone() });
+            }
+            if timeout(HEALTH_INTERVAL, &mut connection).await.is_ok() {
+                return Err(io::Error::other("the connection was closed"));
+            }
+        }
+    }
+
+    fn publish(&self, member: Member) {
+        let (endpoint, healthy) = (member.url.to_string(), member.is_healthy);
+        let update = |members: &mut Vec<Member>| {
+            if let Some(listed) = members.iter_mut().find(|listed| Arc::ptr_eq(&listed.url, &member.url)) {
+                return std::mem::replace(&mut listed.is_healthy, healthy) != healthy;
+            }
+            members.push(member);
+            true
+        };
+        if self.members.send_if_modified(update) {
+            tracing::info!(endpoint, healthy, "endpoint health changed");
+        }
+    }
+
+    /// Waits for a connected member.
+    pub(super) async fn pick(&self, caller: &Caller) -> Result<Member, Status> {
+        let (mut members, turn) = (self.members.subscribe(), self.picks.fetch_add(1, Ordering::Relaxed));
+        loop {
+            {
+                let members = members.borrow_and_update();
+                let open = || usable(&members).filter(|member| !member.sender.is_closed());
+                if let Some(member) = turn.checked_rem(open().count()).and_then(|index| open().nth(index)) {
+                    return Ok(member.clone());
+                }
+            }
+            if timeout(HEALTH_TIMEOUT, members.changed()).await.is_err() && caller.requires_leader {
+                return Err(Status::unavailable(NO_LEADER));
+            }
+        }
+    }
+
+    /// Completes when requests no longer go to the member.
+    pub(super) fn unusable(&self, member: &Member) -> impl Future<Output = Status> + use<> {
+        let (mut members, url) = (self.members.subscribe(), Arc::clone(&member.url));
+        async move {
+            let _ = members.wait_for(|members| usable(members).all(|member| member.url != url)).await;
+            Status::unavailable("grpc-proxy: the member became unhealthy; retry")
+        }
+    }
+
+    pub(super) async fn send(
+        &self,
+        member: &Member,
+        path: &str,
+        caller: &Caller,
+        body: Body,
+    ) -> Result<Reader, Status> {
+        let scheme = if member.url.scheme().is_secure() { "https" } else { "http" };
+        let mut request = Request::post(format!("{scheme}://{}{path}", authority(&member.url)));
+        request = request.header("content-type", "application/grpc").header("te", "trailers");
+        if let Some(token) = &caller.token {
+            request = request.header("token", &token[..]);
+        }
+        if caller.requires_leader {
+            request = request.header("hasleader", "true");
+        }
+        let request = request.body(body).map_err(|error| Status::internal(error.to_string()))?;
+        let response = member
+            .sender
+            .clone()
+            .send_request(request)
+            .await
+            .map_err(|error| wire::connection_lost(std::error::Error::source(&error).unwrap_or(&error)))?;
+        wire::check_status(response.headers())?;
+        if !response.status().is_success() {
+            return Err(wire::connection_lost(format!("HTTP status {}; is this a client port?", response.status())));
+        }
+        let needs_status = !response.headers().contains_key("grpc-status");
+        Ok(Reader::new(Body::new(response.into_body()), &self.budget, needs_status))
+    }
+
+    /// Sends an HTTP GET to the first reachable endpoint, which need not serve gRPC.
+    pub(super) async fn get(&self, path: &str) -> io::Result<Response<Incoming>> {
+        let urls: Vec<Url> = lock(&self.endpoints).values().map(|(url, _)| url.clone()).collect();
+        let mut last_error = io::Error::other("no endpoints");
+        for url in urls {
+            let Ok(socket) = self.open(&url, "http/1.1").await.map_err(|error| last_error = error) else { continue };
+            let (mut sender, connection) =
+                hyper::client::conn::http1::handshake(socket).await.map_err(io::Error::other)?;
+            tokio::spawn(connection);
+            let request = Request::get(path).header("host", authority(&url)).body(Body::empty());
+            return sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other);
+        }
+        Err(last_error)
+    }
+}
