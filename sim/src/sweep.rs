@@ -86,6 +86,7 @@ pub fn scenario(separate_wal_dir: bool) -> Options {
         },
         cluster: ClusterOptions::SINGLE_MEMBER,
         lock_clients: 0,
+        has_proxy: false,
     }
 }
 

@@ -49,7 +49,11 @@ impl ClientContext {
         trace: &Trace,
         recorder: &Recorder,
     ) -> Arc<Self> {
-        let local_clients = members.iter().map(|member| member.local_client.clone()).collect();
+        let mut local_clients: Vec<_> = members.iter().map(|member| member.local_client.clone()).collect();
+        if options.has_proxy {
+            assert!(!options.kind.has_network(), "the proxy override needs the kind engine, cluster or users");
+            super::proxy::install(&mut local_clients, options);
+        }
         let mut endpoints = Endpoints::for_members(local_clients, members[0].gates.clone());
         endpoints.users = options.users().map(Users::new);
         Arc::new(Self {

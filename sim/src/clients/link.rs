@@ -30,6 +30,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
 
 use super::identity::{Identity, Login, RETRY_DELAY, Recovery};
+use super::proxy;
 use crate::clients::local_client::{LocalClient, LocalStream};
 use crate::clients::read_gate::{GATE_METADATA_KEY, ReadGates};
 use crate::clients::users::Users;
@@ -233,7 +234,6 @@ macro_rules! unary {
 impl Link {
     unary! {
         put: KvClient, kv, PutRequest -> PutResponse;
-        range: KvClient, kv, RangeRequest -> RangeResponse;
         delete_range: KvClient, kv, DeleteRangeRequest -> DeleteRangeResponse;
         txn: KvClient, kv, TxnRequest -> TxnResponse;
         compact: KvClient, kv, CompactionRequest -> CompactionResponse;
@@ -261,6 +261,25 @@ impl Link {
         role_delete: AuthClient, auth, AuthRoleDeleteRequest -> AuthRoleDeleteResponse;
         role_grant_permission: AuthClient, auth, AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse;
         role_revoke_permission: AuthClient, auth, AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse;
+    }
+
+    /// Calls the `Range` RPC.
+    ///
+    /// # Errors
+    /// The member returns an error or is unreachable.
+    pub async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+        match self {
+            Self::Local(clients) if request.serializable && clients.endpoint().proxy.is_some() => with_auth_retry!(
+                self,
+                with_failover!(clients, {
+                    let request = clients.identity.with_credentials(request.clone());
+                    async |client: &LocalClient| {
+                        Box::pin(proxy::range(client.proxy.as_ref().expect("every member has a proxy"), request)).await
+                    }
+                })
+            ),
+            _ => with_auth_retry!(self, call_unary!(self, range, KvClient, kv, request)),
+        }
     }
 
     /// Calls the `Lock` RPC.
@@ -447,11 +466,15 @@ impl Link {
                 with_failover!(clients, {
                     let requests = Streaming::from_stream(Box::pin(tokio_stream::iter([Ok(request)])));
                     let requests = clients.identity.with_credentials(requests);
+                    let caller = proxy::caller(&requests);
                     let call = move |services: Arc<crate::clients::local_client::Services>| async move {
                         let mut responses = services.lease.lease_keep_alive(requests).await?.into_inner();
                         Ok(Response::new(responses.next().await.transpose()?))
                     };
-                    async move |client: &LocalClient| client.call(call).await
+                    async move |client: &LocalClient| match &client.proxy {
+                        Some(proxy) => proxy.renew(caller, request.id).await.map(Some),
+                        None => client.call(call).await,
+                    }
                 })
             }
         }
@@ -487,7 +510,11 @@ impl Link {
                 clients
                     .last_used
                     .store(clients.current.load(Ordering::Relaxed) % clients.endpoints.len(), Ordering::Relaxed);
-                clients.endpoint().watch(clients.identity.with_credentials(requests), capacity).map(WatchStream::Local)
+                let requests = clients.identity.with_credentials(requests);
+                match &clients.endpoint().proxy {
+                    Some(proxy) => Ok(WatchStream::Proxied(proxy::watch(proxy, requests))),
+                    None => clients.endpoint().watch(requests, capacity).map(WatchStream::Local),
+                }
             }
         }
     }
@@ -504,6 +531,8 @@ pub enum WatchStream {
     },
     /// In-process.
     Local(LocalStream<pb::WatchResponse>),
+    /// In-process, through a proxy.
+    Proxied(Streaming<pb::WatchResponse>),
 }
 
 impl WatchStream {
@@ -517,6 +546,7 @@ impl WatchStream {
                 responses.message().await?.map(|message| round_trip(&message)).transpose()
             }
             Self::Local(stream) => stream.responses.message().await,
+            Self::Proxied(responses) => responses.message().await,
         }
     }
 
@@ -525,7 +555,7 @@ impl WatchStream {
         match self {
             Self::Network { gates, gate, .. } => gates.return_credit(*gate),
             // Capacity was already released when the message was received.
-            Self::Local(_) => {}
+            Self::Local(_) | Self::Proxied(_) => {}
         }
     }
 }

@@ -60,6 +60,8 @@ impl Services {
 #[derive(Clone, Default)]
 pub struct LocalClient {
     target: Arc<Mutex<Option<ServingMember>>>,
+    /// The proxy in front of the member, if the run has one.
+    pub(super) proxy: Option<Arc<detcd_proxy::service::Proxy>>,
 }
 
 #[derive(Clone)]

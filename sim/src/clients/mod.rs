@@ -13,6 +13,7 @@ pub mod link;
 pub mod lister;
 pub mod local_client;
 pub mod locker;
+mod proxy;
 pub mod quota;
 pub mod read_gate;
 pub mod restricted;

@@ -115,6 +115,8 @@ pub struct Options {
     pub cluster: ClusterOptions,
     /// Number of clients that contend for the same lock.
     pub lock_clients: u64,
+    /// Whether clients connect through gRPC proxies. Only an override sets this.
+    pub has_proxy: bool,
 }
 
 /// The configuration of a member.
@@ -312,6 +314,7 @@ impl Options {
             faults: Faults::draw(&mut rng, kind, seed),
             cluster: ClusterOptions::SINGLE_MEMBER,
             lock_clients: 0,
+            has_proxy: false,
         };
         options.load.lease_clients = pick(&mut rng, &[0, 2, 4]);
         options.faults.pause_millis = pick(&mut rng, &[0, 0, 6_000]);

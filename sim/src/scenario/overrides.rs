@@ -3,7 +3,7 @@
 //! A seed, a kind and a list of overrides identify a run, so a shrunk run fits on one command line.
 //!
 //! An override without a number disables a kind of fault or load. One with a number (`clients=2`) sets an amount.
-//! `dice=N` keeps the options and reseeds all random choices made during the run.
+//! `dice=N` keeps the options and reseeds all random choices made during the run. `proxy` adds gRPC proxies.
 
 use crate::machine::Crash;
 use crate::scenario::cluster::{ClockFaults, MembershipChanges, NetworkFaults, PartitionOptions};
@@ -81,14 +81,14 @@ impl Overrides {
         let mut overrides = Self::none();
         for entry in text.split(',').filter(|entry| !entry.is_empty()) {
             match entry.split_once('=') {
-                None if SWITCHES.contains(&entry) => overrides = overrides.with(entry, None),
+                None if SWITCHES.contains(&entry) || entry == "proxy" => overrides = overrides.with(entry, None),
                 Some((name, number)) if NUMERIC_OVERRIDES.contains(&name) => {
                     let number = number.parse().map_err(|_| format!("{entry:?}: {number:?} is not a number"))?;
                     overrides = overrides.with(name, Some(number));
                 }
                 _ => {
                     return Err(format!(
-                        "unknown override {entry:?}: expected one of {}, or one of these with a number: {}",
+                        "unknown override {entry:?}: expected one of {} proxy, or one of these with a number: {}",
                         SWITCHES.join(" "),
                         NUMERIC_OVERRIDES.join("= ")
                     ));
@@ -117,6 +117,7 @@ impl Overrides {
         let mut options = Options::draw(kind, seed);
         for (name, number) in &self.entries {
             match number {
+                None if name == "proxy" => options.has_proxy = true,
                 None => disable(&mut options, name),
                 Some(number) => set(&mut options, name, *number),
             }
