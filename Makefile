@@ -56,7 +56,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 .PHONY: help run cluster build build-quick install package test check fix sim sim-test sim-coverage report-check \
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
 
 help:
@@ -160,8 +160,8 @@ conformance-etcd: build conformance-test ## Send the same requests to detcd and 
 conformance-test: ## Test the conformance harness itself
 	cd tests/conformance && go vet ./... && go test ./...
 
-upstream-tests: build ## Run etcd's own e2e tests (ONLY: a regular expression; needs unshare and ip)
-	cd tests/conformance && go run ./cmd/drill upstream -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)')
+upstream-tests: build ## Run etcd's own e2e tests (ONLY: a regular expression; PROXY=1: through grpc-proxy; needs unshare and ip)
+	cd tests/conformance && go run ./cmd/drill upstream -detcd $(RELEASE)/detcd $(if $(filter 1,$(PROXY)),-proxy) $(if $(ONLY),-only '$(ONLY)')
 
 clients: build ## Test clients in other languages, with TLS and RBAC (CLIENTS)
 	cd tests/conformance && go build -o bin/etcdctl go.etcd.io/etcd/etcdctl/v3
@@ -188,6 +188,9 @@ full-disk-test: ## Fill loop-mounted disks at FILLS random moments (FILE_SYSTEM;
 
 memory-drill: build ## Stress the memory budget (ONLY; SCALE multiplies sizes and skips etcd)
 	cd tests/conformance && go run ./cmd/drill memory -detcd $(RELEASE)/detcd $(if $(SCALE),-scale $(SCALE) -with-etcd=false) $(if $(ONLY),-only $(ONLY))
+
+proxy-drill: build ## Measure grpc-proxy beside etcd's, or run KUBE_APISERVER through it
+	cd tests/conformance && go run ./cmd/drill proxy -detcd $(RELEASE)/detcd $(if $(KUBE_APISERVER),-kube-apiserver $(abspath $(KUBE_APISERVER)))
 
 upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and roll back (ONLY)
 	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))

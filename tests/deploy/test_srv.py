@@ -2,7 +2,7 @@
 
 import json
 
-from harness import READY, run, wait_until
+from harness import READY, ctl, run, wait_until
 from srv import ADDRESSES, DOMAIN, MEMBERS, SrvTest, services
 
 
@@ -54,3 +54,23 @@ class Srv(SrvTest):
         first, _ = (self.member(number, *flags) for number in (0, 1))
         wait_until("the peers connect", lambda: "refused by the client" in first.log() or READY in first.log())
         self.assertNotIn(READY, first.log())
+
+    def test_proxies_use_validated_srv_records_by_priority(self) -> None:
+        clients = [f"--srv-host=_etcd-client-ssl-p._tcp.{DOMAIN},m{n}.{DOMAIN},2379,{9 - n}" for n in MEMBERS]
+        plaintext = f"--srv-host=_etcd-client-p._tcp.{DOMAIN},m0.{DOMAIN},2379,0"
+        self.dns.publish([*services("-ssl"), *ADDRESSES, *clients, plaintext])
+        flags = self.secure(DOMAIN)
+        members = [self.member(number, *flags) for number in MEMBERS]
+        self.assert_one_cluster(members)
+        start, trust = ["start", f"--discovery-srv={DOMAIN}", "--discovery-srv-name=p"], f"--cacert={self.ca_file}"
+        self.start("detcd", "gateway", *start, f"--trusted-ca-file={self.ca_file}").wait_for_log("ready to proxy")
+        self.start("detcd", "grpc-proxy", *start, trust, "--listen-addr=:23791").wait_for_log("started gRPC proxy")
+        self.assertEqual(ctl("--endpoints=127.0.0.1:23791", "get", "a"), "a\n1")
+
+        def member_id(address: str) -> int:
+            response = ctl(trust, f"--endpoints=https://{address}", "get", "a", "--consistency=s", "-w", "json")
+            return json.loads(response)["header"]["member_id"]
+
+        for number in (2, 1):
+            self.assertEqual({member_id("127.0.0.1:23790") for _ in range(3)}, {member_id(f"m{number}.{DOMAIN}:2379")})
+            members[number].kill()

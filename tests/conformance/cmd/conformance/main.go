@@ -6,6 +6,7 @@
 //	conformance addresses [flags]        endpoints and access checks of each listener
 //	conformance starts [flags]           startup with flags, environment variables and config files
 //	conformance dropin [flags]           clients, command lines, runbooks, rollback and maintenance
+//	conformance proxies [flags]          grpc-proxy and the TCP gateway
 //	conformance signals [flags]          signal handling
 //	conformance quota [flags]            error precedence for requests with several errors
 //	conformance locks [flags]            locks, elections, and clientv3/concurrency
@@ -52,6 +53,7 @@ import (
 	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/peers"
 	"detcd.io/conformance/internal/process"
+	"detcd.io/conformance/internal/proxies"
 	"detcd.io/conformance/internal/run"
 	"detcd.io/conformance/internal/script"
 	"detcd.io/conformance/internal/signals"
@@ -114,7 +116,7 @@ func start(args []string) int {
 // subcommands are the comparisons that take no flag other than -detcd, by name.
 var subcommands = map[string]comparison{
 	"addresses": addresses.Run, "dropin": dropin.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
-	"packages": packages.Run, "gateway": gateway.Run, "api": api.Run, "handshakes": timeHandshakes,
+	"packages": packages.Run, "proxies": proxies.Run, "gateway": gateway.Run, "api": api.Run, "handshakes": timeHandshakes,
 }
 
 type options struct {

@@ -21,6 +21,7 @@ import (
 	"detcd.io/conformance/internal/packages"
 	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/peers"
+	"detcd.io/conformance/internal/proxies"
 	"detcd.io/conformance/internal/refusals"
 	"detcd.io/conformance/internal/run"
 	"detcd.io/conformance/internal/signals"
@@ -59,6 +60,7 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 	}
 	addComparison("starts", o.starts, starts.Run)
 	addComparison("dropin", o.starts, dropin.Run)
+	addComparison("proxies", o.starts, proxies.Run)
 	addComparison("api", o.api, api.Run)
 	addComparison("addresses", o.starts, addresses.Run)
 	for _, scenario := range when(o.mixed, mixed.Stories()) {

@@ -28,12 +28,13 @@ var drills = map[string]drill{
 	"upgrade":  upgradeDrill,
 	"alerts":   alertDrill,
 	"memory":   memoryDrill,
+	"proxy":    proxyDrill,
 	"upstream": upstreamDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|memory|upstream -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|memory|proxy|upstream -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {

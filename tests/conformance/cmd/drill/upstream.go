@@ -13,6 +13,7 @@ import (
 func upstreamDrill(flags *flag.FlagSet) func(context.Context, config) error {
 	jobs := flags.Int("jobs", 4, "number of concurrent tests")
 	timeout := flags.Duration("timeout", 10*time.Minute, "time limit per test")
+	proxy := flags.Bool("proxy", false, "put a grpc-proxy in front of each member")
 	return func(ctx context.Context, cfg config) error {
 		only, err := regexp.Compile(cfg.only)
 		if err != nil {
@@ -28,7 +29,7 @@ func upstreamDrill(flags *flag.FlagSet) func(context.Context, config) error {
 		}
 		return upstream.Run(ctx, upstream.Config{
 			Detcd: cfg.detcd, LastRelease: older, Dir: cfg.dir, Only: only, Jobs: *jobs, Timeout: *timeout,
-			Exceptions: upstream.ParseExceptions(string(page)),
+			Exceptions: upstream.ParseExceptions(string(page)), Proxy: *proxy,
 		})
 	}
 }

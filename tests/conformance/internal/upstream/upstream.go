@@ -34,6 +34,7 @@ type Config struct {
 	Jobs        int
 	Timeout     time.Duration // per test
 	Exceptions  Exceptions
+	Proxy       bool // builds the tests with the cluster_proxy tag
 }
 
 type test struct{ suite, name string }
@@ -62,7 +63,8 @@ func Run(ctx context.Context, config Config) error {
 		}
 		tests = append(tests, listed...)
 	}
-	if err := config.Exceptions.allExist(tests); err != nil {
+	// The cluster_proxy tag removes some tests.
+	if err := config.Exceptions.allExist(tests); err != nil && !config.Proxy {
 		return err
 	}
 	tests = slices.DeleteFunc(tests, func(t test) bool { return !config.Only.MatchString(t.String()) })
@@ -110,8 +112,8 @@ func prepare(ctx context.Context, config Config) error {
 
 // build compiles a suite and lists its tests.
 func build(ctx context.Context, config Config, suite string) ([]test, error) {
-	program := program(suite)
-	_, err := output(ctx, "go", "test", "-C", Module, "-c", "-vet=off", "-tags=e2e", "-o", program, testsModule+"/"+suite)
+	program := config.program(suite)
+	_, err := output(ctx, "go", "test", "-C", Module, "-c", "-vet=off", "-tags="+config.tags(), "-o", program, testsModule+"/"+suite)
 	if err != nil {
 		return nil, err
 	}
@@ -123,9 +125,16 @@ func build(ctx context.Context, config Config, suite string) ([]test, error) {
 	return tests, err
 }
 
+func (c Config) tags() string {
+	if c.Proxy {
+		return "e2e,cluster_proxy"
+	}
+	return "e2e"
+}
+
 // program returns the path of a suite's test binary. It is kept between runs to avoid relinking.
-func program(suite string) string {
-	path, _ := filepath.Abs(filepath.Join("bin", suite+".test")) // fails only without a working directory
+func (c Config) program(suite string) string {
+	path, _ := filepath.Abs(filepath.Join("bin", suite+"-"+c.tags()+".test")) // fails only without a working directory
 	return path
 }
 
@@ -175,7 +184,7 @@ func runOne(ctx context.Context, config Config, t test) verdict {
 	defer os.RemoveAll(dir)
 	defer os.RemoveAll(temporary)
 	command := exec.CommandContext(ctx, "unshare", "--net", "--pid", "--mount-proc", "--map-root-user", "--kill-child",
-		"sh", "-c", `ip link set lo up && "$@"; exit`, "sh", program(t.suite), "-test.v", "-test.run=^"+t.name+"$",
+		"sh", "-c", `ip link set lo up && "$@"; exit`, "sh", config.program(t.suite), "-test.v", "-test.run=^"+t.name+"$",
 		"-test.skip="+config.Exceptions.subtests(t), "-test.timeout="+config.Timeout.String(),
 		"-bin-dir", filepath.Join(config.Dir, "bin"))
 	command.Dir, command.Env = dir, append(os.Environ(), "TMPDIR="+temporary)
