@@ -18,4 +18,5 @@ mod new_file;
 pub mod offline;
 mod output;
 mod text;
+mod times;
 mod usage;

@@ -9,12 +9,12 @@ use detcd_io::store::buckets::{Bucket, RowKind};
 
 use super::checksum;
 use super::source::Source;
-use super::times::{self, RevisionTimes};
 use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
 use crate::output::Printer;
 use crate::output::json::{self, Object};
 use crate::text::{self, eprint_line};
+use crate::times::{self, RevisionTimes};
 
 /// Prints each uncompacted change to a key, oldest first. For a detcd data directory, also prints its time.
 #[derive(Args)]

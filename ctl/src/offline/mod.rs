@@ -25,7 +25,6 @@ mod restore;
 mod salvage;
 mod source;
 mod status;
-mod times;
 mod top;
 mod verify;
 

@@ -15,9 +15,9 @@ use detcd_io::boot::url;
 use super::Restore;
 use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
-use crate::offline::times::{self, RevisionTimes};
 use crate::offline::{ToolError, refused};
 use crate::text::eprint_line;
+use crate::times::{self, RevisionTimes};
 
 /// Leaves half of the revision space to the restored cluster.
 const BUMP_MAX: i64 = i64::MAX / 2;

@@ -10,10 +10,10 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
 
 #[derive(Default)]
-pub(super) struct RevisionTimes(Vec<RevisionTime>);
+pub(crate) struct RevisionTimes(Vec<RevisionTime>);
 
 impl RevisionTimes {
-    pub(super) fn read(data_dir: &Path) -> Result<Self, Fault> {
+    pub(crate) fn read(data_dir: &Path) -> Result<Self, Fault> {
         let mut times = revision_times::read(&data_dir.join("member"))
             .map_err(Fault::disk("read the revision times of", data_dir))?;
         // A member that replays its WAL after a crash records some revisions twice.
@@ -22,19 +22,19 @@ impl RevisionTimes {
     }
 
     /// The time by which a revision existed. Unknown for revisions before the first sample.
-    pub(super) fn time_of(&self, revision: i64) -> Option<u64> {
+    pub(crate) fn time_of(&self, revision: i64) -> Option<u64> {
         let index = self.0.partition_point(|sample| sample.revision < revision);
         self.0.get(index).filter(|sample| index > 0 || sample.revision == revision).map(|sample| sample.millis)
     }
 
     /// Returns the last sample if it is older than `millis`.
-    pub(super) fn ends_before(&self, millis: u64) -> Option<RevisionTime> {
+    pub(crate) fn ends_before(&self, millis: u64) -> Option<RevisionTime> {
         self.0.last().copied().filter(|last| last.millis < millis)
     }
 
     /// The newest revision that certainly existed at `millis`, even if the clock was later set back. The error is a
     /// message for the user.
-    pub(super) fn revision_at(&self, millis: u64) -> Result<i64, String> {
+    pub(crate) fn revision_at(&self, millis: u64) -> Result<i64, String> {
         let first = self.0.first().ok_or("has no revision timestamps, which only detcd records: use --to-revision")?;
         let last = self.0.iter().take_while(|sample| sample.millis <= millis).last();
         last.map(|sample| sample.revision).ok_or_else(|| {
@@ -43,12 +43,12 @@ impl RevisionTimes {
     }
 }
 
-pub(super) fn format_millis(millis: u64) -> String {
+pub(crate) fn format_millis(millis: u64) -> String {
     detcd_common::log::timestamp(UNIX_EPOCH + Duration::from_millis(millis)).replace("000Z", "Z")
 }
 
 /// Parses a time into milliseconds since the Unix epoch. A time without a zone could be hours off, so it is rejected.
-pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse(text: &str) -> Result<u64, &'static str> {
     if let Some(age) = text.trim().to_lowercase().strip_suffix("ago") {
         let time = parse_age(age).and_then(|age| SystemTime::now().checked_sub(age)?.duration_since(UNIX_EPOCH).ok());
         return time.map(|time| time.as_millis() as u64).ok_or("expected an age like \"5m ago\" or \"2 hours ago\"");
