@@ -16,6 +16,7 @@
 //! - `tenant`, `demand`: prefix quotas
 //! - `membership`, `reconfig`: members, and which changes to them are safe
 //! - `reclaim`: automatic defragmentation and quota recovery
+//! - `backup`: continuous backup
 //! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
 //! - `watch`: event delivery
@@ -32,6 +33,8 @@ pub mod alarm;
 pub mod apply;
 #[doc(hidden)]
 pub mod auth;
+#[doc(hidden)]
+pub mod backup;
 #[doc(hidden)]
 pub mod demand;
 #[doc(hidden)]
