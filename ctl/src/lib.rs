@@ -8,8 +8,10 @@
 //! - Shared: `failure` (errors and exit codes), `command_line`, `output`.
 //! - `detcdctl`: `client`, then [`commands`].
 //! - `detcdutl`: [`offline`].
+//! - `archive`: selects a restore point of a continuous backup.
 //! - `usage`: the `top` report of both tools.
 
+mod archive;
 mod client;
 mod command_line;
 pub mod commands;

@@ -29,6 +29,11 @@ impl NewFile {
         self.staged.as_file()
     }
 
+    /// The temporary name.
+    pub(crate) fn path(&self) -> &Path {
+        self.staged.path()
+    }
+
     pub(crate) fn commit(self) -> io::Result<()> {
         self.file().sync_all()?;
         self.staged.persist(&self.path)?;

@@ -142,7 +142,7 @@ fn structs_have_at_most_12_fields() {
 /// Each entry is a banned string, the packages it is banned in, and the exempt files or folders.
 const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("cfg(madsim)", &["proto", "core", "io", "server", "bench", "tests"], &["tests/tests/tidy.rs"]),
-    ("spawn_blocking", &["core", "io", "server"], &[]),
+    ("spawn_blocking", &["core", "io", "server"], &["server/backup/src/providers.rs"]),
     ("tokio::fs", &["core", "io", "server"], &[]),
     ("thread::spawn", &["core", "io", "server"], &["core/examples/"]),
     (
@@ -197,13 +197,14 @@ const EDGES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("core", &[]),
     ("io", &["core", "proto"]),
+    ("server/backup", &["core", "io"]),
     ("server/common", &["core", "io"]),
     ("server/services", &["common", "core", "io", "proto"]),
-    ("server/node", &["common", "core", "io", "proto", "services"]),
+    ("server/node", &["backup", "common", "core", "io", "proto", "services"]),
     ("server/proxy", &["common", "core", "io", "node", "proto"]),
     ("server", &["common", "io", "node", "proxy", "services"]),
-    ("sim", &["core", "io", "proto", "proxy", "services"]),
-    ("ctl", &["common", "core", "io", "proto"]),
+    ("sim", &["backup", "core", "io", "proto", "proxy", "services"]),
+    ("ctl", &["backup", "common", "core", "io", "proto"]),
     ("bench", &["proto"]),
 ];
 

@@ -7,7 +7,7 @@ use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
 use futures_util::future::join_all;
 
-use super::findings::{MemberState, findings};
+use super::findings::{MemberState, backup_summary, findings};
 use super::{Context, consistency};
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
@@ -89,7 +89,9 @@ impl Endpoints {
                 print_status(printer, &responses)?;
                 if explains {
                     let observing = responses.iter().map(|(client, status)| MemberState::new(client, status.clone()));
-                    let mut problems = findings(&join_all(observing).await);
+                    let members = join_all(observing).await;
+                    backup_summary(&members).into_iter().for_each(eprint_line);
+                    let mut problems = findings(&members);
                     // Hashing reads every row, so it is done only on request.
                     if explain {
                         problems.extend(consistency::compare(&responses).await);

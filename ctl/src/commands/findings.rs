@@ -1,13 +1,15 @@
-//! Detects problems in the status and metrics of members, and suggests fixes. It uses only data that etcd also exposes.
+//! Detects problems in the status and metrics of members, and suggests fixes. It also works with etcd.
 
 use std::collections::BTreeSet;
 
+use detcd_core::backup::status::LAG_WARNING_MILLIS;
 use detcd_proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::client::metrics::Metrics;
 use crate::failure::Outcome;
 use crate::text;
+use crate::times::format_millis;
 
 /// The lag, in entries, that is normal between members of a busy cluster.
 const LAG_MAX: u64 = 1_000;
@@ -71,7 +73,40 @@ pub(super) fn findings(members: &[MemberState]) -> Vec<String> {
                 .flatten();
         problems.extend(member_findings.map(|finding| format!("{} {finding}", member.endpoint)));
     }
+    problems.extend(check_backup(members));
     problems
+}
+
+const BACKUP_LAG: &str = "etcd_backup_lag_seconds";
+
+/// The lag and the metrics of the member that knows of the most recent backup.
+fn freshest_backup(members: &[MemberState]) -> Option<(f64, &Metrics)> {
+    let metrics = members.iter().filter_map(|member| member.metrics.as_ref().ok());
+    let lags = metrics.filter_map(|metrics| Some((metrics.value(BACKUP_LAG)?, metrics)));
+    lags.min_by(|(left, _), (right, _)| left.total_cmp(right))
+}
+
+/// The state of continuous backup, if it is on.
+pub(super) fn backup_summary(members: &[MemberState]) -> Option<String> {
+    let (lag, metrics) = freshest_backup(members)?;
+    let [success, verified] = ["success", "verified"].map(|event| {
+        let seconds = metrics.value(&format!("etcd_backup_last_{event}_timestamp_seconds")).filter(|time| 0.0 < *time);
+        seconds.map_or_else(|| "never".to_owned(), |seconds| format_millis((seconds * 1e3) as u64))
+    });
+    Some(format!("Backup: lag {lag:.0} s, last success {success}, last verified restore {verified}"))
+}
+
+fn check_backup(members: &[MemberState]) -> Option<String> {
+    let (lag, metrics) = freshest_backup(members)?;
+    let is_off =
+        |member: &&MemberState| member.metrics.as_ref().is_ok_and(|metrics| metrics.value(BACKUP_LAG).is_none());
+    if let Some(member) = members.iter().find(is_off) {
+        return Some(format!("{} has no --backup-url: set it, or the backup stops while it leads", member.endpoint));
+    }
+    let has_only_failed =
+        metrics.value("etcd_backup_revision") == Some(0.0) && Some(0.0) < metrics.value("etcd_backup_failures_total");
+    (has_only_failed || (LAG_WARNING_MILLIS as f64) < lag * 1e3)
+        .then(|| format!("the backup is {lag:.0} s behind: look for \"backup failed\" in the leader's log"))
 }
 
 fn check_disk_full(status: &pb::StatusResponse) -> Option<String> {

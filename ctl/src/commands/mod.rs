@@ -8,6 +8,7 @@
 
 mod alarm;
 mod auth;
+mod backup;
 mod check;
 mod compaction;
 mod consistency;
@@ -108,6 +109,8 @@ enum Online {
     Role(role::Role),
     #[command(subcommand)]
     Quota(quota::Quotas),
+    #[command(subcommand)]
+    Backup(backup::Backup),
 }
 
 /// Runs `detcdctl`.
@@ -125,7 +128,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "watch"]),
     (
         "Cluster maintenance commands",
-        &["alarm", "defrag", "downgrade", "endpoint", "member", "move-leader", "quota", "snapshot"],
+        &["alarm", "backup", "defrag", "downgrade", "endpoint", "member", "move-leader", "quota", "snapshot"],
     ),
     ("Troubleshooting commands", &["diagnose", "top"]),
     ("Concurrency commands", &["elect", "lock"]),
@@ -190,6 +193,7 @@ impl Online {
             Self::Lock(command) => command.run(context).await,
             Self::Elect(command) => command.run(context).await,
             Self::Quota(command) => command.run(context).await,
+            Self::Backup(backup::Backup::Recover(command)) => command.run(context).await,
             Self::Top(command) => command.run(context).await,
             Self::Endpoint(command) => command.run(context).await,
             Self::Diagnose(command) => command.run(context).await,

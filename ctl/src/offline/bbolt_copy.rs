@@ -84,11 +84,17 @@ impl<'a> BboltCopy<'a> {
     }
 
     /// Syncs the file and renames it into place.
-    pub(super) fn finish(mut self) -> Result<(), Fault> {
+    pub(super) fn finish(self) -> Result<(), Fault> {
+        let path = self.path;
+        self.into_staged()?.commit().map_err(Fault::disk("sync", path))
+    }
+
+    /// Completes the file under its temporary name.
+    pub(super) fn into_staged(mut self) -> Result<NewFile, Fault> {
         let finished = self.writer.finish();
         self.flush()?;
         let result = self.pages.finish().and_then(|()| self.file.file().write_all_at(&finished.metas, 0));
         result.map_err(Fault::disk("write", self.path))?;
-        self.file.commit().map_err(Fault::disk("sync", self.path))
+        Ok(self.file)
     }
 }

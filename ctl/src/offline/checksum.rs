@@ -35,6 +35,13 @@ pub(super) fn read_trailer(path: &Path) -> Result<Checksum, ToolError> {
     Ok(checksum)
 }
 
+/// Appends the checksum to a database file.
+pub(super) fn append(path: &Path) -> io::Result<()> {
+    let (file, mut hasher) = (File::options().read(true).write(true).open(path)?, Sha256::new());
+    let bytes = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, &file), &mut hasher)?;
+    file.write_all_at(&hasher.finalize(), bytes)
+}
+
 /// Warns about a checksum mismatch, for read-only commands, which continue as etcdutl's do. A file without a checksum
 /// is accepted.
 pub(super) fn warn_if_corrupt(path: &Path) {

@@ -9,7 +9,7 @@ use detcd_io::boot::inspect::MemberPaths;
 
 use super::restore::arguments::RestoreArguments;
 use super::source::Source;
-use super::{block_on, defrag, export, hashkv, history, migrate, status, top, verify};
+use super::{backup, block_on, defrag, export, hashkv, history, migrate, status, top, verify};
 use crate::command_line::{CommonCommand, duration, lenient, move_flags_last, parse_failure};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::{Printer, print_line};
@@ -36,6 +36,9 @@ enum Command {
     /// Alias of snapshot restore.
     #[command(hide = true)]
     Restore(Box<RestoreArguments>),
+    /// Lists, restores, verifies or exports a continuous backup.
+    #[command(subcommand)]
+    Backup(backup::Backup),
     Top(top::Top),
     History(history::History),
     Hashkv(hashkv::HashKv),
@@ -102,6 +105,7 @@ fn run() -> Outcome {
     match command {
         Command::Snapshot(Snapshot::Restore(restore)) | Command::Restore(restore) => restore.run(timeout),
         Command::Snapshot(Snapshot::Status { file }) => status::run(&Source::open(&file, timeout)?, printer),
+        Command::Backup(backup) => backup.run(printer),
         Command::Top(top) => top.run(timeout, printer),
         Command::History(history) => history.run(timeout, printer),
         Command::Hashkv(hashkv) => hashkv.run(timeout, printer),

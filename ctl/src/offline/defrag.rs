@@ -38,6 +38,7 @@ impl Defrag {
         };
         let before = file_size()?;
         match source.format {
+            Format::Archive(_) => unreachable!("the source is a data directory"),
             Format::Bbolt(_) => bbolt_copy::replace(source, &Edits::new())?,
             Format::Lmdb(_) => {
                 let staged = self.data_dir.join("member/lmdb.defragmenting");

@@ -33,7 +33,7 @@ impl HashKv {
         checksum::warn_if_corrupt(&source.path);
         let KeysHash { hash, revision, compacted } = match &source.format {
             Format::Lmdb(store) => self.hash(store.clone())?,
-            Format::Bbolt(_) => {
+            Format::Bbolt(_) | Format::Archive(_) => {
                 let scratch = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;
                 self.hash(lmdb_copy::copy(&source, &scratch.path().join("lmdb"))?)?
             }

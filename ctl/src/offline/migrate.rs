@@ -65,6 +65,7 @@ impl Migrate {
         let (key, value) =
             (buckets::STORAGE_VERSION, (STORAGE_VERSION_MIN <= target).then(|| target.to_string().into_bytes()));
         match &source.format {
+            Format::Archive(_) => unreachable!("the source is a data directory"),
             Format::Bbolt(_) => bbolt_copy::replace(&source, &[(key.into(), value)].into())?,
             Format::Lmdb(store) => {
                 lmdb_copy::write(

@@ -10,6 +10,8 @@
 //! - `inspection` and `salvage`: read a corrupt store, for `verify`.
 //! - `bbolt_copy`, `lmdb_copy` and [`database`]: write stores.
 
+mod archive_source;
+mod backup;
 mod bbolt_copy;
 mod checksum;
 pub mod cli;

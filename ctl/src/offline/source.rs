@@ -6,9 +6,11 @@ use std::fs::{self, File, TryLockError};
 use std::io::Read as _;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use detcd_backup::replay::Replay;
 use detcd_core::mvcc::KeyValue;
 use detcd_io::bbolt::read::Reader;
 use detcd_io::boot::inspect::MemberPaths;
@@ -20,7 +22,9 @@ use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::lmdb::pages::PageFile;
 use tempfile::TempDir;
+use tokio::runtime::Handle;
 
+use super::archive_source::ArchiveSource;
 use super::block_on;
 use crate::text::eprint_line;
 
@@ -38,6 +42,7 @@ pub(super) struct Source {
 pub(super) enum Format {
     Bbolt(Reader<RealFile>),
     Lmdb(Lmdb),
+    Archive(Rc<ArchiveSource>),
 }
 
 /// The locks and temporary files that must live as long as the source.
@@ -128,11 +133,18 @@ impl Source {
         Self { path: path.to_owned(), format: Format::Lmdb(store), _guard: Guard::default() }
     }
 
-    /// The size in bytes of all pages ever allocated.
+    /// Wraps a restore point of the archive at `url`.
+    pub(super) fn from_archive(url: &str, replay: Replay, runtime: &Handle) -> (Self, Rc<ArchiveSource>) {
+        let archive = Rc::new(ArchiveSource::new(replay, runtime.clone()));
+        (Self { path: url.into(), format: Format::Archive(Rc::clone(&archive)), _guard: Guard::default() }, archive)
+    }
+
+    /// The size in bytes of all pages ever allocated. Zero for an archive.
     pub(super) fn size(&self) -> Result<u64, Fault> {
         match &self.format {
             Format::Bbolt(reader) => Ok(reader.meta().high_water * u64::from(reader.meta().page_bytes)),
             Format::Lmdb(store) => Ok(block_on(store.size())?.allocated),
+            Format::Archive(_) => Ok(0),
         }
     }
 
@@ -140,7 +152,7 @@ impl Source {
     pub(super) fn bucket_names(&self) -> Result<Vec<Bytes>, Fault> {
         match &self.format {
             Format::Bbolt(reader) => Ok(block_on(reader.buckets())?.into_iter().map(|table| table.name).collect()),
-            Format::Lmdb(_) => Ok(Bucket::ALL.map(|bucket| bucket.name().into()).into()),
+            Format::Lmdb(_) | Format::Archive(_) => Ok(Bucket::ALL.map(|bucket| bucket.name().into()).into()),
         }
     }
 
@@ -158,6 +170,9 @@ impl Source {
                     on_row(&key, &value)?;
                 }
                 Ok(())
+            }
+            Format::Archive(archive) => {
+                bucket_by_name(table.as_ref()).map_or(Ok(()), |table| archive.scan(&self.path, table, on_row))
             }
             Format::Lmdb(store) => {
                 let Some(bucket) = bucket_by_name(table.as_ref()) else { return Ok(()) };

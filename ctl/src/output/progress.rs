@@ -29,7 +29,9 @@ impl Progress {
     }
 
     pub(crate) fn bytes(&mut self, done: u64, total: u64) {
-        self.show(|| format!("{} of {}", text::size(done), text::size(total)));
+        self.show(
+            || if total == 0 { text::size(done) } else { format!("{} of {}", text::size(done), text::size(total)) },
+        );
     }
 
     /// Shows the elapsed seconds while awaiting work that reports no progress of its own.

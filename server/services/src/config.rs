@@ -5,11 +5,12 @@
 //!
 //! - [`mod@read`]: merges flags, environment variables and the config file
 //! - [`validate`]: etcd's validation rules and error texts
-//! - [`logging`], [`tls`], [`discovery`]: the options of each area
+//! - [`logging`], [`tls`], [`discovery`], [`backup`]: the options of each area
 //! - [`features`]: feature gates
 //! - [`build`]: converts flag values into a `Config`, and rejects unsupported options
 //! - [`refused`]: configuration errors and their exit codes
 
+pub mod backup;
 pub mod build;
 pub mod discovery;
 pub mod features;
@@ -81,6 +82,7 @@ pub struct Data {
     pub snapshots_max: u64,
     /// Disables fsync. A machine crash can then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
+    pub backup: Option<backup::BackupConfig>,
 }
 
 /// Listen and advertise URLs. Every list is sorted and deduplicated.

@@ -90,6 +90,12 @@ impl MemberClient for SimForward {
         self.call(&urls, |member| async move { Ok(member.maintenance().is_defragmenting()) })
     }
 
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
+        self.call(&urls, |member| {
+            std::future::ready(Ok(member.counters().backup.borrow().and_then(|status| status.to_shared())))
+        })
+    }
+
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
         let response = self.call(&urls, move |member| async move {
             // As in the binary, only errors about the learner have their own HTTP status. Any other error leads to a

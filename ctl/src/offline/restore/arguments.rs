@@ -15,7 +15,8 @@ use detcd_io::boot::url;
 use super::Restore;
 use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
-use crate::offline::{ToolError, refused};
+use crate::offline::source::Source;
+use crate::offline::{ToolError, checksum, refused};
 use crate::text::eprint_line;
 use crate::times::{self, RevisionTimes};
 
@@ -26,6 +27,24 @@ const BUMP_MAX: i64 = i64::MAX / 2;
 pub(crate) struct RestoreArguments {
     /// The backup: a file from snapshot save, a stopped member's data directory, or a store file copied from one.
     file: PathBuf,
+    #[command(flatten)]
+    member: MemberArguments,
+    /// Accepts a file without a checksum, such as one copied from a data directory.
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Increases the revision by this amount, so that clients never see it decrease. Requires --mark-compacted.
+    #[arg(long, default_value_t = 0, value_parser = parse_bump)]
+    bump_revision: i64,
+    /// Marks everything before the new revision as compacted, which forces watchers to relist. Requires
+    /// --bump-revision.
+    #[arg(long)]
+    mark_compacted: bool,
+    #[command(flatten)]
+    moment: RestorePoint,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct MemberArguments {
     /// The data directory to create. It must be absent or empty. Defaults to NAME.etcd.
     #[arg(long, default_value = "", hide_default_value = true)]
     data_dir: OsString,
@@ -44,21 +63,9 @@ pub(crate) struct RestoreArguments {
     /// Peer URLs that this member advertises to the others.
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: OsString,
-    /// Accepts a file without a checksum, such as one copied from a data directory.
-    #[arg(long)]
-    skip_hash_check: bool,
-    /// Increases the revision by this amount, so that clients never see it decrease. Requires --mark-compacted.
-    #[arg(long, default_value_t = 0, value_parser = parse_bump)]
-    bump_revision: i64,
-    /// Marks everything before the new revision as compacted, which forces watchers to relist. Requires
-    /// --bump-revision.
-    #[arg(long)]
-    mark_compacted: bool,
     /// Accepted for compatibility with etcdutl scripts. It has no effect, because nothing is memory-mapped.
     #[arg(long, value_parser = number::<u64>)]
     initial_memory_map_size: Option<u64>,
-    #[command(flatten)]
-    moment: RestorePoint,
 }
 
 #[derive(Debug, Args)]
@@ -78,7 +85,7 @@ struct RestorePoint {
     from_wal_dir: Option<PathBuf>,
 }
 
-fn parse_bump(text: &str) -> Result<i64, String> {
+pub(crate) fn parse_bump(text: &str) -> Result<i64, String> {
     Some(number(text)?).filter(|bump| (0..=BUMP_MAX).contains(bump)).ok_or_else(|| format!("must be in 0..={BUMP_MAX}"))
 }
 
@@ -123,31 +130,34 @@ impl RestoreArguments {
             return Err(Exit::BAD_ARGUMENTS.with_message("--bump-revision and --mark-compacted must be used together"));
         }
         let (revision, replay_wal) = self.moment.resolve(&self.file)?;
-        let restore = self.into_restore(revision, replay_wal).map_err(ToolError::from)?;
-        let (revision, member, cluster) =
-            (restore.run(timeout)?.max(1), restore.cluster.member, restore.cluster.cluster.0);
-        let directory = restore.paths.data_dir.display();
-        // Like etcdutl, print nothing to stdout. Scripts wait for its "added member" and "restored snapshot" messages.
-        for initial_member in &restore.cluster.initial_members {
-            eprint_line(format!("added member {}", initial_member.id));
-        }
-        eprint_line(format!(
-            "restored snapshot at revision {revision} to {directory}: member {member} of cluster {cluster:x}"
-        ));
+        let restore = Restore { bump: self.bump_revision, revision, replay_wal, ..self.member.to_restore("")? };
+        let source = Source::open(&self.file, timeout)?;
+        let is_checked = !self.skip_hash_check && !self.file.is_dir();
+        let expected = is_checked.then(|| checksum::read_trailer(&self.file)).transpose()?;
+        restore.report(restore.run(source, expected)?);
         Ok(())
+    }
+}
+
+impl MemberArguments {
+    pub(crate) fn standalone(data_dir: &Path) -> Self {
+        let initial_advertise_peer_urls = "http://127.0.0.1:2380".into();
+        Self { data_dir: data_dir.into(), name: "default".into(), initial_advertise_peer_urls, ..Self::default() }
     }
 
     /// Fails for any configuration with which a member could not bootstrap the cluster either.
-    fn into_restore(self, revision: Option<i64>, replay_wal: Option<PathBuf>) -> Result<Restore, StartRefusal> {
+    pub(in crate::offline) fn to_restore(&self, token_suffix: &str) -> Result<Restore, ToolError> {
         // Decode the flags as the server does, so that both compute the same IDs.
         let text = url::escape_non_utf8;
-        let (name, urls) = (text(&self.name), url::parse_list(&text(&self.initial_advertise_peer_urls))?);
-        let non_empty = |path: OsString| Some(path).filter(|path| !path.is_empty());
-        let data_dir = non_empty(self.data_dir).unwrap_or_else(|| OsString::from_iter([self.name, ".etcd".into()]));
+        let (name, urls) =
+            (text(&self.name), url::parse_list(&text(&self.initial_advertise_peer_urls)).map_err(StartRefusal::from)?);
+        let non_empty = |path: &OsString| Some(path.clone()).filter(|path| !path.is_empty());
+        let data_dir =
+            non_empty(&self.data_dir).unwrap_or_else(|| OsString::from_iter([self.name.clone(), ".etcd".into()]));
         let mut options = StartOptions {
             initial_cluster: self.initial_cluster.as_deref().map_or_else(|| single_member_cluster(&name, &urls), text),
             name,
-            token: text(&self.initial_cluster_token),
+            token: text(&self.initial_cluster_token) + token_suffix,
             state: ClusterState::New,
             advertise_peer_urls: urls,
             learners_max: 0,
@@ -163,13 +173,11 @@ impl RestoreArguments {
         }
         let Plan::Create(cluster) = plan::create(&options)? else { unreachable!("expected Plan::Create") };
         Ok(Restore {
-            file: self.file,
-            paths: MemberPaths::new(data_dir.into(), non_empty(self.wal_dir).map(PathBuf::from)),
+            paths: MemberPaths::new(data_dir.into(), non_empty(&self.wal_dir).map(PathBuf::from)),
             cluster,
-            skips_hash_check: self.skip_hash_check,
-            bump: self.bump_revision,
-            revision,
-            replay_wal,
+            bump: 0,
+            revision: None,
+            replay_wal: None,
         })
     }
 }

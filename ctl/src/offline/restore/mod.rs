@@ -15,7 +15,6 @@ mod rewrite;
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
@@ -30,25 +29,23 @@ use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
+use crate::offline::checksum::Checksum;
 use crate::offline::source::Source;
-use crate::offline::{ToolError, block_on, checksum, refused, remove_dir_if_exists, rename_durably};
+use crate::offline::{ToolError, block_on, refused, remove_dir_if_exists, rename_durably};
+use crate::text::eprint_line;
 
 /// The extension of a directory that is still being written.
 const STAGED: &str = "restoring";
 
 /// The parameters of one restore.
 #[derive(Clone, Debug)]
-struct Restore {
-    /// The backup file or data directory.
-    file: PathBuf,
+pub(super) struct Restore {
     /// The directories to create.
     paths: MemberPaths,
     /// The identity of the member and its cluster.
-    cluster: Create,
-    /// Whether to accept a file with a missing or wrong checksum.
-    skips_hash_check: bool,
+    pub(super) cluster: Create,
     /// Added to the revision, with all earlier history marked as compacted. Zero disables this.
-    bump: i64,
+    pub(super) bump: i64,
     /// The last revision to keep; `None` keeps all.
     revision: Option<i64>,
     /// A WAL to replay on top of the backup.
@@ -56,11 +53,11 @@ struct Restore {
 }
 
 impl Restore {
-    /// Runs the restore and returns the revision of the newest row. After an error the directory contains no member.
-    fn run(&self, timeout: Duration) -> Result<i64, ToolError> {
-        let source = Source::open(&self.file, timeout)?;
-        let is_checked = !self.skips_hash_check && !self.file.is_dir();
-        let expected = is_checked.then(|| checksum::read_trailer(&self.file)).transpose()?;
+    /// Runs the restore and returns the revision of the newest row. `expected` is the checksum of the source's file.
+    /// An error leaves nothing behind.
+    pub(super) fn run(&self, source: Source, expected: Option<Checksum>) -> Result<i64, ToolError> {
+        let file = source.path.clone();
+        let new_directories: Vec<&Path> = self.paths.data_dir.ancestors().take_while(|path| !path.exists()).collect();
         let absolute = |path: &Path| std::path::absolute(path).map_err(Fault::disk("find", path));
         let (disk, member, wal_dir) =
             (RealDisk::default(), absolute(&self.paths.member())?, absolute(&self.paths.wal_dir)?);
@@ -78,7 +75,7 @@ impl Restore {
         clear()?;
         let write_result = std::thread::scope(|scope| {
             // Verifying and restoring each read the whole file and take about as long, so run them concurrently.
-            let verifier = expected.map(|expected| scope.spawn(move || expected.verify(&self.file)));
+            let verifier = expected.map(|expected| scope.spawn(move || expected.verify(&file)));
             let write_result = block_on(self.write(&disk, source, &staged, &staged_wal));
             verifier.map_or(Ok(()), |verifier| verifier.join().expect("checksum thread panicked")).and(write_result)
         });
@@ -92,7 +89,22 @@ impl Restore {
             Ok(revision)
         });
         // Cleanup is best effort; report the original error.
-        result.inspect_err(|_| drop(clear()))
+        result.inspect_err(|_| {
+            let _ = clear();
+            let _ = new_directories.iter().try_for_each(std::fs::remove_dir);
+        })
+    }
+
+    /// Like etcdutl, prints nothing to stdout. Scripts wait for its "added member" and "restored snapshot" messages.
+    pub(super) fn report(&self, revision: i64) {
+        let (revision, member, cluster) = (revision.max(1), self.cluster.member, self.cluster.cluster.0);
+        let directory = self.paths.data_dir.display();
+        for initial_member in &self.cluster.initial_members {
+            eprint_line(format!("added member {}", initial_member.id));
+        }
+        eprint_line(format!(
+            "restored snapshot at revision {revision} to {directory}: member {member} of cluster {cluster:x}"
+        ));
     }
 
     /// Creates and locks the data directory. Fails if it holds anything that could be lost, or if the WAL directory

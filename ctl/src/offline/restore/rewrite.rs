@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use detcd_backup::replay::REVIVED_TTL;
 use detcd_core::ids::{LeaseId, Revision};
 use detcd_core::lease::LeaseRow;
 use detcd_core::raft::LogPosition;
@@ -17,9 +18,6 @@ use super::Restore;
 use crate::offline::bbolt_copy::{BboltCopy, Edits};
 use crate::offline::source::{Format, Source, bucket_by_name, invalid_store};
 use crate::text::eprint_line;
-
-/// TTL in seconds for a lease that ended after the restored revision. Its original TTL was deleted with it.
-const REVIVED_TTL: i64 = 300;
 
 /// Writes the database of a member that has applied everything up to `applied`. Returns the revision of its newest row.
 pub(super) fn write_database(

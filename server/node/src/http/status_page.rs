@@ -9,8 +9,10 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY};
 use axum::response::{Html, IntoResponse};
 use detcd_common::program::VERSION;
+use detcd_core::backup::status::{BackupStatus, LAG_WARNING_MILLIS};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
+use detcd_io::clock::wall_millis;
 use detcd_io::store::backend::Backend;
 use detcd_services::context::ServerContext;
 use futures_util::future::join_all;
@@ -51,6 +53,7 @@ pub(super) async fn page<B: Backend>(
         table("Members", ["name", "id", "role", "connection", "entries behind"], members),
         table("Log", ["term", "committed", "not yet applied"], [log_row(&member)]),
         table("Store", ["keys", "revision", "size", "in use", "quota"], [store_row(&member)]),
+        member.counters().backup.borrow().as_ref().map(backup_table).unwrap_or_default(),
         table("Slowest request per minute", ["when", "method", "result", "time", "spent in"], slowest),
         r#"<p><a href="metrics">metrics</a> · <a href="readyz?verbose">readiness</a></p>"#.to_owned(),
     ];
@@ -68,6 +71,9 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
         gauges.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
     );
     problems.extend(gauges.is_disk_full().then(|| "The disk is full.".to_owned()));
+    if member.counters().backup.borrow().is_some_and(|backup| LAG_WARNING_MILLIS < backup.lag_millis(wall_millis())) {
+        problems.push("The backup is behind: see the leader's log.".to_owned());
+    }
     let is_down =
         |other: &&Member| other.id != member.identity().member && member.transport().active_since(other.id).is_none();
     for other in member.store().membership().iter().filter(is_down) {
@@ -115,6 +121,22 @@ fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
         mebibytes(store.size().in_use),
         quota,
     ]
+}
+
+fn backup_table(status: &BackupStatus) -> String {
+    let now = wall_millis();
+    let ago = |millis: u64| {
+        if millis == 0 { "never".to_owned() } else { format!("{} s ago", now.saturating_sub(millis) / 1000) }
+    };
+    let row = [
+        status.timeline.map(|timeline| format!("{:016x}", timeline.id)).unwrap_or_default(),
+        status.revision.to_string(),
+        format!("{} s", status.lag_millis(now) / 1000),
+        ago(status.success_millis),
+        ago(status.snapshot_millis),
+        ago(status.verified_millis),
+    ];
+    table("Backup", ["timeline", "revision", "lag", "last success", "last snapshot", "last verified restore"], [row])
 }
 
 fn table<const N: usize>(title: &str, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {

@@ -1,5 +1,6 @@
 //! Why the process exits with an error, and the fatal log line for each cause.
 
+use detcd_backup::error::BackupError;
 use detcd_common::log::{Line, Severity};
 use detcd_io::boot::execute::BootError;
 use detcd_io::fault::Fault;
@@ -19,6 +20,8 @@ pub enum Failure {
     Listener { network: &'static str, address: String, cause: String },
     /// A certificate, key or CRL is unusable.
     Tls(TlsFileError),
+    /// The backup URL or a recipient is invalid.
+    Backup(BackupError),
     /// A fatal local error, such as a disk failure.
     Fault(Fault),
     /// The process could not be set up.
@@ -65,6 +68,9 @@ impl Failure {
             Self::Inconsistent(error) => {
                 let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
                 with_hint(line, error.hint())
+            }
+            Self::Backup(error) => {
+                Line::new(Severity::Fatal, "failed to set up backup").with("error", error.to_string())
             }
             Self::Process(error) => Line::new(Severity::Fatal, "failed to start").with("error", error.to_string()),
         }

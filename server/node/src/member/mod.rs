@@ -1,5 +1,6 @@
 //! Starts a member, binds its listeners, and runs it until it stops.
 
+mod backup;
 pub mod failure;
 mod listeners;
 mod repairing;

@@ -49,6 +49,7 @@ use nix::libc::c_int;
 use tokio::sync::{Notify, watch};
 
 use crate::discovery::{DiscoveryError, discover};
+use crate::member::backup::Backup;
 use crate::member::failure::Failure;
 use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
 use crate::member::repairing::{self, PeerSource};
@@ -155,6 +156,7 @@ fn run_once(
     threads: &mut Vec<JoinHandle<()>>,
 ) -> Result<ExitReason<c_int>, Stop> {
     let started = Instant::now();
+    let backup = config.data.backup.as_ref().map(Backup::open).transpose().map_err(Failure::Backup)?;
     let runtime = Workers::start().map_err(Failure::Process)?;
     let shared = Shared { shutdown, info, manager, workers: &runtime.activity() };
     let mut counters = Counters::load(config);
@@ -186,7 +188,7 @@ fn run_once(
     manager.enter(Stage::Starting("waiting for quorum"));
     let _running = shutdown.mark_running();
     let is_read_only = booted.is_read_only;
-    match runtime.block_on(assemble_and_run(config, shared, booted, ports, (counters, started), threads)) {
+    match runtime.block_on(assemble_and_run(config, shared, booted, ports, backup, (counters, started), threads)) {
         // A read-only member has already found that it cannot repair its store.
         Err(Failure::Fault(fault)) if fault.is_store_corrupt() && !is_read_only => Err(Stop::ForRepair(fault)),
         result => Ok(result?),
@@ -339,6 +341,7 @@ async fn assemble_and_run(
     shared: Shared<'_>,
     booted: Booted<RealDisk, Lmdb>,
     ports: Ports,
+    backup: Option<Backup>,
     (counters, started): (Counters, Instant),
     threads: &mut Vec<JoinHandle<()>>,
 ) -> Result<ExitReason<c_int>, Failure> {
@@ -386,6 +389,9 @@ async fn assemble_and_run(
     process.spawn_password_threads(&parts.member).map_err(Failure::Process)?;
     let record_times = revision_times::record(parts.member.clone(), config.data.paths.member());
     process.run_blocking("detcd-times", record_times).map_err(Failure::Process)?;
+    if let Some(backup) = backup {
+        process.threads.push(backup.spawn(&parts.member, &config.data.paths, entropy()?).map_err(Failure::Process)?);
+    }
     let exit_reason = run_member(parts, receiver, config, &mut process).await?;
     if let Some(exporter) = exporter {
         // An unreachable collector must not delay shutdown.

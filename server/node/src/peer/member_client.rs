@@ -23,7 +23,7 @@ use detcd_services::peers::promotions::NotPromotable;
 use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
-use super::members_api::{CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH};
+use super::members_api::{BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH};
 use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
@@ -243,6 +243,14 @@ impl MemberClient for HttpMemberClient {
         Box::pin(async move {
             let (status, body) = client.send(&urls, &PeerRequest::new(DEFRAGMENTING_PATH, Payload::Empty)).await?;
             Ok(status == StatusCode::OK && body == "true")
+        })
+    }
+
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
+        let client = self.clone();
+        Box::pin(async move {
+            let (status, body) = client.send(&urls, &PeerRequest::new(BACKUP_PATH, Payload::Empty)).await?;
+            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK))
         })
     }
 

@@ -47,6 +47,9 @@ pub(super) const DIGEST_PATH: &str = "/members/digest";
 /// detcd extension: whether this member has announced or is running a defragmentation.
 pub(super) const DEFRAGMENTING_PATH: &str = "/members/defragmenting";
 
+/// detcd extension: the backup timeline and its progress.
+pub(super) const BACKUP_PATH: &str = "/members/backup";
+
 struct MembersApi<B>(ServerContext<B>);
 
 impl<B> Clone for MembersApi<B> {
@@ -68,6 +71,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
         .route("/leases/internal", any(lease_time_to_live::<B>))
         .route(CHECKPOINTS_PATH, any(checkpoints))
         .route(DEFRAGMENTING_PATH, get(defragmenting::<B>))
+        .route(BACKUP_PATH, get(backup_status::<B>))
         .with_state(MembersApi(member))
 }
 
@@ -97,6 +101,11 @@ async fn members<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, me
 
 async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
     ok_response(JSON, member.maintenance().is_defragmenting().to_string())
+}
+
+async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
+    let shared = member.counters().backup.borrow().and_then(|status| status.to_shared());
+    ok_response(JSON, serde_json::Value::from(shared).to_string())
 }
 
 async fn promote<B: Backend>(

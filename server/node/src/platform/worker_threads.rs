@@ -112,6 +112,19 @@ pub(crate) fn spawn_with_runtime(
     })
 }
 
+/// Like [`spawn_with_runtime`], for a worker that also uses sockets and a blocking pool. Calls that hang on a network
+/// file system can neither grow that pool nor delay the thread's exit.
+pub(crate) fn spawn_with_io_runtime(
+    name: &str,
+    worker: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build()?;
+    thread::Builder::new().name(name.to_owned()).spawn(|| {
+        runtime.block_on(worker);
+        runtime.shutdown_background();
+    })
+}
+
 /// Runs a worker that only waits on channels on a dedicated thread. Without a runtime, sleeping and waking are cheaper.
 pub(crate) fn spawn_without_runtime(
     name: &str,

@@ -5,6 +5,7 @@
 
 mod alarms;
 mod auth;
+mod backup;
 mod corruption;
 mod families;
 mod leases;
@@ -218,6 +219,7 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
+        backup::add(&mut out, *member.counters().backup.borrow());
         store_health::add(&mut out, member, &self.inner.sources.disk.commits.scrub, self.inner.sources.repairs);
         tenants::add(&mut out, member.store());
         memory::add(&mut out, member);

@@ -25,7 +25,7 @@ use super::strict::warn_or_reject;
 use super::validate::{DEFAULT_CLUSTER, Invalid, retention};
 use super::{
     Config, Data, HttpAccess, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
-    discovery, features, logging, memory, tls, tokens,
+    backup, discovery, features, logging, memory, tls, tokens,
 };
 use crate::fanout;
 use crate::flags::settings::Settings;
@@ -57,7 +57,7 @@ pub fn build(
     }
     let local_address = features::local_address(settings, &advertise_peer, lines);
     let start_options = build_start_options(settings, advertise_peer.clone());
-    let data = data(settings, lines);
+    let data = data(settings, lines)?;
     let tls = tls::build(settings, &data.paths.data_dir);
     let memory = memory::build(settings, &open, lines)?;
     Ok(Config {
@@ -145,7 +145,7 @@ fn build_start_options(settings: &Settings, advertise_peer_urls: Vec<Url>) -> St
     }
 }
 
-fn data(settings: &Settings, lines: &mut Vec<Line>) -> Data {
+fn data(settings: &Settings, lines: &mut Vec<Line>) -> Result<Data, Invalid> {
     let data_dir = settings.path("data-dir").unwrap_or_else(|| {
         let mut data_dir = settings.bytes("name").to_owned();
         data_dir.push(".etcd");
@@ -153,7 +153,7 @@ fn data(settings: &Settings, lines: &mut Vec<Line>) -> Data {
         lines.push(line.with("data-dir", format!("{}.etcd", settings.text("name"))));
         PathBuf::from(data_dir)
     });
-    Data {
+    Ok(Data {
         paths: MemberPaths::new(data_dir, settings.path("wal-dir")),
         exports_on_stop: false,
         snapshot_entries: settings.unsigned("snapshot-count"),
@@ -164,7 +164,8 @@ fn data(settings: &Settings, lines: &mut Vec<Line>) -> Data {
         wals_max: settings.unsigned("max-wals"),
         snapshots_max: settings.unsigned("max-snapshots"),
         unsafe_no_fsync: settings.boolean("unsafe-no-fsync"),
-    }
+        backup: backup::build(settings, lines)?,
+    })
 }
 
 fn raft(settings: &Settings) -> Raft {

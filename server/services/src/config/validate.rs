@@ -92,6 +92,8 @@ pub enum Invalid {
     /// The memory budget is not a valid size, or is too small.
     #[error("--memory-budget {0:?} must be a size of at least 64MiB, such as 512MiB or 4GiB, or 0 for the default")]
     MemoryBudget(String),
+    #[error("--{0} must be at least 100ms; include a unit, as in 30s or 6h")]
+    BackupInterval(&'static str),
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionTimeoutTooLong(u64),
     /// The default advertised URL would not match the listeners.

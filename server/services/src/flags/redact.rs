@@ -39,7 +39,8 @@ pub fn redacted_args(args: &[String]) -> Vec<String> {
 /// Redacts secrets from a flag's value.
 #[must_use]
 pub fn redacted_value(name: &str, value: &str) -> String {
-    if is_secret(name) { REDACTED.to_owned() } else { redact_userinfo(value) }
+    // A private key is easily mistaken for the public one.
+    if is_secret(name) || value.contains("AGE-SECRET-KEY-") { REDACTED.to_owned() } else { redact_userinfo(value) }
 }
 
 fn is_secret(name: &str) -> bool {

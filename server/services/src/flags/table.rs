@@ -6,7 +6,7 @@
 //! `no_effect` marks flags that are meaningless in detcd; setting one logs a warning. The environment variable's name
 //! is derived from the flag's name. The config file key equals the flag's name unless the row overrides it.
 
-use self::Group::{Auth, Clustering, Logging, Member, Other, Security, Tuning, Unsafe};
+use self::Group::{Auth, Backup, Clustering, Logging, Member, Other, Security, Tuning, Unsafe};
 use self::Kind::{
     Bool, Duration, Gates, Ignored, Int, Int64, OneOf, Origins, SomeOf, Text, Texts, Uint, Uint32, Uint64, UniqueTexts,
     Urls,
@@ -108,6 +108,8 @@ pub enum Group {
     Logging,
     /// Performance and observability.
     Tuning,
+    /// Continuous backup.
+    Backup,
     /// Flags that can lose data.
     Unsafe,
     Other,
@@ -123,6 +125,7 @@ impl Group {
             Self::Auth => "Auth",
             Self::Logging => "Logging",
             Self::Tuning => "Tuning",
+            Self::Backup => "Backup",
             Self::Unsafe => "Unsafe",
             Self::Other => "Other",
         }
@@ -298,6 +301,12 @@ pub const FLAGS: &[Flag] = &[
     supported("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm this member's NOSPACE alarm"),
     supported("max-learners", Int, "1", Tuning, "maximum number of learners in the cluster; must be the same on all members"),
     supported("snapshot-catchup-entries", Uint64, "5000", Tuning, "number of applied Raft entries kept in memory so that slow followers can catch up; 0 means 5000"),
+    supported("backup-url", Text, "", Backup, "back up continuously to s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY; set the same backup flags on all members"),
+    supported("backup-interval", Duration, "5s", Backup, "time between uploads of committed changes"),
+    supported("backup-snapshot-interval", Duration, "6h0m0s", Backup, "longest time between full snapshots in the backup"),
+    supported("backup-retention", Duration, "72h0m0s", Backup, "how far back the backup keeps restore points; 0 is unlimited"),
+    supported("backup-retention-count", Uint, "0", Backup, "maximum number of full snapshots in the backup, regardless of their age; 0 is unlimited"),
+    supported("backup-recipients", Text, "", Backup, "comma-separated age public keys to encrypt the backup to"),
     supported("unsafe-no-fsync", Bool, "false", Unsafe, "disable fsync; a machine crash or power failure can lose acknowledged writes"),
     supported("force-new-cluster", Bool, "false", Unsafe, "force a new single-member cluster from this member's data, removing all other members"),
     supported("feature-gates", Gates, "", Tuning, "comma-separated Name=true|false pairs; off by default: CompactHashCheck, InitialCorruptCheck, PriorityRequest, SetMemberLocalAddr, StopGRPCServiceOnDefrag (AllAlpha sets them all); accepted without effect, because the behavior is always on: FastLeaseKeepAlive, LeaseCheckpoint, LeaseCheckpointPersist, TxnModeWriteWithSharedBuffer"),
@@ -331,7 +340,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (133, 111));
+        assert_eq!((names.len(), keys.len()), (139, 117));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

@@ -67,6 +67,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Whether a peer has announced or is running a defragmentation. False for etcd and earlier detcd.
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
+    /// The shared fields of a peer's backup status, if it has a timeline.
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>>;
+
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
 
@@ -102,6 +105,10 @@ impl MemberClient for NoMembers {
     }
 
     fn is_defragmenting(&self, _: Vec<String>) -> ForwardFuture<bool> {
+        unreachable_peer()
+    }
+
+    fn backup_status(&self, _: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
         unreachable_peer()
     }
 

@@ -1,0 +1,66 @@
+//! Why a backup or a restore failed, and what to do about it.
+
+use detcd_io::Fault;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The message includes the remedy.
+    #[error("{0}")]
+    Config(String),
+    #[error("access to the archive was denied: {0}")]
+    Denied(String),
+    #[error("no credentials for the archive were found: {0}")]
+    NoCredentials(String),
+    #[error("the bucket or directory does not exist: {0}")]
+    NoBucket(String),
+    #[error("the request to the archive failed: {0}")]
+    Unavailable(String),
+    #[error("object {0} is missing")]
+    Missing(String),
+    #[error("object {name} is corrupt: {cause}")]
+    Corrupt { name: String, cause: String },
+    #[error("object {name} has format version {version}")]
+    Version { name: String, version: u8 },
+    #[error("object {0} is encrypted")]
+    NoKey(String),
+    #[error("wrong key: object {0} is encrypted to another one")]
+    WrongKey(String),
+    #[error("the changes after revision {0} were compacted before they were uploaded")]
+    Compacted(i64),
+    #[error("the claim on the timeline was replaced or deleted")]
+    ClaimLost,
+    #[error("the member cannot confirm its leadership or commit its store")]
+    NotReady,
+    #[error("no disk space for a temporary compressed copy")]
+    NoSpace,
+    #[error(transparent)]
+    Local(#[from] Fault),
+}
+
+impl BackupError {
+    /// The next step, unless the message has it.
+    #[must_use]
+    pub const fn hint(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Config(_) | Self::Local(_) => return None,
+            Self::Denied(_) => "check the credentials, and their permission to list, read, write and delete objects",
+            Self::NoCredentials(_) => {
+                "set the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            }
+            Self::NoBucket(_) => "check the URL, or create the bucket",
+            Self::Unavailable(_) => "check the endpoint, the region and the network, or the directory's file system",
+            Self::Missing(_) | Self::Corrupt { .. } => {
+                "move a corrupt object out of the archive; detcdutl backup list then shows the remaining restore points"
+            }
+            Self::Version { .. } => "use the release that wrote it, or a later one",
+            Self::NoKey(_) | Self::WrongKey(_) => "pass the private key for --backup-recipients as --identity FILE",
+            Self::Compacted(_) => "a full snapshot follows; retain more history to avoid gaps",
+            Self::ClaimLost | Self::NotReady => "this is expected during a failover, and the leader retries",
+            Self::NoSpace => "free space on the file system of the data directory",
+        })
+    }
+
+    pub(crate) fn corrupt(name: &str, cause: impl Into<String>) -> Self {
+        Self::Corrupt { name: name.to_owned(), cause: cause.into() }
+    }
+}

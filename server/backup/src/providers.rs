@@ -1,0 +1,207 @@
+//! The real object stores: S3, Google Cloud Storage, Azure and local directories. Opening one sends no request.
+
+use std::error::Error;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use url::Url;
+
+use crate::archive::{Storage, StorageFuture};
+use crate::error::BackupError;
+
+const URL_FORMS: &str = "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
+
+struct Provider {
+    store: Box<dyn ObjectStore>,
+    prefix: Path,
+    /// The directory of a local archive.
+    directory: Option<PathBuf>,
+}
+
+fn invalid_url(cause: impl std::fmt::Display) -> BackupError {
+    BackupError::Config(format!("invalid backup URL: {cause}"))
+}
+
+/// Opens the archive at a URL or an absolute path, with the provider's settings from the environment.
+pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
+    let location = location.trim();
+    let url = Url::from_file_path(location).or_else(|()| Url::parse(location)).map_err(|_| invalid_url(URL_FORMS))?;
+    if url.password().is_some() {
+        return Err(invalid_url("pass credentials in the provider's variables, such as AWS_SECRET_ACCESS_KEY"));
+    }
+    if url.fragment().is_some() || url.query().is_some() && url.scheme() != "s3" {
+        return Err(invalid_url("only s3:// takes parameters; in a path, write ? as %3F and # as %23"));
+    }
+    // The library's HTTP client takes the default provider. One that is already installed works too.
+    #[allow(deprecated, reason = "ring is the only cryptography library in the build")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let retry = RetryConfig { max_retries: 4, retry_timeout: Duration::from_mins(1), ..RetryConfig::default() };
+    let store: object_store::Result<Box<dyn ObjectStore>> = match (url.scheme(), url.has_host()) {
+        ("file", false) => Ok(Box::new(LocalFileSystem::new().with_fsync(true))),
+        ("file", true) => return Err(invalid_url("file:// takes an absolute path, as in file:///var/backups/detcd")),
+        ("s3", true) => s3(&url)?.with_retry(retry).build().map(boxed),
+        ("gs", true) => {
+            GoogleCloudStorageBuilder::from_env().with_url(url.as_str()).with_retry(retry).build().map(boxed)
+        }
+        ("az" | "azure" | "abfs" | "abfss", true) => {
+            MicrosoftAzureBuilder::from_env().with_url(url.as_str()).with_retry(retry).build().map(boxed)
+        }
+        _ => return Err(invalid_url(URL_FORMS)),
+    };
+    Ok(Arc::new(Provider {
+        store: store.map_err(|error| {
+            BackupError::Config(format!("{}; check the provider's environment variables", describe(&error)))
+        })?,
+        prefix: Path::from_url_path(url.path().replace("//", "/")).map_err(invalid_url)?,
+        directory: url.to_file_path().ok().filter(|_| url.scheme() == "file"),
+    }))
+}
+
+fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
+    Box::new(store)
+}
+
+fn s3(url: &Url) -> Result<AmazonS3Builder, BackupError> {
+    use AmazonS3ConfigKey::{AccessKeyId, Client, Endpoint, Region, S3Endpoint, SecretAccessKey, Token};
+    let mut builder = AmazonS3Builder::from_env().with_url(url.as_str());
+    for (name, value) in url.query_pairs() {
+        builder = match name.to_lowercase().as_str() {
+            "endpoint" => builder.with_config(S3Endpoint, value),
+            "region" => builder.with_region(value),
+            _ => return Err(invalid_url(format!("unknown parameter {name:?}; use endpoint or region"))),
+        };
+    }
+    // These go into headers, and the library panics on an invalid one. Secrets often end with a stray newline.
+    for key in [AccessKeyId, SecretAccessKey, Token, Region] {
+        if let Some(value) = builder.get_config_value(&key) {
+            if value.trim().contains(char::is_control) {
+                return Err(BackupError::Config(format!("{} must be a single line", key.as_ref().to_uppercase())));
+            }
+            builder = builder.with_config(key, value.trim());
+        }
+    }
+    let Some(endpoint) = builder.get_config_value(&S3Endpoint).or_else(|| builder.get_config_value(&Endpoint)) else {
+        return Ok(builder);
+    };
+    let endpoint = if endpoint.contains("://") { endpoint } else { format!("https://{endpoint}") };
+    let endpoint = Url::parse(&endpoint).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let endpoint = endpoint.ok_or_else(|| invalid_url("the endpoint must be https://HOST:PORT or http://HOST:PORT"))?;
+    if endpoint.scheme() == "http" {
+        // A minimal image has no CA certificates, which only a credential service would need.
+        let has_static_key = builder.get_config_value(&AccessKeyId).is_some().to_string();
+        builder =
+            builder.with_allow_http(true).with_config(Client(ClientConfigKey::NoSystemCertificates), has_static_key);
+    }
+    Ok(builder.with_config(S3Endpoint, endpoint.as_str().trim_end_matches('/')))
+}
+
+/// An error with its causes, on one line.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    // After the code and the message, S3 echoes the signed request, including the session token.
+    text.split_inclusive("</Message>").next().unwrap_or_default().replace(['\r', '\n'], " ")
+}
+
+/// The library reports all failures of a listing as one variant, so the text decides.
+fn classify(error: object_store::Error) -> BackupError {
+    let text = describe(&error);
+    let mentions = |markers: &[&str]| markers.iter().any(|marker| text.contains(marker));
+    if mentions(&["/latest/api/token", "/computeMetadata/", "/metadata/identity/"]) {
+        BackupError::NoCredentials(text)
+    } else if mentions(&["NoSuchBucket", "ContainerNotFound"]) {
+        BackupError::NoBucket(text)
+    } else if mentions(&["401 Unauthorized", "403 Forbidden", "ExpiredToken", "Permission denied"]) {
+        BackupError::Denied(text)
+    } else {
+        BackupError::Unavailable(text)
+    }
+}
+
+impl Provider {
+    fn path(&self, name: &str) -> Path {
+        self.prefix.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    /// Creates the directory of a timeline so that only its owner can read it. The library would use the umask.
+    async fn create_private_directory(&self, name: &str) -> Result<(), BackupError> {
+        let Some((archive, (timeline, _))) = self.directory.as_ref().zip(name.split_once('/')) else { return Ok(()) };
+        let directory = archive.join(timeline);
+        let create = move || {
+            if !directory.exists() {
+                DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+                let mut parents = directory.ancestors().skip(1).filter_map(|parent| std::fs::File::open(parent).ok());
+                // A parent on another file system may not support this, but then it is not new.
+                let _ = parents.try_for_each(|parent| parent.sync_all());
+            }
+            Ok(())
+        };
+        let result = tokio::task::spawn_blocking(create).await.map_err(std::io::Error::other).flatten();
+        Ok(result.map_err(detcd_io::Fault::disk("create a directory in", archive))?)
+    }
+}
+
+impl Storage for Provider {
+    fn put(&self, name: String, contents: Bytes) -> StorageFuture<'_, ()> {
+        Box::pin(async move {
+            self.create_private_directory(&name).await?;
+            self.store.put(&self.path(&name), contents.into()).await.map(drop).map_err(classify)
+        })
+    }
+
+    fn get(&self, name: String) -> StorageFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            match self.store.get(&self.path(&name)).await {
+                Ok(object) => object.bytes().await.map(Some).map_err(classify),
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                Err(error) => Err(classify(error)),
+            }
+        })
+    }
+
+    fn list(&self, directory: String, after: String) -> StorageFuture<'_, Vec<(String, u64)>> {
+        Box::pin(async move {
+            // Only the tools list the whole archive. A member creates it.
+            if let Some(archive) = self.directory.as_ref().filter(|_| directory.is_empty())
+                && matches!(archive.try_exists(), Ok(false))
+            {
+                return Err(BackupError::NoBucket(archive.display().to_string()));
+            }
+            let directory = self.path(&directory);
+            let objects = match after.as_str() {
+                "" => self.store.list(Some(&directory)),
+                after => self.store.list_with_offset(Some(&directory), &self.path(after)),
+            };
+            let relative = |path: &Path| path.prefix_match(&self.prefix).into_iter().flatten().collect::<Path>().into();
+            objects.map_ok(|object| (relative(&object.location), object.size)).try_collect().await.map_err(classify)
+        })
+    }
+
+    fn delete(&self, names: Vec<String>) -> StorageFuture<'_, ()> {
+        let paths: Vec<Path> = names.into_iter().map(|name| self.path(&name)).collect();
+        let mut results = self.store.delete_stream(stream::iter(paths).map(Ok).boxed());
+        Box::pin(async move {
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                    result.map_err(classify)?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
