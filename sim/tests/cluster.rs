@@ -3,8 +3,8 @@
 
 use detcd_sim::cluster::corrupt_rows::{self, Check};
 use detcd_sim::cluster::prefix_quotas;
-use detcd_sim::record::TraceOutput;
-use detcd_sim::run::run;
+use detcd_sim::record::{Recorder, Trace, TraceOutput};
+use detcd_sim::run::{run, run_into};
 use detcd_sim::scenario::options::{Kind, Options};
 
 /// Regression seeds. They once reported violations in these cases:
@@ -57,5 +57,15 @@ fn corruption_check_flags_only_the_member_with_a_corrupt_row() {
 fn prefix_quotas_are_counted_and_enforced_after_faults() {
     for seed in 1..=std::env::var("SEEDS").map_or(12, |seeds| seeds.parse().expect("SEEDS is a number")) {
         assert_eq!(prefix_quotas::run_scenario(seed, TraceOutput::Discard), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn backup_has_restore_points_that_equal_the_history() {
+    for (kind, seed) in [(Kind::Cluster, 2), (Kind::Services, 6)] {
+        let (trace, recorder) = (Trace::new(TraceOutput::Discard), Recorder::default());
+        assert_eq!(run_into(&Options::draw(kind, seed), None, &trace, &recorder).violation, None);
+        let points = recorder.history().restore_points;
+        assert!(10 < points, "{kind:?} run {seed} has {points} restore points");
     }
 }

@@ -3,6 +3,7 @@
 //! Each oracle examines what clients observed and what the machine holds at the end of the run. None of them queries
 //! the member.
 
+pub(crate) mod backup;
 pub mod bounds;
 pub mod compactions;
 pub mod consensus;

@@ -19,7 +19,7 @@ use crate::record::snapshots::DownloadedSnapshot;
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     /// The highest revision known to exist when the snapshot was requested.
-    known_revision: i64,
+    pub(super) known_revision: i64,
     pub tables: Tables,
 }
 

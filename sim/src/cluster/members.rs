@@ -22,6 +22,7 @@ use crate::clients::context::ClientContext;
 use crate::clients::read_gate::ReadGates;
 use crate::clients::start::spawn_on_node;
 use crate::machine::Machine;
+use crate::member::backup::SimBucket;
 use crate::member::fault_schedule::FaultSchedule;
 use crate::member::gauges::Gauges;
 use crate::member::net::Net;
@@ -66,12 +67,20 @@ impl Cluster {
         let ledger = ConsensusLedger::new(trace.clone());
         let net = Net::new(&options.cluster, options.seed, ledger.clone(), trace.clone());
         let (leases, gates) = (LeaseRecorder::default(), ReadGates::default());
+        let bucket = SimBucket::for_run(options);
         let world = |slot: usize| {
             let seed = member_seed(options, slot);
             let machine = Machine::new(seed, seed ^ CRASH_SEED_SALT, trace.for_member(slot), recorder.for_member(slot));
             machine.lock().stores.checked = (options.cluster.store_fault_millis > 0).then(BTreeMap::new);
             let (net, ledger) = (net.clone(), ledger.clone());
-            let node_config = NodeConfig { slot, initial_members, pre_vote: options.cluster.pre_vote, net, ledger };
+            let node_config = NodeConfig {
+                slot,
+                initial_members,
+                pre_vote: options.cluster.pre_vote,
+                net,
+                ledger,
+                bucket: bucket.clone(),
+            };
             let mut world = World::with_node_config(&options.for_member(slot), machine, mutant, Some(node_config));
             world.leases = leases.for_member(slot + 1);
             world.shared.endpoints.gates = gates.clone();

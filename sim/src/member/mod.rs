@@ -1,5 +1,6 @@
 //! A simulated member: its process, supervisor, network and faults.
 
+pub mod backup;
 pub(crate) mod fault_schedule;
 pub mod forward;
 pub mod gauges;

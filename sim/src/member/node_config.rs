@@ -12,6 +12,7 @@ use detcd_services::context;
 use detcd_services::peers::forward::MemberClient;
 use madsim::runtime::NodeHandle;
 
+use super::backup::SimBucket;
 use super::forward::SimForward;
 use super::net::Net;
 use crate::check::Violation;
@@ -32,6 +33,8 @@ pub struct NodeConfig {
     pub net: Net,
     /// The observed Raft state of all members.
     pub ledger: ConsensusLedger,
+    /// The archive, in a run with continuous backup.
+    pub bucket: Option<SimBucket>,
 }
 
 /// The peer URL of the member at `slot`.

@@ -228,7 +228,7 @@ pub(crate) async fn run_incarnation(
         Err(error) => return MemberEvent::BootFailed(error),
     };
     incarnation.lock_machine().undo_corruption();
-    let (receiver, receiver_handle) = receiver(disk, &config.data.paths.snap());
+    let (receiver, receiver_handle) = receiver(disk.clone(), &config.data.paths.snap());
     let (peers, forward): (Peers, Arc<dyn MemberClient>) = match &setup.node_config {
         None => (Peers::alone(booted.metadata.cluster, booted.metadata.member), Arc::new(NoMembers)),
         Some(node_config) => node_config.connect(booted.metadata, receiver_handle, &booted.existing_members),
@@ -245,6 +245,9 @@ pub(crate) async fn run_incarnation(
         }
         Some(node_config) => node_config.attach(parts.driver, &parts.member, &node),
     };
+    if let Some(bucket) = setup.node_config.as_ref().and_then(|node_config| node_config.bucket.as_ref()) {
+        bucket.start_uploader(&parts.member, disk, config.data.paths.clone(), seed);
+    }
     if setup.kind.has_users() {
         let (passwords, driver) = (parts.member.auth().passwords().clone(), parts.member.driver().clone());
         drop(tokio::spawn(async move {

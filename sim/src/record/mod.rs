@@ -199,6 +199,8 @@ pub struct History {
     pub auto_compactions: Option<Vec<i64>>,
     /// Results of requests that need a permission, from clients outside the KV workload.
     pub claims: Vec<AuthObservation>,
+    /// How many restore points the backup oracle has checked.
+    pub restore_points: usize,
     /// Each process start, as (member index, event number).
     incarnations: Vec<(usize, u64)>,
     /// Send time of each in-flight operation, by event number.
@@ -364,7 +366,7 @@ impl Recorder {
         self.lock()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, History> {
+    pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

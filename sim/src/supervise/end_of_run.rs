@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::check::backup::Restores;
 use crate::check::consensus::ConsensusLedger;
 use crate::check::permissions::{self, AuthContext};
 use crate::check::quiet_period::QuietPeriod;
@@ -12,6 +13,7 @@ use crate::check::{
 };
 use crate::clients::context::ClientContext;
 use crate::machine::Machine;
+use crate::member::backup::SimBucket;
 use crate::member::world::World;
 use crate::record::leases::LeaseHistory;
 
@@ -30,7 +32,11 @@ pub(crate) fn check_run(
     let ledger = worlds[0].ledger();
     let active: Vec<&World> =
         worlds.iter().filter(|world| world.should_run() || has_wal(world.machine(), world.wal_dir())).collect();
-    let snapshots = snapshot::read(&context.snapshots.lock())?;
+    let bucket = worlds[0].shared.node_config.as_ref().and_then(|node_config| node_config.bucket.as_ref());
+    let mut restores = Restores::read(bucket.map(SimBucket::states).unwrap_or_default())?;
+    recorder.lock().restore_points = restores.count();
+    let mut snapshots = snapshot::read(&context.snapshots.lock())?;
+    snapshots.append(&mut restores.snapshots);
     let machines: Vec<&Machine> = active.iter().map(|world| world.machine()).collect();
     let log = match ledger {
         None => replay::read_full_log(machines[0], worlds[0].wal_dir())?,
@@ -54,6 +60,7 @@ pub(crate) fn check_run(
     replay_state.store_check.clone()?;
     active.iter().try_for_each(|world| replay::check_wal(world.machine(), world.wal_dir(), &log))?;
     snapshot::check(&snapshots, &replay_state.history)?;
+    restores.check(&rows)?;
     let end = leases.serving_spans.last().map_or(Duration::ZERO, |span| span.1);
     let most_advanced = machines.iter().max_by_key(|machine| replay::applied_index(machine));
     lease::check(leases, most_advanced.expect("a run has at least one member").lock().tables(), &rows, end)?;
