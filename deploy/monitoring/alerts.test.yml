@@ -397,3 +397,35 @@ tests:
         values: 0+100x30
     alert_rule_test:
       - {alertname: DetcdRequestsFail, eval_time: 20m}
+
+  - name: DetcdBackupLags fires only beyond its threshold
+    interval: 1m
+    input_series:
+      - series: etcd_backup_lag_seconds{job="detcd", instance="a"}
+        values: 5x10 65+60x20
+    alert_rule_test:
+      - {alertname: DetcdBackupLags, eval_time: 14m}
+      - alertname: DetcdBackupLags
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {job: detcd, severity: critical}
+            exp_annotations:
+              summary: The backup of detcd lacks recent writes.
+              cause: The bucket is unreachable or slow, the credentials are wrong, or the leader has no --backup-url.
+              next_step: Search the leader's server log for `backup failed`, and follow the hint.
+
+  - name: DetcdBackupUnverified fires only beyond its threshold
+    interval: 5m
+    input_series:
+      - series: etcd_backup_last_verified_timestamp_seconds{job="detcd", instance="a"}
+        values: 3600x700
+    alert_rule_test:
+      - {alertname: DetcdBackupUnverified, eval_time: 49h}
+      - alertname: DetcdBackupUnverified
+        eval_time: 51h
+        exp_alerts:
+          - exp_labels: {job: detcd, severity: warning}
+            exp_annotations:
+              summary: No restore of the backup of detcd was verified in two days.
+              cause: The scheduled verification fails, or there is none.
+              next_step: Run `detcdutl backup verify URL`, and schedule it daily.

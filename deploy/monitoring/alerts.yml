@@ -185,3 +185,23 @@ groups:
           summary: "{{ $labels.instance }} cannot load its new TLS certificates."
           cause: A file is corrupt, or the key does not match the certificate. The previous certificates are still in use.
           next_step: Follow the hint in its server log before you restart it.
+
+      - alert: DetcdBackupLags
+        expr: min by (job) (etcd_backup_lag_seconds{job=~".*etcd.*"}) > 30
+          and on (job) max by (job) (changes(etcd_backup_last_success_timestamp_seconds[5m])) == 0
+          or min by (job) (etcd_backup_lag_seconds{job=~".*etcd.*"}) > 300
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.job }} lacks recent writes."
+          cause: The bucket is unreachable or slow, the credentials are wrong, or the leader has no --backup-url.
+          next_step: Search the leader's server log for `backup failed`, and follow the hint.
+
+      - alert: DetcdBackupUnverified
+        expr: time() - max by (job) (etcd_backup_last_verified_timestamp_seconds{job=~".*etcd.*"}) > 2 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "No restore of the backup of {{ $labels.job }} was verified in two days."
+          cause: The scheduled verification fails, or there is none.
+          next_step: Run `detcdutl backup verify URL`, and schedule it daily.

@@ -58,6 +58,8 @@ var faults = []fault{
 		name: "store-corruption", clusters: singleDetcd, flags: []string{"--snapshot-count=1"}, inject: corruptStore,
 		detcdAlerts: []string{"DetcdStoreCorrupt", "DetcdMembersDiffer"},
 	},
+	{name: "backup-unwritable", clusters: singleDetcd, inject: backUpTo("/dev/null/archive"), detcdAlerts: []string{"DetcdBackupLags"}},
+	{name: "backup-unverified", clusters: singleDetcd, inject: backUpTo(""), detcdAlerts: []string{"DetcdBackupUnverified"}},
 	{name: "crashes", clusters: []string{"d", "e"}, inject: crashLoop, detcdAlerts: []string{"DetcdRestartsOften"}},
 	{name: "start-without-log", clusters: singleDetcd, inject: failStart(hideWAL), detcdAlerts: []string{"DetcdStartsFailed"}},
 	{name: "start-without-port", clusters: singleDetcd, inject: failStart(occupyPeerPort), detcdAlerts: []string{"DetcdStartsFailed"}},

@@ -3,6 +3,7 @@
 package alerts
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -78,4 +79,13 @@ func occupyPeerPort(member *ensemble.Member) (func() error, error) {
 		return nil, err
 	}
 	return listener.Close, nil
+}
+
+// backUpTo restarts the target with a backup to dir, by default beside its data directory.
+func backUpTo(dir string) func(context.Context, *testEnv) error {
+	return func(_ context.Context, s *testEnv) error {
+		s.target.Kill()
+		s.target.Flags = append(s.target.Flags, "--backup-url="+cmp.Or(dir, s.target.DataDir()+"-archive"))
+		return s.target.Restart()
+	}
 }
