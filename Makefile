@@ -56,7 +56,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 .PHONY: help run cluster build build-quick install package test check fix sim sim-test sim-coverage report-check \
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  backup-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
 
 help:
@@ -191,6 +191,9 @@ memory-drill: build ## Stress the memory budget (ONLY; SCALE multiplies sizes an
 
 proxy-drill: build ## Measure grpc-proxy beside etcd's, or run KUBE_APISERVER through it
 	cd tests/conformance && go run ./cmd/drill proxy -detcd $(RELEASE)/detcd $(if $(KUBE_APISERVER),-kube-apiserver $(abspath $(KUBE_APISERVER)))
+
+backup-drill: build ## Kill the uploader ROUNDS times, lose all data and restore from S3 (needs weed from SeaweedFS)
+	cd tests/conformance && go run ./cmd/drill backup -detcd $(RELEASE)/detcd -kills $(ROUNDS)
 
 upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and roll back (ONLY)
 	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))

@@ -27,6 +27,7 @@ type drill func(*flag.FlagSet) func(context.Context, config) error
 var drills = map[string]drill{
 	"upgrade":  upgradeDrill,
 	"alerts":   alertDrill,
+	"backup":   backupDrill,
 	"memory":   memoryDrill,
 	"proxy":    proxyDrill,
 	"upstream": upstreamDrill,
@@ -34,7 +35,7 @@ var drills = map[string]drill{
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|memory|proxy|upstream -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|memory|proxy|upstream -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {

@@ -1,0 +1,84 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"detcd.io/conformance/internal/ensemble"
+	"detcd.io/conformance/internal/process"
+)
+
+const identities = `{"identities": [{"name": "drill", "actions": ["Admin", "Read", "Write", "List"],
+	"credentials": [{"accessKey": "drill", "secretKey": "drill-secret"}]}]}`
+
+// startS3 runs SeaweedFS on loopback with the bucket "archive", and points this process's environment at it.
+func startS3(ctx context.Context, dir string) (stop func(), err error) {
+	addresses, err := process.Ports(8)
+	if err != nil {
+		return nil, err
+	}
+	config := filepath.Join(dir, "s3.json")
+	if err := os.WriteFile(config, []byte(identities), 0o600); err != nil {
+		return nil, err
+	}
+	args := []string{
+		"-logdir=" + dir, "server", "-s3", "-dir=" + dir, "-ip=127.0.0.1", "-s3.config=" + config, "-s3.port.iceberg=0",
+		"-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=32",
+	}
+	for i, service := range []string{"s3", "filer", "master", "volume"} {
+		port := func(offset int) string { return strings.TrimPrefix(addresses[2*i+offset], "127.0.0.1:") }
+		args = append(args, "-"+service+".port="+port(0), "-"+service+".port.grpc="+port(1))
+	}
+	endpoint, filer := "http://"+addresses[0], "http://"+addresses[2]
+	useOnly(endpoint)
+	server := exec.Command("weed", args...)
+	server.Dir = dir
+	if err := server.Start(); err != nil {
+		return nil, fmt.Errorf("start SeaweedFS: %w", err)
+	}
+	stop = func() { _, _ = server.Process.Kill(), server.Wait() }
+	if err = awaitStatus(ctx, http.MethodPost, filer+"/buckets/archive/", http.StatusCreated); err == nil {
+		err = awaitStatus(ctx, http.MethodGet, endpoint+"/status", http.StatusOK)
+	}
+	if err != nil {
+		stop()
+	}
+	return stop, err
+}
+
+// useOnly sets the endpoint and static credentials. Without them, the S3 client would contact AWS or the cloud's
+// metadata service.
+func useOnly(endpoint string) {
+	for _, variable := range os.Environ() {
+		name, _, _ := strings.Cut(variable, "=")
+		if strings.HasPrefix(name, "AWS_") || strings.HasSuffix(strings.ToUpper(name), "_PROXY") {
+			os.Unsetenv(name)
+		}
+	}
+	os.Setenv("AWS_ENDPOINT_URL", endpoint)
+	os.Setenv("AWS_ACCESS_KEY_ID", "drill")
+	os.Setenv("AWS_SECRET_ACCESS_KEY", "drill-secret")
+}
+
+func awaitStatus(ctx context.Context, method, url string, status int) error {
+	return ensemble.Until(ctx, method+" "+url, func(ctx context.Context) error {
+		request, err := http.NewRequestWithContext(ctx, method, url, nil)
+		if err != nil {
+			return err
+		}
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			return err
+		}
+		defer response.Body.Close()
+		if response.StatusCode != status {
+			return fmt.Errorf("status %s", response.Status)
+		}
+		return nil
+	})
+}
