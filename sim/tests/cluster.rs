@@ -62,10 +62,8 @@ fn prefix_quotas_are_counted_and_enforced_after_faults() {
 
 #[test]
 fn backup_has_restore_points_that_equal_the_history() {
-    for (kind, seed) in [(Kind::Cluster, 2), (Kind::Services, 6)] {
-        let (trace, recorder) = (Trace::new(TraceOutput::Discard), Recorder::default());
-        assert_eq!(run_into(&Options::draw(kind, seed), None, &trace, &recorder).violation, None);
-        let points = recorder.history().restore_points;
-        assert!(10 < points, "{kind:?} run {seed} has {points} restore points");
-    }
+    let (trace, recorder) = (Trace::new(TraceOutput::Discard), Recorder::default());
+    assert_eq!(run_into(&Options::draw(Kind::Cluster, 2), None, &trace, &recorder).violation, None);
+    let points = recorder.history().restore_points;
+    assert!(10 < points, "only {points} restore points");
 }

@@ -22,7 +22,7 @@ use crate::random::{chance, pick, rng_for};
 use crate::scenario::options::Options;
 
 const POLICY: BackupPolicy = BackupPolicy {
-    interval: Duration::from_millis(700),
+    interval: Duration::from_millis(1_300),
     snapshot_interval: Duration::from_secs(5),
     retention: Retention { age: Some(Duration::from_secs(12)), snapshots: Some(3) },
 };
@@ -62,13 +62,13 @@ impl State {
 }
 
 impl SimBucket {
-    /// A quarter of the seeds have a backup.
+    /// One seed in eight has a backup, because its oracle is expensive.
     pub(crate) fn for_run(options: &Options) -> Option<Self> {
         let (mut rng, (objects, earlier, in_flight)) = (rng_for(options.seed, "bucket"), Default::default());
         let failure_per_mille = pick(&mut rng, &[0, 20, 100]);
         let heals_at = Instant::now() + Duration::from_secs(options.fault_seconds);
         let state = State { objects, earlier, in_flight, rng, failure_per_mille, heals_at };
-        (options.seed % 4 == 2).then(|| Self(Arc::new(Mutex::new(state))))
+        (options.seed % 8 == 2).then(|| Self(Arc::new(Mutex::new(state))))
     }
 
     pub(crate) fn start_uploader(
