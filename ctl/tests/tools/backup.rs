@@ -121,7 +121,11 @@ fn outage_beyond_a_compaction_leaves_a_gap_and_then_a_snapshot() {
 
 #[test]
 fn encrypted_archive_needs_the_matching_key() {
-    let member = start(&format!("--backup-recipients $(grep -o 'age1.*' {KEY})"));
+    let mut member = Member::stopped();
+    let urls = "listen-client-urls: unix://c:1\nadvertise-client-urls: unix://c:1\nlisten-peer-urls: unix://p:1";
+    let backup = format!("backup-url: $PWD/a\nbackup-interval: 1s\nbackup-recipients: [$(grep -o 'age1.*' {KEY})]");
+    member.run(&format!("echo \"{urls}\n{backup}\" >config"));
+    member.start("--config-file config");
     member.run("detcdctl put a plaintext");
     await_revision(&member, 2);
     member.run("! grep -r plaintext a");

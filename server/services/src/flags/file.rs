@@ -10,7 +10,7 @@ use detcd_common::go_syntax::parse_duration;
 use detcd_common::log::{Line, Severity};
 
 use super::settings::{Settings, Source};
-use super::table::{FLAGS, Flag, Kind};
+use super::table::{FLAGS, Flag, Group, Kind};
 use super::value::Value;
 use super::yaml::{self, Node, Resolved, Scalar};
 
@@ -133,6 +133,10 @@ fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileErr
             }
             (Kind::Int | Kind::Int64, Resolved::Integer(number)) => i64::try_from(number).ok().map(Value::Signed),
             (Kind::Duration, Resolved::Integer(nanos)) => i64::try_from(nanos).ok().map(Value::Duration),
+            // etcd's own keys take only nanoseconds.
+            (Kind::Duration, _) if flag.group == Group::Backup => {
+                parse_duration(&scalar.text).ok().map(Value::Duration)
+            }
             // Validation checks later whether the value is one of the choices.
             (Kind::OneOf(_) | Kind::SomeOf(_), _) => Some(Value::Text(scalar.text.clone())),
             (Kind::Text | Kind::Urls | Kind::Origins | Kind::Gates, _) => {
@@ -142,6 +146,9 @@ fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileErr
             _ => None,
         },
         Node::Sequence(items) if is_list(flag) => texts(items).map(Value::Texts),
+        Node::Sequence(items) if flag.name == "backup-recipients" => {
+            texts(items).map(|keys| Value::Text(keys.join(",")))
+        }
         Node::Sequence(_) | Node::Mapping(_) => None,
     };
     settings.put(index, value.ok_or_else(|| type_error(flag, node))?, Source::File);

@@ -65,6 +65,9 @@ impl Value {
             Kind::Uint | Kind::Uint64 => Self::Unsigned(parse_unsigned(text)?),
             Kind::Uint32 => Self::Unsigned(parse_uint32(text)?),
             Kind::Int | Kind::Int64 => Self::Signed(parse_signed(text)?),
+            Kind::Duration if flag.name.starts_with("backup-") => {
+                Self::Duration(parse_duration(text).map_err(|_| "use the units s, m or h, such as 168h for a week")?)
+            }
             Kind::Duration => Self::Duration(parse_duration(text).map_err(|_| "parse error")?),
             Kind::Urls => {
                 let mut urls = url::parse_list(text).map_err(|error| error.to_string())?;
