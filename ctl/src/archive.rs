@@ -11,6 +11,7 @@ use detcd_backup::error::BackupError;
 use detcd_backup::providers;
 use detcd_backup::replay::{History, Replay};
 use detcd_core::backup::catalog::{Catalog, PlanError, RestorePlan, Target};
+use detcd_io::clock::wall_millis;
 
 use crate::failure::{Exit, Failure, Outcome};
 use crate::text::eprint_line;
@@ -65,7 +66,7 @@ impl ArchiveArguments {
         let archive = Archive { storage: providers::open(&self.url)?, cipher: self.cipher()? };
         let timelines = archive.timelines().await?;
         if timelines.is_empty() {
-            let hint = "check the URL, including its prefix, and look for \"backup failed\" in the leader's log";
+            let hint = "use exactly the members' --backup-url, and look for \"backup failed\" in the leader's log";
             return Err(Exit::ERROR.with_message(format!("{} has no backup", self.url)).hint(hint));
         }
         if let Some(timeline) = self.timeline.filter(|timeline| !timelines.contains_key(timeline)) {
@@ -127,11 +128,23 @@ impl Listing {
         if matches!(target, Target::Time(_)) && windows.iter().rev().skip(1).any(|window| window.last == *last) {
             eprint_line(format!("Warning: that time is in a gap; using the state at {}", format_millis(last.millis)));
         }
+        if matches!(target, Target::Time(millis) if wall_millis() < millis) {
+            eprint_line("Warning: --to-time is in the future, so it selects the latest state; check the time zone");
+        }
         Ok(plan)
     }
 
     pub(crate) async fn replay(&self, timeline: u64, target: Target, history: History) -> Outcome<Replay> {
         Ok(Replay::open(self.archive.clone(), timeline, self.plan(timeline, target)?, history).await?)
+    }
+}
+
+/// When the restore point was the cluster's state, as far as the archive knows.
+pub(crate) fn describe_time(plan: &RestorePlan) -> String {
+    let whole = format_millis(plan.last_whole().millis);
+    match plan.segments.last().filter(|last| plan.revision < last.revision) {
+        Some(last) => format!("written between {whole} and {}", format_millis(last.millis)),
+        None => format!("as of {whole}"),
     }
 }
 

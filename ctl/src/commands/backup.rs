@@ -19,13 +19,13 @@ use detcd_proto::etcdserverpb as pb;
 use futures_util::{StreamExt as _, stream};
 
 use super::Context;
-use crate::archive::{ArchiveArguments, TargetArguments};
+use crate::archive::{ArchiveArguments, TargetArguments, describe_time};
 use crate::client::Client;
 use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
-use crate::output::print_line;
+use crate::output::Format;
+use crate::output::json::{self, Object};
 use crate::text::{self, eprint_line};
-use crate::times::format_millis;
 
 const CONCURRENT_KEYS: usize = 16;
 
@@ -96,27 +96,34 @@ impl Recover {
             let failure = Exit::BAD_ARGUMENTS.with_message("specify --to-time or --to-revision");
             return Err(failure.hint("select a moment before the mistake, such as --to-time '10m ago'"));
         }
+        if !matches!(context.printer.format, Format::Simple | Format::Json) {
+            return Err(Exit::UNSUPPORTED.with_message("this command supports only -w simple and -w json"));
+        }
         let (client, listing) = (context.client().await?, self.archive.list().await?);
         let replay = listing.replay(listing.only_timeline()?, self.target.target(), History::Discarded).await?;
-        let point =
-            format!("revision {}, as of {}", replay.plan().revision, format_millis(replay.plan().last_whole().millis));
+        let point = format!("revision {}, {}", replay.plan().revision, describe_time(replay.plan()));
         let archived = ArchivedKeys::read(&replay, &self.prefix.0).await?;
         if archived.rows.is_empty() {
             let message = format!("no key has the prefix {} at {point}", text::quoted(&self.prefix.0));
-            return Err(Exit::ERROR.with_message(message).hint("select an earlier moment"));
+            return Err(Exit::ERROR.with_message(message).hint("check the prefix, or select an earlier moment"));
         }
         let recoveries = archived.rows.values().map(|span| async {
             let kv = archived.load(span)?;
-            let key = text::one_line(&kv.key);
-            let change =
-                self.recover(&client, kv).await.map_err(|failure| failure.context(format!("cannot recover {key}")));
+            let key = kv.key.clone();
+            let change = self
+                .recover(&client, kv)
+                .await
+                .map_err(|failure| failure.context(format!("cannot recover {}", text::quoted(&key))));
             change.map(|change| (change, key))
         });
         let (mut results, mut counts) =
             (stream::iter(recoveries).buffered(CONCURRENT_KEYS), BTreeMap::<&str, u64>::new());
         while let Some((change, key)) = results.next().await.transpose()? {
             *counts.entry(change).or_default() += 1;
-            print_line(format!("{change} {key}"))?;
+            let output = context.printer.output().line(format!("{change} {}", text::one_line(&key)));
+            output
+                .json(|| Object::default().with_text("result", change).with("key", json::bytes(&key)).to_string())
+                .print()?;
         }
         let counts: Vec<String> = counts.iter().map(|(change, count)| format!("{count} {change}")).collect();
         let mode = if self.dry_run { "dry run" } else { "recovered" };

@@ -103,10 +103,13 @@ fn check_backup(members: &[MemberState]) -> Option<String> {
     if let Some(member) = members.iter().find(is_off) {
         return Some(format!("{} has no --backup-url: set it, or the backup stops while it leads", member.endpoint));
     }
-    let has_only_failed =
-        metrics.value("etcd_backup_revision") == Some(0.0) && Some(0.0) < metrics.value("etcd_backup_failures_total");
-    (has_only_failed || (LAG_WARNING_MILLIS as f64) < lag * 1e3)
-        .then(|| format!("the backup is {lag:.0} s behind: look for \"backup failed\" in the leader's log"))
+    let mut failures =
+        members.iter().filter_map(|member| member.metrics.as_ref().ok()?.value("etcd_backup_failures_total"));
+    let hint = "look for \"backup failed\" in the leader's log";
+    if metrics.value("etcd_backup_revision") == Some(0.0) && failures.any(|count| 0.0 < count) {
+        return Some(format!("no backup has succeeded since startup: {hint}"));
+    }
+    ((LAG_WARNING_MILLIS as f64) < lag * 1e3).then(|| format!("the backup is {lag:.0} s behind: {hint}"))
 }
 
 fn check_disk_full(status: &pb::StatusResponse) -> Option<String> {

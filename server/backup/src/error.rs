@@ -23,7 +23,7 @@ pub enum BackupError {
     Version { name: String, version: u8 },
     #[error("object {0} is encrypted")]
     NoKey(String),
-    #[error("wrong key: object {0} is encrypted to another one")]
+    #[error("wrong key: object {0} was encrypted to a different public key")]
     WrongKey(String),
     #[error("the changes after revision {0} were compacted before they were uploaded")]
     Compacted(i64),
@@ -47,8 +47,10 @@ impl BackupError {
             Self::NoCredentials(_) => {
                 "set the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             }
-            Self::NoBucket(_) => "check the URL, or create the bucket",
-            Self::Unavailable(_) => "check the endpoint, the region and the network, or the directory's file system",
+            Self::NoBucket(_) => "check the URL, and that the bucket exists or the directory is mounted",
+            Self::Unavailable(_) => {
+                "check the endpoint (https unless it says http://), the region and the network, or the directory's file system"
+            }
             Self::Missing(_) | Self::Corrupt { .. } => {
                 "move a corrupt object out of the archive; detcdutl backup list then shows the remaining restore points"
             }

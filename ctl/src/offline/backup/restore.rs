@@ -6,7 +6,7 @@ use detcd_core::backup::catalog::{Target, unused_revision};
 use detcd_io::clock::wall_millis;
 use tokio::runtime::Handle;
 
-use crate::archive::{ArchiveArguments, TargetArguments};
+use crate::archive::{ArchiveArguments, TargetArguments, describe_time};
 use crate::failure::{Exit, Outcome};
 use crate::offline::restore::arguments::{MemberArguments, parse_bump};
 use crate::offline::source::Source;
@@ -44,7 +44,8 @@ impl RestoreBackup {
         let timeline = listing.only_timeline()?;
         let history = if self.bump_revision == Some(0) { History::Uncompacted } else { History::Discarded };
         let replay = runtime.block_on(listing.replay(timeline, target, history))?;
-        let (revision, whole) = (replay.plan().revision, *replay.plan().last_whole());
+        let (revision, whole, when) =
+            (replay.plan().revision, *replay.plan().last_whole(), describe_time(replay.plan()));
         let bump =
             self.bump_revision.unwrap_or_else(|| unused_revision(listing.timelines.values(), wall_millis()) - revision);
         let has_peers = 1 < restore.cluster.initial_members.len();
@@ -52,12 +53,10 @@ impl RestoreBackup {
             // Members with different data get different cluster IDs, so they refuse each other instead of diverging.
             restore = self.member.to_restore(&format!("/{timeline:x}/{}/{revision}/{bump}", whole.index))?;
         }
-        restore.bump = bump;
+        // The bump counts from the last row, and an empty store has none at its revision 1.
+        restore.bump = bump + i64::from(revision == 1 && 0 < bump);
         let restored = restore.run(Source::from_archive(&self.archive.url, replay, runtime).0, None)?;
-        eprint_line(format!(
-            "read revision {revision} of timeline {timeline:016x}, as of {}",
-            format_millis(whole.millis)
-        ));
+        eprint_line(format!("read revision {revision} of timeline {timeline:016x}, {when}"));
         restore.report(restored);
         if has_peers {
             let point = match target {

@@ -13,7 +13,7 @@ use detcd_io::store::backend::Backend as _;
 use detcd_io::store::buckets::Bucket;
 use tokio::runtime::Handle;
 
-use crate::archive::{ArchiveArguments, TargetArguments};
+use crate::archive::{ArchiveArguments, TargetArguments, describe_time};
 use crate::failure::{Exit, Outcome};
 use crate::offline::restore::arguments::MemberArguments;
 use crate::offline::source::Source;
@@ -42,9 +42,14 @@ pub(in crate::offline) struct VerifyBackup {
 impl VerifyBackup {
     pub(super) fn run(self, runtime: &Handle, printer: Printer) -> Outcome {
         let (listing, target) = (runtime.block_on(self.archive.list())?, self.target.target());
-        let timeline = listing.candidates().pop().expect("a listing has a timeline");
+        let mut others = listing.candidates();
+        let timeline = others.pop().expect("a listing has a timeline");
+        for other in others {
+            eprint_line(format!("Warning: timeline {other:016x} is not verified; select one with --timeline"));
+        }
         let replay = runtime.block_on(listing.replay(timeline, target, History::Uncompacted))?;
-        let (revision, whole) = (replay.plan().revision, *replay.plan().last_whole());
+        let (revision, whole, when) =
+            (replay.plan().revision, *replay.plan().last_whole(), describe_time(replay.plan()));
         // The restore would fall back to an older snapshot, but the operator must learn of the loss.
         let mut missing = listing.timelines[&timeline].missing_parts();
         if let Some((segment, part)) =
@@ -79,7 +84,7 @@ impl VerifyBackup {
         let (timeline, time, keys, hash) =
             (format!("{timeline:016x}"), format_millis(whole.millis), store.live_keys(), format!("{hash:016x}"));
         let line =
-            format!("verified revision {revision} of timeline {timeline}, as of {time}: {keys} keys, hash {hash}");
+            format!("verified revision {revision} of timeline {timeline}, {when}: key count {keys}, hash {hash}");
         let object =
             Object::default().with_text("timeline", &timeline).with("revision", revision).with_text("time", &time);
         printer.output().line(line).json(|| object.with("keys", keys).with_text("hash", &hash).to_string()).print()
