@@ -24,9 +24,9 @@ use crate::format::{Object, OnRow};
 
 /// TTL in seconds for a lease that a restored key needs, if its own TTL is unknown.
 pub const REVIVED_TTL: i64 = 300;
-const CONCURRENT_DOWNLOADS: usize = 8;
+const CONCURRENT_DOWNLOADS: usize = 6;
 /// About 100 MiB. Further keys keep their history until the restored member compacts it.
-const TRACKED_KEYS_MAX: usize = 2_000_000;
+const TRACKED_KEYS_MAX: usize = 1_500_000;
 
 /// How much history a restore keeps.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
