@@ -24,6 +24,7 @@ use crate::state::{Caller, Limits, cache};
 
 /// The delay before retrying a feed that got no response, or a progress request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+const CURSOR_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const AUTH_RETRIES: usize = 3;
 
 struct AbortOnDrop(JoinHandle<()>);
@@ -201,6 +202,12 @@ impl Proxy {
                 }
             }
         };
+        let refresh_cursor = async {
+            loop {
+                sleep(CURSOR_REFRESH_INTERVAL).await;
+                self.update(|watches| watches.hub.refresh_cursor(id));
+            }
+        };
         let mut has_responded = false;
         let receive = async {
             let mut responses = self.upstream.watch(caller, requests.boxed()).await?;
@@ -214,6 +221,7 @@ impl Proxy {
             biased;
             result = receive => result,
             result = request_progress => result,
+            result = refresh_cursor => result,
         };
         if let Err(status) = result
             && (status.message() == NO_LEADER || !matches!(status.code(), Code::Unavailable | Code::Cancelled))

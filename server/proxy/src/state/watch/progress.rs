@@ -55,6 +55,13 @@ impl Hub {
         }
     }
 
+    /// Advances the cursor of a feed without events. Otherwise it would resume at a compacted revision.
+    pub(crate) fn refresh_cursor(&mut self, feed_id: FeedId) {
+        if self.feeds.get(&feed_id).is_some_and(|feed| feed.is_created) {
+            self.effects.push(Effect::RequestProgress(feed_id));
+        }
+    }
+
     /// Responds to the stream's requests that no longer have to wait.
     pub(super) fn report_progress(&mut self, stream_id: StreamId) {
         while let Some(requests) = self.progress_requests.get_mut(&stream_id) {
