@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -25,6 +26,7 @@ pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 pub(super) const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const RETRIES: usize = 2;
 const IDLE_STREAMS_MAX: usize = 64;
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A keep-alive stream. It carries one renewal at a time, because an error ends it and must reach the right client.
 struct KeepAliveStream {
@@ -37,7 +39,7 @@ struct KeepAliveStream {
 pub(super) struct Cluster {
     pub(super) pool: Arc<Pool>,
     namespace: Namespace,
-    idle_streams: Mutex<VecDeque<KeepAliveStream>>,
+    idle_streams: Mutex<VecDeque<(KeepAliveStream, Instant)>>,
 }
 
 impl Cluster {
@@ -124,15 +126,23 @@ impl Cluster {
         let response = self.while_usable(&stream.member, stream.responses.message()).await?;
         let response = response.ok_or_else(|| Status::unavailable("grpc-proxy: the keep-alive stream ended; retry"))?;
         let mut idle_streams = lock(&self.idle_streams);
-        idle_streams.push_front(stream);
+        idle_streams.push_front((stream, Instant::now()));
         idle_streams.truncate(IDLE_STREAMS_MAX);
         decode(response)
     }
 
     fn take_idle_stream(&self, caller: &Caller) -> Option<KeepAliveStream> {
         let mut idle_streams = lock(&self.idle_streams);
-        let index = idle_streams.iter().position(|stream| stream.caller == *caller)?;
-        idle_streams.remove(index)
+        let index = idle_streams.iter().position(|(stream, _)| stream.caller == *caller)?;
+        idle_streams.remove(index).map(|(stream, _)| stream)
+    }
+
+    /// Idle streams count against a member's `--max-concurrent-streams`, and could block all other requests.
+    pub(super) async fn close_idle_streams(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            lock(&self.idle_streams).retain(|(_, idle_since)| idle_since.elapsed() < IDLE_TIMEOUT);
+        }
     }
 }
 

@@ -74,6 +74,7 @@ async fn start(flags: &Flags) -> Result<(), String> {
     let cluster = Arc::new(Cluster::new(Pool::new(flags).await?, flags));
     let limits = Limits { fragment_bytes: cluster.pool.send_bytes_max + GRPC_OVERHEAD_BYTES, ..Limits::default() };
     let proxy = Proxy::new(Arc::<Cluster>::clone(&cluster), limits, RENEWAL_INTERVAL);
+    tokio::spawn(Arc::clone(&cluster).close_idle_streams());
     tokio::spawn(registry::sync_endpoints(Arc::clone(&cluster), flags.duration("endpoints-auto-sync-interval")));
     tokio::spawn(registry.clone().stay_registered(Arc::clone(&cluster)));
     let server = Arc::new(Server::new(cluster, proxy, registry, flags));
