@@ -28,6 +28,7 @@ pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// Also how long a caller that requires a leader waits for a connection.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+const GET_TIMEOUT: Duration = Duration::from_secs(8);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Members disconnect clients that ping more often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -234,17 +235,26 @@ impl Pool {
         Ok(Reader::new(Body::new(response.into_body()), &self.budget, needs_status))
     }
 
-    /// Sends an HTTP GET to the first reachable endpoint, which need not serve gRPC.
+    /// Sends an HTTP GET to the first endpoint that responds, healthy ones first. It need not serve gRPC.
     pub(super) async fn get(&self, path: &str) -> io::Result<Response<Incoming>> {
-        let urls: Vec<Url> = lock(&self.endpoints).values().map(|(url, _)| url.clone()).collect();
+        let mut urls: Vec<Url> = lock(&self.endpoints).values().map(|(url, _)| url.clone()).collect();
+        urls.sort_by_cached_key(|url| {
+            !self.members.borrow().iter().any(|member| member.is_healthy && *member.url == *url)
+        });
         let mut last_error = io::Error::other("no endpoints");
         for url in urls {
-            let Ok(socket) = self.open(&url, "http/1.1").await.map_err(|error| last_error = error) else { continue };
-            let (mut sender, connection) =
-                hyper::client::conn::http1::handshake(socket).await.map_err(io::Error::other)?;
-            tokio::spawn(connection);
-            let request = Request::get(path).header("host", authority(&url)).body(Body::empty());
-            return sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other);
+            let get = async {
+                let socket = self.open(&url, "http/1.1").await?;
+                let (mut sender, connection) =
+                    hyper::client::conn::http1::handshake(socket).await.map_err(io::Error::other)?;
+                tokio::spawn(connection);
+                let request = Request::get(path).header("host", authority(&url)).body(Body::empty());
+                sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)
+            };
+            match timeout(GET_TIMEOUT, get).await.map_err(io::Error::from).flatten() {
+                Ok(response) => return Ok(response),
+                Err(error) => last_error = error,
+            }
         }
         Err(last_error)
     }
