@@ -30,6 +30,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 const GET_TIMEOUT: Duration = Duration::from_secs(8);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(4);
 /// Members disconnect clients that ping more often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
@@ -110,7 +111,7 @@ impl Pool {
     }
 
     async fn maintain(self: Arc<Self>, url: Arc<Url>, mut stopped: oneshot::Receiver<()>) {
-        let mut last_error = String::new();
+        let (mut last_error, mut delay) = (String::new(), RECONNECT_DELAY);
         loop {
             let result = tokio::select! {
                 _ = &mut stopped => Ok(()),
@@ -120,11 +121,15 @@ impl Pool {
                 members.extract_if(.., |member| Arc::ptr_eq(&member.url, &url)).count() > 0
             });
             let Err(error) = result else { return tracing::info!(endpoint = url.as_str(), "removed an endpoint") };
+            // A refused connection costs nothing, but a repeated handshake does.
+            let is_prompt = last_error.is_empty()
+                || matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
+            delay = if is_prompt { RECONNECT_DELAY } else { RECONNECT_DELAY_MAX.min(delay * 2) };
             if std::mem::replace(&mut last_error, error.to_string()) != last_error {
                 let hint = "check the member, --endpoints and the TLS flags";
                 tracing::warn!(endpoint = url.as_str(), %error, hint, "failed to reach an endpoint; retrying");
             }
-            sleep(RECONNECT_DELAY).await;
+            sleep(delay).await;
         }
     }
 
