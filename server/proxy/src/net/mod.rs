@@ -80,7 +80,8 @@ async fn start(flags: &Flags) -> Result<(), String> {
     let server = Arc::new(Server::new(cluster, proxy, registry, flags));
     let streams_max = u32::try_from(flags.integer("max-concurrent-streams")).ok().filter(|max| *max > 0);
     if !flags.text("metrics-addr").is_empty() {
-        let url = Url::parse(flags.text("metrics-addr")).map_err(|error| format!("--metrics-addr: {error}"))?;
+        let url = Url::parse(flags.text("metrics-addr"))
+            .map_err(|error| format!("--metrics-addr: {error}; use http://HOST:PORT"))?;
         let (port, server) = (Port::bind("metrics", &url, tls.as_ref(), &protocol).await?, Arc::clone(&server));
         let router = Router::new().fallback(async move |request: Request| monitor::handle(&server, request).await);
         tokio::spawn(port.serve_http(router, keepalive(flags), streams_max.unwrap_or(u32::MAX)));

@@ -56,8 +56,8 @@ fn metrics(stats: &Stats) -> String {
     let mut text = prometheus::TextEncoder::new().encode_to_string(&prometheus::gather()).unwrap_or_default();
     // The types are etcd's.
     for (name, kind, value, help) in [
-        ("etcd_grpc_proxy_watchers_coalescing_total", "gauge", stats.coalesced_watchers, "Watchers saved."),
-        ("etcd_grpc_proxy_events_coalescing_total", "counter", stats.coalesced_responses, "Watch responses saved."),
+        ("etcd_grpc_proxy_watchers_coalescing_total", "gauge", stats.coalesced_watchers, "Coalesced watchers."),
+        ("etcd_grpc_proxy_events_coalescing_total", "counter", stats.coalesced_responses, "Coalesced responses."),
         ("etcd_grpc_proxy_cache_keys_total", "gauge", stats.cache_entries, "Cached ranges."),
         ("etcd_grpc_proxy_cache_hits_total", "gauge", stats.cache_hits, "Cache hits."),
         ("etcd_grpc_proxy_cache_misses_total", "gauge", stats.cache_misses, "Cache misses."),
