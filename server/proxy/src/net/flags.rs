@@ -110,6 +110,11 @@ impl Flags {
             let is_start = matches.get_one::<String>("words").is_some_and(|word| word == "start");
             if is_start { Ok(matches) } else { command.try_get_matches_from([name, "--help"]) }
         });
+        let matches = matches.map_err(|mut error| {
+            // clap would suggest `--`, which makes the proxy ignore all later flags.
+            error.remove(clap::error::ContextKind::Suggested);
+            error
+        });
         Some(matches.map(|matches| Self { is_gateway: name == "gateway", matches }))
     }
 
