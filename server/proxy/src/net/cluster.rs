@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -39,7 +39,8 @@ struct KeepAliveStream {
 pub(super) struct Cluster {
     pub(super) pool: Arc<Pool>,
     namespace: Namespace,
-    idle_streams: Mutex<VecDeque<(KeepAliveStream, Instant)>>,
+    /// Each with whether it was already idle at the last check.
+    idle_streams: Mutex<VecDeque<(KeepAliveStream, bool)>>,
 }
 
 impl Cluster {
@@ -126,7 +127,7 @@ impl Cluster {
         let response = self.while_usable(&stream.member, stream.responses.message()).await?;
         let response = response.ok_or_else(|| Status::unavailable("grpc-proxy: the keep-alive stream ended; retry"))?;
         let mut idle_streams = lock(&self.idle_streams);
-        idle_streams.push_front((stream, Instant::now()));
+        idle_streams.push_front((stream, false));
         idle_streams.truncate(IDLE_STREAMS_MAX);
         decode(response)
     }
@@ -141,7 +142,7 @@ impl Cluster {
     pub(super) async fn close_idle_streams(self: Arc<Self>) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT).await;
-            lock(&self.idle_streams).retain(|(_, idle_since)| idle_since.elapsed() < IDLE_TIMEOUT);
+            lock(&self.idle_streams).retain_mut(|(_, was_idle)| !std::mem::replace(was_idle, true));
         }
     }
 }
