@@ -60,10 +60,11 @@ fn prefix_quotas_are_counted_and_enforced_after_faults() {
     }
 }
 
+/// This seed compacts at a revision that changed one key twice.
 #[test]
 fn backup_has_restore_points_that_equal_the_history() {
     let (trace, recorder) = (Trace::new(TraceOutput::Discard), Recorder::default());
-    assert_eq!(run_into(&Options::draw(Kind::Cluster, 2), None, &trace, &recorder).violation, None);
+    assert_eq!(run_into(&Options::draw(Kind::Cluster, 186), None, &trace, &recorder).violation, None);
     let points = recorder.history().restore_points;
     assert!(10 < points, "only {points} restore points");
 }

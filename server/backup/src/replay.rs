@@ -47,7 +47,7 @@ pub struct Replay {
     /// Leases of keys that were written after `tables` was captured.
     later_leases: BTreeMap<Bytes, Bytes>,
     compacted: i64,
-    /// For each changed key, its last change up to `compacted`.
+    /// For each changed key, its last change before `compacted`.
     last_changes: BTreeMap<u128, Revision>,
 }
 
@@ -85,7 +85,8 @@ impl Replay {
         })?;
         let (mut last_changes, mut leases) = (BTreeMap::new(), BTreeMap::new());
         let on_row = |row: KeyRow<'_>| {
-            if row.revision.main <= compacted {
+            // A compaction can keep several rows of one key at its own revision.
+            if row.revision.main < compacted {
                 let hash = key_hash(row.head.key);
                 if last_changes.len() < TRACKED_KEYS_MAX || last_changes.contains_key(&hash) {
                     last_changes.insert(hash, row.revision);
