@@ -7,4 +7,5 @@ mod repairing;
 mod revision_times;
 pub mod run;
 mod snap_note;
+mod start;
 mod start_lines;

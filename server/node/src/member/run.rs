@@ -3,24 +3,15 @@
 //! Ports are bound before the data directory is touched. Clients are served only after the member has published its
 //! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use detcd_common::log::{Line, Log, Severity};
+use detcd_common::log::{Line, Severity};
 use detcd_common::tls;
-use detcd_core::ids::MemberId;
-use detcd_core::integrity::RepairLimit;
-use detcd_core::mvcc::index::IndexLoader;
-use detcd_core::raft;
-use detcd_io::boot::execute::{BootConfig, BootError, Booted};
-use detcd_io::boot::inspect::{MemberPaths, inspect};
-use detcd_io::boot::machine::{Machine, go_arch};
-use detcd_io::boot::options::{StartOptions, single_member_cluster};
-use detcd_io::boot::plan::{Plan, StartPlan, StartWarning, plan};
-use detcd_io::boot::refusal::StartRefusal;
+use detcd_io::boot::execute::Booted;
+use detcd_io::boot::plan::StartWarning;
 use detcd_io::boot::start_counters::{self, StartCounters};
 use detcd_io::boot::url;
 use detcd_io::clock::wall_millis;
@@ -28,36 +19,29 @@ use detcd_io::disk::RealDisk;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
-use detcd_io::memory::{Consumer, MemoryBudget};
-use detcd_io::peer::limits::ByteLimits;
+use detcd_io::memory::MemoryBudget;
 use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
 use detcd_io::peer::{Directory, Peer, Transport as _, inbox_with_budget};
 use detcd_io::repair::history::RepairHistory;
-use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
-use detcd_io::store::lmdb::pages::PageFile;
-use detcd_io::wal::SEGMENT_BYTES;
-use detcd_services::compose::{Dependencies, assemble, lease_settings};
+use detcd_services::compose::{Dependencies, assemble};
 use detcd_services::config::Config;
-use detcd_services::config::discovery::{Discovery, Timeouts};
+use detcd_services::config::discovery::Timeouts;
 use detcd_services::context::ServerContext;
 use detcd_services::credentials::passwords::{Lane, Verify, verify};
 use detcd_services::grpc::diagnostics::ProcessInfo;
 use detcd_services::lifecycle::{ExitReason, Host, run_member};
 use nix::libc::c_int;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
-use crate::discovery::{DiscoveryError, discover};
 use crate::member::backup::Backup;
 use crate::member::failure::Failure;
-use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
-use crate::member::repairing::{self, PeerSource};
+use crate::member::listeners::{self, ClientListener, ListenerTasks};
+use crate::member::start::{Ports, check_mode, log_notices, resolve_start_options, start};
 use crate::member::{revision_times, snap_note, start_lines};
-use crate::peer::discovery::fetch_running_cluster;
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::repair::RepairToken;
-use crate::peer::starting::Starting;
 use crate::peer::{Membership, Network};
 use crate::platform::one_worker::{EventFdWaker, on_one_worker};
 use crate::platform::signals::ShutdownSignal;
@@ -68,12 +52,8 @@ use crate::telemetry::metrics::{Metrics, Sources};
 use crate::telemetry::peer_counters::PeerCounters;
 use crate::telemetry::traces::Tracer;
 use crate::transport::channel::channel;
-use crate::transport::connection_limit::{ConnectionSlots, Listener};
 use crate::transport::dialer::Dialer;
-use crate::transport::resolver::Resolver;
 
-/// Timeout for resolving the host names in this member's URLs, as in etcd.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for exporting the remaining spans at shutdown.
 const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -192,146 +172,6 @@ fn run_once(
         // A read-only member has already found that it cannot repair its store.
         Err(Failure::Fault(fault)) if fault.is_store_corrupt() && !is_read_only => Err(Stop::ForRepair(fault)),
         result => Ok(result?),
-    }
-}
-
-/// The member's listeners. Peers are served immediately, and clients once the member has published its attributes.
-struct Ports {
-    clients: Vec<ClientListener>,
-    monitors: Vec<Listener>,
-    peers: ListenerTasks,
-    starting: Starting,
-    closing_peers: watch::Sender<bool>,
-    places: Vec<Arc<ConnectionSlots>>,
-    /// Dials peers.
-    dialer: Dialer,
-}
-
-impl Ports {
-    async fn open(config: &Config) -> Result<Self, Failure> {
-        let BoundListeners { clients, metrics, peers, slots, peer_tls } = listeners::bind(config).await?;
-        let dialer = Dialer::new(peer_tls, config.sockets.local_address);
-        let (closing_peers, closed) = watch::channel(false);
-        let starting = Starting::default();
-        let peers = listeners::serve_peers(peers, &starting.router(), &closed);
-        Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer })
-    }
-}
-
-async fn start(
-    config: &Config,
-    options: StartOptions,
-    ports: &Ports,
-    manager: &ServiceManager,
-    (token, found): (RepairToken, Option<Fault>),
-) -> Result<Booted<RealDisk, Lmdb>, BootError> {
-    let start = BootConfig {
-        paths: config.data.paths.clone(),
-        options,
-        machine: machine(),
-        segment_bytes: SEGMENT_BYTES,
-        raft: raft_config(config),
-        leases: lease_settings(config),
-        index_batch_rows_max: IndexLoader::ROWS_MAX,
-    };
-    let disk = RealDisk { skips_fsync: config.data.unsafe_no_fsync };
-    if disk.skips_fsync {
-        tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
-    }
-    let (paths, started) = (&config.data.paths, Notify::new());
-    let source = PeerSource { dialer: &ports.dialer, starting: &ports.starting, manager, token, started: &started };
-    let repair = RepairConfig { source, limit: RepairLimit::DEFAULT, found };
-    let probes = async {
-        started.notified().await;
-        let repairs = RepairHistory::read(&disk, paths).await.total;
-        repairing::serve_probes(&ports.clients, &ports.monitors, repairs).await
-    };
-    tokio::select! {
-        biased;
-        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, paths, &directory) }, repair) => result,
-        never = probes => match never {},
-    }
-}
-
-/// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.
-fn open_store(disk: RealDisk, paths: &MemberPaths, directory: &Path) -> Result<Lmdb, Fault> {
-    let file = directory.join("data.mdb");
-    if paths.corruption_marker().exists() && file.exists() {
-        let mut pages = PageFile::open(&file)?;
-        pages.check_tables().and_then(|()| pages.check_free_list())?;
-    }
-    Lmdb::open_on(disk, directory)
-}
-
-/// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
-/// cluster.
-async fn resolve_start_options(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
-    let (mut options, machine) = (config.start_options.clone(), machine());
-    let data_dir_state = inspect(&RealDisk::default(), &config.data.paths).await;
-    if let Ok(StartPlan { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&data_dir_state, &options, &machine) {
-        return Ok(options);
-    }
-    if let Some(discovery) = &config.urls.discovery {
-        // A member that could not even start alone must not take an initial member's slot in discovery.
-        options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
-        if !matches!(plan(&data_dir_state, &options, &machine), Ok(_) | Err(StartRefusal::NoPeersToJoin)) {
-            // Boot reports the reason. If the obstacle is gone by then, it must not bootstrap a single-member cluster.
-            options.initial_cluster.clear();
-            return Ok(options);
-        }
-        ports.starting.never_ran();
-        discover(discovery, &mut options).await?;
-        // An attacker who forges an SRV record can get a public certificate for some host, but not for this domain.
-        if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted_ca) {
-            ports.dialer.expect_domain(domain);
-        }
-    }
-    options.resolved = Resolver::default().resolve_all(options.hosts_to_resolve(), RESOLVE_TIMEOUT).await;
-    // Skip querying the peers if the start would be refused regardless of their responses.
-    if let Ok(StartPlan { plan: Plan::Create(_), .. }) | Err(StartRefusal::NoPeersToJoin) =
-        plan(&data_dir_state, &options, &machine)
-    {
-        ports.starting.never_ran();
-        options.running_cluster = fetch_running_cluster(&options, &ports.dialer).await;
-    }
-    match (&config.urls.discovery, plan(&data_dir_state, &options, &machine)) {
-        (Some(Discovery::Service(_)), Err(StartRefusal::AlreadyBootstrapped { .. })) => Err(DiscoveryError::TokenUsed),
-        _ => Ok(options),
-    }
-}
-
-fn machine() -> Machine {
-    Machine {
-        arch: go_arch(std::env::consts::ARCH).to_owned(),
-        unsupported_arch: std::env::var("ETCD_UNSUPPORTED_ARCH").ok(),
-        fd_limit: descriptors::limit(),
-    }
-}
-
-fn raft_config(config: &Config) -> raft::Config {
-    let ticks = u32::try_from(config.raft.election_ticks).unwrap_or(u32::MAX / 2);
-    let election = raft::Delay::between(ticks, ticks * 2 - 1);
-    let in_flight_bytes_max = ByteLimits::of_share(config.limits.memory.get(Consumer::Peers)).in_flight as u64;
-    let limits = raft::Limits { in_flight_bytes_max, ..raft::Limits::DEFAULT };
-    raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
-}
-
-fn log_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
-    for notice in &booted.warnings {
-        let line = Line::new(Severity::Warn, notice.message());
-        log.write(&match notice.field() {
-            Some((name, value)) => line.with(name, value),
-            None => line,
-        });
-    }
-}
-
-/// Warns, as etcd does, if other users can access the data directory.
-fn check_mode(directory: &Path) {
-    let mode = directory.metadata().map_or(0, |metadata| metadata.mode() & 0o777);
-    if mode & 0o077 != 0 {
-        let error = format!("directory {directory:?} has mode {mode:o}, which allows access by other users");
-        tracing::warn!(error, hint = "run chmod 700 on it", "check file permission");
     }
 }
 

@@ -1,0 +1,187 @@
+//! The steps before a member runs: binding its ports, finding its cluster and booting from its data directory.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use detcd_common::log::{Line, Log, Severity};
+use detcd_core::ids::MemberId;
+use detcd_core::integrity::RepairLimit;
+use detcd_core::mvcc::index::IndexLoader;
+use detcd_core::raft;
+use detcd_io::boot::execute::{BootConfig, BootError, Booted};
+use detcd_io::boot::inspect::{MemberPaths, inspect};
+use detcd_io::boot::machine::{Machine, go_arch};
+use detcd_io::boot::options::{StartOptions, single_member_cluster};
+use detcd_io::boot::plan::{Plan, StartPlan, plan};
+use detcd_io::boot::refusal::StartRefusal;
+use detcd_io::disk::RealDisk;
+use detcd_io::fault::Fault;
+use detcd_io::memory::Consumer;
+use detcd_io::peer::limits::ByteLimits;
+use detcd_io::repair::history::RepairHistory;
+use detcd_io::repair::{RepairConfig, boot_with_repair};
+use detcd_io::store::lmdb::Lmdb;
+use detcd_io::store::lmdb::pages::PageFile;
+use detcd_io::wal::SEGMENT_BYTES;
+use detcd_services::compose::lease_settings;
+use detcd_services::config::Config;
+use detcd_services::config::discovery::Discovery;
+use tokio::sync::{Notify, watch};
+
+use crate::discovery::{DiscoveryError, discover};
+use crate::member::failure::Failure;
+use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
+use crate::member::repairing::{self, PeerSource};
+use crate::peer::discovery::fetch_running_cluster;
+use crate::peer::repair::RepairToken;
+use crate::peer::starting::Starting;
+use crate::platform::descriptors;
+use crate::platform::systemd::ServiceManager;
+use crate::transport::connection_limit::{ConnectionSlots, Listener};
+use crate::transport::dialer::Dialer;
+use crate::transport::resolver::Resolver;
+
+/// Timeout for resolving the host names in this member's URLs, as in etcd.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The member's listeners. Peers are served immediately, and clients once the member has published its attributes.
+pub(super) struct Ports {
+    pub(super) clients: Vec<ClientListener>,
+    pub(super) monitors: Vec<Listener>,
+    pub(super) peers: ListenerTasks,
+    pub(super) starting: Starting,
+    pub(super) closing_peers: watch::Sender<bool>,
+    pub(super) places: Vec<Arc<ConnectionSlots>>,
+    /// Dials peers.
+    pub(super) dialer: Dialer,
+}
+
+impl Ports {
+    pub(super) async fn open(config: &Config) -> Result<Self, Failure> {
+        let BoundListeners { clients, metrics, peers, slots, peer_tls } = listeners::bind(config).await?;
+        let dialer = Dialer::new(peer_tls, config.sockets.local_address);
+        let (closing_peers, closed) = watch::channel(false);
+        let starting = Starting::default();
+        let peers = listeners::serve_peers(peers, &starting.router(), &closed);
+        Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer })
+    }
+}
+
+pub(super) async fn start(
+    config: &Config,
+    options: StartOptions,
+    ports: &Ports,
+    manager: &ServiceManager,
+    (token, found): (RepairToken, Option<Fault>),
+) -> Result<Booted<RealDisk, Lmdb>, BootError> {
+    let start = BootConfig {
+        paths: config.data.paths.clone(),
+        options,
+        machine: machine(),
+        segment_bytes: SEGMENT_BYTES,
+        raft: raft_config(config),
+        leases: lease_settings(config),
+        index_batch_rows_max: IndexLoader::ROWS_MAX,
+    };
+    let disk = RealDisk { skips_fsync: config.data.unsafe_no_fsync };
+    if disk.skips_fsync {
+        tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
+    }
+    let (paths, started) = (&config.data.paths, Notify::new());
+    let source = PeerSource { dialer: &ports.dialer, starting: &ports.starting, manager, token, started: &started };
+    let repair = RepairConfig { source, limit: RepairLimit::DEFAULT, found };
+    let probes = async {
+        started.notified().await;
+        let repairs = RepairHistory::read(&disk, paths).await.total;
+        repairing::serve_probes(&ports.clients, &ports.monitors, repairs).await
+    };
+    tokio::select! {
+        biased;
+        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, paths, &directory) }, repair) => result,
+        never = probes => match never {},
+    }
+}
+
+/// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.
+fn open_store(disk: RealDisk, paths: &MemberPaths, directory: &Path) -> Result<Lmdb, Fault> {
+    let file = directory.join("data.mdb");
+    if paths.corruption_marker().exists() && file.exists() {
+        let mut pages = PageFile::open(&file)?;
+        pages.check_tables().and_then(|()| pages.check_free_list())?;
+    }
+    Lmdb::open_on(disk, directory)
+}
+
+/// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
+/// cluster.
+pub(super) async fn resolve_start_options(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
+    let (mut options, machine) = (config.start_options.clone(), machine());
+    let data_dir_state = inspect(&RealDisk::default(), &config.data.paths).await;
+    if let Ok(StartPlan { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&data_dir_state, &options, &machine) {
+        return Ok(options);
+    }
+    if let Some(discovery) = &config.urls.discovery {
+        // A member that could not even start alone must not take an initial member's slot in discovery.
+        options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
+        if !matches!(plan(&data_dir_state, &options, &machine), Ok(_) | Err(StartRefusal::NoPeersToJoin)) {
+            // Boot reports the reason. If the obstacle is gone by then, it must not bootstrap a single-member cluster.
+            options.initial_cluster.clear();
+            return Ok(options);
+        }
+        ports.starting.never_ran();
+        discover(discovery, &mut options).await?;
+        // An attacker who forges an SRV record can get a public certificate for some host, but not for this domain.
+        if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted_ca) {
+            ports.dialer.expect_domain(domain);
+        }
+    }
+    options.resolved = Resolver::default().resolve_all(options.hosts_to_resolve(), RESOLVE_TIMEOUT).await;
+    // Skip querying the peers if the start would be refused regardless of their responses.
+    if let Ok(StartPlan { plan: Plan::Create(_), .. }) | Err(StartRefusal::NoPeersToJoin) =
+        plan(&data_dir_state, &options, &machine)
+    {
+        ports.starting.never_ran();
+        options.running_cluster = fetch_running_cluster(&options, &ports.dialer).await;
+    }
+    match (&config.urls.discovery, plan(&data_dir_state, &options, &machine)) {
+        (Some(Discovery::Service(_)), Err(StartRefusal::AlreadyBootstrapped { .. })) => Err(DiscoveryError::TokenUsed),
+        _ => Ok(options),
+    }
+}
+
+fn machine() -> Machine {
+    Machine {
+        arch: go_arch(std::env::consts::ARCH).to_owned(),
+        unsupported_arch: std::env::var("ETCD_UNSUPPORTED_ARCH").ok(),
+        fd_limit: descriptors::limit(),
+    }
+}
+
+fn raft_config(config: &Config) -> raft::Config {
+    let ticks = u32::try_from(config.raft.election_ticks).unwrap_or(u32::MAX / 2);
+    let election = raft::Delay::between(ticks, ticks * 2 - 1);
+    let in_flight_bytes_max = ByteLimits::of_share(config.limits.memory.get(Consumer::Peers)).in_flight as u64;
+    let limits = raft::Limits { in_flight_bytes_max, ..raft::Limits::DEFAULT };
+    raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
+}
+
+pub(super) fn log_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
+    for notice in &booted.warnings {
+        let line = Line::new(Severity::Warn, notice.message());
+        log.write(&match notice.field() {
+            Some((name, value)) => line.with(name, value),
+            None => line,
+        });
+    }
+}
+
+/// Warns, as etcd does, if other users can access the data directory.
+pub(super) fn check_mode(directory: &Path) {
+    let mode = directory.metadata().map_or(0, |metadata| metadata.mode() & 0o777);
+    if mode & 0o077 != 0 {
+        let error = format!("directory {directory:?} has mode {mode:o}, which allows access by other users");
+        tracing::warn!(error, hint = "run chmod 700 on it", "check file permission");
+    }
+}
