@@ -17,6 +17,7 @@
 //! - [`boot`]: member startup
 //! - [`store_health`] and [`repair`]: what happens to a corrupt store
 //! - [`stats`]: counters and histograms
+//! - [`failpoints`]: hooks for etcd's tests, inert in a release
 
 pub mod bbolt;
 pub mod boot;
@@ -27,6 +28,7 @@ pub mod copier;
 pub mod disk;
 pub mod driver;
 pub mod entropy;
+pub mod failpoints;
 pub mod fault;
 pub mod gauges;
 pub mod handle;

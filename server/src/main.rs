@@ -8,6 +8,9 @@
 //!
 //! Otherwise, like etcd, a member stopped by a signal terminates by that signal.
 
+#[cfg(feature = "failpoints")]
+mod failpoints;
+
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::Path;
@@ -33,6 +36,11 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    #[cfg(feature = "failpoints")]
+    if let Err(error) = failpoints::start() {
+        let _ = writeln!(std::io::stderr(), "{error}");
+        return ExitCode::FAILURE;
+    }
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match detcd_proxy::net::Flags::parse(&args) {
         Some(Ok(flags)) => return start_proxy(&flags),

@@ -150,6 +150,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         &["core", "io", "server"],
         &[
             "server/node/src/fuzz.rs",
+            "server/src/failpoints/http.rs",
             "server/common/src/log/queue.rs",
             "server/common/src/log/rotate.rs",
             "server/node/src/transport/resolver.rs",
@@ -159,7 +160,11 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "server/node/src/platform/worker_threads.rs",
         ],
     ),
-    ("runtime::Builder", &["core", "io", "server"], &["server/node/src/platform/worker_threads.rs"]),
+    (
+        "runtime::Builder",
+        &["core", "io", "server"],
+        &["server/node/src/platform/worker_threads.rs", "server/src/failpoints/http.rs"],
+    ),
     ("process::exit", &["core", "io", "server", "sim", "ctl", "bench"], &[]),
     ("HashMap", &["core", "io", "server/proxy"], &[]),
     ("HashSet", &["core", "io"], &[]),
@@ -449,5 +454,17 @@ fn modules_have_no_dependency_cycles() {
             }
         }
         assert_eq!(uses, BTreeMap::new(), "modules of {package} that are in a dependency cycle or depend on one");
+    }
+}
+
+/// Cargo unifies features, so one dependency that enabled failpoints would put them into every workspace build.
+#[test]
+fn no_manifest_enables_failpoints() {
+    let mut paths = vec![root().join("Cargo.toml")];
+    PACKAGES.iter().for_each(|package| walk(&root().join(package), &mut paths));
+    for path in paths.iter().filter(|path| path.ends_with("Cargo.toml")) {
+        for line in fs::read_to_string(path).unwrap().lines().filter(|line| line.contains("failpoints\"")) {
+            assert!(line.starts_with("failpoints = "), "{}: {line}", path.display());
+        }
     }
 }

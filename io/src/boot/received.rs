@@ -45,6 +45,7 @@ pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<()
     for position in received {
         let path = file(paths, position);
         if newest == Some(position) {
+            tracing::info!(path = %path.display(), "Recovering from snapshot backend");
             install(disk, paths, position).await?;
             tracing::info!(
                 index = position.index.0,

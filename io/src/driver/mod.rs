@@ -32,6 +32,7 @@ use detcd_core::raft::role::Role;
 use detcd_core::raft::{Effect, Effects, Input, Limits, LogLost, Message, Raft, Received, Refusal, Timer, coalesce};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::failpoints::{self, Failpoint};
 use crate::gauges::{Gauges, increment};
 use crate::limits;
 use crate::mutants::mutated;
@@ -443,6 +444,14 @@ impl<B: Backend> Driver<B> {
         #[cfg(mutants)]
         crate::mutants::reverse_messages(&mut effects);
         coalesce(&mut effects, Limits::DEFAULT.append_bytes_max);
+        // The counterpart of a `Ready` in etcd's Raft loop.
+        let is_ready =
+            failpoints::ENABLED && effects.iter().any(|e| matches!(e, Effect::Append(_) | Effect::Send { .. }));
+        if is_ready && self.raft.is_leader() {
+            Failpoint::RaftBeforeLeaderSend.hit();
+        } else if is_ready {
+            Failpoint::RaftBeforeFollowerSend.hit();
+        }
         let mut failures = Vec::new();
         for effect in effects.drain(..) {
             match effect {
@@ -461,6 +470,7 @@ impl<B: Backend> Driver<B> {
                 }
                 Effect::MakeSnapshot { to } => failures.extend(self.request_snapshot(to)),
                 Effect::Install { snapshot } => {
+                    Failpoint::RaftAfterSaveSnap.hit();
                     tracing::info!(index = snapshot.mark.index.0, "applying snapshot");
                     self.durability.install(snapshot.mark);
                 }
@@ -477,6 +487,9 @@ impl<B: Backend> Driver<B> {
                     self.network.send(to, message);
                 }
             }
+        }
+        if is_ready {
+            Failpoint::RaftBeforeSave.hit();
         }
         self.effects = effects;
         for input in failures {
@@ -498,6 +511,7 @@ impl<B: Backend> Driver<B> {
             self.propagate_membership_changes();
             let upto = self.applier.applied();
             if self.applier.is_idle() && self.raft.applied() < upto {
+                Failpoint::RaftBeforeAdvance.hit();
                 self.step(Input::Applied { upto });
                 self.trim(upto);
             }

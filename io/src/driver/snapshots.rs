@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::clock::Instant;
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::peer::{SnapshotBody, SnapshotRefused};
 use crate::snapshots::OutgoingSnapshot;
@@ -128,12 +129,14 @@ impl<B: Backend> Driver<B> {
     pub(super) fn on_installed(&mut self) -> Result<(), Fault> {
         let store = self.durability.store.clone();
         let applied = store.applied();
+        Failpoint::RaftAfterApplySnap.hit();
         self.durability.on_installed(applied.index);
         self.applier.on_installed();
         store.load_tenants()?;
         self.network.update_membership(&store.membership(), self.raft.leader());
         self.handle.gauges().set_applied(applied.index, applied.term);
         self.step(Input::Applied { upto: applied.index });
+        Failpoint::RaftAfterWALRelease.hit();
         self.transitions.installing = None;
         tracing::info!(index = applied.index.0, revision = store.current(), "applied snapshot");
         Ok(())

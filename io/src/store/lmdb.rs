@@ -32,6 +32,7 @@ use super::buckets::Bucket;
 use super::checked::summary::Digests;
 use super::checked::{self, RawTables};
 use crate::disk::RealDisk;
+use crate::failpoints::{self, Failpoint};
 use crate::fault::{Fault, OsErrorKind};
 
 /// A copy's directory is named after the store's, plus this suffix and a number. The number is needed because a process
@@ -237,6 +238,14 @@ impl Backend for Lmdb {
         let file = directory.join("data.mdb");
         fs::rename(&file, to).map_err(Fault::disk("rename", &file))?;
         let parent = to.parent().unwrap_or(to);
+        // A defragmented copy goes into the store's directory, a received snapshot beside it.
+        if failpoints::ENABLED && parent != self.shared.directory {
+            Failpoint::SnapDBRenameBeforeDirSync.hit();
+            Failpoint::SnapDBDirSyncError
+                .try_hit()
+                .map_err(std::io::Error::other)
+                .map_err(Fault::disk("sync", parent))?;
+        }
         let sync = fs::File::open(parent).and_then(|directory| directory.sync_all());
         sync.map_err(Fault::disk("sync", parent))?;
         // Only LMDB's lock file remains there. If this fails, the next start removes it.

@@ -12,6 +12,7 @@ use super::backend::{Backend, CommitOutcome, RawRow, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
 use super::cursor::Cursor;
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 
 /// How long after a write the store still counts as busy.
@@ -95,6 +96,7 @@ impl<B: Backend> OnlineCopy<B> {
     /// # Errors
     /// The destination cannot be created.
     pub async fn begin(store: &B) -> Result<Self, OnlineCopyError> {
+        Failpoint::DefragOpenFileError.try_hit().map_err(OnlineCopyError::Copy)?;
         let copy = store.create_sibling().await.map_err(|fault| OnlineCopyError::Copy(fault.to_string()))?;
         Ok(Self { copy, cursor: Cursor::default() })
     }
@@ -104,6 +106,7 @@ impl<B: Backend> OnlineCopy<B> {
     /// # Errors
     /// The copy cannot be written or the store cannot be read.
     pub async fn advance(&mut self, store: &B, limits: ChunkLimits) -> Result<CopyProgress, OnlineCopyError> {
+        Failpoint::DefragdbFail.try_hit().map_err(OnlineCopyError::Copy)?;
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some(bucket) = self.cursor.table() {
             let visit = |key: &[u8], value: &[u8]| {

@@ -53,6 +53,7 @@ pub use writer::{Batch, Report, Writer};
 
 use crate::clock::Instant;
 use crate::disk::{Disk, File};
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 use crate::stats::{WalStats, add};
@@ -249,7 +250,8 @@ impl<D: Disk> Wal<D> {
     /// Makes everything appended so far durable. If no record requires an fsync, the data may stay buffered.
     pub async fn sync(&mut self) -> Result<(), Fault> {
         if self.end.needs_sync {
-            return self.sync_now().await;
+            Failpoint::WalBeforeSync.hit();
+            return self.sync_now().await.inspect(|()| Failpoint::WalAfterSync.hit());
         }
         if self.end.pending.len() >= LAZY_BYTES_MAX {
             return self.flush().await;

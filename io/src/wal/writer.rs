@@ -23,6 +23,7 @@ use detcd_core::raft::Write;
 use super::space::{snapshot_bytes_max, write_bytes_max};
 use super::{DiskSpace, SnapshotRecord, Wal};
 use crate::disk::Disk;
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
@@ -99,6 +100,7 @@ impl<D: Disk> Writer<D> {
             Err(fault) => return self.fail(fault).await,
         };
         if writes > 0 {
+            Failpoint::RaftAfterSave.hit();
             self.report(Report::Persisted { writes }).await?;
         }
         if let Some(index) = snapshot_index {
@@ -158,6 +160,7 @@ impl<D: Disk> Writer<D> {
                 batch.writes.clear();
                 return Ok(Some(batch));
             }
+            Failpoint::RaftBeforeWALSaveSnaphot.hit();
             self.wal.save_snapshot(snapshot).await?;
             *snapshot_index = Some(snapshot.position.index);
         }

@@ -13,6 +13,7 @@ use detcd_core::reply::Reply;
 
 use crate::clock::Instant;
 use crate::codec::entry::{EntryDecodeError, decode, decode_conf_change};
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::handle::Applied;
 use crate::limits;
@@ -188,6 +189,7 @@ impl<B: Backend> Applier<B> {
                 return Ok(None);
             }
             EntryKind::Normal => {
+                Failpoint::BeforeApplyOneEntryNormal.hit();
                 let request = match decode(entry.payload) {
                     Err(EntryDecodeError::V2Request { path }) => {
                         tracing::info!(path, "dropping a request for the removed v2 store");
@@ -203,6 +205,7 @@ impl<B: Backend> Applier<B> {
                 (request.header.id, ApplyRun::begin(request), FollowUp::Request(metrics))
             }
             EntryKind::ConfChange => {
+                Failpoint::BeforeApplyOneConfChange.hit();
                 let change = decode_conf_change(entry.payload).map_err(undecodable)?;
                 let follow_up = FollowUp::Change(raft_change(&change));
                 (change.id, ApplyRun::begin_conf_change(change), follow_up)

@@ -18,12 +18,14 @@ use crate::boot::received;
 use crate::clock::{Instant, sleep_until_deadline};
 use crate::disk::Disk;
 use crate::disk::shrink::ShrinkingFile;
+use crate::failpoints::{self, Failpoint};
 use crate::fault::Fault;
 use crate::snap::{self, Snapshot};
 use crate::stats::CommitStats;
 use crate::store::Store;
 use crate::store::backend::{Backend, CommitOutcome, Size};
 use crate::store::batch::{Applied, Batch};
+use crate::store::buckets::{self, Bucket};
 use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::{self, Defragmenter};
 use crate::workers::scrub::Scrubber;
@@ -268,9 +270,13 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     async fn install(&mut self, position: LogPosition) -> Result<(), Fault> {
         let next = self.store.staged().take().expect("a snapshot is staged before Raft sees it");
         assert_eq!(next.applied().index, position.index, "only one snapshot is staged at a time");
+        Failpoint::RaftBeforeApplySnap.hit();
         self.defragmenter.on_replaced(self.store.backend()).await;
         self.scrubber.on_replaced();
+        Failpoint::ApplyBeforeOpenSnapshot.hit();
         received::install(&self.disk, &self.config.paths, position).await?;
+        tracing::info!("applySnapshot: opened snapshot backend");
+        Failpoint::ApplyAfterOpenSnapshot.hit();
         self.store.install(next).await;
         Ok(())
     }
@@ -311,9 +317,17 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             return Ok(Some(completion));
         }
         let (started, adjustment) = (Instant::now(), self.scrubber.prepare(self.store.backend(), &batch)?);
+        let schedules_compaction =
+            failpoints::ENABLED && batch.tables.contains_key(&(Bucket::Meta, buckets::SCHEDULED_COMPACTION.into()));
+        if schedules_compaction {
+            Failpoint::CompactBeforeCommitScheduledCompact.hit();
+        }
         if self.store.backend().commit(&batch).await? == CommitOutcome::NoSpace {
             self.space.stalled = Some(batch);
             return Ok(None);
+        }
+        if schedules_compaction {
+            Failpoint::CompactAfterCommitScheduledCompact.hit();
         }
         self.stats.commit.observe(started.elapsed());
         self.scrubber.on_committed(adjustment);
@@ -349,7 +363,6 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 #[cfg(mutants)]
 fn first_part<B: Backend>(backend: &B, batch: &Batch) -> Result<Option<Batch>, Fault> {
     use crate::mutants::mutated;
-    use crate::store::buckets::{self, Bucket};
     if mutated!(IndexBeforeRows) {
         return Ok(Some(Batch { applied: batch.applied, ..Batch::default() }));
     }

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use crate::clock::{Instant, sleep_until_deadline, wall_millis};
 use crate::coop;
 use crate::disk::Disk;
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::handle::{DriverHandle, ProposeError};
 use crate::mutants::mutated;
@@ -153,18 +154,23 @@ impl<B: Backend> Compactor<B> {
             }
             for batch in dead.chunks(batch_rows) {
                 let step_started = Instant::now();
+                Failpoint::CompactAfterAcquiredBatchTxLock.hit();
                 if is_resumed {
                     self.store.remove(&self.store.remaining_rows(batch)?);
                 } else {
                     self.store.remove(batch);
                 }
+                Failpoint::CompactBeforeCommitBatch.hit();
                 self.driver.flush().await?;
+                Failpoint::CompactAfterCommitBatch.hit();
                 stats.step.observe(step_started.elapsed());
                 tokio::time::sleep(self.pace.pause).await;
             }
         }
         let step_started = Instant::now();
+        Failpoint::CompactBeforeSetFinishedCompact.hit();
         let finished_sweep = self.store.end_sweep(revision, hash);
+        Failpoint::CompactAfterSetFinishedCompact.hit();
         self.driver.flush().await?;
         drop(finished_sweep);
         stats.step.observe(step_started.elapsed());

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::Instant;
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 use crate::stats::CommitStats;
@@ -122,6 +123,7 @@ impl<B: Backend> Defragmenter<B> {
                     store.discard(copy).await;
                     return fail_requests(run.requests, OnlineCopyError::Copy(cause)).map(|()| None);
                 }
+                Failpoint::DefragBeforeRename.hit();
                 store.replace(copy).await?;
                 self.release_due = Some(Instant::now());
                 let size = store.size().await?;
@@ -152,6 +154,7 @@ impl<B: Backend> Defragmenter<B> {
         tracing::info!("defragmenting");
         match OnlineCopy::begin(store).await {
             Ok(copier) => {
+                Failpoint::DefragBeforeCopy.hit();
                 let now = Instant::now();
                 self.running = Some(Run { copier, requests, due: now, last_commit: None, started: now });
             }

@@ -20,6 +20,7 @@ use crate::boot::inspect::MemberPaths;
 use crate::boot::received;
 use crate::disk::shrink::shrink;
 use crate::disk::{Access, Disk};
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::memory::{Consumer, MemoryBudget};
 use crate::peer::{SnapshotBody, SnapshotRefused};
@@ -90,7 +91,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
             Err(fault) => {
                 // Free the space before responding, because the next attempt needs it.
                 self.remove_large(file.as_deref()).await;
-                tracing::error!(%fault, from = %received.from, "failed to stage a received snapshot");
+                tracing::error!(%fault, from = %received.from, "failed to save incoming database snapshot");
                 let _ = received.responder.send(Err(SnapshotRefused::Refused(fault.to_string())));
             }
         }
@@ -148,6 +149,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         // record.
         let conf_state = wal::entry::conf_state(configuration);
         let data = snap::membership::json(&new_store.membership()).into();
+        Failpoint::RaftBeforeSaveSnap.hit();
         snap::save(&self.disk, &self.paths.snap(), &snap::Snapshot { position: *mark, conf_state, data }).await?;
         Ok(new_store)
     }

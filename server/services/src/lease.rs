@@ -15,6 +15,7 @@ use detcd_core::lease::Renewal;
 use detcd_core::raft::failover::CONFIRMATION_WINDOW;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
+use detcd_io::failpoints::Failpoint;
 use detcd_io::handle::ProposeError;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
@@ -93,6 +94,7 @@ impl<'a, B: Backend> Leases<'a, B> {
     /// # Errors
     /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.
     pub async fn renew_lease_locally(&self, id: LeaseId) -> Result<i64, Status> {
+        Failpoint::BeforeServeHTTPLeaseRenew.hit_async().await;
         let renewal = async {
             while self.member.driver().gauges().leader_term().is_some() {
                 match self.try_renewal(id).await? {
@@ -132,6 +134,7 @@ impl<'a, B: Backend> Leases<'a, B> {
     }
 
     async fn renew_on_lessor(&self, id: LeaseId) -> Result<Option<i64>, Status> {
+        Failpoint::BeforeCheckpointInLeaseRenew.hit_async().await;
         match self.member.store().renew_lease(id) {
             Renewal::Renewed { ttl } => return Ok(Some(ttl)),
             // The lease may have been granted through a member that applies faster than this one.
@@ -255,6 +258,7 @@ impl<'a, B: Backend> Leases<'a, B> {
     pub async fn lease_time_to_live_locally(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseInfo>, Status> {
         let barrier = self.member.driver().read_barrier_urgently().await;
         barrier.map_err(|error| status::status(status::propose_error(error)))?;
+        Failpoint::BeforeLookupWhenLeaseTimeToLive.hit_async().await;
         let Some(row) = self.member.store().lease(id) else { return Ok(None) };
         let mut reply_permit = self.member.reply_budget().permit();
         let mut keys = if wants_keys { self.lease_keys(id, &mut reply_permit).await? } else { Vec::new() };

@@ -3,6 +3,7 @@
 use super::row::{self, Contribution, Link, RowEncoder};
 use super::summary::Summary;
 use super::{RawTablesMut, fragment, read};
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::store::backend::RawRow;
 use crate::store::batch::Batch;
@@ -25,9 +26,11 @@ pub fn write_batch(tables: &mut impl RawTablesMut, batch: &Batch) -> Result<u64,
             return Err(row::corrupt(Bucket::Key, key.as_slice(), "in the key index but not in the table"));
         }
     }
+    Failpoint::CommitBeforePreCommitHook.hit();
     for (bucket, key, value) in batch.table_changes() {
         writer.change(bucket, key, value.as_deref())?;
     }
+    Failpoint::CommitAfterPreCommitHook.hit();
     writer.finish()
 }
 

@@ -21,6 +21,7 @@ use super::access::AccessGuard;
 use super::tables::{self, Table, Tables};
 use super::transaction::Transaction;
 use crate::disk;
+use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 
 /// Initial size of the memory map. Halved until the OS accepts it.
@@ -124,10 +125,14 @@ impl Generation {
         work: impl FnOnce(&mut Transaction<'_, RwTxn<'_>>) -> Result<u64, Fault>,
     ) -> Result<(), Fault> {
         let (_access, sequence_min) = (AccessGuard::enter(), self.sequence());
+        Failpoint::BeforeStartDBTxn.hit();
         let inner = self.env.write_txn().map_err(self.fault("write"))?;
+        Failpoint::AfterStartDBTxn.hit();
         let mut transaction = Transaction { generation: self, inner, sequence_min };
         let sequence = work(&mut transaction)?;
+        Failpoint::BeforeCommit.hit();
         transaction.inner.commit().map_err(self.fault("write"))?;
+        Failpoint::AfterCommit.hit();
         self.sequence.fetch_max(sequence, Ordering::AcqRel);
         Ok(())
     }

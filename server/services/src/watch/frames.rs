@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use detcd_io::failpoints::{Delayed, Failpoint};
 use detcd_io::memory::Consumer;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
@@ -38,6 +39,7 @@ pub(crate) struct Frames<B: Backend> {
     failure: Option<Status>,
     /// Whether to yield before the next step of a large response.
     must_yield: bool,
+    delayed: Delayed<Result<Bytes, Status>>,
 }
 
 struct Watcher {
@@ -48,7 +50,16 @@ struct Watcher {
 
 impl<B: Backend> Frames<B> {
     pub(crate) const fn new(member: ServerContext<B>, outbox: Arc<Outbox>, request_task: JoinHandle<()>) -> Self {
-        Self { member, outbox, request_task, watchers: BTreeMap::new(), writer: None, failure: None, must_yield: false }
+        Self {
+            member,
+            outbox,
+            request_task,
+            watchers: BTreeMap::new(),
+            writer: None,
+            failure: None,
+            must_yield: false,
+            delayed: Delayed::EMPTY,
+        }
     }
 
     /// Appends to `out` until the frame is full, a step is used up, or the outbox is empty.
@@ -145,6 +156,9 @@ impl<B: Backend> Stream for Frames<B> {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(frame) = ready!(self.delayed.poll_held(context)) {
+            return Poll::Ready(Some(frame));
+        }
         let mut out = Vec::new();
         if self.failure.is_none()
             && !self.must_yield
@@ -153,7 +167,7 @@ impl<B: Backend> Stream for Frames<B> {
             self.failure = Some(status);
         }
         if !out.is_empty() {
-            return Poll::Ready(Some(Ok(out.into())));
+            return self.delayed.pass(Failpoint::BeforeSendWatchResponse, Ok(out.into()), context);
         }
         if let Some(status) = self.failure.take() {
             return Poll::Ready(Some(Err(status)));
