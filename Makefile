@@ -24,6 +24,9 @@ OVERRIDES ?= $(LESS)
 IS_GUIDED = $(if $(PREBUILT),,$(filter-out 0,$(GUIDED)))
 # PREBUILT names a directory of programs to use instead of building a release.
 RELEASE = $(abspath $(or $(PREBUILT),$(or $(CARGO_TARGET_DIR),target)/release))
+# The build with failpoints has its own directory, so that it is never installed or packaged.
+FAILPOINTS_BUILD = $(dir $(RELEASE))failpoints
+WITH_FAILPOINTS = $(if $(PREBUILT),$(RELEASE),$(FAILPOINTS_BUILD)/release)
 # For `run` and `cluster`: `quick` builds fastest; use `release` for real work.
 PROFILE ?= quick
 BUILT = $(dir $(RELEASE))$(PROFILE)
@@ -55,6 +58,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 .DEFAULT_GOAL := build
 .PHONY: help run cluster build build-quick install package test check fix sim sim-test sim-coverage report-check \
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
+  build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   backup-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
@@ -160,8 +164,17 @@ conformance-etcd: build conformance-test ## Send the same requests to detcd and 
 conformance-test: ## Test the conformance harness itself
 	cd tests/conformance && go vet ./... && go test ./...
 
-upstream-tests: build ## Run etcd's own e2e tests (ONLY: a regular expression; PROXY=1: through grpc-proxy; needs unshare and ip)
-	cd tests/conformance && go run ./cmd/drill upstream -detcd $(RELEASE)/detcd $(if $(filter 1,$(PROXY)),-proxy) $(if $(ONLY),-only '$(ONLY)')
+build-failpoints: ## Build the programs with failpoints, in target/failpoints
+	$(if $(PREBUILT),@true,cargo build --release --target-dir $(FAILPOINTS_BUILD) -p detcd-ctl -p detcd-server --features detcd-server/failpoints)
+
+failpoints-test: build-failpoints ## Test the failpoint API, and crashes that the robustness suite leaves out
+	cd tests/conformance && DETCD_WITH_FAILPOINTS=$(WITH_FAILPOINTS)/detcd go test -count=1 ./internal/upstream
+
+robustness: build-failpoints ## Run etcd's robustness suite until RUNS scenarios pass (ONLY, JOBS, ARGS; needs unshare and ip)
+	cd tests/conformance && go run ./cmd/drill robustness -detcd $(WITH_FAILPOINTS)/detcd -jobs $(JOBS) $(if $(RUNS),-runs $(RUNS)) $(if $(ONLY),-only '$(ONLY)') $(ARGS)
+
+upstream-tests: build-failpoints ## Run etcd's own e2e tests (ONLY: a regular expression; PROXY=1: through grpc-proxy; needs unshare and ip)
+	cd tests/conformance && go run ./cmd/drill upstream -detcd $(WITH_FAILPOINTS)/detcd $(if $(filter 1,$(PROXY)),-proxy) $(if $(ONLY),-only '$(ONLY)')
 
 clients: build ## Test clients in other languages, with TLS and RBAC (CLIENTS)
 	cd tests/conformance && go build -o bin/etcdctl go.etcd.io/etcd/etcdctl/v3

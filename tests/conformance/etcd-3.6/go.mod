@@ -46,6 +46,7 @@ require (
 	go.etcd.io/etcd/client/v3 v3.6.18 // indirect
 	go.etcd.io/etcd/pkg/v3 v3.6.18 // indirect
 	go.etcd.io/etcd/server/v3 v3.6.18 // indirect
+	go.etcd.io/gofail v0.2.0 // indirect
 	go.etcd.io/raft/v3 v3.6.0 // indirect
 	go.opentelemetry.io/auto/sdk v1.2.1 // indirect
 	go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc v0.59.0 // indirect

@@ -25,17 +25,18 @@ type config struct{ detcd, etcd, dir, only string }
 type drill func(*flag.FlagSet) func(context.Context, config) error
 
 var drills = map[string]drill{
-	"upgrade":  upgradeDrill,
-	"alerts":   alertDrill,
-	"backup":   backupDrill,
-	"memory":   memoryDrill,
-	"proxy":    proxyDrill,
-	"upstream": upstreamDrill,
+	"upgrade":    upgradeDrill,
+	"alerts":     alertDrill,
+	"backup":     backupDrill,
+	"memory":     memoryDrill,
+	"proxy":      proxyDrill,
+	"upstream":   upstreamDrill,
+	"robustness": robustnessDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|memory|proxy|upstream -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|memory|proxy|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
@@ -89,11 +90,15 @@ func executableFlag(path *string) func(string) error {
 
 // buildEtcd builds the etcd version that a module pins. The build is a no-op if the binary is up to date.
 func buildEtcd(ctx context.Context, module, name string) (string, error) {
+	return buildProgram(ctx, module, "go.etcd.io/etcd/server/v3", name)
+}
+
+func buildProgram(ctx context.Context, module, pkg, name string) (string, error) {
 	path, err := filepath.Abs(filepath.Join("bin", name))
 	if err != nil {
 		return "", err
 	}
-	build := exec.CommandContext(ctx, "go", "build", "-C", module, "-o", path, "go.etcd.io/etcd/server/v3")
+	build := exec.CommandContext(ctx, "go", "build", "-C", module, "-o", path, pkg)
 	if out, err := build.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build %s: %w\n%s", name, err, out)
 	}

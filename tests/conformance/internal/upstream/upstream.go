@@ -1,4 +1,4 @@
-// Package upstream runs etcd's own end-to-end tests against detcd, detcdctl and detcdutl.
+// Package upstream runs etcd's own end-to-end and robustness tests against detcd, detcdctl and detcdutl.
 //
 // The tests use fixed ports and leave files and processes behind. So each one gets its own network and PID namespaces
 // and its own working directory, which also lets several run at once.
@@ -175,30 +175,39 @@ func runOne(ctx context.Context, config Config, t test) verdict {
 		return excepted
 	}
 	dir := filepath.Join(config.Dir, "tests", t.suite+"-"+t.name)
-	// Short, because tests put Unix sockets into it.
-	temporary, err := os.MkdirTemp("", "t")
-	if err = errors.Join(err, os.Mkdir(dir, 0o755)); err != nil {
-		fmt.Println(t, err)
-		return failed
-	}
 	defer os.RemoveAll(dir)
-	defer os.RemoveAll(temporary)
-	command := exec.CommandContext(ctx, "unshare", "--net", "--pid", "--mount-proc", "--map-root-user", "--kill-child",
-		"sh", "-c", `ip link set lo up && "$@"; exit`, "sh", config.program(t.suite), "-test.v", "-test.run=^"+t.name+"$",
-		"-test.skip="+config.Exceptions.subtests(t), "-test.timeout="+config.Timeout.String(),
-		"-bin-dir", filepath.Join(config.Dir, "bin"))
-	command.Dir, command.Env = dir, append(os.Environ(), "TMPDIR="+temporary)
-	text, err := command.CombinedOutput()
+	text, err := runIsolated(ctx, config, t.suite, dir, "-test.run=^"+t.name+"$", "-test.skip="+config.Exceptions.subtests(t))
 	switch {
-	case err != nil && !leftProcessRunning(string(text)):
-		if err := os.WriteFile(dir+".log", fmt.Appendln(text, err), 0o644); err != nil {
+	case err != nil && !leftProcessRunning(text):
+		if err := os.WriteFile(dir+".log", fmt.Appendln([]byte(text), err), 0o644); err != nil {
 			fmt.Println(t, err)
 		}
 		return failed
-	case strings.Contains(string(text), "--- SKIP: "+t.name+" ("):
+	case strings.Contains(text, "--- SKIP: "+t.name+" ("):
 		return skipped
 	}
 	return passed
+}
+
+// runIsolated runs a suite in its own namespaces, in the new directory dir, and returns its output.
+func runIsolated(ctx context.Context, config Config, suite, dir string, args ...string) (string, error) {
+	// Short, because tests put Unix sockets into it.
+	temporary, err := os.MkdirTemp("", "t")
+	defer os.RemoveAll(temporary)
+	if err = errors.Join(err, os.Mkdir(dir, 0o755)); err != nil {
+		return "", err
+	}
+	command := exec.CommandContext(ctx, "unshare", "--net", "--pid", "--mount-proc", "--map-root-user", "--kill-child",
+		"sh", "-c", `ip link set lo up && "$@"; exit`, "sh", config.program(suite), "-test.v",
+		"-test.timeout="+config.Timeout.String(), "-bin-dir", filepath.Join(config.Dir, "bin"))
+	command.Args = append(command.Args, args...)
+	command.Dir, command.Env = dir, append(os.Environ(), "TMPDIR="+temporary, "RESULTS_DIR="+dir)
+	if suite == "robustness" {
+		// Adds the members' logs: a run cannot be repeated.
+		command.Env = append(command.Env, "EXPECT_DEBUG=1")
+	}
+	text, err := command.CombinedOutput()
+	return string(text), err
 }
 
 // leftProcessRunning reports whether a test passed but did not wait for a process that it stopped. The suite's

@@ -1,0 +1,119 @@
+package upstream
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+	"time"
+)
+
+type member struct {
+	*exec.Cmd
+	client, gofail string
+	log            bytes.Buffer
+}
+
+func startMember(t *testing.T, dir, failpoints string) *member {
+	program := os.Getenv("DETCD_WITH_FAILPOINTS")
+	if program == "" {
+		t.Skip("needs the build with failpoints: make failpoints-test")
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	m := &member{client: freeAddress(t), gofail: freeAddress(t)}
+	m.Cmd = exec.CommandContext(ctx, program, "--data-dir", dir, "--listen-peer-urls=http://"+freeAddress(t),
+		"--listen-client-urls=http://"+m.client, "--advertise-client-urls=http://"+m.client,
+		"--compaction-batch-limit=2", "--snapshot-count=5")
+	m.Env, m.Stderr = []string{"GOFAIL_HTTP=" + m.gofail, "GOFAIL_FAILPOINTS=" + failpoints}, &m.log
+	if err := m.Start(); err != nil {
+		t.Error(err)
+		cancel()
+	}
+	t.Cleanup(func() { cancel(); _ = m.Wait() })
+	for !strings.HasPrefix(call("GET", m.client+"/readyz", ""), "200") {
+		if time.Sleep(20 * time.Millisecond); ctx.Err() != nil {
+			t.Fatal("the member did not start: ", m.Wait(), &m.log)
+		}
+	}
+	return m
+}
+
+func freeAddress(t *testing.T) string {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	return listener.Addr().String()
+}
+
+// call returns the status code and body, or the error.
+func call(method, url, body string) string {
+	request, _ := http.NewRequest(method, "http://"+url, strings.NewReader(body))
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err.Error()
+	}
+	defer response.Body.Close()
+	text, _ := io.ReadAll(response.Body)
+	return fmt.Sprint(response.StatusCode, " ", string(text))
+}
+
+func TestGofailProtocol(t *testing.T) {
+	m := startMember(t, t.TempDir(), `afterCommit=sleep(1);defragdbFail=0.0%panic->1*off->1*return("a->b")`)
+	point, defragment := m.gofail+"/defragOpenFileError", m.client+"/v3/maintenance/defragment"
+	for _, step := range [][4]string{
+		{"GET", m.gofail, "", "200 afterCommit=sleep(1)\nafterStartDBTxn=\n"},
+		{"POST", defragment, "{}", "200 "},
+		{"POST", defragment, "{}", "a->b"},
+		{"POST", defragment, "{}", "200 "},
+		{"GET", m.gofail + "/defragdbFail/count", "", "200 2"},
+		{"PUT", m.gofail + "/failpoints", "defragOpenFileError=panic;unknown=off", "400 "},
+		{"PUT", point, `sleep("soon")`, "400 "},
+		{"PUT", point, "off->", "400 "},
+		{"PUT", point, strings.Repeat("off->", 14_000) + "off", "400 "},
+		{"POST", point, "off", "405 "},
+		{"GET", point, "", "404 "},
+		{"PUT", point, `100.0%return("full")`, "204 "},
+		{"POST", defragment, "{}", "full"},
+		{"DELETE", point, "", "204 "},
+		{"DELETE", point, "", "400 "},
+		{"POST", defragment, "{}", "200 "},
+	} {
+		if got := call(step[0], step[1], step[2]); !strings.Contains(got, step[3]) {
+			t.Fatalf("%.60q: got %q", step, got)
+		}
+	}
+}
+
+// The robustness suite never crashes a member at these failpoints.
+func TestCrashKeepsAcknowledgedWrites(t *testing.T) {
+	for name := range strings.FieldsSeq(`walBeforeSync walAfterSync raftBeforeWALSaveSnaphot raftBeforeAdvance
+		compactBeforeCommitScheduledCompact compactAfterCommitScheduledCompact compactAfterAcquiredBatchTxLock
+		compactBeforeCommitBatch compactAfterCommitBatch compactAfterSetFinishedCompact`) {
+		t.Run(name, func(t *testing.T) {
+			dir, puts := t.TempDir(), 0
+			m := startMember(t, dir, "")
+			call("PUT", m.gofail+"/"+name, "4*off->panic")
+			for strings.HasPrefix(call("POST", m.client+"/v3/kv/put", `{"key":"YQ=="}`), "200") {
+				if puts++; puts%7 == 0 {
+					call("POST", m.client+"/v3/kv/compaction", fmt.Sprintf(`{"revision":%d,"physical":true}`, puts))
+				}
+			}
+			if err := m.Wait(); !strings.Contains(m.log.String(), "failpoint panic: "+name) {
+				t.Fatal("the failpoint did not fire: ", err)
+			}
+			got := call("POST", startMember(t, dir, "").client+"/v3/kv/range", `{"key":"YQ=="}`)
+			has := func(version int) bool { return strings.Contains(got, fmt.Sprintf(`"version":"%d"`, version)) }
+			if !has(puts) && !has(puts+1) {
+				t.Errorf("after %d acknowledged puts: %s", puts, got)
+			}
+		})
+	}
+}

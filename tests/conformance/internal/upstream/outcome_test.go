@@ -1,0 +1,31 @@
+package upstream
+
+import "testing"
+
+func TestOnlyFullyValidatedRunsPass(t *testing.T) {
+	const (
+		all  = "Linearization success\nWatch validation success\nSerializable validation success\n"
+		slow = "    traffic.go:178: Requiring minimal 100.000000 qps before failpoint injection\n"
+	)
+	for _, c := range []struct {
+		text      string
+		succeeded bool
+		want      verdict
+	}{
+		{all, true, passed},
+		{"--- SKIP: TestRobustnessRegression/Issue14370", true, failed},
+		{"Linearization success\nSkipping other validations", true, failed},
+		{all, false, failed},
+		{slow + all, false, inconclusive},
+		{"    testing.go:25: Changing working directory\n" + slow + all, false, inconclusive},
+		{"Linearization timed out\n    main_test.go:116: linearization: Timeout", false, inconclusive},
+		{slow, false, failed},
+		{slow + "    main_test.go:138: failed triggering failpoint\n" + all, false, failed},
+		{slow + "Linearization illegal", false, invalid},
+		{"    main_test.go:178: hash mismatch, node 1 has\n" + all, false, invalid},
+	} {
+		if got := judge(c.text, c.succeeded); got.verdict != c.want {
+			t.Errorf("%q: got %v, want %v", c.text, got, c.want)
+		}
+	}
+}
