@@ -11,7 +11,7 @@
 //! - [`admission`], [`reply`], [`watch`], [`lease`], [`cluster`]: the logic behind the RPCs
 //! - [`corruption`], [`maintenance`]: background checks and maintenance
 //! - [`grpc`]: the services
-//! - [`compose`], [`lifecycle`]: a member from startup to graceful shutdown
+//! - `root_user`, [`compose`], [`lifecycle`]: a member from startup to graceful shutdown
 
 pub mod admission;
 pub mod auth;
@@ -34,5 +34,6 @@ pub mod read_index;
 pub mod reply;
 pub mod request;
 pub mod respond;
+mod root_user;
 pub mod stats;
 pub mod watch;

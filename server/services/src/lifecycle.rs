@@ -34,6 +34,7 @@ use crate::corruption::initial::{self, Inconsistent};
 use crate::corruption::periodic::{self, Comparison};
 use crate::lease::Leases;
 use crate::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
+use crate::root_user;
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -285,6 +286,9 @@ async fn prepare_to_serve<B: Backend>(member: &ServerContext<B>, config: &Config
     while member.driver().gauges().store_health().is_read_only() && !raise_alarm(member, member.identity().member).await
     {
         tokio::time::sleep(ALARM_RETRY_INTERVAL).await;
+    }
+    if let Some(password) = &config.auth.root_password {
+        root_user::enable_auth(member, password).await;
     }
 }
 

@@ -511,3 +511,63 @@ async fn imported_etcd_users_keep_their_passwords_and_permissions() {
         assert_eq!(response.count, 0, "{case}");
     }
 }
+
+fn root_password_flag(directory: &std::path::Path, contents: &[u8]) -> String {
+    let path = directory.join("password");
+    std::fs::write(&path, contents).unwrap();
+    format!("--initial-root-password-file={}", path.display())
+}
+
+#[tokio::test]
+async fn initial_root_password_protects_the_first_request_and_never_undoes_a_change() {
+    let directory = tempfile::tempdir().unwrap();
+    let flag = root_password_flag(directory.path(), b"from the file\n");
+    let test_dir = TestDir::new(directory.path()).with_args(&["--bcrypt-cost=6", &flag]);
+    for password in ["from the file", "changed"] {
+        let mut member = test_dir.spawn();
+        // The port is bound early, so the request is already waiting when the member starts to serve.
+        while std::net::TcpStream::connect(("127.0.0.1", test_dir.client_port)).is_err() {
+            assert!(member.is_running(), "{}", test_dir.log());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let anonymous = Session::new(&test_dir);
+        let range = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+        assert_eq!(anonymous.kv().range(range).await.unwrap_err().message(), NO_USER);
+        let root = anonymous.log_in("root", password).await.unwrap();
+        let change =
+            pb::AuthUserChangePasswordRequest { name: "root".into(), password: "changed".into(), ..Default::default() };
+        root.auth().user_change_password(root.request(change)).await.unwrap();
+        assert!(!test_dir.log().contains("from the file"));
+        member.signal(Signal::SIGKILL);
+        member.wait();
+    }
+}
+
+#[tokio::test]
+async fn initial_root_password_replaces_a_root_created_without_authentication() {
+    for no_password in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut test_dir = TestDir::new(directory.path()).with_args(&["--bcrypt-cost=4"]);
+        let (mut member, _) = test_dir.start().await;
+        let options = Some(authpb::UserAddOptions { no_password });
+        let add = pb::AuthUserAddRequest { name: "root".into(), password: "old".into(), options, ..Default::default() };
+        Session::new(&test_dir).auth().user_add(add).await.unwrap();
+        member.signal(Signal::SIGKILL);
+        member.wait();
+        test_dir.add_args(&[&root_password_flag(directory.path(), b"new")]);
+        let _member = test_dir.spawn();
+        test_dir.wait_for_log("enabled authentication with the initial root password").await;
+        Session::new(&test_dir).log_in("root", "new").await.unwrap();
+    }
+}
+
+#[test]
+fn invalid_initial_root_password_fails_startup() {
+    for contents in [&b"\n"[..], b"two\nlines", b"\xff", &[b'x'; 73]] {
+        let directory = tempfile::tempdir().unwrap();
+        let test_dir = TestDir::new(directory.path()).with_args(&[&root_password_flag(directory.path(), contents)]);
+        assert_eq!(test_dir.spawn().wait().code(), Some(1));
+        assert!(test_dir.log().contains("one line of 1 to 72 bytes"), "{}", test_dir.log());
+        assert!(!test_dir.data_dir().exists());
+    }
+}

@@ -13,7 +13,7 @@ use detcd_common::go_syntax::parse_duration;
 use detcd_common::log::{Line, Severity};
 
 use super::validate::{BCRYPT_COSTS, DEFAULT_BCRYPT_COST, Invalid};
-use crate::credentials::authenticator::{Auth, TokenKind};
+use crate::credentials::authenticator::{Auth, RootPassword, TokenKind};
 use crate::credentials::jwt::{Jwt, KeyError};
 use crate::flags::settings::Settings;
 
@@ -31,7 +31,7 @@ pub(super) fn build(
     let mut parts = settings.bytes("auth-token").as_bytes().split(|byte| *byte == b',');
     let tokens = match parts.next().unwrap_or_default() {
         b"" => TokenKind::None,
-        b"jwt" => TokenKind::Jwt(Arc::new(jwt(parts, open, lines)?)),
+        b"jwt" => TokenKind::Jwt(Arc::new(jwt(parts, &open, lines)?)),
         _ => TokenKind::Simple,
     };
     let token_ttl = match settings.unsigned("auth-token-ttl") {
@@ -40,7 +40,20 @@ pub(super) fn build(
     };
     // Validation has already warned about a cost that is out of range.
     let cost = u32::try_from(settings.unsigned("bcrypt-cost")).ok().filter(|cost| BCRYPT_COSTS.contains(cost));
-    Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(DEFAULT_BCRYPT_COST) })
+    let root_password = root_password(settings, open)?;
+    Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(DEFAULT_BCRYPT_COST), root_password })
+}
+
+fn root_password(
+    settings: &Settings,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
+) -> Result<Option<RootPassword>, Invalid> {
+    let path = settings.bytes("initial-root-password-file");
+    if path.is_empty() {
+        return Ok(None);
+    }
+    let contents = open(Path::new(path)).map_err(|error| Invalid::RootPassword(error.to_string()))?;
+    RootPassword::parse(&contents).map(Some).map_err(Invalid::RootPassword)
 }
 
 fn jwt<'a>(

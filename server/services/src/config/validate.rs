@@ -167,6 +167,9 @@ pub enum Invalid {
     /// The JWT keys are unusable.
     #[error(transparent)]
     AuthKeys(KeyError),
+    /// The message omits the path, which may be a password given by mistake.
+    #[error("cannot use --initial-root-password-file: {0}")]
+    RootPassword(String),
     /// A negative duration or count, on which etcd panics.
     #[error("--{flag} must not be negative (set to {value})")]
     Negative { flag: &'static str, value: String },

@@ -1,5 +1,6 @@
 //! Client authentication: password verification and token issuance.
 
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::store::tokens;
 
 use super::jwt::Jwt;
-use super::passwords::Passwords;
+use super::passwords::{PASSWORD_BYTES_MAX, Passwords};
 
 /// The alphabet and length of a simple token's random prefix, which precedes its log index.
 const TOKEN_ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
@@ -91,6 +92,34 @@ pub struct Auth {
     pub token_ttl: Duration,
     /// The base-2 logarithm of the number of bcrypt rounds.
     pub bcrypt_cost: u32,
+    /// If set, the member enables authentication before it serves clients.
+    pub root_password: Option<RootPassword>,
+}
+
+/// A password that bcrypt accepts. `Debug` hides it.
+#[derive(Clone, Eq, PartialEq)]
+pub struct RootPassword(String);
+
+impl RootPassword {
+    /// Parses a password file, ignoring trailing line breaks.
+    pub(crate) fn parse(contents: &[u8]) -> Result<Self, String> {
+        let password = str::from_utf8(contents).unwrap_or_default().trim_end_matches(['\r', '\n']);
+        if (1..=PASSWORD_BYTES_MAX).contains(&password.len()) && !password.contains('\n') {
+            Ok(Self(password.to_owned()))
+        } else {
+            Err(format!("the file must contain one line of 1 to {PASSWORD_BYTES_MAX} bytes in UTF-8"))
+        }
+    }
+
+    pub(crate) fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for RootPassword {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("<redacted>")
+    }
 }
 
 #[cfg(test)]
@@ -99,7 +128,7 @@ mod tests {
 
     #[test]
     fn simple_token_format_matches_etcd() {
-        let config = |tokens| Auth { tokens, token_ttl: Duration::ZERO, bcrypt_cost: 4 };
+        let config = |tokens| Auth { tokens, token_ttl: Duration::ZERO, bcrypt_cost: 4, root_password: None };
         let simple = Authenticator::new(&config(TokenKind::Simple), &Entropy::seeded(1));
         let prefix = simple.token_prefix();
         assert!(prefix.len() == 16 && prefix.bytes().all(|letter| letter.is_ascii_alphabetic()), "{prefix}");

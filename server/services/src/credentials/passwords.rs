@@ -23,7 +23,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, oneshot};
 
 /// bcrypt ignores bytes beyond this length.
-const PASSWORD_BYTES_MAX: usize = 72;
+pub(super) const PASSWORD_BYTES_MAX: usize = 72;
 
 /// A user moves to the low-priority lane after this many wrong passwords, counted while the user's queue is non-empty.
 const FAILURES_MAX: u32 = 2;

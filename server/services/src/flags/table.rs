@@ -283,6 +283,7 @@ pub const FLAGS: &[Flag] = &[
     supported("auth-token", Text, "simple", Auth, "type of auth tokens: simple, or jwt with comma-separated options (sign-method, priv-key, pub-key, ttl), as in jwt,sign-method=RS256,priv-key=key.pem"),
     supported("bcrypt-cost", Uint, "10", Auth, "bcrypt cost for hashing new passwords, from 4 to 31; other values fall back to 10 with a warning"),
     supported("auth-token-ttl", Uint, "300", Auth, "time in seconds after which an unused simple token expires; 0 means 300; JWTs use the ttl option of --auth-token instead"),
+    supported("initial-root-password-file", Text, "", Auth, "if authentication is disabled at startup, give the user root the password in this file and enable authentication before serving clients"),
     supported("enable-grpc-gateway", Bool, "true", Tuning, "serve the gRPC API as JSON over HTTP under /v3/"),
     supported("corrupt-check-time", Duration, "0s", Tuning, "interval at which the leader compares all members' KV hashes and raises the CORRUPT alarm on a mismatch; 0 disables the check"),
     supported("compact-hash-check-time", Duration, "1m0s", Tuning, "interval at which the leader compares all members' compaction hashes; applies only with the CompactHashCheck feature gate"),
@@ -340,7 +341,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (139, 117));
+        assert_eq!((names.len(), keys.len()), (140, 118));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));
