@@ -56,7 +56,7 @@ KV_BUGS_BETWEEN = ReadWithoutQuorum
 KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
 .DEFAULT_GOAL := build
-.PHONY: help run cluster build build-quick install package test check fix sim sim-test sim-coverage report-check \
+.PHONY: help run cluster embed-example build build-quick install package test check fix sim sim-test sim-coverage report-check \
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
@@ -76,6 +76,9 @@ run: build-quick ## Start one member (ARGS: its flags)
 
 cluster: build-quick ## Start three local members (DIRECTORY, PORT)
 	./tests/cluster.sh $(BUILT)/detcd $(DIRECTORY) $(PORT)
+
+embed-example: ## Run an embedded member with the etcd-client crate (needs protoc)
+	cargo run --manifest-path server/embed/example/Cargo.toml --target-dir target/embed-example
 
 build: ## Build the release programs (GUIDED=1: profile-guided, needs llvm-tools)
 	$(if $(PREBUILT),@true,cargo build --release $(addprefix -p ,$(sort $(PROGRAMS) $(if $(IS_GUIDED),detcd-bench))))

@@ -1,4 +1,4 @@
-//! The `detcd` binary and composition root. It owns threads, runtimes, listeners and signals, and is the only place
+//! The `detcd` binary and composition root. It owns the allocator, the logger and the signals, and is the only place
 //! that exits the process.
 //!
 //! Exit codes:
@@ -8,18 +8,25 @@
 //!
 //! Otherwise, like etcd, a member stopped by a signal terminates by that signal.
 
+mod allocator;
 #[cfg(feature = "failpoints")]
 mod failpoints;
+mod test_cluster;
 
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use clap::Parser as _;
 use detcd_common::log::{Format, Line, LineQueue, Log, Severity};
+use detcd_embed::Server;
 use detcd_io::boot::machine::go_arch;
-use detcd_node::member::run::run;
+use detcd_node::member::failure::Failure;
+use detcd_node::member::run::Environment;
+use detcd_node::platform::allocator::tune_process;
 use detcd_node::platform::signals::ShutdownSignal;
+use detcd_node::platform::systemd::ServiceManager;
 use detcd_services::config::{self, Config, Logging, Request};
 use detcd_services::flags::help;
 use detcd_services::flags::redact::redacted_command_line;
@@ -28,7 +35,7 @@ use detcd_services::lifecycle::ExitReason;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 fn main() -> ExitCode {
-    detcd_node::platform::allocator::defer_purging();
+    allocator::defer_purging();
     let shutdown = match ShutdownSignal::listen(exit_by_signal) {
         Ok(shutdown) => shutdown,
         Err(error) => {
@@ -42,6 +49,13 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    if args.first().is_some_and(|command| command == "test-cluster") {
+        let flags = test_cluster::Flags::parse_from(&args);
+        let threshold = if flags.verbose { Severity::Info } else { Severity::Error };
+        return run_subcommand(threshold, "failed to start the test cluster", || {
+            detcd_node::frontend::block_on(test_cluster::run(&flags, &shutdown)).map_err(|error| error.to_string())?
+        });
+    }
     match detcd_proxy::net::Flags::parse(&args) {
         Some(Ok(flags)) => return start_proxy(&flags),
         Some(Err(error)) => {
@@ -91,11 +105,10 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
     tracing::subscriber::set_global_default(subscriber).expect("the subscriber is set only once");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
-    detcd_node::configure_peer_timeouts(config.raft.timeouts);
     let info = ProcessInfo { settings, log: log.clone() };
     let prepared =
         check_mangled_data_dir(config).and_then(|()| lock_memory(config)).and_then(|()| handle_store_crashes(config));
-    let result = prepared.and_then(|()| run(config, shutdown, &info).map_err(|failure| failure.line()));
+    let result = prepared.and_then(|()| run(config, shutdown, info));
     match &result {
         Ok(_) => log.write(&Line::new(Severity::Info, "closed etcd server")),
         Err(line) => log.write(line),
@@ -107,16 +120,32 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+fn run(config: &Config, shutdown: &ShutdownSignal, info: ProcessInfo) -> Result<ExitReason<i32>, Line> {
+    let started = tune_process(allocator::purge).and_then(|()| ServiceManager::from_env()).and_then(|manager| {
+        let environment =
+            Environment { shutdown: shutdown.clone(), info, manager, purge_memory: allocator::purge, partition: None };
+        Server::start_in(config.clone(), environment)
+    });
+    let server = started.map_err(|error| Failure::Process(error).line())?;
+    futures_executor::block_on(server.outcome()).map_err(|failure| failure.line())
+}
+
 /// Runs `grpc-proxy` or `gateway`. They have no durable state, so a signal terminates them immediately.
 fn start_proxy(flags: &detcd_proxy::net::Flags) -> ExitCode {
     let threshold = if flags.is_debug() { Severity::Debug } else { Severity::Info };
+    run_subcommand(threshold, "failed to start the proxy", || detcd_proxy::net::run(flags).map(|never| match never {}))
+}
+
+fn run_subcommand(threshold: Severity, failure: &str, main: impl FnOnce() -> Result<(), String>) -> ExitCode {
     let Some(log) = open_log(&Logging { threshold, ..Logging::default() }) else { return ExitCode::FAILURE };
     let subscriber = tracing_subscriber::registry().with(log.clone());
     tracing::subscriber::set_global_default(subscriber).expect("the subscriber is set only once");
-    let Err(error) = detcd_proxy::net::run(flags);
-    log.write(&Line::new(Severity::Fatal, "failed to start the proxy").with("error", error));
+    let result = tune_process(allocator::purge).map_err(|error| error.to_string()).and_then(|()| main());
+    if let Err(error) = &result {
+        log.write(&Line::new(Severity::Fatal, failure).with("error", error.as_str()));
+    }
     log.flush();
-    ExitCode::FAILURE
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Earlier builds replaced invalid UTF-8 in `--data-dir` with U+FFFD. A member that ran with such a path must not start

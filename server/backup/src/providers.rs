@@ -45,7 +45,9 @@ pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
     }
     // The library's HTTP client takes the default provider. One that is already installed works too.
     #[allow(deprecated, reason = "ring is the only cryptography library in the build")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    if url.scheme() != "file" {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+    }
     let retry = RetryConfig { max_retries: 4, retry_timeout: Duration::from_mins(1), ..RetryConfig::default() };
     let store: object_store::Result<Box<dyn ObjectStore>> = match (url.scheme(), url.has_host()) {
         ("file", false) => Ok(Box::new(LocalFileSystem::new().with_fsync(true))),

@@ -68,6 +68,7 @@ pub struct Log {
     threshold: Severity,
     format: Format,
     sink: Arc<Mutex<Sink>>,
+    forwards_to_tracing: bool,
 }
 
 struct Sink {
@@ -140,12 +141,27 @@ impl Log {
             threshold,
             format,
             sink: Arc::new(Mutex::new(Sink { output: sink, lost: 0, recent: RecentLines::default() })),
+            forwards_to_tracing: false,
         }
+    }
+
+    /// Creates a log that turns its lines into `tracing` events, for a member in another program.
+    #[must_use]
+    pub fn to_tracing() -> Self {
+        Self { forwards_to_tracing: true, ..Self::new(Severity::Info, Format::Json, Box::new(std::io::sink())) }
     }
 
     /// Writes one line with the caller's source location.
     #[track_caller]
     pub fn write(&self, line: &Line) {
+        if self.forwards_to_tracing {
+            match line.severity {
+                Severity::Debug => tracing::debug!("{line}"),
+                Severity::Info => tracing::info!("{line}"),
+                Severity::Warn => tracing::warn!("{line}"),
+                _ => tracing::error!("{line}"),
+            }
+        }
         let location = Location::caller();
         self.write_at(line, &short_location(location.file(), location.line()), SystemTime::now());
     }
@@ -179,6 +195,13 @@ impl Log {
     pub fn flush(&self) {
         // There is nowhere to report a logging failure.
         let _ = self.sink.lock().unwrap_or_else(PoisonError::into_inner).output.flush();
+    }
+}
+
+impl fmt::Display for Line {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        self.fields.iter().try_for_each(|(name, value)| write!(f, " {name}={value}"))
     }
 }
 

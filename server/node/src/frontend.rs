@@ -10,13 +10,14 @@ use detcd_io::boot::url::{Url, socket_path};
 pub use detcd_services::config::Keepalive;
 use detcd_services::config::Sockets;
 pub use detcd_services::config::tls::select_cipher_suites;
+use detcd_services::task;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::grpc::connections::{self, ConnectionConfig, Handlers, Protocols};
 pub use crate::grpc::services::is_grpc;
+use crate::platform::descriptors;
 pub use crate::platform::systemd::notify_ready;
 use crate::platform::worker_threads::Workers;
-use crate::platform::{allocator, descriptors};
 use crate::transport::connection_limit::{ConnectionSlots, Listener};
 use crate::transport::resolver::Resolver;
 use crate::transport::tls::PortTls;
@@ -30,14 +31,11 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
-/// Sets up the process, and runs its main task.
+/// Runs the main task of a process.
 ///
 /// # Errors
 /// A thread cannot be started.
 pub fn block_on<T>(main: impl Future<Output = T>) -> io::Result<T> {
-    descriptors::raise_limit();
-    allocator::disable_huge_pages();
-    allocator::spawn_purge_thread()?;
     Ok(Workers::start()?.block_on(main))
 }
 
@@ -88,6 +86,12 @@ impl Port {
         Ok(Self(Listener { socket, slots: ConnectionSlots::new(name, limit, tls) }))
     }
 
+    /// The bound address; `None` for a Unix socket.
+    #[must_use]
+    pub fn tcp_address(&self) -> Option<SocketAddr> {
+        self.0.socket.tcp_address()
+    }
+
     /// Serves HTTP/1 and HTTP/2 forever.
     pub async fn serve_http(self, router: Router, keepalive: Keepalive, streams_max: u32) {
         let config = ConnectionConfig { protocols: Protocols::Both, streams_max, keepalive, client_cert_auth: false };
@@ -102,7 +106,7 @@ impl Port {
     {
         loop {
             let ((accepted, slot), handler) = (self.0.accept().await, handler.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if let Some(socket) = accepted.open().await {
                     handler(Box::new(socket)).await;
                 }

@@ -1,6 +1,6 @@
 //! The `requests` fuzz target: unauthenticated requests to complete members that run in this process.
 //!
-//! The members are started by the binary's own [`run`] and listen on Unix sockets, so an input passes through the
+//! The members are started as in the binary, and listen on Unix sockets, so an input passes through the
 //! production HTTP servers, routers, gateway and gRPC services. One member has authentication enabled, the other
 //! disabled.
 //!
@@ -13,18 +13,15 @@ mod wire;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use detcd_common::log::{Format, Log, Severity};
 use detcd_services::config::{self, Request};
-use detcd_services::grpc::diagnostics::ProcessInfo;
+use futures_util::FutureExt as _;
 use serde_json::Value;
-use tokio::sync::watch;
 
 use self::wire::{Input, Transport};
-use crate::member::run::run;
-use crate::platform::signals::ShutdownSignal;
+use crate::member::handle::MemberHandle;
+use crate::member::run::Environment;
 
 /// The timeout for a response that must arrive.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,8 +85,7 @@ impl Members {
 
 struct Member {
     directory: PathBuf,
-    signal: watch::Sender<Option<i32>>,
-    thread: Option<JoinHandle<()>>,
+    handle: MemberHandle,
 }
 
 impl Member {
@@ -110,16 +106,8 @@ impl Member {
         ];
         let outcome = config::read(&flags, &[], |path| std::fs::read(path));
         let Ok(Request::Start(config)) = outcome.result else { panic!("invalid flags: {:?}", outcome.result) };
-        let log = Log::new(Severity::Error, Format::Json, Box::new(std::io::stderr()));
-        let (info, (signal, shutdown)) =
-            (ProcessInfo { settings: outcome.settings, log }, ShutdownSignal::from_channel());
-        let run_member = move || {
-            if let Err(failure) = run(&config, &shutdown, &info) {
-                panic!("the member failed: {:?}", failure.line());
-            }
-        };
-        let thread = std::thread::Builder::new().name("detcd-main".to_owned()).spawn(run_member).expect("a thread");
-        let (member, started) = (Self { directory, signal, thread: Some(thread) }, Instant::now());
+        let handle = MemberHandle::start(*config, Environment::embedded(outcome.settings)).expect("a thread");
+        let (member, started) = (Self { directory, handle }, Instant::now());
         while UnixStream::connect(member.directory.join("client")).is_err() {
             assert!(started.elapsed() < TIMEOUT, "the member did not start listening");
             std::thread::sleep(IDLE);
@@ -168,15 +156,13 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.signal.send_replace(Some(nix::libc::SIGTERM));
-        // After a panic the member may never stop.
-        if let Some(thread) = self.thread.take().filter(|_| !std::thread::panicking()) {
+        self.handle.begin_shutdown();
+        if !std::thread::panicking() {
             let started = Instant::now();
-            while !thread.is_finished() {
+            while self.handle.stopped().now_or_never().transpose().expect("a graceful shutdown").is_none() {
                 assert!(started.elapsed() < TIMEOUT, "the member did not stop: a request leaked its services");
                 std::thread::sleep(IDLE);
             }
-            thread.join().expect("a graceful shutdown");
         }
         let _ = std::fs::remove_dir_all(&self.directory);
     }

@@ -22,5 +22,3 @@ mod peer;
 pub mod platform;
 mod telemetry;
 mod transport;
-
-pub use peer::timeouts::configure as configure_peer_timeouts;

@@ -82,6 +82,8 @@ pub struct Data {
     pub snapshots_max: u64,
     /// Disables fsync. A machine crash can then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
+    /// The size of a WAL segment. Has no flag.
+    pub wal_segment_bytes: u64,
     pub backup: Option<backup::BackupConfig>,
 }
 

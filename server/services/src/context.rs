@@ -3,7 +3,8 @@
 //! It holds handles and makes etcd's checks of request metadata. Authorization, proposals, admission, leases and
 //! membership are separate types that borrow it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -219,6 +220,11 @@ impl<B: Backend> ServerContext<B> {
         &self.inner.admission
     }
 
+    /// For test clusters: while `remaining` is positive, each committed write decrements it and reports a timeout.
+    pub fn inject_ambiguous_writes(&self, remaining: Arc<AtomicU32>) {
+        let _ = self.inner.admission.ambiguous_writes.set(remaining);
+    }
+
     /// The memory budget for responses that are being built.
     #[must_use]
     pub fn reply_budget(&self) -> &ReplyBudget {
@@ -351,6 +357,8 @@ pub(crate) struct Admission {
     /// The term and start of the last ReadIndex request that confirmed this leader for a lease renewal.
     pub(crate) renewals_confirmed: Mutex<Option<(Term, Instant)>>,
     pub(crate) log_limiter: Mutex<LogLimiter<(Bytes, &'static str)>>,
+    /// See [`ServerContext::inject_ambiguous_writes`].
+    pub(crate) ambiguous_writes: OnceLock<Arc<AtomicU32>>,
 }
 
 impl Default for Admission {
@@ -358,6 +366,7 @@ impl Default for Admission {
         Self {
             started: Instant::now(),
             renewals_confirmed: Mutex::default(),
+            ambiguous_writes: OnceLock::new(),
             log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)),
         }
     }

@@ -30,6 +30,7 @@ use crate::peers::forward::{ForwardFuture, LeaseInfo};
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
 use crate::respond::reply_budget::ReplyPermit;
+use crate::task;
 
 /// Interval for polling the local lessor.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -331,7 +332,7 @@ impl<'a, B: Backend> Leases<'a, B> {
             !driver.is_closed() && driver.gauges().leader_term().is_some() && !store.leases().is_empty();
         if has_leases_to_checkpoint && self.others_clear_checkpoints().await {
             // A separate task, because the caller may be cancelled.
-            let task = tokio::spawn(leases::checkpoint_all(store, driver, CHECKPOINT_TIMEOUT));
+            let task = task::spawn(leases::checkpoint_all(store, driver, CHECKPOINT_TIMEOUT));
             task.await.expect("a panic aborts the process");
         }
     }

@@ -3,7 +3,7 @@
 //! Invariant: nothing here decides replicated state. The services decode requests, submit them and encode responses.
 //!
 //! Each module uses only those above it:
-//! - [`request`], [`credentials`], [`peers`], [`stats`], [`respond`], [`json`]: building blocks
+//! - [`request`], [`credentials`], [`peers`], [`stats`], [`respond`], [`json`], [`task`]: building blocks
 //! - [`fanout`]: watchers and event delivery
 //! - [`flags`], [`config`]: command line and configuration
 //! - [`context`]: the handles that all services share
@@ -36,4 +36,5 @@ pub mod request;
 pub mod respond;
 mod root_user;
 pub mod stats;
+pub mod task;
 pub mod watch;

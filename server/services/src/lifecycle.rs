@@ -35,6 +35,7 @@ use crate::corruption::periodic::{self, Comparison};
 use crate::lease::Leases;
 use crate::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
 use crate::root_user;
+use crate::task;
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -65,7 +66,7 @@ pub trait Host<B: Backend>: Send {
 
     /// Runs the driver, which the blocking workers wake frequently.
     fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        tokio::spawn(driver)
+        task::spawn(driver)
     }
 
     /// Waits for the shutdown signal. Cancel safe.
@@ -147,10 +148,10 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-wal-read", entry_reader.run()).map_err(Failure::Process)?;
     let driver = host.run_driver(driver.run());
-    tokio::spawn(snapshot_sender.run());
-    tokio::spawn(fanout.run());
+    task::spawn(snapshot_sender.run());
+    task::spawn(fanout.run());
     // Exits by itself once the driver has stopped.
-    tokio::spawn(lessor.run());
+    task::spawn(lessor.run());
     let engine = Engine { driver, faults: parts.faults, stop: parts.stop };
     let result = serve(&parts.member, engine, &disk, config, host).await;
     // The driver has stopped and closed the writers' queues, so they exit.
@@ -226,7 +227,7 @@ async fn serve<B: Backend, H: Host<B>>(
     tokio::pin!(publishing);
     if config.raft.initial_election_tick_advance {
         let (context, raft) = (member.clone(), config.raft.clone());
-        tokio::spawn(async move { election::advance(&context, raft).await });
+        task::spawn(async move { election::advance(&context, raft).await });
     }
     let (mut is_published, mut driver_stopped) = (false, false);
     let exit = loop {
@@ -313,27 +314,27 @@ fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, disk: &impl Dis
         return;
     }
     if member.store().backend().needs_migration() {
-        tokio::spawn(migrate::run(member.clone()));
+        task::spawn(migrate::run(member.clone()));
     }
     if let Some(retention) = config.store.retention {
-        tokio::spawn(auto_compact::run(member.clone(), retention));
+        task::spawn(auto_compact::run(member.clone(), retention));
     }
-    tokio::spawn(reclaim::run(member.clone(), config.store.reclaim, disk.clone(), config.data.paths.snap()));
+    task::spawn(reclaim::run(member.clone(), config.store.reclaim, disk.clone(), config.data.paths.snap()));
     if let Some(free_bytes) = config.store.defragment_free_bytes {
-        tokio::spawn(startup_defragment::run(member.clone(), free_bytes));
+        task::spawn(startup_defragment::run(member.clone(), free_bytes));
     }
     let Features { corrupt_check_interval, compact_hash_check_interval, .. } = config.features;
     for (interval, comparison) in
         [(corrupt_check_interval, Comparison::Data), (compact_hash_check_interval, Comparison::Compactions)]
     {
         if let Some(interval) = interval {
-            tokio::spawn(periodic::run(member.clone(), comparison, interval));
+            task::spawn(periodic::run(member.clone(), comparison, interval));
         }
     }
     if let (Some(interval), None) = (config.store.scrub_interval, corrupt_check_interval) {
-        tokio::spawn(continuous::run(member.clone(), interval));
+        task::spawn(continuous::run(member.clone(), interval));
     }
-    tokio::spawn(prefix_quota::count_usage(member.clone()));
+    task::spawn(prefix_quota::count_usage(member.clone()));
 }
 
 fn driver_outcome(joined: Result<Result<driver::ExitReason, Fault>, JoinError>) -> Result<driver::ExitReason, Failure> {

@@ -74,13 +74,23 @@ impl<'a, B: Backend> Proposer<'a, B> {
             .identify(caller)
             .await
             .map_err(|reason| status::status(status::rejected(reason)))?;
+        let mut ambiguous_writes = None;
         if matches!(field, Field::Put | Field::Txn | Field::DeleteRange) {
+            let remaining = self.member.admission().ambiguous_writes.get();
+            ambiguous_writes = remaining.map(|remaining| (remaining, self.member.store().current()));
             let address = caller.timeline.as_ref().and_then(|timeline| Some(timeline.client()?.ip().to_canonical()));
             self.member.counters().writers.on_write(&info.username, address, message);
         }
         let started = Instant::now();
         let result = self.propose_with_timeout(caller, info, field, message).await;
         self.member.counters().requests[Op::from(field) as usize].observe(result.is_ok(), started.elapsed());
+        if let Some((remaining, revision)) = ambiguous_writes
+            && result.as_ref().is_ok_and(|applied| applied.reply.is_ok())
+            && revision < self.member.store().current()
+            && remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1)).is_ok()
+        {
+            return Err(Refused::Timeout.into());
+        }
         result
     }
 

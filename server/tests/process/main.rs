@@ -11,6 +11,7 @@ mod descriptors;
 mod disclosure;
 mod discovery;
 mod disks;
+mod embedded;
 mod foreign;
 mod formats;
 mod gateway;

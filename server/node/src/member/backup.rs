@@ -15,6 +15,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::config::backup::BackupConfig;
 use detcd_services::context::ServerContext;
+use detcd_services::task::supervised;
 use tokio::runtime::Handle;
 
 use crate::platform::priority;
@@ -54,7 +55,7 @@ impl Backup {
             paths: paths.clone(),
             query_peer: Box::new(move |urls| {
                 // Peer connections are pooled, so they must not belong to this thread's runtime.
-                let response = workers.spawn(context.forward().backup_status(urls));
+                let response = workers.spawn(supervised(context.forward().backup_status(urls)));
                 Box::pin(async move { response.await.ok()?.ok()? })
             }),
             status: member.counters().backup.clone(),

@@ -1,4 +1,4 @@
-//! Why the process exits with an error, and the fatal log line for each cause.
+//! Why a member stops with an error, and the fatal log line for each cause.
 
 use detcd_backup::error::BackupError;
 use detcd_common::log::{Line, Severity};
@@ -28,6 +28,8 @@ pub enum Failure {
     Process(std::io::Error),
     /// The member's data differs from the cluster's.
     Inconsistent(Inconsistent),
+    /// A task or thread panicked, with this message.
+    Panic(String),
 }
 
 impl From<lifecycle::Failure> for Failure {
@@ -71,6 +73,10 @@ impl Failure {
             }
             Self::Backup(error) => {
                 Line::new(Severity::Fatal, "failed to set up backup").with("error", error.to_string())
+            }
+            Self::Panic(message) => {
+                let line = Line::new(Severity::Fatal, "stopping after a panic").with("error", message.as_str());
+                with_hint(line, "restart the member, and report this bug")
             }
             Self::Process(error) => Line::new(Severity::Fatal, "failed to start").with("error", error.to_string()),
         }

@@ -33,6 +33,7 @@ use detcd_services::grpc::lease::LeaseService;
 use detcd_services::grpc::lock::LockService;
 use detcd_services::grpc::maintenance::MaintenanceService;
 use detcd_services::grpc::watch::WatchService;
+use detcd_services::task::supervised;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -232,7 +233,12 @@ pub(crate) fn serve_clients<B: Backend>(
             }
         };
         let handlers = Handlers { grpc, http, memory: member.driver().memory().clone() };
-        tasks.spawn(connections::serve(listener, handlers, connection_config(protocols, config), closed.clone()));
+        tasks.spawn(supervised(connections::serve(
+            listener,
+            handlers,
+            connection_config(protocols, config),
+            closed.clone(),
+        )));
     }
     ListenerTasks { tasks }
 }
@@ -249,7 +255,12 @@ pub(crate) fn serve_metrics<B: Backend>(
     for listener in listeners {
         let http = http::metrics_router(member.clone(), metrics.clone());
         let handlers = Handlers { grpc: None, http, memory: member.driver().memory().clone() };
-        tasks.spawn(connections::serve(listener, handlers, connection_config(Protocols::Http, config), closed.clone()));
+        tasks.spawn(supervised(connections::serve(
+            listener,
+            handlers,
+            connection_config(Protocols::Http, config),
+            closed.clone(),
+        )));
     }
     ListenerTasks { tasks }
 }
@@ -274,7 +285,9 @@ pub(crate) fn serve_peers(listeners: Vec<Listener>, router: &Router, closed: &wa
     let mut tasks = JoinSet::new();
     for listener in listeners {
         let closed = closed.clone();
-        tasks.spawn(peer::serve::serve(listener, router.clone(), move || connections::until_closed(closed.clone())));
+        tasks.spawn(supervised(peer::serve::serve(listener, router.clone(), move || {
+            connections::until_closed(closed.clone())
+        })));
     }
     ListenerTasks { tasks }
 }

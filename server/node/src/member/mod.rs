@@ -2,6 +2,7 @@
 
 mod backup;
 pub mod failure;
+pub mod handle;
 mod listeners;
 mod repairing;
 mod revision_times;

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use detcd_io::repair::{FetchError, FetchRequest, StoreSource};
+use detcd_services::task;
 use futures_util::future::join_all;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -59,7 +60,7 @@ pub(super) async fn serve_probes(clients: &[ClientListener], monitors: &[Listene
         listeners.chain(monitors.iter().map(|listener| (listener, false))).map(async |(listener, is_client_port)| {
             loop {
                 let connection = serve_connection(listener.accept().await, is_client_port, repairs);
-                tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
+                task::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
             }
         });
     let _: Vec<Infallible> = join_all(accept_loops).await;

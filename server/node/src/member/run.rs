@@ -1,14 +1,14 @@
-//! Runs a member as a process: binds the ports, boots, and gives [`run_member`] its threads, sockets and signals.
+//! Runs a member: binds the ports, boots, and gives [`run_member`] its threads, sockets and signals.
 //!
 //! Ports are bound before the data directory is touched. Clients are served only after the member has published its
 //! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use detcd_common::log::{Line, Severity};
+use detcd_common::log::{Line, Log, Severity};
 use detcd_common::tls;
 use detcd_io::boot::execute::Booted;
 use detcd_io::boot::plan::StartWarning;
@@ -32,9 +32,11 @@ use detcd_services::context::ServerContext;
 use detcd_services::credentials::passwords::{Lane, Verify, verify};
 use detcd_services::grpc::diagnostics::ProcessInfo;
 use detcd_services::lifecycle::{ExitReason, Host, run_member};
-use nix::libc::c_int;
+use detcd_services::task;
+use nix::libc::{SIGKILL, c_int};
 use tokio::sync::watch;
 
+use crate::grpc::connections::Protocols;
 use crate::member::backup::Backup;
 use crate::member::failure::Failure;
 use crate::member::listeners::{self, ClientListener, ListenerTasks};
@@ -44,16 +46,21 @@ use crate::peer::member_client::HttpMemberClient;
 use crate::peer::repair::RepairToken;
 use crate::peer::{Membership, Network};
 use crate::platform::one_worker::{EventFdWaker, on_one_worker};
+use crate::platform::priority;
+use crate::platform::scope::{self, Partition, Scope};
 use crate::platform::signals::ShutdownSignal;
 use crate::platform::systemd::{ServiceManager, Stage};
 use crate::platform::worker_threads::{Activity, Workers, spawn_with_runtime, spawn_without_runtime};
-use crate::platform::{allocator, descriptors, priority};
 use crate::telemetry::metrics::{Metrics, Sources};
 use crate::telemetry::peer_counters::PeerCounters;
 use crate::telemetry::traces::Tracer;
 use crate::transport::channel::channel;
+use crate::transport::connection_limit::Listener;
 use crate::transport::dialer::Dialer;
+use crate::transport::sockets::{self, InProcessSockets};
 
+/// Timeout for the blocking workers to exit after a failure.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for exporting the remaining spans at shutdown.
 const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -80,32 +87,70 @@ impl Counters {
     }
 }
 
-/// Process-wide state that the member borrows.
-#[derive(Clone, Copy)]
-struct Shared<'a> {
-    shutdown: &'a ShutdownSignal,
-    info: &'a ProcessInfo,
-    manager: &'a ServiceManager,
-    workers: &'a Arc<Activity>,
+/// What a member gets from the program that runs it.
+pub struct Environment {
+    pub shutdown: ShutdownSignal,
+    pub info: ProcessInfo,
+    pub manager: ServiceManager,
+    /// Returns the allocator's unused memory to the OS.
+    pub purge_memory: fn(),
+    /// The peer URLs to treat as unreachable. Only a test cluster sets this.
+    pub partition: Option<Partition>,
 }
 
-/// Runs a member until a signal or a failure stops it.
-pub fn run(config: &Config, shutdown: &ShutdownSignal, info: &ProcessInfo) -> Result<ExitReason<c_int>, Failure> {
-    allocator::disable_huge_pages();
-    allocator::spawn_purge_thread().map_err(Failure::Process)?;
-    descriptors::raise_limit();
-    let manager = &ServiceManager::from_env().map_err(Failure::Process)?;
+impl Environment {
+    /// The environment of a member that does not own its process. `settings` are its flags, without secrets.
+    #[must_use]
+    pub fn embedded(settings: Vec<String>) -> Self {
+        let info = ProcessInfo { settings, log: Log::to_tracing() };
+        Self {
+            shutdown: ShutdownSignal::default(),
+            info,
+            manager: ServiceManager::none(),
+            purge_memory: || {},
+            partition: None,
+        }
+    }
+}
+
+/// State that outlives a restart for repair.
+pub(super) struct Shared {
+    pub(super) environment: Environment,
+    pub(super) scope: Arc<Scope>,
+    pub(super) in_process: InProcessSockets,
+    /// The member, while it serves clients.
+    pub(super) serving: watch::Sender<Option<ServerContext<Lmdb>>>,
+}
+
+/// The threads of one run.
+struct Threads {
+    workers: Arc<Activity>,
+    blocking: Mutex<Vec<JoinHandle<()>>>,
+}
+
+impl Threads {
+    fn blocking(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
+        self.blocking.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn join(&self) {
+        self.blocking().drain(..).for_each(|thread| drop(thread.join()));
+    }
+
+    /// After a fatal local error, a thread may be stuck on the disk.
+    fn join_briefly(&self) {
+        let started = Instant::now();
+        while !self.blocking().iter().all(JoinHandle::is_finished) && started.elapsed() < JOIN_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+/// Runs a member until a signal, a failure or the abort of its scope stops it. An abort is reported as SIGKILL.
+pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>, Failure> {
     let mut corruption = None;
     loop {
-        let mut threads = Vec::new();
-        let outcome = run_once(config, (shutdown, info, manager), corruption.take(), &mut threads);
-        let is_clean = matches!(outcome, Ok(_) | Err(Stop::ForRepair(_)));
-        // The runtime has dropped the last copier handles. The copier exits, and is the last user of the store. After
-        // any other failure, a thread may be stuck on the disk.
-        for thread in threads.into_iter().filter(|_| is_clean) {
-            let _ = thread.join();
-        }
-        match (outcome, shutdown.received()) {
+        match (run_once(config, shared, corruption.take()), shared.environment.shutdown.received()) {
             (Ok(exit_reason), _) => return Ok(exit_reason),
             (Err(Stop::Failed(failure)), _) => return Err(failure),
             (Err(Stop::ForRepair(_)), Some(signal)) => return Ok(ExitReason::Signal(signal)),
@@ -128,22 +173,43 @@ impl From<Failure> for Stop {
     }
 }
 
-/// Starts and runs a member. `corruption` is why it last stopped. The caller joins `threads`.
-fn run_once(
+/// Runs a member on a new runtime, and waits for its threads. `corruption` is why it last stopped.
+fn run_once(config: &Config, shared: &Shared, corruption: Option<Fault>) -> Result<ExitReason<c_int>, Stop> {
+    let runtime = Workers::start().map_err(Failure::Process)?;
+    let threads = Threads { workers: runtime.activity(), blocking: Mutex::default() };
+    let handle = runtime.handle().clone();
+    let mut main = Box::pin(scope::abortable(boot_and_run(config, shared, corruption, &threads)));
+    let outcome = shared.scope.run(|| runtime.block_on(&mut main));
+    // This drops the last copier handles. The copier exits, and is the last user of the store.
+    shared.serving.send_replace(None);
+    drop(runtime);
+    let outcome = outcome.and_then(Result::ok).filter(|_| !shared.scope.is_aborted());
+    if let Some(Err(Stop::Failed(_))) = outcome {
+        shared.scope.abort();
+        threads.join_briefly();
+    } else {
+        threads.join();
+    }
+    // After an abort, this future still holds the data directory lock, which must outlive the writers.
+    let _context = handle.enter();
+    drop(main);
+    outcome.unwrap_or(Ok(ExitReason::Signal(SIGKILL)))
+}
+
+async fn boot_and_run(
     config: &Config,
-    (shutdown, info, manager): (&ShutdownSignal, &ProcessInfo, &ServiceManager),
+    shared: &Shared,
     corruption: Option<Fault>,
-    threads: &mut Vec<JoinHandle<()>>,
+    threads: &Threads,
 ) -> Result<ExitReason<c_int>, Stop> {
+    let Environment { shutdown, info, manager, purge_memory, .. } = &shared.environment;
     let started = Instant::now();
     let backup = config.data.backup.as_ref().map(Backup::open).transpose().map_err(Failure::Backup)?;
-    let runtime = Workers::start().map_err(Failure::Process)?;
-    let shared = Shared { shutdown, info, manager, workers: &runtime.activity() };
     let mut counters = Counters::load(config);
-    let mut ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
+    let mut ports = Ports::open(config).await.inspect_err(|_| {
         counters.update(StartCounters::on_listener_failure);
     })?;
-    let options = runtime.block_on(resolve_start_options(config, &mut ports)).map_err(|error| {
+    let options = resolve_start_options(config, &mut ports).await.map_err(|error| {
         counters.update(|journal| {
             journal.on_bootstrap_error(error.reason());
             journal.discovery_token_reuses =
@@ -153,7 +219,7 @@ fn run_once(
     })?;
     manager.enter(Stage::Starting("loading the store and the WAL"));
     let token = RepairToken::random().map_err(Failure::Process)?;
-    let booted = runtime.block_on(start(config, options, &ports, manager, (token, corruption))).map_err(|error| {
+    let booted = start(config, options, &ports, manager, (token, corruption)).await.map_err(|error| {
         counters.update(|journal| journal.on_bootstrap_error(error.reason()));
         info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
@@ -164,11 +230,13 @@ fn run_once(
     log_notices(&booted, &info.log);
     check_mode(&config.data.paths.data_dir);
     snap_note::write(&config.data.paths.snap());
-    allocator::purge();
+    purge_memory();
+    let socket = sockets::listen_in_process(Arc::clone(&shared.in_process));
+    ports.clients.push((Protocols::Grpc, Listener { socket, slots: Arc::clone(&ports.places[0]) }));
     manager.enter(Stage::Starting("waiting for quorum"));
     let _running = shutdown.mark_running();
     let is_read_only = booted.is_read_only;
-    match runtime.block_on(assemble_and_run(config, shared, booted, ports, backup, (counters, started), threads)) {
+    match assemble_and_run(config, shared, booted, ports, backup, (counters, started), threads).await {
         // A read-only member has already found that it cannot repair its store.
         Err(Failure::Fault(fault)) if fault.is_store_corrupt() && !is_read_only => Err(Stop::ForRepair(fault)),
         result => Ok(result?),
@@ -178,12 +246,12 @@ fn run_once(
 /// Assembles the member and runs it.
 async fn assemble_and_run(
     config: &Config,
-    shared: Shared<'_>,
+    shared: &Shared,
     booted: Booted<RealDisk, Lmdb>,
     ports: Ports,
     backup: Option<Backup>,
     (counters, started): (Counters, Instant),
-    threads: &mut Vec<JoinHandle<()>>,
+    threads: &Threads,
 ) -> Result<ExitReason<c_int>, Failure> {
     let Ports { clients, monitors, peers, starting, closing_peers, places: connection_limits, dialer } = ports;
     start_lines::starting(config, booted.metadata);
@@ -206,7 +274,7 @@ async fn assemble_and_run(
     if config.features.initial_corrupt_check {
         starting.serve_hashes(router.clone());
     }
-    tokio::spawn(async move {
+    task::spawn(async move {
         transport.wait_for_peer_list().await;
         starting.finish(router);
     });
@@ -219,7 +287,7 @@ async fn assemble_and_run(
         started,
         metrics,
         threads,
-        clients: Clients::Bound(clients, shared.info.clone()),
+        clients: Clients::Bound(clients, shared.environment.info.clone()),
         closing_clients: watch::Sender::new(false),
         monitors: Some(monitors),
         peers: Some(peers),
@@ -230,7 +298,10 @@ async fn assemble_and_run(
     let record_times = revision_times::record(parts.member.clone(), config.data.paths.member());
     process.run_blocking("detcd-times", record_times).map_err(Failure::Process)?;
     if let Some(backup) = backup {
-        process.threads.push(backup.spawn(&parts.member, &config.data.paths, entropy()?).map_err(Failure::Process)?);
+        process
+            .threads
+            .blocking()
+            .push(backup.spawn(&parts.member, &config.data.paths, entropy()?).map_err(Failure::Process)?);
     }
     let exit_reason = run_member(parts, receiver, config, &mut process).await?;
     if let Some(exporter) = exporter {
@@ -254,17 +325,17 @@ fn tracer(config: &Config, closed: watch::Receiver<bool>) -> Result<Option<Traci
     let tls = tracing_config.collector.scheme().is_secure().then(|| tls::client::config(None, None, false));
     let collector = channel(&tracing_config.collector, tls.transpose().map_err(Failure::Tls)?, Timeouts::default());
     let (tracer, exporter) = Tracer::new(tracing_config, collector, entropy()?, closed);
-    Ok(Some((tracer, tokio::spawn(exporter))))
+    Ok(Some((tracer, task::spawn(exporter))))
 }
 
 /// The real process as the member's host.
 struct Process<'a> {
     config: &'a Config,
-    shared: Shared<'a>,
+    shared: &'a Shared,
     counters: Counters,
     started: Instant,
     metrics: Metrics,
-    threads: &'a mut Vec<JoinHandle<()>>,
+    threads: &'a Threads,
     clients: Clients,
     closing_clients: watch::Sender<bool>,
     monitors: Option<ListenerTasks>,
@@ -284,12 +355,12 @@ impl Host<Lmdb> for Process<'_> {
     type Signal = c_int;
 
     fn run_blocking(&mut self, name: &str, worker: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
-        self.threads.push(spawn_with_runtime(name, worker)?);
+        self.threads.blocking().push(spawn_with_runtime(name, worker)?);
         Ok(())
     }
 
     fn run_wal_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
-        self.threads.push(spawn_without_runtime(name, writer)?);
+        self.threads.blocking().push(spawn_without_runtime(name, writer)?);
         Ok(())
     }
 
@@ -301,15 +372,15 @@ impl Host<Lmdb> for Process<'_> {
         &mut self,
         driver: impl Future<Output = T> + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {
-        let event_waker = EventFdWaker::new(Arc::clone(self.shared.workers)).inspect_err(
+        let event_waker = EventFdWaker::new(Arc::clone(&self.threads.workers)).inspect_err(
             |error| tracing::warn!(%error, "failed to create an eventfd; unbatched writes will use more CPU"),
         );
-        tokio::spawn(on_one_worker(driver, event_waker.ok()))
+        task::spawn(on_one_worker(driver, event_waker.ok()))
     }
 
     async fn signal(&mut self) -> c_int {
-        let signal = self.shared.shutdown.wait().await;
-        self.shared.manager.enter(Stage::Stopping);
+        let signal = self.shared.environment.shutdown.wait().await;
+        self.shared.environment.manager.enter(Stage::Stopping);
         signal
     }
 
@@ -320,7 +391,8 @@ impl Host<Lmdb> for Process<'_> {
             self.clients = Clients::Served(serving);
         }
         self.report_ready();
-        self.shared.manager.enter(Stage::Serving(member.driver().clone()));
+        self.shared.environment.manager.enter(Stage::Serving(member.driver().clone()));
+        self.shared.serving.send_replace(Some(member.clone()));
     }
 
     async fn drain(&mut self) {
@@ -359,7 +431,7 @@ impl Process<'_> {
             self.run_blocking("detcd-password", worker)?;
         }
         // The last thread is not joined: on a busy machine, its idle-priority hash can take many seconds.
-        self.threads.pop();
+        self.threads.blocking().pop();
         Ok(())
     }
 

@@ -24,7 +24,6 @@ use detcd_io::repair::history::RepairHistory;
 use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::lmdb::pages::PageFile;
-use detcd_io::wal::SEGMENT_BYTES;
 use detcd_services::compose::lease_settings;
 use detcd_services::config::Config;
 use detcd_services::config::discovery::Discovery;
@@ -80,7 +79,7 @@ pub(super) async fn start(
         paths: config.data.paths.clone(),
         options,
         machine: machine(),
-        segment_bytes: SEGMENT_BYTES,
+        segment_bytes: config.data.wal_segment_bytes,
         raft: raft_config(config),
         leases: lease_settings(config),
         index_batch_rows_max: IndexLoader::ROWS_MAX,

@@ -11,6 +11,7 @@ use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use detcd_common::tls::error::describe;
 use detcd_io::boot::url::Url;
+use detcd_services::task;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 
 use super::timeouts;
 use super::write_timeout::WriteTimeout;
+use crate::platform::scope::partitioned_from;
 use crate::transport::dialer::Dialer;
 use crate::transport::tls::HandshakeFailed;
 
@@ -81,7 +83,7 @@ impl Connection {
     /// Connects to the member at `url`.
     pub(super) async fn open(dialer: &Dialer, url: &Url) -> io::Result<Self> {
         let (mut connection, io_future) = Self::open_without_task(dialer, url).await?;
-        connection.task = Some(tokio::spawn(io_future));
+        connection.task = Some(task::spawn(io_future));
         Ok(connection)
     }
 
@@ -90,7 +92,12 @@ impl Connection {
         dialer: &Dialer,
         url: &Url,
     ) -> io::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
-        let socket = dialer.dial(url, timeouts::DIAL).await?;
+        let socket = tokio::select! {
+            biased;
+            () = partitioned_from(url.as_str()) => return Err(io::ErrorKind::HostUnreachable.into()),
+            socket = dialer.dial(url, timeouts::DIAL) => socket?,
+        };
+        let partitioned = partitioned_from(url.as_str());
         let io = TokioIo::new(WriteTimeout::new(socket, timeouts::write()));
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
@@ -102,7 +109,11 @@ impl Connection {
         let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
         // A connection error surfaces in the request in flight.
         Ok((Self { sender, host, task: None, is_unconfirmed: url.scheme().is_secure() }, async move {
-            drop(connection.await)
+            tokio::select! {
+                biased;
+                () = partitioned => {}
+                _ = connection => {}
+            }
         }))
     }
 

@@ -10,6 +10,7 @@ use detcd_io::boot::identity::ClusterId;
 use detcd_io::boot::options::{ClusterState, RunningCluster, StartOptions, parse_members};
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
+use detcd_services::task::supervised;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -37,7 +38,7 @@ pub(crate) async fn fetch_running_cluster(options: &StartOptions, dialer: &Diale
     let mut requests = JoinSet::new();
     for url in urls {
         let dialer = dialer.clone();
-        requests.spawn(async move { (fetch_members(&dialer, &url, dial_timeout).await, url) });
+        requests.spawn(supervised(async move { (fetch_members(&dialer, &url, dial_timeout).await, url) }));
     }
     let mut stale = None;
     while let Some(joined) = requests.join_next().await {

@@ -57,6 +57,7 @@ use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::body_budget::BodyBudget;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, Transport, limits};
+use detcd_services::task;
 use tokio::sync::watch;
 
 use crate::telemetry::peer_counters::{PeerCounters, PeerTraffic};
@@ -208,11 +209,11 @@ impl Transport for Network {
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {
         match self.any_remote(to) {
-            Some(remote) => drop(tokio::spawn(pipeline::send_snapshot(remote, message, copy))),
+            Some(remote) => drop(task::spawn(pipeline::send_snapshot(remote, message, copy))),
             None => {
                 let inbox = self.shared.inbox.clone();
                 // Delivery fails only if the driver has stopped.
-                tokio::spawn(async move { inbox.deliver(Incoming::SnapshotSent { to, is_received: false }).await });
+                task::spawn(async move { inbox.deliver(Incoming::SnapshotSent { to, is_received: false }).await });
             }
         }
     }

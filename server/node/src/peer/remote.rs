@@ -17,6 +17,7 @@ use detcd_io::peer::outbox::Outbox;
 use detcd_io::peer::stream::Kind;
 use detcd_io::peer::{Incoming, limits};
 use detcd_io::stats::add;
+use detcd_services::task;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::backoff::Backoff;
@@ -120,12 +121,12 @@ impl Remote {
             for kind in Kind::ALL {
                 shared.streams.spawn(stream_reader::run(Arc::clone(&remote), kind, remote.stop.subscribe()));
             }
-            tokio::spawn(probe::probe(Arc::clone(&remote), remote.stop.subscribe()));
+            task::spawn(probe::probe(Arc::clone(&remote), remote.stop.subscribe()));
         }
         for _ in 0..limits::PIPELINE_WORKERS {
-            tokio::spawn(pipeline::run_worker(Arc::clone(&remote), remote.stop.subscribe()));
+            task::spawn(pipeline::run_worker(Arc::clone(&remote), remote.stop.subscribe()));
         }
-        tokio::spawn(report_unreachable(Arc::clone(&remote), remote.stop.subscribe()));
+        task::spawn(report_unreachable(Arc::clone(&remote), remote.stop.subscribe()));
         remote
     }
 

@@ -21,6 +21,7 @@ use detcd_io::store::backend::Backend;
 use detcd_io::wal::Metadata;
 use detcd_services::context::ServerContext;
 use detcd_services::corruption::repair_source;
+use detcd_services::task;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
@@ -78,7 +79,7 @@ pub(crate) async fn fetch(
     let cause = match response.status() {
         StatusCode::OK => {
             let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
-            tokio::spawn(forward_body(connection, response.into_body(), sender));
+            task::spawn(forward_body(connection, response.into_body(), sender));
             return Ok(chunks);
         }
         StatusCode::GONE => return Err(FetchError::Removed),

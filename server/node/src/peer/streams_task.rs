@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use detcd_services::task;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -31,7 +32,7 @@ impl StreamsTask {
             while futures.poll_next_unpin(context) == Poll::Ready(Some(())) {}
             if is_closed && futures.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         });
-        tokio::spawn(on_one_worker(task, None));
+        task::spawn(on_one_worker(task, None));
         Self(sender)
     }
 
@@ -52,7 +53,7 @@ impl StreamsTask {
 
     /// Runs `future` to completion on the task.
     pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.clone().run(future));
+        task::spawn(self.clone().run(future));
     }
 }
 

@@ -1,9 +1,10 @@
 //! Timeouts and intervals of the peer transport, modelled on etcd's.
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use detcd_services::config::PeerTimeouts;
+
+use crate::platform::scope;
 
 /// Timeout for establishing a connection.
 pub(super) const DIAL: Duration = Duration::from_secs(2);
@@ -28,20 +29,12 @@ pub(super) const LEASE: Duration = Duration::from_secs(1);
 /// Timeout for flushing the messages queued for a peer that is being stopped.
 pub(super) const FINAL_FLUSH: Duration = Duration::from_secs(1);
 
-/// Applies to every connection of the process.
-static CONFIGURED: OnceLock<PeerTimeouts> = OnceLock::new();
-
-/// Sets the timeouts from the flags. Must be called before the first connection.
-pub fn configure(timeouts: PeerTimeouts) {
-    CONFIGURED.set(timeouts).expect("a process is configured once");
-}
-
 /// Timeout for any data to arrive on a stream, or for more of a body.
 pub(super) fn read() -> Duration {
-    CONFIGURED.get().unwrap_or(&PeerTimeouts::MIN).read
+    scope::peer_timeouts().read
 }
 
 /// Timeout for a write to make progress.
 pub(super) fn write() -> Duration {
-    CONFIGURED.get().unwrap_or(&PeerTimeouts::MIN).write
+    scope::peer_timeouts().write
 }

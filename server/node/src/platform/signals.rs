@@ -35,16 +35,16 @@ fn ignore(signal: c_int) -> bool {
     unsafe { libc::signal(signal, libc::SIG_IGN) == libc::SIG_IGN }
 }
 
-/// Tracks whether a shutdown signal has arrived. Clones share the state.
-#[derive(Clone, Debug)]
+/// Tracks whether a shutdown signal has arrived. Clones share the state. The default ignores the OS's signals.
+#[derive(Clone, Debug, Default)]
 pub struct ShutdownSignal {
-    received: watch::Receiver<Option<c_int>>,
+    received: watch::Sender<Option<c_int>>,
     is_running: Arc<AtomicBool>,
 }
 
 /// While this guard exists, a signal triggers a graceful shutdown instead of an immediate exit.
 #[derive(Debug)]
-pub(crate) struct RunningGuard<'a>(&'a ShutdownSignal);
+pub struct RunningGuard<'a>(&'a ShutdownSignal);
 
 impl ShutdownSignal {
     /// Starts the signal thread, and ignores the signals that etcd ignores. `exit` terminates the process with a
@@ -62,20 +62,15 @@ impl ShutdownSignal {
         if !ignore(SIGHUP) {
             signals.add_signal(SIGHUP)?;
         }
-        let (sender, received) = watch::channel(None);
-        let shutdown = Self { received, is_running: Arc::default() };
-        let is_running = Arc::clone(&shutdown.is_running);
+        let shutdown = Self::default();
+        let sender = shutdown.clone();
         let handle_signals = move || {
             for signal in signals.forever() {
                 if signal == SIGQUIT {
                     // The sender wants to inspect the process in its current state, so skip the graceful shutdown.
                     exit(signal);
                 }
-                let is_first = sender.send_if_modified(|current| current.replace(signal).is_none());
-                if is_first {
-                    tracing::info!(signal, "received signal; shutting down...");
-                }
-                if !is_running.load(Ordering::SeqCst) {
+                if !sender.deliver(signal) {
                     exit(signal);
                 }
             }
@@ -84,15 +79,16 @@ impl ShutdownSignal {
         Ok(shutdown)
     }
 
-    /// Takes signals from the returned sender instead of the system, for a member that shares its process.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn from_channel() -> (watch::Sender<Option<c_int>>, Self) {
-        let (sender, received) = watch::channel(None);
-        (sender, Self { received, is_running: Arc::default() })
+    /// Records a signal. Returns whether a running member will handle it.
+    pub(crate) fn deliver(&self, signal: c_int) -> bool {
+        if self.received.send_if_modified(|current| current.replace(signal).is_none()) {
+            tracing::info!(signal, "received signal; shutting down...");
+        }
+        self.is_running.load(Ordering::SeqCst)
     }
 
     /// Marks the member as running until the guard is dropped.
-    pub(crate) fn mark_running(&self) -> RunningGuard<'_> {
+    pub fn mark_running(&self) -> RunningGuard<'_> {
         self.is_running.store(true, Ordering::SeqCst);
         RunningGuard(self)
     }
@@ -103,13 +99,9 @@ impl ShutdownSignal {
     }
 
     /// Waits for a shutdown signal and returns it.
-    pub(crate) async fn wait(&self) -> c_int {
-        let received = self.received.clone().wait_for(Option::is_some).await.ok().and_then(|signal| *signal);
-        match received {
-            Some(signal) => signal,
-            // Not reached in practice: the signal thread never exits.
-            None => std::future::pending().await,
-        }
+    pub async fn wait(&self) -> c_int {
+        let received = self.received.subscribe().wait_for(Option::is_some).await.ok().and_then(|signal| *signal);
+        received.expect("this value holds a sender")
     }
 }
 

@@ -35,17 +35,22 @@ pub(crate) enum Stage {
 }
 
 /// A handle to the service manager. Does nothing if there is none.
-pub(crate) struct ServiceManager(watch::Sender<Stage>);
+pub struct ServiceManager(watch::Sender<Stage>);
 
 impl ServiceManager {
     /// Uses the socket in `NOTIFY_SOCKET`. Notifications are sent from a dedicated thread, because loading the store
     /// blocks the thread that starts the member.
-    pub(crate) fn from_env() -> io::Result<Self> {
+    pub fn from_env() -> io::Result<Self> {
         let (stage, stages) = watch::channel(Stage::Starting("discovering the cluster"));
         if let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) {
             spawn_with_runtime("detcd-systemd", Notifier { socket, watchdog: watchdog_interval() }.run(stages))?;
         }
         Ok(Self(stage))
+    }
+
+    /// A handle that notifies no service manager.
+    pub(crate) fn none() -> Self {
+        Self(watch::Sender::new(Stage::Starting("")))
     }
 
     pub(crate) fn enter(&self, stage: Stage) {

@@ -14,9 +14,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle, available_parallelism};
 
+use futures_util::FutureExt as _;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::monitor_timer::MonitorTimer;
+use super::scope::{self, Scope};
 
 thread_local! {
     static IS_WORKER: Cell<bool> = const { Cell::new(false) };
@@ -84,15 +86,19 @@ impl Workers {
         let activity =
             Arc::new(Activity { timer: MonitorTimer::new()?, count: count as u64, parks, unparks, is_shut_down });
         let (for_park, for_unpark, for_monitor) = (Arc::clone(&activity), Arc::clone(&activity), Arc::clone(&activity));
+        let scope = Scope::current();
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
-            .on_thread_start(|| IS_WORKER.set(true))
+            .on_thread_start(move || {
+                IS_WORKER.set(true);
+                scope.iter().for_each(Scope::enter);
+            })
             .on_thread_park(move || for_park.on_park())
             .on_thread_unpark(move || for_unpark.on_unpark())
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
-        thread::Builder::new().name("detcd-look".to_owned()).spawn(move || run_monitor(&handle, &for_monitor))?;
+        spawn_thread("detcd-look", move || run_monitor(&handle, &for_monitor))?;
         Ok(Self { runtime, activity })
     }
 
@@ -101,12 +107,18 @@ impl Workers {
     }
 }
 
+/// Starts a thread that belongs to the caller's member.
+pub(crate) fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(scope::inherit(body))
+}
+
 /// Runs a worker on a dedicated thread, with a single-threaded runtime for its channels and timers.
 pub(crate) fn spawn_with_runtime(
     name: &str,
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).spawn(|| {
+    let worker = scope::abortable(worker).map(drop);
+    spawn_thread(name, || {
         let runtime = Builder::new_current_thread().enable_time().build();
         runtime.expect("a runtime without I/O needs no OS resources").block_on(worker);
     })
@@ -119,7 +131,8 @@ pub(crate) fn spawn_with_io_runtime(
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build()?;
-    thread::Builder::new().name(name.to_owned()).spawn(|| {
+    let worker = scope::abortable(worker).map(drop);
+    spawn_thread(name, || {
         runtime.block_on(worker);
         runtime.shutdown_background();
     })
@@ -130,7 +143,8 @@ pub(crate) fn spawn_without_runtime(
     name: &str,
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).spawn(|| futures_executor::block_on(worker))
+    let worker = scope::abortable(worker).map(drop);
+    spawn_thread(name, || futures_executor::block_on(worker))
 }
 
 /// Wakes a worker whenever one has been busy for a while and no other has polled I/O.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use detcd_io::stats::add;
+use detcd_services::task::supervised;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
@@ -99,7 +100,7 @@ impl Listener {
                 () = &mut shutdown => return connections,
                 Some(_) = connections.join_next() => {}
                 (socket, slot) = &mut next => {
-                    connections.spawn(handler(socket, slot));
+                    connections.spawn(supervised(handler(socket, slot)));
                     next.set(self.accept());
                 }
             }

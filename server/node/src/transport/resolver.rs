@@ -5,16 +5,18 @@
 //! lookup continues in the background, and does not delay process exit.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{io, thread};
 
 use detcd_common::resolv_conf;
 use domain::resolv::StubResolver;
 use domain::resolv::stub::conf::ResolvConf;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::platform::worker_threads::spawn_thread;
 
 /// The limit on concurrent lookups. Further lookups fail immediately.
 const LOOKUPS_MAX: usize = 64;
@@ -72,7 +74,7 @@ impl Resolver {
             let _ = sender.send(dns_lookup::lookup_addr(&address).ok());
             drop(permit);
         };
-        thread::Builder::new().name("detcd-name".to_owned()).spawn(lookup).ok()?;
+        spawn_thread("detcd-name", lookup).ok()?;
         let name = timeout(time_limit, receiver).await.ok()?.ok()??;
         // An address without a name resolves to its own text form.
         Some(name.trim_end_matches('.').to_owned()).filter(|name| name.parse::<IpAddr>().is_err())
@@ -117,7 +119,7 @@ impl Resolver {
         }
         let (sender, receiver) = watch::channel(None);
         let (resolver, name) = (self.clone(), host_port.to_owned());
-        thread::Builder::new().name("detcd-name".to_owned()).spawn(move || {
+        spawn_thread("detcd-name", move || {
             let result = name.to_socket_addrs().map(Vec::from_iter).map_err(|error| (error.kind(), error.to_string()));
             resolver.lock().remove(&name);
             sender.send_replace(Some(result));

@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsStream;
 
@@ -129,7 +130,11 @@ pub(crate) struct Acceptor {
 enum ListenSocket {
     Tcp(TcpListener),
     Unix(UnixSocketListener),
+    InProcess(InProcessSockets),
 }
+
+/// The server ends of socket pairs whose clients are in this process. Shared, to outlive a restart for repair.
+pub(crate) type InProcessSockets = Arc<Mutex<mpsc::Receiver<std::os::unix::net::UnixStream>>>;
 
 /// An accepted connection, before any TLS handshake.
 #[derive(Debug)]
@@ -159,10 +164,18 @@ impl Acceptor {
         Self { allows_plaintext: true, ..self }
     }
 
+    pub(crate) fn tcp_address(&self) -> Option<SocketAddr> {
+        if let ListenSocket::Tcp(listener) = &self.socket { listener.local_addr().ok() } else { None }
+    }
+
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         let (socket, remote_address) = match &self.socket {
             ListenSocket::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
             ListenSocket::Unix(listener) => (Connection::Unix(listener.socket.accept().await?.0), UNIX_CLIENT_ADDRESS),
+            ListenSocket::InProcess(sockets) => match sockets.lock().await.recv().await {
+                Some(socket) => (Connection::Unix(UnixStream::from_std(socket)?), UNIX_CLIENT_ADDRESS),
+                None => std::future::pending().await,
+            },
         };
         Ok(Accepted { socket, remote_address, tls: self.tls.clone(), allows_plaintext: self.allows_plaintext })
     }
@@ -183,6 +196,11 @@ impl Accepted {
             None => Some(self.socket),
         }
     }
+}
+
+/// Accepts connections from this process.
+pub(crate) const fn listen_in_process(sockets: InProcessSockets) -> Acceptor {
+    Acceptor { socket: ListenSocket::InProcess(sockets), tls: None, allows_plaintext: false }
 }
 
 /// Listens on a Unix socket.

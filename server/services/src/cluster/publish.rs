@@ -17,6 +17,7 @@ use crate::context::ServerContext;
 use crate::proposals::Proposer;
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
+use crate::task;
 
 /// The cluster version when all members run this release.
 pub const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
@@ -43,7 +44,7 @@ pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[Strin
     let is_first_start = !has_published(member) || member.store().membership().cluster_version().is_none();
     publish_unless_full(member, client_urls).await;
     let context = member.clone();
-    tokio::spawn(async move { monitor_cluster_version(&context).await });
+    task::spawn(async move { monitor_cluster_version(&context).await });
     if is_first_start {
         // A peer that has died since it published must not keep this member from serving.
         let _ = tokio::time::timeout(member.limits().failover_timeout, settled(member)).await;
@@ -77,7 +78,7 @@ async fn publish_unless_full<B: Backend>(member: &ServerContext<B>, client_urls:
     }
     tracing::warn!("the disk is full; serving reads before the member's attributes are published");
     let (member, client_urls) = (member.clone(), client_urls.to_vec());
-    tokio::spawn(async move {
+    task::spawn(async move {
         tokio::select! {
             biased;
             () = member.driver().stopped() => {}

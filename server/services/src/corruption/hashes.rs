@@ -14,6 +14,7 @@ use detcd_io::store::hash::{HashKeys, HashProgress, KeysHash};
 
 use crate::context::ServerContext;
 use crate::peers::forward::{ForwardError, PeerHash};
+use crate::task;
 
 /// The reason a hash could not be computed.
 #[derive(Debug)]
@@ -87,7 +88,7 @@ pub(super) async fn peer_hashes<B: Backend>(
     for peer in member.store().membership().iter().filter(|peer| peer.id != local_id) {
         let request = member.forward().hash_keys(peer.peer_urls.clone(), member.identity().cluster, revision);
         // One task per peer, so that the requests run concurrently.
-        tasks.push((peer.id, tokio::spawn(tokio::time::timeout(timeout, request))));
+        tasks.push((peer.id, task::spawn(tokio::time::timeout(timeout, request))));
     }
     let mut hashes = Vec::new();
     for (id, task) in tasks {

@@ -26,6 +26,8 @@ pub(crate) enum FanoutRequest {
     Stream { stream: StreamId, command: StreamCommand },
     /// Lists one page of the watched ranges.
     Ranges { after: u64, reply: oneshot::Sender<Vec<WatchedRange>> },
+    /// Stalls or resumes delivery to synced watchers.
+    Stall { is_stalled: bool, reply: oneshot::Sender<()> },
 }
 
 #[derive(Debug)]
@@ -88,6 +90,14 @@ impl FanoutHandle {
         let (reply, receiver) = oneshot::channel();
         self.requests.send(FanoutRequest::Ranges { after, reply }).await.map_err(|_| FanoutStopped)?;
         receiver.await.map_err(|_| FanoutStopped)
+    }
+
+    /// For test clusters: stalls or resumes event delivery. Resumed watchers catch up from the store, like slow ones.
+    pub async fn set_stalled(&self, is_stalled: bool) {
+        let (reply, receiver) = oneshot::channel();
+        // A stopped fan-out has no watchers.
+        let _ = self.requests.send(FanoutRequest::Stall { is_stalled, reply }).await;
+        let _ = receiver.await;
     }
 
     pub(crate) async fn open(&self, require_leader: bool) -> Result<WatchStreamHandle, Status> {

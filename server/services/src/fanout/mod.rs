@@ -139,6 +139,8 @@ pub struct Fanout<B> {
 struct Steps<B> {
     /// When synced watchers are next sent new revisions.
     sync_due: Instant,
+    /// Only a test cluster sets this.
+    is_stalled: bool,
     /// The chunk being read for unsynced watchers, and its size limit.
     reading: Option<(HistoryRead<B>, ChunkSize)>,
     /// The large revision that is being scanned instead, and its next row.
@@ -198,6 +200,7 @@ impl<B: Backend> Fanout<B> {
             shared,
             steps: Steps {
                 sync_due: Instant::now(),
+                is_stalled: false,
                 reading: None,
                 scanning: None,
                 pacing: CatchUpPacing::default(),
@@ -252,7 +255,7 @@ impl<B: Backend> Fanout<B> {
 
     /// The revision up to which events should be delivered.
     fn target_revision(&self) -> i64 {
-        if self.streams.is_empty() { self.watchers.position() } else { self.store.current() }
+        if self.streams.is_empty() || self.steps.is_stalled { self.watchers.position() } else { self.store.current() }
     }
 
     /// Performs one bounded batch of each kind of work that is ready.
@@ -300,6 +303,13 @@ impl<B: Backend> Fanout<B> {
     fn on_request(&mut self, request: FanoutRequest) {
         let (stream, command) = match request {
             FanoutRequest::Stream { stream, command } => (stream, command),
+            FanoutRequest::Stall { is_stalled, reply } => {
+                if std::mem::replace(&mut self.steps.is_stalled, is_stalled) && !is_stalled {
+                    self.watchers.on_fell_behind(self.store.current());
+                }
+                let _ = reply.send(());
+                return;
+            }
             FanoutRequest::Ranges { after, reply } => {
                 // The requester may be gone.
                 let _ = reply.send(self.watchers.ranges_after(after).take(RANGES_PER_PAGE).collect());

@@ -47,6 +47,9 @@ pub fn usage() -> &'static str {
 
   detcd grpc-proxy start
     Coalesce watches, keep-alives and reads in front of a cluster.
+
+  detcd test-cluster
+    Start a temporary cluster with fault injection, for testing clients.
 "
 }
 

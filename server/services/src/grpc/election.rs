@@ -22,6 +22,7 @@ use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
 use crate::request::caller::Caller;
 use crate::respond::encoded::key_value;
+use crate::task;
 use crate::watch::local::watch;
 
 /// Implements the Election service for a member.
@@ -80,7 +81,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let requires_leader = self.owners.member.requires_leader(request.metadata());
         let (sender, stream) = mpsc::channel(1);
         let owners = self.owners.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let caller = Authorizer::new(&owners.member).resolve_user(&caller).await;
             let member = owners.member.clone();
             let observer = Observer { owners, caller, requires_leader, sender: sender.clone(), sent_revision: 0 };

@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::context::{ServerContext, respond};
+use crate::task;
 
 /// Implements the health service for a member. It is reachable only while clients are served.
 pub struct HealthService<B> {
@@ -65,7 +66,7 @@ impl<B: Backend> Health for HealthService<B> {
         let mut not_serving = self.member.maintenance().not_serving.subscribe();
         let is_known = request.get_ref().service.is_empty();
         let driver = self.member.driver().clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut last_sent = None;
             loop {
                 let current = if is_known {

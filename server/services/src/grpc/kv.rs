@@ -34,6 +34,7 @@ use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::key_value;
 use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
+use crate::task;
 
 /// The number of range stream chunks that may be queued for the client.
 const STREAM_CHUNKS_MAX: usize = 1;
@@ -190,7 +191,7 @@ impl<B: Backend> Kv for KvService<B> {
         let member = self.member.clone();
         let (mut response, shared_permit) = (Response::new(ReceiverStream::new(stream)), SharedPermit::default());
         response.extensions_mut().insert(SharedPermit::clone(&shared_permit));
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut reply_permit = member.reply_budget().permit();
             let result = stream_range(&member, &permit, read, &mut reply_permit, &chunks).await;
             // The last chunks are still queued.

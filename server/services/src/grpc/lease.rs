@@ -20,6 +20,7 @@ use crate::lease::Leases;
 use crate::peers::forward::LeaseInfo;
 use crate::proposals::Proposer;
 use crate::request::caller::Caller;
+use crate::task;
 
 /// The number of responses that may be queued on a keep-alive stream. Beyond that, its requests are no longer read.
 const KEEP_ALIVES_MAX: usize = 16;
@@ -117,7 +118,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (responses, stream) = mpsc::channel(KEEP_ALIVES_MAX);
         let member = self.member.clone();
         let requests = request.into_inner();
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &responses)).await {
                 // The client may have disconnected.
                 let _ = responses.send(Err(status)).await;

@@ -30,6 +30,7 @@ use crate::corruption::hashes::{HashError, hash_keys};
 use crate::proposals::Proposer;
 use crate::read_index::read_barrier;
 use crate::request::caller::{Administrator, Caller};
+use crate::task;
 
 /// The number of snapshot chunks that may be queued for the client.
 const SNAPSHOT_CHUNKS_MAX: usize = 2;
@@ -203,7 +204,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let maintenance = self.member.maintenance().clone();
         let guard = self.member.limits().stop_grpc_on_defrag.then(|| maintenance.report_not_serving());
         // A separate task, so that defragmentation continues if the client cancels.
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let _guard = guard;
             maintenance.defragment(&admin).await
         });
@@ -221,7 +222,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let member = self.member.clone();
         let (chunks, stream) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let version = member.store().storage_version().map_or(String::new(), |version| version.to_string());
             let started = Instant::now();
             let result = tokio::select! {

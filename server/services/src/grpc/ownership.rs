@@ -35,6 +35,7 @@ use crate::auth::Authorizer;
 use crate::context::ServerContext;
 use crate::reply::Ranges;
 use crate::request::caller::Caller;
+use crate::task;
 use crate::watch::local::watch;
 
 /// TTL in seconds of the lease granted to a caller that supplies none, as in etcd.
@@ -107,7 +108,7 @@ impl<B: Backend> Owners<B> {
         let (sender, receiver) = oneshot::channel();
         let owners = self.clone();
         // A separate task, so that the key is still deleted if the client disconnects.
-        tokio::spawn(async move {
+        task::spawn(async move {
             owners.contend(&caller, request, sender).await;
             drop(permit);
         });

@@ -25,6 +25,7 @@ use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
 use crate::request::caller::Caller;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::{EncodedStream, PREFIX_BYTES};
+use crate::task;
 use crate::watch::frames::Frames;
 
 /// Implements the Watch service for one member.
@@ -50,7 +51,7 @@ impl<B: Backend> Watch for WatchService<B> {
         let handle = self.member.fanout().open(wants_leader).await?;
         let outbox = Arc::clone(&handle.outbox);
         let (member, shutdown_outbox) = (self.member.clone(), Arc::clone(&outbox));
-        let reader_task = tokio::spawn(async move {
+        let reader_task = task::spawn(async move {
             let read_loop = async {
                 read_requests(member.clone(), caller, handle, request.into_inner()).await;
                 std::future::pending::<Result<(), Status>>().await

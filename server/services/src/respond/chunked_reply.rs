@@ -20,6 +20,7 @@ use prost::Message;
 use tonic::Status;
 
 use super::reply_budget::ReplyBudget;
+use crate::task;
 
 /// How long a client may leave a response unread under memory pressure.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,7 +70,7 @@ impl ChunkedReply {
     pub fn hold(&self, charge: Option<Charge>, budget: ReplyBudget) {
         self.lock().charge = charge;
         let unsent = Arc::downgrade(&self.0);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut last_remaining = None;
             while let Some(reply) = unsent.upgrade().map(Self) {
                 let remaining = reply.lock().chunks.as_ref().map_or(0, VecDeque::len);

@@ -16,6 +16,8 @@ use detcd_common::tls::files::TlsFileError;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use crate::platform::worker_threads::spawn_thread;
+
 /// How long a check of the files may take before the previous value is used.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long after a failed load unchanged files are tried again.
@@ -80,7 +82,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
             state: state_sender,
         };
         // Never joined, because it may be blocked on a hung file system.
-        let thread = std::thread::Builder::new().name("detcd-files".to_owned()).spawn(|| checker.run());
+        let thread = spawn_thread("detcd-files", || checker.run());
         thread
             .map_err(|error| TlsFileError::new(&first_path, error.to_string(), "raise the process's thread limit"))?;
         Ok(Self { port, requests, checks_started, timed_out_check: AtomicU64::new(0), state })

@@ -1,0 +1,73 @@
+//! Builds a member's configuration from flags, so that it has the binary's names, defaults and validation.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::path::Path;
+
+use detcd_node::member::run::Environment;
+use detcd_services::config::{self, Request};
+
+use crate::error::{Error, ErrorKind};
+
+/// The configuration of a [`Server`](crate::Server). It takes the flags of `detcd --help`, which include etcd's.
+///
+/// `ETCD_*` environment variables do not set flags. Errors are reported when the member starts.
+#[derive(Clone)]
+#[must_use]
+pub struct Config {
+    args: Vec<OsString>,
+}
+
+impl Config {
+    /// A single member with etcd's defaults: clients on `localhost:2379`, and peers on `localhost:2380`.
+    pub fn new(data_dir: impl AsRef<Path>) -> Self {
+        Self { args: Vec::new() }.flag("data-dir", data_dir.as_ref())
+    }
+
+    /// Takes a command line without the program name. With `--config-file`, all other flags are ignored.
+    pub fn from_args(args: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+        Self { args: args.into_iter().map(Into::into).collect() }
+    }
+
+    /// Sets a flag, as in `flag("quota-backend-bytes", "1073741824")`. The last value of a flag wins.
+    pub fn flag(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
+        let mut arg = OsString::from(format!("--{}=", name.trim_start_matches('-')));
+        arg.push(value);
+        self.args.push(arg);
+        self
+    }
+
+    /// Listens for clients on `url`, and advertises it. For a free port, use a [`TestCluster`](crate::TestCluster).
+    pub fn client_url(self, url: &str) -> Self {
+        self.flag("listen-client-urls", url).flag("advertise-client-urls", url)
+    }
+
+    /// Listens for peers on `url`, and advertises it.
+    pub fn peer_url(self, url: &str) -> Self {
+        self.flag("listen-peer-urls", url).flag("initial-advertise-peer-urls", url)
+    }
+
+    pub(crate) fn extend(mut self, other: &Self) -> Self {
+        self.args.extend_from_slice(&other.args);
+        self
+    }
+
+    pub(crate) fn resolve(&self) -> Result<(config::Config, Environment), Error> {
+        let outcome = config::read_bytes(&self.args, std::iter::empty(), |path| std::fs::read(path));
+        let environment = Environment::embedded(outcome.settings);
+        outcome.lines.iter().for_each(|line| environment.info.log.write(line));
+        match outcome.result.map_err(|error| ErrorKind::Config.with(error))? {
+            Request::Start(config) => Ok((*config, environment)),
+            Request::Help | Request::Version => {
+                Err(ErrorKind::Config.with("remove --help and --version to start a member"))
+            }
+        }
+    }
+}
+
+/// Omits the flags, which may contain secrets.
+impl fmt::Debug for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Config").finish_non_exhaustive()
+    }
+}
