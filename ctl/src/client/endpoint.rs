@@ -12,7 +12,7 @@ use crate::failure::{Exit, Outcome};
 /// Used when an address has no port, as in gRPC.
 const DEFAULT_PORT: u16 = 443;
 
-pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
@@ -59,7 +59,7 @@ impl Endpoint {
     }
 
     /// The value of the `:authority` or `Host` request header.
-    pub(super) fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         match &self.address {
             Address::Tcp(host, port) if host.contains(':') => format!("[{host}]:{port}"),
             Address::Tcp(host, port) => format!("{host}:{port}"),
@@ -67,7 +67,7 @@ impl Endpoint {
         }
     }
 
-    pub(super) async fn open(&self) -> io::Result<Box<dyn Socket>> {
+    pub(crate) async fn open(&self) -> io::Result<Box<dyn Socket>> {
         match &self.address {
             Address::Unix(path) => Ok(Box::new(UnixStream::connect(socket_path(path)).await?)),
             Address::Tcp(host, port) => {

@@ -18,6 +18,7 @@ mod diagnose;
 mod downgrade;
 mod elect;
 mod endpoint;
+mod fault;
 mod findings;
 mod get;
 mod globals;
@@ -111,6 +112,7 @@ enum Online {
     Quota(quota::Quotas),
     #[command(subcommand)]
     Backup(backup::Backup),
+    Fault(fault::Fault),
 }
 
 /// Runs `detcdctl`.
@@ -133,7 +135,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Troubleshooting commands", &["diagnose", "top"]),
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
-    ("Utility commands", &["check", "completion", "make-mirror", "options", "version"]),
+    ("Utility commands", &["check", "completion", "fault", "make-mirror", "options", "version"]),
 ];
 
 /// clap has no headings for subcommands, so they are written into the template.
@@ -194,6 +196,7 @@ impl Online {
             Self::Elect(command) => command.run(context).await,
             Self::Quota(command) => command.run(context).await,
             Self::Backup(backup::Backup::Recover(command)) => command.run(context).await,
+            Self::Fault(command) => command.run().await,
             Self::Top(command) => command.run(context).await,
             Self::Endpoint(command) => command.run(context).await,
             Self::Diagnose(command) => command.run(context).await,

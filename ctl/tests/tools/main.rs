@@ -5,6 +5,7 @@
 
 mod backup;
 mod client;
+mod fault;
 mod files;
 mod member;
 mod paths;
