@@ -66,7 +66,7 @@ use self::overlay::Overlay;
 use self::recent_revisions::RecentRevisions;
 use self::tokens::Tokens;
 use crate::codec::{downgrade, member};
-use crate::failpoints::Failpoint;
+use crate::failpoints::{self, Failpoint};
 use crate::fault::Fault;
 use crate::stats::StoreStats;
 
@@ -241,7 +241,13 @@ impl<B: Backend> Store<B> {
     /// the events at the same moment as reads see the revision, never earlier.
     pub(crate) fn apply_writes(&self, writes: Vec<Write>, events: &[Event], index: Index, term: Term) {
         let mut state = self.write();
-        Failpoint::BeforeWritebackBuf.hit();
+        let changes_keys = failpoints::ENABLED
+            && writes
+                .iter()
+                .any(|write| matches!(write, Write::Row { .. } | Write::Tombstone { .. } | Write::Tombstones(_)));
+        if changes_keys {
+            Failpoint::BeforeWritebackBuf.hit();
+        }
         let previous = state.overlay.open().applied;
         assert!(previous.index < index && previous.term <= term, "entry applied twice or out of order");
         state.overlay.open().applied = Applied { index, term };
@@ -259,7 +265,9 @@ impl<B: Backend> Store<B> {
             }
             state.apply_write(write);
         }
-        Failpoint::AfterWritebackBuf.hit();
+        if changes_keys {
+            Failpoint::AfterWritebackBuf.hit();
+        }
     }
 
     /// The number of operations and of row bytes that are not yet durable.
