@@ -32,7 +32,7 @@ func (e Exceptions) subtests(t test) string {
 	var patterns []string
 	for _, name := range e {
 		if subtest, found := strings.CutPrefix(name, t.String()+"/"); found {
-			patterns = append(patterns, "^"+t.name+"$/^"+regexp.QuoteMeta(subtest)+"$")
+			patterns = append(patterns, "^"+t.name+"$/^"+strings.ReplaceAll(regexp.QuoteMeta(subtest), `\*`, ".*")+"$")
 		}
 	}
 	return strings.Join(patterns, "|")

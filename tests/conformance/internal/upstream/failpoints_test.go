@@ -16,28 +16,38 @@ import (
 
 type member struct {
 	*exec.Cmd
+	ctx            context.Context
 	client, gofail string
 	log            bytes.Buffer
 }
 
 func startMember(t *testing.T, dir, failpoints string) *member {
+	return spawn(t, dir, failpoints, "--listen-peer-urls=http://"+freeAddress(t)).ready(t)
+}
+
+func spawn(t *testing.T, dir, failpoints string, flags ...string) *member {
 	program := os.Getenv("DETCD_WITH_FAILPOINTS")
 	if program == "" {
 		t.Skip("needs the build with failpoints: make failpoints-test")
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	m := &member{client: freeAddress(t), gofail: freeAddress(t)}
-	m.Cmd = exec.CommandContext(ctx, program, "--data-dir", dir, "--listen-peer-urls=http://"+freeAddress(t),
+	m := &member{ctx: ctx, client: freeAddress(t), gofail: freeAddress(t)}
+	m.Cmd = exec.CommandContext(ctx, program, "--data-dir", dir,
 		"--listen-client-urls=http://"+m.client, "--advertise-client-urls=http://"+m.client,
-		"--compaction-batch-limit=2", "--snapshot-count=5")
+		"--compaction-batch-limit=2", "--snapshot-count=5", "--snapshot-catchup-entries=5")
+	m.Args = append(m.Args, flags...)
 	m.Env, m.Stderr = []string{"GOFAIL_HTTP=" + m.gofail, "GOFAIL_FAILPOINTS=" + failpoints}, &m.log
 	if err := m.Start(); err != nil {
 		t.Error(err)
 		cancel()
 	}
 	t.Cleanup(func() { cancel(); _ = m.Wait() })
+	return m
+}
+
+func (m *member) ready(t *testing.T) *member {
 	for !strings.HasPrefix(call("GET", m.client+"/readyz", ""), "200") {
-		if time.Sleep(20 * time.Millisecond); ctx.Err() != nil {
+		if time.Sleep(20 * time.Millisecond); m.ctx.Err() != nil {
 			t.Fatal("the member did not start: ", m.Wait(), &m.log)
 		}
 	}
@@ -113,6 +123,43 @@ func TestCrashKeepsAcknowledgedWrites(t *testing.T) {
 			has := func(version int) bool { return strings.Contains(got, fmt.Sprintf(`"version":"%d"`, version)) }
 			if !has(puts) && !has(puts+1) {
 				t.Errorf("after %d acknowledged puts: %s", puts, got)
+			}
+		})
+	}
+}
+
+// The suite reaches these failpoints only if its blackhole makes a member fall behind. This test stops the member.
+func TestFollowerRecoversFromCrashDuringSnapshot(t *testing.T) {
+	for name := range strings.FieldsSeq(`raftBeforeSaveSnap snapDBRenameBeforeDirSync snapDBDirSyncError raftAfterSaveSnap
+		raftBeforeApplySnap applyBeforeOpenSnapshot applyAfterOpenSnapshot raftAfterApplySnap raftAfterWALRelease`) {
+		t.Run(name, func(t *testing.T) {
+			dir, peers := t.TempDir(), []any{freeAddress(t), freeAddress(t), freeAddress(t)}
+			start := func(i int, failpoints string) *member {
+				url := fmt.Sprint("http://", peers[i])
+				return spawn(t, fmt.Sprint(dir, "/", i), failpoints, fmt.Sprint("--name=m", i), "--listen-peer-urls="+url,
+					"--initial-advertise-peer-urls="+url,
+					fmt.Sprintf("--initial-cluster=m0=http://%s,m1=http://%s,m2=http://%s", peers...))
+			}
+			start(0, "")
+			healthy, follower := start(1, "").ready(t), start(2, "").ready(t)
+			_, _ = follower.Process.Kill(), follower.Wait()
+			for range 200 {
+				call("POST", healthy.client+"/v3/kv/put", `{"key":"YQ=="}`)
+			}
+			terms := "=panic"
+			if name == "snapDBDirSyncError" {
+				terms = `=1*return("injected")->panic`
+			}
+			follower = start(2, name+terms)
+			if err := follower.Wait(); !strings.Contains(follower.log.String(), "failpoint panic: "+name) {
+				t.Fatal("the failpoint did not fire: ", err)
+			}
+			hash := func(m *member) string {
+				_, rest, _ := strings.Cut(call("POST", m.ready(t).client+"/v3/maintenance/hashkv", "{}"), `"hash":`)
+				return rest
+			}
+			if got, want := hash(start(2, "")), hash(healthy); got != want || want == "" {
+				t.Errorf("the follower's hash is %s, want %s", got, want)
 			}
 		})
 	}

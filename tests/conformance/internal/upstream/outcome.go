@@ -2,6 +2,7 @@ package upstream
 
 import (
 	"regexp"
+	"strconv"
 	"strings"
 )
 
@@ -32,6 +33,23 @@ var (
 	undecided = regexp.MustCompile(`Linearization (timed out|deadline exceeded)`)
 )
 
+var lagPoll = regexp.MustCompile(`clusterRevision: (\d+), blackholedMemberRevision: (\d+), minEntriesToGuarantee: (\d+)`)
+
+// blackholeLeaked reports whether the suite timed out waiting for a member to fall behind, while the cluster kept
+// committing. Its proxy blocks only the connections that the member accepts.
+func blackholeLeaked(text string) bool {
+	polls := lagPoll.FindAllStringSubmatch(text, -1)
+	if len(polls) == 0 || !strings.Contains(text, "failed triggering failpoint, err: context deadline exceeded") {
+		return false
+	}
+	number := func(digits string) int {
+		n, _ := strconv.Atoi(digits) // the pattern matches only digits
+		return n
+	}
+	late, last := polls[(len(polls)-1)*9/10], polls[len(polls)-1]
+	return number(late[1]) < number(last[1]) && number(last[1])-number(last[2]) <= number(last[3])
+}
+
 // judge reads a scenario's output. The exit status is not enough: the suite also succeeds when it skips a scenario or
 // a validation.
 func judge(text string, succeeded bool) outcome {
@@ -44,6 +62,8 @@ func judge(text string, succeeded bool) outcome {
 		return outcome{invalid, result.fault, violation.FindString(text)}
 	case succeeded && validated.MatchString(text):
 		return outcome{passed, result.fault, ""}
+	case blackholeLeaked(text):
+		return outcome{inconclusive, result.fault, "the blackholed member kept up, so it needed no snapshot"}
 	case succeeded:
 		return outcome{failed, result.fault, "not validated; was detcd built with the failpoints feature?"}
 	}

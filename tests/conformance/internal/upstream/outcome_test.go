@@ -4,9 +4,13 @@ import "testing"
 
 func TestOnlyFullyValidatedRunsPass(t *testing.T) {
 	const (
-		all  = "Linearization success\nWatch validation success\nSerializable validation success\n"
-		slow = "    traffic.go:178: Requiring minimal 100.000000 qps before failpoint injection\n"
+		all      = "Linearization success\nWatch validation success\nSerializable validation success\n"
+		slow     = "    traffic.go:178: Requiring minimal 100.000000 qps before failpoint injection\n"
+		timedOut = "    main_test.go:142: failed triggering failpoint, err: context deadline exceeded\n"
 	)
+	poll := func(cluster, member string) string {
+		return "clusterRevision: " + cluster + ", blackholedMemberRevision: " + member + ", minEntriesToGuarantee: 200\n"
+	}
 	for _, c := range []struct {
 		text      string
 		succeeded bool
@@ -19,6 +23,9 @@ func TestOnlyFullyValidatedRunsPass(t *testing.T) {
 		{slow + all, false, inconclusive},
 		{"    testing.go:25: Changing working directory\n" + slow + all, false, inconclusive},
 		{"Linearization timed out\n    main_test.go:116: linearization: Timeout", false, inconclusive},
+		{poll("5", "5") + poll("900", "899") + timedOut, false, inconclusive},
+		{poll("5", "5") + poll("5", "5") + timedOut, false, failed},
+		{poll("5", "5") + poll("900", "5") + timedOut, false, failed},
 		{slow, false, failed},
 		{slow + "    main_test.go:138: failed triggering failpoint\n" + all, false, failed},
 		{slow + "Linearization illegal", false, invalid},
