@@ -50,6 +50,12 @@ func blackholeLeaked(text string) bool {
 	return number(late[1]) < number(last[1]) && number(last[1])-number(last[2]) <= number(last[3])
 }
 
+// Valid WALs that the suite's reader rejects. go-cmp indents its diffs with either kind of space.
+var (
+	leaseCheckpoint   = regexp.MustCompile(`panic: Unhandled raft request: header:\{[^}]*\}\s+lease_checkpoint:`)
+	bootstrapEncoding = regexp.MustCompile(`mismatching entries on raft index 1,.*\n.*\n.*\n\s*[-+][\s\x{a0}]+"\\b\\x00",\n`)
+)
+
 // judge reads a scenario's output. The exit status is not enough: the suite also succeeds when it skips a scenario or
 // a validation.
 func judge(text string, succeeded bool) outcome {
@@ -57,11 +63,17 @@ func judge(text string, succeeded bool) outcome {
 	if match := injectedFault.FindStringSubmatch(text); match != nil {
 		result.fault = match[1]
 	}
+	isBootstrapMismatch := bootstrapEncoding.MatchString(text)
+	text = bootstrapEncoding.ReplaceAllString(text, "")
 	switch {
 	case violation.MatchString(text):
 		return outcome{invalid, result.fault, violation.FindString(text)}
 	case succeeded && validated.MatchString(text):
 		return outcome{passed, result.fault, ""}
+	case isBootstrapMismatch:
+		return outcome{inconclusive, result.fault, "etcd 3.6 and 3.7 encode the bootstrap entries differently"}
+	case leaseCheckpoint.MatchString(text):
+		return outcome{inconclusive, result.fault, "the suite cannot read lease checkpoints"}
 	case blackholeLeaked(text):
 		return outcome{inconclusive, result.fault, "the blackholed member kept up, so it needed no snapshot"}
 	case succeeded:

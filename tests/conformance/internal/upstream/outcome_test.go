@@ -7,6 +7,7 @@ func TestOnlyFullyValidatedRunsPass(t *testing.T) {
 		all      = "Linearization success\nWatch validation success\nSerializable validation success\n"
 		slow     = "    traffic.go:178: Requiring minimal 100.000000 qps before failpoint injection\n"
 		timedOut = "    main_test.go:142: failed triggering failpoint, err: context deadline exceeded\n"
+		zeroID   = ", diff:\n@type\nData\n  - \t\"\\b\\x00\",\n"
 	)
 	poll := func(cluster, member string) string {
 		return "clusterRevision: " + cluster + ", blackholedMemberRevision: " + member + ", minEntriesToGuarantee: 200\n"
@@ -26,6 +27,11 @@ func TestOnlyFullyValidatedRunsPass(t *testing.T) {
 		{poll("5", "5") + poll("900", "899") + timedOut, false, inconclusive},
 		{poll("5", "5") + poll("5", "5") + timedOut, false, failed},
 		{poll("5", "5") + poll("900", "5") + timedOut, false, failed},
+		{"panic: Unhandled raft request: header:{ID:1} lease_checkpoint:{", false, inconclusive},
+		{"panic: Unhandled raft request: header:{ID:1} alarm:{", false, failed},
+		{"mismatching entries on raft index 1" + zeroID, false, inconclusive},
+		{"mismatching entries on raft index 1" + zeroID + "Linearization illegal", false, invalid},
+		{"mismatching entries on raft index 10" + zeroID, false, invalid},
 		{slow, false, failed},
 		{slow + "    main_test.go:138: failed triggering failpoint\n" + all, false, failed},
 		{slow + "Linearization illegal", false, invalid},
