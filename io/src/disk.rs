@@ -15,8 +15,6 @@
 //! The methods are async so that the simulator can pause inside them. The real disk blocks the calling thread, so in
 //! production the composition root gives each heavy writer (the WAL, the store) its own thread.
 
-#[cfg(target_os = "linux")]
-mod direct;
 mod memory;
 mod real;
 pub mod shrink;

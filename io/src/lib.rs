@@ -6,6 +6,7 @@
 //! Suggested reading order:
 //!
 //! - [`disk`]: the file system abstraction and its durability contract
+//! - [`platform`]: Linux-only system calls, and their portable fallbacks
 //! - [`fault`]: fatal local errors
 //! - [`wal`] and [`snap`]: the write-ahead log and `.snap` files
 //! - [`store`]: the key-value store
@@ -36,6 +37,7 @@ pub mod limits;
 pub mod memory;
 pub mod mutants;
 pub mod peer;
+pub mod platform;
 pub mod repair;
 pub mod revision_times;
 pub mod snap;

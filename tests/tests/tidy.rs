@@ -185,6 +185,15 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
 ];
 
 #[test]
+fn linux_only_calls_are_in_the_platform_module() {
+    let calls = "os::linux timerfd eventfd:: ::epoll prctl fallocate( fadvise O_DIRECT F_OFD_ SCHED_ SIGRT SIGPWR MCL_";
+    let mut found =
+        lines_where(|line| !line.trim_start().starts_with("//") && calls.split(' ').any(|call| line.contains(call)));
+    found.retain(|place| !["io/src/platform/linux", "bench/", "tests"].iter().any(|exempt| place.contains(exempt)));
+    assert_eq!(found, [""; 0]);
+}
+
+#[test]
 fn banned_strings_are_absent_from_production_code() {
     let mut violations = Vec::new();
     for (word, packages, exempt) in BANNED {

@@ -11,7 +11,8 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use nix::fcntl::{FcntlArg, OFlag, PosixFadviseAdvice, fcntl, posix_fadvise};
+use detcd_io::platform;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 /// The size of one write.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -91,7 +92,7 @@ fn write_all(file: &File, mut offset: u64, full: &Receiver<Chunk>, empty: &SyncS
     let original_flags = OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?);
     let set_flags = |flags| fcntl(file, FcntlArg::F_SETFL(flags)).map(drop);
     // Not every file system supports `O_DIRECT`.
-    let mut is_direct = set_flags(original_flags | OFlag::O_DIRECT).is_ok();
+    let mut is_direct = platform::DIRECT_IO.is_some_and(|direct| set_flags(original_flags | direct).is_ok());
     for mut chunk in full {
         match file.write_all_at(chunk.bytes(), offset) {
             // This disk requires a different alignment, so fall back to buffered I/O.
@@ -103,8 +104,7 @@ fn write_all(file: &File, mut offset: u64, full: &Receiver<Chunk>, empty: &SyncS
             result => result?,
         }
         if !is_direct {
-            // Makes Linux start writeback of these pages. This is only a hint, so errors are ignored.
-            let _ = posix_fadvise(file, offset.cast_signed(), 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            platform::start_writeback(file, offset);
         }
         offset += chunk.bytes().len() as u64;
         chunk.buffer.truncate(chunk.start);

@@ -12,8 +12,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
-use self::system::Direct;
 use super::{Access, Disk, File, Kind, Lock, Stat};
+use crate::platform::{self, Direct};
 
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
@@ -127,7 +127,7 @@ impl File for RealFile {
     }
 
     async fn data_from(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        system::data_from(&self.file, offset)
+        platform::data_from(&self.file, offset)
     }
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -167,8 +167,8 @@ impl File for RealFile {
     }
 
     async fn lock(&self) -> io::Result<Lock> {
-        if let Some(lock) = system::lock(&self.file)? {
-            return Ok(lock);
+        if let Some(is_acquired) = platform::lock(&self.file)? {
+            return Ok(if is_acquired { Lock::Acquired } else { Lock::Contended });
         }
         match self.file.try_lock() {
             Ok(()) => Ok(Lock::Acquired),
@@ -181,7 +181,7 @@ impl File for RealFile {
 /// The space that can be allocated on a file's file system, if that is known. It is a range because root may use some,
 /// but not all, of the blocks that ext4 reserves.
 pub(crate) fn free_bytes(file: &fs::File) -> Option<RangeInclusive<u64>> {
-    system::free_bytes(file)
+    platform::free_bytes(file)
 }
 
 /// Extends a file to at least this length and allocates its blocks, if the file system supports that. On failure the
@@ -199,8 +199,8 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
     if CHECKED_BYTES_MIN <= missing && free_bytes(file).is_some_and(|free| *free.end() < missing) {
         return Err(nix::errno::Errno::ENOSPC.into());
     }
-    match system::allocate(file, start..size_bytes) {
-        Ok(system::Allocation::Unsupported) if before.len() < size_bytes => file.set_len(size_bytes),
+    match platform::allocate(file, start..size_bytes) {
+        Ok(platform::Allocation::Unsupported) if before.len() < size_bytes => file.set_len(size_bytes),
         Ok(_) => Ok(()),
         Err(error) => {
             // ext4 keeps the blocks that it allocated before it ran out of space.
@@ -209,128 +209,5 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
             }
             Err(error)
         }
-    }
-}
-
-/// System calls that the standard library lacks. etcd uses open file description (OFD) locks, which do not conflict
-/// with `flock`. So that etcd and detcd exclude each other, detcd uses them too, and like etcd falls back to `flock`
-/// only if the file system lacks them.
-#[cfg(target_os = "linux")]
-mod system {
-    use std::fs;
-    use std::io;
-    use std::ops::Range;
-
-    use nix::errno::Errno;
-    use nix::fcntl::{FallocateFlags, FcntlArg, PosixFadviseAdvice, fallocate, fcntl, posix_fadvise};
-    use nix::libc;
-    use nix::unistd::{Whence, lseek};
-
-    use crate::disk::Lock;
-    pub(super) use crate::disk::direct::Direct;
-
-    /// An upper bound on the page size.
-    const PAGE_BYTES: i64 = 64 * 1024;
-
-    #[derive(Debug, Eq, PartialEq)]
-    pub(super) enum Allocation {
-        Done,
-        Unsupported,
-    }
-
-    /// Quotas are not included.
-    pub(super) fn free_bytes(file: &fs::File) -> Option<super::RangeInclusive<u64>> {
-        let stat = nix::sys::statvfs::fstatvfs(file).ok().filter(|stat| 0 < stat.blocks())?;
-        // The file's owner stands in for this process's user. Only root may use the blocks that ext4 reserves.
-        let is_root = std::os::unix::fs::MetadataExt::uid(&file.metadata().ok()?) == 0;
-        let blocks = if is_root { stat.blocks_free() } else { stat.blocks_available() };
-        let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(stat.fragment_size())).ok();
-        Some(bytes(stat.blocks_available())?..=bytes(blocks)?)
-    }
-
-    pub(super) fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<Allocation> {
-        let signed = |bytes| i64::try_from(bytes).map_err(|_| io::ErrorKind::FileTooLarge);
-        let (start, length) = (signed(range.start)?, signed(range.end - range.start)?);
-        loop {
-            return match fallocate(file, FallocateFlags::empty(), start, length) {
-                Ok(()) => Ok(Allocation::Done),
-                Err(Errno::EINTR) => continue,
-                Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(Allocation::Unsupported),
-                Err(errno) => Err(errno.into()),
-            };
-        }
-    }
-
-    /// `SEEK_DATA` treats preallocated, unwritten space as a hole, except for pages that readahead has cached. So those
-    /// pages are dropped and readahead is disabled. Otherwise a sequential reader would find data up to the end of the
-    /// file.
-    pub(super) fn data_from(file: &fs::File, offset: u64) -> io::Result<Option<Range<u64>>> {
-        let position = i64::try_from(offset).map_err(|_| io::ErrorKind::FileTooLarge)?;
-        for advice in [PosixFadviseAdvice::POSIX_FADV_RANDOM, PosixFadviseAdvice::POSIX_FADV_DONTNEED] {
-            // Only whole pages are dropped. If the advice is ignored, the scan is merely slower.
-            let _ = posix_fadvise(file, position / PAGE_BYTES * PAGE_BYTES, 0, advice);
-        }
-        let data = match lseek(file, position, Whence::SeekData) {
-            Ok(data) => data,
-            Err(Errno::ENXIO) => return Ok(None),
-            // Not every file system supports `SEEK_DATA`.
-            Err(Errno::EINVAL | Errno::EOPNOTSUPP | Errno::ENOSYS) => return Ok(Some(offset..u64::MAX)),
-            Err(errno) => return Err(errno.into()),
-        };
-        let end = lseek(file, data, Whence::SeekHole)?;
-        Ok(Some(data.unsigned_abs()..end.unsigned_abs()))
-    }
-
-    /// Tries to take an OFD lock. `None` if they are unsupported.
-    pub(super) fn lock(file: &fs::File) -> io::Result<Option<Lock>> {
-        let exclusive = i16::try_from(libc::F_WRLCK).map_err(io::Error::other)?;
-        let from_start = i16::try_from(libc::SEEK_SET).map_err(io::Error::other)?;
-        let whole_file = libc::flock { l_type: exclusive, l_whence: from_start, l_start: 0, l_len: 0, l_pid: 0 };
-        match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file)) {
-            Ok(_) => Ok(Some(Lock::Acquired)),
-            Err(Errno::EAGAIN | Errno::EACCES) => Ok(Some(Lock::Contended)),
-            Err(Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP | Errno::ENOLCK) => Ok(None),
-            Err(errno) => Err(errno.into()),
-        }
-    }
-}
-
-/// Fallbacks for other operating systems.
-#[cfg(not(target_os = "linux"))]
-mod system {
-    use std::fs;
-    use std::io;
-    use std::ops::Range;
-
-    use crate::disk::Lock;
-
-    #[derive(Debug, Eq, PartialEq)]
-    pub(super) enum Allocation {
-        Unsupported,
-    }
-
-    #[derive(Debug, Default)]
-    pub(super) struct Direct;
-
-    impl Direct {
-        pub(super) fn append(&mut self, file: &fs::File, bytes: &[u8], offset: u64) -> io::Result<()> {
-            std::os::unix::fs::FileExt::write_all_at(file, bytes, offset)
-        }
-    }
-
-    pub(super) fn free_bytes(_: &fs::File) -> Option<super::RangeInclusive<u64>> {
-        None
-    }
-
-    pub(super) fn allocate(_: &fs::File, _: Range<u64>) -> io::Result<Allocation> {
-        Ok(Allocation::Unsupported)
-    }
-
-    pub(super) fn data_from(_: &fs::File, offset: u64) -> io::Result<Option<Range<u64>>> {
-        Ok(Some(offset..u64::MAX))
-    }
-
-    pub(super) fn lock(_: &fs::File) -> io::Result<Option<Lock>> {
-        Ok(None)
     }
 }

@@ -24,8 +24,7 @@ pub fn tune_process(purge: fn()) -> io::Result<()> {
 /// everything that waits for the faulting thread. A member whose memory grows, for a large response or for the Raft log
 /// of a lagging follower, would stall repeatedly.
 fn disable_huge_pages() {
-    // Fails only on a kernel without them.
-    let _ = nix::sys::prctl::set_thp_disable(true);
+    detcd_io::platform::disable_huge_pages();
 }
 
 /// Starts a thread that periodically returns unused memory to the OS. After a large response, that takes tens of

@@ -9,18 +9,16 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use detcd_io::platform::Timer;
 
 /// Time from arming to firing: the longest that I/O may go unpolled.
 const DELAY: Duration = Duration::from_millis(20);
 /// Arming more often than this within one `DELAY` costs more than letting the timer fire.
 const ARM_COUNT_MAX: u32 = 8;
-/// The `expect` message for timerfd calls.
-const TIMER_INFALLIBLE: &str = "an open timerfd accepts any valid time";
 
 #[derive(Debug)]
 pub(super) struct MonitorTimer {
-    fd: TimerFd,
+    timer: Timer,
     /// Both flags change only under the lock.
     is_armed: AtomicBool,
     stays_armed: AtomicBool,
@@ -30,8 +28,13 @@ pub(super) struct MonitorTimer {
 
 impl MonitorTimer {
     pub(super) fn new() -> io::Result<Self> {
-        let fd = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
-        Ok(Self { fd, is_armed: false.into(), stays_armed: false.into(), arm_window: Mutex::new((Instant::now(), 0)) })
+        let timer = Timer::new()?;
+        Ok(Self {
+            timer,
+            is_armed: false.into(),
+            stays_armed: false.into(),
+            arm_window: Mutex::new((Instant::now(), 0)),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, (Instant, u32)> {
@@ -47,7 +50,7 @@ impl MonitorTimer {
         if !self.is_armed.swap(true, SeqCst) {
             *window = if now < window.0 + DELAY { (window.0, window.1 + 1) } else { (now, 1) };
             self.stays_armed.store(ARM_COUNT_MAX < window.1, SeqCst);
-            self.start_countdown();
+            self.timer.start(DELAY);
         }
     }
 
@@ -61,7 +64,7 @@ impl MonitorTimer {
         // The order matters: a thread that needs the timer is either seen by `is_needed`, or sees that the timer is
         // disarmed.
         if !self.stays_armed.load(SeqCst) && self.is_armed.swap(false, SeqCst) {
-            if is_needed() { self.is_armed.store(true, SeqCst) } else { self.fd.unset().expect(TIMER_INFALLIBLE) }
+            if is_needed() { self.is_armed.store(true, SeqCst) } else { self.timer.cancel() }
         }
     }
 
@@ -70,33 +73,30 @@ impl MonitorTimer {
         let _guard = self.lock();
         self.stays_armed.store(true, SeqCst);
         if !self.is_armed.swap(true, SeqCst) {
-            self.start_countdown();
+            self.timer.start(DELAY);
         }
     }
 
     /// Blocks until the timer fires, which leaves it disarmed.
     pub(super) fn wait(&self) {
-        self.fd.wait().expect(TIMER_INFALLIBLE);
+        self.timer.wait();
         let _guard = self.lock();
         self.is_armed.store(false, SeqCst);
-    }
-
-    fn start_countdown(&self) {
-        self.fd.set(Expiration::OneShot(DELAY.into()), TimerSetTimeFlags::empty()).expect(TIMER_INFALLIBLE);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use nix::fcntl::{FcntlArg, OFlag, fcntl};
-
     use super::*;
 
-    /// Whether the timer is running or has fired.
-    fn will_fire(timer: &MonitorTimer) -> bool {
-        std::thread::sleep(2 * DELAY);
-        fcntl(&timer.fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
-        timer.fd.get().unwrap().is_some() || timer.fd.wait().is_ok()
+    fn assert_fires(timer: MonitorTimer, is_expected: bool) {
+        let (sender, fired) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            timer.wait();
+            sender.send(())
+        });
+        let timeout = if is_expected { Duration::from_secs(60) } else { 5 * DELAY };
+        assert_eq!(fired.recv_timeout(timeout).is_ok(), is_expected);
     }
 
     #[test]
@@ -108,7 +108,7 @@ mod tests {
                 timer.keep_armed();
             }
             timer.disarm_unless(|| is_needed);
-            assert_eq!(will_fire(&timer), is_needed || is_kept);
+            assert_fires(timer, is_needed || is_kept);
         }
     }
 
@@ -119,6 +119,6 @@ mod tests {
             timer.arm();
             timer.disarm_unless(|| false);
         }
-        assert!(will_fire(&timer));
+        assert_fires(timer, true);
     }
 }

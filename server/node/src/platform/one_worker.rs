@@ -13,8 +13,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Wake, Waker};
 
+use detcd_io::platform::Event;
 use futures_util::task::AtomicWaker;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -25,7 +25,7 @@ const POLLS_MAX: usize = 4;
 
 /// An eventfd through which outside threads wake a task while all workers are parked.
 pub(crate) struct EventFdWaker {
-    event: AsyncFd<EventFd>,
+    event: AsyncFd<Event>,
     workers: Arc<Activity>,
 }
 
@@ -33,8 +33,8 @@ impl EventFdWaker {
     /// Registers with the current runtime, whose workers `workers` tracks.
     #[expect(unsafe_code, reason = "tokio has no safe way to register a descriptor")]
     pub(crate) fn new(workers: Arc<Activity>) -> io::Result<Self> {
-        let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        // SAFETY: `EventFd` owns its descriptor, and keeps it open until it is dropped.
+        let event = Event::new()?;
+        // SAFETY: `Event` owns its descriptor, and keeps it open until it is dropped.
         let event = unsafe { AsyncFd::register_with_interest(event, Interest::READABLE) }?;
         Ok(Self { event, workers })
     }
@@ -42,12 +42,13 @@ impl EventFdWaker {
     /// Returns whether the eventfd was signalled. It is not used while a worker is busy, since that worker would notice
     /// it late.
     fn try_wake(&self) -> bool {
-        !is_worker() && !self.workers.is_any_busy() && self.event.get_ref().write(1).is_ok()
+        !is_worker() && !self.workers.is_any_busy() && self.event.get_ref().signal().is_ok()
     }
 
-    /// Registers the task for the next signal. Each write is a separate readiness event, so the counter is never read.
+    /// Registers the task for the next signal.
     fn register(&self, context: &mut Context<'_>) {
         while let Poll::Ready(Ok(mut guard)) = self.event.poll_read_ready(context) {
+            self.event.get_ref().reset();
             guard.clear_ready();
         }
     }

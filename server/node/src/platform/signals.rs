@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 /// Signals sent by log rotation, timers and resource limits. They terminate a process by default, but the Go runtime
 /// ignores them, and so etcd does.
-const IGNORED: [c_int; 9] = [
+const IGNORED: [c_int; 8] = [
     libc::SIGUSR1,
     libc::SIGUSR2,
     libc::SIGALRM,
@@ -25,7 +25,6 @@ const IGNORED: [c_int; 9] = [
     libc::SIGXCPU,
     libc::SIGXFSZ,
     libc::SIGIO,
-    libc::SIGPWR,
 ];
 
 /// Ignores a signal from now on. Returns whether it was already ignored.
@@ -53,8 +52,7 @@ impl ShutdownSignal {
     /// # Errors
     /// The thread cannot be spawned.
     pub fn listen(exit: fn(c_int)) -> io::Result<Self> {
-        // The first real-time signal is left out because it also terminates etcd.
-        for signal in IGNORED.into_iter().chain(libc::SIGRTMIN() + 1..=libc::SIGRTMAX()) {
+        for signal in IGNORED.into_iter().chain(detcd_io::platform::ignored_signals()) {
             ignore(signal);
         }
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGQUIT])?;

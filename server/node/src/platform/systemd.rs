@@ -6,7 +6,6 @@
 use std::env;
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
@@ -142,7 +141,7 @@ impl Notifier {
 /// Parses a socket path, or an abstract socket name that starts with `@`.
 fn address(manager: &OsStr) -> io::Result<SocketAddr> {
     match manager.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name),
+        Some(name) => detcd_io::platform::abstract_socket(name),
         None => SocketAddr::from_pathname(manager),
     }
 }

@@ -160,8 +160,10 @@ impl Metrics {
         registry
             .register(Box::new(leases::LeaseCollector::new(member.store().clone())))
             .expect("metric names are unique");
-        let process = prometheus::process_collector::ProcessCollector::for_self();
-        registry.register(Box::new(process)).expect("metric names are unique");
+        #[cfg(target_os = "linux")]
+        registry
+            .register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))
+            .expect("metric names are unique");
         let mut rpcs = Rpcs::new(config.warnings.extensive_metrics, config.warnings.unary_request);
         rpcs.tracer.clone_from(&sources.tracer);
         let inner = Inner {

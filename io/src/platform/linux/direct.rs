@@ -25,7 +25,7 @@ const _: () = assert!(BLOCK_BYTES + SMALL_BYTES_MAX <= PREZERO_BYTES && PREZERO_
 
 /// Whether a file uses direct I/O.
 #[derive(Debug, Default)]
-pub(super) enum Direct {
+pub(crate) enum Direct {
     /// Not tried yet, or the file has since been modified by something other than an append.
     #[default]
     Untried,
@@ -36,7 +36,7 @@ pub(super) enum Direct {
 
 /// A second descriptor of the file, opened with `O_DIRECT`, and the state of its tail.
 #[derive(Debug)]
-pub(super) struct Appender {
+pub(crate) struct Appender {
     file: fs::File,
     size_bytes: u64,
     /// The end offset of the last append. The bytes of its partial last block are at the aligned start of `buffer`.
@@ -48,7 +48,7 @@ pub(super) struct Appender {
 
 impl Direct {
     /// Writes `bytes` to `file`, which must contain only zeros from `offset` on.
-    pub(super) fn append(&mut self, file: &fs::File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn append(&mut self, file: &fs::File, bytes: &[u8], offset: u64) -> io::Result<()> {
         if matches!(self, Self::Untried) {
             *self = Appender::open(file).map_or_else(|error| Self::unsupported(&error), Self::Open);
         }

@@ -1,0 +1,36 @@
+//! The Linux-only system calls of the server and the tools, and their fallbacks for other Unix systems.
+//!
+//! Invariant: `linux` and `portable` have the same items. The feature `portable` selects the fallbacks on Linux too.
+
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+mod linux;
+#[cfg(any(test, not(target_os = "linux"), feature = "portable"))]
+#[cfg_attr(test, allow(dead_code, unreachable_pub, reason = "on Linux, only the tests use it"))]
+mod portable;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::ops::RangeInclusive;
+
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+pub use self::linux::*;
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+pub use self::portable::*;
+
+#[derive(Debug, Eq, PartialEq)]
+pub(crate) enum Allocation {
+    #[allow(dead_code, reason = "the fallback cannot preallocate")]
+    Done,
+    Unsupported,
+}
+
+/// Quotas are not included.
+pub(crate) fn free_bytes(file: &fs::File) -> Option<RangeInclusive<u64>> {
+    let stat = nix::sys::statvfs::fstatvfs(file).ok().filter(|stat| 0 < stat.blocks())?;
+    // The file's owner stands in for this process's user. Only root may use the blocks that ext4 reserves.
+    let is_root = std::os::unix::fs::MetadataExt::uid(&file.metadata().ok()?) == 0;
+    let blocks = if is_root { stat.blocks_free() } else { stat.blocks_available() };
+    let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(stat.fragment_size())).ok();
+    Some(bytes(stat.blocks_available())?..=bytes(blocks)?)
+}
