@@ -2,7 +2,8 @@
 
 use std::io::{Read as _, stdin};
 
-use rustix::termios::{self, LocalModes, OptionalActions, Termios};
+use nix::sys::termios::{self, LocalFlags, SetArg, Termios};
+use nix::unistd::{getpgrp, tcgetpgrp};
 
 /// Delivers keys unbuffered and without echo. Restores the terminal's mode on drop.
 pub(super) struct Keyboard(Termios);
@@ -10,11 +11,11 @@ pub(super) struct Keyboard(Termios);
 impl Keyboard {
     /// Returns `None` unless stdin is a terminal and this process is in its foreground.
     pub(super) fn open() -> Option<Self> {
-        termios::tcgetpgrp(stdin()).ok().filter(|group| *group == rustix::process::getpgrp())?;
+        tcgetpgrp(stdin()).ok().filter(|group| *group == getpgrp())?;
         let original = termios::tcgetattr(stdin()).ok()?;
         let mut mode = original.clone();
-        mode.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-        termios::tcsetattr(stdin(), OptionalActions::Now, &mode).ok()?;
+        mode.local_flags.remove(LocalFlags::ICANON | LocalFlags::ECHO);
+        termios::tcsetattr(stdin(), SetArg::TCSANOW, &mode).ok()?;
         Some(Self(original))
     }
 
@@ -28,6 +29,6 @@ impl Keyboard {
 impl Drop for Keyboard {
     fn drop(&mut self) {
         // Fails only if the terminal is gone.
-        let _ = termios::tcsetattr(stdin(), OptionalActions::Now, &self.0);
+        let _ = termios::tcsetattr(stdin(), SetArg::TCSANOW, &self.0);
     }
 }

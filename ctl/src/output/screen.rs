@@ -13,8 +13,12 @@ pub(crate) struct Screen {
 
 impl Screen {
     /// Returns the size of stdout's terminal, if it reports one.
+    #[expect(unsafe_code, reason = "nix has no safe call for the terminal size")]
     pub(crate) fn of_stdout() -> Option<Self> {
-        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+        use nix::libc;
+        let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
+        // SAFETY: `TIOCGWINSZ` writes one `winsize`.
+        nix::errno::Errno::result(unsafe { libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, &raw mut size) }).ok()?;
         // Reserve the last row for the cursor.
         let screen = Self { rows: usize::from(size.ws_row).checked_sub(1)?, columns: size.ws_col.into() };
         (screen.columns > 0).then_some(screen)

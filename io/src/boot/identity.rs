@@ -5,7 +5,7 @@
 
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::membership::Member;
-use sha1::{Digest as _, Sha1};
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 
 use super::options::Members;
 use super::url::Url;
@@ -49,7 +49,7 @@ impl core::fmt::Display for ClusterId {
 pub fn member_id(peer_urls: &[Url], token: &str) -> MemberId {
     let mut texts: Vec<&str> = peer_urls.iter().map(Url::as_str).collect();
     texts.sort_unstable();
-    let mut hash = Sha1::new();
+    let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     for text in texts {
         hash.update(text.as_bytes());
     }
@@ -62,9 +62,9 @@ pub fn member_id(peer_urls: &[Url], token: &str) -> MemberId {
 pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     let mut ids = members.to_vec();
     ids.sort_unstable();
-    let mut hash = Sha1::new();
+    let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     for id in ids {
-        hash.update(id.0.to_be_bytes());
+        hash.update(&id.0.to_be_bytes());
     }
     ClusterId(digest_prefix(hash))
 }
@@ -107,10 +107,10 @@ impl InitialMember {
     }
 }
 
-fn digest_prefix(hash: Sha1) -> u64 {
-    let digest = hash.finalize();
+fn digest_prefix(hash: Context) -> u64 {
+    let digest = hash.finish();
     let mut first = [0; 8];
-    first.copy_from_slice(&digest[..8]);
+    first.copy_from_slice(&digest.as_ref()[..8]);
     u64::from_be_bytes(first)
 }
 
