@@ -283,7 +283,7 @@ async fn serve<B: Backend, H: Host<B>>(
 /// Returns when the member may serve clients.
 async fn prepare_to_serve<B: Backend>(member: &ServerContext<B>, config: &Config) {
     let client_urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
-    publish::publish(member, &client_urls).await;
+    publish::publish(member, &client_urls, config.features.keeps_cluster_version).await;
     while member.driver().gauges().store_health().is_read_only() && !raise_alarm(member, member.identity().member).await
     {
         tokio::time::sleep(ALARM_RETRY_INTERVAL).await;

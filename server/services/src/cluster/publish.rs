@@ -40,11 +40,11 @@ const LEADER_POLL: Duration = Duration::from_millis(10);
 const SETTLED_POLL: Duration = Duration::from_millis(1);
 
 /// Returns when the member may serve clients.
-pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
+pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[String], keeps_version: bool) {
     let is_first_start = !has_published(member) || member.store().membership().cluster_version().is_none();
     publish_unless_full(member, client_urls).await;
     let context = member.clone();
-    task::spawn(async move { monitor_cluster_version(&context).await });
+    task::spawn(async move { monitor_cluster_version(&context, keeps_version).await });
     if is_first_start {
         // A peer that has died since it published must not keep this member from serving.
         let _ = tokio::time::timeout(member.limits().failover_timeout, settled(member)).await;
@@ -132,11 +132,12 @@ async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: 
 
 /// While this member is the leader, keeps the cluster version at the lowest member version. Checks every few seconds,
 /// as etcd does, and more often until a version is set. Returns when the member stops.
-pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>) {
+pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>, keeps_version: bool) {
     let driver = member.driver();
     while !driver.is_closed() {
         if driver.gauges().leader_term().is_some()
             && let Some(version) = poll_cluster_version(member).await
+            && !(keeps_version && is_upgrade(member.store().membership().cluster_version(), version))
         {
             let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
             if let Err(status) =
@@ -161,6 +162,11 @@ pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>) {
             () = driver.stopped() => return,
         }
     }
+}
+
+/// Replacing the assumed version of a new cluster is not an upgrade.
+fn is_upgrade(current: Option<Version>, next: Version) -> bool {
+    current.is_some_and(|current| MIN_CLUSTER_VERSION < current && current < next)
 }
 
 /// Queries every peer's version, and returns the new cluster version if it should change.

@@ -34,6 +34,8 @@ pub struct Features {
     pub prioritize_revokes: bool,
     /// Whether etcd would serve `/debug/pprof/`.
     pub pprof_enabled: bool,
+    /// Whether this member, as leader, never raises the cluster version, so that an older etcd can return.
+    pub keeps_cluster_version: bool,
     /// `None` if tracing is disabled.
     pub tracing: Option<Tracing>,
 }
@@ -72,6 +74,7 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Featur
         Ok::<_, Refused>(Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero()))
     };
     Ok(Features {
+        keeps_cluster_version: false,
         tracing: settings.boolean("enable-distributed-tracing").then(|| tracing(settings)).transpose()?,
         initial_corrupt_check: gates["InitialCorruptCheck"],
         corrupt_check_interval: interval("corrupt-check-time")?,

@@ -65,19 +65,20 @@ fn read_request(
     validate(&settings, origin, lines)?;
     warn_about_deprecated_flags(&settings, lines);
     let mut config = build::build(&settings, open, lines)?;
-    config.data.exports_on_stop = exports_on_stop(variables)?;
+    config.data.exports_on_stop = rollback_variable(variables, "DETCD_EXPORT_ON_STOP")?;
+    config.features.keeps_cluster_version = rollback_variable(variables, "DETCD_KEEP_CLUSTER_VERSION")?;
     *redacted = settings.redacted();
     Ok(Request::Start(Box::new(config)))
 }
 
-/// Reads `DETCD_EXPORT_ON_STOP`. It is not a flag and has no `ETCD_` prefix, so that etcd can start with the same
+/// Reads a rollback setting. It is not a flag and has no `ETCD_` prefix, so that etcd can start with the same
 /// command line and environment.
-fn exports_on_stop(variables: &[(String, OsString)]) -> Result<bool, Invalid> {
-    let Some((_, value)) = variables.iter().find(|(name, _)| name == "DETCD_EXPORT_ON_STOP") else { return Ok(false) };
+fn rollback_variable(variables: &[(String, OsString)], variable: &'static str) -> Result<bool, Invalid> {
+    let Some((_, value)) = variables.iter().find(|(name, _)| name == variable) else { return Ok(false) };
     match value.to_string_lossy().trim().to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "yes" | "on" => Ok(true),
         "" | "0" | "f" | "false" | "no" | "off" => Ok(false),
-        other => Err(Invalid::ExportOnStop(other.to_owned())),
+        other => Err(Invalid::RollbackVariable(variable, other.to_owned())),
     }
 }
 

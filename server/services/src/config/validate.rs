@@ -70,8 +70,8 @@ pub enum Invalid {
     DiscoveryEndpoints,
     #[error("--discovery-srv-name needs the domain in --discovery-srv")]
     DiscoveryDomain,
-    #[error("DETCD_EXPORT_ON_STOP must be true or false, not {0:?}")]
-    ExportOnStop(String),
+    #[error("{0} must be true or false, not {1:?}")]
+    RollbackVariable(&'static str, String),
     /// A warning that `--strict` turns into an error.
     #[error("{0}; correct it, or start without --strict")]
     Strict(String),
