@@ -33,6 +33,10 @@ BUILT = $(dir $(RELEASE))$(PROFILE)
 # The destinations of `install` and `package`.
 PREFIX ?= /usr/local
 PACKAGES ?= target/packages
+# For `release` and `release-test`.
+ARTIFACTS ?= target/artifacts
+ARCHITECTURES ?= amd64 arm64
+PORTABLE = $(or $(CARGO_TARGET_DIR),target)/portable
 # The program or git revision that `upgrade-drill` starts from. Defaults to the latest tag, or else the parent commit.
 PREVIOUS ?= $(shell git describe --tags --abbrev=0 HEAD~ 2>/dev/null || echo HEAD~)
 PREVIOUS_PROGRAM = $(shell [ -f "$(PREVIOUS)" ] && realpath "$(PREVIOUS)")
@@ -62,6 +66,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   backup-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
+.PHONY: release release-test release-check deny portable-test
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -94,17 +99,31 @@ install: build ## Install programs, man pages, completions and a systemd unit (P
 package: build ## Build the same as a tarball, and the debug info as another (PACKAGES)
 	./deploy/package.sh $(RELEASE) "$(PACKAGES)"
 
+release: ## Build portable tarballs, Debian packages and images (ARCHITECTURES, ARTIFACTS; see docs/releases.md)
+	python3 -B deploy/release/release.py "$(ARTIFACTS)" $(ARCHITECTURES)
+
 ##@ Develop
 
 test: ## Run all tests that need only Rust and a C compiler
 	cargo test --workspace --exclude detcd-sim
 
-check: ## Check formatting, clippy, rustdoc, the Raft API and the tidy rules
+check: deny ## Check dependencies, formatting, clippy, rustdoc, the Raft API and the tidy rules
 	cargo fmt --all --check
 	cargo clippy --workspace --exclude detcd-sim --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --exclude detcd-sim --features detcd-core/serde --no-deps --quiet
 	./core/tests/raft_api.sh
 	cargo test --workspace --exclude detcd-sim --test tidy
+
+deny: ## Check the licences, bans, duplicates and advisories of dependencies (needs cargo-deny)
+	./tests/deny.sh
+
+portable-test: ## Test real members on the fallbacks for systems other than Linux
+	cargo test --workspace --exclude detcd-sim --features detcd-io/portable --test process -- kills lease watch maintenance compaction import snapshot leadership
+
+release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
+	mypy --strict --cache-dir target/mypy deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py
+	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh
+	actionlint
 
 fix: ## Format, and apply the fixes that clippy suggests
 	cargo fmt --all
@@ -224,6 +243,9 @@ alert-drill: build alert-test ## Fire the alerts with real faults (ONLY; needs P
 
 deploy-test: build ## Test the systemd and container files (PARTS)
 	./tests/deploy/run.sh $(RELEASE) $(PARTS)
+
+release-test: ## Install and run the ARTIFACTS of make release (needs root and dnsmasq)
+	ARTIFACTS="$(abspath $(ARTIFACTS))" SYSROOTS="$(abspath $(or $(RELEASE_TOOLCHAIN),$(PORTABLE)/toolchain))" ./tests/deploy/run.sh $(PORTABLE)/x86_64-unknown-linux-gnu/release release $(PARTS)
 
 install-test: ## Test make install, make package and cargo install (WITH_CARGO)
 	./tests/install.sh

@@ -8,7 +8,7 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 fail() { echo "$*" >&2; exit 1; }
 
-[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual srv-etcd apiserver]"
+[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual srv-etcd apiserver kubeadm release]"
 BUILT=$(realpath "$1")
 shift
 [ $# -gt 0 ] || set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
