@@ -1,0 +1,79 @@
+name: CI
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+defaults:
+  run:
+    # A login shell activates the micromamba environment.
+    shell: bash -leo pipefail {0}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/conformance/go.mod
+          cache-dependency-path: tests/conformance/go.sum
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: tools
+          create-args: cargo-deny=0.19 actionlint shellcheck mypy pyyaml types-pyyaml
+      - run: rustup toolchain install 1.95.0 --profile default && rustup default 1.95.0
+      - run: make release-check
+      # Without root, the tests that need namespaces are skipped.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+
+  portable:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
+      - run: make portable-test
+
+  release:
+    if: github.event_name != 'pull_request'
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: debian:12
+      # The tests create namespaces, and overlay mounts under /var/tmp.
+      options: --privileged --volume /var/tmp
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends build-essential ca-certificates git python3 qemu-user-static \
+            dnsmasq-base iproute2 procps umoci
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {init-shell: none}
+      - run: make release
+      - run: make release-test
+      - uses: actions/upload-artifact@v4
+        with:
+          name: detcd
+          path: target/artifacts
+          if-no-files-found: error
