@@ -68,7 +68,9 @@ pub fn is_learner_ready(matched: Index, leader_persisted: Index) -> bool {
     u128::from(leader_persisted.0) * u128::from(READY_PERCENT) <= u128::from(matched.0) * 100
 }
 
-const fn quorum(voters: usize) -> usize {
+/// The smallest majority of this many voters.
+#[must_use]
+pub const fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 

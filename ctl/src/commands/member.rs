@@ -4,6 +4,7 @@ use clap::Subcommand;
 use detcd_io::boot::url::Url;
 use detcd_proto::etcdserverpb as pb;
 
+use super::member_dry_run::{self, Change};
 use super::{Context, get};
 use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, HasSchema};
@@ -22,11 +23,17 @@ pub(super) enum Member {
         /// Adds the member as a learner, which does not vote until it is promoted.
         #[arg(long)]
         learner: bool,
+        /// Prints the effect on quorum and fault tolerance, and changes nothing. Fails if quorum would be lost.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Removes a member permanently.
     Remove {
         #[arg(value_parser = parse_id)]
         id: u64,
+        /// Prints the effect on quorum and fault tolerance, and changes nothing. Fails if quorum would be lost.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Updates the peer URLs of a member.
     Update {
@@ -58,7 +65,11 @@ impl Member {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (client, printer) = (context.client().await?, context.printer);
         match self {
-            Self::Add { name, peer_urls, learner } => {
+            Self::Add { peer_urls, learner: is_learner, dry_run: true, .. } => {
+                member_dry_run::run(context, Change::Add { peer_urls: parse_peer_urls(&peer_urls)?, is_learner }).await
+            }
+            Self::Remove { id, dry_run: true } => member_dry_run::run(context, Change::Remove(id)).await,
+            Self::Add { name, peer_urls, learner, dry_run: false } => {
                 let response = client
                     .call(pb::MemberAddRequest { peer_ur_ls: parse_peer_urls(&peer_urls)?, is_learner: learner })
                     .await?;
@@ -66,7 +77,7 @@ impl Member {
                     .simple(|out| write_added_member(out, &name, &peer_urls, &response))
                     .print()
             }
-            Self::Remove { id } => {
+            Self::Remove { id, dry_run: false } => {
                 let response = client.call(pb::MemberRemoveRequest { id }).await?;
                 member_output(printer, &response).line(change_message(id, "removed from", response.header)).print()
             }

@@ -29,6 +29,7 @@ mod lease;
 mod lock;
 mod make_mirror;
 mod member;
+mod member_dry_run;
 mod move_leader;
 mod process;
 mod put;
