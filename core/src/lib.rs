@@ -15,6 +15,7 @@
 //! - `auth`: users, roles and permissions
 //! - `tenant`, `demand`: prefix quotas
 //! - `membership`, `reconfig`: members, and which changes to them are safe
+//! - `auto_cluster`: automatic membership
 //! - `reclaim`: automatic defragmentation and quota recovery
 //! - `backup`: continuous backup
 //! - `integrity`: which members are corrupt
@@ -33,6 +34,8 @@ pub mod alarm;
 pub mod apply;
 #[doc(hidden)]
 pub mod auth;
+#[doc(hidden)]
+pub mod auto_cluster;
 #[doc(hidden)]
 pub mod backup;
 #[doc(hidden)]

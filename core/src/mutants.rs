@@ -55,7 +55,7 @@ pub enum RaftMutant {
     CampaignBeforeChange,
 }
 
-/// An injected bug in leases, watches, the key index or authorization.
+/// An injected bug in leases, watches, the key index, authorization or automatic membership.
 #[cfg(mutants)]
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Mutant {
@@ -121,6 +121,20 @@ pub enum Mutant {
     AdministratorUnchecked,
     /// Permission ranges are merged across gaps.
     GapsCovered,
+    /// A quorum of empty members bootstraps without the others.
+    BootstrapByQuorum,
+    /// Empty members bootstrap although a backup exists.
+    BootstrapDespiteBackup,
+    /// Slot 0 bootstraps before the others have confirmed its roster.
+    RosterUnconfirmed,
+    /// A member that lost its volume rejoins under its old ID.
+    WipedMemberKeepsId,
+    /// A report counts for the polled slot, whichever member sent it.
+    ReportSourceUnchecked,
+    /// An unreachable member is removed without evidence that it lost its volume.
+    DownMemberRemoved,
+    /// A learner is promoted before it has caught up.
+    PromotedBeforeCatchUp,
 }
 
 #[cfg(mutants)]

@@ -220,9 +220,19 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`]. The change may still be applied later.
     pub async fn propose_change(&self, ticket: Ticket, payload: Bytes) -> Result<Applied, ProposeError> {
+        self.propose_change_in(None, ticket, payload).await
+    }
+
+    /// Like [`Self::propose_change`]. With a term, the change is refused unless this member leads in that term.
+    pub async fn propose_change_in(
+        &self,
+        only_in: Option<Term>,
+        ticket: Ticket,
+        payload: Bytes,
+    ) -> Result<Applied, ProposeError> {
         let (responder, response) = oneshot::channel();
         let change =
-            Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, queued: None, responder };
+            Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in, queued: None, responder };
         self.send_request(change, WhenFull::Wait).await?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }

@@ -108,6 +108,7 @@ fn start_settings() -> BootConfig {
             learners_max: 1,
             recovery: Recovery::Ordinary,
             running_cluster: None,
+            assigned: None,
             resolved: BTreeMap::new(),
         },
         machine: Computer { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 1024 },

@@ -81,3 +81,27 @@ fn completion_script_lists_output_formats() {
         assert!(script.contains("(simple fields json protobuf table)"), "{tool}");
     }
 }
+
+#[test]
+fn member_dry_run_reports_fault_tolerance_and_changes_nothing() {
+    let member = Member::new();
+    let (before, add) = (member.run("detcdctl member list"), "detcdctl member add b --peer-urls unix://b:2 --dry-run");
+    let expected = "Now: 1 of 1 voters reachable, quorum 1, fault tolerance 0\n\
+                    As a learner: 1 of 1 voters reachable, quorum 1, fault tolerance 0\n\
+                    After promotion: 2 of 2 voters reachable, quorum 2, fault tolerance 0\n\
+                    Dry run: the membership is unchanged\n";
+    assert_eq!(member.run(&format!("{add} --learner")), expected);
+    member.assert_fails(&format!("{add} >&2"), 1, "Until it starts: 1 of 2 voters reachable, quorum 2, NO QUORUM");
+    let id = before.split(',').next().unwrap();
+    member.assert_fails(&format!("detcdctl member remove {id} --dry-run >&2"), 1, "After the removal: 0 of 0 voters");
+    member.assert_fails("detcdctl member remove 1 --dry-run", 1, "member 1 not found");
+    assert_eq!(member.run("detcdctl member list"), before);
+}
+
+#[test]
+fn restore_accepts_the_data_dir_of_a_member_that_only_waited_to_join() {
+    let member = Member::new();
+    member.run("detcdctl snapshot save b 2>&1; mkdir -p r/member/wal; touch r/member/lock r/member/pending-id");
+    member.assert_fails("detcdutl snapshot restore b --data-dir r", 1, "data-dir not empty");
+    member.run("rmdir r/member/wal; detcdutl snapshot restore b --data-dir r 2>&1 && test ! -e r/member/pending-id");
+}

@@ -302,7 +302,7 @@ async fn check_wal_is_complete<D: Disk>(
 }
 
 /// Locks the directory, and plans again while no other process can change it.
-pub(crate) async fn lock_and_plan<D: Disk>(
+pub async fn lock_and_plan<D: Disk>(
     disk: &D,
     boot_config: &BootConfig,
 ) -> Result<(DataDirLock<D::File>, StartPlan), BootError> {

@@ -17,6 +17,7 @@
 //! - Inputs: [`data_dir`], [`options`], [`machine`].
 //! - Decision: [`plan`], [`refusal`], [`identity`] (IDs).
 //! - Disk access: [`inspect`], [`start_counters`] (counters that survive a failed start), [`marker`] (corruption).
+//! - Automatic membership: [`volume`].
 //! - Support: [`url`], [`fuzz`] (startup on arbitrary file trees).
 
 pub mod data_dir;
@@ -34,5 +35,6 @@ pub(crate) mod received;
 pub mod refusal;
 pub mod start_counters;
 pub mod url;
+pub mod volume;
 
 pub use self::import::{lock_wal, rollback};

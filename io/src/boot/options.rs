@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use detcd_core::membership::Member;
 
 use super::identity::ClusterId;
+use super::plan::Create;
 use super::url::{self, Url, UrlError};
 
 /// `--initial-cluster-state`.
@@ -49,6 +50,8 @@ pub struct StartOptions {
     /// The membership reported by members of the initial cluster that are already running. Queried only when nothing is
     /// on disk.
     pub running_cluster: Option<RunningCluster>,
+    /// The identity that automatic membership has assigned to an empty member. It replaces the initial cluster.
+    pub assigned: Option<Create>,
     /// The addresses of the hosts in [`StartOptions::hosts_to_resolve`], by `host:port`. A missing entry means that the
     /// lookup failed.
     pub resolved: BTreeMap<String, SocketAddr>,
@@ -137,6 +140,7 @@ mod tests {
             recovery: Recovery::Ordinary,
             resolved: BTreeMap::new(),
             running_cluster: None,
+            assigned: None,
         }
     }
 

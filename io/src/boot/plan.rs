@@ -201,6 +201,9 @@ fn plan_for_member_dir(
 /// # Errors
 /// Returns the first check that fails.
 pub fn create(options: &StartOptions) -> Result<Plan, StartRefusal> {
+    if let Some(assigned) = &options.assigned {
+        return Ok(Plan::Create(assigned.clone()));
+    }
     let members = parse_members(&options.initial_cluster)?;
     if !members.contains_key(&options.name) {
         return Err(StartRefusal::NoLocalName { name: options.name.clone() });

@@ -37,6 +37,7 @@ fn default_options() -> StartOptions {
         learners_max: 1,
         recovery: Recovery::Ordinary,
         running_cluster: None,
+        assigned: None,
         resolved: BTreeMap::new(),
     }
 }

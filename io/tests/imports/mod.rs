@@ -96,6 +96,7 @@ pub(crate) fn start_config(data_dir: &Path) -> BootConfig {
             learners_max: 1,
             recovery: Recovery::Ordinary,
             running_cluster: None,
+            assigned: None,
             resolved: BTreeMap::new(),
         },
         machine: Machine { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 1024 },

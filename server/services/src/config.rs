@@ -5,11 +5,12 @@
 //!
 //! - [`mod@read`]: merges flags, environment variables and the config file
 //! - [`validate`]: etcd's validation rules and error texts
-//! - [`logging`], [`tls`], [`discovery`], [`backup`]: the options of each area
+//! - [`logging`], [`tls`], [`discovery`], [`auto_cluster`], [`backup`]: the options of each area
 //! - [`features`]: feature gates
 //! - [`build`]: converts flag values into a `Config`, and rejects unsupported options
 //! - [`refused`]: configuration errors and their exit codes
 
+pub mod auto_cluster;
 pub mod backup;
 pub mod build;
 pub mod discovery;
@@ -100,6 +101,7 @@ pub struct Urls {
     pub advertise_client: Vec<Url>,
     /// The discovery service that finds the other initial members, if they are not listed.
     pub discovery: Option<discovery::Discovery>,
+    pub auto_cluster: Option<auto_cluster::AutoClusterConfig>,
 }
 
 /// Socket and TLS options.

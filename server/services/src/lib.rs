@@ -10,11 +10,13 @@
 //! - [`read_index`], [`auth`], [`proposals`]: linearizable reads, authorization and writes
 //! - [`admission`], [`reply`], [`watch`], [`lease`], [`cluster`]: the logic behind the RPCs
 //! - [`corruption`], [`maintenance`]: background checks and maintenance
+//! - [`auto_cluster`]: automatic membership
 //! - [`grpc`]: the services
 //! - `root_user`, [`compose`], [`lifecycle`]: a member from startup to graceful shutdown
 
 pub mod admission;
 pub mod auth;
+pub mod auto_cluster;
 pub mod cluster;
 pub mod compose;
 pub mod config;

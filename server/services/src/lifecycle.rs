@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 
 use crate::admission::prefix_quota;
+use crate::auto_cluster;
 use crate::cluster::membership::Members;
 use crate::cluster::{election, publish};
 use crate::compose::{Assembled, SnapshotWorkers};
@@ -333,6 +334,9 @@ fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, disk: &impl Dis
     }
     if let (Some(interval), None) = (config.store.scrub_interval, corrupt_check_interval) {
         task::spawn(continuous::run(member.clone(), interval));
+    }
+    if config.features.promotes_learners && config.urls.auto_cluster.is_none() {
+        task::spawn(auto_cluster::promote_learners(member.clone()));
     }
     task::spawn(prefix_quota::count_usage(member.clone()));
 }

@@ -163,6 +163,7 @@ impl MemberArguments {
             learners_max: 0,
             recovery: Recovery::Ordinary,
             running_cluster: None,
+            assigned: None,
             resolved: [].into(),
         };
         for name in options.hosts_to_resolve() {

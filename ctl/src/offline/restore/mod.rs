@@ -22,6 +22,7 @@ use detcd_core::raft::LogPosition;
 use detcd_io::boot::execute::bootstrap_wal;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::plan::{Create, RESTORING};
+use detcd_io::boot::volume;
 use detcd_io::codec::member;
 use detcd_io::disk::{Disk as _, RealDisk};
 use detcd_io::fault::Fault;
@@ -117,6 +118,7 @@ impl Restore {
             TryLockError::WouldBlock => Fault::Locked { path: data_dir.clone() },
             TryLockError::Error(error) => Fault::disk("lock", data_dir)(error),
         })?;
+        volume::clear_if_pending(disk, &self.paths).await?;
         let names = disk.list(data_dir).await.map_err(Fault::disk("list", data_dir))?;
         let is_ignorable =
             |name: &Path| name == "lost+found" || name.extension().is_some_and(|extension| extension == STAGED);

@@ -328,6 +328,7 @@ pub(in crate::boot) fn boot_config(option_bits: u8) -> BootConfig {
             learners_max: if has(7) { 0 } else { usize::MAX },
             recovery: if has(5) { Recovery::ForceNewCluster } else { Recovery::Ordinary },
             running_cluster: None,
+            assigned: None,
             resolved: BTreeMap::new(),
         },
         machine: Machine { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 1024 },

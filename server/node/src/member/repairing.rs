@@ -1,15 +1,18 @@
-//! What a member's ports do while it waits for a good copy of its store.
+//! What a member's ports do while it waits for a good copy of its store, or to join its cluster.
 //!
 //! It is alive but not ready, so an orchestrator neither kills it nor sends it clients. The client port speaks only
 //! HTTP/1: a gRPC client fails to connect and uses another member, instead of sending writes that it cannot retry.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use detcd_io::repair::{FetchError, FetchRequest, StoreSource};
+use detcd_io::store::lmdb::Lmdb;
+use detcd_services::auto_cluster::Agent;
 use detcd_services::task;
 use futures_util::future::join_all;
 use hyper::body::Incoming;
@@ -53,13 +56,21 @@ impl StoreSource for PeerSource<'_> {
     }
 }
 
-/// Responds to probes until it is cancelled. `repairs` is the number of earlier repairs.
-pub(super) async fn serve_probes(clients: &[ClientListener], monitors: &[Listener], repairs: u64) -> Infallible {
+/// What the member is waiting for.
+#[derive(Clone)]
+pub(super) enum Waiting {
+    /// A store, after this many earlier repairs.
+    Repair(u64),
+    Admission(Arc<Agent<Lmdb>>),
+}
+
+/// Responds to probes until it is cancelled.
+pub(super) async fn serve_probes(clients: &[ClientListener], monitors: &[Listener], waiting: Waiting) -> Infallible {
     let listeners = clients.iter().map(|(_, listener)| (listener, true));
     let accept_loops =
         listeners.chain(monitors.iter().map(|listener| (listener, false))).map(async |(listener, is_client_port)| {
             loop {
-                let connection = serve_connection(listener.accept().await, is_client_port, repairs);
+                let connection = serve_connection(listener.accept().await, is_client_port, waiting.clone());
                 task::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
             }
         });
@@ -67,21 +78,23 @@ pub(super) async fn serve_probes(clients: &[ClientListener], monitors: &[Listene
     std::future::pending().await
 }
 
-async fn serve_connection((accepted, _slot): (Accepted, ConnectionSlot), is_client_port: bool, repairs: u64) {
+async fn serve_connection((accepted, _slot): (Accepted, ConnectionSlot), is_client_port: bool, waiting: Waiting) {
     let Some(socket) = accepted.open().await else { return };
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().keep_alive(false);
     let builder = if is_client_port { builder.http1_only() } else { builder };
-    let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(respond(&request, repairs))));
+    let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(respond(&request, &waiting))));
     let _ = builder.serve_connection(TokioIo::new(socket), service).await;
 }
 
-fn respond(request: &Request<Incoming>, repairs: u64) -> Response<Body> {
+fn respond(request: &Request<Incoming>, waiting: &Waiting) -> Response<Body> {
     let unavailable = |body: &str| text(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"));
-    match request.uri().path() {
-        "/livez" => text(StatusCode::OK, "ok\n".to_owned()),
-        "/metrics" => text(StatusCode::OK, store_health::render_while_repairing(repairs)),
-        "/health" => unavailable(r#"{"health":"false","reason":"STORE CORRUPT"}"#),
+    match (request.uri().path(), waiting) {
+        ("/livez", _) => text(StatusCode::OK, "ok\n".to_owned()),
+        ("/health", Waiting::Admission(_)) => unavailable(r#"{"health":"false","reason":"NOT A MEMBER"}"#),
+        (_, Waiting::Admission(agent)) => unavailable(&format!("[-]membership failed: {}", agent.status())),
+        ("/metrics", &Waiting::Repair(repairs)) => text(StatusCode::OK, store_health::render_while_repairing(repairs)),
+        ("/health", _) => unavailable(r#"{"health":"false","reason":"STORE CORRUPT"}"#),
         _ => unavailable("[-]data_corruption failed: the store is corrupt and is being repaired"),
     }
 }

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use detcd_common::log::{Line, Log, Severity};
 use detcd_common::tls;
-use detcd_io::boot::execute::Booted;
+use detcd_io::boot::execute::{BootError, Booted};
 use detcd_io::boot::plan::StartWarning;
+use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::start_counters::{self, StartCounters};
 use detcd_io::boot::url;
 use detcd_io::clock::wall_millis;
 use detcd_io::disk::RealDisk;
 use detcd_io::driver::Peers;
-use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::MemoryBudget;
 use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
@@ -40,11 +40,11 @@ use crate::grpc::connections::Protocols;
 use crate::member::backup::Backup;
 use crate::member::failure::Failure;
 use crate::member::listeners::{self, ClientListener, ListenerTasks};
-use crate::member::start::{Ports, check_mode, log_notices, resolve_start_options, start};
+use crate::member::start::{Ports, check_mode, entropy, log_notices, resolve_start_options, retire, start};
 use crate::member::{revision_times, snap_note, start_lines};
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::repair::RepairToken;
-use crate::peer::{Membership, Network};
+use crate::peer::{Membership, Network, auto_cluster};
 use crate::platform::one_worker::{EventFdWaker, on_one_worker};
 use crate::platform::priority;
 use crate::platform::scope::{self, Partition, Scope};
@@ -151,6 +151,10 @@ pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>,
     let mut corruption = None;
     loop {
         match (run_once(config, shared, corruption.take()), shared.environment.shutdown.received()) {
+            (Ok(ExitReason::Removed), None) if config.urls.auto_cluster.is_some() => {
+                retire(config)?;
+                continue;
+            }
             (Ok(exit_reason), _) => return Ok(exit_reason),
             (Err(Stop::Failed(failure)), _) => return Err(failure),
             (Err(Stop::ForRepair(_)), Some(signal)) => return Ok(ExitReason::Signal(signal)),
@@ -219,7 +223,11 @@ async fn boot_and_run(
     })?;
     manager.enter(Stage::Starting("loading the store and the WAL"));
     let token = RepairToken::random().map_err(Failure::Process)?;
-    let booted = start(config, options, &ports, manager, (token, corruption)).await.map_err(|error| {
+    let booted = start(config, options, &ports, manager, (token, corruption)).await;
+    if ports.agent.is_some() && matches!(booted, Err(BootError::Refused(StartRefusal::Removed))) {
+        return Ok(ExitReason::Removed);
+    }
+    let booted = booted.map_err(|error| {
         counters.update(|journal| journal.on_bootstrap_error(error.reason()));
         info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
@@ -253,7 +261,7 @@ async fn assemble_and_run(
     (counters, started): (Counters, Instant),
     threads: &Threads,
 ) -> Result<ExitReason<c_int>, Failure> {
-    let Ports { clients, monitors, peers, starting, closing_peers, places: connection_limits, dialer } = ports;
+    let Ports { clients, monitors, peers, starting, closing_peers, places: connection_limits, dialer, agent } = ports;
     start_lines::starting(config, booted.metadata);
     let memory = MemoryBudget::new(config.limits.memory);
     let (network, receiver, driver_peers) = build_network(config, &booted, &dialer, memory.clone());
@@ -265,6 +273,7 @@ async fn assemble_and_run(
         memory,
     };
     let parts = assemble(booted, config, surroundings);
+    auto_cluster::spawn(agent, &parts.member, &network);
     let (tracer, exporter) = tracer(config, closing_peers.subscribe())?.unzip();
     let repairs = RepairHistory::read(&RealDisk::default(), &config.data.paths).await.total;
     let (disk, peer_counters) = (parts.disk_stats.clone(), Arc::clone(network.counts()));
@@ -309,12 +318,6 @@ async fn assemble_and_run(
         let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, exporter).await;
     }
     Ok(exit_reason)
-}
-
-fn entropy() -> Result<Entropy, Failure> {
-    let mut seed = [0; 32];
-    getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
-    Ok(Entropy::from_bytes(seed))
 }
 
 /// A tracer and the task that exports its spans.

@@ -16,7 +16,9 @@ use detcd_io::boot::machine::{Machine, go_arch};
 use detcd_io::boot::options::{StartOptions, single_member_cluster};
 use detcd_io::boot::plan::{Plan, StartPlan, plan};
 use detcd_io::boot::refusal::StartRefusal;
+use detcd_io::boot::volume;
 use detcd_io::disk::RealDisk;
+use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::Consumer;
 use detcd_io::peer::limits::ByteLimits;
@@ -24,6 +26,7 @@ use detcd_io::repair::history::RepairHistory;
 use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::lmdb::pages::PageFile;
+use detcd_services::auto_cluster::Agent;
 use detcd_services::compose::lease_settings;
 use detcd_services::config::Config;
 use detcd_services::config::discovery::Discovery;
@@ -32,12 +35,13 @@ use tokio::sync::{Notify, watch};
 use crate::discovery::{DiscoveryError, discover};
 use crate::member::failure::Failure;
 use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
-use crate::member::repairing::{self, PeerSource};
+use crate::member::repairing::{self, PeerSource, Waiting};
+use crate::peer::auto_cluster::{self, RealEnvironment};
 use crate::peer::discovery::fetch_running_cluster;
 use crate::peer::repair::RepairToken;
 use crate::peer::starting::Starting;
 use crate::platform::descriptors;
-use crate::platform::systemd::ServiceManager;
+use crate::platform::systemd::{ServiceManager, Stage};
 use crate::transport::connection_limit::{ConnectionSlots, Listener};
 use crate::transport::dialer::Dialer;
 use crate::transport::resolver::Resolver;
@@ -55,6 +59,8 @@ pub(super) struct Ports {
     pub(super) places: Vec<Arc<ConnectionSlots>>,
     /// Dials peers.
     pub(super) dialer: Dialer,
+    /// Present with `--auto-cluster`.
+    pub(super) agent: Option<Arc<Agent<Lmdb>>>,
 }
 
 impl Ports {
@@ -63,8 +69,10 @@ impl Ports {
         let dialer = Dialer::new(peer_tls, config.sockets.local_address);
         let (closing_peers, closed) = watch::channel(false);
         let starting = Starting::default();
-        let peers = listeners::serve_peers(peers, &starting.router(), &closed);
-        Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer })
+        let backup_url = config.data.backup.as_ref().map(|backup| backup.url.clone());
+        let agent = Agent::new(config, RealEnvironment { dialer: dialer.clone(), backup_url }, entropy()?);
+        let peers = listeners::serve_peers(peers, &auto_cluster::with_route(starting.router(), agent.clone()), &closed);
+        Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer, agent })
     }
 }
 
@@ -75,7 +83,7 @@ pub(super) async fn start(
     manager: &ServiceManager,
     (token, found): (RepairToken, Option<Fault>),
 ) -> Result<Booted<RealDisk, Lmdb>, BootError> {
-    let start = BootConfig {
+    let mut start = BootConfig {
         paths: config.data.paths.clone(),
         options,
         machine: machine(),
@@ -88,19 +96,44 @@ pub(super) async fn start(
     if disk.skips_fsync {
         tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
     }
+    if let Some(agent) = &ports.agent {
+        manager.enter(Stage::Starting("waiting to bootstrap or join the cluster"));
+        let probes = repairing::serve_probes(&ports.clients, &ports.monitors, Waiting::Admission(Arc::clone(agent)));
+        tokio::select! {
+            biased;
+            result = agent.admit(&disk, &mut start) => result?,
+            never = probes => match never {},
+        }
+        manager.enter(Stage::Starting("loading the store and the WAL"));
+    }
     let (paths, started) = (&config.data.paths, Notify::new());
     let source = PeerSource { dialer: &ports.dialer, starting: &ports.starting, manager, token, started: &started };
     let repair = RepairConfig { source, limit: RepairLimit::DEFAULT, found };
     let probes = async {
         started.notified().await;
         let repairs = RepairHistory::read(&disk, paths).await.total;
-        repairing::serve_probes(&ports.clients, &ports.monitors, repairs).await
+        repairing::serve_probes(&ports.clients, &ports.monitors, Waiting::Repair(repairs)).await
     };
-    tokio::select! {
+    let booted = tokio::select! {
         biased;
-        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, paths, &directory) }, repair) => result,
+        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, paths, &directory) }, repair) => result?,
         never = probes => match never {},
+    };
+    if ports.agent.is_some() {
+        volume::on_booted(&disk, paths).await?;
     }
+    Ok(booted)
+}
+
+/// Sets the data of a removed member aside, so that its next start joins under a new ID.
+pub(super) fn retire(config: &Config) -> Result<(), Failure> {
+    futures_executor::block_on(volume::retire(&RealDisk::default(), &config.data.paths)).map_err(Failure::Fault)
+}
+
+pub(super) fn entropy() -> Result<Entropy, Failure> {
+    let mut seed = [0; 32];
+    getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
+    Ok(Entropy::from_bytes(seed))
 }
 
 /// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.

@@ -17,11 +17,13 @@
 //! - [`routes`], [`receive`]: handlers for peers' requests
 //! - [`members_api`], [`member_client`]: server and client of the member API
 //! - [`repair`]: the transfer of a store to a member whose own is corrupt
+//! - [`auto_cluster`]: the polls of automatic membership
 //! - [`serve`]: peer connections
 //! - [`starting`], [`discovery`]: the peer port and membership lookup during startup
 //! - [`headers`], [`client`], [`timeouts`]: HTTP helpers and timeouts
 //! - [`probe`], [`counters`]: monitoring
 
+pub(crate) mod auto_cluster;
 mod client;
 pub(crate) mod discovery;
 mod headers;

@@ -25,7 +25,7 @@ use super::strict::warn_or_reject;
 use super::validate::{DEFAULT_CLUSTER, Invalid, retention};
 use super::{
     Config, Data, HttpAccess, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
-    backup, discovery, features, logging, memory, tls, tokens,
+    auto_cluster, backup, discovery, features, logging, memory, tls, tokens,
 };
 use crate::fanout;
 use crate::flags::settings::Settings;
@@ -48,13 +48,8 @@ pub fn build(
     }
     let logging = logging::build(settings, lines)?;
     let listen_peer = settings.urls("listen-peer-urls").to_vec();
-    let advertise_peer = settings.urls("initial-advertise-peer-urls").to_vec();
-    let is_wildcard = |url: &Url| url.host_port().is_some_and(|(host, _port)| host == "0.0.0.0");
-    if !settings.is_set("initial-advertise-peer-urls") && listen_peer.iter().any(is_wildcard) {
-        let message =
-            "advertising http://localhost:2380; set --initial-advertise-peer-urls to an address that peers can reach";
-        lines.push(Line::new(Severity::Warn, message));
-    }
+    let auto_cluster = auto_cluster::build(settings, &open)?;
+    let advertise_peer = advertised_peer_urls(settings, auto_cluster.as_ref(), lines);
     let local_address = features::local_address(settings, &advertise_peer, lines);
     let start_options = build_start_options(settings, advertise_peer.clone());
     let data = data(settings, lines)?;
@@ -71,6 +66,7 @@ pub fn build(
             advertise_peer,
             advertise_client: settings.urls("advertise-client-urls").to_vec(),
             discovery: discovery::build(settings, lines)?,
+            auto_cluster,
         },
         sockets: Sockets {
             reuse_port: settings.boolean("socket-reuse-port"),
@@ -120,6 +116,23 @@ fn warn_about_ignored_flags(settings: &Settings, lines: &mut Vec<Line>) {
     }
 }
 
+fn advertised_peer_urls(
+    settings: &Settings,
+    auto_cluster: Option<&auto_cluster::AutoClusterConfig>,
+    lines: &mut Vec<Line>,
+) -> Vec<Url> {
+    if let Some(config) = auto_cluster {
+        return vec![config.slots[config.slot].url.clone()];
+    }
+    let is_wildcard = |url: &Url| url.host_port().is_some_and(|(host, _port)| host == "0.0.0.0");
+    if !settings.is_set("initial-advertise-peer-urls") && settings.urls("listen-peer-urls").iter().any(is_wildcard) {
+        let message =
+            "advertising http://localhost:2380; set --initial-advertise-peer-urls to an address that peers can reach";
+        lines.push(Line::new(Severity::Warn, message));
+    }
+    settings.urls("initial-advertise-peer-urls").to_vec()
+}
+
 fn build_start_options(settings: &Settings, advertise_peer_urls: Vec<Url>) -> StartOptions {
     let name = settings.text("name").to_owned();
     let mut initial_cluster = settings.text("initial-cluster").to_owned();
@@ -127,6 +140,10 @@ fn build_start_options(settings: &Settings, advertise_peer_urls: Vec<Url>) -> St
     if name != "default" && initial_cluster == DEFAULT_CLUSTER {
         let member_name = if name.is_empty() { "default" } else { name.as_str() };
         initial_cluster = single_member_cluster(member_name, &advertise_peer_urls);
+    }
+    if !settings.text("auto-cluster").is_empty() {
+        // Lets the planner accept an empty directory. The agent then assigns the real identity.
+        initial_cluster = single_member_cluster(&name, &advertise_peer_urls);
     }
     let state = match settings.text("initial-cluster-state") {
         "existing" => ClusterState::Existing,
@@ -141,6 +158,7 @@ fn build_start_options(settings: &Settings, advertise_peer_urls: Vec<Url>) -> St
         learners_max: usize::try_from(settings.signed("max-learners")).unwrap_or(0),
         recovery: if settings.boolean("force-new-cluster") { Recovery::ForceNewCluster } else { Recovery::Ordinary },
         running_cluster: None,
+        assigned: None,
         resolved: BTreeMap::new(),
     }
 }

@@ -36,6 +36,8 @@ pub struct Features {
     pub pprof_enabled: bool,
     /// Whether this member, as leader, never raises the cluster version, so that an older etcd can return.
     pub keeps_cluster_version: bool,
+    /// Whether the leader promotes every learner that has caught up.
+    pub promotes_learners: bool,
     /// `None` if tracing is disabled.
     pub tracing: Option<Tracing>,
 }
@@ -81,6 +83,7 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Featur
         compact_hash_check_interval: interval("compact-hash-check-time")?.filter(|_| gates["CompactHashCheck"]),
         stop_grpc_on_defrag: gates["StopGRPCServiceOnDefrag"],
         prioritize_revokes: gates["PriorityRequest"],
+        promotes_learners: settings.boolean("auto-promote-learners"),
         pprof_enabled: settings.boolean("enable-pprof")
             || Severity::parse(settings.text("log-level")) == Some(Severity::Debug),
         gates,

@@ -94,6 +94,8 @@ pub enum Invalid {
     MemoryBudget(String),
     #[error("--{0} must be at least 100ms; include a unit, as in 30s or 6h")]
     BackupInterval(&'static str),
+    #[error("--auto-cluster: {0}")]
+    AutoCluster(String),
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionTimeoutTooLong(u64),
     /// The default advertised URL would not match the listeners.

@@ -302,6 +302,11 @@ pub const FLAGS: &[Flag] = &[
     supported("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm this member's NOSPACE alarm"),
     supported("max-learners", Int, "1", Tuning, "maximum number of learners in the cluster; must be the same on all members"),
     supported("snapshot-catchup-entries", Uint64, "5000", Tuning, "number of applied Raft entries kept in memory so that slow followers can catch up; 0 means 5000"),
+    supported("auto-cluster", Text, "", Clustering, "bootstrap, join, replace and remove members automatically; lists all possible members in order, as NAME=PEER_URL,... or as one NAME=PEER_URL in which {n} stands for 0 to 8"),
+    supported("auto-cluster-size", Uint, "0", Clustering, "desired number of members; the cluster consists of the first ones in --auto-cluster"),
+    supported("auto-cluster-size-file", Text, "", Clustering, "file with the desired number of members, instead of --auto-cluster-size; a change needs no restart"),
+    supported("auto-cluster-secret-file", Text, "", Clustering, "file with a secret of at least 16 bytes that all members of --auto-cluster share; required without peer mTLS"),
+    supported("auto-promote-learners", Bool, "false", Clustering, "while this member leads, promote every learner that has caught up"),
     supported("backup-url", Text, "", Backup, "back up continuously to s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY; set the same backup flags on all members"),
     supported("backup-interval", Duration, "5s", Backup, "time between uploads of committed changes"),
     supported("backup-snapshot-interval", Duration, "6h0m0s", Backup, "longest time between full snapshots in the backup"),
@@ -341,7 +346,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (140, 118));
+        assert_eq!((names.len(), keys.len()), (145, 123));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

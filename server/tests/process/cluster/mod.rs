@@ -1,6 +1,7 @@
 //! Tests clusters of real processes on loopback. Members are killed, paused, added, wiped and cut off under a load that
 //! is verified afterwards.
 
+mod automatic;
 mod corruption;
 mod disk_faults;
 mod downgrade;

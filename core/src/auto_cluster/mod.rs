@@ -1,0 +1,109 @@
+//! The decisions of automatic membership. Members poll each other for a [`Report`], and no request changes anything.
+//!
+//! All members share an ordered list of names and peer URLs. A position in it is a *slot*.
+//!
+//! Invariant: a member ID belongs to one volume. An empty volume draws its ID at random, and only ever starts under
+//! that ID. A wiped member therefore cannot use the vote or the acknowledgements of its predecessor.
+//!
+//! - [`admission`]: whether a member without data bootstraps, joins or waits
+//! - [`reconcile`]: the leader's next membership change
+
+pub mod admission;
+pub mod reconcile;
+#[cfg(test)]
+mod tests;
+
+use alloc::vec::Vec;
+
+use crate::ids::MemberId;
+use crate::mutants::mutated;
+
+/// The maximum number of slots.
+pub const SLOTS_MAX: usize = 9;
+
+/// What a member reports about itself.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Report {
+    pub slot: usize,
+    pub id: MemberId,
+    /// The desired size, as far as this member knows. Members disagree while a change propagates.
+    pub size: usize,
+    pub state: State,
+}
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum State {
+    /// No data. `roster` is empty, or lists by slot the IDs with which this member agrees to bootstrap.
+    Empty {
+        roster: Vec<MemberId>,
+    },
+    /// No data except that of a removed member, which proves that a cluster has existed.
+    Retired,
+    Running(ClusterView),
+}
+
+/// A cluster, as one of its members has applied it.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct ClusterView {
+    pub cluster: u64,
+    pub leader: Option<MemberId>,
+    /// Sorted by ID. Empty until all bootstrap entries are applied.
+    pub members: Vec<SlotMember>,
+    /// Whether `members` are exactly the members that the cluster was bootstrapped with.
+    pub is_initial: bool,
+    /// Whether the cluster has removed the ID that requested this report.
+    pub has_removed_requester: bool,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct SlotMember {
+    pub id: MemberId,
+    /// `None` if the member's peer URL is not in the list. Such a member is never removed automatically.
+    pub slot: Option<usize>,
+    pub is_learner: bool,
+}
+
+impl Report {
+    /// `None` if the member has no data.
+    #[must_use]
+    pub const fn view(&self) -> Option<&ClusterView> {
+        if let State::Running(view) = &self.state { Some(view) } else { None }
+    }
+}
+
+/// The reports of one round of polling, including the local member's.
+#[derive(Clone, Debug, Default)]
+pub struct Survey([Option<Report>; SLOTS_MAX]);
+
+impl Survey {
+    /// Records the response from the URL of `slot`, unless stale DNS has led the request to another member.
+    pub fn record(&mut self, slot: usize, mut report: Report) {
+        if mutated!(ReportSourceUnchecked) {
+            report.slot = slot;
+        }
+        if report.slot == slot {
+            self.0[slot] = Some(report);
+        }
+    }
+
+    #[must_use]
+    pub fn get(&self, slot: usize) -> Option<&Report> {
+        self.0.get(slot)?.as_ref()
+    }
+
+    /// In slot order.
+    pub fn reports(&self) -> impl Iterator<Item = &Report> {
+        self.0.iter().flatten()
+    }
+
+    pub fn views(&self) -> impl Iterator<Item = &ClusterView> {
+        self.reports().filter_map(Report::view)
+    }
+
+    /// A member of `cluster` that has applied the removal of the local member.
+    #[must_use]
+    pub fn removal_witness(&self, cluster: u64) -> Option<MemberId> {
+        let has_removed = |view: &ClusterView| view.cluster == cluster && view.has_removed_requester;
+        self.reports().find(|report| report.view().is_some_and(has_removed)).map(|report| report.id)
+    }
+}

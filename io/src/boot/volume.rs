@@ -1,0 +1,82 @@
+//! The files of automatic membership: the member ID of an empty volume, and the data of a removed member.
+//!
+//! Invariant: `member/pending-id` is durable before its ID is reported, and is durably gone before Raft runs under that
+//! ID. A restart therefore keeps an unused ID, and losing the WAL never brings back a used one.
+
+use std::path::PathBuf;
+
+use detcd_core::ids::MemberId;
+
+use super::inspect::{MemberPaths, lock_data_dir, sync_ancestors};
+use crate::disk::{Disk, exists, read_all, write_atomically};
+use crate::fault::Fault;
+
+const PENDING_ID: &str = "pending-id";
+const PENDING_ID_BYTES: u64 = 17;
+/// The name of `member` after the member's removal.
+pub(super) const RETIRED: &str = "member.removed";
+
+fn retired(paths: &MemberPaths) -> PathBuf {
+    paths.data_dir.join(RETIRED)
+}
+
+/// The ID that an earlier process drew and never used. Replacing an unreadable one is safe.
+pub async fn pending_id(disk: &impl Disk, paths: &MemberPaths) -> Option<MemberId> {
+    let bytes = read_all(disk, &paths.member().join(PENDING_ID), PENDING_ID_BYTES).await.ok()?;
+    u64::from_str_radix(str::from_utf8(&bytes).ok()?.strip_suffix('\n')?, 16).ok().filter(|id| *id != 0).map(MemberId)
+}
+
+/// The caller holds the data directory lock.
+pub async fn save_pending_id(disk: &impl Disk, paths: &MemberPaths, id: MemberId) -> Result<(), Fault> {
+    sync_ancestors(disk, &paths.member()).await?;
+    write_atomically(disk, &paths.member(), PENDING_ID, format!("{:016x}\n", id.0).as_bytes()).await
+}
+
+/// Deletes the pending ID and the data of a removed predecessor. Called between boot and the start of Raft.
+pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+    let (member, path) = (paths.member(), paths.member().join(PENDING_ID));
+    if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
+        delete_retired(disk, paths).await?;
+        disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
+    }
+    disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))
+}
+
+/// Removes the files of a stopped member that never got past waiting to join, so that a restore finds no data.
+pub async fn clear_if_pending(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+    let member = paths.member();
+    let is_pending = async || disk.list(&member).await.is_ok_and(|names| names == ["lock", PENDING_ID]);
+    if !is_pending().await {
+        return Ok(());
+    }
+    let _lock = lock_data_dir(disk, paths).await.map_err(|_| Fault::Locked { path: paths.lock() })?;
+    if is_pending().await {
+        disk.remove_dir_all(&member).await.map_err(Fault::disk("remove", &member))?;
+    }
+    Ok(())
+}
+
+/// Whether the volume holds the data of a removed member.
+pub async fn is_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault> {
+    let path = retired(paths);
+    exists(disk, &path).await.map_err(Fault::disk("look for", &path))
+}
+
+/// Sets the data of a removed and stopped member aside in one rename, so that the volume can join under a new ID.
+pub async fn retire(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+    let _lock = lock_data_dir(disk, paths).await.map_err(|_| Fault::Locked { path: paths.lock() })?;
+    delete_retired(disk, paths).await?;
+    let (member, target) = (paths.member(), retired(paths));
+    disk.rename(&member, &target).await.map_err(Fault::disk("rename", &member))?;
+    tracing::info!(path = %target.display(), "set the data of the removed member aside");
+    disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))
+}
+
+async fn delete_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+    let path = retired(paths);
+    if is_retired(disk, paths).await? {
+        disk.remove_dir_all(&path).await.map_err(Fault::disk("remove", &path))?;
+        disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Carries the polls of automatic membership over the peer port, and gives the agent its size file and archive.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::http::{Request, Response, StatusCode};
+use axum::routing::post;
+use bytes::Bytes;
+use detcd_backup::archive::Archive;
+use detcd_backup::providers;
+use detcd_io::boot::url::Url;
+use detcd_io::peer::Incoming;
+use detcd_io::store::lmdb::Lmdb;
+use detcd_services::auto_cluster::{Agent, Environment, IoFuture, NoReport};
+use detcd_services::context::ServerContext;
+use detcd_services::task;
+use tokio::time::timeout;
+
+use super::client::{Connection, full_body, read_body};
+use super::routes::empty;
+use super::{Network, timeouts};
+use crate::http::text;
+use crate::transport::dialer::Dialer;
+
+const PATH: &str = "/members/auto-cluster";
+const REQUEST_BYTES_MAX: usize = 1024;
+const SIZE_FILE_BYTES_MAX: u64 = 1024;
+
+pub(crate) struct RealEnvironment {
+    pub(crate) dialer: Dialer,
+    pub(crate) backup_url: Option<String>,
+}
+
+impl Environment for RealEnvironment {
+    fn poll(&self, url: &Url, request: Bytes) -> IoFuture<Bytes> {
+        let (dialer, url) = (self.dialer.clone(), url.clone());
+        Box::pin(async move {
+            let mut connection = Connection::open(&dialer, &url).await?;
+            let request = Request::post(PATH).body(full_body(request)).map_err(io::Error::other)?;
+            let response = connection.send(request, timeouts::RESPONSE).await?;
+            match response.status() {
+                StatusCode::OK => read_body(response).await,
+                StatusCode::FORBIDDEN => Err(io::Error::other(NoReport::Unauthenticated)),
+                StatusCode::SERVICE_UNAVAILABLE => Err(io::Error::other(NoReport::Starting)),
+                status => Err(io::Error::other(format!("status {status}; start it with --auto-cluster"))),
+            }
+        })
+    }
+
+    fn read_size_file(&self, path: &Path) -> IoFuture<Vec<u8>> {
+        let mut text = Vec::new();
+        let result = File::open(path).and_then(|file| file.take(SIZE_FILE_BYTES_MAX).read_to_end(&mut text));
+        Box::pin(std::future::ready(result.map(|_| text)))
+    }
+
+    fn has_backup(&self) -> IoFuture<bool> {
+        let url = self.backup_url.clone();
+        Box::pin(async move {
+            let Some(url) = url else { return Ok(false) };
+            let archive = Archive { storage: providers::open(&url).map_err(io::Error::other)?, cipher: None };
+            // A missing directory is an error too: it may be an unmounted volume that holds the backup.
+            Ok(!archive.timelines().await.map_err(io::Error::other)?.is_empty())
+        })
+    }
+}
+
+/// Adds the agent's route, which is served at every stage of startup.
+pub(crate) fn with_route(router: Router, agent: Option<Arc<Agent<Lmdb>>>) -> Router {
+    let Some(agent) = agent else { return router };
+    router.route(PATH, post(respond).with_state(agent))
+}
+
+async fn respond(State(agent): State<Arc<Agent<Lmdb>>>, body: Body) -> Response<Body> {
+    let Ok(Ok(request)) = timeout(timeouts::RESPONSE, to_bytes(body, REQUEST_BYTES_MAX)).await else {
+        return empty(StatusCode::BAD_REQUEST);
+    };
+    match agent.respond(&request) {
+        Ok(report) => Response::new(report.into()),
+        Err(reason @ NoReport::Unauthenticated) => text(StatusCode::FORBIDDEN, format!("{reason}\n")),
+        Err(reason @ NoReport::Starting) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    }
+}
+
+/// Runs the agent beside the member.
+pub(crate) fn spawn(agent: Option<Arc<Agent<Lmdb>>>, member: &ServerContext<Lmdb>, network: &Network) {
+    let Some(agent) = agent else { return };
+    let (supervise, inbox) = (agent.supervise(member.clone()), network.shared.inbox.clone());
+    task::spawn(async move {
+        if let Some(by) = supervise.await {
+            let _ = inbox.deliver(Incoming::Removed { by }).await;
+        }
+    });
+}

@@ -1,0 +1,148 @@
+//! Keeps a member without data waiting until it may bootstrap or join.
+
+use std::io;
+use std::time::Duration;
+
+use detcd_core::auto_cluster::admission::{Admission, ArchiveState, WaitReason, decide};
+use detcd_core::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
+use detcd_core::ids::MemberId;
+use detcd_core::membership::Member;
+use detcd_io::boot::execute::{BootConfig, BootError, lock_and_plan};
+use detcd_io::boot::identity::{ClusterId, InitialMember, cluster_id};
+use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::plan::{Create, Plan};
+use detcd_io::boot::volume;
+use detcd_io::disk::Disk;
+use detcd_io::fault::Fault;
+use detcd_io::store::backend::Backend;
+
+use super::{Agent, Phase, ROUND_INTERVAL};
+use crate::config::auto_cluster::Slot;
+
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time between rounds while only an operator can end the wait.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+impl<B: Backend> Agent<B> {
+    /// Returns when the member may boot. If it has no data, this assigns its identity in `boot_config`.
+    pub async fn admit(&self, disk: &impl Disk, boot_config: &mut BootConfig) -> Result<(), BootError> {
+        let (_lock, start_plan) = lock_and_plan(disk, boot_config).await?;
+        // If the data disappears before boot, the member must not bootstrap a cluster of its own.
+        boot_config.options.initial_cluster.clear();
+        if matches!(start_plan.plan, Plan::Create(_)) {
+            let create = self.wait_for_admission(disk, &boot_config.paths).await;
+            self.lock().phase = Phase::Starting;
+            boot_config.options.assigned = Some(create?);
+        }
+        Ok(())
+    }
+
+    async fn wait_for_admission(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<Create, Fault> {
+        let draw_id = || MemberId(self.lock().rng.draw(1, u64::MAX));
+        let mut id = volume::pending_id(disk, paths).await.unwrap_or_else(draw_id);
+        volume::save_pending_id(disk, paths, id).await?;
+        let is_retired = volume::is_retired(disk, paths).await?;
+        let (mut roster, mut pause) = (Vec::new(), Duration::ZERO);
+        self.refresh_size().await;
+        loop {
+            let state = if is_retired { State::Retired } else { State::Empty { roster: std::mem::take(&mut roster) } };
+            self.lock().phase = Phase::Waiting(id, state.clone());
+            tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
+            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, state };
+            match self.poll_and_decide(&local).await {
+                Admission::Bootstrap(roster) => return Ok(self.bootstrap(&roster)),
+                Admission::Join(id, view) => return Ok(self.join(id, &view)),
+                Admission::Propose(proposed) => {
+                    roster = proposed;
+                    self.set_status("the initial members have not all agreed to bootstrap yet".to_owned());
+                }
+                Admission::DrawNewId => {
+                    id = draw_id();
+                    volume::save_pending_id(disk, paths, id).await?;
+                }
+                Admission::Wait(WaitReason::Surplus | WaitReason::BackupExists) => pause = IDLE_INTERVAL,
+                Admission::Wait(_) | Admission::CheckArchive => {}
+            }
+        }
+    }
+
+    async fn poll_and_decide(&self, local: &Report) -> Admission {
+        let mut survey = Survey::default();
+        self.poll(local, 0..local.size, &mut survey).await;
+        if survey.views().all(|view| view.leader.is_none()) {
+            // These hosts usually do not exist, but they may have the only remaining data.
+            self.poll(local, local.size..self.config.slots.len(), &mut survey).await;
+        }
+        let (mut admission, mut archive_error) = (decide(local, &survey, ArchiveState::Unchecked), String::new());
+        if admission == Admission::CheckArchive {
+            let result = tokio::time::timeout(ARCHIVE_TIMEOUT, self.environment.has_backup()).await;
+            let archive = match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(true) => ArchiveState::HasBackup,
+                Ok(false) => ArchiveState::Empty,
+                Err(error) => {
+                    archive_error = error.to_string();
+                    ArchiveState::Unreadable
+                }
+            };
+            admission = decide(local, &survey, archive);
+        }
+        if let Admission::Wait(reason) = admission {
+            self.set_status(self.describe(reason, &archive_error));
+        }
+        admission
+    }
+
+    fn describe(&self, reason: WaitReason, archive_error: &str) -> String {
+        let name = |slot: usize| &self.config.slots[slot].name;
+        match reason {
+            WaitReason::Surplus => "this member is beyond the desired size; stop it, or raise the size".to_owned(),
+            WaitReason::NotAdded => "the leader has not added this member yet".to_owned(),
+            WaitReason::NoQuorum(slot) => format!(
+                "{} has data, but the cluster has no leader; start the other members, or recover from quorum loss",
+                name(slot)
+            ),
+            WaitReason::Unreachable(slot) => {
+                let error = self.lock().errors[slot].clone();
+                format!("no report from {}: {}", name(slot), error.as_deref().unwrap_or("another member responded"))
+            }
+            WaitReason::SizeMismatch(slot) => format!("{} has another desired size; set the same on all", name(slot)),
+            WaitReason::BackupExists => format!(
+                "all members are empty, but a backup exists; restore it on {}, or change --backup-url to start empty",
+                name(0)
+            ),
+            WaitReason::ArchiveUnreadable => format!("cannot check --backup-url for a backup: {archive_error}"),
+        }
+    }
+
+    fn set_status(&self, reason: String) {
+        let mut inner = self.lock();
+        if inner.status != reason {
+            tracing::info!(reason, "waiting to bootstrap or join the cluster");
+            inner.status = reason;
+        }
+    }
+
+    fn bootstrap(&self, roster: &[MemberId]) -> Create {
+        let initial = |(id, slot): (&MemberId, &Slot)| InitialMember {
+            id: *id,
+            name: slot.name.clone(),
+            peer_urls: vec![slot.url.clone()],
+        };
+        let mut initial_members: Vec<_> = roster.iter().zip(&self.config.slots).map(initial).collect();
+        initial_members.sort_by_key(|member| member.id);
+        let (member, cluster) = (roster[self.config.slot], cluster_id(roster));
+        tracing::info!(%member, %cluster, size = roster.len(), "bootstrapping the cluster");
+        Create { member, cluster, initial_members, existing_members: Vec::new() }
+    }
+
+    fn join(&self, member: MemberId, view: &ClusterView) -> Create {
+        let peer = |other: &SlotMember| {
+            let peer_urls = vec![self.config.slots[other.slot?].url.to_string()];
+            Some(Member { id: other.id, peer_urls, is_learner: other.is_learner, ..Member::default() })
+        };
+        let existing_members = view.members.iter().filter(|other| other.id != member).filter_map(peer).collect();
+        let cluster = ClusterId(view.cluster);
+        tracing::info!(%member, %cluster, "joining the cluster");
+        Create { member, cluster, initial_members: Vec::new(), existing_members }
+    }
+}

@@ -1,0 +1,157 @@
+//! Changes the membership while this member leads, and checks for its own removal while it has no leader.
+//!
+//! The leader proposes changes on its own authority, so RBAC does not apply. A change is proposed once, and only in the
+//! term in which it was decided. After a failure, the next round decides again.
+
+use std::sync::Arc;
+
+use detcd_core::auto_cluster::Survey;
+use detcd_core::auto_cluster::reconcile::{Action, MemberStatus, Observation, Reconciler, RemovalReason};
+use detcd_core::ids::{MemberId, Term};
+use detcd_core::membership::Member;
+use detcd_io::clock::Instant;
+use detcd_io::codec::conf_change::{self, ProposedChange};
+use detcd_io::store::backend::Backend;
+use tokio::time::{sleep, timeout};
+
+use super::{Agent, Phase, ROUND_INTERVAL, slot_member};
+use crate::cluster::membership::Members;
+use crate::config::auto_cluster::Slot;
+use crate::context::ServerContext;
+use crate::request::caller::Administrator;
+
+/// The number of rounds without a leader between two checks for this member's removal.
+const REMOVAL_CHECK_ROUNDS: u32 = 8;
+
+impl<B: Backend> Agent<B> {
+    /// Runs until the member stops, or until it returns a peer that reports this member's removal. The Raft transport
+    /// cannot report that to a member that restarted before it learned of any peer.
+    pub async fn supervise(self: Arc<Self>, member: ServerContext<B>) -> Option<MemberId> {
+        self.refresh_size().await;
+        self.lock().phase = Phase::Running(member.clone());
+        let (mut leader, mut leaderless) = (Leader::new(&member, &self.config.slots, self.promotes_all), 0);
+        while !member.driver().is_closed() {
+            sleep(ROUND_INTERVAL).await;
+            let size = self.refresh_size().await;
+            let requested_size = std::mem::take(&mut self.lock().requested_size);
+            if let Some(round) = leader.observe().await {
+                let is_settled = requested_size == 0 && round.is_settled(size);
+                let used = round.members.iter().filter_map(|status| Some(status.member.slot? + 1));
+                let slots = if is_settled { 0 } else { used.fold(size.max(requested_size), usize::max) };
+                leader.step(self.survey(&member, slots).await).await;
+            }
+            leaderless = if member.driver().gauges().leader().is_some() { 0 } else { leaderless + 1 };
+            if leaderless == REMOVAL_CHECK_ROUNDS {
+                leaderless = 0;
+                let (survey, cluster) = (self.survey(&member, size).await, member.identity().cluster);
+                if let Some(witness) = survey.removal_witness(cluster) {
+                    return Some(witness);
+                }
+                if survey.views().any(|view| view.cluster != cluster && view.leader.is_some()) {
+                    let hint = "if the cluster was restored, stop this member and delete its data directory";
+                    tracing::warn!(hint, "this member's data belongs to another cluster than its peers'");
+                }
+            }
+        }
+        None
+    }
+
+    async fn survey(&self, member: &ServerContext<B>, slots: usize) -> Survey {
+        let mut survey = Survey::default();
+        if let Some(local) = self.report(member.identity().member) {
+            self.poll(&local, 0..slots, &mut survey).await;
+        }
+        survey
+    }
+}
+
+/// `--auto-promote-learners` without `--auto-cluster`.
+pub(crate) async fn promote_learners<B: Backend>(member: ServerContext<B>) {
+    let mut leader = Leader::new(&member, &[], true);
+    while !member.driver().is_closed() {
+        sleep(ROUND_INTERVAL).await;
+        leader.step(Survey::default()).await;
+    }
+}
+
+struct Leader<'a, B> {
+    member: &'a ServerContext<B>,
+    slots: &'a [Slot],
+    promotes_all: bool,
+    started: Instant,
+    term: Term,
+    reconciler: Reconciler,
+}
+
+impl<'a, B: Backend> Leader<'a, B> {
+    fn new(member: &'a ServerContext<B>, slots: &'a [Slot], promotes_all: bool) -> Self {
+        Self { member, slots, promotes_all, started: Instant::now(), term: Term(0), reconciler: Reconciler::default() }
+    }
+
+    /// The inputs of a round, without a survey. `None` unless this member leads.
+    async fn observe(&self) -> Option<Observation> {
+        let driver = self.member.driver();
+        let leader = driver.gauges().leader().filter(|leader| *leader == self.member.identity().member)?;
+        let persisted = driver.progress(leader).await.ok()??.leader_persisted;
+        let (membership, mut members) = (self.member.store().membership(), Vec::new());
+        for other in membership.iter() {
+            let is_promotable = other.is_learner && !other.name.is_empty();
+            members.push(MemberStatus {
+                member: slot_member(self.slots, other),
+                is_connected: other.id == leader || self.member.transport().active_since(other.id).is_some(),
+                matched: if is_promotable { driver.progress(other.id).await.ok()??.matched } else { None },
+            });
+        }
+        let (now, learners_max, promotes_all) = (self.started.elapsed(), membership.learners_max(), self.promotes_all);
+        Some(Observation { now, leader, persisted, members, learners_max, promotes_all, survey: Survey::default() })
+    }
+
+    async fn step(&mut self, survey: Survey) {
+        let term = self.member.driver().gauges().term();
+        if std::mem::replace(&mut self.term, term) != term {
+            self.reconciler = Reconciler::default();
+        }
+        let Some(round) = self.observe().await else { return };
+        let Some(action) = self.reconciler.step(&Observation { survey, ..round }) else { return };
+        let (change, member) = describe(action);
+        let result = timeout(self.member.limits().timeout, self.execute(action)).await;
+        match result.unwrap_or_else(|_| Err("timed out".to_owned())) {
+            Ok(()) => tracing::info!(change, %member, "changed the membership automatically"),
+            Err(error) => tracing::warn!(change, %member, error, "failed to change the membership; retrying"),
+        }
+    }
+
+    async fn execute(&self, action: Action) -> Result<(), String> {
+        let (driver, ticket) = (self.member.driver(), self.member.driver().ticket());
+        let payload = match action {
+            Action::AddLearner { slot, id } => {
+                let peer_urls = vec![self.slots[slot].url.to_string()];
+                let learner = Member { id, peer_urls, is_learner: true, ..Member::default() };
+                conf_change::encode(ticket, id, &ProposedChange::AddLearner(&learner))
+            }
+            Action::Promote(id) => conf_change::encode(ticket, id, &ProposedChange::Promote),
+            Action::Remove(id, _) => conf_change::encode(ticket, id, &ProposedChange::Remove),
+            Action::TransferLeadership(to) => {
+                let result = Members::new(self.member).move_leader(&Administrator::MEMBER, to).await;
+                return result.map_err(|status| status.message().to_owned());
+            }
+        };
+        let applied = driver.propose_change_in(Some(self.term), ticket, payload).await;
+        applied.map_err(|error| format!("{error:?}"))?.reply.map_err(|reason| format!("{reason:?}"))?;
+        if matches!(action, Action::Promote(_)) {
+            self.member.counters().promotions.count(&Ok(()));
+        }
+        Ok(())
+    }
+}
+
+const fn describe(action: Action) -> (&'static str, MemberId) {
+    match action {
+        Action::AddLearner { id, .. } => ("add a learner", id),
+        Action::Promote(id) => ("promote a learner", id),
+        Action::Remove(id, RemovalReason::VolumeLost) => ("remove a member that lost its volume", id),
+        Action::Remove(id, RemovalReason::Surplus) => ("remove a member beyond the desired size", id),
+        Action::Remove(id, RemovalReason::LearnerUnreachable) => ("remove an unreachable learner", id),
+        Action::TransferLeadership(id) => ("transfer leadership before scaling down", id),
+    }
+}

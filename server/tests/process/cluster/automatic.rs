@@ -1,0 +1,157 @@
+//! Tests `--auto-cluster` and `--auto-promote-learners`.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+
+use super::load::Load;
+use super::{Cluster, Node, TIMEOUT};
+
+/// Stopped members with the same cluster flags.
+fn prepare(slots: usize, size: usize) -> Cluster {
+    let directory = tempfile::tempdir().unwrap();
+    let mut nodes: Vec<_> = (0..slots).map(|number| Node::new(&directory, number)).collect();
+    let list = nodes.iter().map(|node| node.test_dir.initial_cluster_entry()).collect::<Vec<_>>().join(",");
+    for node in &mut nodes {
+        node.test_dir.use_discovery(&[
+            &format!("--auto-cluster={list}"),
+            &format!("--auto-cluster-size-file={}/size", directory.path().display()),
+            &format!("--auto-cluster-secret-file={}/secret", directory.path().display()),
+        ]);
+    }
+    let cluster = Cluster { nodes, directory };
+    write(&cluster, "size", &size.to_string());
+    write(&cluster, "secret", "0123456789abcdef\n");
+    cluster
+}
+
+fn write(cluster: &Cluster, file: &str, text: &str) {
+    fs::write(cluster.directory.path().join(file), text).unwrap();
+}
+
+fn wipe(node: &mut Node) {
+    node.kill();
+    fs::remove_dir_all(node.test_dir.data_dir()).unwrap();
+}
+
+/// Waits until the cluster consists of `size` serving voters, and returns their IDs.
+async fn wait_for_size(cluster: &mut Cluster, size: usize) -> Vec<u64> {
+    let mut ids = Vec::new();
+    for node in &mut cluster.nodes[..size] {
+        node.wait_until_serving().await;
+    }
+    let started = Instant::now();
+    while ids.len() != size {
+        assert!(started.elapsed() < TIMEOUT, "{ids:x?}\n{}", cluster.logs());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let list = cluster.nodes[0].cluster().member_list(pb::MemberListRequest { linearizable: true }).await;
+        ids = list.map(|list| list.get_ref().members.iter().map(|member| member.id).collect()).unwrap_or_default();
+    }
+    ids
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_scales_with_leftover_volumes_and_replaces_a_wiped_member_under_load() {
+    let mut cluster = prepare(5, 3);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 3).await;
+    let load = Load::start(&cluster, 0);
+    write(&cluster, "size", "5");
+    let first = wait_for_size(&mut cluster, 5).await;
+
+    // One surplus member is removed while it is stopped, and the other while it runs.
+    cluster.nodes[4].signal(Signal::SIGTERM);
+    cluster.nodes[4].wait_for_exit();
+    write(&cluster, "size", "3");
+    wait_for_size(&mut cluster, 3).await;
+    cluster.nodes[3].test_dir.wait_for_log("set the data of the removed member aside").await;
+
+    write(&cluster, "size", "5");
+    wipe(&mut cluster.nodes[1]);
+    cluster.nodes[1].spawn();
+    cluster.nodes[4].spawn();
+    let second = wait_for_size(&mut cluster, 5).await;
+    assert_eq!(second.iter().filter(|id| first.contains(id)).count(), 2);
+    assert!(!cluster.nodes[3].test_dir.data_dir().join("member.removed").exists());
+    load.wait_for_writes(20).await;
+    load.check(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_members_bootstrap_neither_as_a_majority_nor_beside_a_backup() {
+    let mut cluster = prepare(3, 3);
+    let archive = cluster.directory.path().join("archive");
+    for node in &mut cluster.nodes {
+        node.test_dir.add_args(&[&format!("--backup-url={}", archive.display()), "--backup-interval=100ms"]);
+        node.spawn();
+    }
+    cluster.nodes[0].test_dir.wait_for_log("cannot check --backup-url").await;
+    fs::create_dir(&archive).unwrap();
+    wait_for_size(&mut cluster, 3).await;
+    cluster.nodes[cluster.leader().await].test_dir.wait_for_log("uploaded a full backup snapshot").await;
+    cluster.nodes[2].kill();
+    cluster.nodes[..2].iter_mut().for_each(wipe);
+    fs::remove_file(cluster.nodes[0].test_dir.directory.join("log")).unwrap();
+    cluster.nodes[..2].iter_mut().for_each(Node::spawn);
+    cluster.nodes[0].test_dir.wait_for_log("no report from m2").await;
+    cluster.nodes[2].spawn();
+    cluster.nodes[0].test_dir.wait_for_log("m2 has data, but the cluster has no leader").await;
+    wipe(&mut cluster.nodes[2]);
+    cluster.nodes[2].spawn();
+    let first = &cluster.nodes[0].test_dir;
+    first.wait_for_log("a backup exists").await;
+    assert!(first.get(first.client_port, "/livez").starts_with("HTTP/1.1 200"));
+    assert!(first.get(first.client_port, "/readyz").starts_with("HTTP/1.1 503"));
+    assert!(!first.data_dir().join("member/wal").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn joining_needs_the_secret_but_no_user() {
+    let mut cluster = prepare(2, 1);
+    cluster.nodes[0].start().await;
+    let mut auth = pb::auth_client::AuthClient::new(cluster.nodes[0].channel.clone());
+    let options = Some(detcd_proto::authpb::UserAddOptions { no_password: true });
+    auth.user_add(pb::AuthUserAddRequest { name: "root".into(), options, ..Default::default() }).await.unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
+    auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    write(&cluster, "size", "many");
+    cluster.nodes[0].test_dir.wait_for_log("failed to read the desired cluster size").await;
+    write(&cluster, "size", "2");
+    write(&cluster, "secret", "another secret, long enough");
+    cluster.nodes[1].spawn();
+    cluster.nodes[1].test_dir.wait_for_log("no report from m0: invalid signature").await;
+    cluster.nodes[1].kill();
+    assert!(!cluster.nodes[0].test_dir.log().contains("add a learner"));
+    write(&cluster, "secret", "0123456789abcdef");
+    cluster.nodes[1].start().await;
+    cluster.nodes[0].test_dir.wait_for_log("promote a learner").await;
+}
+
+#[tokio::test]
+async fn unsafe_auto_cluster_flags_are_refused() {
+    for (flag, error) in [
+        ("--auto-cluster-secret-file=", "members must authenticate each other"),
+        ("--auto-cluster-secret-file=/dev/null", "at least 16 bytes"),
+        ("--auto-cluster-size=1", "exactly one of"),
+        ("--force-new-cluster", "cannot be combined with --force-new-cluster"),
+        ("--name=other", "such as m0"),
+        ("--auto-cluster=m{n}=http://127.0.0.1:1", "m1=http://127.0.0.1:1 repeats"),
+    ] {
+        let mut cluster = prepare(1, 1);
+        let node = &mut cluster.nodes[0];
+        node.test_dir.add_args(&[flag]);
+        node.spawn();
+        assert_eq!(node.wait_for_exit().code(), Some(1));
+        assert!(node.test_dir.log().contains(error), "{}", node.test_dir.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn learner_is_promoted_without_auto_cluster() {
+    let mut cluster = Cluster::start_with_flags(1, &["--auto-promote-learners"]).await;
+    cluster.add(0, true).await;
+    cluster.nodes[1].wait_until_serving().await;
+    assert!(!cluster.nodes[1].status().await.unwrap().is_learner);
+}
