@@ -121,7 +121,7 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 	cargo test --workspace --exclude detcd-sim --features detcd-io/portable --test process -- kills lease watch maintenance compaction import snapshot leadership
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
-	mypy --strict --cache-dir target/mypy deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py
+	mypy --strict --cache-dir target/mypy deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py
 	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh
 	actionlint
 
@@ -241,7 +241,7 @@ alert-test: ## Test the alert rules (needs promtool)
 alert-drill: build alert-test ## Fire the alerts with real faults (ONLY; needs Prometheus, jsonnet and strace)
 	cd tests/conformance && go run ./cmd/drill alerts -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY))
 
-deploy-test: build ## Test the systemd and container files (PARTS)
+deploy-test: build ## Test the systemd and container files and the Helm chart (PARTS)
 	./tests/deploy/run.sh $(RELEASE) $(PARTS)
 
 release-test: ## Install and run the ARTIFACTS of make release (needs root and dnsmasq)

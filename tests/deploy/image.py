@@ -28,7 +28,7 @@ class Container:
     volume: Path
     mount_point: str = IMAGE["VOLUME"]
     user: str = IMAGE["USER"]
-    arguments: list[str] = field(default_factory=lambda: json.loads(IMAGE["CMD"]))
+    arguments: list[str] = field(default_factory=lambda: list(json.loads(IMAGE["CMD"])))
     variables: dict[str, str] = field(default_factory=dict)
     limits: Limits | None = None
     network: Path = Path("/proc/self/ns/net")

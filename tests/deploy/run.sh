@@ -8,10 +8,17 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 fail() { echo "$*" >&2; exit 1; }
 
-[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual srv-etcd apiserver kubeadm release]"
+[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual srv-etcd apiserver kubeadm release chart chart-pods chart-crds]"
 BUILT=$(realpath "$1")
 shift
-[ $# -gt 0 ] || set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
+if [ $# = 0 ]; then
+    set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
+    if hash helm kube-apiserver 2>/dev/null; then
+        set -- "$@" chart chart-pods ${CRDS:+chart-crds}
+    else
+        echo 'skipping the Helm chart, which needs helm and kube-apiserver' >&2
+    fi
+fi
 for part; do grep -qs "def test_.*${ONLY:-}" "$here/test_${part//-/_}.py" || fail "no matching tests: $part ${ONLY:-}"; done
 for program in "$BUILT"/{detcd,detcdctl,detcdutl} python3 unshare ip; do
     command -v "$program" >/dev/null || fail "missing: $program"

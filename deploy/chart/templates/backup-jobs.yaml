@@ -1,0 +1,33 @@
+{{- $name := include "detcd.name" . }}
+{{- if and .Values.backup.url .Values.backup.verify.enabled }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ $name }}-verify
+  {{- include "detcd.metadata" . | nindent 2 }}
+spec:
+  schedule: {{ quote .Values.backup.verify.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec: {{- include "detcd.backupJob" (dict "root" . "action" "verify") | nindent 6 }}
+{{- end }}
+{{- if .Values.backup.restore.enabled }}
+{{- $url := include "detcd.peerUrl" . | replace "{n}" "0" }}
+{{- $args := list
+  "--data-dir=/var/lib/detcd/data"
+  (printf "--name=%s-0" $name)
+  (printf "--initial-cluster=%s-0=%s" $name $url)
+  (print "--initial-advertise-peer-urls=" $url) }}
+{{- $args = concat $args .Values.backup.restore.extraArgs }}
+---
+# Restores a cluster of one member, which the others then join.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A job is immutable, so a retry with other flags needs another name.
+  name: {{ $name }}-restore-{{ .Release.Revision }}
+  {{- include "detcd.metadata" . | nindent 2 }}
+spec:
+  {{- include "detcd.backupJob" (dict "root" . "action" "restore" "args" $args "claim" (printf "data-%s-0" $name)) | nindent 2 }}
+{{- end }}

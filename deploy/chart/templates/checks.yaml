@@ -1,0 +1,50 @@
+{{- /* Rejects inconsistent values, and upgrades that would lose quorum. Renders nothing. */}}
+{{- $replicas := int .Values.replicas }}
+{{- $size := include "detcd.size" . | int }}
+{{- if gt $size $replicas }}
+  {{- fail "clusterSize exceeds replicas: raise replicas, or set clusterSize=0" }}
+{{- end }}
+{{- if and (eq $size 2) (not .Values.persistence.enabled) }}
+  {{- fail "two members without persistence lose quorum permanently when a pod is replaced: use three" }}
+{{- end }}
+
+{{- range $port, $tls := pick .Values.tls "client" "peer" }}
+  {{- if and $tls.enabled (not $tls.existingSecret) (not $.Values.tls.certManager.issuerRef.name) }}
+    {{- fail (printf "tls.%s has no certificate: set its existingSecret, or tls.certManager.issuerRef.name" $port) }}
+  {{- end }}
+  {{- if and (not $tls.enabled) (or $tls.existingSecret $tls.clientCertAuth) }}
+    {{- fail (printf "tls.%s is configured, but the port would be plaintext: set tls.%s.enabled=true" $port $port) }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.backup }}
+  {{- if and (hasPrefix "file:" .url) (not .existingClaim) }}
+    {{- fail "a file: backup needs a volume that all members share: set backup.existingClaim" }}
+  {{- end }}
+  {{- if and .url .recipients (not .identitySecret) (or .verify.enabled .restore.enabled) }}
+    {{- fail "jobs cannot read an encrypted backup: set backup.identitySecret, or disable backup.verify and backup.restore" }}
+  {{- end }}
+  {{- if and .restore.enabled (not (and .url $.Values.persistence.enabled $.Release.IsUpgrade)) }}
+    {{- fail "backup.restore needs backup.url, persistence and an installed release: install without it first" }}
+  {{- end }}
+{{- end }}
+
+{{- if and .Values.monitoring.alerts.enabled (not .Values.monitoring.serviceMonitor.enabled) }}
+  {{- fail "the alerts select the ServiceMonitor's job: set monitoring.serviceMonitor.enabled=true" }}
+{{- end }}
+
+{{- $name := include "detcd.name" . }}
+{{- with (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-membership")).data }}
+  {{- if ne .peerUrl (include "detcd.peerUrl" $) }}
+    {{- fail "tls.peer.enabled cannot change, because peer URLs are part of the membership: restore a backup into a new release" }}
+  {{- end }}
+  {{- /* A pod stays ready until its member is removed. */}}
+  {{- $ready := lookup "apps/v1" "StatefulSet" $.Release.Namespace $name | dig "status" "readyReplicas" 0 | int }}
+  {{- $members := max .size $ready }}
+  {{- if le (mul 2 $replicas) $members }}
+    {{- fail (printf "going from %d members to replicas=%d would lose quorum: set clusterSize=%d first, and lower replicas once the surplus pods are unready" $members $replicas $replicas) }}
+  {{- end }}
+  {{- if and $.Values.backup.restore.enabled $ready }}
+    {{- fail "backup.restore would stop a working cluster: uninstall the release and delete its volumes first" }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,31 @@
+# Gives each member a stable DNS name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "detcd.name" . }}-members
+  {{- include "detcd.metadata" . | nindent 2 }}
+    app.kubernetes.io/component: member
+spec:
+  clusterIP: None
+  # Members must resolve each other before they can become ready.
+  publishNotReadyAddresses: true
+  selector: {{- include "detcd.selector" . | nindent 4 }}
+  ports:
+    - {name: client, port: 2379}
+    - {name: peer, port: 2380}
+    - {name: metrics, port: 2381}
+---
+# Routes clients to ready members.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "detcd.name" . }}
+  {{- include "detcd.metadata" . | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.service.type }}
+  selector: {{- include "detcd.selector" . | nindent 4 }}
+  ports:
+    - {name: client, port: 2379}

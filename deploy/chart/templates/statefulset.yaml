@@ -1,0 +1,139 @@
+{{- $name := include "detcd.name" . }}
+{{- $domain := include "detcd.domain" . }}
+{{- $tls := .Values.tls }}
+{{- $scheme := ternary "https" "http" $tls.client.enabled }}
+{{- /* Maps a directory under /etc/detcd to its Secret. */}}
+{{- $secrets := dict }}
+{{- range $port, $settings := pick $tls "client" "peer" }}
+  {{- if $settings.enabled }}
+    {{- $_ := set $secrets $port ($settings.existingSecret | default (printf "%s-%s-tls" $name $port)) }}
+  {{- end }}
+{{- end }}
+{{- if not $tls.peer.enabled }}
+  {{- $_ := set $secrets "join" (.Values.membership.existingSecret | default (print $name "-membership")) }}
+{{- end }}
+{{- with .Values.auth.existingSecret }}
+  {{- $_ := set $secrets "root" . }}
+{{- end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  {{- include "detcd.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ $name }}-members
+  replicas: {{ ternary 0 .Values.replicas .Values.backup.restore.enabled }}
+  # Bootstrap waits for all initial members.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "detcd.selector" . | nindent 6 }}
+  template:
+    metadata: {{- include "detcd.podMetadata" (dict "root" . "component" "member") | nindent 6 }}
+    spec:
+      {{- include "detcd.pod" . | nindent 6 }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- $labels := include "detcd.selector" . | fromYaml }}
+      {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" $labels) }}
+      affinity:
+        {{- with .Values.nodeAffinity }}
+        nodeAffinity: {{- toYaml . | nindent 10 }}
+        {{- end }}
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity.mode "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution: {{- list $term | toYaml | nindent 12 }}
+          {{- else if eq .Values.antiAffinity.mode "preferred" }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{- toYaml $term | nindent 16 }}
+          {{- else }} {}
+          {{- end }}
+      containers:
+        - name: detcd
+          command: [detcd]
+          args:
+            - --name=$(POD)
+            # A subdirectory, because Kubernetes controls the mode and owner of the volume root.
+            - --data-dir=/var/lib/detcd/data
+            - --auto-cluster={{ $name }}-{n}={{ include "detcd.peerUrl" . }}
+            - --auto-cluster-size-file=/etc/detcd/membership/size
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --listen-peer-urls={{ ternary "https" "http" $tls.peer.enabled }}://0.0.0.0:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --advertise-client-urls={{ $scheme }}://$(POD).{{ $domain }}:2379
+            - --auto-compaction-mode={{ .Values.compaction.mode }}
+            {{- /* toJson, because Helm would print 1000000 as 1e+06. */}}
+            - --auto-compaction-retention={{ toJson .Values.compaction.retention | trimAll "\"" }}
+            {{- if $tls.client.enabled }}
+            - --cert-file=/etc/detcd/client/tls.crt
+            - --key-file=/etc/detcd/client/tls.key
+            {{- end }}
+            {{- if $tls.client.clientCertAuth }}
+            - --trusted-ca-file=/etc/detcd/client/ca.crt
+            - --client-cert-auth
+            {{- end }}
+            {{- if $tls.peer.enabled }}
+            - --peer-cert-file=/etc/detcd/peer/tls.crt
+            - --peer-key-file=/etc/detcd/peer/tls.key
+            - --peer-trusted-ca-file=/etc/detcd/peer/ca.crt
+            - --peer-client-cert-auth
+            # Identifies peers by name: the CA may also sign clients, and reverse DNS lags behind pod addresses.
+            - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
+            - --peer-skip-client-san-verification
+            {{- else }}
+            - --auto-cluster-secret-file=/etc/detcd/join/secret
+            {{- end }}
+            {{- if .Values.auth.existingSecret }}
+            - --initial-root-password-file=/etc/detcd/root/{{ .Values.auth.passwordKey }}
+            {{- end }}
+            {{- if .Values.backup.url }}
+            - {{ print "--backup-url=" .Values.backup.url | quote }}
+            - --backup-interval={{ .Values.backup.interval }}
+            - --backup-snapshot-interval={{ .Values.backup.snapshotInterval }}
+            - --backup-retention={{ .Values.backup.retention }}
+            {{- with .Values.backup.recipients }}
+            - --backup-recipients={{ join "," . }}
+            {{- end }}
+            {{- end }}
+            {{- with .Values.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # /livez does not require a leader, because a restart cannot restore quorum.
+          {{- range $kind, $timing := .Values.probes }}
+          {{ $kind }}Probe:
+            httpGet: {path: {{ eq $kind "readiness" | ternary "/readyz" "/livez" }}, port: metrics}
+            {{- toYaml $timing | nindent 12 }}
+          {{- end }}
+          {{- include "detcd.container" . | nindent 10 }}
+            - {name: data, mountPath: /var/lib/detcd}
+            - {name: membership, mountPath: /etc/detcd/membership, readOnly: true}
+            {{- range $directory, $_ := $secrets }}
+            - {name: {{ $directory }}, mountPath: /etc/detcd/{{ $directory }}, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- include "detcd.volumes" . | nindent 8 }}
+        - name: membership
+          configMap: {name: {{ $name }}-membership}
+        {{- range $directory, $secret := $secrets }}
+        - name: {{ $directory }}
+          secret: {secretName: {{ quote $secret }}, defaultMode: 0440}
+        {{- end }}
+  {{- if not .Values.persistence.enabled }}
+        - {name: data, emptyDir: {}}
+  {{- else }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.persistence.size }}}
+  {{- end }}

@@ -1,0 +1,165 @@
+# See docs/helm.md.
+
+image:
+  # No image is published. Load this one onto the nodes, or name the copy in your own registry.
+  repository: localhost/detcd
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # sha256:..., which takes precedence over the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# The number of pods, from 1 to 9.
+replicas: 3
+# The number of members; 0 means replicas. Lower it first to remove members before their pods.
+clusterSize: 0
+# The base of all resource names. Defaults to RELEASE-detcd, or RELEASE if that contains "detcd".
+fullnameOverride: ""
+
+# Fixed at installation.
+persistence:
+  # If false, the data is lost when a majority of the pods is deleted.
+  enabled: true
+  # The 2 GiB backend quota, one copy each for defragmentation and a backup, and the WAL.
+  size: 10Gi
+  # Empty selects the default class.
+  storageClass: ""
+
+auth:
+  # A Secret with the initial password of root. Setting it enables authentication.
+  existingSecret: ""
+  passwordKey: password
+
+membership:
+  # A Secret whose key "secret", of at least 16 bytes, authorizes joins. Generated if empty. Unused with peer TLS.
+  existingSecret: ""
+
+# An enabled port needs either a Secret with tls.crt, tls.key and ca.crt, or a cert-manager issuer.
+tls:
+  client:
+    enabled: false
+    existingSecret: ""
+    # Requires client certificates signed by ca.crt.
+    clientCertAuth: false
+  # Always mTLS. Fixed at installation.
+  peer:
+    enabled: false
+    existingSecret: ""
+  certManager:
+    issuerRef:
+      name: ""
+      kind: Issuer
+      group: cert-manager.io
+    duration: 2160h
+    clusterDomain: cluster.local
+    # Further names in the client port's certificate.
+    extraDnsNames: []
+
+compaction:
+  # periodic or revision
+  mode: periodic
+  # A duration or a number of revisions. Use 0 if clients compact, as kube-apiserver does.
+  retention: 1h
+
+backup:
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///backup. Empty disables backup.
+  url: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  existingSecret: ""
+  # A ReadWriteMany claim to mount at /backup. If the URL names a subdirectory, it must exist.
+  existingClaim: ""
+  interval: 5s
+  snapshotInterval: 6h
+  retention: 72h
+  # age public keys to encrypt to.
+  recipients: []
+  # A Secret whose key "identity" has the age private keys. Only the verify and restore jobs mount it.
+  identitySecret: ""
+  verify:
+    enabled: true
+    schedule: "17 3 * * *"
+  restore:
+    # Stops all members, and restores the archive into the first member's empty volume.
+    enabled: false
+    # Flags for detcdutl backup restore, such as --timeline=ID.
+    extraArgs: []
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+serviceAccount:
+  # For workload identity.
+  annotations: {}
+
+networkPolicy:
+  enabled: true
+  # NetworkPolicy peers that may reach the client port. An empty list allows none.
+  clientsFrom:
+    - podSelector: {}
+  # The same for the metrics port.
+  metricsFrom:
+    - namespaceSelector: {}
+
+podDisruptionBudget:
+  enabled: true
+
+monitoring:
+  serviceMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  # Requires the ServiceMonitor.
+  alerts:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's sidecar. One dashboard shows all releases.
+  dashboard:
+    enabled: false
+    labels:
+      grafana_dashboard: "1"
+
+probes:
+  # Allows 30 minutes to load the store.
+  startup: {periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 900}
+  liveness: {periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
+  readiness: {periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 3}
+
+antiAffinity:
+  # preferred, required or none. Use required in production; preferred also works on a single node.
+  mode: preferred
+  topologyKey: kubernetes.io/hostname
+topologySpreadConstraints: []
+
+# Further server flags, as --flag=value.
+extraArgs: []
+
+# The remaining values apply to the members and the backup jobs.
+
+# Half of the memory limit is the member's memory budget.
+resources:
+  requests: {cpu: 500m, memory: 1Gi}
+  limits: {memory: 2Gi}
+nodeAffinity: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  # Otherwise, every pod start makes the data directory accessible to the group.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

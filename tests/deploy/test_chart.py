@@ -1,0 +1,98 @@
+"""Lints and renders the chart, without a cluster."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import yaml
+from harness import DEPLOY, HERE, Test, directory, require, run
+
+require("helm", "promtool")
+CHART = DEPLOY / "chart"
+EVERYTHING = f"--values={HERE}/chart-values.yaml"
+
+
+def helm(*args: object, fails: bool = False) -> str:
+    return run("helm", "--kubeconfig=/dev/null", "--namespace=shop", *args, fails=fails)
+
+
+def render(*flags: str, chart: Path = CHART) -> dict[str, Any]:
+    output = helm("template", "detcd", chart, *flags)
+    items = yaml.safe_load_all(output[output.index("---") :])
+    return {f"{item['kind']}/{item['metadata']['name']}": item for item in items}
+
+
+class Chart(Test):
+    def test_lint_passes(self) -> None:
+        helm("lint", "--strict", CHART)
+        helm("lint", "--strict", CHART, EVERYTHING)
+
+    def test_default_image_has_the_version_of_the_programs(self) -> None:
+        version = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
+        self.assertIn(f'\nversion = "{version}"\n', (DEPLOY / "../Cargo.toml").read_text())
+
+    def test_invalid_values_are_rejected(self) -> None:
+        for values, message in {
+            "replicas=0": "schema",
+            "replicas=10": "schema",
+            "replicaCount=3": "schema",
+            "auth.rootPassword=a": "schema",
+            "compaction.retention=1d": "schema",
+            "backup.url=file:///tmp": "schema",
+            "backup.recipients={AGE-SECRET-KEY-1A}": "schema",
+            "clusterSize=5": "raise replicas",
+            "replicas=2,persistence.enabled=false": "use three",
+            "tls.peer.enabled=true": "tls.peer has no certificate",
+            "tls.client.existingSecret=a": "would be plaintext",
+            "tls.client.clientCertAuth=true": "would be plaintext",
+            "backup.url=file:///backup": "set backup.existingClaim",
+            "backup.url=file:///backup,backup.existingClaim=a,backup.recipients={age1a}": "set backup.identitySecret",
+            "backup.restore.enabled=true": "needs backup.url",
+            "monitoring.alerts.enabled=true": "set monitoring.serviceMonitor.enabled",
+        }.items():
+            with self.subTest(values):
+                self.assertIn(message, helm("template", CHART, f"--set={values}", fails=True))
+
+    def test_package_has_the_dashboard_and_all_alerts_scoped_to_its_job(self) -> None:
+        files = directory()
+        helm("package", CHART, f"--destination={files}")
+        items = render(EVERYTHING, chart=next(files.glob("*.tgz")))
+        dashboard = (DEPLOY / "monitoring/dashboard.json").read_text()
+        self.assertEqual(items["ConfigMap/detcd-dashboard"]["data"], {"detcd.json": dashboard})
+        monitor, rules = items["ServiceMonitor/detcd"]["spec"], items["PrometheusRule/detcd"]["spec"]
+        job = monitor["endpoints"][0]["relabelings"][0]["replacement"]
+        source = (DEPLOY / "monitoring/alerts.yml").read_text()
+        self.assertEqual(rules, yaml.safe_load(re.sub('job=~"[^"]*"', f'job="{job}"', source)))
+        (files / "rules").write_text(yaml.safe_dump(rules))
+        run("promtool", "check", "rules", files / "rules")
+        selector = monitor["selector"]["matchLabels"].items()
+        selected = [name for name, item in items.items() if selector <= item["metadata"]["labels"].items()]
+        self.assertEqual(selected, ["Service/detcd-members"])
+
+    def test_empty_source_lists_admit_only_members(self) -> None:
+        items = render("--set-json=networkPolicy.clientsFrom=[],networkPolicy.metricsFrom=[]")
+        [rule] = items["NetworkPolicy/detcd"]["spec"]["ingress"]
+        self.assertEqual(rule["from"], [{"podSelector": items["StatefulSet/detcd"]["spec"]["selector"]}])
+
+    def test_members_get_the_backup_credentials_but_not_the_private_key(self) -> None:
+        items = render(EVERYTHING)
+        member = items["StatefulSet/detcd"]["spec"]["template"]["spec"]
+        job = items["CronJob/detcd-verify"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+        for pod in (member, job):
+            self.assertEqual(pod["containers"][0]["envFrom"], [{"secretRef": {"name": "bucket"}}])
+            self.assertEqual("identity" in [volume["name"] for volume in pod["volumes"]], pod is job)
+
+    def test_large_retention_is_not_rendered_as_a_float(self) -> None:
+        self.assertIn("--auto-compaction-retention=1000000\n", helm("template", CHART, EVERYTHING))
+
+    def test_rendering_is_repeatable_with_an_existing_join_secret(self) -> None:
+        self.assertNotEqual(render(), render())
+        self.assertEqual(render("--set=membership.existingSecret=a"), render("--set=membership.existingSecret=a"))
+
+    def test_values_in_the_manual_render(self) -> None:
+        examples = re.findall(r"```yaml\n(.*?)```", (DEPLOY / "../docs/helm.md").read_text(), re.DOTALL)
+        self.assertTrue(examples)
+        for example in examples:
+            file = directory() / "values.yaml"
+            file.write_text(example)
+            render(f"--values={file}")
