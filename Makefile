@@ -245,7 +245,7 @@ deploy-test: build ## Test the systemd and container files and the Helm chart (P
 	./tests/deploy/run.sh $(RELEASE) $(PARTS)
 
 release-test: ## Install and run the ARTIFACTS of make release (needs root and dnsmasq)
-	ARTIFACTS="$(abspath $(ARTIFACTS))" SYSROOTS="$(abspath $(or $(RELEASE_TOOLCHAIN),$(PORTABLE)/toolchain))" ./tests/deploy/run.sh $(PORTABLE)/x86_64-unknown-linux-gnu/release release $(PARTS)
+	ARTIFACTS="$(abspath $(ARTIFACTS))" SYSROOTS="$(abspath $(or $(RELEASE_TOOLCHAIN),$(PORTABLE)/toolchain))" ./tests/deploy/run.sh "$(or $(dir $(lastword $(sort $(wildcard $(PORTABLE)/*/release/detcd)))),$(error run make release first))" release $(PARTS)
 
 install-test: ## Test make install, make package and cargo install (WITH_CARGO)
 	./tests/install.sh

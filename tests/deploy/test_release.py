@@ -118,6 +118,8 @@ class Release(Test):
             self.exercise(root, root.programs, "--config-file=/etc/detcd/detcd.yaml")
 
     def test_dpkg_keeps_the_configuration_on_upgrade_and_the_data_on_purge(self) -> None:
+        if not any(file.match("*_amd64.deb") for file in FILES):
+            self.skipTest("amd64 was not built")
         path = directory()
         for name in "usr", "etc", "var/lib/dpkg":
             (path / name).mkdir(parents=True)
