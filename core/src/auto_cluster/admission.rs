@@ -45,7 +45,7 @@ pub enum WaitReason {
     Surplus,
     /// The leader has not added this member yet.
     NotAdded,
-    /// This slot has data of a cluster, but no member reports a leader.
+    /// This slot knows of a cluster, but no member reports a leader.
     NoQuorum(usize),
     /// This initial member has not responded.
     Unreachable(usize),

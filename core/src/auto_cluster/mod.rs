@@ -37,7 +37,7 @@ pub enum State {
     Empty {
         roster: Vec<MemberId>,
     },
-    /// No data except that of a removed member, which proves that a cluster has existed.
+    /// No data, but the volume has seen a cluster or was removed from one. It never bootstraps.
     Retired,
     Running(ClusterView),
 }

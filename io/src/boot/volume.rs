@@ -13,6 +13,8 @@ use crate::fault::Fault;
 
 const PENDING_ID: &str = "pending-id";
 const PENDING_ID_BYTES: u64 = 17;
+/// Exists once an empty member has seen a cluster with a leader.
+const CLUSTER_SEEN: &str = "cluster-seen";
 /// The name of `member` after the member's removal.
 pub(super) const RETIRED: &str = "member.removed";
 
@@ -45,7 +47,11 @@ pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Faul
 /// Removes the files of a stopped member that never got past waiting to join, so that a restore finds no data.
 pub async fn clear_if_pending(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
     let member = paths.member();
-    let is_pending = async || disk.list(&member).await.is_ok_and(|names| names == ["lock", PENDING_ID]);
+    let is_pending = async || {
+        disk.list(&member)
+            .await
+            .is_ok_and(|names| names == ["lock", PENDING_ID] || names == [CLUSTER_SEEN, "lock", PENDING_ID])
+    };
     if !is_pending().await {
         return Ok(());
     }
@@ -56,8 +62,18 @@ pub async fn clear_if_pending(disk: &impl Disk, paths: &MemberPaths) -> Result<(
     Ok(())
 }
 
-/// Whether the volume holds the data of a removed member.
-pub async fn is_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault> {
+/// Records that this empty volume must never take part in a bootstrap.
+pub async fn remember_cluster(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+    write_atomically(disk, &paths.member(), CLUSTER_SEEN, b"\n").await
+}
+
+/// Whether this empty volume has seen a cluster, or holds the data of a removed member.
+pub async fn knows_cluster(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault> {
+    let path = paths.member().join(CLUSTER_SEEN);
+    Ok(exists(disk, &path).await.map_err(Fault::disk("look for", &path))? || is_retired(disk, paths).await?)
+}
+
+async fn is_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault> {
     let path = retired(paths);
     exists(disk, &path).await.map_err(Fault::disk("look for", &path))
 }

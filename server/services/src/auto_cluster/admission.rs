@@ -41,15 +41,22 @@ impl<B: Backend> Agent<B> {
         let draw_id = || MemberId(self.lock().rng.draw(1, u64::MAX));
         let mut id = volume::pending_id(disk, paths).await.unwrap_or_else(draw_id);
         volume::save_pending_id(disk, paths, id).await?;
-        let is_retired = volume::is_retired(disk, paths).await?;
+        let mut knows_cluster = volume::knows_cluster(disk, paths).await?;
         let (mut roster, mut pause) = (Vec::new(), Duration::ZERO);
         self.refresh_size().await;
         loop {
-            let state = if is_retired { State::Retired } else { State::Empty { roster: std::mem::take(&mut roster) } };
+            let state =
+                if knows_cluster { State::Retired } else { State::Empty { roster: std::mem::take(&mut roster) } };
             self.lock().phase = Phase::Waiting(id, state.clone());
             tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
             let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, state };
-            match self.poll_and_decide(&local).await {
+            let survey = self.find_cluster(&local).await;
+            if !knows_cluster && survey.views().any(|view| view.leader.is_some()) {
+                // The desired size may later shrink to only wiped members, while the others are unreachable.
+                volume::remember_cluster(disk, paths).await?;
+                knows_cluster = true;
+            }
+            match self.next_step(&local, &survey).await {
                 Admission::Bootstrap(roster) => return Ok(self.bootstrap(&roster)),
                 Admission::Join(id, view) => return Ok(self.join(id, &view)),
                 Admission::Propose(proposed) => {
@@ -66,14 +73,18 @@ impl<B: Backend> Agent<B> {
         }
     }
 
-    async fn poll_and_decide(&self, local: &Report) -> Admission {
+    async fn find_cluster(&self, local: &Report) -> Survey {
         let mut survey = Survey::default();
         self.poll(local, 0..local.size, &mut survey).await;
         if survey.views().all(|view| view.leader.is_none()) {
             // These hosts usually do not exist, but they may have the only remaining data.
             self.poll(local, local.size..self.config.slots.len(), &mut survey).await;
         }
-        let (mut admission, mut archive_error) = (decide(local, &survey, ArchiveState::Unchecked), String::new());
+        survey
+    }
+
+    async fn next_step(&self, local: &Report, survey: &Survey) -> Admission {
+        let (mut admission, mut archive_error) = (decide(local, survey, ArchiveState::Unchecked), String::new());
         if admission == Admission::CheckArchive {
             let result = tokio::time::timeout(ARCHIVE_TIMEOUT, self.environment.has_backup()).await;
             let archive = match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -84,22 +95,26 @@ impl<B: Backend> Agent<B> {
                     ArchiveState::Unreadable
                 }
             };
-            admission = decide(local, &survey, archive);
+            admission = decide(local, survey, archive);
         }
         if let Admission::Wait(reason) = admission {
-            self.set_status(self.describe(reason, &archive_error));
+            self.set_status(self.describe(reason, survey, &archive_error));
         }
         admission
     }
 
-    fn describe(&self, reason: WaitReason, archive_error: &str) -> String {
+    fn describe(&self, reason: WaitReason, survey: &Survey, archive_error: &str) -> String {
         let name = |slot: usize| &self.config.slots[slot].name;
         match reason {
             WaitReason::Surplus => "this member is beyond the desired size; stop it, or raise the size".to_owned(),
             WaitReason::NotAdded => "the leader has not added this member yet".to_owned(),
+            WaitReason::NoQuorum(slot) if survey.views().next().is_none() => format!(
+                "{} has seen a cluster, but no member with data responds; start those members, or restore a backup",
+                name(slot)
+            ),
             WaitReason::NoQuorum(slot) => format!(
                 "{} has data, but the cluster has no leader; start the other members, or recover from quorum loss",
-                name(slot)
+                name(survey.reports().find(|report| report.view().is_some()).map_or(slot, |report| report.slot))
             ),
             WaitReason::Unreachable(slot) => {
                 let error = self.lock().errors[slot].clone();

@@ -155,3 +155,16 @@ async fn learner_is_promoted_without_auto_cluster() {
     cluster.nodes[1].wait_until_serving().await;
     assert!(!cluster.nodes[1].status().await.unwrap().is_learner);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_member_that_has_seen_a_cluster_prevents_a_bootstrap_after_its_restart() {
+    let mut cluster = prepare(2, 1);
+    cluster.nodes[0].start().await;
+    cluster.nodes[1].spawn();
+    cluster.nodes[1].test_dir.wait_for_log("beyond the desired size").await;
+    cluster.nodes[1].kill();
+    wipe(&mut cluster.nodes[0]);
+    write(&cluster, "size", "2");
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    cluster.nodes[0].test_dir.wait_for_log("m1 has seen a cluster").await;
+}
