@@ -280,6 +280,17 @@ mod with {
     const LOCK_MUTANTS: [(Mutant, &str); 1] =
         [(Mutant::Io(io::Mutant::TurnAfterOne), "a waiter gets the lock as soon as any earlier waiter is gone")];
 
+    /// Mutants of automatic membership.
+    const AUTO_MUTANTS: [(Mutant, &str); 7] = [
+        (Mutant::Core(core::Mutant::BootstrapByQuorum), "a quorum of empty members bootstraps without the others"),
+        (Mutant::Core(core::Mutant::BootstrapDespiteBackup), "empty members bootstrap although a backup exists"),
+        (Mutant::Core(core::Mutant::RosterUnconfirmed), "the first member bootstraps before the others agree"),
+        (Mutant::Core(core::Mutant::WipedMemberKeepsId), "a member that lost its volume rejoins under its old ID"),
+        (Mutant::Core(core::Mutant::ReportSourceUnchecked), "a report from the wrong member is accepted"),
+        (Mutant::Core(core::Mutant::DownMemberRemoved), "a member is removed only because it is unreachable"),
+        (Mutant::Core(core::Mutant::PromotedBeforeCatchUp), "a learner is promoted before it has caught up"),
+    ];
+
     /// Returns the mutants that runs of this kind are expected to detect.
     pub(crate) const fn mutants_for(kind: Kind) -> &'static [(Mutant, &'static str)] {
         match kind {
@@ -287,13 +298,16 @@ mod with {
             Kind::Cluster => &CLUSTER_MUTANTS,
             Kind::Services => &LOCK_MUTANTS,
             Kind::Users => &AUTH_MUTANTS,
+            Kind::Auto => &AUTO_MUTANTS,
         }
     }
 
     /// Returns the names of all mutants, or of those that a run kind is expected to detect.
     pub(crate) fn names(kind: Option<Kind>) -> Vec<String> {
-        let kinds =
-            kind.map_or_else(|| vec![Kind::Engine, Kind::Cluster, Kind::Users, Kind::Services], |kind| vec![kind]);
+        let kinds = kind.map_or_else(
+            || vec![Kind::Engine, Kind::Cluster, Kind::Users, Kind::Services, Kind::Auto],
+            |kind| vec![kind],
+        );
         let mut names = Vec::new();
         for name in kinds.into_iter().flat_map(mutants_for).map(|(mutant, _)| mutant.name()) {
             if !names.contains(&name) {
@@ -322,6 +336,7 @@ mod with {
                 .chain(&CLUSTER_MUTANTS)
                 .chain(&AUTH_MUTANTS)
                 .chain(&LOCK_MUTANTS)
+                .chain(&AUTO_MUTANTS)
                 .map(|(mutant, _)| *mutant)
                 .find(|mutant| mutant.name() == name)
         }

@@ -75,5 +75,6 @@ async fn run_phases(
     let quiet = members.heal(&context).await?;
     members.run_for(Duration::from_secs(options.quiet_seconds)).await?;
     members.wait_for(clients.stop()).await?;
-    stop_and_check(&mut members, &context, &quiet).await
+    stop_and_check(&mut members, &context, &quiet).await?;
+    members.inject_disaster(options).await
 }

@@ -169,7 +169,23 @@ impl EngineObserver for ConsensusObserver {
 impl ConsensusLedger {
     #[must_use]
     pub fn new(trace: Trace) -> Self {
-        let inner = Inner {
+        Self { inner: Arc::new(Mutex::new(Self::empty(trace))) }
+    }
+
+    /// Forgets a cluster that never had a leader and has lost all its volumes.
+    pub(crate) fn reset(&self) {
+        let mut inner = self.lock();
+        assert!(inner.leaderships.is_empty());
+        *inner = Inner { violation: inner.violation.take(), ..Self::empty(inner.trace.clone()) };
+    }
+
+    /// Every committed configuration, with the index at which it took effect.
+    pub(crate) fn configurations(&self) -> Vec<(Index, Configuration)> {
+        self.lock().membership.configurations.clone()
+    }
+
+    fn empty(trace: Trace) -> Inner {
+        Inner {
             members: BTreeMap::new(),
             votes: BTreeMap::new(),
             membership: MembershipModel::default(),
@@ -182,8 +198,7 @@ impl ConsensusLedger {
             progress: LogProgress::default(),
             trace,
             violation: None,
-        };
-        Self { inner: Arc::new(Mutex::new(inner)) }
+        }
     }
 
     /// Records that faults are healed: from now on, no message is lost or reordered.

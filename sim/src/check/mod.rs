@@ -3,6 +3,7 @@
 //! Each oracle examines what clients observed and what the machine holds at the end of the run. None of them queries
 //! the member.
 
+pub(crate) mod auto_cluster;
 pub(crate) mod backup;
 pub mod bounds;
 pub mod compactions;
@@ -65,6 +66,8 @@ pub enum Invariant {
     Rights,
     /// A corruption check reports the member with inconsistent data, and no other.
     Corruption,
+    /// Automatic membership never starts a second cluster or reuses an ID, and changes members only for a reason.
+    Membership,
     /// No assertion fails.
     Assertion,
     /// The same seed always produces the same run.

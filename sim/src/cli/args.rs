@@ -26,9 +26,10 @@ pub(crate) struct Arguments {
 }
 
 /// Each flag's name, value placeholder and help text.
-const FLAGS: [(&str, &str, &str); 18] = [
+const FLAGS: [(&str, &str, &str); 19] = [
     ("--kind", "KIND", "engine: one member without gRPC (fastest); server: one full server (default);"),
     ("", "", "cluster: several members; services: several full servers; users: with authentication"),
+    ("", "", "auto: automatic membership"),
     ("--engine", "", "same as --kind engine"),
     ("--seed", "S", "first seed (default: 1)"),
     ("--count", "N", "number of seeds (default: 1); with --scoreboard, the limit per search (default: 2000)"),
@@ -103,8 +104,9 @@ pub(crate) fn parse(args: &[String]) -> Result<Arguments, String> {
             "--engine" => arguments.spec.kind = Kind::Engine,
             "--kind" => {
                 let arg = value()?;
-                arguments.spec.kind = Kind::parse(arg)
-                    .ok_or_else(|| format!("unknown kind {arg:?}: use engine, server, cluster, services or users"))?;
+                arguments.spec.kind = Kind::parse(arg).ok_or_else(|| {
+                    format!("unknown kind {arg:?}: use engine, server, cluster, services, users or auto")
+                })?;
             }
             _ => return Err(format!("unknown flag {arg:?}")),
         }
@@ -174,9 +176,9 @@ impl Arguments {
     /// A mutant search needs a kind that has a scoreboard, a mutant that the kind covers, and runs without overrides.
     fn validate_scoreboard(&self) -> Result<(), String> {
         let RunSpec { kind, overrides, mutant, .. } = &self.spec;
-        if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users | Kind::Services) {
+        if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users | Kind::Services | Kind::Auto) {
             return Err(format!(
-                "--scoreboard: there is no scoreboard for {} runs, only for engine, cluster, users and services",
+                "--scoreboard: there is no scoreboard for {} runs, only for engine, cluster, users, services and auto",
                 kind.name()
             ));
         }
@@ -248,7 +250,7 @@ mod tests {
     #[test]
     fn scoreboard_is_rejected_for_server_kind() {
         let error = parse_error("--kind server --scoreboard f");
-        assert!(error.contains("engine, cluster, users and services"), "{error}");
+        assert!(error.contains("engine, cluster, users, services and auto"), "{error}");
     }
 
     #[cfg(not(mutants))]

@@ -1,6 +1,6 @@
 //! Parses and renders the scoreboard page.
 //!
-//! The page has four tables. A search rewrites one and leaves the others unchanged. Builds without mutants compile this
+//! The page has five tables. A search rewrites one and leaves the others unchanged. Builds without mutants compile this
 //! module only for its tests.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const CELLS: usize = 6;
 /// The scoreboard page: the parsed table being updated, and the other sections verbatim.
 pub(crate) struct ScoreboardPage {
     /// The text before the first heading, then the text under each of [`HEADINGS`].
-    sections: [String; 4],
+    sections: [String; 5],
     /// Rows by mutant name.
     pub(crate) rows: BTreeMap<String, String>,
     /// The text after the table.
@@ -29,16 +29,18 @@ const fn section_index(kind: Kind) -> usize {
         Kind::Cluster => 1,
         Kind::Users => 2,
         Kind::Services => 3,
+        Kind::Auto => 4,
     }
 }
 
 impl ScoreboardPage {
     pub(crate) fn parse(page: &str, kind: Kind) -> Self {
-        let [clusters, users, locks] = HEADINGS;
-        let (rest, locks_section) = page.split_once(locks).unwrap_or((page, ""));
+        let [clusters, users, locks, auto] = HEADINGS;
+        let (rest, auto_section) = page.split_once(auto).unwrap_or((page, ""));
+        let (rest, locks_section) = rest.split_once(locks).unwrap_or((rest, ""));
         let (rest, users_section) = rest.split_once(users).unwrap_or((rest, ""));
         let (single_section, cluster_section) = rest.split_once(clusters).unwrap_or((rest, ""));
-        let sections = [single_section, cluster_section, users_section, locks_section];
+        let sections = [single_section, cluster_section, users_section, locks_section, auto_section];
         let own_section = sections[section_index(kind)];
         let name =
             |row: &str| row.strip_prefix("| `").and_then(|row| row.split_once('`')).map(|(name, _)| name.to_owned());
@@ -68,9 +70,9 @@ impl ScoreboardPage {
 }
 
 /// The headings of all tables but the first.
-const HEADINGS: [&str; 3] = ["## Between members\n", "## Of rights\n", "## Of locks\n"];
+const HEADINGS: [&str; 4] = ["## Between members\n", "## Of rights\n", "## Of locks\n", "## Automatic membership\n"];
 /// The introduction and header row of each table.
-const PREAMBLES: [&str; 4] = [SINGLE_MEMBER_PREAMBLE, CLUSTER_PREAMBLE, USERS_PREAMBLE, LOCKS_PREAMBLE];
+const PREAMBLES: [&str; 5] = [SINGLE_MEMBER_PREAMBLE, CLUSTER_PREAMBLE, USERS_PREAMBLE, LOCKS_PREAMBLE, AUTO_PREAMBLE];
 
 const SINGLE_MEMBER_PREAMBLE: &str = "# Scoreboard: injected bugs and the oracles that detect them
 
@@ -95,6 +97,13 @@ Bugs searched for by runs with authentication (`make mutants KIND=users`).
 |---|---|---|---|---|---|
 ";
 
+const AUTO_PREAMBLE: &str = "
+Bugs searched for by runs with `--auto-cluster` (`make mutants KIND=auto`).
+
+| Bug | Description | Seeds | Oracle | Virtual time | Commit |
+|---|---|---|---|---|---|
+";
+
 const LOCKS_PREAMBLE: &str = "
 Bugs searched for by runs with clients that take locks (`make mutants KIND=services`).
 
@@ -116,7 +125,7 @@ mod tests {
 
     #[test]
     fn rows_without_commit_cell_are_preserved() {
-        let [clusters, users, _] = HEADINGS;
+        let [clusters, users, ..] = HEADINGS;
         let page =
             format!("# Scoreboard\n\n| Bug |\n|---|\n{OLD_FORMAT_ROW}\n\nA note.\n\n{clusters}\n{OLD_FORMAT_ROW}\n");
         let mut board = ScoreboardPage::parse(&page, Kind::Engine);

@@ -13,6 +13,7 @@ use madsim::time::Instant;
 
 use super::leader_mover::LeaderMover;
 use super::operator::Operator;
+use super::orchestrator::Orchestrator;
 use super::partitions::{Blackouts, Partitions};
 use super::store_faults;
 use crate::check::consensus::ConsensusLedger;
@@ -23,6 +24,7 @@ use crate::clients::read_gate::ReadGates;
 use crate::clients::start::spawn_on_node;
 use crate::machine::Machine;
 use crate::member::backup::SimBucket;
+use crate::member::deployment::Deployment;
 use crate::member::fault_schedule::FaultSchedule;
 use crate::member::gauges::Gauges;
 use crate::member::net::Net;
@@ -67,7 +69,7 @@ impl Cluster {
         let ledger = ConsensusLedger::new(trace.clone());
         let net = Net::new(&options.cluster, options.seed, ledger.clone(), trace.clone());
         let (leases, gates) = (LeaseRecorder::default(), ReadGates::default());
-        let bucket = SimBucket::for_run(options);
+        let (bucket, deployment) = (SimBucket::for_run(options), Deployment::for_run(options));
         let world = |slot: usize| {
             let seed = member_seed(options, slot);
             let machine = Machine::new(seed, seed ^ CRASH_SEED_SALT, trace.for_member(slot), recorder.for_member(slot));
@@ -80,6 +82,7 @@ impl Cluster {
                 net,
                 ledger,
                 bucket: bucket.clone(),
+                deployment: deployment.clone(),
             };
             let mut world = World::with_node_config(&options.for_member(slot), machine, mutant, Some(node_config));
             world.leases = leases.for_member(slot + 1);
@@ -119,7 +122,9 @@ impl Cluster {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             self.run_for(POLL_INTERVAL).await?;
-            self.kill_orphaned_members().await;
+            if self.deployment().is_none() {
+                self.kill_orphaned_members().await;
+            }
             let is_pending = |world: &&World| {
                 world.should_run() != world.is_serving() || self.is_removed_but_running(world) || self.is_corrupt(world)
             };
@@ -227,7 +232,8 @@ impl Cluster {
             outcome = outcome.and(result).and_then(|()| world.check());
             self.worlds.push(world);
         }
-        // Report consensus violations first, because they may have caused the others.
+        self.worlds[0].shared.node_config.iter().try_for_each(NodeConfig::check_deployment)?;
+        // Report these and consensus violations first, because they may have caused the others.
         self.ledger.check().and_then(|()| self.net.check()).and(outcome)
     }
 }
@@ -240,12 +246,12 @@ impl Members for Cluster {
     fn start_operators(&self, context: &ClientContext) -> Vec<JoinHandle<()>> {
         let mover = LeaderMover::new(context, self.net.clone());
         self.is_settled.store(false, Ordering::Relaxed);
-        let operator_task = self.operator(context).run(Arc::clone(&self.is_healed), Arc::clone(&self.is_settled));
-        [
-            spawn_on_node("operator", (7, 1), operator_task),
-            spawn_on_node("mover", (6, 1), mover.run(Arc::clone(&self.is_healed))),
-        ]
-        .into()
+        let (is_healed, is_settled) = (Arc::clone(&self.is_healed), Arc::clone(&self.is_settled));
+        let operator = match Orchestrator::new(self, &context.options) {
+            Some(orchestrator) => spawn_on_node("operator", (7, 1), orchestrator.run(is_healed, is_settled)),
+            None => spawn_on_node("operator", (7, 1), self.operator(context).run(is_healed, is_settled)),
+        };
+        [operator, spawn_on_node("mover", (6, 1), mover.run(Arc::clone(&self.is_healed)))].into()
     }
 
     async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation> {
@@ -299,6 +305,10 @@ impl Members for Cluster {
     async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation> {
         self.clear_faults();
         self.supervise(POLL_INTERVAL, work).await
+    }
+
+    async fn inject_disaster(&mut self, options: &Options) -> Result<(), Violation> {
+        self.lose_quorum(options).await
     }
 
     /// Stops the members at the same applied index.

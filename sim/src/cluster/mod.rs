@@ -11,6 +11,7 @@
 //! - [`partitions`]: network partitions
 //! - `leader_mover`: leadership transfers
 //! - `operator`: membership changes
+//! - `orchestrator`: scaling, lost volumes and stale DNS under automatic membership
 //! - [`members`]: all members of a run
 //! - [`sweep`]: crash-point sweep
 //! - [`departure`]: a leader that stops or is removed
@@ -23,6 +24,7 @@ pub mod departure;
 pub(crate) mod leader_mover;
 pub mod members;
 pub(crate) mod operator;
+mod orchestrator;
 pub mod partitions;
 pub mod prefix_quotas;
 mod store_faults;

@@ -1,6 +1,7 @@
 //! A simulated member: its process, supervisor, network and faults.
 
 pub mod backup;
+pub mod deployment;
 pub(crate) mod fault_schedule;
 pub mod forward;
 pub mod gauges;

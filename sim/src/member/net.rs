@@ -8,6 +8,7 @@
 //! whether the receiver is present is decided on arrival. As with the real transport, the sender is notified of some
 //! losses, but not all. Each link is bounded and drops messages when it is full.
 
+mod dns;
 mod refusals;
 mod transport;
 
@@ -73,6 +74,7 @@ struct Inner {
     rng: Entropy,
     sockets: Vec<Socket>,
     blocked_links: BTreeSet<(usize, usize)>,
+    stale_dns: BTreeMap<(usize, usize), usize>,
     /// The state of each directed link, indexed by source slot and then by destination slot.
     links: Vec<Vec<LinkState>>,
     queue: BTreeMap<(Duration, u64), Packet>,
@@ -179,6 +181,7 @@ impl Net {
             rng: rng_for(seed, "net"),
             sockets: (0..slot_count).map(|_| Socket::default()).collect(),
             blocked_links: BTreeSet::new(),
+            stale_dns: BTreeMap::new(),
             links: vec![vec![LinkState::default(); slot_count]; slot_count],
             queue: BTreeMap::new(),
             next_poll: Duration::ZERO,
@@ -280,6 +283,11 @@ impl Net {
         let mut inner = self.lock();
         let socket = &mut inner.sockets[slot];
         *socket = Socket { id: socket.id, ..Socket::default() };
+    }
+
+    /// The inbox of the member that runs at `slot`.
+    pub(crate) fn inbox_at(&self, slot: usize) -> Option<Inbox> {
+        self.lock().sockets[slot].inbox.clone()
     }
 
     /// Stops delivery to the member at `slot`.
@@ -430,7 +438,7 @@ impl Inner {
     /// from.
     fn route(&self, slot: usize, to: MemberId) -> Option<Endpoint> {
         let find_by_id = || self.sockets.iter().position(|socket| socket.id == to);
-        let slot = self.sockets[slot].peers.get(&to).copied().or_else(find_by_id)?;
+        let slot = self.resolve(slot, self.sockets[slot].peers.get(&to).copied().or_else(find_by_id)?);
         Some(Endpoint { slot, id: to })
     }
 

@@ -13,6 +13,7 @@ use detcd_services::peers::forward::MemberClient;
 use madsim::runtime::NodeHandle;
 
 use super::backup::SimBucket;
+use super::deployment::{Deployment, SECRET_FILE, SIZE_FILE};
 use super::forward::SimForward;
 use super::net::Net;
 use crate::check::Violation;
@@ -35,6 +36,8 @@ pub struct NodeConfig {
     pub ledger: ConsensusLedger,
     /// The archive, in a run with continuous backup.
     pub bucket: Option<SimBucket>,
+    /// Present in a run with automatic membership.
+    pub deployment: Option<Deployment>,
 }
 
 /// The peer URL of the member at `slot`.
@@ -69,6 +72,13 @@ impl NodeConfig {
     /// The command-line flags for starting as an initial member.
     #[must_use]
     pub fn bootstrap_args(&self) -> Vec<String> {
+        if self.deployment.is_some() {
+            let mut args = self.args_with("", "new");
+            args.push(format!("--auto-cluster={}", initial_cluster(self.net.slot_count())));
+            args.push(format!("--auto-cluster-size-file={SIZE_FILE}"));
+            args.push(format!("--auto-cluster-secret-file={SECRET_FILE}"));
+            return args;
+        }
         // A member in a spare slot gets different flags when it joins.
         let member_count = self.initial_members.max(self.slot + 1);
         self.args_with(&initial_cluster(member_count), "new")
@@ -126,11 +136,19 @@ impl NodeConfig {
     /// # Errors
     /// The first violation that was observed.
     pub fn check(&self) -> Result<(), Violation> {
+        self.check_deployment()?;
         self.ledger.check().and_then(|()| self.net.check())
+    }
+
+    pub(crate) fn check_deployment(&self) -> Result<(), Violation> {
+        self.deployment.as_ref().and_then(|deployment| deployment.lock().oracle.violation.clone()).map_or(Ok(()), Err)
     }
 
     /// Disconnects the member and ends its incarnation.
     pub fn leave(&self) {
+        if let Some(deployment) = &self.deployment {
+            deployment.lock().agents[self.slot] = None;
+        }
         self.net.leave(self.slot);
         self.ledger.on_stopped(self.slot);
     }

@@ -5,7 +5,7 @@ use detcd_io::boot::options::RunningCluster;
 use crate::machine::Crash;
 use crate::member::world::{World, configure_with_args, with_sim_settings};
 
-/// An operator action that replaces a member's machine.
+/// An operator action on a member's machine.
 #[derive(Clone, Debug)]
 pub(crate) enum OperatorAction {
     /// A member joins this cluster on an empty machine.
@@ -13,6 +13,8 @@ pub(crate) enum OperatorAction {
     /// The machine and all its data are lost. If a running cluster is given, the member restarts under its old name and
     /// must refuse to bootstrap again.
     Wipe(Option<RunningCluster>),
+    /// The member is started or gracefully stopped. It keeps its machine.
+    SetRunning(bool),
 }
 
 /// The state that the operator wants a member to be in.
@@ -36,6 +38,13 @@ impl World {
     /// Replaces the machine and reconfigures the member as the action requires.
     pub(crate) async fn execute(&mut self, action: OperatorAction) {
         self.machine().lock().trace.log(|| format!("order: {action:?}"));
+        if let OperatorAction::SetRunning(should_run) = action {
+            if self.should_run() && !should_run {
+                self.machine.crash(Crash::Stop);
+            }
+            self.desired_state = if should_run { DesiredState::Running } else { DesiredState::Idle };
+            return;
+        }
         if self.machine.try_crash(Crash::PowerCut) {
             self.machine.crashed().await;
             self.on_crashed();
@@ -46,6 +55,7 @@ impl World {
             OperatorAction::Join(running_cluster) => {
                 (node_config.join_args(&running_cluster.members), Some(running_cluster), DesiredState::Running)
             }
+            OperatorAction::SetRunning(_) => unreachable!("handled above"),
             OperatorAction::Wipe(None) => (node_config.bootstrap_args(), None, DesiredState::Idle),
             OperatorAction::Wipe(running_cluster) => {
                 (node_config.bootstrap_args(), running_cluster, DesiredState::MustRefuseStart)

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use detcd_core::integrity::RepairLimit;
 use detcd_io::boot::execute::{BootConfig, BootError, boot};
+use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::{Consumer, MemoryBudget};
+use detcd_io::peer::Incoming;
 use detcd_io::peer::snapshot_receiver::receiver;
 use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
@@ -22,6 +24,7 @@ use detcd_proto::etcdserverpb::lease_server::LeaseServer;
 use detcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use detcd_proto::etcdserverpb::watch_server::WatchServer;
 use detcd_proto::v3lockpb::lock_server::LockServer;
+use detcd_services::auto_cluster::Agent;
 use detcd_services::compose::{Dependencies, assemble};
 use detcd_services::config::Config;
 use detcd_services::context::ServerContext;
@@ -198,12 +201,41 @@ fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, [We
 /// the WAL.
 const RAFT_LOG_SHARES: [Option<usize>; 4] = [None, None, Some(4 << 10), Some(32 << 10)];
 
-/// Runs one incarnation of the member: boot, then the same lifecycle as the server binary.
+/// Runs one incarnation of the member, with the steps that `--auto-cluster` adds before and after it.
 pub(crate) async fn run_incarnation(
+    incarnation: Incarnation,
+    mut start: BootConfig,
+    config: Config,
+    params: IncarnationParams,
+) -> MemberEvent {
+    let node_config = params.setup.node_config.clone();
+    let agent =
+        node_config.as_ref().and_then(|node_config| node_config.start_agent(&config, &params.node, params.seed));
+    let Some((node_config, agent)) = node_config.zip(agent) else {
+        return boot_and_run(incarnation, start, config, params, None).await;
+    };
+    let (disk, paths) = (SimDisk::new(incarnation.clone()), start.paths.clone());
+    if let Err(error) = agent.admit(&disk, &mut start).await {
+        return MemberEvent::BootFailed(error);
+    }
+    if start.options.assigned.is_some() {
+        incarnation.lock_machine().image.forget_removed_files();
+    }
+    match boot_and_run(incarnation, start, config, params, Some(agent)).await {
+        MemberEvent::Removed | MemberEvent::BootFailed(BootError::Refused(StartRefusal::Removed)) => {
+            node_config.retire(&disk, &paths).await
+        }
+        event => event,
+    }
+}
+
+/// Boots, then runs the same lifecycle as the server binary.
+async fn boot_and_run(
     incarnation: Incarnation,
     start: BootConfig,
     mut config: Config,
     params: IncarnationParams,
+    agent: Option<Arc<Agent<SimBackend>>>,
 ) -> MemberEvent {
     let IncarnationParams { seed, wall_millis, setup, node, event_sender } = params;
     if let Some(share) = pick(&mut rng_for(seed, "raftlog"), &RAFT_LOG_SHARES) {
@@ -228,6 +260,11 @@ pub(crate) async fn run_incarnation(
         Err(error) => return MemberEvent::BootFailed(error),
     };
     incarnation.lock_machine().undo_corruption();
+    if let Some(node_config) = &setup.node_config
+        && let Err(fault) = node_config.on_booted(&disk, &start.paths, booted.metadata).await
+    {
+        return MemberEvent::Faulted(fault);
+    }
     let (receiver, receiver_handle) = receiver(disk.clone(), &config.data.paths.snap());
     let (peers, forward): (Peers, Arc<dyn MemberClient>) = match &setup.node_config {
         None => (Peers::alone(booted.metadata.cluster, booted.metadata.member), Arc::new(NoMembers)),
@@ -245,16 +282,7 @@ pub(crate) async fn run_incarnation(
         }
         Some(node_config) => node_config.attach(parts.driver, &parts.member, &node),
     };
-    if let Some(bucket) = setup.node_config.as_ref().and_then(|node_config| node_config.bucket.as_ref()) {
-        bucket.start_uploader(&parts.member, disk, config.data.paths.clone(), seed);
-    }
-    if setup.kind.has_users() {
-        let (passwords, driver) = (parts.member.auth().passwords().clone(), parts.member.driver().clone());
-        drop(tokio::spawn(async move {
-            let work = |lane| passwords.clone().run_worker(lane, verify, driver.stopped());
-            tokio::join!(work(Lane::Normal), work(Lane::LowPriority))
-        }));
-    }
+    spawn_tasks(&setup, &parts.member, agent, disk, &config, seed);
     let serves_early = crate::mutants::serves_before_replay(setup.mutant);
     let shutdown_signal = incarnation.install_signal_handler();
     let mut process = Process { incarnation, setup, node, shutdown_signal, event_sender, clients: None };
@@ -267,5 +295,34 @@ pub(crate) async fn run_incarnation(
         Err(Failure::Fault(fault)) => MemberEvent::Faulted(fault),
         Err(Failure::Inconsistent(reason)) => MemberEvent::Inconsistent(reason),
         Err(Failure::Process(error)) => panic!("unexpected process error without real threads or sockets: {error}"),
+    }
+}
+
+/// Starts the tasks that the binary runs beside the member.
+fn spawn_tasks(
+    setup: &MemberSetup,
+    member: &ServerContext<SimBackend>,
+    agent: Option<Arc<Agent<SimBackend>>>,
+    disk: SimDisk,
+    config: &Config,
+    seed: u64,
+) {
+    if let Some(bucket) = setup.node_config.as_ref().and_then(|node_config| node_config.bucket.as_ref()) {
+        bucket.start_uploader(member, disk, config.data.paths.clone(), seed);
+    }
+    if setup.kind.has_users() {
+        let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
+        drop(tokio::spawn(async move {
+            let work = |lane| passwords.clone().run_worker(lane, verify, driver.stopped());
+            tokio::join!(work(Lane::Normal), work(Lane::LowPriority))
+        }));
+    }
+    if let Some((node_config, agent)) = setup.node_config.as_ref().zip(agent) {
+        let (supervise, inbox) = (agent.supervise(member.clone()), node_config.net.inbox_at(node_config.slot));
+        drop(tokio::spawn(async move {
+            if let Some((by, inbox)) = supervise.await.zip(inbox) {
+                let _ = inbox.deliver(Incoming::Removed { by }).await;
+            }
+        }));
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn configure_with_args(options: &MemberOptions, identity_args: &[Stri
     if options.separate_wal_dir {
         args.push(format!("--wal-dir={SEPARATE_WAL_DIR}"));
     }
-    let outcome = config::read(&args, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
+    let outcome = config::read(&args, &[], super::deployment::read_config_file);
     match outcome.result {
         Ok(config::Request::Start(mut config)) => {
             config.store.copy_chunk = options.steps.copy;

@@ -7,7 +7,7 @@ use detcd_io::store::online_copy::ChunkLimits;
 use crate::machine::store::ROW_BYTES;
 use crate::random::{chance, pick, rng_for};
 use crate::scenario::keyspace::LargeKeyspace;
-use crate::scenario::options::{Kind, MemberOptions, Options, SWEEP_ROWS, draw_overlay_max};
+use crate::scenario::options::{Kind, MemberOptions, Options, SWEEP_ROWS, WatchLoad, draw_overlay_max};
 
 /// Numbers of entries kept in memory for slow followers. With the default, no run compacts any. The smaller values
 /// force snapshots, but exceed the number of entries written while a snapshot is in transit.
@@ -266,6 +266,24 @@ pub(crate) fn extend_to_cluster(options: &mut Options) {
     if chance(&mut mixed_rng, 300) {
         options.cluster.mixed_seed = Some(mixed_rng.draw(0, u64::MAX));
     }
+}
+
+/// Turns the options of a cluster run into those of an `auto` run. Its load is light, because membership changes take
+/// many seconds and few requests.
+pub(crate) fn restrict_to_auto(options: &mut Options) {
+    let mut rng = rng_for(options.seed, "auto");
+    let Options { cluster, member, load, faults, .. } = options;
+    cluster.members = pick(&mut rng, &[1, 3, 3, 3, 3, 5, 5]);
+    let (change_millis, spares) = (pick(&mut rng, &[1_000, 2_500, 5_000]), 5 - cluster.members);
+    cluster.membership_changes = MembershipChanges { change_millis, spares, ..MembershipChanges::NONE };
+    (cluster.mixed_seed, cluster.has_slow_follower) = (None, false);
+    (member.separate_wal_dir, member.quota_bytes, member.retention_seconds) = (false, 0, 0);
+    member.segment_bytes = member.segment_bytes.min(64 << 10);
+    member.catch_up_entries = pick(&mut rng, &[5_000, 30]);
+    (load.clients, load.rate, load.keys, load.large_keyspace) = (4, 8, 10, None);
+    (load.lease_clients, load.maintenance_millis, load.values.bytes_max, load.values.large_per_mille) = (0, 0, 200, 0);
+    (faults.disk_full_millis, faults.wal_corruption_per_mille) = (0, 0);
+    (options.watch, options.quiet_seconds) = (WatchLoad::none(), 3);
 }
 
 /// A corrupt member counts as failed, so these runs have a fixed membership in which a minority may fail.

@@ -35,11 +35,13 @@ pub enum Kind {
     Services,
     /// A cluster run with authentication enabled. Most clients have limited permissions.
     Users,
+    /// A cluster run with `--auto-cluster`, lost volumes, scaling and stale DNS, under a light load.
+    Auto,
 }
 
 impl Kind {
-    /// All kinds, cheapest first.
-    pub const ALL: [Self; 5] = [Self::Engine, Self::Server, Self::Cluster, Self::Services, Self::Users];
+    /// All kinds.
+    pub const ALL: [Self; 6] = [Self::Engine, Self::Server, Self::Cluster, Self::Services, Self::Users, Self::Auto];
 
     /// The name used on the command line and in the ledger.
     #[must_use]
@@ -50,13 +52,14 @@ impl Kind {
             Self::Cluster => "cluster",
             Self::Services => "services",
             Self::Users => "users",
+            Self::Auto => "auto",
         }
     }
 
     /// Whether the run has several members.
     #[must_use]
     pub const fn is_multi_member(self) -> bool {
-        matches!(self, Self::Cluster | Self::Services | Self::Users)
+        matches!(self, Self::Cluster | Self::Services | Self::Users | Self::Auto)
     }
 
     /// Whether clients connect over a network.
@@ -333,6 +336,9 @@ impl Options {
         // The quota is checked against what clients request directly, so runs with a quota have no lock clients.
         if kind == Kind::Services && options.member.quota_bytes == 0 {
             options.lock_clients = pick(&mut rng_for(seed, "locks\0"), &[0, 0, 3, 5]);
+        }
+        if kind == Kind::Auto {
+            crate::scenario::cluster::restrict_to_auto(&mut options);
         }
         options
     }

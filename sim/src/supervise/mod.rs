@@ -87,6 +87,11 @@ pub(crate) trait Members {
 
     /// Shuts the members down gracefully.
     async fn stop(&mut self) -> Result<(), Violation>;
+
+    /// Injects faults that lose data. Called after the data has been checked.
+    async fn inject_disaster(&mut self, _options: &Options) -> Result<(), Violation> {
+        Ok(())
+    }
 }
 
 impl Members for World {

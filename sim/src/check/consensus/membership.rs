@@ -17,7 +17,7 @@ pub struct MembershipModel {
     members: BTreeMap<MemberId, MemberInfo>,
     removed: BTreeSet<MemberId>,
     /// Each configuration with the index at which it took effect. Before the first, the configuration is empty.
-    configurations: Vec<(Index, Configuration)>,
+    pub(super) configurations: Vec<(Index, Configuration)>,
 }
 
 #[derive(Clone, Debug)]

@@ -277,6 +277,11 @@ impl Image {
         self.files.retain(|inode, _| linked.contains(inode));
     }
 
+    /// Forgets removed files, because they belonged to an earlier member on this disk.
+    pub(crate) fn forget_removed_files(&mut self) {
+        self.removed_files.clear();
+    }
+
     /// The contents of the matching files in `dir`, including removed files anywhere under it.
     pub fn files_including_removed(&self, dir: &Path, predicate: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
         let removed = self.removed_files.iter().filter(|(path, _)| path.starts_with(dir) && predicate(path));

@@ -1,0 +1,58 @@
+//! The oracle of automatic membership:
+//! - Members never start in two clusters.
+//! - The ID of a lost volume never starts again.
+//! - A learner is promoted only after it has started.
+//! - A voter is removed only if it lost its volume, or some desired size has excluded it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use detcd_core::ids::{Index, MemberId};
+use detcd_core::raft::Configuration;
+use detcd_io::wal::Metadata;
+
+use super::{Invariant, Violation};
+use crate::record::leases::now;
+
+#[derive(Debug, Default)]
+pub(crate) struct AutoClusterOracle {
+    pub(crate) cluster: Option<u64>,
+    /// The IDs of lost volumes.
+    pub(crate) lost: BTreeSet<MemberId>,
+    /// The slot of each member that has started, and the number of committed configurations at its first start.
+    pub(crate) started: BTreeMap<MemberId, (usize, usize)>,
+    pub(crate) smallest_size: usize,
+    pub(crate) violation: Option<Violation>,
+}
+
+impl AutoClusterOracle {
+    pub(crate) fn fail(&mut self, message: String) {
+        self.violation.get_or_insert_with(|| Violation::new(Invariant::Membership, message).with_time(now()));
+    }
+
+    pub(crate) fn on_booted(&mut self, slot: usize, Metadata { member, cluster }: Metadata, configurations: usize) {
+        let first = *self.cluster.get_or_insert(cluster);
+        if first != cluster {
+            self.fail(format!("two clusters: member {slot} started in {cluster:x}, and another in {first:x}"));
+        }
+        if self.lost.contains(&member) {
+            self.fail(format!("member {slot} started as {member}, whose volume was lost"));
+        }
+        self.started.entry(member).or_insert((slot, configurations));
+    }
+
+    /// Checks the history of committed configurations.
+    pub(crate) fn check_changes(&mut self, history: &[(Index, Configuration)]) {
+        for (position, ((_, before), (index, after))) in history.iter().zip(history.iter().skip(1)).enumerate() {
+            for id in before.learners.intersection(&after.voters) {
+                if self.started.get(id).is_none_or(|(_, configurations)| position + 1 < *configurations) {
+                    self.fail(format!("entry {index} promoted {id} before it started"));
+                }
+            }
+            for id in before.voters.difference(&after.voters) {
+                if !self.lost.contains(id) && self.started.get(id).is_some_and(|(slot, _)| *slot < self.smallest_size) {
+                    self.fail(format!("entry {index} removed {id}, which has its volume and is not surplus"));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Hosts the production agent of `--auto-cluster`: carries its polls, and holds each member's size file.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::url::Url;
+use detcd_io::boot::volume;
+use detcd_io::entropy::Entropy;
+use detcd_io::fault::Fault;
+use detcd_io::wal::Metadata;
+use detcd_services::auto_cluster::{Agent, Environment, IoFuture};
+use detcd_services::config::Config;
+use madsim::runtime::NodeHandle;
+
+use super::net::Net;
+use super::node_config::NodeConfig;
+use super::process::MemberEvent;
+use crate::check::auto_cluster::AutoClusterOracle;
+use crate::machine::disk::SimDisk;
+use crate::machine::store::SimBackend;
+use crate::random::{chance, pick, rng_for};
+use crate::scenario::options::{Kind, Options};
+
+pub(crate) const SIZE_FILE: &str = "/size";
+pub(crate) const SECRET_FILE: &str = "/secret";
+/// Longer than the agent's timeout.
+const REPORT_DELAY_MILLIS_MAX: u64 = 3_500;
+
+/// Long enough for the first member to lose its volume and restart while its reports are in flight.
+const BOOTSTRAP_REPORT_DELAY: Duration = Duration::from_secs(2);
+
+/// What all members of an `auto` run share.
+#[derive(Clone)]
+pub struct Deployment(Arc<Mutex<DeploymentState>>);
+
+pub(crate) struct DeploymentState {
+    pub(crate) agents: Vec<Option<(Arc<Agent<SimBackend>>, NodeHandle)>>,
+    /// The contents of each member's size file.
+    pub(crate) sizes: Vec<usize>,
+    pub(crate) has_backup: bool,
+    /// The chance that a report is late, or the archive unreadable.
+    pub(crate) fault_per_mille: u64,
+    pub(crate) oracle: AutoClusterOracle,
+    rng: Entropy,
+}
+
+/// The files that the flag parser reads. The agent reads the real size before it reports anything.
+pub(crate) fn read_config_file(path: &Path) -> io::Result<Vec<u8>> {
+    match path.to_str() {
+        Some(SIZE_FILE) => Ok(b"1".to_vec()),
+        Some(SECRET_FILE) => Ok(b"a simulated secret".to_vec()),
+        _ => Err(io::ErrorKind::NotFound.into()),
+    }
+}
+
+impl Deployment {
+    pub(crate) fn for_run(options: &Options) -> Option<Self> {
+        let (slots, size) = (options.cluster.slot_count(), options.cluster.members);
+        let mut rng = rng_for(options.seed, "deploy");
+        let state = DeploymentState {
+            agents: vec![None; slots],
+            sizes: vec![size; slots],
+            has_backup: false,
+            fault_per_mille: pick(&mut rng, &[0, 30, 200]),
+            oracle: AutoClusterOracle { smallest_size: size, ..AutoClusterOracle::default() },
+            rng,
+        };
+        (options.kind == Kind::Auto).then(|| Self(Arc::new(Mutex::new(state))))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, DeploymentState> {
+        self.0.lock().expect("a panic ends the run")
+    }
+
+    /// Whether, in a run with late reports, `slot` has bootstrapped and no other member has followed yet.
+    fn has_bootstrapped_alone(&self, slot: usize) -> bool {
+        let DeploymentState { oracle, fault_per_mille, .. } = &*self.lock();
+        slot == 0
+            && 0 < *fault_per_mille
+            && oracle.started.len() == 1
+            && oracle.lost.is_empty()
+            && 1 < oracle.smallest_size
+    }
+
+    /// A delay, if a fault hits this request.
+    fn draw_fault(&self) -> Option<Duration> {
+        let DeploymentState { rng, fault_per_mille, .. } = &mut *self.lock();
+        chance(rng, *fault_per_mille).then(|| Duration::from_millis(rng.draw(1, REPORT_DELAY_MILLIS_MAX)))
+    }
+}
+
+struct SimEnvironment {
+    deployment: Deployment,
+    net: Net,
+    slot: usize,
+}
+
+impl Environment for SimEnvironment {
+    fn poll(&self, url: &Url, request: Bytes) -> IoFuture<Bytes> {
+        let (deployment, net, from) = (self.deployment.clone(), self.net.clone(), self.slot);
+        let to = net.resolve(from, net.slot_of(url.as_str()).expect("every listed URL has a slot"));
+        let round_trip = async move {
+            net.transmit(from, to).await?;
+            let (agent, node) = deployment.lock().agents[to].clone()?;
+            let report = node.spawn(async move { agent.respond(&request) }).await.ok()?.ok()?;
+            if deployment.has_bootstrapped_alone(to) {
+                tokio::time::sleep(BOOTSTRAP_REPORT_DELAY).await;
+            }
+            if let Some(delay) = deployment.draw_fault() {
+                tokio::time::sleep(delay).await;
+            }
+            net.transmit(to, from).await.map(|()| report)
+        };
+        Box::pin(async { round_trip.await.ok_or_else(|| io::ErrorKind::HostUnreachable.into()) })
+    }
+
+    fn read_size_file(&self, _: &Path) -> IoFuture<Vec<u8>> {
+        Box::pin(std::future::ready(Ok(self.deployment.lock().sizes[self.slot].to_string().into_bytes())))
+    }
+
+    fn has_backup(&self) -> IoFuture<bool> {
+        Box::pin(std::future::ready(match self.deployment.draw_fault() {
+            Some(_) => Err(io::ErrorKind::TimedOut.into()),
+            None => Ok(self.deployment.lock().has_backup),
+        }))
+    }
+}
+
+impl NodeConfig {
+    /// Creates this incarnation's agent in an `auto` run, and makes it reachable.
+    pub(crate) fn start_agent(&self, config: &Config, node: &NodeHandle, seed: u64) -> Option<Arc<Agent<SimBackend>>> {
+        let deployment = self.deployment.as_ref()?;
+        let environment = SimEnvironment { deployment: deployment.clone(), net: self.net.clone(), slot: self.slot };
+        let agent = Agent::new(config, environment, rng_for(seed, "agent"))?;
+        deployment.lock().agents[self.slot] = Some((Arc::clone(&agent), node.clone()));
+        Some(agent)
+    }
+
+    pub(crate) async fn on_booted(&self, disk: &SimDisk, paths: &MemberPaths, metadata: Metadata) -> Result<(), Fault> {
+        let Some(deployment) = &self.deployment else { return Ok(()) };
+        deployment.lock().oracle.on_booted(self.slot, metadata, self.ledger.configurations().len());
+        volume::on_booted(disk, paths).await
+    }
+
+    /// Sets a removed member's data aside. The supervisor then restarts the member.
+    pub(crate) async fn retire(&self, disk: &SimDisk, paths: &MemberPaths) -> MemberEvent {
+        if !self.ledger.is_removed(self.net.id_at(self.slot)) {
+            // The supervisor reports this as a violation.
+            return MemberEvent::Removed;
+        }
+        volume::retire(disk, paths).await.map_or_else(MemberEvent::Faulted, |()| MemberEvent::Stopped)
+    }
+}
