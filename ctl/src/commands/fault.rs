@@ -44,7 +44,7 @@ enum Action {
     /// Expires a lease now.
     ExpireLease {
         /// The hexadecimal lease ID. Without it, all leases expire.
-        #[arg(value_parser = parse_id)]
+        #[arg(value_parser = parse_id, allow_hyphen_values = true)]
         id: Option<i64>,
     },
     /// Crashes a member.

@@ -4,10 +4,13 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::path::Path;
 
+use detcd_io::boot::options::single_member_cluster;
 use detcd_node::member::run::Environment;
 use detcd_services::config::{self, Request};
 
 use crate::error::{Error, ErrorKind};
+
+const DEFAULT_INITIAL_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The configuration of a [`Server`](crate::Server). It takes the flags of `detcd --help`, which include etcd's.
 ///
@@ -42,7 +45,7 @@ impl Config {
         self.flag("listen-client-urls", url).flag("advertise-client-urls", url)
     }
 
-    /// Listens for peers on `url`, and advertises it.
+    /// Listens for peers on `url`, and advertises it. For several members, also set `name` and `initial-cluster`.
     pub fn peer_url(self, url: &str) -> Self {
         self.flag("listen-peer-urls", url).flag("initial-advertise-peer-urls", url)
     }
@@ -57,7 +60,14 @@ impl Config {
         let environment = Environment::embedded(outcome.settings);
         outcome.lines.iter().for_each(|line| environment.info.log.write(line));
         match outcome.result.map_err(|error| ErrorKind::Config.with(error))? {
-            Request::Start(config) => Ok((*config, environment)),
+            Request::Start(mut config) => {
+                // etcd's default follows the peer URL only if the name is also set.
+                let options = &mut config.start_options;
+                if options.initial_cluster == DEFAULT_INITIAL_CLUSTER {
+                    options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
+                }
+                Ok((*config, environment))
+            }
             Request::Help | Request::Version => {
                 Err(ErrorKind::Config.with("remove --help and --version to start a member"))
             }

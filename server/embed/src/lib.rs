@@ -10,7 +10,7 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut cluster = TestCluster::start(1).await?;
-//! // Any etcd client can connect to `cluster.endpoints()` instead.
+//! // Any etcd client can connect to `cluster.endpoints()` instead. Use those if a fault restarts the member.
 //! let mut kv = KvClient::new(cluster.member(0).channel());
 //!
 //! cluster.inject(Fault::AmbiguousWrites(1)).await?;

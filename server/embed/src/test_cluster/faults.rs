@@ -14,11 +14,12 @@ use crate::error::{Error, ErrorKind};
 #[non_exhaustive]
 pub enum Fault {
     /// This many puts, deletes or transactions commit, but return `Unavailable: etcdserver: request timed out`. One
-    /// that changes no key does not count, unless another write overlaps it.
+    /// that changes no key counts only if a concurrent write raises the revision. Replaces an earlier count.
     AmbiguousWrites(u32),
     /// Watchers get no new events until [`Self::Compact`] drops them or [`TestCluster::heal`] sends them.
     StallWatchers,
-    /// Compacts past all watchers, which cancels them. It first puts and deletes the key `/detcd-fault/compact`.
+    /// Puts and deletes `/detcd-fault/compact`, and compacts before watchers see that. They are canceled as compacted,
+    /// on a partitioned member when it is healed.
     Compact,
     /// The lease with this ID expires now.
     ExpireLease(i64),
@@ -47,7 +48,7 @@ pub enum Target {
 }
 
 impl TestCluster {
-    /// Injects a fault, and returns once it is in effect. Faults accumulate until [`Self::heal`].
+    /// Injects a fault, and returns once it is in effect. Different faults combine until [`Self::heal`].
     ///
     /// # Errors
     /// The fault needs a quorum, member, lease or backup that the cluster lacks.
@@ -100,9 +101,10 @@ impl TestCluster {
         self.members.iter_mut().for_each(|member| member.is_partitioned = false);
         self.update_partitions();
         with_timeout(async {
-            self.set_stalled(false).await;
             self.restart_stopped().await?;
-            self.on_leader(requests::disarm_alarms).await
+            self.on_leader(requests::disarm_alarms).await?;
+            self.set_stalled(false).await;
+            Ok(())
         })
         .await
     }
@@ -161,9 +163,17 @@ impl TestCluster {
     }
 
     async fn compact_past_watchers(&self) -> Result<(), Error> {
+        if self.leader_context().await?.1.store().alarms().iter().next().is_some() {
+            return Err(
+                ErrorKind::Rejected.with("this fault needs a write, which an alarm prevents; heal the cluster first")
+            );
+        }
         self.set_stalled(true).await;
         let result = self.on_leader(requests::advance_and_compact).await;
-        self.set_stalled(false).await;
+        // A partitioned member stays stalled until it has applied the compaction.
+        for (_, member) in self.available_contexts() {
+            member.fanout().set_stalled(false).await;
+        }
         result
     }
 

@@ -79,7 +79,7 @@ impl TestClusterBuilder {
         Self { address, ..self }
     }
 
-    /// Sets a [flag](Config::flag) on every member. The cluster overrides names, data directories and URLs.
+    /// Sets a [flag](Config::flag) on every member. The cluster overrides names, directories, URLs and `config-file`.
     pub fn flag(self, name: &str, value: impl AsRef<OsStr>) -> Self {
         Self { flags: self.flags.flag(name, value), ..self }
     }

@@ -68,6 +68,9 @@ impl ShutdownSignal {
                     // The sender wants to inspect the process in its current state, so skip the graceful shutdown.
                     exit(signal);
                 }
+                if sender.received().is_none() {
+                    tracing::info!(signal, "received signal; shutting down...");
+                }
                 if !sender.deliver(signal) {
                     exit(signal);
                 }
@@ -79,9 +82,7 @@ impl ShutdownSignal {
 
     /// Records a signal. Returns whether a running member will handle it.
     pub(crate) fn deliver(&self, signal: c_int) -> bool {
-        if self.received.send_if_modified(|current| current.replace(signal).is_none()) {
-            tracing::info!(signal, "received signal; shutting down...");
-        }
+        self.received.send_replace(Some(signal));
         self.is_running.load(Ordering::SeqCst)
     }
 

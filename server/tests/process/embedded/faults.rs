@@ -70,12 +70,15 @@ async fn expired_lease_deletes_only_its_keys() {
 async fn partitioned_leader_is_stale_until_healed() {
     let mut cluster = TestCluster::start(3).await.unwrap();
     let old = cluster.leader().await.unwrap();
+    let mut stream = watch(cluster.member(old)).await;
     cluster.inject(Fault::Partition(Target::Member(old))).await.unwrap();
     put(cluster.member(cluster.leader().await.unwrap()), "a").await.unwrap();
     assert!(keys(cluster.member(old)).await.is_empty());
+    cluster.inject(Fault::Compact).await.unwrap();
     cluster.inject(Fault::Kill(Target::Leader)).await.unwrap();
     assert!(cluster.leader().await.unwrap_err().to_string().contains("no quorum"));
     cluster.heal().await.unwrap();
+    assert!(stream.message().await.unwrap().unwrap().canceled);
     for index in 0..3 {
         assert_eq!(keys(cluster.member(index)).await, ["a"]);
     }

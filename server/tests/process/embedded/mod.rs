@@ -23,7 +23,7 @@ async fn keys(server: &Server) -> Vec<String> {
 
 fn config(directory: &tempfile::TempDir) -> Config {
     let url = |name| format!("unix://{}/{name}", directory.path().display());
-    Config::new(directory.path().join("data")).client_url(&url("client")).flag("listen-peer-urls", url("peer"))
+    Config::new(directory.path().join("data")).client_url(&url("client")).peer_url(&url("peer"))
 }
 
 #[tokio::test]
