@@ -290,10 +290,7 @@ mod tests {
 
     impl Acceptor {
         fn address(&self) -> SocketAddr {
-            match &self.socket {
-                ListenSocket::Tcp(socket) => socket.local_addr().unwrap(),
-                ListenSocket::Unix(_) => panic!("not a TCP listener"),
-            }
+            self.tcp_address().unwrap()
         }
     }
 
