@@ -10,8 +10,6 @@ use detcd_services::config::{self, Request};
 
 use crate::error::{Error, ErrorKind};
 
-const DEFAULT_INITIAL_CLUSTER: &str = "default=http://localhost:2380";
-
 /// The configuration of a [`Server`](crate::Server). It takes the flags of `detcd --help`, which include etcd's.
 ///
 /// `ETCD_*` environment variables do not set flags. Errors are reported when the member starts.
@@ -63,7 +61,7 @@ impl Config {
             Request::Start(mut config) => {
                 // etcd's default follows the peer URL only if the name is also set.
                 let options = &mut config.start_options;
-                if options.initial_cluster == DEFAULT_INITIAL_CLUSTER {
+                if options.initial_cluster == config::validate::DEFAULT_CLUSTER {
                     options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
                 }
                 Ok((*config, environment))

@@ -13,7 +13,6 @@ use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::disk::{Disk as _, RealDisk};
 use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, Metadata, SnapshotRecord, Wal};
-use detcd_proto::raftpb::ConfState;
 use tempfile::NamedTempFile;
 
 use super::{Context, WAL_SEGMENT_BYTES, requests};
@@ -44,9 +43,7 @@ impl Backup {
         }
         let (cluster, membership) = (leader.identity().cluster, leader.store().membership());
         let raft::Snapshot { mark: position, configuration } = copy.snapshot();
-        let [voters, learners] =
-            [&configuration.voters, &configuration.learners].map(|ids| ids.iter().map(|id| id.0).collect());
-        let conf_state = ConfState { voters, learners, ..ConfState::default() };
+        let conf_state = wal::entry::conf_state(configuration);
         let snapshot = Snapshot { position: *position, conf_state, data: snap::membership::json(&membership).into() };
         Ok(Self { file, snapshot, cluster, membership })
     }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use detcd_core::reconfig::quorum;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::context::ServerContext;
 use futures_util::future::try_join_all;
@@ -175,7 +176,7 @@ impl TestCluster {
     async fn leader_context(&self) -> Result<(usize, Context), Error> {
         loop {
             let available = self.available_contexts();
-            if available.len() <= self.members.len() / 2 {
+            if available.len() < quorum(self.members.len()) {
                 return Err(ErrorKind::Rejected.with("the cluster has no quorum; heal it first"));
             }
             let is_followed = |leader: &Context| {
