@@ -333,7 +333,7 @@ impl<'a, B: Backend> Leases<'a, B> {
         if has_leases_to_checkpoint && self.others_clear_checkpoints().await {
             // A separate task, because the caller may be cancelled.
             let task = task::spawn(leases::checkpoint_all(store, driver, CHECKPOINT_TIMEOUT));
-            task.await.expect("a panic aborts the process");
+            task::join(task).await;
         }
     }
 

@@ -31,6 +31,15 @@ pub fn spawn<F: Future<Output: Send> + Send + 'static>(future: F) -> JoinHandle<
     tokio::spawn(supervised(future))
 }
 
+/// Waits for a task that is never aborted by itself. If it panics or is cancelled, the whole member is stopping, and
+/// the caller is cancelled too.
+pub(crate) async fn join<T>(task: JoinHandle<T>) -> T {
+    if let Ok(output) = task.await {
+        return output;
+    }
+    std::future::pending().await
+}
+
 fn report(payload: Box<dyn Any + Send>) -> ! {
     PANIC_HANDLER.with(|cell| cell.get().map(|handler| handler(&*payload)));
     resume_unwind(payload)

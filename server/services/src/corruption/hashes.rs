@@ -92,7 +92,7 @@ pub(super) async fn peer_hashes<B: Backend>(
     }
     let mut hashes = Vec::new();
     for (id, task) in tasks {
-        let cause = match task.await.expect("a panic aborts the process") {
+        let cause = match task::join(task).await {
             Ok(Ok(hash)) => {
                 hashes.push((id, hash));
                 continue;

@@ -208,7 +208,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             let _guard = guard;
             maintenance.defragment(&admin).await
         });
-        match task.await.expect("a panic aborts the process") {
+        match task::join(task).await {
             Some(Ok(())) => respond(pb::DefragmentResponse { header: None }),
             Some(Err(cause)) => Err(Status::unknown(cause)),
             None => Err(Refused::Stopped.into()),
