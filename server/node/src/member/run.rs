@@ -193,6 +193,7 @@ fn run_once(config: &Config, shared: &Shared, corruption: Option<Fault>) -> Resu
         threads.join_briefly();
     } else {
         threads.join();
+        shared.scope.forget_workers();
     }
     // After an abort, this future still holds the data directory lock, which must outlive the writers.
     let _context = handle.enter();

@@ -63,6 +63,11 @@ impl Scope {
         state.workers.drain(..).for_each(|worker| worker.abort());
     }
 
+    /// Forgets workers that have been joined. Their handles would keep each runtime's resources across restarts.
+    pub(crate) fn forget_workers(&self) {
+        self.state().workers.clear();
+    }
+
     pub(crate) fn is_aborted(&self) -> bool {
         self.state().is_aborted
     }
