@@ -521,7 +521,7 @@ fn root_password_flag(directory: &std::path::Path, contents: &[u8]) -> String {
 #[tokio::test]
 async fn initial_root_password_protects_the_first_request_and_never_undoes_a_change() {
     let directory = tempfile::tempdir().unwrap();
-    let flag = root_password_flag(directory.path(), b"from the file\n");
+    let flag = root_password_flag(directory.path(), b"\xef\xbb\xbffrom the file\r\n");
     let test_dir = TestDir::new(directory.path()).with_args(&["--bcrypt-cost=6", &flag]);
     for password in ["from the file", "changed"] {
         let mut member = test_dir.spawn();

@@ -7,6 +7,7 @@ use detcd_core::auto_cluster::SLOTS_MAX;
 use detcd_io::boot::url::Url;
 
 use super::validate::{DEFAULT_CLUSTER, Invalid};
+use crate::flags::decode_text;
 use crate::flags::settings::Settings;
 use crate::flags::value::is_default;
 
@@ -50,7 +51,7 @@ impl fmt::Display for Slot {
 
 /// Parses a desired size for a list of `slots` members.
 pub(crate) fn parse_size(text: &[u8], slots: usize) -> Result<usize, String> {
-    let size = str::from_utf8(text).ok().and_then(|text| text.trim().parse().ok());
+    let size = decode_text(text).ok().and_then(|text| text.trim().parse().ok());
     size.filter(|size| (1..=slots).contains(size)).ok_or_else(|| format!("the size must be a number from 1 to {slots}"))
 }
 

@@ -15,6 +15,7 @@ use detcd_common::log::{Line, Severity};
 use super::validate::{BCRYPT_COSTS, DEFAULT_BCRYPT_COST, Invalid};
 use crate::credentials::authenticator::{Auth, RootPassword, TokenKind};
 use crate::credentials::jwt::{Jwt, KeyError};
+use crate::flags::decode_text;
 use crate::flags::settings::Settings;
 
 /// The default token TTL, and a maximum that is effectively infinite.
@@ -53,7 +54,7 @@ fn root_password(
         return Ok(None);
     }
     let contents = open(Path::new(path)).map_err(|error| Invalid::RootPassword(error.to_string()))?;
-    RootPassword::parse(&contents).map(Some).map_err(Invalid::RootPassword)
+    RootPassword::parse(&decode_text(&contents).unwrap_or_default()).map(Some).map_err(Invalid::RootPassword)
 }
 
 fn jwt<'a>(

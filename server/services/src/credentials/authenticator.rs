@@ -102,8 +102,8 @@ pub struct RootPassword(String);
 
 impl RootPassword {
     /// Parses a password file, ignoring trailing line breaks.
-    pub(crate) fn parse(contents: &[u8]) -> Result<Self, String> {
-        let password = str::from_utf8(contents).unwrap_or_default().trim_end_matches(['\r', '\n']);
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let password = text.trim_end_matches(['\r', '\n']);
         if (1..=PASSWORD_BYTES_MAX).contains(&password.len()) && !password.contains('\n') {
             Ok(Self(password.to_owned()))
         } else {

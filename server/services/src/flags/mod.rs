@@ -17,3 +17,5 @@ pub mod settings;
 pub mod table;
 pub mod value;
 mod yaml;
+
+pub(crate) use yaml::decode as decode_text;

@@ -97,7 +97,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
 }
 
 /// Decodes a file. Windows editors save UTF-16 or UTF-8 with a byte order mark, which identifies the encoding.
-fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,

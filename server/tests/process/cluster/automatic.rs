@@ -118,7 +118,7 @@ async fn joining_needs_the_secret_but_no_user() {
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     write(&cluster, "size", "many");
     cluster.nodes[0].test_dir.wait_for_log("failed to read the desired cluster size").await;
-    write(&cluster, "size", "2");
+    write(&cluster, "size", "\u{feff}2\r\n");
     write(&cluster, "secret", "another secret, long enough");
     cluster.nodes[1].spawn();
     cluster.nodes[1].test_dir.wait_for_log("no report from m0: invalid signature").await;
