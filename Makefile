@@ -66,7 +66,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   backup-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
-.PHONY: release release-test release-check deny portable-test
+.PHONY: release release-test release-check deny portable-test test-quick
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -106,6 +106,10 @@ release: ## Build portable tarballs, Debian packages and images (ARCHITECTURES, 
 
 test: ## Run all tests that need only Rust and a C compiler
 	cargo test --workspace --exclude detcd-sim
+
+# Selecting one package would change the features of its dependencies, and so rebuild them.
+test-quick: ## Run one SUITE of tests without optimization (a file in a tests/ folder, or lib; ONLY: a name filter)
+	cargo test --profile test-quick --workspace --exclude detcd-sim $(if $(filter-out lib,$(SUITE)),--test $(SUITE),--lib) -- $(ONLY)
 
 check: deny ## Check dependencies, formatting, clippy, rustdoc, the Raft API and the tidy rules
 	cargo fmt --all --check
