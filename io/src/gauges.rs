@@ -37,7 +37,7 @@ pub struct DriverCounters {
     pub proposals: AtomicU64,
     /// Heartbeats that this leader sent more than two intervals after the previous one to the same follower.
     pub late_heartbeats: AtomicU64,
-    /// ReadIndex responses that arrived after their request had timed out.
+    /// ReadIndex responses that arrived after their request was abandoned.
     pub slow_reads: AtomicU64,
     /// A gauge: snapshots that are being installed now.
     pub installing: AtomicU64,

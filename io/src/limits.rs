@@ -13,8 +13,8 @@ pub const REQUESTS_PER_STEP: usize = 1024;
 pub const URGENT_REQUESTS_MAX: usize = 1024;
 /// Unapplied committed entries above which even urgent requests are rejected, as in etcd.
 pub const UNAPPLIED_URGENT_MAX: u64 = 10_000;
-/// ReadIndex requests in flight, as in etcd. At the limit, reads are batched for the next request.
-pub const READ_INDEX_IN_FLIGHT_MAX: usize = 1;
+/// Unanswered ReadIndex requests whose response is still accepted. At the limit, the oldest is abandoned.
+pub const READ_INDEX_RETRIES_MAX: usize = 16;
 /// Reads batched for the next ReadIndex request. Further reads get `too many requests`.
 pub const BATCHED_READS_MAX: usize = 65_536;
 /// Lease revocations and checkpoints in flight. At the limit, the lessor proposes no more.

@@ -342,7 +342,7 @@ impl<B: Backend> Driver<B> {
                 self.on_request(request, limits::UNAPPLIED_MAX, now);
             }
         }
-        self.pending.requeue_expired_reads(now);
+        self.pending.retry_expired_reads(now);
         self.request_read_index();
         if self.pending.proposals() > limits::QUEUED_REQUESTS_MAX * 2 {
             self.pending.remove_cancelled();

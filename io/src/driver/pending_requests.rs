@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::milestones::Milestones;
 use crate::clock::Instant;
 use crate::handle::{Applied, ProposeError, ReadTimes};
-use crate::limits::{BATCHED_READS_MAX, READ_INDEX_IN_FLIGHT_MAX};
+use crate::limits::{BATCHED_READS_MAX, READ_INDEX_RETRIES_MAX};
 
 /// How long a ReadIndex request may go unanswered before it is retried, as in etcd.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(500);
@@ -27,16 +27,19 @@ pub(super) struct PendingRequests {
     proposals: BTreeMap<Ticket, PendingProposal>,
     /// Reads that wait for the next ReadIndex request.
     batched_reads: Vec<PendingRead>,
-    in_flight: BTreeMap<Ticket, ReadIndexBatch>,
+    /// Unanswered ReadIndex requests, oldest first. Each later one is also a retry of those before it.
+    in_flight: VecDeque<ReadIndexBatch>,
+    /// When the newest of them times out. `None` once it has, or if there is none.
+    retry_at: Option<Instant>,
     /// Reads that wait for their read index to be applied, with the time at which the leader confirmed it.
     confirmed_reads: VecDeque<(Index, Instant, Vec<PendingRead>)>,
     pub(super) milestones: Milestones,
 }
 
-/// The reads that share one ReadIndex request, and its retry deadline.
+/// The reads that share one ReadIndex request.
 #[derive(Debug)]
 struct ReadIndexBatch {
-    deadline: Instant,
+    ticket: Ticket,
     reads: Vec<PendingRead>,
 }
 
@@ -62,29 +65,33 @@ impl PendingRequests {
     /// Whether to send a ReadIndex request. While one is in flight, reads are batched for the next, so under load one
     /// request serves many reads.
     pub(super) fn needs_read_index(&self) -> bool {
-        !self.batched_reads.is_empty() && self.in_flight.len() < READ_INDEX_IN_FLIGHT_MAX
+        self.retry_at.is_none() && !(self.batched_reads.is_empty() && self.in_flight.is_empty())
     }
 
     /// Assigns the batched reads to the ReadIndex request `ticket`.
     pub(super) fn start_read_index(&mut self, ticket: Ticket, now: Instant) {
         let reads = std::mem::take(&mut self.batched_reads);
-        self.in_flight.insert(ticket, ReadIndexBatch { deadline: now + READ_INDEX_TIMEOUT, reads });
-    }
-
-    /// When the oldest ReadIndex request times out.
-    pub(super) fn read_index_deadline(&self) -> Option<Instant> {
-        self.in_flight.values().map(|batch| batch.deadline).min()
-    }
-
-    /// Abandons ReadIndex requests that timed out, since the request or its response may have been lost. Their reads,
-    /// unless cancelled, join the next request, which gets a new ticket.
-    pub(super) fn requeue_expired_reads(&mut self, now: Instant) {
-        if self.in_flight.is_empty() {
-            return;
+        self.in_flight.push_back(ReadIndexBatch { ticket, reads });
+        self.retry_at = Some(now + READ_INDEX_TIMEOUT);
+        if READ_INDEX_RETRIES_MAX < self.in_flight.len()
+            && let Some(oldest) = self.in_flight.pop_front()
+        {
+            self.in_flight[0].reads.extend(oldest.reads);
         }
-        let expired = self.in_flight.extract_if(.., |_, batch| batch.deadline <= now);
-        self.batched_reads
-            .extend(expired.flat_map(|(_, batch)| batch.reads).filter(|(responder, _)| !responder.is_closed()));
+    }
+
+    /// When the newest ReadIndex request times out.
+    pub(super) const fn read_index_deadline(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Allows a retry after a timeout, since the request or its response may have been lost. A late response still
+    /// counts. Otherwise no read would succeed on a link that is slower than the timeout.
+    pub(super) fn retry_expired_reads(&mut self, now: Instant) {
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.in_flight.iter_mut().for_each(|batch| batch.reads.retain(|(responder, _)| !responder.is_closed()));
+            self.drop_unneeded_requests();
+        }
     }
 
     /// Responds to the applied proposal `ticket`. Tickets of other members are ignored.
@@ -101,16 +108,32 @@ impl PendingRequests {
         if let Some((responder, _)) = self.proposals.remove(&ticket) {
             let _ = responder.send(Err(error));
         }
-        for (responder, _) in self.in_flight.remove(&ticket).into_iter().flat_map(|batch| batch.reads) {
+        for (responder, _) in self.take_reads(ticket).into_iter().flatten() {
             let _ = responder.send(Err(error));
         }
     }
 
     /// The reads of `ticket` may proceed once `index` is applied. Returns whether the request was still in flight.
     pub(super) fn on_read_index(&mut self, ticket: Ticket, index: Index, now: Instant) -> bool {
-        let Some(ReadIndexBatch { reads, .. }) = self.in_flight.remove(&ticket) else { return false };
+        let Some(reads) = self.take_reads(ticket) else { return false };
         self.confirmed_reads.push_back((index, now, reads));
         true
+    }
+
+    /// Removes the reads that arrived before the ReadIndex request `ticket` was sent.
+    fn take_reads(&mut self, ticket: Ticket) -> Option<Vec<PendingRead>> {
+        let position = self.in_flight.iter().position(|batch| batch.ticket == ticket)?;
+        let mut reads = self.in_flight.pop_front()?.reads;
+        reads.extend(self.in_flight.drain(..position).flat_map(|batch| batch.reads));
+        self.drop_unneeded_requests();
+        Some(reads)
+    }
+
+    fn drop_unneeded_requests(&mut self) {
+        while self.in_flight.pop_front_if(|batch| batch.reads.is_empty()).is_some() {}
+        if self.in_flight.is_empty() {
+            self.retry_at = None;
+        }
     }
 
     /// Releases the reads whose read index is at most `applied`.
@@ -129,5 +152,36 @@ impl PendingRequests {
     /// Drops cancelled proposals, so that the map is bounded by the number of waiting callers.
     pub(super) fn remove_cancelled(&mut self) {
         self.proposals.retain(|_, (responder, _)| !responder.is_closed());
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    /// Sends `requests` ReadIndex requests with one new read each, which all time out. Returns how many of the reads
+    /// the response to request `answered` serves.
+    fn served_reads(requests: u64, answered: u64) -> usize {
+        let (mut pending, mut now) = (PendingRequests::default(), Instant::now());
+        let mut responses = Vec::new();
+        for ticket in 1..=requests {
+            let (responder, response) = oneshot::channel();
+            responses.push(response);
+            pending.add_read(responder, now);
+            pending.start_read_index(Ticket(ticket), now);
+            assert!(!pending.needs_read_index());
+            now += READ_INDEX_TIMEOUT;
+            pending.retry_expired_reads(now);
+            assert!(pending.needs_read_index() && pending.in_flight.len() <= READ_INDEX_RETRIES_MAX);
+        }
+        pending.on_read_index(Ticket(answered), Index(1), now);
+        pending.release(Index(1));
+        responses.iter_mut().map_while(|response| response.try_recv().ok()).count()
+    }
+
+    #[test]
+    fn late_read_index_serves_exactly_the_reads_that_preceded_its_request() {
+        assert_eq!([1, 2, 3, 4].map(|answered| served_reads(3, answered)), [1, 2, 3, 0]);
+        assert_eq!([1, 99].map(|answered| served_reads(100, answered)), [0, 99]);
     }
 }
