@@ -22,6 +22,8 @@ pub const LESSOR_IN_FLIGHT_MAX: usize = 512;
 /// Checkpoints, of up to 1000 leases each, that a leader writes before it shuts down. Any remaining leases get their
 /// full TTL again.
 pub const SHUTDOWN_CHECKPOINTS_MAX: usize = 100;
+/// Those checkpoints that are in flight together. Applying more at once would delay heartbeats.
+pub const SHUTDOWN_CHECKPOINTS_IN_FLIGHT_MAX: usize = 16;
 /// Queued completions from the WAL writer or the committer. When full, the sender waits.
 pub const COMPLETIONS_MAX: usize = 64;
 /// Batches queued for the WAL writer. When full, the driver accepts no new proposals.

@@ -8,6 +8,7 @@
 //!
 //! [`checkpoint_all`] checkpoints the remaining TTLs before a leader shuts down.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -248,9 +249,20 @@ fn encode_checkpoints(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes 
 pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, timeout: Duration) {
     let deadline = Instant::now() + timeout;
     let mut after = None;
+    let mut in_flight: VecDeque<PendingProposal> = VecDeque::new();
     for _ in 0..limits::SHUTDOWN_CHECKPOINTS_MAX {
-        let Some(term) = driver.gauges().leader_term() else { return };
+        if limits::SHUTDOWN_CHECKPOINTS_IN_FLIGHT_MAX <= in_flight.len()
+            && let Some(oldest) = in_flight.pop_front()
+            && !finish_checkpoint(&store, oldest).await
+        {
+            break;
+        }
+        let Some(term) = driver.gauges().leader_term() else { break };
         let (proposal, next) = store.with_lessor(|lessor, now| {
+            // The deadlines of an earlier term may lack later renewals.
+            if lessor.leading() != Some(term) {
+                return (None, None);
+            }
             let (checkpoints, next) = lessor.checkpoint_all(after, now);
             if checkpoints.is_empty() {
                 return (None, next);
@@ -272,25 +284,29 @@ pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, t
             action.fail(lessor, term, Failure::Dropped, now);
             (None, None)
         });
-        if let Some(mut proposal) = proposal {
-            let failure =
-                match tokio::time::timeout(deadline.saturating_duration_since(Instant::now()), &mut proposal.response)
-                    .await
-                {
-                    Ok(Ok(Ok(applied))) => applied.reply.is_err().then_some(Failure::Rejected),
-                    Ok(Ok(Err(_))) => Some(Failure::Dropped),
-                    Ok(Err(_)) | Err(_) => Some(Failure::Indeterminate),
-                };
-            if let Some(failure) = failure {
-                tracing::warn!(?failure, "failed to checkpoint lease TTLs");
-                return proposal.fail(&store, failure);
-            }
-        }
-        match next {
-            Some(next) => after = Some(next),
-            None => return,
+        in_flight.extend(proposal);
+        after = next;
+        if after.is_none() {
+            break;
         }
     }
+    for proposal in in_flight {
+        finish_checkpoint(&store, proposal).await;
+    }
+}
+
+/// Waits for a checkpoint until its deadline. Returns whether it was applied.
+async fn finish_checkpoint<B: Backend>(store: &Store<B>, mut proposal: PendingProposal) -> bool {
+    let timeout = proposal.deadline.saturating_duration_since(Instant::now());
+    let failure = match tokio::time::timeout(timeout, &mut proposal.response).await {
+        Ok(Ok(Ok(Applied { reply: Ok(_), .. }))) => return true,
+        Ok(Ok(Ok(_))) => Failure::Rejected,
+        Ok(Ok(Err(_))) => Failure::Dropped,
+        Ok(Err(_)) | Err(_) => Failure::Indeterminate,
+    };
+    tracing::warn!(?failure, "failed to checkpoint lease TTLs");
+    proposal.fail(store, failure);
+    false
 }
 
 #[cfg(all(test, not(madsim)))]

@@ -21,13 +21,14 @@ use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::defragment;
 use detcd_proto::etcdserverpb as pb;
+use futures_util::future::{JoinAll, join_all};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::credentials::authenticator::Authenticator;
 use crate::fanout::handle::FanoutHandle;
-use crate::peers::forward::MemberClient;
+use crate::peers::forward::{ForwardFuture, MemberClient};
 use crate::request::caller::{Administrator, Caller};
 use crate::request::header;
 use crate::respond::reply_budget::ReplyBudget;
@@ -252,6 +253,16 @@ impl<B: Backend> ServerContext<B> {
     #[must_use]
     pub fn forward(&self) -> &dyn MemberClient {
         &*self.inner.network.forward
+    }
+
+    /// Sends a request to all peers at once, so that their round trips and timeouts do not add up.
+    pub(crate) fn query_peers<T>(
+        &self,
+        request: impl Fn(&dyn MemberClient, Vec<String>) -> ForwardFuture<T>,
+    ) -> JoinAll<ForwardFuture<T>> {
+        let membership = self.store().membership();
+        let peers = membership.iter().filter(|peer| peer.id != self.identity().member);
+        join_all(peers.map(|peer| request(self.forward(), peer.peer_urls.clone())))
     }
 
     #[must_use]

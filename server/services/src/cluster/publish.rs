@@ -173,9 +173,8 @@ fn is_upgrade(current: Option<Version>, next: Version) -> bool {
 async fn poll_cluster_version<B: Backend>(member: &ServerContext<B>) -> Option<Version> {
     let membership = member.store().membership();
     let mut oldest = Some(CLUSTER_VERSION);
-    for peer in membership.iter().filter(|peer| peer.id != member.identity().member) {
-        let response = member.forward().versions(peer.peer_urls.clone()).await.ok();
-        let version = response.map(|version| Version::new(version.server.major, version.server.minor, 0));
+    for response in member.query_peers(|client, urls| client.versions(urls)).await {
+        let version = response.ok().map(|version| Version::new(version.server.major, version.server.minor, 0));
         oldest = oldest.zip(version).map(|(oldest, version)| oldest.min(version));
     }
     downgrade::next_cluster_version(membership.cluster_version(), oldest, membership.downgrade())

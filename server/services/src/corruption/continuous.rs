@@ -61,8 +61,9 @@ struct Digests {
 async fn compare_digests<B: Backend>(member: &ServerContext<B>, after: i64, last: i64) -> Digests {
     let (after, mut result) = (after.max(member.store().compacted()).min(last), Digests::default());
     let local = history_digest(member, after, last).await;
-    for peer in member.store().membership().iter().filter(|peer| peer.id != member.identity().member) {
-        match member.forward().history_digest(peer.peer_urls.clone(), member.identity().cluster, after, last).await {
+    let cluster = member.identity().cluster;
+    for response in member.query_peers(|client, urls| client.history_digest(urls, cluster, after, last)).await {
+        match response {
             Ok(PeerDigest::Digest(digest)) => result.has_mismatch |= local.is_some_and(|local| local != digest),
             Ok(PeerDigest::Unsupported) => result.is_unsupported = true,
             Err(_) => {}

@@ -339,18 +339,13 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// Whether all other members report that they clear a lease's checkpoint before renewing it.
     async fn others_clear_checkpoints(&self) -> bool {
-        let membership = self.member.store().membership();
-        let others = membership.iter().filter(|member| member.id != self.member.identity().member);
-        let check = async {
-            for other in others {
-                if self.member.forward().clears_checkpoints(other.peer_urls.clone()).await != Ok(true) {
-                    tracing::info!(member = %other.id, "skipped lease TTL checkpoint: peer may not clear it on renewal");
-                    return false;
-                }
-            }
-            true
-        };
-        tokio::time::timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(false)
+        let check = self.member.query_peers(|client, urls| client.clears_checkpoints(urls));
+        let responses = tokio::time::timeout(PEER_CHECK_TIMEOUT, check).await;
+        let all_clear = responses.is_ok_and(|responses| responses.iter().all(|response| *response == Ok(true)));
+        if !all_clear {
+            tracing::info!("skipped lease TTL checkpoint: peer may not clear it on renewal");
+        }
+        all_clear
     }
 
     /// The error to return when no lessor responded in time.

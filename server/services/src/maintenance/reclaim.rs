@@ -62,15 +62,7 @@ fn sample<B: Backend>(member: &ServerContext<B>) -> StoreSample {
 
 /// An unreachable peer counts as idle. Otherwise one failed member would block quota recovery on all others.
 async fn is_any_peer_defragmenting<B: Backend>(member: &ServerContext<B>) -> bool {
-    let membership = member.store().membership();
-    for peer in membership.iter() {
-        if peer.id != member.identity().member
-            && member.forward().is_defragmenting(peer.peer_urls.clone()).await == Ok(true)
-        {
-            return true;
-        }
-    }
-    false
+    member.query_peers(|client, urls| client.is_defragmenting(urls)).await.contains(&Ok(true))
 }
 
 async fn defragment<B: Backend>(member: &ServerContext<B>, sample: StoreSample, available: Option<u64>) {
