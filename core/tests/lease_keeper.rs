@@ -19,6 +19,7 @@ const fn config(checkpoint_interval: u64) -> LessorConfig {
         checkpoint_interval,
         retry: 500,
         revokes_max: 3,
+        revoked_keys_max: 120,
         checkpoints_max: 2,
     }
 }
@@ -63,6 +64,14 @@ fn leases_with_many_keys_expire_one_per_tick_without_delaying_a_small_one() {
     let key_count = |id| if id == LeaseId(4) { 1 } else { 1_000 };
     let revoked = [2_000, 2_100, 2_200].map(|now| lessor.tick_paced(now, Some(Term(1)), key_count).revoke);
     assert_eq!(revoked, [vec![LeaseId(1), LeaseId(4)], vec![LeaseId(2)], vec![LeaseId(3)]]);
+}
+
+#[test]
+fn small_leases_are_also_paced_by_their_keys() {
+    let rows: Vec<LeaseRow> = (1..=10).map(|id| row(id, 1, 0)).collect();
+    let mut lessor = promoted(LessorConfig { revokes_max: 100, ..config(300_000) }, 0, &rows);
+    assert_eq!(first_revocation(&mut lessor, 0, 1_900), None);
+    assert_eq!([2_000, 2_100, 2_200].map(|now| lessor.tick_paced(now, Some(Term(1)), |_| 30).revoke.len()), [4, 4, 2]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ pub const BUSY_CONNECTION_STREAMS: usize = 16;
 pub const REQUESTS_PER_STEP: usize = 1024;
 /// Lessor requests and lease renewals, which must not wait behind other requests. When full, the lessor retries and
 /// renewals wait.
-pub const URGENT_REQUESTS_MAX: usize = 1024;
+pub const URGENT_REQUESTS_MAX: usize = 4096;
 /// Unapplied committed entries above which even urgent requests are rejected, as in etcd.
 pub const UNAPPLIED_URGENT_MAX: u64 = 10_000;
 /// Unanswered ReadIndex requests whose response is still accepted. At the limit, the oldest is abandoned.
@@ -18,7 +18,7 @@ pub const READ_INDEX_RETRIES_MAX: usize = 16;
 /// Reads batched for the next ReadIndex request. Further reads get `too many requests`.
 pub const BATCHED_READS_MAX: usize = 65_536;
 /// Lease revocations and checkpoints in flight. At the limit, the lessor proposes no more.
-pub const LESSOR_IN_FLIGHT_MAX: usize = 512;
+pub const LESSOR_IN_FLIGHT_MAX: usize = 3_000;
 /// Checkpoints, of up to 1000 leases each, that a leader writes before it shuts down. Any remaining leases get their
 /// full TTL again.
 pub const SHUTDOWN_CHECKPOINTS_MAX: usize = 100;
@@ -100,6 +100,8 @@ pub const PEER_MESSAGES_PER_STEP: usize = 512;
 const _: () = {
     assert!(REQUESTS_PER_STEP <= QUEUED_REQUESTS_MAX);
     assert!(LESSOR_IN_FLIGHT_MAX < URGENT_REQUESTS_MAX);
+    // Expiry alone must not make the driver reject writes.
+    assert!((LESSOR_IN_FLIGHT_MAX as u64) < UNAPPLIED_MAX);
     assert!(QUEUED_REQUESTS_MAX <= BATCHED_READS_MAX);
     assert!(UNAPPLIED_MAX < UNAPPLIED_URGENT_MAX);
     assert!(APPLY_COMMANDS_PER_STEP as u64 <= UNAPPLIED_MAX);

@@ -47,6 +47,8 @@ pub struct LessorConfig {
     pub retry: u64,
     /// Maximum revocations per tick.
     pub revokes_max: usize,
+    /// The number of deleted keys after which a tick proposes no more revocations.
+    pub revoked_keys_max: usize,
     /// Maximum checkpoints per tick.
     pub checkpoints_max: usize,
 }
@@ -109,8 +111,8 @@ struct EarlyGrants {
     granted: BTreeMap<LeaseId, u64>,
 }
 
-/// A tick deletes about this many keys for each revocation that it may propose: 40,000 keys a second in production.
-const KEYS_PER_REVOKE: usize = 40;
+/// A lease with at most this many keys does not wait for larger ones to be revoked.
+const SMALL_LEASE_KEYS_MAX: usize = 40;
 
 /// Maximum early grants to track. Further ones are treated like leases from an earlier leader.
 const EARLY_GRANTS_MAX: usize = 4_096;
@@ -465,20 +467,21 @@ impl Leading {
     }
 
     fn revoke(&mut self, now: u64, config: &LessorConfig, key_count: impl Fn(LeaseId) -> usize) -> Vec<LeaseId> {
-        let mut keys_left = config.revokes_max.saturating_mul(KEYS_PER_REVOKE);
-        let fits = |(_, id): &&(u64, LeaseId)| {
-            let (keys, has_budget) = (key_count(*id), 0 < keys_left);
-            keys_left = keys_left.saturating_sub(keys);
-            has_budget || keys <= KEYS_PER_REVOKE
-        };
-        let due: Vec<(u64, LeaseId)> = self
-            .revocations
-            .iter()
-            .take_while(|(revoke_at, _)| *revoke_at <= now)
-            .filter(fits)
-            .take(config.revokes_max)
-            .copied()
-            .collect();
+        let (mut all_keys, mut small_lease_keys) = (0, 0);
+        let mut due = Vec::new();
+        for &(revoke_at, id) in &self.revocations {
+            if now < revoke_at || config.revokes_max <= due.len() || config.revoked_keys_max <= small_lease_keys {
+                break;
+            }
+            let keys = key_count(id);
+            if keys <= SMALL_LEASE_KEYS_MAX {
+                small_lease_keys += keys;
+            } else if config.revoked_keys_max <= all_keys {
+                continue;
+            }
+            all_keys += keys;
+            due.push((revoke_at, id));
+        }
         for (revoke_at, id) in &due {
             self.revocations.remove(&(*revoke_at, *id));
             let lease = self.leases.get_mut(id).expect("a scheduled revocation has a lease");

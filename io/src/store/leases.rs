@@ -37,8 +37,10 @@ pub struct LeaseSettings {
 const CHECKPOINT_INTERVAL: u64 = 300_000;
 /// The longest interval between the lessor's checks, in milliseconds, as in etcd.
 const TICK_MAX: u64 = 500;
-/// The maximum revocation rate, as in etcd.
-const REVOKES_PER_SECOND: u64 = 1000;
+/// The maximum revocation rate. etcd's is 1,000. Ticks are late under load, so this sustains about 10,000.
+const REVOKES_PER_SECOND: u64 = 12_000;
+/// The rate at which expiry deletes keys. Other writes wait while it does.
+const REVOKED_KEYS_PER_SECOND: u64 = 40_000;
 /// The maximum number of checkpoints per entry, as in etcd.
 const CHECKPOINTS_MAX: usize = 1000;
 /// The request timeout in milliseconds, excluding the two election timeouts that are added to it.
@@ -55,7 +57,7 @@ impl LeaseSettings {
         let ttl_min = (3 * election_ticks / 2).saturating_mul(heartbeat).div_ceil(1000);
         let tick = heartbeat.min(TICK_MAX);
         let extension = election_ticks.saturating_mul(heartbeat);
-        let revokes_max = (REVOKES_PER_SECOND * tick / 1000).max(1);
+        let per_tick = |rate: u64| usize::try_from(rate * tick / 1000).unwrap_or(usize::MAX);
         let lessor_config = LessorConfig {
             extension,
             stall_threshold: tick.saturating_add(heartbeat),
@@ -63,7 +65,8 @@ impl LeaseSettings {
             hold: REQUEST_TIMEOUT_MILLIS.saturating_add(extension.saturating_mul(2)),
             checkpoint_interval: CHECKPOINT_INTERVAL,
             retry: RETRY_MILLIS,
-            revokes_max: usize::try_from(revokes_max).unwrap_or(usize::MAX),
+            revokes_max: per_tick(REVOKES_PER_SECOND),
+            revoked_keys_max: per_tick(REVOKED_KEYS_PER_SECOND),
             checkpoints_max: CHECKPOINTS_MAX,
         };
         Self { ttl_min: i64::try_from(ttl_min).unwrap_or(i64::MAX), tick: Duration::from_millis(tick), lessor_config }
@@ -274,15 +277,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lease_settings_match_etcd() {
+    fn lease_settings_follow_the_raft_timers() {
         let settings = |heartbeat, ticks| {
             let LeaseSettings { ttl_min, tick, lessor_config } =
                 LeaseSettings::new(Duration::from_millis(heartbeat), ticks);
             (ttl_min, tick.as_millis(), lessor_config.extension, lessor_config.revokes_max)
         };
-        assert_eq!(settings(100, 10), (2, 100, 1_000, 100));
-        assert_eq!(settings(1_000, 5), (7, 500, 5_000, 500));
-        assert_eq!(settings(100, 6), (1, 100, 600, 100));
+        assert_eq!(settings(100, 10), (2, 100, 1_000, 1_200));
+        assert_eq!(settings(1_000, 5), (7, 500, 5_000, 6_000));
+        assert_eq!(settings(100, 6), (1, 100, 600, 1_200));
     }
 
     #[test]
