@@ -139,6 +139,19 @@ fn lease_expires_despite_repeated_leader_restarts() {
 }
 
 #[test]
+fn transfer_skips_the_checkpoint_of_a_lease_that_is_being_renewed() {
+    let checkpoints_at = |now| {
+        let rows = [row(1, 9, 0), row(2, 60, 0), row(3, 60, 30)];
+        let mut lessor = promoted(LessorConfig { hold: 3_000, ..config(300_000) }, 0, &rows);
+        for row in rows {
+            lessor.renew(row.id, 1_000);
+        }
+        checkpoint_for_transfer(&mut lessor, now, &rows).iter().map(|row| row.remaining).collect::<Vec<_>>()
+    };
+    assert_eq!([1_500, 3_000, 7_000].map(checkpoints_at), [[0, 0, 30], [0, 58, 30], [3, 54, 23]]);
+}
+
+#[test]
 fn renewal_queued_during_stall_precedes_revocation() {
     let mut lessor = promoted(config(300_000), 0, &[]);
     lessor.on_lease(row(1, 5, 0), 0);
@@ -146,7 +159,6 @@ fn renewal_queued_during_stall_precedes_revocation() {
     // After a stall of about half a minute, the first tick finds every lease expired.
     let actions = lessor.tick(30_000, Some(Term(1)));
     assert_eq!(actions, LeaseActions { confirm_leadership: Some(Term(1)), ..LeaseActions::default() });
-    assert_eq!(lessor.renew(LeaseId(1), 30_001), Renewal::ConfirmLeadership(Term(1)), "leadership is unconfirmed");
     assert!(!lessor.on_leadership_confirmed(Term(1), 29_999));
     assert!(lessor.tick(30_100, Some(Term(1))).revoke.is_empty(), "the confirmation predates the end of the stall");
     assert!(!lessor.on_leadership_confirmed(Term(1), 30_100));
@@ -187,12 +199,11 @@ fn lease_does_not_expire_while_renewal_waits_for_confirmation() {
     lessor.on_lease(row(2, 3, 0), 0);
     let tick_unconfirmed = |lessor: &mut Lessor, now| lessor.tick(now, Some(Term(1))).revoke;
     assert!((TICK..=2_900).step_by(TICK as usize).all(|now| tick_unconfirmed(&mut lessor, now).is_empty()));
-    assert_eq!(lessor.renew(LeaseId(1), 2_950), Renewal::ConfirmLeadership(Term(1)), "the confirmation is stale");
+    assert_eq!(lessor.renew(LeaseId(1), 2_950), Renewal::Renewed { ttl: 3 });
     // The requested confirmation arrives when both leases have reached their deadline.
     assert!(tick_unconfirmed(&mut lessor, 3_000).is_empty() && !lessor.on_leadership_confirmed(Term(1), 3_000));
     assert_eq!(tick_unconfirmed(&mut lessor, 3_100), [LeaseId(2)], "only the unrenewed lease expires");
-    assert_eq!(lessor.renew(LeaseId(1), 3_150), Renewal::Renewed { ttl: 3 });
-    assert_eq!(first_revocation(&mut lessor, 3_200, 9_000), Some((6_200, vec![LeaseId(1)])));
+    assert_eq!(first_revocation(&mut lessor, 3_200, 9_000), Some((6_000, vec![LeaseId(1)])));
 }
 
 #[test]
@@ -273,8 +284,8 @@ enum Action {
     /// A stall of this many milliseconds.
     Pause(u64),
     Grant(i64, i64),
-    /// A renewal at the current leader, or at the previous one.
-    Renew(i64, bool),
+    /// A renewal at the current leader. A deposed one gets no confirmation, so it acknowledges none.
+    Renew(i64),
     /// In-flight proposals are applied.
     Settle,
     /// The leader changes.
@@ -306,15 +317,14 @@ fn any_action() -> impl Strategy<Value = Action> {
         12 => (1..=TICK, prop::bool::weighted(0.9), outcome()).prop_map(|(after, is_confirmed, outcome)| Action::Tick(after, is_confirmed, outcome)),
         2 => (1..9_000u64).prop_map(Action::Pause),
         2 => (1..5i64, 2..9i64).prop_map(|(id, ttl)| Action::Grant(id, ttl)),
-        6 => (1..5i64, prop::bool::weighted(0.3)).prop_map(|(id, at_old_leader)| Action::Renew(id, at_old_leader)),
+        6 => (1..5i64).prop_map(Action::Renew),
         2 => Just(Action::Settle),
         1 => Just(Action::ChangeLeader),
         1 => Just(Action::Transfer),
     ]
 }
 
-/// A model cluster: one lease table, the leader's lessor, and the lessor of the previous leader, which does not know
-/// that it was deposed.
+/// A model cluster: one lease table and the leader's lessor.
 struct World {
     now: u64,
     term: Term,
@@ -322,7 +332,6 @@ struct World {
     /// The time until which each lease was guaranteed to live.
     deadlines: BTreeMap<LeaseId, u64>,
     lessor: Lessor,
-    old_lessor: Option<Lessor>,
     revocations: Vec<LeaseId>,
     checkpoints: Vec<LeaseRow>,
 }
@@ -332,7 +341,7 @@ impl World {
         let (table, deadlines) = (BTreeMap::new(), BTreeMap::new());
         let lessor = promoted(config(2_000), 0, &[]);
         let (revocations, checkpoints) = (Vec::new(), Vec::new());
-        Self { now: 0, term: Term(1), table, deadlines, lessor, old_lessor: None, revocations, checkpoints }
+        Self { now: 0, term: Term(1), table, deadlines, lessor, revocations, checkpoints }
     }
 
     fn execute(&mut self, action: &Action) {
@@ -340,14 +349,7 @@ impl World {
             Action::Pause(millis) => self.now += millis,
             Action::Tick(after, is_confirmed, outcome) => self.tick(after, is_confirmed, outcome),
             Action::Grant(id, ttl) => self.grant(row(id, ttl, 0)),
-            Action::Renew(id, true) => {
-                let now = self.now;
-                let renewal = self.old_lessor.as_mut().map(|old_lessor| old_lessor.renew(LeaseId(id), now));
-                if let Some(Renewal::Renewed { ttl }) = renewal {
-                    self.record_deadline(LeaseId(id), ttl);
-                }
-            }
-            Action::Renew(id, false) => self.renew(LeaseId(id)),
+            Action::Renew(id) => self.renew(LeaseId(id)),
             Action::Settle => self.settle(true),
             Action::ChangeLeader => self.change_leader(),
             Action::Transfer => self.transfer(),
@@ -470,7 +472,7 @@ impl World {
         next.tick(self.now, Some(self.term));
         assert!(next.on_leadership_confirmed(self.term, self.now));
         next.promote(self.term, self.now, self.now, self.table.values().copied());
-        self.old_lessor = Some(std::mem::replace(&mut self.lessor, next));
+        self.lessor = next;
     }
 }
 
@@ -523,13 +525,7 @@ proptest! {
                     *end = now + 1000 * *ttl as u64;
                     Renewal::Renewed { ttl: *ttl }
                 });
-                let mut renewal = lessor.renew(id, now);
-                if reference.is_empty() && renewal == Renewal::ConfirmLeadership(Term(1)) {
-                    // A lessor without leases confirms its leadership only on demand.
-                    lessor.on_leadership_confirmed(Term(1), now);
-                    renewal = lessor.renew(id, now);
-                }
-                prop_assert_eq!(renewal, expected);
+                prop_assert_eq!(lessor.renew(id, now), expected);
             }
         }
     }

@@ -51,6 +51,9 @@ pub enum Request {
     },
     /// Respond once everything that is committed now has been applied locally (ReadIndex, Raft thesis section 6.4).
     Read { responder: oneshot::Sender<Result<ReadTimes, ProposeError>> },
+    /// Respond once a quorum has confirmed that this member leads in `term`, in a ReadIndex round that starts later
+    /// than this request. It waits neither for apply nor for a disk.
+    ConfirmLeadership { term: Term, responder: oneshot::Sender<Result<ReadTimes, ProposeError>> },
 }
 
 /// A member's replication progress.
@@ -325,6 +328,16 @@ impl DriverHandle {
     pub async fn read_barrier_urgently(&self) -> Result<ReadTimes, ProposeError> {
         let (responder, response) = oneshot::channel();
         self.urgent.send(Request::Read { responder }).await.map_err(|_| ProposeError::Stopped)?;
+        response.await.unwrap_or(Err(ProposeError::Stopped))
+    }
+
+    /// Sends [`Request::ConfirmLeadership`] to the urgent queue, and waits if that is full.
+    ///
+    /// # Errors
+    /// [`ProposeError`].
+    pub async fn confirm_leadership(&self, term: Term) -> Result<ReadTimes, ProposeError> {
+        let (responder, response) = oneshot::channel();
+        self.urgent.send(Request::ConfirmLeadership { term, responder }).await.map_err(|_| ProposeError::Stopped)?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 

@@ -60,7 +60,7 @@ async fn lease_requests_fail_promptly_after_driver_is_dropped() {
     let Assembled { driver, member, .. } = assemble_member(&config(directory.path())).await;
     let (task_member, lease) = (member.clone(), LeaseId(7));
     let pending_renewal =
-        tokio::spawn(async move { Leases::new(&task_member).renew_lease(&Caller::MEMBER, lease).await.map(drop) });
+        tokio::spawn(async move { Leases::new(&task_member).renew(&Caller::MEMBER, &[lease], &mut [None]).await });
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!pending_renewal.is_finished(), "the renewal should wait for a leader");
     drop(driver);
@@ -68,10 +68,9 @@ async fn lease_requests_fail_promptly_after_driver_is_dropped() {
     assert!(short_timeout < member.limits().timeout);
     let results = [
         timeout(short_timeout, pending_renewal).await.expect("timed out").unwrap(),
-        timeout(short_timeout, Leases::new(&member).renew_lease(&Caller::MEMBER, lease))
+        timeout(short_timeout, Leases::new(&member).renew(&Caller::MEMBER, &[lease], &mut [None]))
             .await
-            .expect("timed out")
-            .map(drop),
+            .expect("timed out"),
         timeout(short_timeout, Leases::new(&member).lease_time_to_live(&Caller::MEMBER, lease, true))
             .await
             .expect("timed out")

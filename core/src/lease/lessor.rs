@@ -3,16 +3,16 @@
 //! The lessor has no clock. Each call receives the time, in milliseconds of one monotonic clock. It gives three
 //! guarantees:
 //!
-//! - **Never early.** A lease is not revoked until its TTL has passed since the last acknowledged renewal. A deposed
-//!   leader can acknowledge renewals for at most [`LessorConfig::extension`] after it last confirmed its leadership,
-//!   and a new leader extends every lease from an earlier term by the same amount. So no acknowledgement promises more
-//!   than the new leader grants. A lease with a stored checkpoint is not extended, because no renewal was acknowledged
-//!   since the checkpoint.
+//! - **Never early.** A lease is not revoked until its TTL has passed since the last acknowledged renewal. The caller
+//!   acknowledges a renewal only after a quorum has confirmed the lessor's term, in a round that started after the
+//!   renewal arrived. Any later leader therefore starts its timers after that arrival. etcd and earlier detcd leaders
+//!   rely on an older confirmation, so a new leader also adds [`LessorConfig::extension`] to every lease from an earlier
+//!   term. A lease with a stored checkpoint is not extended, because no renewal was acknowledged since the checkpoint.
 //! - **Bounded lateness.** Expiry is late by at most one tick per [`LessorConfig::revokes_max`] leases that expire
 //!   together. Leases with many keys also wait for each other ([`Lessor::tick_paced`]).
 //!   A leader change adds at most the extension plus the time since the last checkpoint, which is at most the
 //!   smaller of the TTL and the checkpoint interval. A leader that shuts down gracefully or transfers leadership
-//!   checkpoints all leases first ([`Lessor::checkpoint_all`]), which adds less than a second.
+//!   checkpoints idle leases first ([`Lessor::checkpoint_all`]), which adds less than a second.
 //! - **Queued renewals go first.** After a stall (a process pause, a starved machine), renewals are queued that could
 //!   not be processed while the clock advanced (etcd issue 15247). So nothing is revoked until leadership is confirmed
 //!   again and a grace period has passed.
@@ -32,8 +32,8 @@ use crate::mutants::mutated;
 /// The lessor's durations, in milliseconds, and limits.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct LessorConfig {
-    /// The election timeout. A new leader extends every lease by this much, and a leadership confirmation is valid for
-    /// this long.
+    /// The election timeout. A new leader extends every lease by this much, and a leadership confirmation permits
+    /// revocations for this long.
     pub extension: u64,
     /// A longer interval between two ticks counts as a stall.
     pub stall_threshold: u64,
@@ -78,7 +78,7 @@ pub enum Failure {
 /// The result of a renewal.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Renewal {
-    /// The lease was renewed for its full TTL.
+    /// The lease was renewed for its full TTL. Confirm leadership before acknowledging that.
     Renewed {
         /// The granted TTL, in seconds.
         ttl: i64,
@@ -89,7 +89,7 @@ pub enum Renewal {
     Revoking,
     /// The lease's checkpoint must be cleared through the Raft log in this term. Retry afterwards.
     ClearCheckpoint(Term),
-    /// Leadership in this term must be confirmed first. Retry afterwards.
+    /// The lessor must be promoted in this term first. Retry afterwards.
     ConfirmLeadership(Term),
     /// This member is not the leader.
     NotLeading,
@@ -113,6 +113,9 @@ struct EarlyGrants {
 
 /// A lease with at most this many keys does not wait for larger ones to be revoked.
 const SMALL_LEASE_KEYS_MAX: usize = 40;
+
+/// With a TTL of up to this many seconds, a client may not have the time to clear a checkpoint on a slow disk.
+const SHORT_TTL_MAX: i64 = 10;
 
 /// Maximum early grants to track. Further ones are treated like leases from an earlier leader.
 const EARLY_GRANTS_MAX: usize = 4_096;
@@ -156,6 +159,8 @@ struct TrackedLease {
     has_checkpoint: bool,
     /// The number of checkpoints that may still be applied.
     checkpoints_in_flight: u32,
+    /// Until this time, [`Lessor::checkpoint_all`] skips the lease, because its client is renewing it.
+    active_until: u64,
 }
 
 impl Lessor {
@@ -183,6 +188,15 @@ impl Lessor {
         }
     }
 
+    /// Records the term in which this member believes it is the leader. A new term requires a new promotion.
+    pub fn on_leader_term(&mut self, leader_term: Option<Term>) {
+        match leader_term {
+            None => self.role = Role::Following,
+            Some(term) if self.leading() != Some(term) => self.role = Role::Elected(term),
+            Some(_) => {}
+        }
+    }
+
     /// Advances time. `leader_term` is the term in which this member believes it is the leader.
     pub fn tick(&mut self, now: u64, leader_term: Option<Term>) -> LeaseActions {
         self.tick_paced(now, leader_term, |_| 0)
@@ -196,18 +210,13 @@ impl Lessor {
         leader_term: Option<Term>,
         key_count: impl Fn(LeaseId) -> usize,
     ) -> LeaseActions {
-        let Some(term) = leader_term else {
-            self.role = Role::Following;
-            return LeaseActions::default();
-        };
-        if self.leading() != Some(term) {
-            self.role = Role::Elected(term);
-            return LeaseActions { confirm_leadership: Some(term), ..LeaseActions::default() };
-        }
+        self.on_leader_term(leader_term);
         let config = self.config;
-        let Role::Leading(leading) = &mut self.role else { unreachable!("the role was checked above") };
+        let Role::Leading(leading) = &mut self.role else {
+            return LeaseActions { confirm_leadership: leader_term, ..LeaseActions::default() };
+        };
         leading.record_tick(now, &config);
-        let confirm_leadership = leading.needs_confirmation(now, &config).then_some(term);
+        let confirm_leadership = leading.needs_confirmation(now, &config).then_some(leading.term);
         let revoke =
             if leading.may_revoke(now, &config) { leading.revoke(now, &config, key_count) } else { Vec::new() };
         let checkpoint = leading.checkpoint(now, &config);
@@ -318,15 +327,6 @@ impl Lessor {
             Role::Elected(term) => return Renewal::ConfirmLeadership(*term),
             Role::Following => return Renewal::NotLeading,
         };
-        let mut is_unconfirmed = leading.confirmed_at.saturating_add(config.extension) < now;
-        if mutated!(RenewedUnproved) {
-            is_unconfirmed = false;
-        }
-        if is_unconfirmed {
-            // The client renewed in time, and confirming leadership can take long on a slow disk.
-            leading.postpone_revocation(id, now.saturating_add(config.hold));
-            return Renewal::ConfirmLeadership(leading.term);
-        }
         let Some(lease) = leading.leases.get_mut(&id) else { return Renewal::Missing };
         let Some(revoke_at) = lease.revoke_at.filter(|_| !lease.may_be_revoked) else {
             if mutated!(EndingRenewed) {
@@ -339,11 +339,15 @@ impl Lessor {
             needs_clear = false;
         }
         if needs_clear {
+            lease.active_until = now.saturating_add(config.hold);
             // Do not let the lease expire while the renewal waits for the checkpoint to be cleared.
             leading.postpone_revocation(id, now.saturating_add(config.hold));
             return Renewal::ClearCheckpoint(leading.term);
         }
         let ttl = lease.ttl;
+        // Clients renew after a third of the TTL. A long lease is skipped only while this renewal is being confirmed.
+        let active_millis = if ttl <= SHORT_TTL_MAX { millis(ttl) / 3 * 2 } else { config.extension };
+        lease.active_until = now.saturating_add(active_millis);
         let deadline = now.saturating_add(millis(ttl)).max(lease.deadline);
         (lease.deadline, lease.revoke_at) = (deadline, Some(deadline));
         leading.revocations.remove(&(revoke_at, id));
@@ -423,6 +427,7 @@ impl TrackedLease {
             checkpoint_at: None,
             has_checkpoint,
             checkpoints_in_flight: 0,
+            active_until: 0,
         }
     }
 }
@@ -518,7 +523,7 @@ impl Leading {
         let lease =
             self.leases.get_mut(&id).filter(|lease| lease.revoke_at.is_some() && lease.checkpoints_in_flight == 0)?;
         let remaining_ttl = seconds_ceil(lease.deadline.saturating_sub(now)).max(1);
-        if lease.ttl < remaining_ttl {
+        if lease.ttl < remaining_ttl || now < lease.active_until {
             return None;
         }
         lease.checkpoints_in_flight += 1;

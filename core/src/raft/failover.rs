@@ -9,8 +9,9 @@
 //! The leader may be alive. That is safe: ReadIndex never relies on the leader's lease, and a new leader extends client
 //! leases by as long as the old one may renew them.
 //!
-//! The old leader must also not renew a client lease that its successor has revoked. So it acknowledges a renewal only
-//! within [`CONFIRMATION_WINDOW`] of a confirmation, and a refused follower withholds its vote for longer than that.
+//! The old leader must also not renew a client lease that its successor has revoked. Earlier detcd leaders acknowledge
+//! renewals for [`CONFIRMATION_WINDOW`] after a confirmation, so a refused follower withholds its vote for longer than
+//! that. Current leaders confirm each renewal, and do not rely on this.
 
 use core::cmp::Reverse;
 use core::time::Duration;

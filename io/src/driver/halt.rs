@@ -28,7 +28,9 @@ impl<B: Backend> Driver<B> {
         match request {
             request if !self.is_halted() => return Some(request),
             Request::Propose { responder, .. } => drop(responder.send(Err(ProposeError::Stopped))),
-            Request::Read { responder } => drop(responder.send(Err(ProposeError::Stopped))),
+            Request::Read { responder } | Request::ConfirmLeadership { responder, .. } => {
+                let _ = responder.send(Err(ProposeError::Stopped));
+            }
             Request::Flush { .. } => {}
             request => return Some(request),
         }

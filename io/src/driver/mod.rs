@@ -372,7 +372,8 @@ impl<B: Backend> Driver<B> {
                 increment(&self.handle.gauges().counters().proposals);
                 self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
-            Request::Read { responder } => self.pending.add_read(responder, now),
+            Request::Read { responder } => self.pending.add_read(responder, None, now),
+            Request::ConfirmLeadership { term, responder } => self.pending.add_read(responder, Some(term), now),
             Request::Progress { member, responder } => drop(responder.send(self.progress(member))),
             Request::Transfer { to } => self.step(Input::TransferAsked { to }),
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
@@ -469,7 +470,8 @@ impl<B: Backend> Driver<B> {
                 Effect::Arm { timer, within } => self.timers.arm(timer, within, now),
                 Effect::Apply { entries } => self.applier.push(entries),
                 Effect::ReadReady { ticket, index } => {
-                    if !self.pending.on_read_index(ticket, index, now) {
+                    let leader_term = self.raft.is_leader().then(|| self.raft.term());
+                    if !self.pending.on_read_index(ticket, index, leader_term, now) {
                         increment(&self.handle.gauges().counters().slow_reads);
                     }
                 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use detcd_core::ids::{Index, Ticket};
+use detcd_core::ids::{Index, Term, Ticket};
 use tokio::sync::oneshot;
 
 use super::milestones::Milestones;
@@ -20,7 +20,14 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(500);
 type Responder<T> = oneshot::Sender<Result<T, ProposeError>>;
 /// The response channel, and when the driver dequeued the request.
 type PendingProposal = (Responder<Applied>, Instant);
-type PendingRead = (Responder<ReadTimes>, Instant);
+
+#[derive(Debug)]
+struct PendingRead {
+    responder: Responder<ReadTimes>,
+    dequeued: Instant,
+    /// If set, the caller only needs this member's leadership in this term confirmed, and does not wait for apply.
+    confirms: Option<Term>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
@@ -54,9 +61,9 @@ impl PendingRequests {
     }
 
     /// Adds a read to the batch for the next ReadIndex request.
-    pub(super) fn add_read(&mut self, responder: Responder<ReadTimes>, now: Instant) {
+    pub(super) fn add_read(&mut self, responder: Responder<ReadTimes>, confirms: Option<Term>, now: Instant) {
         if self.batched_reads.len() < BATCHED_READS_MAX {
-            self.batched_reads.push((responder, now));
+            self.batched_reads.push(PendingRead { responder, dequeued: now, confirms });
         } else {
             let _ = responder.send(Err(ProposeError::TooManyRequests));
         }
@@ -89,7 +96,7 @@ impl PendingRequests {
     /// counts. Otherwise no read would succeed on a link that is slower than the timeout.
     pub(super) fn retry_expired_reads(&mut self, now: Instant) {
         if self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.in_flight.iter_mut().for_each(|batch| batch.reads.retain(|(responder, _)| !responder.is_closed()));
+            self.in_flight.iter_mut().for_each(|batch| batch.reads.retain(|read| !read.responder.is_closed()));
             self.drop_unneeded_requests();
         }
     }
@@ -108,15 +115,27 @@ impl PendingRequests {
         if let Some((responder, _)) = self.proposals.remove(&ticket) {
             let _ = responder.send(Err(error));
         }
-        for (responder, _) in self.take_reads(ticket).into_iter().flatten() {
+        for PendingRead { responder, .. } in self.take_reads(ticket).into_iter().flatten() {
             let _ = responder.send(Err(error));
         }
     }
 
     /// The reads of `ticket` may proceed once `index` is applied. Returns whether the request was still in flight.
-    pub(super) fn on_read_index(&mut self, ticket: Ticket, index: Index, now: Instant) -> bool {
-        let Some(reads) = self.take_reads(ticket) else { return false };
-        self.confirmed_reads.push_back((index, now, reads));
+    pub(super) fn on_read_index(
+        &mut self,
+        ticket: Ticket,
+        index: Index,
+        leader_term: Option<Term>,
+        now: Instant,
+    ) -> bool {
+        let Some(mut reads) = self.take_reads(ticket) else { return false };
+        for PendingRead { responder, dequeued, confirms } in reads.extract_if(.., |read| read.confirms.is_some()) {
+            let times = (confirms == leader_term).then_some(ReadTimes { dequeued, confirmed: now });
+            let _ = responder.send(times.ok_or(ProposeError::LeaderChanged));
+        }
+        if !reads.is_empty() {
+            self.confirmed_reads.push_back((index, now, reads));
+        }
         true
     }
 
@@ -141,7 +160,7 @@ impl PendingRequests {
         self.confirmed_reads.retain_mut(|(index, confirmed, reads)| {
             let may_read = *index <= applied;
             if may_read {
-                for (responder, dequeued) in reads.drain(..) {
+                for PendingRead { responder, dequeued, .. } in reads.drain(..) {
                     let _ = responder.send(Ok(ReadTimes { dequeued, confirmed: *confirmed }));
                 }
             }
@@ -167,16 +186,32 @@ mod tests {
         for ticket in 1..=requests {
             let (responder, response) = oneshot::channel();
             responses.push(response);
-            pending.add_read(responder, now);
+            pending.add_read(responder, None, now);
             pending.start_read_index(Ticket(ticket), now);
             assert!(!pending.needs_read_index());
             now += READ_INDEX_TIMEOUT;
             pending.retry_expired_reads(now);
             assert!(pending.needs_read_index() && pending.in_flight.len() <= READ_INDEX_RETRIES_MAX);
         }
-        pending.on_read_index(Ticket(answered), Index(1), now);
+        pending.on_read_index(Ticket(answered), Index(1), None, now);
         pending.release(Index(1));
         responses.iter_mut().map_while(|response| response.try_recv().ok()).count()
+    }
+
+    #[test]
+    fn confirmation_needs_the_same_term_but_no_apply() {
+        let outcome = |confirms, leader_term| {
+            let (mut pending, now) = (PendingRequests::default(), Instant::now());
+            let (responder, mut response) = oneshot::channel();
+            pending.add_read(responder, confirms, now);
+            pending.start_read_index(Ticket(1), now);
+            pending.on_read_index(Ticket(1), Index(9), leader_term, now);
+            response.try_recv().ok().map(|result| result.is_ok())
+        };
+        assert_eq!(outcome(Some(Term(2)), Some(Term(2))), Some(true));
+        assert_eq!(outcome(Some(Term(2)), Some(Term(4))), Some(false));
+        assert_eq!(outcome(Some(Term(2)), None), Some(false), "another leader responded");
+        assert_eq!(outcome(None, Some(Term(2))), None, "a read waits for apply");
     }
 
     #[test]

@@ -31,6 +31,8 @@ pub struct LeaseSettings {
     pub tick: Duration,
     /// The lessor's intervals and rate limits.
     pub lessor_config: LessorConfig,
+    /// The milliseconds that the lessor's clock counts per second. The simulator makes it drift.
+    pub clock_rate: u32,
 }
 
 /// How often the remaining TTL of a long lease is checkpointed, in milliseconds, as in etcd.
@@ -69,7 +71,12 @@ impl LeaseSettings {
             revoked_keys_max: per_tick(REVOKED_KEYS_PER_SECOND),
             checkpoints_max: CHECKPOINTS_MAX,
         };
-        Self { ttl_min: i64::try_from(ttl_min).unwrap_or(i64::MAX), tick: Duration::from_millis(tick), lessor_config }
+        Self {
+            ttl_min: i64::try_from(ttl_min).unwrap_or(i64::MAX),
+            tick: Duration::from_millis(tick),
+            lessor_config,
+            clock_rate: 1000,
+        }
     }
 }
 
@@ -124,7 +131,7 @@ impl LessorState {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
+        (self.epoch.elapsed() * self.settings.clock_rate).as_secs()
     }
 
     fn lessor(&self) -> MutexGuard<'_, Lessor> {
@@ -200,17 +207,12 @@ impl<B: Backend> Store<B> {
         self.shared.lessor.lessor().leading().is_some()
     }
 
-    /// Tries to renew a lease. See [`Renewal`].
+    /// Tries to renew leases. Returns `None` unless the lessor is promoted in `term`. See [`Renewal`].
     #[must_use]
-    pub fn renew_lease(&self, id: LeaseId) -> Renewal {
-        let lessor_state = &self.shared.lessor;
-        let mut lessor = lessor_state.lessor();
-        let renewal = lessor.renew(id, lessor_state.now());
-        drop(lessor);
-        if matches!(renewal, Renewal::Renewed { .. }) {
-            lessor_state.counts.renewed.fetch_add(1, Ordering::Relaxed);
-        }
-        renewal
+    pub fn renew_leases(&self, term: Term, ids: &[LeaseId]) -> Option<Vec<Renewal>> {
+        self.with_lessor(|lessor, now| {
+            (lessor.leading() == Some(term)).then(|| ids.iter().map(|id| lessor.renew(*id, now)).collect())
+        })
     }
 
     /// The lessor's clock, in milliseconds. A leadership confirmation is valid from the time at which it was requested.
@@ -219,7 +221,7 @@ impl<B: Backend> Store<B> {
         self.shared.lessor.now()
     }
 
-    /// A ReadIndex request sent at `requested_at` confirmed leadership in `term`.
+    /// A ReadIndex request sent at `requested_at` confirmed leadership in `term`, and its index is applied.
     pub fn on_leadership_confirmed(&self, term: Term, requested_at: u64) {
         let state = self.read();
         let lessor_state = &self.shared.lessor;
@@ -279,7 +281,7 @@ mod tests {
     #[test]
     fn lease_settings_follow_the_raft_timers() {
         let settings = |heartbeat, ticks| {
-            let LeaseSettings { ttl_min, tick, lessor_config } =
+            let LeaseSettings { ttl_min, tick, lessor_config, .. } =
                 LeaseSettings::new(Duration::from_millis(heartbeat), ticks);
             (ttl_min, tick.as_millis(), lessor_config.extension, lessor_config.revokes_max)
         };

@@ -34,7 +34,7 @@ use crate::store::backend::Backend;
 pub struct LessorTask<B> {
     store: Store<B>,
     driver: DriverHandle,
-    /// How long to wait for a response.
+    /// How long to wait for a leadership confirmation.
     timeout: Duration,
     leadership_check: Option<LeadershipCheck>,
     proposals: Vec<PendingProposal>,
@@ -49,11 +49,11 @@ struct LeadershipCheck {
     response: oneshot::Receiver<Result<ReadTimes, ProposeError>>,
 }
 
-/// A proposal in flight.
+/// A proposal in flight. It has no timeout: while its term lasts, it is either refused or applied. If a checkpoint were
+/// given up, an earlier entry could clear it in the lessor before it is stored.
 struct PendingProposal {
     term: Term,
     action: Action,
-    deadline: Instant,
     response: oneshot::Receiver<Result<Applied, ProposeError>>,
 }
 
@@ -115,7 +115,7 @@ impl<B: Backend> LessorTask<B> {
     }
 
     fn poll_proposals(&mut self) {
-        let now = Instant::now();
+        let leader_term = self.driver.gauges().leader_term();
         let store = &self.store;
         self.proposals.retain_mut(|proposal| match proposal.response.try_recv() {
             Ok(Ok(applied)) => {
@@ -139,7 +139,7 @@ impl<B: Backend> LessorTask<B> {
                 proposal.fail(store, Failure::Indeterminate);
                 false
             }
-            Err(oneshot::error::TryRecvError::Empty) if proposal.deadline <= now => {
+            Err(oneshot::error::TryRecvError::Empty) if leader_term != Some(proposal.term) => {
                 proposal.fail(store, Failure::Indeterminate);
                 false
             }
@@ -156,7 +156,7 @@ impl<B: Backend> LessorTask<B> {
             let LeaseActions { confirm_leadership, revoke, checkpoint } =
                 lessor.tick_paced(now, leading, |id| table.key_count(id));
             if let Some(term) = confirm_leadership {
-                self.confirm_leadership(term, now);
+                self.confirm_leadership(lessor, term, now);
             }
             let Some(term) = leading else { return };
             for id in revoke {
@@ -174,12 +174,17 @@ impl<B: Backend> LessorTask<B> {
     }
 
     /// Sends a ReadIndex request to confirm leadership, unless one is in flight.
-    fn confirm_leadership(&mut self, term: Term, sent_at: u64) {
+    fn confirm_leadership(&mut self, lessor: &Lessor, term: Term, sent_at: u64) {
         if self.leadership_check.is_some() {
             return;
         }
         let (sender, receiver) = oneshot::channel();
-        if self.driver.try_send_urgent(Request::Read { responder: sender }) {
+        // Only a promotion needs the lease table. On a slow disk, waiting for apply would stop all expiry.
+        let request = match lessor.leading() {
+            Some(_) => Request::ConfirmLeadership { term, responder: sender },
+            None => Request::Read { responder: sender },
+        };
+        if self.driver.try_send_urgent(request) {
             self.leadership_check =
                 Some(LeadershipCheck { term, sent_at, deadline: Instant::now() + self.timeout, response: receiver });
         }
@@ -205,12 +210,7 @@ impl<B: Backend> LessorTask<B> {
         if limits::LESSOR_IN_FLIGHT_MAX <= self.proposals.len() || !self.driver.try_send_urgent(request) {
             return action.fail(lessor, term, Failure::Dropped, now);
         }
-        self.proposals.push(PendingProposal {
-            term,
-            action,
-            deadline: Instant::now() + self.timeout,
-            response: receiver,
-        });
+        self.proposals.push(PendingProposal { term, action, response: receiver });
     }
 }
 
@@ -239,10 +239,36 @@ fn encode_checkpoints(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes 
     entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message)
 }
 
+/// Confirms leadership in `term`, waits for apply, and promotes the lessor if the task has not done so yet.
+///
+/// # Errors
+/// [`ProposeError`].
+pub async fn catch_up<B: Backend>(store: &Store<B>, driver: &DriverHandle, term: Term) -> Result<(), ProposeError> {
+    let sent_at = store.lease_time();
+    driver.read_barrier_urgently().await?;
+    // The term is read under the lock, so that the lessor never returns to a term that it has left.
+    store.with_lessor(|lessor, _| lessor.on_leader_term(driver.gauges().leader_term()));
+    store.on_leadership_confirmed(term, sent_at);
+    Ok(())
+}
+
+/// Clears the checkpoints of these leases with one entry of `term`, and waits until it is applied.
+///
+/// # Errors
+/// [`ProposeError`].
+pub async fn clear_checkpoints(driver: &DriverHandle, term: Term, ids: &[LeaseId]) -> Result<(), ProposeError> {
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let cleared: Vec<_> = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
+    let ticket = driver.ticket();
+    driver.propose_urgently(ticket, encode_checkpoints(ticket, &cleared), Some(term)).await.map(drop)
+}
+
 /// Checkpoints the remaining TTL of every lease in the Raft log, if this member is the leader. Called before a graceful
 /// shutdown or a leadership transfer.
 ///
-/// The work is bounded by `timeout` and by a maximum number of entries. Leases that are left out get their full TTL
+/// It proposes a bounded number of entries, and none after `timeout`. Leases that are left out get their full TTL
 /// again.
 ///
 /// Not cancel safe: a lease whose checkpoint is abandoned in flight could not be renewed.
@@ -253,11 +279,11 @@ pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, t
     for _ in 0..limits::SHUTDOWN_CHECKPOINTS_MAX {
         if limits::SHUTDOWN_CHECKPOINTS_IN_FLIGHT_MAX <= in_flight.len()
             && let Some(oldest) = in_flight.pop_front()
-            && !finish_checkpoint(&store, oldest).await
+            && !finish_checkpoint(&store, &driver, oldest).await
         {
             break;
         }
-        let Some(term) = driver.gauges().leader_term() else { break };
+        let Some(term) = driver.gauges().leader_term().filter(|_| Instant::now() < deadline) else { break };
         let (proposal, next) = store.with_lessor(|lessor, now| {
             // The deadlines of an earlier term may lack later renewals.
             if lessor.leading() != Some(term) {
@@ -279,7 +305,7 @@ pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, t
                 queued: None,
                 responder: sender,
             }) {
-                return (Some(PendingProposal { term, action, deadline, response: receiver }), next);
+                return (Some(PendingProposal { term, action, response: receiver }), next);
             }
             action.fail(lessor, term, Failure::Dropped, now);
             (None, None)
@@ -291,18 +317,20 @@ pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, t
         }
     }
     for proposal in in_flight {
-        finish_checkpoint(&store, proposal).await;
+        finish_checkpoint(&store, &driver, proposal).await;
     }
 }
 
-/// Waits for a checkpoint until its deadline. Returns whether it was applied.
-async fn finish_checkpoint<B: Backend>(store: &Store<B>, mut proposal: PendingProposal) -> bool {
-    let timeout = proposal.deadline.saturating_duration_since(Instant::now());
-    let failure = match tokio::time::timeout(timeout, &mut proposal.response).await {
-        Ok(Ok(Ok(Applied { reply: Ok(_), .. }))) => return true,
-        Ok(Ok(Ok(_))) => Failure::Rejected,
-        Ok(Ok(Err(_))) => Failure::Dropped,
-        Ok(Err(_)) | Err(_) => Failure::Indeterminate,
+/// Waits for a checkpoint while its term lasts. Returns whether it was applied.
+async fn finish_checkpoint<B: Backend>(store: &Store<B>, driver: &DriverHandle, mut proposal: PendingProposal) -> bool {
+    let failure = loop {
+        match tokio::time::timeout(store.lease_settings().tick, &mut proposal.response).await {
+            Ok(Ok(Ok(Applied { reply: Ok(_), .. }))) => return true,
+            Ok(Ok(Ok(_))) => break Failure::Rejected,
+            Ok(Ok(Err(_))) => break Failure::Dropped,
+            Err(_) if driver.gauges().leader_term() == Some(proposal.term) => {}
+            Ok(Err(_)) | Err(_) => break Failure::Indeterminate,
+        }
     };
     tracing::warn!(?failure, "failed to checkpoint lease TTLs");
     proposal.fail(store, failure);
@@ -316,7 +344,7 @@ mod tests {
     use detcd_core::apply::Write;
     use detcd_core::command::Command;
     use detcd_core::ids::{Index, MemberId};
-    use detcd_core::lease::LeaseRow;
+    use detcd_core::lease::{LeaseRow, Renewal};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -354,7 +382,9 @@ mod tests {
         let (mut revoked, mut checkpoints) = (0, 0);
         while revoked == 0 || checkpoints == 0 {
             match urgent_requests.recv().await.unwrap() {
-                Request::Read { responder } => responder.send(Ok(just_now())).unwrap(),
+                Request::Read { responder } | Request::ConfirmLeadership { responder, .. } => {
+                    responder.send(Ok(just_now())).unwrap()
+                }
                 Request::Propose { payload, only_in, .. } => {
                     assert_eq!(only_in, Some(TERM));
                     match entry::decode(payload).unwrap().command {
@@ -366,6 +396,24 @@ mod tests {
             }
         }
         assert_eq!(revoked, 1, "only the expired lease is revoked");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn earlier_clear_does_not_cover_a_checkpoint_that_waits_for_the_disk() {
+        let lease_settings = LeaseSettings::new(Duration::from_millis(100), 10);
+        let store = Store::load(MemoryBackend::default(), lease_settings).await.unwrap();
+        let cleared = || vec![Write::Lease(LeaseRow { id: LeaseId(1), ttl: 60, remaining: 0 })];
+        store.apply_writes(cleared(), &[], Index(1), TERM);
+        store.with_lessor(|lessor, _| lessor.on_leader_term(Some(TERM)));
+        store.on_leadership_confirmed(TERM, 0);
+        let (requests, _unanswered) = mpsc::channel(1);
+        let tickets = RequestIds::new(MemberId(1), 0);
+        let driver = DriverHandle::new(requests.clone(), requests, Arc::default(), tickets, MemoryBudget::default());
+        driver.gauges().elect(TERM);
+        tokio::spawn(checkpoint_all(store.clone(), driver, Duration::from_secs(2)));
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        store.apply_writes(cleared(), &[], Index(2), TERM);
+        assert_eq!(store.renew_leases(TERM, &[LeaseId(1)]), Some(vec![Renewal::ClearCheckpoint(TERM)]));
     }
 
     async fn next_request(urgent_requests: &mut mpsc::Receiver<Request>) -> Request {
@@ -406,7 +454,9 @@ mod tests {
         store.apply_writes(vec![granted], &[], Index(1), TERM);
         let only_in = loop {
             match next_request(&mut urgent_requests).await {
-                Request::Read { responder } => responder.send(Ok(just_now())).unwrap(),
+                Request::Read { responder } | Request::ConfirmLeadership { responder, .. } => {
+                    responder.send(Ok(just_now())).unwrap()
+                }
                 Request::Propose { only_in, .. } => break only_in,
                 other => panic!("unexpected request from the lessor: {other:?}"),
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_common::log::repeats::LogLimiter;
 use detcd_common::status::{self, Refused};
-use detcd_core::ids::{MemberId, Term};
+use detcd_core::ids::MemberId;
 use detcd_core::reply::Rejected;
 use detcd_io::clock::Instant;
 use detcd_io::copier::CopierHandle;
@@ -29,6 +29,7 @@ use tonic::{Request, Response, Status};
 use crate::credentials::authenticator::Authenticator;
 use crate::fanout::handle::FanoutHandle;
 use crate::peers::forward::{ForwardFuture, MemberClient};
+use crate::peers::renewals::RenewalQueues;
 use crate::request::caller::{Administrator, Caller};
 use crate::request::header;
 use crate::respond::reply_budget::ReplyBudget;
@@ -365,8 +366,7 @@ const LOGGED_REJECTIONS_MAX: usize = 32;
 pub(crate) struct Admission {
     /// The time origin of the rate limiters.
     pub(crate) started: Instant,
-    /// The term and start of the last ReadIndex request that confirmed this leader for a lease renewal.
-    pub(crate) renewals_confirmed: Mutex<Option<(Term, Instant)>>,
+    pub(crate) renewals: RenewalQueues,
     pub(crate) log_limiter: Mutex<LogLimiter<(Bytes, &'static str)>>,
     /// See [`ServerContext::inject_ambiguous_writes`].
     pub(crate) ambiguous_writes: OnceLock<Arc<AtomicU32>>,
@@ -376,7 +376,7 @@ impl Default for Admission {
     fn default() -> Self {
         Self {
             started: Instant::now(),
-            renewals_confirmed: Mutex::default(),
+            renewals: RenewalQueues::default(),
             ambiguous_writes: OnceLock::new(),
             log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)),
         }

@@ -1,5 +1,7 @@
 //! Tests users, roles and tokens from a client's point of view.
 
+mod keep_alive;
+
 use std::time::Duration;
 
 use detcd_proto::{authpb, etcdserverpb as pb};

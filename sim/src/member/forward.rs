@@ -18,6 +18,7 @@ use detcd_services::peers::forward::{
     ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerDigest, PeerHash, Versions,
 };
 use detcd_services::peers::promotions::PromoteError;
+use detcd_services::peers::renewals::{Lane, Ttls};
 use detcd_services::request::caller::{Administrator, Caller};
 use tonic::Status;
 
@@ -73,6 +74,13 @@ impl MemberClient for SimForward {
             let ttl = Leases::new(&member).renew_lease_locally(id).await?;
             Ok((ttl > 0).then_some(ttl))
         })
+    }
+
+    fn renew_leases(&self, urls: Vec<String>, ids: Vec<LeaseId>, lane: Lane) -> ForwardFuture<Option<Ttls>> {
+        self.call(
+            &urls,
+            move |member| async move { Leases::new(&member).renew_batch_locally(&ids, lane).await.map(Some) },
+        )
     }
 
     fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>> {

@@ -20,10 +20,14 @@ use detcd_services::peers::forward::{
     ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerDigest, PeerHash, Versions,
 };
 use detcd_services::peers::promotions::NotPromotable;
+use detcd_services::peers::renewals::{Lane, Ttls};
 use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
-use super::members_api::{BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH};
+use super::members_api::{
+    BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, RENEW_BATCH_PATH, RenewBatchRequest,
+    RenewBatchResponse,
+};
 use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
@@ -149,6 +153,16 @@ fn parse_keep_alive(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Opti
     }
 }
 
+fn parse_batch(count: usize, status: StatusCode, body: Bytes) -> Result<Option<Ttls>, ForwardError> {
+    match (status, RenewBatchResponse::decode(body)) {
+        (StatusCode::OK, Ok(RenewBatchResponse { ttls })) if ttls.len() == count => {
+            Ok(Some(ttls.into_iter().map(|ttl| (0 <= ttl).then_some(ttl)).collect()))
+        }
+        (StatusCode::NOT_FOUND, _) => Ok(None),
+        _ => Err(ForwardError::Retry),
+    }
+}
+
 fn parse_time_to_live(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Option<LeaseInfo>, ForwardError> {
     match status {
         StatusCode::OK => {
@@ -216,6 +230,17 @@ impl MemberClient for HttpMemberClient {
             let request = PeerRequest::new("/leases", Payload::Protobuf(message.encode_to_vec().into()));
             let (status, body) = client.send(&urls, &request).await?;
             parse_keep_alive(id, status, body)
+        })
+    }
+
+    fn renew_leases(&self, urls: Vec<String>, ids: Vec<LeaseId>, lane: Lane) -> ForwardFuture<Option<Ttls>> {
+        let client = self.clone();
+        let batch =
+            RenewBatchRequest { ids: ids.into_iter().map(|id| id.0).collect(), waits_for_apply: lane == Lane::Apply };
+        Box::pin(async move {
+            let request = PeerRequest::new(RENEW_BATCH_PATH, Payload::Protobuf(batch.encode_to_vec().into()));
+            let (status, body) = client.send(&urls, &request).await?;
+            parse_batch(batch.ids.len(), status, body)
         })
     }
 
@@ -300,6 +325,14 @@ impl MemberClient for HttpMemberClient {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn batch_response_needs_one_result_per_lease() {
+        let body = || Bytes::from_static(b"\x0a\x03\x12\x00\x01");
+        assert_eq!(parse_batch(3, StatusCode::OK, body()), Ok(Some(vec![Some(9), Some(0), None])));
+        assert_eq!(parse_batch(4, StatusCode::OK, body()), Err(ForwardError::Retry));
+        assert_eq!(parse_batch(3, StatusCode::NOT_FOUND, "404 page not found".into()), Ok(None));
+    }
 
     #[test]
     fn lease_responses_must_match_the_requested_id() {

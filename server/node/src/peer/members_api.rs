@@ -21,6 +21,7 @@ use detcd_services::corruption::continuous::history_digest;
 use detcd_services::grpc::maintenance::MaintenanceService;
 use detcd_services::lease::Leases;
 use detcd_services::peers::promotions::{NotPromotable, PromoteError};
+use detcd_services::peers::renewals::{self, Lane};
 use detcd_services::read_index::read_barrier;
 use detcd_services::request::caller::{Administrator, Caller};
 use prost::Message as _;
@@ -37,6 +38,26 @@ const HASH_BYTES_MAX: usize = 64 << 10;
 
 /// detcd extension: a member that serves this path clears a lease's checkpoint on renewal. etcd does not serve it.
 pub(super) const CHECKPOINTS_PATH: &str = "/leases/checkpoints";
+
+/// detcd extension: renews a batch of leases.
+pub(super) const RENEW_BATCH_PATH: &str = "/leases/batch";
+
+#[derive(prost::Message)]
+pub(super) struct RenewBatchRequest {
+    #[prost(sfixed64, repeated, tag = "1")]
+    pub(super) ids: Vec<i64>,
+    #[prost(bool, tag = "2")]
+    pub(super) waits_for_apply: bool,
+}
+
+#[derive(prost::Message)]
+pub(super) struct RenewBatchResponse {
+    /// In the order of the request. Zero if the lease does not exist, and negative if it needs another attempt.
+    #[prost(sint64, repeated, tag = "1")]
+    pub(super) ttls: Vec<i64>,
+}
+
+const _: () = assert!(renewals::BATCH_MAX * size_of::<i64>() < LEASE_BYTES_MAX);
 
 /// Serves the hash of the key-value store.
 pub(super) const HASH_KV_PATH: &str = "/members/hashkv";
@@ -69,6 +90,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
         .route("/downgrade/enabled", any(downgrade_enabled::<B>))
         .route("/leases", any(renew::<B>))
         .route("/leases/internal", any(lease_time_to_live::<B>))
+        .route(RENEW_BATCH_PATH, any(renew_batch::<B>))
         .route(CHECKPOINTS_PATH, any(checkpoints))
         .route(DEFRAGMENTING_PATH, get(defragmenting::<B>))
         .route(BACKUP_PATH, get(backup_status::<B>))
@@ -265,6 +287,25 @@ async fn renew<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, requ
         Ok(0) => text(StatusCode::NOT_FOUND, LEASE_NOT_FOUND.to_owned()),
         Ok(ttl) => {
             let response = pb::LeaseKeepAliveResponse { header: None, id: keep_alive.id, ttl };
+            ok_response(PROTOBUF, response.encode_to_vec())
+        }
+        Err(_) => text(StatusCode::BAD_REQUEST, NOT_PRIMARY.to_owned()),
+    }
+}
+
+async fn renew_batch<B: Backend>(
+    State(MembersApi(member)): State<MembersApi<B>>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let batch: RenewBatchRequest = match decode_lease_request(request).await {
+        Ok(batch) => batch,
+        Err(response) => return response,
+    };
+    let ids: Vec<LeaseId> = batch.ids.into_iter().map(LeaseId).collect();
+    let lane = if batch.waits_for_apply { Lane::Apply } else { Lane::Confirm };
+    match Leases::new(&member).renew_batch_locally(&ids, lane).await {
+        Ok(ttls) => {
+            let response = RenewBatchResponse { ttls: ttls.into_iter().map(|ttl| ttl.unwrap_or(-1)).collect() };
             ok_response(PROTOBUF, response.encode_to_vec())
         }
         Err(_) => text(StatusCode::BAD_REQUEST, NOT_PRIMARY.to_owned()),

@@ -16,14 +16,14 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::admission::backend_quota::{BackendQuota, Cost};
 use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
-use crate::lease::Leases;
+use crate::lease::{Leases, keep_alive};
 use crate::peers::forward::LeaseInfo;
 use crate::proposals::Proposer;
 use crate::request::caller::Caller;
 use crate::task;
 
-/// The number of responses that may be queued on a keep-alive stream. Beyond that, its requests are no longer read.
-const KEEP_ALIVES_MAX: usize = 16;
+/// The number of responses that may be queued on a keep-alive stream. Beyond that, its pipeline fills up.
+const KEEP_ALIVES_MAX: usize = 128;
 
 /// Implements the Lease service for a member.
 pub struct LeaseService<B> {
@@ -71,7 +71,7 @@ impl<B: Backend> LeaseService<B> {
 
     /// A header with the current revision, for requests that do not go through the Raft log.
     fn header(&self) -> Option<pb::ResponseHeader> {
-        header(&self.member)
+        Some(self.member.header(self.member.store().current()))
     }
 
     /// Generates a positive lease ID from the request ID generator, for a grant that specifies none.
@@ -83,10 +83,6 @@ impl<B: Backend> LeaseService<B> {
             }
         }
     }
-}
-
-fn header<B: Backend>(member: &ServerContext<B>) -> Option<pb::ResponseHeader> {
-    Some(member.header(member.store().current()))
 }
 
 #[tonic::async_trait]
@@ -119,7 +115,8 @@ impl<B: Backend> Lease for LeaseService<B> {
         let member = self.member.clone();
         let requests = request.into_inner();
         task::spawn(async move {
-            if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &responses)).await {
+            if let Err(status) = member.until_shutdown(keep_alive::serve(&member, &caller, requests, &responses)).await
+            {
                 // The client may have disconnected.
                 let _ = responses.send(Err(status)).await;
             }
@@ -157,22 +154,4 @@ impl<B: Backend> Lease for LeaseService<B> {
             .collect();
         self.member.reply_budget().respond(pb::LeaseLeasesResponse { header: self.header(), leases }).await
     }
-}
-
-/// Responds to each keep-alive in order until the client ends the stream. As in etcd, the header is taken before the
-/// renewal.
-async fn keep_alive<B: Backend>(
-    member: &ServerContext<B>,
-    caller: &Caller,
-    mut requests: Streaming<pb::LeaseKeepAliveRequest>,
-    responses: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
-) -> Result<(), Status> {
-    while let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? {
-        let header = header(member);
-        let ttl = Leases::new(member).renew_lease(caller, LeaseId(id)).await?;
-        if responses.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
-            return Ok(());
-        }
-    }
-    Ok(())
 }

@@ -1,32 +1,31 @@
 //! Lease renewal and TTL queries, shared by the Lease service and other users of leases.
 //!
-//! A renewal does not go through the Raft log. The lessor either responds immediately or names a prerequisite:
-//! confirming leadership, or clearing a checkpointed TTL. It is then called again, because state observed before a wait
-//! is stale after it (etcd issue 20590).
+//! A renewal takes this path, always in batches:
+//! - `keep_alive` pipelines the requests of one stream, and responds in order.
+//! - `renew` authorizes and retries them, and merges the attempts of all streams on their way to the leader.
+//! - `leader` makes one attempt on the lessor, and confirms it with a quorum.
+
+pub(crate) mod keep_alive;
+mod leader;
+mod renew;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
 use detcd_core::apply::permit::Action;
-use detcd_core::auth::AuthInfo;
-use detcd_core::ids::{LeaseId, MemberId, Term};
-use detcd_core::lease::Renewal;
-use detcd_core::raft::failover::CONFIRMATION_WINDOW;
-use detcd_io::clock::Instant;
-use detcd_io::codec::entry::{self, Field};
+use detcd_core::ids::{LeaseId, MemberId};
 use detcd_io::failpoints::Failpoint;
 use detcd_io::handle::ProposeError;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::leases;
-use detcd_proto::etcdserverpb as pb;
 use tonic::Status;
 
 use crate::auth::{Authorizer, Permit};
 use crate::context::ServerContext;
-use crate::peers::forward::{ForwardFuture, LeaseInfo};
+use crate::peers::forward::{ForwardError, LeaseInfo};
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
 use crate::respond::reply_budget::ReplyPermit;
@@ -51,32 +50,6 @@ impl<'a, B: Backend> Leases<'a, B> {
         Self { member }
     }
 
-    /// Renews a lease and returns its TTL in seconds, or zero if the lease does not exist. Forwards the request if
-    /// another member is the leader.
-    ///
-    /// # Errors
-    /// The caller lacks permission for the lease's keys, or there is no confirmed leader within the request timeout.
-    pub async fn renew_lease(&self, caller: &Caller, id: LeaseId) -> Result<i64, Status> {
-        let renewal = async {
-            loop {
-                let _permit = self.permit_lease(caller, Action::RenewLease(id), id).await?;
-                match self.remote_leader() {
-                    Some((leader, urls)) => {
-                        match self.unless_leader_changes(leader, self.member.forward().renew_lease(urls, id)).await {
-                            Some(ttl) => return Ok(ttl.unwrap_or(0)),
-                            None => tokio::time::sleep(RETRY_DELAY).await,
-                        }
-                    }
-                    None => match self.try_renewal(id).await? {
-                        Some(ttl) => return Ok(ttl),
-                        None => tokio::time::sleep(POLL_INTERVAL).await,
-                    },
-                }
-            }
-        };
-        self.with_request_timeout(renewal).await.unwrap_or_else(|| Err(self.lessor_timeout_error()))
-    }
-
     /// Applies the request timeout, and returns `None` if it expires. Fails early if the driver stops, since no
     /// response can arrive then.
     async fn with_request_timeout<T>(
@@ -90,74 +63,6 @@ impl<'a, B: Backend> Leases<'a, B> {
         }
     }
 
-    /// Renews a lease for a peer that believes this member is the leader. Never forwards the request.
-    ///
-    /// # Errors
-    /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.
-    pub async fn renew_lease_locally(&self, id: LeaseId) -> Result<i64, Status> {
-        Failpoint::BeforeServeHTTPLeaseRenew.hit_async().await;
-        let renewal = async {
-            while self.member.driver().gauges().leader_term().is_some() {
-                match self.try_renewal(id).await? {
-                    Some(ttl) => return Ok(ttl),
-                    None => tokio::time::sleep(POLL_INTERVAL).await,
-                }
-            }
-            Err(Refused::NotPrimary.into())
-        };
-        self.with_request_timeout(renewal).await.unwrap_or_else(|| Err(Refused::NotPrimary.into()))
-    }
-
-    /// Makes one attempt on the local lessor. `None` means that the caller should retry.
-    async fn try_renewal(&self, id: LeaseId) -> Result<Option<i64>, Status> {
-        let (driver, started) = (self.member.driver(), Instant::now());
-        let Some(term) = driver.gauges().leader_term() else { return Ok(None) };
-        let confirmed = || self.member.admission().renewals_confirmed.lock().expect("a panic aborts the process");
-        let is_confirmed = confirmed().is_some_and(|(of, at)| of == term && started <= at + CONFIRMATION_WINDOW);
-        // Renew first, so that the lease does not expire during the confirmation.
-        let ttl = self.renew_on_lessor(id).await?;
-        if is_confirmed || ttl.is_none_or(|ttl| ttl == 0) || self.member.store().membership().iter().len() == 1 {
-            return Ok(ttl);
-        }
-        #[cfg(mutants)]
-        if detcd_core::mutants::is_injected(detcd_core::mutants::Mutant::RenewedUnproved) {
-            return Ok(ttl);
-        }
-        // After a fast failover, a new leader may already have revoked the lease.
-        match driver.read_barrier_urgently().await {
-            Ok(_) if driver.gauges().leader_term() == Some(term) => {
-                *confirmed() = Some((term, started));
-                Ok(ttl)
-            }
-            Err(ProposeError::Stopped) => Err(Refused::Stopped.into()),
-            Ok(_) | Err(_) => Ok(None),
-        }
-    }
-
-    async fn renew_on_lessor(&self, id: LeaseId) -> Result<Option<i64>, Status> {
-        Failpoint::BeforeCheckpointInLeaseRenew.hit_async().await;
-        match self.member.store().renew_lease(id) {
-            Renewal::Renewed { ttl } => return Ok(Some(ttl)),
-            // The lease may have been granted through a member that applies faster than this one.
-            Renewal::Missing => match self.member.driver().read_barrier_urgently().await {
-                Ok(_) => {}
-                Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
-                Err(_) => return Ok(None),
-            },
-            Renewal::ConfirmLeadership(term) => self.confirm_leadership(term).await?,
-            Renewal::ClearCheckpoint(term) => self.clear_checkpoint(term, id).await?,
-            Renewal::Revoking | Renewal::NotLeading => return Ok(None),
-        }
-        // The state observed before the wait is stale, so check again.
-        Ok(match self.member.store().renew_lease(id) {
-            Renewal::Renewed { ttl } => Some(ttl),
-            Renewal::Missing => Some(0),
-            Renewal::ConfirmLeadership(_) | Renewal::ClearCheckpoint(_) | Renewal::Revoking | Renewal::NotLeading => {
-                None
-            }
-        })
-    }
-
     /// The leader's ID and peer URLs, if another member is the leader.
     fn remote_leader(&self) -> Option<(MemberId, Vec<String>)> {
         let leader =
@@ -167,7 +72,11 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// Waits for the response from `leader`. Returns `None` if the request fails or the leader changes: a hung or
     /// partitioned leader could otherwise block the caller until the lease expires.
-    async fn unless_leader_changes<T>(&self, leader: MemberId, request: ForwardFuture<T>) -> Option<T> {
+    async fn unless_leader_changes<T>(
+        &self,
+        leader: MemberId,
+        request: impl Future<Output = Result<T, ForwardError>>,
+    ) -> Option<T> {
         let leader_changed = async {
             while self.member.driver().gauges().leader() == Some(leader) {
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -292,34 +201,6 @@ impl<'a, B: Backend> Leases<'a, B> {
         }
     }
 
-    /// Confirms with a ReadIndex request that this member is the leader in `term`, and notifies the lessor.
-    async fn confirm_leadership(&self, term: Term) -> Result<(), Status> {
-        let started = self.member.store().lease_time();
-        match self.member.driver().read_barrier_urgently().await {
-            Ok(_) if self.member.driver().gauges().leader_term() == Some(term) => {
-                self.member.store().on_leadership_confirmed(term, started)
-            }
-            Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
-            Ok(_) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-        }
-        Ok(())
-    }
-
-    /// Proposes clearing the lease's checkpointed TTL, in `term`. The next call to the lessor shows whether that
-    /// succeeded.
-    async fn clear_checkpoint(&self, term: Term, id: LeaseId) -> Result<(), Status> {
-        let checkpoints = vec![pb::LeaseCheckpoint { id: id.0, remaining_ttl: 0 }];
-        let message = pb::LeaseCheckpointRequest { checkpoints };
-        let ticket = self.member.driver().ticket();
-        let payload = entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message);
-        match self.member.driver().propose_urgently(ticket, payload, Some(term)).await {
-            Ok(_) => {}
-            Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-        }
-        Ok(())
-    }
-
     /// Checkpoints the remaining TTL of every lease in the Raft log, if this member is the leader. Called before a
     /// graceful shutdown or a leadership transfer. The next leader grants no more than the checkpointed TTL, so leases
     /// expire however often the leader changes. Best effort, with a timeout.
@@ -333,7 +214,9 @@ impl<'a, B: Backend> Leases<'a, B> {
         if has_leases_to_checkpoint && self.others_clear_checkpoints().await {
             // A separate task, because the caller may be cancelled.
             let task = task::spawn(leases::checkpoint_all(store, driver, CHECKPOINT_TIMEOUT));
-            task::join(task).await;
+            if tokio::time::timeout(CHECKPOINT_TIMEOUT, task::join(task)).await.is_err() {
+                tracing::warn!("failed to checkpoint lease TTLs: timed out");
+            }
         }
     }
 

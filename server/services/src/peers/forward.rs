@@ -11,6 +11,7 @@ use detcd_core::ids::LeaseId;
 use detcd_core::membership;
 
 use crate::peers::promotions::NotPromotable;
+use crate::peers::renewals::{Lane, Ttls};
 
 /// The pending response to a peer request.
 pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
@@ -57,6 +58,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Renews a lease on the leader. Returns its TTL in seconds, or `None` if the lease does not exist.
     fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>>;
 
+    /// Makes one attempt to renew a batch on the leader. Returns `None` if the leader is etcd or an earlier detcd.
+    fn renew_leases(&self, urls: Vec<String>, ids: Vec<LeaseId>, lane: Lane) -> ForwardFuture<Option<Ttls>>;
+
     /// Gets a lease's remaining TTL from the leader. Returns `None` if the lease does not exist.
     fn lease_time_to_live(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> ForwardFuture<Option<LeaseInfo>>;
 
@@ -93,6 +97,10 @@ fn unreachable_peer<T: Send + 'static>() -> ForwardFuture<T> {
 
 impl MemberClient for NoMembers {
     fn renew_lease(&self, _: Vec<String>, _: LeaseId) -> ForwardFuture<Option<i64>> {
+        unreachable_peer()
+    }
+
+    fn renew_leases(&self, _: Vec<String>, _: Vec<LeaseId>, _: Lane) -> ForwardFuture<Option<Ttls>> {
         unreachable_peer()
     }
 

@@ -133,3 +133,33 @@ async fn lease_expires_despite_repeated_graceful_leader_restarts() {
     }
     panic!("the lease has not expired after {:?}\n{}", granted_at.elapsed(), cluster.logs());
 }
+
+/// Each first renewal after a transfer used to commit an entry of its own to clear its checkpoint.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_renewals_share_entries_and_keep_their_order() {
+    const LEASES: i64 = 600;
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let (old, new) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
+    let ttl_of = |id| if id % 100 == 0 { 0 } else { 1_000 + id };
+    let grants = (1..=LEASES).filter(|id| ttl_of(*id) != 0).map(async |id| {
+        LeaseClient::new(old.channel.clone()).lease_grant(pb::LeaseGrantRequest { id, ttl: ttl_of(id) }).await.unwrap()
+    });
+    futures_util::future::join_all(grants).await;
+    old.maintenance().move_leader(pb::MoveLeaderRequest { target_id: new.id().await }).await.unwrap();
+    new.put("settled", "").await;
+    for (node, ids) in [(new, 1..=LEASES / 2), (old, LEASES / 2..=LEASES)] {
+        let index = new.status().await.unwrap().raft_index;
+        let ids = ids.clone().rev().chain(ids);
+        let requests = tokio_stream::iter(ids.clone().map(|id| pb::LeaseKeepAliveRequest { id }));
+        let mut responses =
+            LeaseClient::new(node.channel.clone()).lease_keep_alive(requests).await.unwrap().into_inner();
+        for id in ids {
+            let response = responses.message().await.unwrap().unwrap();
+            assert_eq!((response.id, response.ttl), (id, ttl_of(id)));
+        }
+        assert_eq!(responses.message().await.unwrap(), None);
+        let entries = new.status().await.unwrap().raft_index - index;
+        assert!(entries < 50, "{entries} entries");
+    }
+}

@@ -1,0 +1,170 @@
+//! Renews leases for a client of this member: authorizes them, brings them to the leader, and retries.
+//!
+//! The attempts of all clients wait in the [queues](crate::peers::renewals). They share one request to the leader, one
+//! confirmation and one Raft entry.
+
+use detcd_core::apply::permit::Action;
+use detcd_core::ids::{LeaseId, MemberId};
+use detcd_io::store::backend::Backend;
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::{Leases, POLL_INTERVAL, RETRY_DELAY};
+use crate::auth::Authorizer;
+use crate::peers::renewals::{Lane, RenewalQueues, Ttls, Waiter};
+use crate::read_index::read_barrier;
+use crate::request::caller::Caller;
+use crate::task;
+
+/// How many requests one caller sends together to a leader that takes no batches.
+const SINGLE_REQUESTS_PER_ATTEMPT: usize = 128;
+/// Permission checks between two yields. Each visits all keys of its lease.
+const PERMITS_PER_STEP: usize = 16;
+
+impl<B: Backend> Leases<'_, B> {
+    /// Renews up to one batch of leases. Fills `ttls` with their TTLs in seconds, or zero for a missing lease.
+    ///
+    /// # Errors
+    /// The error of the first lease without a result: the caller lacks permission for its keys, or there was no
+    /// progress within the request timeout.
+    pub async fn renew(&self, caller: &Caller, ids: &[LeaseId], ttls: &mut [Option<i64>]) -> Result<(), Status> {
+        let mut lane = Lane::Confirm;
+        while ttls.contains(&None) {
+            let progress = self.with_request_timeout(self.renew_some(caller, ids, ttls, &mut lane));
+            progress.await.unwrap_or_else(|| Err(self.lessor_timeout_error()))?;
+        }
+        Ok(())
+    }
+
+    /// Retries until at least one more lease has a result.
+    async fn renew_some(
+        &self,
+        caller: &Caller,
+        ids: &[LeaseId],
+        ttls: &mut [Option<i64>],
+        lane: &mut Lane,
+    ) -> Result<(), Status> {
+        loop {
+            let mut pending: Vec<usize> = (0..ids.len()).filter(|&index| ttls[index].is_none()).collect();
+            if self.member.store().is_auth_enabled() {
+                pending = Box::pin(self.permitted(caller, ids, pending)).await?;
+            }
+            let Some(results) = self.attempt(pending.iter().map(|&index| ids[index]).collect(), *lane).await else {
+                // The next leader must learn of these renewals without waiting for its disk.
+                *lane = Lane::Confirm;
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            };
+            pending.iter().zip(&results).for_each(|(&index, &ttl)| ttls[index] = ttl);
+            let has_waited_for_apply = std::mem::replace(lane, Lane::Apply) == Lane::Apply;
+            if results.iter().any(Option::is_some) {
+                return Ok(());
+            }
+            if has_waited_for_apply {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Selects those of the `pending` indexes that the caller may renew now. Fails only for the first of them.
+    async fn permitted(&self, caller: &Caller, ids: &[LeaseId], pending: Vec<usize>) -> Result<Vec<usize>, Status> {
+        let is_known = |index: usize| self.member.store().lease(ids[index]).is_some();
+        // An unknown lease may have been granted through a faster member, and its keys decide the permission.
+        let catches_up = !is_known(pending[0]);
+        if catches_up {
+            read_barrier(self.member, caller).await?;
+        }
+        let mut permitted = Vec::new();
+        for index in pending.into_iter().filter(|&index| catches_up || is_known(index)) {
+            match Authorizer::new(self.member).permit(caller, Action::RenewLease(ids[index])).await {
+                Ok(_) => permitted.push(index),
+                Err(status) if permitted.is_empty() => return Err(status),
+                Err(_) => break,
+            }
+            if permitted.len() % PERMITS_PER_STEP == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(permitted)
+    }
+
+    /// Makes one attempt, and returns the results for a prefix of `ids`. Returns `None` if no leader responded.
+    async fn attempt(&self, ids: Vec<LeaseId>, lane: Lane) -> Option<Ttls> {
+        let gauges = self.member.driver().gauges();
+        let leader = gauges.leader()?;
+        if lane == Lane::Confirm && gauges.is_leader() && self.is_only_member() {
+            // There is no confirmation to share.
+            return self.attempt_as_leader(&ids, lane).await;
+        }
+        if *self.queues().unbatched_leader() == Some((leader, gauges.term())) {
+            return Box::pin(self.forward_singly(&ids[..ids.len().min(SINGLE_REQUESTS_PER_ATTEMPT)])).await;
+        }
+        let (responder, response) = oneshot::channel();
+        self.queues().lane(lane).push(Waiter { ids, responder });
+        self.add_worker(lane);
+        response.await.ok()
+    }
+
+    /// Forwards renewals concurrently with etcd's protocol, which has one request per lease.
+    async fn forward_singly(&self, ids: &[LeaseId]) -> Option<Ttls> {
+        let (leader, urls) = self.remote_leader()?;
+        let requests = async {
+            let _permits = self.queues().single_requests.acquire_many(ids.len() as u32).await;
+            Ok(join_all(ids.iter().map(|&id| self.member.forward().renew_lease(urls.clone(), id))).await)
+        };
+        let responses = self.unless_leader_changes(leader, requests).await?;
+        let has_responded = responses.iter().any(Result::is_ok);
+        has_responded.then(|| responses.into_iter().map(|response| Some(response.ok()?.unwrap_or(0))).collect())
+    }
+
+    /// Starts a worker if the lane needs one. It is a task of its own, because any of its callers may be cancelled.
+    fn add_worker(&self, lane: Lane) {
+        let Some(delay) = self.queues().lane(lane).add_worker() else { return };
+        let member = self.member.clone();
+        task::spawn(async move {
+            let leases = Leases::new(&member);
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+                leases.queues().lane(lane).on_delay_elapsed();
+            }
+            loop {
+                let Some(waiters) = leases.queues().lane(lane).take_batch() else { return };
+                leases.add_worker(lane);
+                let _ = tokio::time::timeout(member.limits().timeout, leases.serve_batch(waiters, lane)).await;
+            }
+        });
+    }
+
+    async fn serve_batch(&self, waiters: Vec<Waiter>, lane: Lane) {
+        // etcd's client repeats an unanswered renewal twice a second.
+        let mut ids: Vec<LeaseId> = waiters.iter().flat_map(|waiter| &waiter.ids).copied().collect();
+        ids.sort_unstable();
+        ids.dedup();
+        let ttls = match self.remote_leader() {
+            Some((leader, urls)) => self.forward_batch(leader, urls, ids.clone(), lane).await,
+            // A deposed leader's entry may never be applied.
+            None => {
+                let attempt = async { Ok(self.attempt_as_leader(&ids, lane).await) };
+                self.unless_leader_changes(self.member.identity().member, attempt).await.flatten()
+            }
+        };
+        let Some(ttls) = ttls else { return };
+        for waiter in waiters {
+            let _ = waiter.responder.send(waiter.ids.iter().map(|id| ttls[ids.binary_search(id).ok()?]).collect());
+        }
+    }
+
+    async fn forward_batch(&self, leader: MemberId, urls: Vec<String>, ids: Vec<LeaseId>, lane: Lane) -> Option<Ttls> {
+        let term = self.member.driver().gauges().term();
+        let ttls = self.unless_leader_changes(leader, self.member.forward().renew_leases(urls, ids, lane)).await?;
+        if ttls.is_none() {
+            *self.queues().unbatched_leader() = Some((leader, term));
+        }
+        ttls
+    }
+
+    fn queues(&self) -> &RenewalQueues {
+        &self.member.admission().renewals
+    }
+}
