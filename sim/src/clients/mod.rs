@@ -7,6 +7,7 @@ pub mod administrator;
 pub mod context;
 pub mod identity;
 mod invalid_requests;
+pub(crate) mod keep_alive;
 pub mod keys;
 pub mod lease;
 pub mod link;

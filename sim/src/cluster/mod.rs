@@ -18,6 +18,7 @@
 //! - `store_faults`: corruption that checksums detect
 //! - [`corrupt_rows`]: a member with divergent data
 //! - [`prefix_quotas`]: prefix quotas under faults
+//! - [`renewals`]: thousands of renewed leases on slow disks and links
 
 pub mod corrupt_rows;
 pub mod departure;
@@ -27,5 +28,6 @@ pub(crate) mod operator;
 mod orchestrator;
 pub mod partitions;
 pub mod prefix_quotas;
+pub mod renewals;
 mod store_faults;
 pub mod sweep;

@@ -97,6 +97,8 @@ pub struct ActiveFaults {
     pub dir_entries_need_space: bool,
     /// Maximum latency of a call, in milliseconds. A sync takes up to four times as long.
     pub slow_millis: u64,
+    /// Fixed additional latency of a sync, in milliseconds.
+    pub sync_millis: u64,
     /// Maximum additional latency of a store commit, in milliseconds.
     pub slow_commit_millis: u64,
 }
@@ -472,7 +474,7 @@ impl Incarnation {
             let slow = inner.faults.slow_millis;
             let millis = match kind {
                 CallKind::Sync | CallKind::Rename | CallKind::Receive | CallKind::Install => {
-                    inner.rngs.delays.draw(0, 1 + 4 * slow)
+                    inner.rngs.delays.draw(0, 1 + 4 * slow) + inner.faults.sync_millis
                 }
                 CallKind::Commit => inner.rngs.delays.draw(0, 1 + 4 * slow + inner.faults.slow_commit_millis),
                 CallKind::Read | CallKind::Write if slow > 0 => inner.rngs.delays.draw(0, slow),

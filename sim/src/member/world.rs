@@ -15,6 +15,7 @@ use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::clock::wall_millis;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
+use detcd_io::store::leases::LeaseSettings;
 use detcd_io::wal::WalError;
 use detcd_services::compose::lease_settings;
 use detcd_services::config::{self, Config};
@@ -146,6 +147,8 @@ pub struct World {
     pub(crate) desired_state: DesiredState,
     /// Records lease operations and the member's state changes that affect leases.
     pub leases: LeaseRecorder,
+    /// Replaces the lease settings, for a scenario with a lease oracle of its own.
+    pub(crate) lease_settings: Option<LeaseSettings>,
     /// The first violation observed during the run.
     violation: Option<Violation>,
 }
@@ -214,6 +217,7 @@ impl World {
             state: State::Down,
             desired_state: if is_idle { DesiredState::Idle } else { DesiredState::Running },
             leases: LeaseRecorder::default(),
+            lease_settings: None,
             violation: None,
         }
     }
@@ -360,7 +364,7 @@ impl World {
             machine: Hardware { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 65_536 },
             segment_bytes: self.options.member.segment_bytes,
             raft,
-            leases,
+            leases: self.lease_settings.unwrap_or(leases),
             index_batch_rows_max: self.options.member.steps.index_load_rows,
         };
         crate::mutants::inject_mutant(start, self.shared.mutant)
