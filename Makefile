@@ -64,7 +64,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  backup-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  backup-drill lease-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
 .PHONY: release release-test release-check deny portable-test test-quick
 
@@ -238,6 +238,9 @@ backup-drill: build ## Kill the uploader ROUNDS times, lose all data and restore
 upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and roll back (ONLY)
 	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))
 	cd tests/conformance && go run ./cmd/drill upgrade -detcd $(RELEASE)/detcd -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detcd)" $(if $(ONLY),-only $(ONLY))
+
+lease-drill: build ## Renew many leases through restarts, slow disks and slow links, beside etcd (ONLY, ARGS)
+	cd tests/conformance && go run ./cmd/drill leases -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY)) $(ARGS)
 
 alert-test: ## Test the alert rules (needs promtool)
 	promtool check config deploy/monitoring/prometheus.yml

@@ -28,6 +28,7 @@ var drills = map[string]drill{
 	"upgrade":    upgradeDrill,
 	"alerts":     alertDrill,
 	"backup":     backupDrill,
+	"leases":     leaseDrill,
 	"memory":     memoryDrill,
 	"proxy":      proxyDrill,
 	"upstream":   upstreamDrill,
@@ -36,7 +37,7 @@ var drills = map[string]drill{
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|memory|proxy|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|proxy|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {

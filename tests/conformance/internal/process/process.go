@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -39,6 +40,8 @@ type Member struct {
 	Flags []string
 	// Words, if set, builds the whole command line. It receives the default one and may extend it.
 	Words func(m *Member, defaults []string) ([]string, error)
+	// Wrapper, if set, is a command that executes the server in its own process.
+	Wrapper []string
 	// Env is added to a clean environment.
 	Env []string
 	// Place is set for a member of a multi-member cluster, and nil for a standalone member.
@@ -199,7 +202,8 @@ func (m *Member) launch() error {
 			return err
 		}
 	}
-	command := exec.Command(m.binary, args...)
+	args = slices.Concat(m.Wrapper, []string{m.binary}, args)
+	command := exec.Command(args[0], args[1:]...)
 	command.Env = append(CleanEnv(), m.Env...)
 	command.Dir = m.dir // base for relative paths
 	command.Stdout, command.Stderr = log, log
