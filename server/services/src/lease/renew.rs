@@ -3,6 +3,8 @@
 //! The attempts of all clients wait in the [queues](crate::peers::renewals). They share one request to the leader, one
 //! confirmation and one Raft entry.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use detcd_core::apply::permit::Action;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_io::store::backend::Backend;
@@ -12,13 +14,12 @@ use tonic::Status;
 
 use super::{Leases, POLL_INTERVAL, RETRY_DELAY};
 use crate::auth::Authorizer;
-use crate::peers::renewals::{Lane, RenewalQueues, Ttls, Waiter};
+use crate::peers::forward::ForwardError;
+use crate::peers::renewals::{Lane, RenewalQueues, SINGLE_REQUESTS_MAX, Ttls, Waiter};
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
 use crate::task;
 
-/// How many requests one caller sends together to a leader that takes no batches.
-const SINGLE_REQUESTS_PER_ATTEMPT: usize = 128;
 /// Permission checks between two yields. Each visits all keys of its lease.
 const PERMITS_PER_STEP: usize = 16;
 
@@ -89,33 +90,18 @@ impl<B: Backend> Leases<'_, B> {
         Ok(permitted)
     }
 
-    /// Makes one attempt, and returns the results for a prefix of `ids`. Returns `None` if no leader responded.
+    /// Makes one attempt. Returns `None` if no leader responded.
     async fn attempt(&self, ids: Vec<LeaseId>, lane: Lane) -> Option<Ttls> {
         let gauges = self.member.driver().gauges();
-        let leader = gauges.leader()?;
+        gauges.leader()?;
         if lane == Lane::Confirm && gauges.is_leader() && self.is_only_member() {
             // There is no confirmation to share.
             return self.attempt_as_leader(&ids, lane).await;
-        }
-        if *self.queues().unbatched_leader() == Some((leader, gauges.term())) {
-            return Box::pin(self.forward_singly(&ids[..ids.len().min(SINGLE_REQUESTS_PER_ATTEMPT)])).await;
         }
         let (responder, response) = oneshot::channel();
         self.queues().lane(lane).push(Waiter { ids, responder });
         self.add_worker(lane);
         response.await.ok()
-    }
-
-    /// Forwards renewals concurrently with etcd's protocol, which has one request per lease.
-    async fn forward_singly(&self, ids: &[LeaseId]) -> Option<Ttls> {
-        let (leader, urls) = self.remote_leader()?;
-        let requests = async {
-            let _permits = self.queues().single_requests.acquire_many(ids.len() as u32).await;
-            Ok(join_all(ids.iter().map(|&id| self.member.forward().renew_lease(urls.clone(), id))).await)
-        };
-        let responses = self.unless_leader_changes(leader, requests).await?;
-        let has_responded = responses.iter().any(Result::is_ok);
-        has_responded.then(|| responses.into_iter().map(|response| Some(response.ok()?.unwrap_or(0))).collect())
     }
 
     /// Starts a worker if the lane needs one. It is a task of its own, because any of its callers may be cancelled.
@@ -129,6 +115,8 @@ impl<B: Backend> Leases<'_, B> {
                 leases.queues().lane(lane).on_delay_elapsed();
             }
             loop {
+                // While all connections are busy, repeated renewals stay queued, where they merge.
+                drop(leases.queues().single_requests.acquire().await);
                 let Some(waiters) = leases.queues().lane(lane).take_batch() else { return };
                 leases.add_worker(lane);
                 let _ = tokio::time::timeout(member.limits().timeout, leases.serve_batch(waiters, lane)).await;
@@ -142,7 +130,7 @@ impl<B: Backend> Leases<'_, B> {
         ids.sort_unstable();
         ids.dedup();
         let ttls = match self.remote_leader() {
-            Some((leader, urls)) => self.forward_batch(leader, urls, ids.clone(), lane).await,
+            Some((leader, urls)) => self.unless_leader_changes(leader, self.forward(leader, urls, &ids, lane)).await,
             // A deposed leader's entry may never be applied.
             None => {
                 let attempt = async { Ok(self.attempt_as_leader(&ids, lane).await) };
@@ -155,13 +143,44 @@ impl<B: Backend> Leases<'_, B> {
         }
     }
 
-    async fn forward_batch(&self, leader: MemberId, urls: Vec<String>, ids: Vec<LeaseId>, lane: Lane) -> Option<Ttls> {
-        let term = self.member.driver().gauges().term();
-        let ttls = self.unless_leader_changes(leader, self.member.forward().renew_leases(urls, ids, lane)).await?;
-        if ttls.is_none() {
-            *self.queues().unbatched_leader() = Some((leader, term));
+    async fn forward(
+        &self,
+        leader: MemberId,
+        urls: Vec<String>,
+        ids: &[LeaseId],
+        lane: Lane,
+    ) -> Result<Ttls, ForwardError> {
+        let leadership = Some((leader, self.member.driver().gauges().term()));
+        if *self.queues().unbatched_leader() != leadership {
+            match self.member.forward().renew_leases(urls.clone(), ids.to_vec(), lane).await? {
+                Some(ttls) => return Ok(ttls),
+                None => *self.queues().unbatched_leader() = leadership,
+            }
         }
-        ttls
+        self.forward_singly(urls, ids).await
+    }
+
+    /// Forwards renewals concurrently with etcd's protocol, which has one request per lease.
+    async fn forward_singly(&self, urls: Vec<String>, ids: &[LeaseId]) -> Result<Ttls, ForwardError> {
+        let connections = ids.len().min(SINGLE_REQUESTS_MAX);
+        let _permits = self.queues().single_requests.acquire_many(connections as u32).await;
+        let next_index = AtomicUsize::new(0);
+        // A request follows the previous one at once, so it gets that connection back from the pool.
+        let run_connection = |_| async {
+            let mut results = Vec::new();
+            while let index = next_index.fetch_add(1, Ordering::Relaxed)
+                && let Some(&id) = ids.get(index)
+                && let Ok(ttl) = self.member.forward().renew_lease(urls.clone(), id).await
+            {
+                results.push((index, ttl.unwrap_or(0)));
+            }
+            results
+        };
+        let mut ttls = vec![None; ids.len()];
+        for (index, ttl) in join_all((0..connections).map(run_connection)).await.into_iter().flatten() {
+            ttls[index] = Some(ttl);
+        }
+        if ttls.iter().any(Option::is_some) { Ok(ttls) } else { Err(ForwardError::Retry) }
     }
 
     fn queues(&self) -> &RenewalQueues {

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, oneshot};
 /// The most renewals in one request to the leader.
 pub const BATCH_MAX: usize = 4_096;
 /// Concurrent requests to a leader that takes no batches. Each needs a connection.
-const SINGLE_REQUESTS_MAX: usize = 256;
+pub(crate) const SINGLE_REQUESTS_MAX: usize = 256;
 /// A further worker waits this long for each busy one. One worker then serves a fast network with large batches, and
 /// several spread over a long round trip.
 const WORKER_DELAY: Duration = Duration::from_millis(20);
