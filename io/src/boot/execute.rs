@@ -25,7 +25,7 @@ use super::inspect::{DataDirLock, MemberPaths, inspect, lock_data_dir, sync_ance
 use super::machine::Machine;
 use super::marker;
 use super::options::{Recovery, StartOptions};
-use super::plan::{Create, Plan, Restart, StartPlan, StartWarning, plan};
+use super::plan::{Create, Import, Plan, Restart, StartPlan, StartWarning, plan};
 use super::refusal::StartRefusal;
 use crate::codec::entry::decode_conf_change;
 use crate::disk::Disk;
@@ -181,8 +181,8 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
     sync_ancestors(disk, &boot_config.paths.member()).await?;
     sync_ancestors(disk, wal_parent).await?;
-    if !matches!(plan, Plan::Restart(Restart { store: Presence::Present })) {
-        // It belongs to another store. If the removal fails, its fingerprint shows that.
+    if !matches!(plan, Plan::Restart(Restart { store: Presence::Present }) | Plan::Import(Import::Reimport)) {
+        // It belongs to another store, which its fingerprint shows too. A reimport may keep the store.
         let _ = disk.remove_file(&boot_config.paths.key_index()).await;
     }
     match &plan {
