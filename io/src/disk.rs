@@ -110,6 +110,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
         async { None }
     }
 
+    /// Lets the caller's task be cancelled during long work. No other call of a real disk returns `Pending`.
+    fn yield_now(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// Makes the entries of a directory durable.
     fn sync_dir(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
 }

@@ -131,8 +131,8 @@ fn imported_storage_version_follows_cluster_version() {
     }
 }
 
-#[test]
-fn member_starts_on_etcd_data_dirs_with_lmdb() {
+#[tokio::test]
+async fn member_starts_on_etcd_data_dirs_with_lmdb() {
     for case in cases().iter().filter(|case| case.expect.refused.is_empty()) {
         let root = tempfile::tempdir().unwrap();
         for (path, bytes) in &case.files {
@@ -142,9 +142,15 @@ fn member_starts_on_etcd_data_dirs_with_lmdb() {
         // Leftovers of an earlier attempt do not interfere.
         fs::create_dir_all(root.path().join("member/lmdb.tmp")).unwrap();
         fs::write(root.path().join("member/lmdb.tmp/data.mdb"), b"half a store").unwrap();
+        let open = |directory: PathBuf| async move { Lmdb::open(&directory) };
+        let (disk, config) = (RealDisk::default(), start_config(root.path()));
+        tokio::select! {
+            biased;
+            _ = boot(&disk, &config, open) => panic!("the import cannot be cancelled"),
+            () = async {} => assert!(config.paths.etcd_store().exists() && !config.paths.store().exists()),
+        }
         for _ in 0..2 {
-            let open = |directory: PathBuf| async move { Lmdb::open(&directory) };
-            let booted = ready(boot(&RealDisk::default(), &start_config(root.path()), open)).unwrap();
+            let booted = boot(&disk, &config, open).await.unwrap();
             check(case, &run_member(booted));
         }
         assert!(!root.path().join("member/snap/db").exists() && !root.path().join("member/lmdb.tmp").exists());

@@ -81,6 +81,8 @@ where
     };
     let marker = source.identity();
     write_atomically(disk, &staged, IMPORT_MARKER, marker.as_bytes()).await?;
+    // Up to here, a cancelled start leaves etcd's database in use.
+    disk.yield_now().await;
     disk.rename(&staged, &paths.store()).await.map_err(Fault::disk("rename", &staged))?;
     sync(disk, &paths.member()).await?;
     let ImportStats { digest, keys, revision, applied } = stats;
@@ -122,7 +124,7 @@ where
     disk.create_dir_all(&staged).await.map_err(Fault::disk("create", &staged))?;
     sync(disk, &config.paths.member()).await?;
     let backend = open(staged.clone()).await?;
-    let source_digest = copy(source, &backend, &staged, drop).await?;
+    let source_digest = copy(disk, source, &backend, &staged, drop).await?;
     let staged_digest = digest_of(&backend)?;
     if staged_digest != source_digest {
         let cause = format!("the imported rows differ from the source: {staged_digest:?} instead of {source_digest:?}");
@@ -139,8 +141,9 @@ where
 }
 
 /// Copies all rows in bounded transactions. `on_buffered` receives the size of the rows buffered for the current one.
-async fn copy<F: crate::disk::File, B: Backend>(
-    source: &Source<F>,
+async fn copy<D: Disk, B: Backend>(
+    disk: &D,
+    source: &Source<D::File>,
     backend: &B,
     staged: &Path,
     mut on_buffered: impl FnMut(usize),
@@ -157,6 +160,7 @@ async fn copy<F: crate::disk::File, B: Backend>(
                 load(backend, &chunk, staged).await?;
                 chunk.clear();
                 bytes = 0;
+                disk.yield_now().await;
             }
         }
     }
@@ -201,7 +205,7 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     if let Some(cause) = source.applied().snapshot_mismatch(snapshot.mark) {
         return Err(source.invalid(cause));
     }
-    let source_digest = copy(&source, store, path, move |bytes| charge.set(bytes)).await?;
+    let source_digest = copy(disk, &source, store, path, move |bytes| charge.set(bytes)).await?;
     if digest_of(store)? != source_digest {
         return Err(source.invalid("the copied rows differ from the source".to_owned()));
     }

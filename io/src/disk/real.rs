@@ -54,6 +54,10 @@ impl Disk for RealDisk {
         free_bytes(&fs::File::open(path).ok()?).map(|free| *free.start())
     }
 
+    async fn yield_now(&self) {
+        tokio::task::yield_now().await;
+    }
+
     async fn open(&self, path: &Path, access: Access) -> io::Result<RealFile> {
         let mut options = fs::OpenOptions::new();
         options.read(true).mode(FILE_MODE);

@@ -124,7 +124,13 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
     if config.features.initial_corrupt_check {
         tokio::select! {
             biased;
-            signal = host.signal() => return Ok(ExitReason::Signal(signal)),
+            signal = host.signal() => {
+                if !parts.member.driver().gauges().store_health().is_corrupt() {
+                    let disk = parts.writer.disk().clone();
+                    save_at_stop(&disk, parts.member.store(), &config.data, config.limits.quota_bytes).await;
+                }
+                return Ok(ExitReason::Signal(signal));
+            }
             result = initial::check(&parts.member) => result.map_err(Failure::Inconsistent)?,
         }
     }
@@ -176,23 +182,30 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
 /// Saves the key index to speed up the next start. Also exports the store if etcd may run on this directory next.
 async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Data, quota_bytes: i64) {
     if data.exports_on_stop || store.membership().downgrade().enabled {
-        tracing::info!("exporting the store for etcd");
-        match rollback::export(disk, &data.paths, store.backend()).await {
-            Ok(digest) => {
-                tracing::info!(rows = digest.rows, "exported the store; etcd can start on this directory");
-                let bytes = disk.stat(&data.paths.etcd_store()).await.map_or(0, |stat| stat.size_bytes);
-                if u64::try_from(quota_bytes).is_ok_and(|quota_bytes| quota_bytes <= bytes) {
-                    let hint = "start etcd with a higher --quota-backend-bytes, or it will refuse writes";
-                    tracing::warn!(bytes, quota_bytes, hint, "the uncompressed export exceeds the quota");
-                }
-            }
-            Err(error) => {
-                let hint = "remove the cause and run detcdutl export --in-place before you start etcd";
-                tracing::error!(%error, hint, "failed to export the store for etcd");
-            }
-        }
+        export_for_etcd(disk, store.backend(), data, quota_bytes).await;
     }
     store.save_index(disk, &data.paths.key_index()).await;
+}
+
+/// Exports a stopped member's store in place, and logs the result. The caller holds the data directory lock.
+pub async fn export_for_etcd(disk: &impl Disk, backend: &impl Backend, data: &Data, quota_bytes: i64) {
+    tracing::info!("exporting the store for etcd");
+    match rollback::export(disk, &data.paths, backend).await {
+        Ok(digest) => {
+            tracing::info!(rows = digest.rows, "exported the store; etcd can start on this directory");
+            let bytes = disk.stat(&data.paths.etcd_store()).await.map_or(0, |stat| stat.size_bytes);
+            if u64::try_from(quota_bytes).is_ok_and(|quota_bytes| quota_bytes <= bytes) {
+                let hint = "start etcd with a higher --quota-backend-bytes, or it will refuse writes";
+                tracing::warn!(bytes, quota_bytes, hint, "the uncompressed export exceeds the quota");
+            }
+        }
+        Err(error) => log_export_failure(&error),
+    }
+}
+
+pub fn log_export_failure(error: &impl std::fmt::Display) {
+    let hint = "remove the cause and run detcdutl export --in-place before you start etcd";
+    tracing::error!(%error, hint, "failed to export the store for etcd");
 }
 
 /// Runs a blocking worker. The returned receiver resolves when the worker exits.

@@ -29,6 +29,7 @@ mod network;
 mod overload;
 mod quota;
 mod refusals;
+mod rollback;
 mod settings;
 mod signals;
 mod startup;

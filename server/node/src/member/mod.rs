@@ -6,6 +6,7 @@ pub mod handle;
 mod listeners;
 mod repairing;
 mod revision_times;
+mod rollback;
 pub mod run;
 mod snap_note;
 mod start;

@@ -40,6 +40,7 @@ use crate::grpc::connections::Protocols;
 use crate::member::backup::Backup;
 use crate::member::failure::Failure;
 use crate::member::listeners::{self, ClientListener, ListenerTasks};
+use crate::member::rollback::RollbackGuard;
 use crate::member::start::{Ports, check_mode, entropy, log_notices, resolve_start_options, retire, start};
 use crate::member::{revision_times, snap_note, start_lines};
 use crate::peer::member_client::HttpMemberClient;
@@ -148,6 +149,7 @@ impl Threads {
 
 /// Runs a member until a signal, a failure or the abort of its scope stops it. An abort is reported as SIGKILL.
 pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>, Failure> {
+    let rollback = RollbackGuard::new(config, &shared.environment.shutdown);
     let mut corruption = None;
     loop {
         match (run_once(config, shared, corruption.take()), shared.environment.shutdown.received()) {
@@ -156,7 +158,15 @@ pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>,
                 continue;
             }
             (Ok(exit_reason), _) => return Ok(exit_reason),
-            (Err(Stop::Failed(failure)), _) => return Err(failure),
+            (Err(Stop::Interrupted(signal)), _) => {
+                shared.environment.manager.enter(Stage::Stopping);
+                rollback.iter().for_each(RollbackGuard::export);
+                return Ok(ExitReason::Signal(signal));
+            }
+            (Err(Stop::Failed(failure)), _) => {
+                rollback.iter().for_each(|rollback| rollback.on_failure(&failure));
+                return Err(failure);
+            }
             (Err(Stop::ForRepair(_)), Some(signal)) => return Ok(ExitReason::Signal(signal)),
             (Err(Stop::ForRepair(fault)), None) => corruption = Some(fault),
         }
@@ -164,8 +174,10 @@ pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>,
     }
 }
 
-/// Why a member stopped without being told to.
+/// Why a member stopped without a graceful shutdown.
 enum Stop {
+    /// This signal arrived during startup.
+    Interrupted(c_int),
     /// It found corruption in its store.
     ForRepair(Fault),
     Failed(Failure),
@@ -201,6 +213,15 @@ fn run_once(config: &Config, shared: &Shared, corruption: Option<Fault>) -> Resu
     outcome.unwrap_or(Ok(ExitReason::Signal(SIGKILL)))
 }
 
+/// Runs a step of startup, and cancels it at a shutdown signal.
+async fn interruptible<T>(shutdown: &ShutdownSignal, step: impl Future<Output = T>) -> Result<T, Stop> {
+    tokio::select! {
+        biased;
+        signal = shutdown.wait() => Err(Stop::Interrupted(signal)),
+        output = step => Ok(output),
+    }
+}
+
 async fn boot_and_run(
     config: &Config,
     shared: &Shared,
@@ -211,10 +232,10 @@ async fn boot_and_run(
     let started = Instant::now();
     let backup = config.data.backup.as_ref().map(Backup::open).transpose().map_err(Failure::Backup)?;
     let mut counters = Counters::load(config);
-    let mut ports = Ports::open(config).await.inspect_err(|_| {
+    let mut ports = interruptible(shutdown, Ports::open(config)).await?.inspect_err(|_| {
         counters.update(StartCounters::on_listener_failure);
     })?;
-    let options = resolve_start_options(config, &mut ports).await.map_err(|error| {
+    let options = interruptible(shutdown, resolve_start_options(config, &mut ports)).await?.map_err(|error| {
         counters.update(|journal| {
             journal.on_bootstrap_error(error.reason());
             journal.discovery_token_reuses =
@@ -224,7 +245,8 @@ async fn boot_and_run(
     })?;
     manager.enter(Stage::Starting("loading the store and the WAL"));
     let token = RepairToken::random().map_err(Failure::Process)?;
-    let booted = start(config, options, &ports, manager, (token, corruption)).await;
+    let booted =
+        interruptible(shutdown, Box::pin(start(config, options, &ports, manager, (token, corruption)))).await?;
     if ports.agent.is_some() && matches!(booted, Err(BootError::Refused(StartRefusal::Removed))) {
         return Ok(ExitReason::Removed);
     }
@@ -244,6 +266,9 @@ async fn boot_and_run(
     ports.clients.push((Protocols::Grpc, Listener { socket, slots: Arc::clone(&ports.places[0]) }));
     manager.enter(Stage::Starting("waiting for quorum"));
     let _running = shutdown.mark_running();
+    if let Some(signal) = shutdown.received() {
+        return Err(Stop::Interrupted(signal));
+    }
     let is_read_only = booted.is_read_only;
     match assemble_and_run(config, shared, booted, ports, backup, (counters, started), threads).await {
         // A read-only member has already found that it cannot repair its store.

@@ -3,11 +3,12 @@
 //! A dedicated thread handles SIGTERM, SIGINT and SIGHUP from the start of the process. A running member is notified
 //! and shuts down gracefully; further signals have no effect. A member that is still starting or restarting may be
 //! blocked on anything, so the process exits immediately, as it always does on SIGQUIT. This is safe because startup
-//! tolerates an interruption at any point, as by a power loss.
+//! tolerates an interruption at any point, as by a power loss. A member that must leave an export for etcd handles the
+//! signal in every phase.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nix::libc::{self, c_int};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -38,7 +39,8 @@ fn ignore(signal: c_int) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct ShutdownSignal {
     received: watch::Sender<Option<c_int>>,
-    is_running: Arc<AtomicBool>,
+    /// The number of [`RunningGuard`]s.
+    guards: Arc<AtomicUsize>,
 }
 
 /// While this guard exists, a signal triggers a graceful shutdown instead of an immediate exit.
@@ -83,12 +85,12 @@ impl ShutdownSignal {
     /// Records a signal, unless one has already arrived. Returns whether a running member will handle it.
     pub(crate) fn deliver(&self, signal: c_int) -> bool {
         self.received.send_modify(|first| *first = first.or(Some(signal)));
-        self.is_running.load(Ordering::SeqCst)
+        0 < self.guards.load(Ordering::SeqCst)
     }
 
     /// Marks the member as running until the guard is dropped.
     pub fn mark_running(&self) -> RunningGuard<'_> {
-        self.is_running.store(true, Ordering::SeqCst);
+        self.guards.fetch_add(1, Ordering::SeqCst);
         RunningGuard(self)
     }
 
@@ -106,6 +108,6 @@ impl ShutdownSignal {
 
 impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
-        self.0.is_running.store(false, Ordering::SeqCst);
+        self.0.guards.fetch_sub(1, Ordering::SeqCst);
     }
 }
