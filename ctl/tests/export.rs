@@ -138,3 +138,28 @@ fn failed_export_leaves_no_partial_output() {
     assert!(export_error(&paths, &output).contains("0000000000000009.snap"));
     assert_eq!(fs::read_dir(&output).unwrap().count(), 0);
 }
+
+#[test]
+fn tools_read_the_database_of_etcd_after_a_rollback() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = member(root.path());
+    let run = |args: &[&str], path: &Path| {
+        let output = Command::new(env!("CARGO_BIN_EXE_detcdutl")).args(args).arg(path).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        output
+    };
+    run(&["export", "--in-place", "--data-dir"], &paths.data_dir);
+    assert_eq!(run(&["verify"], &paths.data_dir).stderr, b"", "the store is still current");
+
+    // These files stand for those of an etcd that has run on, past a Raft snapshot.
+    let later = golden("etcd/killed/member");
+    for entry in fs::read_dir(later.join("wal")).unwrap().map(Result::unwrap) {
+        fs::copy(entry.path(), paths.wal_dir.join(entry.file_name())).unwrap();
+    }
+    fs::copy(later.join("snap/db"), paths.etcd_store()).unwrap();
+    let verifies_database = || String::from_utf8(run(&["verify"], &paths.data_dir).stderr).unwrap().contains("snap/db");
+    assert!(verifies_database());
+    assert_eq!(run(&["hashkv"], &paths.data_dir).stdout, run(&["hashkv"], &paths.etcd_store()).stdout);
+    fs::remove_file(paths.store().join("exported")).unwrap();
+    assert!(verifies_database());
+}

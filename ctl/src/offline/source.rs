@@ -67,7 +67,11 @@ impl Source {
         }
         let absolute = fs::canonicalize(path).map_err(Fault::disk("open", path))?;
         if let Some(data_dir) = data_dir_of(&absolute) {
-            return Self::open_data_dir(data_dir, timeout);
+            let source = Self::open_data_dir(data_dir, timeout)?;
+            return match source.format {
+                Format::Lmdb(_) => Ok(source),
+                _ => Err(invalid_store(path, "is out of date, because etcd has run since: pass the data directory")),
+            };
         }
         let prefix = read_prefix(path)?;
         if prefix.starts_with(GZIP_MAGIC) {
@@ -92,18 +96,19 @@ impl Source {
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
         let (path, member_lock) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
         let has_store = exists(&path)?;
-        let is_exported = || has_store && block_on(rollback::is_unused(&RealDisk::default(), &paths));
+        let is_exported = || has_store && !has_used_database(&paths);
         match (has_store, exists(&paths.etcd_store())? && !is_exported()) {
             (true, false) => Ok(Self {
                 path,
                 format: Format::Lmdb(open_lmdb(&paths.store())?),
                 _guard: Guard { _member: member_lock, ..Guard::default() },
             }),
-            (false, true) => Self::open_bbolt(&paths.etcd_store(), timeout, File::try_lock, member_lock),
-            (true, true) => Err(invalid_store(
+            (true, true) if !exists(&rollback::marker(&paths))? => Err(invalid_store(
                 data_dir,
                 "has two stores, member/lmdb and member/snap/db: start detcd on it, which reports what to do",
             )),
+            // After a rollback, etcd's database descends from the store.
+            (_, true) => Self::open_bbolt(&paths.etcd_store(), timeout, File::try_lock, member_lock),
             (false, false) => {
                 Err(invalid_store(data_dir, "is not a data directory: it has neither member/lmdb nor member/snap/db"))
             }
@@ -243,8 +248,16 @@ pub(super) fn locate_lmdb(path: &Path, timeout: Duration) -> Result<Option<Locke
     };
     let paths = MemberPaths::new(data_dir.to_owned(), None);
     let (file, member) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
+    if path.is_dir() && file.exists() && has_used_database(&paths) {
+        eprint_line("Note: etcd has run on this directory, so member/snap/db is read instead of member/lmdb/data.mdb");
+        return Ok(None);
+    }
     let is_detcd = file.exists() || paths.store().exists() && !paths.etcd_store().exists();
     Ok(is_detcd.then_some(LockedStore { file, _member: member }))
+}
+
+fn has_used_database(paths: &MemberPaths) -> bool {
+    block_on(rollback::has_used_database(&RealDisk::default(), paths))
 }
 
 /// Opens an existing store after checking its pages, because a corrupt one could crash LMDB.

@@ -142,7 +142,9 @@ fn verify_bbolt(path: &Path, timeout: Duration, inspection: &mut Inspection) -> 
             }
         }
     }
-    let source = Source::open(path, timeout)?;
+    // etcd may have rebuilt its database from the WAL, next to a store that was never exported.
+    let database = MemberPaths::new(path.to_owned(), None).etcd_store();
+    let source = Source::open(if database.exists() { &database } else { path }, timeout)?;
     for name in source.bucket_names()? {
         source.scan(&name, &mut |key, value| {
             inspection.rows += 1;

@@ -84,6 +84,18 @@ async fn stage<D: Disk, B: Backend>(
 /// empty database that etcd leaves when it fails to start without an export.
 pub async fn is_unused<D: Disk>(disk: &D, paths: &MemberPaths) -> bool {
     let Ok(source) = preflight::open_source(disk, paths).await else { return false };
+    adds_nothing(disk, paths, &source).await
+}
+
+/// Whether `member/snap/db` exists and etcd may have written to it. For tools that do not know the WAL's location.
+pub async fn has_used_database<D: Disk>(disk: &D, paths: &MemberPaths) -> bool {
+    match Source::open(disk, paths.etcd_store()).await {
+        Ok(source) => !adds_nothing(disk, paths, &source).await,
+        Err(_) => exists(disk, &paths.etcd_store()).await.unwrap_or(true),
+    }
+}
+
+async fn adds_nothing<D: Disk>(disk: &D, paths: &MemberPaths, source: &Source<D::File>) -> bool {
     let exported = read_all(disk, &marker(paths), MARKER_BYTES_MAX).await;
     let has_keys = !matches!(source.rows(Bucket::Key).next().await, Ok(None));
     exported.is_ok_and(|exported| exported == source.identity().as_bytes())
