@@ -91,3 +91,16 @@ fn restore_replaces_crash_leftovers_but_never_a_member() {
     assert!(code == 1 && stderr.contains("data-dir not empty"), "{stderr}");
     assert_eq!(names(&root.path().join("d/member")), ["snap"]);
 }
+
+#[test]
+fn restore_keeps_an_empty_wal_dir_which_may_be_a_mount_point() {
+    let (root, backup) = (tempfile::tempdir().unwrap(), golden_backup("etcd/auth"));
+    for leftover in ["w/lost+found", "w/wal.restoring/half"] {
+        fs::create_dir_all(root.path().join(leftover)).unwrap();
+    }
+    assert_eq!(restore(root.path(), &backup, "--wal-dir=w").0, 0);
+    assert_eq!(names(&root.path().join("w")), ["0000000000000000-0000000000000000.wal", "lost+found"]);
+    fs::remove_dir_all(root.path().join("d")).unwrap();
+    let (code, stderr) = restore(root.path(), &backup, "--wal-dir=w");
+    assert!(code == 1 && stderr.contains("wal-dir exists"), "{stderr}");
+}

@@ -40,6 +40,18 @@ fn new_wal() -> (RecordingDisk, Wal<RecordingDisk>) {
 }
 
 #[test]
+fn wal_is_created_atomically_inside_an_existing_directory() {
+    let disk = RecordingDisk::default();
+    ready(disk.create_dir_all(Path::new("m/wal/lost+found"))).unwrap();
+    disk.take_calls();
+    ready(Wal::create(disk.clone(), options(), Metadata { member: MemberId(1), cluster: 2 }, &EMPTY_WRITE)).unwrap();
+    let calls = disk.take_calls();
+    assert_eq!(calls[..5], ["create", "empty", "allocate", "write", "sync"].map(|call| format!("{call} m/wal/0.tmp")));
+    let rename = "rename m/wal/0.tmp to m/wal/0000000000000000-0000000000000000.wal";
+    assert_eq!(calls[5..], [rename, "sync m/wal", "sync m"]);
+}
+
+#[test]
 fn wal_is_created_atomically() {
     let (disk, _wal) = new_wal();
     let staged = "m/wal.tmp/0000000000000000-0000000000000000.wal";

@@ -118,24 +118,12 @@ struct AppendPosition {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Creates a WAL by building it in a sibling directory, syncing it and renaming it into place.
+    /// Creates a WAL in one rename.
     ///
     /// Leftovers of an interrupted attempt are removed, but an existing WAL is never touched. The new member's initial
     /// state, `bootstrap`, is written before the rename, so no crash can leave a WAL without it.
     pub async fn create(disk: D, options: Options, metadata: Metadata, bootstrap: &Write) -> Result<Self, WalError> {
         let dir = options.dir.clone();
-        if crate::disk::exists(&disk, &dir).await.map_err(Fault::disk("stat", &dir))? {
-            // An empty directory may have been created in advance. The rename replaces it.
-            if !disk.list(&dir).await.map_err(Fault::disk("list", &dir))?.is_empty() {
-                return Err(WalError::Exists { dir });
-            }
-        }
-        let staging_dir = with_suffix(&dir, ".tmp");
-        if crate::disk::exists(&disk, &staging_dir).await.map_err(Fault::disk("stat", &staging_dir))? {
-            disk.remove_dir_all(&staging_dir).await.map_err(Fault::disk("remove", &staging_dir))?;
-        }
-        disk.create_dir_all(&staging_dir).await.map_err(Fault::disk("create", &staging_dir))?;
-
         let name = SegmentName { seq: 0, index: Index::ZERO };
         let (mut pending, mut crc) = (Vec::new(), 0);
         record::encode_crc(&mut pending, crc);
@@ -152,12 +140,11 @@ impl<D: Disk> Wal<D> {
         if !entry::is_empty(&state) {
             entry::put_state(&mut pending, &mut crc, &state);
         }
-        let path = staging_dir.join(name.to_string());
-        let file = segment::create_preallocated(&disk, &path, options.segment_bytes).await?;
-        file.write_all_at(&pending, 0).await.map_err(Fault::disk("write", &path))?;
-        file.sync_all().await.map_err(Fault::disk("sync", &path))?;
-        disk.sync_dir(&staging_dir).await.map_err(Fault::disk("sync", &staging_dir))?;
-        disk.rename(&staging_dir, &dir).await.map_err(Fault::disk("rename", &staging_dir))?;
+        let file = if crate::disk::exists(&disk, &dir).await.map_err(Fault::disk("stat", &dir))? {
+            create_in_directory(&disk, &options, name, &pending).await?
+        } else {
+            create_with_directory(&disk, &options, name, &pending).await?
+        };
         let parent = parent(&dir);
         disk.sync_dir(parent).await.map_err(Fault::disk("sync", parent))?;
 
@@ -411,6 +398,55 @@ impl<D: Disk> Wal<D> {
     fn tail(&self) -> &Segment<D::File> {
         self.segments.back().expect("a WAL has at least one segment")
     }
+}
+
+/// Builds the directory under another name, with its first segment, and renames it.
+async fn create_with_directory<D: Disk>(
+    disk: &D,
+    options: &Options,
+    name: SegmentName,
+    records: &[u8],
+) -> Result<D::File, Fault> {
+    let staging_dir = with_suffix(&options.dir, ".tmp");
+    if crate::disk::exists(disk, &staging_dir).await.map_err(Fault::disk("stat", &staging_dir))? {
+        disk.remove_dir_all(&staging_dir).await.map_err(Fault::disk("remove", &staging_dir))?;
+    }
+    disk.create_dir_all(&staging_dir).await.map_err(Fault::disk("create", &staging_dir))?;
+    let file = write_segment(disk, &staging_dir.join(name.to_string()), options.segment_bytes, records).await?;
+    disk.sync_dir(&staging_dir).await.map_err(Fault::disk("sync", &staging_dir))?;
+    disk.rename(&staging_dir, &options.dir).await.map_err(Fault::disk("rename", &staging_dir))?;
+    Ok(file)
+}
+
+/// Renames only the first segment. An existing directory may be a mount point or a symlink, or have a read-only parent.
+async fn create_in_directory<D: Disk>(
+    disk: &D,
+    options: &Options,
+    name: SegmentName,
+    records: &[u8],
+) -> Result<D::File, WalError> {
+    let (dir, staged) = (&options.dir, segment::spare_path(&options.dir, 0));
+    check_no_segment(disk, dir).await?;
+    let file = write_segment(disk, &staged, options.segment_bytes, records).await?;
+    // The staged file is locked now, so no other process can create a WAL between this check and the rename.
+    check_no_segment(disk, dir).await?;
+    disk.rename(&staged, &dir.join(name.to_string())).await.map_err(Fault::disk("rename", &staged))?;
+    disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
+    Ok(file)
+}
+
+async fn check_no_segment<D: Disk>(disk: &D, dir: &Path) -> Result<(), WalError> {
+    let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
+    // A `.wal.broken` file also shows that a member has run here.
+    let has_segment = names.iter().any(|name| name.to_string_lossy().contains(".wal"));
+    if has_segment { Err(WalError::Exists { dir: dir.to_owned() }) } else { Ok(()) }
+}
+
+async fn write_segment<D: Disk>(disk: &D, path: &Path, size_bytes: u64, records: &[u8]) -> Result<D::File, Fault> {
+    let file = segment::create_preallocated(disk, path, size_bytes).await?;
+    file.write_all_at(records, 0).await.map_err(Fault::disk("write", path))?;
+    file.sync_all().await.map_err(Fault::disk("sync", path))?;
+    Ok(file)
 }
 
 /// Returns `dir` with `suffix` appended to its name.

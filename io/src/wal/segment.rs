@@ -60,13 +60,13 @@ impl<F: File> Segment<F> {
     }
 }
 
-/// Lists the segments, oldest first. Other files are skipped, with a warning unless they are `.tmp` or `.broken` files.
+/// Lists the segments, oldest first. Other files are skipped, with a warning if they are unexpected.
 pub async fn list_segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SegmentName>, Fault> {
     let mut segment_names = Vec::new();
     for name in disk.list(dir).await.map_err(Fault::disk("list", dir))? {
         let Some(parsed) = name.to_str().and_then(SegmentName::parse) else {
             let is_known = name.to_str().is_some_and(|name| name.ends_with(".tmp") || name.ends_with(".broken"));
-            if !is_known {
+            if !is_known && name != "lost+found" {
                 tracing::warn!(path = %dir.join(&name).display(), "ignored file in WAL directory");
             }
             continue;

@@ -4,6 +4,7 @@
 //! acknowledged write.
 
 mod full;
+mod wal_mount;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -70,7 +70,13 @@ impl Restore {
             ));
         }
         let staged = member.with_file_name(RESTORING);
-        let staged_wal = if has_separate_wal { wal_dir.with_added_extension(STAGED) } else { staged.join("wal") };
+        // An existing directory may be a mount point, which no rename can replace.
+        let keeps_wal_dir = has_separate_wal && wal_dir.is_dir();
+        let staged_wal = match (has_separate_wal, keeps_wal_dir) {
+            (false, _) => staged.join("wal"),
+            (true, false) => wal_dir.with_added_extension(STAGED),
+            (true, true) => wal_dir.join("wal").with_added_extension(STAGED),
+        };
         let _lock = block_on(self.lock_data_dir(&disk))?;
         let clear = || [&staged_wal, &staged].into_iter().try_for_each(|path| remove_dir_if_exists(path));
         clear()?;
@@ -83,7 +89,11 @@ impl Restore {
         let result = write_result.and_then(|revision| {
             // Rename the WAL first. No member starts on this WAL without its store, but etcd would bootstrap a new
             // cluster on a store without a WAL.
-            if has_separate_wal {
+            if keeps_wal_dir {
+                let segment = wal::SegmentName { seq: 0, index: Index::ZERO }.to_string();
+                block_on(rename_durably(&disk, &staged_wal.join(&segment), &wal_dir.join(&segment)))?;
+                remove_dir_if_exists(&staged_wal)?;
+            } else if has_separate_wal {
                 block_on(rename_durably(&disk, &staged_wal, &wal_dir))?;
             }
             block_on(rename_durably(&disk, &staged, &member))?;
@@ -108,8 +118,7 @@ impl Restore {
         ));
     }
 
-    /// Creates and locks the data directory. Fails if it holds anything that could be lost, or if the WAL directory
-    /// exists.
+    /// Creates and locks the data directory. Fails if it or the WAL directory holds anything that could be lost.
     async fn lock_data_dir(&self, disk: &RealDisk) -> Result<File, ToolError> {
         let MemberPaths { data_dir, wal_dir } = &self.paths;
         disk.create_dir_all(data_dir).await.map_err(Fault::disk("create", data_dir))?;
@@ -125,8 +134,9 @@ impl Restore {
         if !names.iter().all(|name| is_ignorable(name.as_ref())) {
             return Err(refused(data_dir, "data-dir not empty: move it away, or choose another one".to_owned()));
         }
-        if wal_dir.try_exists().map_err(Fault::disk("look for", wal_dir))? {
-            return Err(refused(wal_dir, "wal-dir exists: move it away, or choose another one".to_owned()));
+        let is_empty = disk.list(wal_dir).await.is_ok_and(|names| names.iter().all(|name| is_ignorable(name.as_ref())));
+        if !is_empty && wal_dir.try_exists().map_err(Fault::disk("look for", wal_dir))? {
+            return Err(refused(wal_dir, "wal-dir exists: move its contents away, or choose another one".to_owned()));
         }
         Ok(lock)
     }
@@ -160,6 +170,7 @@ impl Restore {
         let membership = Membership::restore(members, [], None).expect("initial members are distinct");
         let data = snap::membership::json(&membership).into();
         snap::save(disk, &snap_dir, &Snapshot { position, conf_state: conf_state.clone(), data }).await?;
+        disk.create_dir_all(staged_wal).await.map_err(Fault::disk("create", staged_wal))?;
         let mut wal = bootstrap_wal(disk, wal::Options::new(staged_wal), &self.cluster).await?;
         wal.save_snapshot(&SnapshotRecord { position, conf_state: Some(conf_state) }).await?;
         wal.close().await?;
