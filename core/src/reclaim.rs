@@ -13,8 +13,8 @@ use core::time::Duration;
 pub const FREE_BYTES_MIN: u64 = 32 << 20;
 /// The default of [`ReclaimConfig::free_percent_min`].
 pub const FREE_PERCENT_MIN: u64 = 50;
-/// Disk space that a copy must leave for the WAL and the reserves.
-const HEADROOM_BYTES: u64 = 256 << 20;
+/// Disk space that a copy must leave for the WAL and the reserves, in multiples of the store's reserve.
+const HEADROOM_RESERVES: u64 = 4;
 /// Quota recovery starts at this share of the quota.
 const NEAR_PERCENT: u64 = 90;
 /// Quota recovery compacts until the bytes in use are below this share.
@@ -65,8 +65,8 @@ pub struct StoreSample {
 impl StoreSample {
     /// Whether `available` bytes of disk space hold a copy of the store, and the writes that arrive meanwhile.
     #[must_use]
-    pub const fn copy_fits(&self, available: u64) -> bool {
-        self.in_use + self.in_use / 4 + HEADROOM_BYTES <= available
+    pub const fn copy_fits(&self, available: u64, reserve_bytes: u64) -> bool {
+        self.in_use + self.in_use / 4 + HEADROOM_RESERVES * reserve_bytes <= available
     }
 
     const fn free(&self) -> u64 {
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn copy_needs_more_disk_space_than_the_bytes_in_use() {
         let sample = StoreSample { in_use: 1000 * MB, ..StoreSample::default() };
-        assert!(!sample.copy_fits(1100 * MB) && sample.copy_fits(2000 * MB));
+        assert!(!sample.copy_fits(1100 * MB, 64 << 20) && sample.copy_fits(2000 * MB, 64 << 20));
     }
 
     #[test]

@@ -18,6 +18,7 @@
 mod memory;
 mod real;
 pub mod shrink;
+pub mod sizing;
 
 use std::ffi::OsString;
 use std::io;

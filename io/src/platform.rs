@@ -25,6 +25,12 @@ pub(crate) enum Allocation {
     Unsupported,
 }
 
+/// The size of the file system that holds `path`, if it has one.
+pub(crate) fn capacity_bytes(path: &std::path::Path) -> Option<u64> {
+    let stat = nix::sys::statvfs::statvfs(path).ok()?;
+    u64::try_from(u128::from(stat.blocks()) * u128::from(stat.fragment_size())).ok().filter(|bytes| 0 < *bytes)
+}
+
 /// Quotas are not included.
 pub(crate) fn free_bytes(file: &fs::File) -> Option<RangeInclusive<u64>> {
     let stat = nix::sys::statvfs::fstatvfs(file).ok().filter(|stat| 0 < stat.blocks())?;

@@ -40,7 +40,23 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A start reads the WAL from its newest snapshot record, and older segments are purged. Large values therefore force a
 /// snapshot after this many bytes for each entry of `--snapshot-count`, but no more often than once per WAL segment.
 const SNAPSHOT_BYTES_PER_ENTRY: u64 = 8 << 10;
-const SNAPSHOT_BYTES_MIN: u64 = 64_000_000;
+
+/// How much is applied between two log snapshots.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotInterval {
+    entries: u64,
+    /// Of keys and values.
+    bytes: u64,
+}
+
+impl SnapshotInterval {
+    #[must_use]
+    pub fn new(entries: u64, segment_bytes: u64) -> Self {
+        // A volume that needs smaller segments has no space for more of them.
+        let bytes_per_entry = if segment_bytes < wal::SEGMENT_BYTES { 0 } else { SNAPSHOT_BYTES_PER_ENTRY };
+        Self { entries, bytes: entries.saturating_mul(bytes_per_entry).max(segment_bytes) }
+    }
+}
 
 pub(super) struct Durability<B> {
     pub(super) store: Store<B>,
@@ -410,7 +426,7 @@ impl<B: Backend> Durability<B> {
     /// Whether `index` is the first one beyond `--snapshot-count`. Committing there puts the snapshot where etcd's is.
     fn reaches_snapshot_count(&self, index: Index) -> bool {
         let LogSnapshotState::Idle(last) = self.snapshots.state else { return false };
-        last < index && index.distance_from(last) - 1 == self.settings.snapshot_entries
+        last < index && index.distance_from(last) - 1 == self.settings.snapshot_interval.entries
     }
 
     /// Starts a log snapshot if enough entries were applied since the last one. The store must be durable at `applied`.
@@ -421,10 +437,10 @@ impl<B: Backend> Durability<B> {
             return Ok(());
         }
         let membership = self.store.membership();
-        let bytes_max = self.settings.snapshot_entries.saturating_mul(SNAPSHOT_BYTES_PER_ENTRY).max(SNAPSHOT_BYTES_MIN);
+        let bytes_max = self.settings.snapshot_interval.bytes;
         let is_forced =
             bytes_max < self.snapshots.row_bytes || self.snapshots.force_at.is_some_and(|from| from <= applied.index);
-        if !is_forced && applied.index.distance_from(last) <= self.settings.snapshot_entries {
+        if !is_forced && applied.index.distance_from(last) <= self.settings.snapshot_interval.entries {
             return Ok(());
         }
         (self.snapshots.force_at, self.snapshots.row_bytes) = (None, 0);

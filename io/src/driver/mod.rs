@@ -38,6 +38,7 @@ use crate::limits;
 use crate::mutants::mutated;
 
 use self::durability::Durability;
+pub use self::durability::SnapshotInterval;
 use self::log_memory::LogMemory;
 pub use self::observer::EngineObserver;
 use self::observer::ObserverSlot;
@@ -79,8 +80,7 @@ pub struct Settings {
     pub overlay_max: OverlayLimits,
     /// The limit on apply work between two polls of timers and messages.
     pub apply_budget: ApplyBudget,
-    /// Applied entries between two log snapshots.
-    pub snapshot_entries: u64,
+    pub snapshot_interval: SnapshotInterval,
     /// The number of applied entries kept in memory for slow followers.
     pub catch_up_entries: u64,
     /// The index of the newest snapshot record at startup, which is the base of the log.

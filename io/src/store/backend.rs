@@ -34,8 +34,25 @@ pub struct Size {
     pub in_use: u64,
 }
 
-/// The part of the store's reserve that puts never use, so that deletes and compactions work on a full disk.
-pub const MINIMUM_RESERVE_BYTES: u64 = 16 << 20;
+/// Space kept allocated behind the last page, for batches in flight, deletes and compactions on a full disk.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Reserve {
+    pub bytes: u64,
+}
+
+impl Reserve {
+    pub const DEFAULT: Self = Self { bytes: 64 << 20 };
+
+    /// The part that puts never use, so that deletes and compactions work on a full disk.
+    pub(crate) const fn minimum(self) -> u64 {
+        self.bytes / 4
+    }
+
+    /// The file grows in multiples of this size.
+    pub(crate) const fn growth_step(self) -> u64 {
+        self.bytes / 16
+    }
+}
 
 /// Free pages that LMDB needs to copy the pages of a small commit. Not even a defragmentation keeps them away.
 const COPY_ON_WRITE_BYTES: u64 = 32 << 10;
@@ -49,8 +66,8 @@ impl Size {
 
     /// Whether a defragmentation releases enough space for the new file's minimum reserve.
     #[must_use]
-    pub const fn defrag_frees_reserve(self) -> bool {
-        self.in_use + MINIMUM_RESERVE_BYTES <= self.allocated
+    pub const fn defrag_frees_reserve(self, reserve: Reserve) -> bool {
+        self.in_use + reserve.minimum() <= self.allocated
     }
 }
 
@@ -157,6 +174,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Makes `batch` durable as one transaction.
     fn commit(&self, batch: &Batch) -> impl Future<Output = Result<CommitOutcome, Fault>> + Send;
+
+    /// The reserve of this store while it is small.
+    fn reserve(&self) -> Reserve {
+        Reserve::DEFAULT
+    }
 
     /// Preallocates the space that deletes and compactions use on a full disk. Returns false if the store is short of
     /// space and must not take more data. Cheap while the reserve is complete.

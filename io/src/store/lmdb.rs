@@ -26,7 +26,7 @@ pub use self::access::is_accessing_store;
 use self::generation::Generation;
 use self::replaced::ReplacedFile;
 use self::transaction::Transaction;
-use super::backend::{Backend, CommitOutcome, Frozen, HealthVisitor, RawRow, Release, ScanRange, Size, Visit};
+use super::backend::{Backend, CommitOutcome, Frozen, HealthVisitor, RawRow, Release, Reserve, ScanRange, Size, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
 use super::checked::summary::Digests;
@@ -76,7 +76,15 @@ impl Lmdb {
     /// # Errors
     /// As [`Self::open`].
     pub fn open_on(disk: RealDisk, directory: &Path) -> Result<Self, Fault> {
-        let store = Self::from_generation(directory, Generation::open(directory, disk.skips_fsync)?);
+        Self::open_with_reserve(disk, directory, Reserve::DEFAULT)
+    }
+
+    /// Like [`Self::open_on`], with another reserve.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_with_reserve(disk: RealDisk, directory: &Path, reserve: Reserve) -> Result<Self, Fault> {
+        let store = Self::from_generation(directory, Generation::open(directory, disk.skips_fsync, reserve)?);
         store.remove_copies()?;
         Ok(store)
     }
@@ -157,6 +165,10 @@ impl Backend for Lmdb {
         commit_if_reserved(&generation, generation.reserve_for_batch(batch), write)
     }
 
+    fn reserve(&self) -> Reserve {
+        self.generation().reserve
+    }
+
     async fn fill_reserve(&self) -> Result<bool, Fault> {
         self.generation().fill_reserve()
     }
@@ -196,7 +208,7 @@ impl Backend for Lmdb {
         let store_dir = &self.shared.directory;
         let directory = store_dir.with_file_name(format!("{}{number}", self.copy_prefix()));
         fs::create_dir(&directory).map_err(Fault::disk("create", &directory))?;
-        let result = Generation::open(&directory, self.generation().skips_fsync);
+        let result = Generation::open(&directory, self.generation().skips_fsync, self.reserve());
         if result.is_err() {
             let _ = fs::remove_dir_all(&directory);
         }

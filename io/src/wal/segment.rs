@@ -162,12 +162,17 @@ impl<F: File> SpareSegment<F> {
     async fn adopt<D: Disk<File = F>>(&mut self, disk: &D, dir: &Path, size_bytes: u64) -> Result<bool, Fault> {
         for number in 0..2 {
             let path = spare_path(dir, number);
-            if !disk.stat(&path).await.is_ok_and(|stat| stat.kind == Kind::File && stat.size_bytes == size_bytes) {
+            let stat = disk.stat(&path).await.ok();
+            let Some(stat) = stat.filter(|stat| stat.kind == Kind::File && size_bytes <= stat.size_bytes) else {
                 continue;
-            }
+            };
             self.counter = number;
             let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
             lock(&file, &path).await?;
+            // etcd's segments have their full size on a small volume too.
+            if size_bytes < stat.size_bytes {
+                file.set_size(size_bytes).await.map_err(Fault::disk("truncate", &path))?;
+            }
             let is_zero = is_zero_from(&file, 0).await.map_err(Fault::disk("read", &path))?;
             // A copied file may be sparse.
             if is_zero && file.allocate(size_bytes).await.is_ok() {

@@ -114,7 +114,7 @@ impl<B: Backend> Defragmenter<B> {
             Ok(CopyProgress::CaughtUp) => {
                 let copy = run.copier.into_copy();
                 // Without a reserve the new file could not even be compacted.
-                let gets_reserve = store.size().await?.defrag_frees_reserve();
+                let gets_reserve = store.size().await?.defrag_frees_reserve(store.reserve());
                 let cause = match copy.fill_minimum_reserve().await {
                     Ok(has_reserve) => (!has_reserve && !gets_reserve).then(|| "no space left on device".to_owned()),
                     Err(fault) => Some(fault.to_string()),

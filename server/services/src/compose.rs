@@ -11,7 +11,7 @@ use detcd_io::boot::execute::Booted;
 use detcd_io::boot::inspect::DataDirLock;
 use detcd_io::copier::{Copier, CopierHandle, Format, copier};
 use detcd_io::disk::Disk;
-use detcd_io::driver::{Driver, Parts, Peers, Settings, SnapshotQueues, WorkerQueues};
+use detcd_io::driver::{Driver, Parts, Peers, Settings, SnapshotInterval, SnapshotQueues, WorkerQueues};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
@@ -244,7 +244,7 @@ fn driver_settings<D: Disk, B: Backend>(
         batch_operations: usize::try_from(config.store.batch_ops_max).unwrap_or(usize::MAX),
         overlay_max: config.store.overlay_max,
         apply_budget: config.store.apply_budget,
-        snapshot_entries: config.data.snapshot_entries,
+        snapshot_interval: SnapshotInterval::new(config.data.snapshot_entries, config.data.wal_segment_bytes),
         catch_up_entries: config.data.catch_up_entries,
         snapshot_index: booted.snapshot_index,
         wall_millis,

@@ -35,6 +35,7 @@ use detcd_core::reclaim::ReclaimConfig;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::StartOptions;
 use detcd_io::boot::url::Url;
+use detcd_io::store::backend::Reserve;
 use detcd_io::store::online_copy::ChunkLimits;
 use detcd_io::store::overlay::OverlayLimits;
 use detcd_io::workers::apply::ApplyBudget;
@@ -85,6 +86,8 @@ pub struct Data {
     pub unsafe_no_fsync: bool,
     /// The size of a WAL segment. Has no flag.
     pub wal_segment_bytes: u64,
+    /// Has no flag.
+    pub store_reserve: Reserve,
     pub backup: Option<backup::BackupConfig>,
 }
 

@@ -4,6 +4,7 @@
 //! acknowledged write.
 
 mod full;
+mod small;
 mod wal_mount;
 
 use std::fs;
@@ -131,11 +132,11 @@ async fn file_size_limit_stops_member_without_losing_writes() {
 async fn full_disk_rejects_writes_until_freed_and_is_reported_at_startup() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path());
-    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 364) else { return println!("{SKIPPED}") };
+    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 100) else { return println!("{SKIPPED}") };
     let filler = disk.path("filler");
     let mut member = run_wrapped(&test_dir, disk.command("env"));
     let mut client = test_dir.wait_until_serving(&mut member).await;
-    fs::write(&filler, vec![1; 150 << 20]).unwrap();
+    fs::write(&filler, vec![1; 70 << 20]).unwrap();
     let (written, error) = fill(&mut client, 200).await;
     let error = error.expect("a full disk");
     assert_eq!((error.code(), error.message()), (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"));
@@ -154,7 +155,7 @@ async fn full_disk_rejects_writes_until_freed_and_is_reported_at_startup() {
     // Too little space even to create a file.
     let other = TestDir::new(directory.path());
     fs::remove_dir_all(disk.path("member")).unwrap();
-    fs::write(&filler, vec![0; 365 << 20]).expect_err("the filler is larger than the disk");
+    fs::write(&filler, vec![0; 101 << 20]).expect_err("the filler is larger than the disk");
     assert_eq!(run_wrapped(&other, disk.command("env")).wait().code(), Some(1), "{}", test_dir.log());
     let last = last_fatal_line(&test_dir);
     assert!(last.contains("No space left on device") && last.contains("free space on this file system"), "{last}");

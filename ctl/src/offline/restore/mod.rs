@@ -24,7 +24,7 @@ use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::plan::{Create, RESTORING};
 use detcd_io::boot::volume;
 use detcd_io::codec::member;
-use detcd_io::disk::{Disk as _, RealDisk};
+use detcd_io::disk::{Disk as _, RealDisk, sizing};
 use detcd_io::fault::Fault;
 use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, SnapshotRecord};
@@ -171,7 +171,9 @@ impl Restore {
         let data = snap::membership::json(&membership).into();
         snap::save(disk, &snap_dir, &Snapshot { position, conf_state: conf_state.clone(), data }).await?;
         disk.create_dir_all(staged_wal).await.map_err(Fault::disk("create", staged_wal))?;
-        let mut wal = bootstrap_wal(disk, wal::Options::new(staged_wal), &self.cluster).await?;
+        let segment_bytes = sizing::segment_bytes(staged_wal, wal::SEGMENT_BYTES);
+        let mut wal =
+            bootstrap_wal(disk, wal::Options { dir: staged_wal.to_owned(), segment_bytes }, &self.cluster).await?;
         wal.save_snapshot(&SnapshotRecord { position, conf_state: Some(conf_state) }).await?;
         wal.close().await?;
         disk.sync_dir(staged).await.map_err(Fault::disk("sync", staged))?;

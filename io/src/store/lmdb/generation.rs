@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls};
 
-use super::super::backend::{MINIMUM_RESERVE_BYTES, RawRow, Size};
+use super::super::backend::{RawRow, Reserve, Size};
 use super::super::batch::{Batch, Change, Row};
 use super::super::buckets::Bucket;
 use super::super::checked::{self, Format};
@@ -32,11 +32,7 @@ const MAP_BYTES_MIN: usize = 1 << 30;
 const READERS_MAX: u32 = 512;
 /// Size of LMDB's lock file: a header plus one cache line per reader.
 const LOCK_FILE_BYTES: u64 = 128 + 64 * READERS_MAX as u64;
-/// The file grows in multiples of this size.
-const GROWTH_STEP_BYTES: u64 = 4 << 20;
-/// Space kept allocated behind the last page, for batches in flight, deletes and compactions on a full disk.
-const HEADROOM_BYTES_MIN: u64 = 64 << 20;
-/// Large stores keep this fraction of their size instead: a compaction step rewrites more branch pages there.
+/// Large stores keep this fraction of their size as the reserve: a compaction step rewrites more branch pages there.
 const HEADROOM_DIVISOR: u64 = 32;
 /// Reserve that remains during a defragmentation whose copy would not fit otherwise.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
@@ -66,11 +62,12 @@ pub(super) struct Generation {
     pub(super) directory: PathBuf,
     /// Whether commits skip fsync.
     pub(super) skips_fsync: bool,
+    pub(super) reserve: Reserve,
 }
 
 impl Generation {
     /// Opens the environment in `directory`, which must exist. Creates an empty store if it has none.
-    pub(super) fn open(directory: &Path, skips_fsync: bool) -> Result<Self, Fault> {
+    pub(super) fn open(directory: &Path, skips_fsync: bool, reserve: Reserve) -> Result<Self, Fault> {
         let path = directory.join("data.mdb");
         if !is_nonempty_file(&path)? {
             create_env(directory, &path)?;
@@ -84,9 +81,10 @@ impl Generation {
         let file = fs::File::options().read(true).write(true).open(&path).map_err(Fault::disk("open", &path))?;
         let page_bytes = u64::from(env.stat().page_size);
         let (reserved, directory) = (AtomicU64::new(0), directory.to_owned());
-        let put_floor = AtomicU64::new(MINIMUM_RESERVE_BYTES);
+        let put_floor = AtomicU64::new(reserve.minimum());
         let sequence = AtomicU64::new(0);
-        let this = Self { env, tables, sequence, file, page_bytes, reserved, put_floor, directory, skips_fsync };
+        let this =
+            Self { env, tables, sequence, file, page_bytes, reserved, put_floor, directory, skips_fsync, reserve };
         if let Some(summary) = this.read(|transaction| checked::summary(transaction))? {
             this.sequence.store(summary.sequence, Ordering::Release);
             this.check_length(&path)?;
@@ -143,7 +141,7 @@ impl Generation {
 
     pub(super) fn has_space_for_copy(&self) -> bool {
         // Headers enlarge small rows by up to a half, and the copy needs a reserve of its own.
-        let needed = self.size().map_or(u64::MAX, |size| size.in_use.saturating_mul(3) / 2 + HEADROOM_BYTES_MIN);
+        let needed = self.size().map_or(u64::MAX, |size| size.in_use.saturating_mul(3) / 2 + self.reserve.bytes);
         disk::free_bytes(&self.file).is_none_or(|free| needed <= *free.end())
     }
 
@@ -224,8 +222,8 @@ impl Generation {
 
     pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
         let used = self.used_bytes();
-        let headroom = HEADROOM_BYTES_MIN.max(used / HEADROOM_DIVISOR);
-        let target_length = (used + headroom).next_multiple_of(GROWTH_STEP_BYTES);
+        let headroom = self.reserve.bytes.max(used / HEADROOM_DIVISOR);
+        let target_length = (used + headroom).next_multiple_of(self.reserve.growth_step());
         if target_length <= self.reserved.load(Ordering::Relaxed) {
             return Ok(true);
         }
@@ -233,7 +231,7 @@ impl Generation {
         match disk::allocate(&self.file, target_length).map_err(Fault::disk("grow", &path)) {
             Ok(()) => {
                 self.reserved.store(target_length, Ordering::Relaxed);
-                self.put_floor.store(MINIMUM_RESERVE_BYTES, Ordering::Relaxed);
+                self.put_floor.store(self.reserve.minimum(), Ordering::Relaxed);
             }
             Err(fault) if fault.is_no_space() => {
                 // Claim the space that a defragmentation released before the next WAL segment takes it.
@@ -241,7 +239,7 @@ impl Generation {
                 // Count free pages, so that writes resume after a compaction. They may be too fragmented for a given
                 // batch, so half of the reserve must lie past the last page.
                 let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
-                let is_reusable = self.size()?.in_use + headroom + 2 * GROWTH_STEP_BYTES <= length;
+                let is_reusable = self.size()?.in_use + headroom + 2 * self.reserve.growth_step() <= length;
                 return Ok(is_reusable && disk::allocate(&self.file, used + headroom / 2).is_ok());
             }
             Err(fault) => return Err(fault),
@@ -250,7 +248,7 @@ impl Generation {
     }
 
     pub(super) fn fill_minimum_reserve(&self) -> Result<bool, Fault> {
-        let allocated = disk::allocate(&self.file, self.used_bytes() + MINIMUM_RESERVE_BYTES);
+        let allocated = disk::allocate(&self.file, self.used_bytes() + self.reserve.minimum());
         match allocated.map_err(Fault::disk("grow", &self.directory.join("data.mdb"))) {
             Err(fault) if fault.is_no_space() => Ok(false),
             result => result.map(|()| true),
@@ -261,11 +259,12 @@ impl Generation {
         let path = self.directory.join("data.mdb");
         let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
         let size = self.size()?;
-        let new_length = disk::free_bytes(&self.file).and_then(|free| length_for_copy(size, length, &free));
+        let new_length =
+            disk::free_bytes(&self.file).and_then(|free| length_for_copy(size, self.reserve, length, &free));
         let Some(new_length) = new_length else { return Ok(false) };
         self.reserved.store(0, Ordering::Relaxed);
         // Puts in flight were admitted against the whole reserve. If they stalled, so would all compactions after them.
-        self.put_floor.store(MINIMUM_RESERVE_BYTES / 2, Ordering::Relaxed);
+        self.put_floor.store(self.reserve.minimum() / 2, Ordering::Relaxed);
         self.file.set_len(new_length).map_err(Fault::disk("truncate", &path))?;
         Ok(true)
     }
@@ -279,7 +278,7 @@ impl Generation {
         if needed <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let rounded = needed.next_multiple_of(GROWTH_STEP_BYTES);
+        let rounded = needed.next_multiple_of(self.reserve.growth_step());
         let allocated = match disk::allocate(&self.file, rounded) {
             Ok(()) => rounded,
             // The exact amount may still fit.
@@ -311,13 +310,14 @@ impl Generation {
 /// The length to which the store's file must be truncated for a copy to fit, or `None` if that does not help.
 ///
 /// Another process may take the released space, so the minimum reserve is kept unless the copy needs it too.
-fn length_for_copy(size: Size, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
-    let copy_reserve = if size.defrag_frees_reserve() { 0 } else { MINIMUM_RESERVE_BYTES };
+fn length_for_copy(size: Size, reserve: Reserve, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
+    let copy_reserve = if size.defrag_frees_reserve(reserve) { 0 } else { reserve.minimum() };
     // A copy has no free space within its pages, so it may be much smaller than what is in use here.
-    let (needed_min, needed_max) = (size.in_use / 4 + copy_reserve, size.in_use + copy_reserve + 2 * GROWTH_STEP_BYTES);
+    let (needed_min, needed_max) =
+        (size.in_use / 4 + copy_reserve, size.in_use + copy_reserve + 2 * reserve.growth_step());
     let released = |new_length: u64| length.saturating_sub(new_length);
-    let default_length = size.allocated + MINIMUM_RESERVE_BYTES;
-    let is_last_resort = size.defrag_frees_reserve() && free.start() + released(default_length) < needed_max;
+    let default_length = size.allocated + reserve.minimum();
+    let is_last_resort = size.defrag_frees_reserve(reserve) && free.start() + released(default_length) < needed_max;
     let new_length = if is_last_resort { size.allocated + LAST_RESORT_BYTES } else { default_length };
     (*free.start() < needed_max && new_length < length && needed_min <= free.end() + released(new_length))
         .then_some(new_length)

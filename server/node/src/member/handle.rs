@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::member::failure::Failure;
 use crate::member::run::{Environment, Shared, run};
+use crate::member::start::fit_to_volumes;
 use crate::platform::scope::Scope;
 use crate::platform::signals::ShutdownSignal;
 
@@ -58,7 +59,7 @@ impl MemberHandle {
         let shared = Shared { environment, scope: Arc::clone(&scope), in_process, serving: watch::Sender::new(None) };
         let serving = shared.serving.subscribe();
         let main = move || {
-            let outcome = match (shared.scope.run(|| run(&config, &shared)), shared.scope.panic()) {
+            let outcome = match (shared.scope.run(|| run(&fit_to_volumes(config), &shared)), shared.scope.panic()) {
                 (Some(outcome), None) => outcome,
                 (_, message) => Err(Failure::Panic(message.unwrap_or_default())),
             };

@@ -11,13 +11,13 @@ use detcd_core::integrity::RepairLimit;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_core::raft;
 use detcd_io::boot::execute::{BootConfig, BootError, Booted};
-use detcd_io::boot::inspect::{MemberPaths, inspect};
+use detcd_io::boot::inspect::inspect;
 use detcd_io::boot::machine::{Machine, go_arch};
 use detcd_io::boot::options::{StartOptions, single_member_cluster};
 use detcd_io::boot::plan::{Plan, StartPlan, plan};
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::volume;
-use detcd_io::disk::RealDisk;
+use detcd_io::disk::{RealDisk, sizing};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::Consumer;
@@ -28,8 +28,8 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::lmdb::pages::PageFile;
 use detcd_services::auto_cluster::Agent;
 use detcd_services::compose::lease_settings;
-use detcd_services::config::Config;
 use detcd_services::config::discovery::Discovery;
+use detcd_services::config::{Config, Data};
 use tokio::sync::{Notify, watch};
 
 use crate::discovery::{DiscoveryError, discover};
@@ -76,6 +76,23 @@ impl Ports {
     }
 }
 
+/// Shrinks the WAL segments and the store's reserve on small volumes.
+pub(super) fn fit_to_volumes(mut config: Config) -> Config {
+    let data = &mut config.data;
+    let segment_bytes = sizing::segment_bytes(&data.paths.wal_dir, data.wal_segment_bytes);
+    let reserve_bytes = sizing::reserve_bytes(&data.paths.store(), data.store_reserve.bytes);
+    if segment_bytes < data.wal_segment_bytes || reserve_bytes < data.store_reserve.bytes {
+        tracing::info!(segment_bytes, reserve_bytes, "scaled the disk space reserves to a small volume");
+    }
+    if reserve_bytes < data.store_reserve.bytes {
+        // A batch that exceeds the reserve stalls on a full disk, and so do the deletes behind it.
+        let overlay_max = &mut config.store.overlay_max;
+        overlay_max.bytes = overlay_max.bytes.min(usize::try_from(reserve_bytes / 4).unwrap_or(usize::MAX));
+    }
+    (data.wal_segment_bytes, data.store_reserve.bytes) = (segment_bytes, reserve_bytes);
+    config
+}
+
 pub(super) async fn start(
     config: &Config,
     options: StartOptions,
@@ -116,7 +133,7 @@ pub(super) async fn start(
     };
     let booted = tokio::select! {
         biased;
-        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, paths, &directory) }, repair) => result?,
+        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, &config.data, &directory) }, repair) => result?,
         never = probes => match never {},
     };
     if ports.agent.is_some() {
@@ -137,13 +154,13 @@ pub(super) fn entropy() -> Result<Entropy, Failure> {
 }
 
 /// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.
-fn open_store(disk: RealDisk, paths: &MemberPaths, directory: &Path) -> Result<Lmdb, Fault> {
+fn open_store(disk: RealDisk, data: &Data, directory: &Path) -> Result<Lmdb, Fault> {
     let file = directory.join("data.mdb");
-    if paths.corruption_marker().exists() && file.exists() {
+    if data.paths.corruption_marker().exists() && file.exists() {
         let mut pages = PageFile::open(&file)?;
         pages.check_tables().and_then(|()| pages.check_free_list())?;
     }
-    Lmdb::open_on(disk, directory)
+    Lmdb::open_with_reserve(disk, directory, data.store_reserve)
 }
 
 /// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running

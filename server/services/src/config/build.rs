@@ -182,6 +182,7 @@ fn data(settings: &Settings, lines: &mut Vec<Line>) -> Result<Data, Invalid> {
         wals_max: settings.unsigned("max-wals"),
         snapshots_max: settings.unsigned("max-snapshots"),
         wal_segment_bytes: detcd_io::wal::SEGMENT_BYTES,
+        store_reserve: detcd_io::store::backend::Reserve::DEFAULT,
         unsafe_no_fsync: settings.boolean("unsafe-no-fsync"),
         backup: backup::build(settings, lines)?,
     })

@@ -9,9 +9,8 @@ use detcd_io::entropy::Entropy;
 use nix::sys::signal::Signal;
 
 use super::workload::{Ledger, compact, put};
-use super::{MEBIBYTE, Node, SKIPPED, TIMEOUT, start_cluster};
+use super::{DISK_MEBIBYTES, MEBIBYTE, Node, SKIPPED, TIMEOUT, start_cluster};
 
-const DISK_MEBIBYTES: u64 = 640;
 /// More than a follower can buffer in its reserves.
 const LONG_BYTES: u64 = 200 * MEBIBYTE;
 

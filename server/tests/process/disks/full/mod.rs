@@ -23,6 +23,8 @@ const SKIPPED: &str = "left out: cannot mount a loop device (needs root and mkfs
 /// Generous, for a debug build on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MEBIBYTE: u64 = 1 << 20;
+/// Large enough for the default reserves.
+const DISK_MEBIBYTES: u64 = 1024;
 
 /// A member whose data directory and server log are on a dedicated disk.
 struct Node {
@@ -144,7 +146,7 @@ async fn start_cluster(nodes: &mut [Node]) {
 #[tokio::test]
 async fn member_survives_wal_rotation_and_torn_tail_on_full_disk() {
     let directory = tempfile::tempdir().unwrap();
-    let Some(mut node) = Node::new(directory.path(), "a", 400) else { return eprintln!("{SKIPPED}") };
+    let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
     node.spawn();
     node.wait_until_writable().await;
     for _ in 0..30 {
@@ -179,7 +181,7 @@ async fn member_survives_wal_rotation_and_torn_tail_on_full_disk() {
 #[tokio::test]
 async fn full_store_is_reclaimed_by_delete_compaction_and_defrag() {
     let directory = tempfile::tempdir().unwrap();
-    let Some(mut node) = Node::new(directory.path(), "a", 400) else { return eprintln!("{SKIPPED}") };
+    let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
     node.spawn();
     node.wait_until_writable().await;
     node.eventually("reserve", async |node| {
@@ -203,7 +205,7 @@ async fn full_store_is_reclaimed_by_delete_compaction_and_defrag() {
 #[tokio::test]
 async fn follower_with_exhausted_reserve_recovers_by_compaction_and_defrag() {
     let directory = tempfile::tempdir().unwrap();
-    let nodes = ["a", "b", "c"].map(|name| Node::new(directory.path(), name, 640));
+    let nodes = ["a", "b", "c"].map(|name| Node::new(directory.path(), name, DISK_MEBIBYTES));
     let Some(mut nodes) = nodes.into_iter().collect::<Option<Vec<_>>>() else { return eprintln!("{SKIPPED}") };
     start_cluster(&mut nodes).await;
     let status = nodes[0].status().await;
