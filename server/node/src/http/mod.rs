@@ -269,6 +269,7 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    DiskSpace,
 }
 
 impl Check {
@@ -278,6 +279,7 @@ impl Check {
             Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
+            Self::DiskSpace => "disk_space",
         }
     }
 
@@ -289,7 +291,11 @@ impl Check {
             Self::DataCorruption if member.driver().gauges().store_health().is_corrupt() => {
                 Err("the store is corrupt".to_owned())
             }
-            Self::DataCorruption => Ok(()),
+            // A member with data stays ready on a full disk, because clients need it to read and to delete.
+            Self::DiskSpace if member.driver().gauges().is_disk_full() && member.store().current() <= 1 => {
+                Err("no disk space for the first write".to_owned())
+            }
+            Self::DataCorruption | Self::DiskSpace => Ok(()),
             Self::SerializableRead => probe(member, true).await,
             Self::LinearizableRead => probe(member, false).await,
             Self::NonLearner => {
@@ -312,7 +318,12 @@ async fn run_checks<B: Backend>(
     let (mut report, mut failed) = (String::new(), false);
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
         let result = check.run(&state.member).await;
-        state.metrics.on_check(kind, check.name(), result.is_ok());
+        // The metrics and a healthy member list exactly etcd's checks.
+        if *check != Check::DiskSpace {
+            state.metrics.on_check(kind, check.name(), result.is_ok());
+        } else if result.is_ok() {
+            continue;
+        }
         match result {
             Ok(()) => writeln!(report, "[+]{} ok", check.name()).expect("writing to a String cannot fail"),
             Err(error) => {
@@ -337,7 +348,13 @@ struct Checks {
 const LIVEZ: Checks = Checks { kind: "livez", all: &[Check::SerializableRead] };
 const READYZ: Checks = Checks {
     kind: "readyz",
-    all: &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner],
+    all: &[
+        Check::DataCorruption,
+        Check::SerializableRead,
+        Check::LinearizableRead,
+        Check::NonLearner,
+        Check::DiskSpace,
+    ],
 };
 
 impl Checks {

@@ -1,5 +1,7 @@
 //! Members on volumes that are too small for the default reserves.
 
+use std::fs;
+
 use detcd_proto::etcdserverpb as pb;
 
 use super::{SKIPPED, SmallDisk, count, fill, run_wrapped};
@@ -42,4 +44,22 @@ async fn full_size_wal_segments_leave_space_for_writes_on_a_small_volume() {
     test_dir.wait_for_metric("\netcd_disk_full 0\n").await;
     fill(&mut client, 10).await;
     assert_eq!(count(&mut client).await, before + 10, "{}", test_dir.log());
+}
+
+#[tokio::test]
+async fn member_without_space_for_its_first_write_is_not_ready() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 24) else { return println!("{SKIPPED}") };
+    fs::write(disk.path("filler"), vec![1; 16 << 20]).unwrap();
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    test_dir.wait_until_serving(&mut member).await;
+    test_dir.wait_for_metric("\netcd_disk_full 1\n").await;
+    let get = |path| test_dir.get(test_dir.client_port, path);
+    assert!(get("/readyz").contains("[-]disk_space failed"), "{}", get("/readyz"));
+    assert!(get("/livez").ends_with("ok\n") && get("/readyz?exclude=disk_space").ends_with("ok\n"));
+    fs::remove_file(disk.path("filler")).unwrap();
+    test_dir.wait_for_metric("\netcd_disk_full 0\n").await;
+    let verbose = get("/readyz?verbose");
+    assert!(verbose.starts_with("HTTP/1.1 200") && !verbose.contains("disk_space"), "{verbose}");
 }
