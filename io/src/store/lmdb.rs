@@ -1,11 +1,12 @@
 //! The production backend: LMDB through heed, in `member/lmdb/`.
 //!
-//! The memory map is sized once at open and is not the limit on the data; the quota is enforced separately. Read
+//! The memory map grows with the file and is not the limit on the data; the quota is enforced separately. Read
 //! transactions last for one call, except those of a snapshot. [`super::meta`] validates the file before LMDB maps it,
 //! because LMDB trusts what it maps.
 
 mod access;
 mod generation;
+mod map;
 pub mod pages;
 mod replaced;
 mod tables;
@@ -17,6 +18,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use heed::{RoTxn, WithoutTls};
@@ -38,6 +40,9 @@ use crate::fault::{Fault, OsErrorKind};
 /// A copy's directory is named after the store's, plus this suffix and a number. The number is needed because a process
 /// can open a directory only once.
 const COPY_SUFFIX: &str = ".copy-";
+
+/// How many milliseconds new readers are held back at most, so that the memory map can grow.
+const REMAP_ATTEMPTS: u32 = 20;
 
 /// The LMDB backend. Clones share it.
 #[derive(Clone)]
@@ -100,6 +105,29 @@ impl Lmdb {
         Arc::clone(&self.shared.generation.read().expect("a panic aborts the process"))
     }
 
+    /// Grows the memory map if it is nearly full. Returns false if a write must wait, because a reader prevents that.
+    fn grow_map(&self) -> bool {
+        let Some(map_bytes) = self.generation().next_map_size() else { return true };
+        self.remap(map_bytes) || self.generation().is_fully_mapped()
+    }
+
+    /// Returns false if a transaction stays open.
+    #[expect(unsafe_code, reason = "LMDB moves its memory map")]
+    fn remap(&self, map_bytes: usize) -> bool {
+        let mut current = self.shared.generation.write().expect("a panic aborts the process");
+        for _ in 0..REMAP_ATTEMPTS {
+            if let Some(generation) = Arc::get_mut(&mut current) {
+                // SAFETY: each transaction holds a reference to its generation, so none is open. A failure leaves no
+                // map, but the panic then poisons the lock, which keeps all readers out.
+                let result = unsafe { generation.env.resize(map_bytes) };
+                result.expect("failed to map the store; raise the address space limit (ulimit -v, LimitAS=)");
+                return true;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        false
+    }
+
     fn replaced(&self) -> MutexGuard<'_, VecDeque<ReplacedFile>> {
         self.shared.replaced.lock().expect("a panic aborts the process")
     }
@@ -160,9 +188,13 @@ impl Backend for Lmdb {
     }
 
     async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
+        let reserved = self.generation().reserve_for_batch(batch);
+        if !self.grow_map() {
+            return Ok(CommitOutcome::NoSpace);
+        }
         let generation = self.generation();
         let write = || generation.write(|transaction| checked::write_batch(transaction, batch));
-        commit_if_reserved(&generation, generation.reserve_for_batch(batch), write)
+        commit_if_reserved(&generation, reserved, write)
     }
 
     fn reserve(&self) -> Reserve {
@@ -198,9 +230,13 @@ impl Backend for Lmdb {
     }
 
     async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
+        let reserved = self.generation().reserve_for_rows(rows);
+        if !self.grow_map() {
+            return Ok(CommitOutcome::NoSpace);
+        }
         let generation = self.generation();
         let write = || generation.write(|transaction| checked::write_rows(transaction, rows));
-        commit_if_reserved(&generation, generation.reserve_for_rows(rows), write)
+        commit_if_reserved(&generation, reserved, write)
     }
 
     async fn create_sibling(&self) -> Result<Self, Fault> {
@@ -378,6 +414,20 @@ mod tests {
                 (other, expected) => panic!("{other:?} instead of {expected:?}"),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn full_map_grows_once_its_readers_are_gone() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let store = Lmdb::open(directory.path()).expect("a new store");
+        assert!(store.remap(1 << 20));
+        let value = Some(Bytes::from(detcd_tests::incompressible(2 << 20)));
+        let rows = [RawRow { bucket: Bucket::Meta, key: "a".into(), value: value.clone() }];
+        let reader = store.freeze().unwrap();
+        assert_eq!(store.load(&rows).await.unwrap(), CommitOutcome::NoSpace);
+        drop(reader);
+        assert_eq!(store.load(&rows).await.unwrap(), CommitOutcome::Done);
+        assert_eq!(store.get(Bucket::Meta, b"a").unwrap(), value);
     }
 
     #[test]

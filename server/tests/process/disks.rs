@@ -3,6 +3,7 @@
 //! The member must exit with the failed operation, the file and a remedy. After a restart it must have every
 //! acknowledged write.
 
+mod address_space;
 mod full;
 mod small;
 mod wal_mount;
@@ -185,6 +186,9 @@ async fn read_only_disk_is_reported() {
 async fn insufficient_address_space_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path());
+    drop(test_dir.start().await);
+    let store = fs::File::options().write(true).open(test_dir.data_dir().join("member/lmdb/data.mdb")).unwrap();
+    store.set_len(2 << 30).unwrap();
     let mut member = run_with_limits(&test_dir, "ulimit -v $((1500 * 1024))");
     assert_eq!(member.wait().code(), Some(1), "{}", test_dir.log());
     let last = last_fatal_line(&test_dir);

@@ -18,16 +18,13 @@ use super::super::buckets::Bucket;
 use super::super::checked::{self, Format};
 use super::super::meta;
 use super::access::AccessGuard;
+use super::map;
 use super::tables::{self, Table, Tables};
 use super::transaction::Transaction;
 use crate::disk;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 
-/// Initial size of the memory map. Halved until the OS accepts it.
-const MAP_BYTES_INITIAL: usize = 1 << 40;
-/// Smallest acceptable memory map. A member would soon outgrow a smaller one, so opening fails instead.
-const MAP_BYTES_MIN: usize = 1 << 30;
 /// Maximum number of concurrent read transactions. Each lasts for one bounded call on one of a few threads.
 const READERS_MAX: u32 = 512;
 /// Size of LMDB's lock file: a header plus one cache line per reader.
@@ -63,6 +60,8 @@ pub(super) struct Generation {
     /// Whether commits skip fsync.
     pub(super) skips_fsync: bool,
     pub(super) reserve: Reserve,
+    /// How far the memory map should reach beyond the file, in bytes.
+    map_slack: usize,
 }
 
 impl Generation {
@@ -75,7 +74,7 @@ impl Generation {
         meta::check(&path)?;
         preallocate_lock_file(directory)?;
         let _access = AccessGuard::enter();
-        let env = open_env(directory, skips_fsync)?;
+        let (env, map_slack) = open_env(directory, skips_fsync)?;
         let to_fault = |action| move |error| fault(directory, action, error);
         let tables = tables::open(&env).map_err(to_fault("open"))?;
         let file = fs::File::options().read(true).write(true).open(&path).map_err(Fault::disk("open", &path))?;
@@ -83,8 +82,19 @@ impl Generation {
         let (reserved, directory) = (AtomicU64::new(0), directory.to_owned());
         let put_floor = AtomicU64::new(reserve.minimum());
         let sequence = AtomicU64::new(0);
-        let this =
-            Self { env, tables, sequence, file, page_bytes, reserved, put_floor, directory, skips_fsync, reserve };
+        let this = Self {
+            env,
+            tables,
+            sequence,
+            file,
+            page_bytes,
+            reserved,
+            put_floor,
+            directory,
+            skips_fsync,
+            reserve,
+            map_slack,
+        };
         if let Some(summary) = this.read(|transaction| checked::summary(transaction))? {
             this.sequence.store(summary.sequence, Ordering::Release);
             this.check_length(&path)?;
@@ -213,11 +223,25 @@ impl Generation {
         tighter_bound.unwrap_or(u64::MAX).min(rows * PATH_PAGES)
     }
 
+    /// The size to which the memory map should grow for the allocated space, if any.
+    pub(super) fn next_map_size(&self) -> Option<usize> {
+        map::next_size(self.map_bytes(), self.reserved.load(Ordering::Relaxed), self.map_slack)
+    }
+
+    pub(super) fn is_fully_mapped(&self) -> bool {
+        self.reserved.load(Ordering::Relaxed) <= self.map_bytes() as u64
+    }
+
+    fn map_bytes(&self) -> usize {
+        let _access = AccessGuard::enter();
+        self.env.info().map_size
+    }
+
     /// Offset of the end of the last page ever used.
     fn used_bytes(&self) -> u64 {
         let _access = AccessGuard::enter();
         // The limit keeps arithmetic on a corrupt meta page from overflowing.
-        (self.env.info().last_page_number.min(MAP_BYTES_INITIAL) as u64 + 1) * self.page_bytes
+        (self.env.info().last_page_number.min(map::SLACK_BYTES_MAX) as u64 + 1) * self.page_bytes
     }
 
     pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
@@ -344,7 +368,7 @@ fn create_env(directory: &Path, path: &Path) -> Result<(), Fault> {
     }
     fs::create_dir(&staging_dir).map_err(Fault::disk("create", &staging_dir))?;
     preallocate_lock_file(&staging_dir)?;
-    let env = open_env(&staging_dir, false)?;
+    let (env, _) = open_env(&staging_dir, false)?;
     tables::create(&env).map_err(|error| fault(&staging_dir, "create the tables of", error))?;
     // Dropping the last handle closes the environment.
     drop(env);
@@ -364,15 +388,17 @@ fn preallocate_lock_file(directory: &Path) -> Result<(), Fault> {
     disk::allocate(&file, LOCK_FILE_BYTES).map_err(Fault::disk("preallocate", &path))
 }
 
+/// Also returns the slack of the memory map, which is halved until the OS accepts it.
 #[expect(
     unsafe_code,
     reason = "LMDB maps its file; boot holds the directory's exclusive lock, so there is no other writer"
 )]
-fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Fault> {
-    let mut map_bytes = MAP_BYTES_INITIAL;
+fn open_env(directory: &Path, skips_fsync: bool) -> Result<(Env<WithoutTls>, usize), Fault> {
+    let file_bytes = fs::metadata(directory.join("data.mdb")).map_or(0, |metadata| metadata.len());
+    let mut slack = map::initial_slack(file_bytes);
     loop {
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
-        options.map_size(map_bytes).max_readers(READERS_MAX).max_dbs(Bucket::ALL.len() as u32);
+        options.map_size(map::size(file_bytes, slack)).max_readers(READERS_MAX).max_dbs(Bucket::ALL.len() as u32);
         if skips_fsync {
             // SAFETY: the operator has accepted that a power loss may corrupt the file; the next startup checks it
             // before mapping it.
@@ -380,8 +406,8 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Faul
         }
         // SAFETY: this process holds the directory lock, and the file's meta pages and length were checked.
         match unsafe { options.open(directory) } {
-            Ok(env) => return Ok(env),
-            Err(error) if map_bytes / 2 >= MAP_BYTES_MIN && is_map_too_large(&error) => map_bytes /= 2,
+            Ok(env) => return Ok((env, slack)),
+            Err(error) if slack / 2 >= map::SLACK_BYTES_MIN && is_map_too_large(&error) => slack /= 2,
             Err(error) => return Err(fault(directory, "open", error)),
         }
     }
