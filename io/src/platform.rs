@@ -25,6 +25,30 @@ pub(crate) enum Allocation {
     Unsupported,
 }
 
+/// Finds the descriptor of `path` that child processes would inherit, and marks it close-on-exec.
+#[expect(unsafe_code, reason = "safe APIs need a descriptor that is known to be open")]
+pub(crate) fn close_on_exec(path: &std::path::Path) -> std::io::Result<()> {
+    use nix::libc;
+    // The OS assigns the lowest free number, so the search ends long before this.
+    const DESCRIPTORS_MAX: libc::c_int = 1 << 20;
+    let target = nix::sys::stat::stat(path)?;
+    let mut stat = target;
+    for descriptor in 0..DESCRIPTORS_MAX {
+        // SAFETY: `stat` is writable, and the calls fail for a closed descriptor. Only one of `path` is modified.
+        unsafe {
+            let is_inherited = libc::fcntl(descriptor, libc::F_GETFD) == 0;
+            if is_inherited
+                && libc::fstat(descriptor, &raw mut stat) == 0
+                && (stat.st_dev, stat.st_ino) == (target.st_dev, target.st_ino)
+            {
+                nix::errno::Errno::result(libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC))?;
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// The size of the file system that holds `path`, if it has one.
 pub(crate) fn capacity_bytes(path: &std::path::Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(path).ok()?;

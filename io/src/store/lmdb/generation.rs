@@ -24,6 +24,7 @@ use super::transaction::Transaction;
 use crate::disk;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
+use crate::platform;
 
 /// Maximum number of concurrent read transactions. Each lasts for one bounded call on one of a few threads.
 const READERS_MAX: u32 = 512;
@@ -406,7 +407,12 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<(Env<WithoutTls>, usi
         }
         // SAFETY: this process holds the directory lock, and the file's meta pages and length were checked.
         match unsafe { options.open(directory) } {
-            Ok(env) => return Ok((env, slack)),
+            Ok(env) => {
+                // LMDB lets child processes inherit this file, and heed does not expose its descriptor.
+                let path = directory.join("data.mdb");
+                platform::close_on_exec(&path).map_err(Fault::disk("open", &path))?;
+                return Ok((env, slack));
+            }
             Err(error) if slack / 2 >= map::SLACK_BYTES_MIN && is_map_too_large(&error) => slack /= 2,
             Err(error) => return Err(fault(directory, "open", error)),
         }
