@@ -2,17 +2,20 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use detcd_common::tls::settings::{Certificate, KeyFiles};
 use detcd_io::boot::options::single_member_cluster;
 use detcd_node::member::run::Environment;
+use detcd_services::config::discovery::Discovery;
 use detcd_services::config::{self, Request};
 
 use crate::error::{Error, ErrorKind};
 
 /// The configuration of a [`Server`](crate::Server). It takes the flags of `detcd --help`, which include etcd's.
 ///
-/// `ETCD_*` environment variables do not set flags. Errors are reported when the member starts.
+/// `ETCD_*` environment variables do not set flags. Errors are reported when the member starts. Relative paths
+/// are resolved then too, so the working directory may change once the member is ready.
 #[derive(Clone)]
 #[must_use]
 pub struct Config {
@@ -64,6 +67,7 @@ impl Config {
                 if options.initial_cluster == config::validate::DEFAULT_CLUSTER {
                     options.initial_cluster = single_member_cluster(&options.name, &options.advertise_peer_urls);
                 }
+                make_paths_absolute(&mut config)?;
                 Ok((*config, environment))
             }
             Request::Help | Request::Version => {
@@ -71,6 +75,33 @@ impl Config {
             }
         }
     }
+}
+
+/// Covers the files that a member opens after the configuration is read.
+fn make_paths_absolute(config: &mut config::Config) -> Result<(), Error> {
+    const fn both(files: &mut KeyFiles) -> [&mut PathBuf; 2] {
+        [&mut files.certificate, &mut files.key]
+    }
+
+    let mut paths = vec![&mut config.data.paths.data_dir, &mut config.data.paths.wal_dir];
+    for port in [&mut config.sockets.tls.client, &mut config.sockets.tls.peer] {
+        match &mut port.certificate {
+            Certificate::None => {}
+            Certificate::Files(files) => paths.extend(both(files)),
+            Certificate::Generated { directory, .. } => paths.push(directory),
+        }
+        paths.extend(port.client_certificate.iter_mut().flat_map(both));
+        paths.extend(port.trusted_ca.iter_mut().chain(&mut port.crl_file));
+    }
+    if let Some(Discovery::Service(service)) = &mut config.urls.discovery {
+        paths.extend(service.identity.iter_mut().flat_map(both).chain(&mut service.trusted_ca));
+    }
+    paths.extend(config.urls.auto_cluster.iter_mut().flat_map(|auto_cluster| &mut auto_cluster.size_file));
+    for path in paths.into_iter().filter(|path| !path.as_os_str().is_empty()) {
+        *path = std::path::absolute(&*path)
+            .map_err(|error| ErrorKind::Config.with(format!("failed to resolve {}: {error}", path.display())))?;
+    }
+    Ok(())
 }
 
 /// Omits the flags, which may contain secrets.

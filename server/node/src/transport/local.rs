@@ -29,7 +29,8 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixSocketListener> {
     if is_stale_socket(path)? {
         std::fs::remove_file(path)?;
     }
-    Ok(UnixSocketListener { socket: UnixListener::bind(path)?, path: path.to_owned() })
+    // A program that embeds the member may change its working directory.
+    Ok(UnixSocketListener { socket: UnixListener::bind(path)?, path: std::path::absolute(path)? })
 }
 
 /// Whether `path` is a socket that no process listens on.
