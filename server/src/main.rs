@@ -122,8 +122,14 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
 
 fn run(config: &Config, shutdown: &ShutdownSignal, info: ProcessInfo) -> Result<ExitReason<i32>, Line> {
     let started = tune_process(allocator::purge).and_then(|()| ServiceManager::from_env()).and_then(|manager| {
-        let environment =
-            Environment { shutdown: shutdown.clone(), info, manager, purge_memory: allocator::purge, partition: None };
+        let environment = Environment {
+            shutdown: shutdown.clone(),
+            info,
+            manager,
+            purge_memory: allocator::purge,
+            partition: None,
+            is_embedded: false,
+        };
         Server::start_in(config.clone(), environment)
     });
     let server = started.map_err(|error| Failure::Process(error).line())?;

@@ -72,8 +72,8 @@ struct Counters {
 }
 
 impl Counters {
-    fn load(config: &Config) -> Self {
-        let path = start_counters::journal_path(&config.data.paths.data_dir);
+    fn load(config: &Config, environment: &Environment) -> Self {
+        let path = start_counters::journal_path(&config.data.paths.data_dir).filter(|_| !environment.is_embedded);
         let journal = path.as_deref().map(start_counters::load).unwrap_or_default();
         Self { path, journal }
     }
@@ -97,6 +97,8 @@ pub struct Environment {
     pub purge_memory: fn(),
     /// The peer URLs to treat as unreachable. Only a test cluster sets this.
     pub partition: Option<Partition>,
+    /// Whether the member shares its process. It then keeps no file beside its data directory.
+    pub is_embedded: bool,
 }
 
 impl Environment {
@@ -110,6 +112,7 @@ impl Environment {
             manager: ServiceManager::none(),
             purge_memory: || {},
             partition: None,
+            is_embedded: true,
         }
     }
 }
@@ -231,7 +234,7 @@ async fn boot_and_run(
     let Environment { shutdown, info, manager, purge_memory, .. } = &shared.environment;
     let started = Instant::now();
     let backup = config.data.backup.as_ref().map(Backup::open).transpose().map_err(Failure::Backup)?;
-    let mut counters = Counters::load(config);
+    let mut counters = Counters::load(config, &shared.environment);
     let mut ports = interruptible(shutdown, Ports::open(config)).await?.inspect_err(|_| {
         counters.update(StartCounters::on_listener_failure);
     })?;
