@@ -31,8 +31,9 @@ use crate::error::{Error, ErrorKind};
 use crate::server::{Server, spawn_error};
 
 const MEMBERS_MAX: usize = 9;
-/// Members preallocate two segments, and the temporary directory is often in memory.
-const WAL_SEGMENT_BYTES: u64 = 8 << 20;
+/// Members preallocate two segments and the reserve, and the temporary directory is often in memory.
+const WAL_SEGMENT_BYTES: u64 = 2_000_000;
+const STORE_RESERVE_BYTES: u64 = 2 << 20;
 const OPERATION_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// These differ from the binary's defaults.
@@ -52,6 +53,7 @@ pub struct TestClusterBuilder {
 /// A cluster for tests, with plaintext ports and a temporary directory. Dropping it stops it and deletes its data.
 ///
 /// Its members skip fsync, use the cheapest password hash and have a memory budget of 1 GiB. All timing is etcd's.
+/// Each takes 6 MiB of disk space while it is empty.
 /// They are numbered from 0 and keep their ports across restarts. Methods that wait fail after a minute.
 #[derive(Debug)]
 #[must_use = "dropping a cluster stops it"]
@@ -215,6 +217,7 @@ impl TestCluster {
 fn start_server(config: &Config, unreachable_peers: &watch::Sender<Vec<String>>) -> Result<Server, Error> {
     let (mut config, mut environment) = config.resolve()?;
     config.data.wal_segment_bytes = WAL_SEGMENT_BYTES;
+    config.data.store_reserve.bytes = STORE_RESERVE_BYTES;
     environment.partition = Some(unreachable_peers.subscribe());
     Server::start_in(config, environment).map_err(spawn_error)
 }
