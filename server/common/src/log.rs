@@ -21,13 +21,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
+use tracing_subscriber::registry::LookupSpan;
 
 pub use output::{OpenError, Output, open};
 pub use queue::LineQueue;
 use recent::RecentLines;
 pub use rotate::Rotation;
+
+/// The span around the events of a member that shares its process. Its `name` is added to each line.
+pub const MEMBER_SPAN: &str = "member";
 
 /// The log level, in ascending order of severity.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -211,7 +216,10 @@ impl fmt::Debug for Log {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Log {
+/// The name in a [`MEMBER_SPAN`].
+struct MemberName(Value);
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Log {
     fn enabled(&self, metadata: &Metadata<'_>, _context: Context<'_, S>) -> bool {
         self.threshold <= Severity::from_level(*metadata.level())
     }
@@ -226,10 +234,22 @@ impl<S: Subscriber> Layer<S> for Log {
         })
     }
 
-    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        let Some(span) = context.span(id).filter(|span| span.name() == MEMBER_SPAN) else { return };
+        let mut line = Line::new(Severity::Info, "");
+        attributes.record(&mut FieldVisitor(&mut line));
+        if let Some((_, name)) = line.fields.into_iter().find(|(field, _)| *field == "name") {
+            span.extensions_mut().replace(MemberName(name));
+        }
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let metadata = event.metadata();
         let mut line = Line::new(Severity::from_level(*metadata.level()), "");
         event.record(&mut FieldVisitor(&mut line));
+        let mut spans = context.event_scope(event).into_iter().flatten();
+        let member = spans.find_map(|span| span.extensions().get::<MemberName>().map(|name| name.0.clone()));
+        line.fields.extend(member.map(|name| ("local-member-name", name)));
         let caller = match metadata.file() {
             Some(file) => short_location(file, metadata.line().unwrap_or(0)),
             None => metadata.target().to_owned(),

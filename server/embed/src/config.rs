@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use detcd_common::tls::settings::{Certificate, KeyFiles};
 use detcd_io::boot::options::single_member_cluster;
+use detcd_node::member::handle;
 use detcd_node::member::run::Environment;
 use detcd_services::config::discovery::Discovery;
 use detcd_services::config::{self, Request};
@@ -59,6 +60,10 @@ impl Config {
     pub(crate) fn resolve(&self) -> Result<(config::Config, Environment), Error> {
         let outcome = config::read_bytes(&self.args, std::iter::empty(), |path| std::fs::read(path));
         let environment = Environment::embedded(outcome.settings);
+        let _span = match &outcome.result {
+            Ok(Request::Start(config)) => Some(handle::span(config).entered()),
+            _ => None,
+        };
         outcome.lines.iter().for_each(|line| environment.info.log.write(line));
         match outcome.result.map_err(|error| ErrorKind::Config.with(error))? {
             Request::Start(mut config) => {

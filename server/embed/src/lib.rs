@@ -33,7 +33,9 @@
 //!
 //! These duties stay with your program:
 //!
-//! - **Logging.** Members emit `tracing` events to the global subscriber. The `log-*` flags have no effect.
+//! - **Logging.** Members emit `tracing` events to the global subscriber, inside a span `member` with the fields
+//!   `name` and `peer_urls`. Install the subscriber first, and enable the target `detcd_node` for that span.
+//!   The `log-*` flags have no effect.
 //! - **Memory.** Each member's `memory-budget` defaults to half of the available memory, so set it. `memory-mlock`
 //!   has no effect. A store reserves up to 1 TiB of address space, which limits a process to about 100 members.
 //! - **Open files.** A member does not raise the limit, and assumes that it may use all of it. Child processes

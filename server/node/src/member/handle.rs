@@ -5,6 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use detcd_common::log::MEMBER_SPAN;
+use detcd_io::boot::url;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::config::Config;
 use detcd_services::context::ServerContext;
@@ -23,6 +25,17 @@ const STACK_BYTES: usize = 8 << 20;
 
 /// How a member stopped.
 pub type Outcome = Result<ExitReason<c_int>, Arc<Failure>>;
+
+/// The span of an embedded member's log events. Its level passes every filter that an event passes. The URLs tell
+/// members of different clusters apart.
+#[must_use]
+pub fn span(config: &Config) -> tracing::Span {
+    tracing::error_span!(
+        MEMBER_SPAN,
+        name = config.start_options.name,
+        peer_urls = url::join(&config.urls.advertise_peer)
+    )
+}
 
 /// Dropping the handle aborts the member and waits for its threads.
 pub struct MemberHandle {
@@ -59,11 +72,19 @@ impl MemberHandle {
         let shared = Shared { environment, scope: Arc::clone(&scope), in_process, serving: watch::Sender::new(None) };
         let serving = shared.serving.subscribe();
         let main = move || {
-            let outcome = match (shared.scope.run(|| run(&fit_to_volumes(config), &shared)), shared.scope.panic()) {
+            let body = || {
+                // Created on this thread, because the caller's may have a subscriber of its own.
+                if shared.environment.is_embedded {
+                    shared.scope.set_span(span(&config));
+                }
+                run(&fit_to_volumes(config), &shared)
+            };
+            let outcome = match (shared.scope.run(body), shared.scope.panic()) {
                 (Some(outcome), None) => outcome,
                 (_, message) => Err(Failure::Panic(message.unwrap_or_default())),
             };
             drop(shared);
+            Scope::exit_span();
             outcome_sender.send_replace(Some(outcome.map_err(Arc::new)));
         };
         let thread = std::thread::Builder::new().name("detcd-main".to_owned()).stack_size(STACK_BYTES).spawn(main)?;

@@ -97,7 +97,7 @@ pub struct Environment {
     pub purge_memory: fn(),
     /// The peer URLs to treat as unreachable. Only a test cluster sets this.
     pub partition: Option<Partition>,
-    /// Whether the member shares its process. It then keeps no file beside its data directory.
+    /// Whether the member shares its process. It then logs its name, and keeps no file beside its data directory.
     pub is_embedded: bool,
 }
 

@@ -3,17 +3,19 @@
 //! Aborting a scope cancels its workers at their next await. For the member's files, that equals a process crash.
 
 use std::any::Any;
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use detcd_services::config::PeerTimeouts;
 use detcd_services::task;
 use futures_util::future::{AbortHandle, Abortable};
 use tokio::sync::watch;
+use tracing::span::{EnteredSpan, Span};
 
 thread_local! {
     static CURRENT: OnceCell<Arc<Scope>> = const { OnceCell::new() };
+    static ENTERED: Cell<Option<EnteredSpan>> = const { Cell::new(None) };
 }
 
 /// The peer URLs that a member of a test cluster cannot reach.
@@ -24,6 +26,8 @@ pub(crate) type Partition = watch::Receiver<Vec<String>>;
 pub(crate) struct Scope {
     peer_timeouts: PeerTimeouts,
     partition: Option<Partition>,
+    /// Names an embedded member in the log events of its threads.
+    span: OnceLock<Span>,
     state: Mutex<State>,
 }
 
@@ -36,7 +40,7 @@ struct State {
 
 impl Scope {
     pub(crate) fn new(peer_timeouts: PeerTimeouts, partition: Option<Partition>) -> Arc<Self> {
-        Arc::new(Self { peer_timeouts, partition, state: Mutex::default() })
+        Arc::new(Self { peer_timeouts, partition, span: OnceLock::new(), state: Mutex::default() })
     }
 
     /// The calling thread's scope, if it belongs to a member.
@@ -44,8 +48,20 @@ impl Scope {
         CURRENT.with(|cell| cell.get().cloned())
     }
 
+    /// Puts the calling thread into `span`, and all threads that enter the scope later.
+    pub(crate) fn set_span(&self, span: Span) {
+        ENTERED.set(Some(self.span.get_or_init(|| span).clone().entered()));
+    }
+
+    /// Must precede the exit of a thread, which may destroy the subscriber's thread-local state first.
+    pub(crate) fn exit_span() {
+        ENTERED.take();
+    }
+
     /// Assigns the calling thread to this scope until it exits.
     pub(crate) fn enter(self: &Arc<Self>) {
+        Self::exit_span();
+        ENTERED.set(self.span.get().cloned().map(Span::entered));
         let _ = CURRENT.with(|cell| cell.set(Arc::clone(self)));
         let scope = Arc::clone(self);
         task::set_panic_handler(Box::new(move |payload| scope.on_panic(payload)));
@@ -108,7 +124,10 @@ pub(crate) fn partitioned_from(url: &str) -> impl Future<Output = ()> + use<> {
 pub(crate) fn inherit(body: impl FnOnce() + Send) -> impl FnOnce() + Send {
     let scope = Scope::current();
     move || match scope {
-        Some(scope) => scope.run(body).unwrap_or_default(),
+        Some(scope) => {
+            scope.run(body);
+            Scope::exit_span();
+        }
         None => body(),
     }
 }

@@ -93,6 +93,7 @@ impl Workers {
                 IS_WORKER.set(true);
                 scope.iter().for_each(Scope::enter);
             })
+            .on_thread_stop(Scope::exit_span)
             .on_thread_park(move || for_park.on_park())
             .on_thread_unpark(move || for_unpark.on_unpark())
             .enable_all()
