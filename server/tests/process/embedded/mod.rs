@@ -1,6 +1,7 @@
 //! Tests of members that run inside the test process.
 
 mod faults;
+mod host;
 
 use detcd_embed::proto::etcdserverpb as pb;
 use detcd_embed::proto::etcdserverpb::kv_client::KvClient;
