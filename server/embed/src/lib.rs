@@ -41,7 +41,10 @@
 //! - **Open files.** A member does not raise the limit, and assumes that it may use all of it. Child processes
 //!   inherit none, unless one is spawned at the instant in which LMDB opens a store.
 //! - **Storage engine crashes.** LMDB can raise SIGBUS or SIGSEGV on a damaged file. Only the binary handles these.
-//! - **rustls.** Continuous backup to a cloud URL makes ring the default provider, unless you installed one first.
+//! - **rustls.** This crate enables its `ring` feature. If your program also enables the default `aws_lc_rs`, your own
+//!   `ClientConfig::builder()` panics unless you first call
+//!   `rustls::crypto::aws_lc_rs::default_provider().install_default()`.
+//!   Continuous backup to a cloud URL makes ring the default provider, unless you installed one first.
 //!
 //! # Stability
 //!
