@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Display};
 
+use detcd_io::boot::execute::BootError;
+use detcd_io::boot::refusal::StartRefusal;
 use detcd_node::member::failure::Failure;
 
 /// An error with its cause and, where there is one, the remedy.
@@ -42,11 +44,16 @@ impl Error {
         self.kind
     }
 
+    pub(crate) fn removed() -> Self {
+        ErrorKind::Removed.with("the member was removed from the cluster; delete its data directory")
+    }
+
     pub(crate) fn from_failure(failure: &Failure) -> Self {
         let line = failure.line();
         let details: Vec<&str> = line.fields.iter().filter_map(|(_, value)| value.as_str()).collect();
         match failure {
             Failure::Panic(_) => ErrorKind::Panicked.with(format!("the member panicked: {}", details.join("; "))),
+            Failure::Boot(BootError::Refused(StartRefusal::Removed)) => Self::removed(),
             _ => ErrorKind::Failed.with(format!("the member failed: {}", details.join("; "))),
         }
     }

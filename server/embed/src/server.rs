@@ -92,9 +92,7 @@ impl Server {
     pub async fn stopped(&self) -> Result<(), Error> {
         match self.outcome().await.map_err(|failure| Error::from_failure(&failure))? {
             ExitReason::Signal(_) => Ok(()),
-            ExitReason::Removed => {
-                Err(ErrorKind::Removed.with("the member was removed from the cluster; delete its data directory"))
-            }
+            ExitReason::Removed => Err(Error::removed()),
         }
     }
 

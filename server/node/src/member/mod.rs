@@ -3,6 +3,7 @@
 mod backup;
 pub mod failure;
 pub mod handle;
+mod initial_peers;
 mod listeners;
 mod repairing;
 mod revision_times;

@@ -34,6 +34,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::discovery::{DiscoveryError, discover};
 use crate::member::failure::Failure;
+use crate::member::initial_peers;
 use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
 use crate::member::repairing::{self, PeerSource, Waiting};
 use crate::peer::auto_cluster::{self, RealEnvironment};
@@ -131,7 +132,7 @@ pub(super) async fn start(
         let repairs = RepairHistory::read(&disk, paths).await.total;
         repairing::serve_probes(&ports.clients, &ports.monitors, Waiting::Repair(repairs)).await
     };
-    let booted = tokio::select! {
+    let mut booted = tokio::select! {
         biased;
         result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, &config.data, &directory) }, repair) => result?,
         never = probes => match never {},
@@ -139,6 +140,7 @@ pub(super) async fn start(
     if ports.agent.is_some() {
         volume::on_booted(&disk, paths, booted.metadata.cluster).await?;
     }
+    initial_peers::save_or_restore(&mut booted, paths).await;
     Ok(booted)
 }
 

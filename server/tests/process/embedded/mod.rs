@@ -2,6 +2,7 @@
 
 mod faults;
 mod host;
+mod removal;
 
 use detcd_embed::proto::etcdserverpb as pb;
 use detcd_embed::proto::etcdserverpb::kv_client::KvClient;
