@@ -90,7 +90,15 @@ async fn cors_and_host_whitelist_are_enforced() {
         "{allowed}"
     );
     let other = get_version(test_dir.client_port, "localhost:1", "http://other.example:80");
-    assert!(other.starts_with("http/1.1 200 ") && !other.contains("access-control"), "{other}");
+    assert!(other.starts_with("http/1.1 403 ") && !other.contains("access-control"), "{other}");
+    for (origin, status) in [("http://other.example", 403), ("http://page.example", 200), ("http://localhost", 200)] {
+        let headers = format!("Origin: {origin}\r\nContent-Type: text/plain\r\n");
+        let response = test_dir.request(test_dir.client_port, "POST /v3/kv/put", &headers, br#"{"key":"YQ=="}"#);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{origin}: {response}");
+    }
+    let upgrade = "Origin: http://other.example\r\nConnection: upgrade\r\nUpgrade: websocket\r\n";
+    assert!(test_dir.request(test_dir.client_port, "GET /v3/watch", upgrade, b"").starts_with("HTTP/1.1 403 "));
+    assert!(test_dir.get(test_dir.client_port, "/version").starts_with("HTTP/1.1 200 "));
     let rebound = get_version(test_dir.client_port, "evil.example", "http://page.example:80");
     assert!(rebound.starts_with("http/1.1 421 ") && rebound.contains("--host-whitelist \"evil.example\""), "{rebound}");
     assert!(!rebound.contains("access-control"), "{rebound}");

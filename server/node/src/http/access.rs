@@ -41,7 +41,8 @@ impl Access {
     pub(crate) fn admit<B>(&self, request: &Request<B>) -> Result<Cors, Box<Response<Body>>> {
         let is_secured = request.extensions().get::<OverTls>().is_some();
         if is_grpc_request(request) {
-            return Ok(Cors(None));
+            // A load balancer may forward a browser's request as plaintext HTTP/2.
+            return self.check_origin(request, is_secured).map(|()| Cors(None));
         }
         let host = host(request);
         // With TLS, certificate verification already prevents DNS rebinding.
@@ -52,11 +53,29 @@ impl Access {
             }
             return Err(Box::new(text(StatusCode::MISDIRECTED_REQUEST, unrecognized_host_message(host))));
         }
+        self.check_origin(request, is_secured)?;
         let origin = request.headers().get(ORIGIN);
         Ok(Cors(match allows(&self.allowed.origins, "*") {
             true => Some(HeaderValue::from_static("*")),
             false => origin.filter(|origin| origin.to_str().is_ok_and(|it| allows(&self.allowed.origins, it))).cloned(),
         }))
+    }
+
+    /// Withholding the CORS headers is not enough: a `text/plain` POST and a WebSocket need no preflight.
+    fn check_origin<B>(&self, request: &Request<B>, is_secured: bool) -> Result<(), Box<Response<Body>>> {
+        let is_allowed = |origin: &HeaderValue| {
+            let origin = origin.to_str().unwrap_or_default();
+            let (scheme, address) = origin.split_once("://").unwrap_or_default();
+            let is_https = scheme == "https";
+            let address = with_port(address, is_https);
+            let spellings = [origin, &format!("{scheme}://{address}")];
+            self.allowed.origins.iter().any(|listed| spellings.iter().any(|it| listed.eq_ignore_ascii_case(it)))
+                || address.eq_ignore_ascii_case(&with_port(authority(request), is_secured || is_https))
+        };
+        if allows(&self.allowed.origins, "*") || request.headers().get_all(ORIGIN).iter().all(is_allowed) {
+            return Ok(());
+        }
+        Err(Box::new(text(StatusCode::FORBIDDEN, "the request's Origin is not allowed; add it to --cors\n".to_owned())))
     }
 }
 
@@ -85,10 +104,22 @@ fn allows(list: &[String], value: &str) -> bool {
     list.iter().any(|allowed| allowed == "*" || allowed == value)
 }
 
+/// Browsers omit the default port, which `--cors` requires.
+fn with_port(address: &str, is_https: bool) -> String {
+    match split_host_port(address) {
+        Ok(_) => address.to_owned(),
+        Err(_) => format!("{address}:{}", if is_https { 443 } else { 80 }),
+    }
+}
+
+fn authority<B>(request: &Request<B>) -> &str {
+    let host_header = || request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    request.uri().authority().map_or_else(host_header, |authority| authority.as_str())
+}
+
 /// The requested host, without the port.
 fn host<B>(request: &Request<B>) -> &str {
-    let host_header = || request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let host = request.uri().authority().map_or_else(host_header, |authority| authority.as_str());
+    let host = authority(request);
     split_host_port(host).map_or(host, |(host, _port)| host)
 }
 
@@ -148,6 +179,24 @@ mod tests {
         assert_eq!(admit_result(&two_origins, "h", "http://b:80", false), "http://b:80");
         assert_eq!(admit_result(&two_origins, "h", "http://b", false), "none");
         assert_eq!(admit_result(&access(&["*"], &["*"]), "h", "http://b", false), "*");
+    }
+
+    #[test]
+    fn unlisted_origin_must_be_the_requested_host() {
+        let access = access(&["http://a:80"], &["*"]);
+        for (host, origin, is_secured, expected) in [
+            ("h:1", "http://H:1", false, "none"),
+            ("[::1]:80", "http://[::1]", false, "none"),
+            ("h", "https://h", false, "none"),
+            ("h", "http://h", true, "403"),
+            ("h:1", "http://h:2", false, "403"),
+            ("h", "https://a", false, "403"),
+            ("h", "null", false, "403"),
+        ] {
+            assert_eq!(admit_result(&access, host, origin, is_secured), expected, "{origin} at {host}");
+        }
+        let forwarded = Request::post("http://h/v3/kv/put").version(Version::HTTP_2).header(ORIGIN, "http://b");
+        assert!(access.admit(&forwarded.body(()).unwrap()).is_err());
     }
 
     #[test]
