@@ -67,7 +67,9 @@ impl ArchiveArguments {
         let timelines = archive.timelines().await?;
         if timelines.is_empty() {
             let hint = "use exactly the members' --backup-url, and look for \"backup failed\" in the leader's log";
-            return Err(Exit::ERROR.with_message(format!("{} has no backup", self.url)).hint(hint));
+            // The parameters may hold a password.
+            let url = self.url.split('?').next().unwrap_or_default();
+            return Err(Exit::ERROR.with_message(format!("{url} has no backup")).hint(hint));
         }
         if let Some(timeline) = self.timeline.filter(|timeline| !timelines.contains_key(timeline)) {
             return Err(Exit::ERROR

@@ -21,6 +21,7 @@ use crate::archive::{Storage, StorageFuture};
 use crate::error::BackupError;
 
 const URL_FORMS: &str = "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
+const NO_CREDENTIALS: &str = "pass credentials in the provider's variables, such as AWS_SECRET_ACCESS_KEY";
 
 struct Provider {
     store: Box<dyn ObjectStore>,
@@ -36,10 +37,12 @@ fn invalid_url(cause: impl std::fmt::Display) -> BackupError {
 /// Opens the archive at a URL or an absolute path, with the provider's settings from the environment.
 pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
     let location = location.trim();
-    let url = Url::from_file_path(location).or_else(|()| Url::parse(location)).map_err(|_| invalid_url(URL_FORMS))?;
-    if url.password().is_some() {
-        return Err(invalid_url("pass credentials in the provider's variables, such as AWS_SECRET_ACCESS_KEY"));
+    // A password with a slash can parse as a port and a path, which errors would print.
+    let rest = location.split_once("://").map_or("", |(_, rest)| rest);
+    if rest.contains('@') && rest.split(['/', '?']).next().is_some_and(|authority| authority.contains(':')) {
+        return Err(invalid_url(NO_CREDENTIALS));
     }
+    let url = Url::from_file_path(location).or_else(|()| Url::parse(location)).map_err(|_| invalid_url(URL_FORMS))?;
     if url.fragment().is_some() || url.query().is_some() && url.scheme() != "s3" {
         return Err(invalid_url("only s3:// takes parameters; in a path, write ? as %3F and # as %23"));
     }
@@ -63,7 +66,8 @@ pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
     };
     Ok(Arc::new(Provider {
         store: store.map_err(|error| {
-            BackupError::Config(format!("{}; check the provider's environment variables", describe(&error)))
+            let cause = describe(&error).replace(url.as_str(), "the backup URL");
+            BackupError::Config(format!("{cause}; check the provider's environment variables"))
         })?,
         prefix: Path::from_url_path(url.path().replace("//", "/")).map_err(invalid_url)?,
         directory: url.to_file_path().ok().filter(|_| url.scheme() == "file"),
@@ -81,7 +85,7 @@ fn s3(url: &Url) -> Result<AmazonS3Builder, BackupError> {
         builder = match name.to_lowercase().as_str() {
             "endpoint" => builder.with_config(S3Endpoint, value),
             "region" => builder.with_region(value),
-            _ => return Err(invalid_url(format!("unknown parameter {name:?}; use endpoint or region"))),
+            _ => return Err(invalid_url("unknown parameter; use endpoint or region")),
         };
     }
     // These go into headers, and the library panics on an invalid one. Secrets often end with a stray newline.
@@ -98,7 +102,13 @@ fn s3(url: &Url) -> Result<AmazonS3Builder, BackupError> {
     };
     let endpoint = if endpoint.contains("://") { endpoint } else { format!("https://{endpoint}") };
     let endpoint = Url::parse(&endpoint).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    let endpoint = endpoint.ok_or_else(|| invalid_url("the endpoint must be https://HOST:PORT or http://HOST:PORT"))?;
+    let mut endpoint =
+        endpoint.ok_or_else(|| invalid_url("the endpoint must be https://HOST:PORT or http://HOST:PORT"))?;
+    if endpoint.path().contains('@') || endpoint.query().is_some() || endpoint.fragment().is_some() {
+        return Err(invalid_url(NO_CREDENTIALS));
+    }
+    // Requests are signed and do not use these, but their errors would print them.
+    let _ = (endpoint.set_username(""), endpoint.set_password(None));
     if endpoint.scheme() == "http" {
         // A minimal image has no CA certificates, which only a credential service would need.
         let has_static_key = builder.get_config_value(&AccessKeyId).is_some().to_string();

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use detcd_proto::etcdserverpb as pb;
+use tokio::io::AsyncWriteExt as _;
 
 use crate::member::{Member, TestDir, free_port};
 
@@ -57,4 +58,40 @@ async fn quota_prefixes_are_hidden_while_authentication_is_on() {
             .wait_for_metric(&format!("etcd_server_prefix_quota{{prefix=\"{id}\",resource=\"keys\"}} {keys}\n"))
             .await;
     }
+}
+
+#[tokio::test]
+async fn secrets_in_the_backup_url_are_not_printed() {
+    let (directory, listener) =
+        (tempfile::tempdir().unwrap(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let (test_dir, s3) = (TestDir::new(directory.path()), listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let _ = socket.readable().await;
+            let _ = socket.write_all(b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await;
+            let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
+        }
+    });
+    let run = |args: &[&str]| {
+        let mut command = test_dir.command();
+        command.args(args).env("AWS_ACCESS_KEY_ID", "id").env("AWS_SECRET_ACCESS_KEY", "key");
+        command.env("AWS_ENDPOINT_URL", format!("http://{s3}"));
+        Member::run(command)
+    };
+    for args in [
+        &["--backup-url=s3://id:a/hunter2@bucket"][..],
+        &["--backup-url", "s3://id:/hunter2@bucket"],
+        &["--backup-url", &format!("s3://bucket?endpoint=http://{s3}/hunter2@{s3}")],
+        &["--backup-url", &format!("s3://bucket?endpoint=http://id:a&hunter2@{s3}")],
+        &["--backup-url=az://container?sig=hunter2"],
+        &["--backup-url=", "s3://id:hunter2@bucket"],
+        &["--backup-url s3://id:hunter2@bucket"],
+    ] {
+        assert!(!run(args).wait().success() && !test_dir.log().contains("hunter2"), "{}", test_dir.log());
+    }
+    let mut member = run(&["--backup-url", &format!("s3://bucket?endpoint=http://id:hunter2@{s3}")]);
+    test_dir.wait_until_serving(&mut member).await;
+    test_dir.wait_for_log("403 Forbidden").await;
+    let printed = test_dir.get(test_dir.client_port, "/debug/vars") + &test_dir.log();
+    assert!(!printed.contains("hunter2"), "{printed}");
 }

@@ -17,6 +17,7 @@ use super::{Outcome, Refused, Request, build};
 use crate::flags::command_line::{self, Invocation};
 use crate::flags::environment;
 use crate::flags::file::{self, FileError};
+use crate::flags::redact::redacted_value;
 use crate::flags::settings::{Settings, Source};
 
 /// Reads the configuration. `args` is the command line without the program name, and `open` reads a file.
@@ -47,7 +48,7 @@ fn read_request(
     let mut from_flags = Settings::default();
     match command_line::read(args, &mut from_flags)? {
         Invocation::Help => return Ok(Request::Help),
-        Invocation::Start { stray_arg: Some(arg) } => return Err(Refused::StrayArgument(arg)),
+        Invocation::Start { stray_arg: Some(arg) } => return Err(Refused::StrayArgument(redacted_value("", &arg))),
         Invocation::Start { stray_arg: None } => {}
     }
     if from_flags.boolean("version") {

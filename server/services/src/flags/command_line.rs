@@ -15,6 +15,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use detcd_io::boot::url::escape_non_utf8;
 
+use super::redact::redacted_value;
 use super::settings::{Settings, Source};
 use super::table::{FLAGS, Kind, position};
 
@@ -65,13 +66,13 @@ pub fn read(args: &[impl AsRef<OsStr>], settings: &mut Settings) -> Result<Invoc
             return Ok(Invocation::Start { stray_arg: args.next().map(escape_non_utf8) });
         }
         if flag.starts_with(['-', '=']) {
-            return Err(FlagError::Syntax(arg.clone()));
+            return Err(FlagError::Syntax(redacted_value("", &arg)));
         }
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
         let value = bytes.as_bytes().splitn(2, |byte| *byte == b'=').nth(1).map(OsStr::from_bytes);
         let Some(index) = position(name) else {
             let is_help = name == "h" || name == "help";
-            return if is_help { Ok(Invocation::Help) } else { Err(FlagError::NotDefined(name.to_owned())) };
+            return if is_help { Ok(Invocation::Help) } else { Err(FlagError::NotDefined(redacted_value("", name))) };
         };
         let flag = &FLAGS[index];
         let value = match value {

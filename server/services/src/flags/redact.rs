@@ -6,6 +6,7 @@
 use detcd_io::boot::url::escape_non_utf8;
 
 const REDACTED: &str = "<redacted>";
+const OBJECT_STORE_SCHEMES: [&str; 6] = ["s3://", "gs://", "az://", "azure://", "abfs://", "abfss://"];
 
 /// This process's command line as text, without secrets.
 #[must_use]
@@ -16,20 +17,17 @@ pub fn redacted_command_line() -> Vec<String> {
 /// Redacts secrets from command-line arguments.
 #[must_use]
 pub fn redacted_args(args: &[String]) -> Vec<String> {
-    let mut next_is_secret = false;
+    let mut flag_without_value = "";
     args.iter()
         .map(|arg| {
-            let is_secret_value = core::mem::take(&mut next_is_secret);
-            let Some(flag) = arg.strip_prefix('-').map(|flag| flag.trim_start_matches('-')) else {
-                return if is_secret_value { REDACTED.to_owned() } else { redact_userinfo(arg) };
-            };
-            if is_secret_value {
-                return REDACTED.to_owned();
+            let previous = core::mem::take(&mut flag_without_value);
+            if is_secret(previous) || !arg.starts_with('-') {
+                return redacted_value(previous, arg);
             }
-            let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-            next_is_secret = is_secret(name) && value.is_none();
+            let (name, value) = arg.split_once('=').map_or((&**arg, None), |(name, value)| (name, Some(value)));
+            flag_without_value = if value.is_none() { name } else { "" };
             match value {
-                Some(value) => format!("{}{}", &arg[..arg.len() - value.len()], redacted_value(name, value)),
+                Some(value) => format!("{name}={}", redacted_value(name, value)),
                 None => arg.clone(),
             }
         })
@@ -40,7 +38,24 @@ pub fn redacted_args(args: &[String]) -> Vec<String> {
 #[must_use]
 pub fn redacted_value(name: &str, value: &str) -> String {
     // A private key is easily mistaken for the public one.
-    if is_secret(name) || value.contains("AGE-SECRET-KEY-") { REDACTED.to_owned() } else { redact_userinfo(value) }
+    if is_secret(name) || value.contains("AGE-SECRET-KEY-") {
+        return REDACTED.to_owned();
+    }
+    let is_backup_url =
+        name.ends_with("backup-url") || OBJECT_STORE_SCHEMES.iter().any(|scheme| value.contains(scheme));
+    if is_backup_url { redact_backup_url(value) } else { redact_userinfo(value) }
+}
+
+/// Keeps only the scheme and a plain bucket and path. A secret may contain any delimiter, so parsing cannot find it.
+fn redact_backup_url(url: &str) -> String {
+    let is_plain = |text: &str| text.chars().all(|ch| ch.is_alphanumeric() || "/._-".contains(ch));
+    let scheme = OBJECT_STORE_SCHEMES.into_iter().chain(["file://"]).find(|scheme| url.starts_with(scheme));
+    let (scheme, rest) = url.split_at(scheme.map_or(0, str::len));
+    match rest.split_once('?') {
+        None if is_plain(rest) => url.to_owned(),
+        Some((path, query)) if is_plain(path) && !query.contains('@') => format!("{scheme}{path}?{REDACTED}"),
+        _ => format!("{scheme}{REDACTED}"),
+    }
 }
 
 fn is_secret(name: &str) -> bool {
@@ -77,6 +92,11 @@ mod tests {
             ("--listen-client-urls=http://u:p@h:1,http://h:2", "--listen-client-urls=http://<redacted>@h:1,http://h:2"),
             ("--initial-cluster a=http://u:p@h:1/x@y", "--initial-cluster a=http://<redacted>@h:1/x@y"),
             ("--discovery-endpoints=u:p@h:1 --name a@b", "--discovery-endpoints=<redacted>@h:1 --name a@b"),
+            ("--backup-url s3://b/p --backup-url=/d", "--backup-url s3://b/p --backup-url=/d"),
+            ("--backup-url=s3://k:a/b,c?d@b/p", "--backup-url=s3://<redacted>"),
+            ("--backup-url az://c/p?sig=x", "--backup-url az://c/p?<redacted>"),
+            ("--backup-url https://h/p?sig=x", "--backup-url <redacted>"),
+            ("--backup-recipients AGE-SECRET-KEY-1", "--backup-recipients <redacted>"),
             ("--initial-cluster-token t", "--initial-cluster-token t"),
         ];
         for (line, expected) in rows {
