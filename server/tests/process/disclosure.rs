@@ -95,3 +95,13 @@ async fn secrets_in_the_backup_url_are_not_printed() {
     let printed = test_dir.get(test_dir.client_port, "/debug/vars") + &test_dir.log();
     assert!(!printed.contains("hunter2"), "{printed}");
 }
+
+#[tokio::test]
+async fn status_page_escapes_control_characters_in_member_names() {
+    let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+    let test_dir = TestDir::cluster_member(directory.path(), "é\u{1b}\u{9b}\u{202e}<", free_port(), free_port())
+        .with_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+    let _member = test_dir.start().await;
+    let page = test_dir.get(port, "/");
+    assert!(page.contains(r"<td>é\u{1b}\u{9b}\u{202e}&lt;") && !page.contains('\u{1b}'), "{page:?}");
+}

@@ -39,7 +39,7 @@ pub(super) async fn page<B: Backend>(
     State(ClientState { member, metrics }): State<ClientState<B>>,
 ) -> impl IntoResponse {
     let (identity, membership) = (member.identity(), member.store().membership());
-    let (name, cluster) = (escape_html(&identity.name), identity.cluster);
+    let (name, cluster) = (escape(&identity.name), identity.cluster);
     let members = join_all(membership.iter().map(|other| member_row(&member, other))).await;
     let slowest = metrics.rpcs().slowest.recent().into_iter().map(|request| {
         let method = request.path.rsplit('/').next().unwrap_or_default().to_owned();
@@ -77,7 +77,7 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
     let is_down =
         |other: &&Member| other.id != member.identity().member && member.transport().active_since(other.id).is_none();
     for other in member.store().membership().iter().filter(is_down) {
-        problems.push(format!("Member {} {} is down or unreachable.", other.id, escape_html(&other.name)));
+        problems.push(format!("Member {} {} is down or unreachable.", other.id, escape(&other.name)));
     }
     if problems.is_empty() {
         return "<p>Healthy: there is a leader, all members are connected, and no alarm is active.</p>".to_owned();
@@ -141,6 +141,15 @@ fn backup_table(status: &BackupStatus) -> String {
 
 fn table<const N: usize>(title: &str, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let rows: Vec<_> =
-        rows.into_iter().map(|row| format!("<tr><td>{}", row.map(|cell| escape_html(&cell)).join("<td>"))).collect();
+        rows.into_iter().map(|row| format!("<tr><td>{}", row.map(|cell| escape(&cell)).join("<td>"))).collect();
     format!("<h2>{title}</h2><table><tr><th>{}\n{}</table>", head.join("<th>"), rows.join("\n"))
+}
+
+/// Also escapes control characters, which a terminal would interpret, and those that reorder text.
+fn escape(text: &str) -> String {
+    let visible = |ch: char| match ch.is_control() || matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+        true => ch.escape_default().to_string(),
+        false => ch.to_string(),
+    };
+    escape_html(&text.chars().map(visible).collect::<String>())
 }
