@@ -284,3 +284,22 @@ async fn disabled_gateway_returns_404() {
         assert!(response.starts_with("HTTP/1.1 404 ") && response.ends_with("404 page not found\n"), "{response}");
     }
 }
+
+#[tokio::test]
+async fn percent_encoded_paths_are_decoded_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let _member = test_dir.start().await;
+    for (line, status) in [
+        ("POST /v3/kv/%70ut", 200),
+        ("POST /%763/kv%2Fput?a=%26", 200),
+        ("POST /v3beta/kv%2fput", 200),
+        ("GET /%68ealth", 200),
+        ("POST /v3/kv/%2570ut", 404),
+        ("POST /v3/kv/put%3F", 404),
+        ("POST /v3%2Fkv/put", 404),
+    ] {
+        let response = test_dir.request(test_dir.client_port, line, "", br#"{"key":"YQ=="}"#);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{line}: {response}");
+    }
+}

@@ -75,8 +75,9 @@ impl Gateway {
 
     async fn try_call(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let path = head.uri.path();
-        let path = path.strip_prefix("/v3beta/").map_or_else(|| path.to_owned(), |rest| format!("/v3/{rest}"));
+        // Unlike the router in front of it, etcd's gateway also decodes slashes.
+        let path = head.uri.path().replace("%2F", "/").replace("%2f", "/");
+        let path = path.strip_prefix("/v3beta/").map_or_else(|| path.clone(), |rest| format!("/v3/{rest}"));
         let method = routes::find(&path).ok_or_else(|| Status::not_found("Not Found"))?;
         if head.method != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));

@@ -94,7 +94,10 @@ impl Handlers {
                 Either::Left(async move { Ok(grpc.handle(request).await) })
             }
             None => {
-                let mut http = self.http.clone();
+                let (mut http, mut request) = (self.http.clone(), request);
+                if let Some(uri) = super::encoded_path::decode(request.uri()) {
+                    *request.uri_mut() = uri;
+                }
                 // Boxed, so that gRPC requests do not pay for a larger future.
                 Either::Right(
                     Box::pin(unread_body::handle_and_drain(request, move |request| http.call(request)))

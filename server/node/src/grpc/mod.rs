@@ -5,6 +5,7 @@ pub(crate) mod chunked_body;
 pub(crate) mod compression;
 pub(crate) mod connections;
 pub(crate) mod deadline;
+mod encoded_path;
 mod request_reader;
 pub(crate) mod services;
 mod shortcut;
