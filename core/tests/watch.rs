@@ -342,7 +342,12 @@ impl World {
     }
 
     fn progress(&self, stream: StreamId) {
-        let ids: Vec<WatcherId> = self.models.keys().filter(|id| id.stream == stream).copied().collect();
+        let is_active = |id: &WatcherId| {
+            let ends =
+                |delivery: &Delivery| delivery.to == *id && matches!(delivery.payload, Payload::Compacted { .. });
+            id.stream == stream && !self.models[id].is_ended && !self.queues[&stream].iter().any(ends)
+        };
+        let ids: Vec<WatcherId> = self.models.keys().copied().filter(is_active).collect();
         match self.watchers.progress(stream) {
             Some(revision) => {
                 assert!(!ids.is_empty());
@@ -351,10 +356,8 @@ impl World {
                 }
             }
             None => {
-                let is_compacted = |delivery: &Delivery| matches!(delivery.payload, Payload::Compacted { .. });
-                let is_ending = self.queues[&stream].iter().any(is_compacted);
-                let blocks_progress = |model: &WatcherModel| model.is_ended || self.watchers.position() < model.start;
-                let is_slow = self.watchers.slow() > 0 || is_ending;
+                let blocks_progress = |model: &WatcherModel| self.watchers.position() < model.start;
+                let is_slow = self.watchers.slow() > 0;
                 assert!(ids.is_empty() || is_slow || ids.iter().any(|id| blocks_progress(&self.models[id])));
             }
         }

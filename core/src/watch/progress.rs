@@ -20,10 +20,12 @@ pub enum ProgressNotify {
 
 impl Watchers {
     /// Handles a progress request: one revision for all watchers of the stream. `None` if the stream has no watchers,
-    /// or if any of them has not caught up.
+    /// or if any of them has not caught up. Compacted watchers do not count, because their cancellation was sent first.
     #[must_use]
     pub fn progress(&self, stream: StreamId) -> Option<i64> {
-        let mut watchers = self.registry.of_stream(stream).peekable();
+        let is_active =
+            |id: &WatcherId| self.registry.get(*id).is_some_and(|watcher| watcher.state != State::Compacted);
+        let mut watchers = self.registry.of_stream(stream).filter(is_active).peekable();
         watchers.peek()?;
         watchers.all(|id| self.is_caught_up(id)).then_some(self.position)
     }

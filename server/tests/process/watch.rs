@@ -210,8 +210,10 @@ async fn compacted_start_revision_cancels_only_that_watcher() {
     let canceled = watcher.next().await;
     assert_eq!((canceled.watch_id, canceled.canceled, canceled.compact_revision, revision(&canceled)), (1, true, 4, 0));
     assert_eq!(canceled.cancel_reason, "");
-    // The watch ID stays in use until the client cancels it. Until then, progress requests get no response.
+    // The watch ID stays in use until the client cancels it, but does not suppress progress notifications.
     watcher.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    let progress = watcher.next().await;
+    assert_eq!((progress.watch_id, revision(&progress)), (-1, 5));
     let duplicate = watcher.create(pb::WatchCreateRequest { watch_id: 1, ..prefix("a") }).await;
     assert_eq!(duplicate.cancel_reason, "mvcc: duplicate watch ID provided on the WatchStream");
     watcher.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await;

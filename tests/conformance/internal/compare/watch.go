@@ -22,8 +22,8 @@ import (
 //
 // A barrier writes a key that a dedicated watcher waits for. Once that event arrives, so have all events for synced
 // watchers. The barrier then requests progress until it gets a notification, which means that every watcher on the
-// stream has caught up. A watcher that starts at a future revision, or was canceled by a compaction, suppresses the
-// notification on both servers; that is compared too. etcd sends responses to requests on a separate channel, which
+// stream has caught up. A watcher that starts at a future revision suppresses the notification on both servers; that
+// is compared too. A compacted one does so only on etcd. etcd sends responses to requests on a separate channel, which
 // events and progress notifications may overtake. So each request is followed by a fence: one more watcher is created,
 // and its response is awaited.
 //
@@ -58,6 +58,7 @@ type watchStream struct {
 	createsSent    int                 // create requests sent
 	createsAcked   int                 // create responses received
 	fences         map[int]int64       // barrier watcher IDs, by create request number
+	compacted      map[int64]bool      // compacted watchers that the client has not canceled
 	activeWatchers int
 	barrierDenied  bool  // the barrier watcher was denied
 	barrier        int64 // latest revision delivered to the barrier watcher
@@ -77,7 +78,7 @@ func (s *Session) streamFor(number int, as script.As) (*watchStream, error) {
 		cancel()
 		return nil, err
 	}
-	w := &watchStream{number: number, as: as, stream: stream, cancel: cancel, notify: make(chan struct{}, 1), fences: map[int]int64{}}
+	w := &watchStream{number: number, as: as, stream: stream, cancel: cancel, notify: make(chan struct{}, 1), fences: map[int]int64{}, compacted: map[int64]bool{}}
 	if len(s.watches) == maxStreams {
 		s.watches[0].cancel()
 		s.watches = s.watches[1:]
@@ -163,6 +164,11 @@ func (w *watchStream) consumeFence(response *pb.WatchResponse) bool {
 	switch {
 	case !response.Created && response.Canceled:
 		w.activeWatchers--
+		if response.CompactRevision != 0 {
+			w.compacted[response.WatchId] = true
+		} else {
+			delete(w.compacted, response.WatchId)
+		}
 		return false
 	case !response.Created:
 		return false
@@ -238,7 +244,8 @@ func (s *Session) passBarrier(ctx context.Context, w *watchStream) ([]*pb.WatchR
 	defer w.mu.Unlock()
 	arrived := w.arrived
 	w.arrived = nil
-	return arrived, put, reached, err
+	// Only detcd reports progress beside a compacted watcher (watch-progress).
+	return arrived, put, reached && len(w.compacted) == 0, err
 }
 
 func (w *watchStream) hasWatchers() bool {
