@@ -27,6 +27,7 @@ mod memory_budget;
 mod monitoring;
 mod network;
 mod overload;
+mod proxy;
 mod quota;
 mod refusals;
 mod rollback;

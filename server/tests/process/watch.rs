@@ -48,7 +48,7 @@ impl Watcher {
         }
     }
 
-    async fn send(&self, union: RequestUnion) {
+    pub(crate) async fn send(&self, union: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(union) };
         self.requests.as_ref().unwrap().send(request).await.unwrap();
     }

@@ -68,6 +68,13 @@ fn authority(url: &Url) -> &str {
     if url.scheme().is_local() { "localhost" } else { url.authority() }
 }
 
+/// `previous` is `None` after a connection that worked.
+fn reconnect_delay(previous: Option<Duration>, error: io::ErrorKind) -> Duration {
+    // A refused connection costs nothing, but a repeated handshake does.
+    let is_refused = matches!(error, io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
+    previous.filter(|_| !is_refused).map_or(RECONNECT_DELAY, |delay| RECONNECT_DELAY_MAX.min(delay * 2))
+}
+
 impl Pool {
     pub(super) async fn new(flags: &Flags) -> Result<Arc<Self>, String> {
         let size = |name| usize::try_from(flags.integer(name)).ok().filter(|bytes| *bytes > 0);
@@ -121,10 +128,7 @@ impl Pool {
                 members.extract_if(.., |member| Arc::ptr_eq(&member.url, &url)).count() > 0
             });
             let Err(error) = result else { return tracing::info!(endpoint = url.as_str(), "removed an endpoint") };
-            // A refused connection costs nothing, but a repeated handshake does.
-            let is_prompt = last_error.is_empty()
-                || matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
-            delay = if is_prompt { RECONNECT_DELAY } else { RECONNECT_DELAY_MAX.min(delay * 2) };
+            delay = reconnect_delay((!last_error.is_empty()).then_some(delay), error.kind());
             if std::mem::replace(&mut last_error, error.to_string()) != last_error {
                 let hint = "check the member, --endpoints and the TLS flags";
                 tracing::warn!(endpoint = url.as_str(), %error, hint, "failed to reach an endpoint; retrying");
@@ -262,5 +266,23 @@ impl Pool {
             }
         }
         Err(last_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reconnects_back_off_unless_the_connection_is_refused() {
+        let delays = |error| {
+            let mut delay = None;
+            [(); 6].map(|()| {
+                let next = reconnect_delay(delay, error);
+                delay.insert(next).as_millis()
+            })
+        };
+        assert_eq!(delays(io::ErrorKind::Other), [250, 500, 1_000, 2_000, 4_000, 4_000]);
+        assert_eq!(delays(io::ErrorKind::ConnectionRefused), [250; 6]);
     }
 }

@@ -1,5 +1,7 @@
 //! Drives the state machines: serializable ranges and lease renewals here, watches in `watch`.
 
+#[cfg(all(test, not(madsim)))]
+mod tests;
 mod watch;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,0 +1,34 @@
+//! Which endpoints the proxy uses.
+
+use std::io::Read as _;
+
+use tokio::net::TcpListener;
+
+use super::Server;
+
+#[tokio::test]
+async fn metrics_come_from_a_healthy_endpoint_while_another_hangs() {
+    let (member, hung) = (Server::member(&[]).await, std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    // The hung one also sorts first.
+    let endpoints = format!("{},localhost:{}", hung.local_addr().unwrap(), member.test_dir.client_port);
+    let proxy = Server::proxy(&endpoints, &[]).await;
+    proxy.test_dir.wait_for_log(r#""healthy":true"#).await;
+    assert!(proxy.get("/metrics").contains("etcd_server_has_leader"));
+    drop(proxy.process);
+    hung.set_nonblocking(true).unwrap();
+    while let Ok((mut socket, _)) = hung.accept() {
+        let mut method = [0; 3];
+        assert!(socket.read_exact(&mut method).is_err() || method != *b"GET");
+    }
+}
+
+#[tokio::test]
+async fn endpoint_that_closes_each_connection_never_counts_as_connected() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = Server::proxy(&listener.local_addr().unwrap().to_string(), &[]).await;
+    for _ in 0..2 {
+        listener.accept().await.unwrap().0.readable().await.unwrap();
+    }
+    proxy.test_dir.wait_for_log("failed to reach an endpoint").await;
+    assert!(!proxy.test_dir.log().contains("health changed"), "{}", proxy.test_dir.log());
+}
