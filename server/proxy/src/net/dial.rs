@@ -45,6 +45,10 @@ pub(super) fn parse_endpoint(text: &str, has_tls: bool) -> Result<Url, String> {
 /// The discovered endpoints, or else those of `--endpoints`. Never empty.
 pub(super) async fn endpoints(flags: &Flags, ca_flag: &str, has_tls: bool) -> Result<Vec<Endpoint>, String> {
     let mut endpoints = discover(flags, &ClientTls::trusting(flags.path(ca_flag))).await?;
+    let is_secure = |endpoint: &Endpoint| endpoint.url.scheme().is_secure();
+    if has_tls && endpoints.iter().any(is_secure) {
+        endpoints.retain(is_secure);
+    }
     if endpoints.is_empty() {
         for text in flags.list("endpoints") {
             endpoints.push(Endpoint { url: parse_endpoint(&text, has_tls)?, priority: 0, weight: 0 });

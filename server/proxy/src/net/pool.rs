@@ -49,6 +49,8 @@ pub(super) struct Member {
 pub(super) struct Pool {
     pub(super) tls: ClientTls,
     pub(super) send_bytes_max: usize,
+    /// The endpoints at startup.
+    configured: Vec<Url>,
     budget: Budget,
     connector: Connector,
     builder: Builder<TokioExecutor>,
@@ -89,8 +91,11 @@ impl Pool {
             .keep_alive_interval(flags.duration("dial-keepalive-time").map(|time| time.max(PING_INTERVAL_MIN)))
             .keep_alive_timeout(flags.duration("dial-keepalive-timeout").unwrap_or(Duration::from_secs(20)))
             .keep_alive_while_idle(flags.boolean("permit-without-stream"));
+        let tls = ClientTls::new(flags)?;
+        let endpoints = dial::endpoints(flags, "cacert", tls.is_configured()).await?;
         let pool = Arc::new(Self {
-            tls: ClientTls::new(flags)?,
+            tls,
+            configured: endpoints.into_iter().map(|endpoint| endpoint.url).collect(),
             send_bytes_max: size("max-send-bytes").unwrap_or(2 << 20).min(MESSAGE_BYTES_MAX),
             budget: Budget::new(receive_bytes_max, receive_bytes_max.max(256 << 20)),
             connector: Connector::default(),
@@ -99,9 +104,14 @@ impl Pool {
             members: watch::Sender::default(),
             picks: AtomicUsize::new(0),
         });
-        let endpoints = dial::endpoints(flags, "cacert", pool.tls.is_configured()).await?;
-        pool.set_endpoints(endpoints.into_iter().map(|endpoint| endpoint.url).collect());
+        pool.set_endpoints(pool.configured.clone());
         Ok(pool)
+    }
+
+    /// Whether an advertised URL may become an endpoint. A proxy that started with TLS adds no plaintext one.
+    pub(super) fn permits(&self, url: &Url) -> bool {
+        let is_secure = |url: &Url| url.scheme().is_secure();
+        is_secure(url) || self.configured.contains(url) || !self.configured.iter().any(is_secure)
     }
 
     pub(super) fn set_endpoints(self: &Arc<Self>, urls: Vec<Url>) {

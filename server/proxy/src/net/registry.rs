@@ -22,12 +22,19 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replaces the endpoints with the client URLs of the started voters.
 pub(super) async fn sync_endpoints(cluster: Arc<Cluster>, interval: Option<Duration>) {
     let Some(interval) = interval else { return };
+    let mut last_skipped = Vec::new();
     loop {
         sleep(interval).await;
         match cluster.call(MEMBER_LIST, Caller::default(), pb::MemberListRequest { linearizable: true }).await {
             Ok(pb::MemberListResponse { members, .. }) => {
                 let urls = members.iter().filter(|member| !member.is_learner).flat_map(|member| &member.client_ur_ls);
-                let urls: Vec<_> = urls.flat_map(|url| parse_endpoint(url, cluster.pool.tls.is_configured())).collect();
+                let urls = urls.flat_map(|url| parse_endpoint(url, cluster.pool.tls.is_configured()));
+                let (urls, skipped): (Vec<_>, Vec<_>) = urls.partition(|url| cluster.pool.permits(url));
+                for url in skipped.iter().filter(|url| !last_skipped.contains(*url)) {
+                    let hint = "give the member an https URL in --advertise-client-urls";
+                    tracing::warn!(url = url.as_str(), hint, "ignoring a member's plaintext URL");
+                }
+                last_skipped = skipped;
                 if !urls.is_empty() {
                     cluster.pool.set_endpoints(urls);
                 }

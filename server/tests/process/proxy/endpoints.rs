@@ -5,6 +5,7 @@ use std::io::Read as _;
 use tokio::net::TcpListener;
 
 use super::Server;
+use crate::member::{TestDir, free_port};
 
 #[tokio::test]
 async fn metrics_come_from_a_healthy_endpoint_while_another_hangs() {
@@ -31,4 +32,19 @@ async fn endpoint_that_closes_each_connection_never_counts_as_connected() {
     }
     proxy.test_dir.wait_for_log("failed to reach an endpoint").await;
     assert!(!proxy.test_dir.log().contains("health changed"), "{}", proxy.test_dir.log());
+}
+
+#[tokio::test]
+async fn auto_sync_does_not_leave_tls() {
+    let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut test_dir = TestDir::new(directory.path());
+    let urls = format!("client-urls=http://127.0.0.1:{},https://127.0.0.1:{port}", test_dir.client_port);
+    test_dir.add_args(&["--auto-tls", &format!("--listen-{urls}"), &format!("--advertise-{urls}")]);
+    let _member = test_dir.start().await;
+    let args = ["--insecure-skip-tls-verify", "--endpoints-auto-sync-interval=50ms"];
+    let proxy = Server::proxy(&format!("https://localhost:{port}"), &args).await;
+    proxy.test_dir.wait_for_log(&format!("https://127.0.0.1:{port}")).await;
+    proxy.test_dir.wait_for_log("removed an endpoint").await;
+    proxy.put("v").await;
+    assert!(!proxy.test_dir.log().contains(r#""endpoint":"http://"#), "{}", proxy.test_dir.log());
 }
