@@ -20,6 +20,7 @@ use http_body::Frame;
 use http_body_util::BodyExt as _;
 use tonic::Status;
 
+use super::compression;
 use super::txn_shape::TxnShape;
 use crate::transport::upload::{REQUEST_BYTES, UploadTimer};
 
@@ -105,7 +106,7 @@ pub(super) struct Received {
 }
 
 /// Reads the messages of one request.
-pub(super) struct RequestReader<'a> {
+struct RequestReader<'a> {
     admission: &'a Admission,
     kind: MethodKind,
     body: &'a mut Body,
@@ -114,13 +115,13 @@ pub(super) struct RequestReader<'a> {
 }
 
 impl<'a> RequestReader<'a> {
-    pub(super) const fn new(admission: &'a Admission, kind: MethodKind, body: &'a mut Body) -> Self {
+    const fn new(admission: &'a Admission, kind: MethodKind, body: &'a mut Body) -> Self {
         Self { admission, kind, body, unread: Bytes::new() }
     }
 
     /// Returns the next message, or empty bytes at the end. Unless the method is client-streaming, anything after the
     /// first message is dropped.
-    pub(super) async fn next(&mut self) -> Result<Received, Status> {
+    async fn next(&mut self) -> Result<Received, Status> {
         let mut has_ended = false;
         while self.unread.is_empty() && !has_ended {
             // A stream may be idle between messages for any length of time.
@@ -183,6 +184,32 @@ impl<'a> RequestReader<'a> {
 }
 
 impl Admission {
+    /// Receives, decompresses and admits the single message of a request.
+    pub(super) async fn receive(
+        &self,
+        body: &mut Body,
+        kind: MethodKind,
+        is_compressed: bool,
+    ) -> Result<Received, Status> {
+        let mut received = RequestReader::new(self, kind, body).next().await?;
+        if is_compressed {
+            let decompressed =
+                Box::pin(compression::decompress(Body::from(received.bytes), self.receive_max).collect()).await;
+            received.bytes = decompressed.map_err(|error| Status::from_error(error.into()))?.to_bytes();
+            received.charge.shrink_to(kind.cost(received.bytes.len()));
+        }
+        if kind == MethodKind::Txn {
+            self.admit_txn(&mut received).await?;
+        }
+        Ok(received)
+    }
+
+    /// Admits and decompresses the messages of a client-streaming request.
+    pub(super) fn receive_stream(&self, body: Body, kind: MethodKind, is_compressed: bool) -> Body {
+        let body = self.stream(kind, body);
+        if is_compressed { compression::decompress(body, self.receive_max) } else { body }
+    }
+
     fn is_oversized(&self, partial: &[u8]) -> bool {
         declared_length(partial).is_some_and(|length| self.receive_max < length)
     }
@@ -236,7 +263,7 @@ impl Admission {
     }
 
     /// Checks `--max-txn-ops` on an uncompressed transaction, and charges its decoded form.
-    pub(super) async fn admit_txn(&self, txn: &mut Received) -> Result<(), Status> {
+    async fn admit_txn(&self, txn: &mut Received) -> Result<(), Status> {
         let shape = TxnShape::of(txn.bytes.get(PREFIX_BYTES..).unwrap_or_default());
         let is_cheap = shape.total <= CHEAP_OPERATIONS_MAX;
         if !is_cheap && self.txn_ops_max < shape.longest_path {
@@ -258,7 +285,7 @@ impl Admission {
     }
 
     /// Wraps a request stream so that its messages are charged one at a time.
-    pub(super) fn stream(&self, kind: MethodKind, body: Body) -> Body {
+    fn stream(&self, kind: MethodKind, body: Body) -> Body {
         let state = (self.clone(), body, Bytes::new(), None::<Charge>);
         Body::from_stream(futures_util::stream::try_unfold(
             state,

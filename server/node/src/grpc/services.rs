@@ -24,7 +24,7 @@ use tonic::codegen::BoxFuture;
 use tonic::server::NamedService;
 use tower_service::Service;
 
-use super::request_reader::{Admission, MethodKind, Received, RequestReader};
+use super::request_reader::{Admission, MethodKind, Received};
 use super::{chunked_body, compression, deadline, shortcut};
 use crate::telemetry::metrics::rpc::Rpcs;
 
@@ -141,10 +141,11 @@ impl GrpcServices {
         // Held until the response starts.
         let mut _charge = None;
         if kind.is_client_streaming() {
-            let body = self.admission.stream(kind, std::mem::take(request.body_mut()));
-            *request.body_mut() = if is_compressed { compression::decompress(body, self.receive_max()) } else { body };
+            *request.body_mut() =
+                self.admission.receive_stream(std::mem::take(request.body_mut()), kind, is_compressed);
         } else {
-            let Received { bytes, charge } = match self.receive(request.body_mut(), kind, is_compressed).await {
+            let Received { bytes, charge } = match self.admission.receive(request.body_mut(), kind, is_compressed).await
+            {
                 Ok(received) => received,
                 Err(status) => return status.into_http(),
             };
@@ -160,21 +161,6 @@ impl GrpcServices {
             Ok(response) => response.map(Body::new),
             Err(never) => match never {},
         }
-    }
-
-    /// Receives, decompresses and admits the single message of a request.
-    async fn receive(&self, body: &mut Body, kind: MethodKind, is_compressed: bool) -> Result<Received, Status> {
-        let mut received = RequestReader::new(&self.admission, kind, body).next().await?;
-        if is_compressed {
-            let decompressed =
-                Box::pin(compression::decompress(Body::from(received.bytes), self.receive_max()).collect()).await;
-            received.bytes = decompressed.map_err(|error| Status::from_error(error.into()))?.to_bytes();
-            received.charge.shrink_to(kind.cost(received.bytes.len()));
-        }
-        if kind == MethodKind::Txn {
-            self.admission.admit_txn(&mut received).await?;
-        }
-        Ok(received)
     }
 }
 
