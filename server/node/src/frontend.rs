@@ -14,6 +14,7 @@ use detcd_services::task;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::grpc::connections::{self, ConnectionConfig, Handlers, Protocols};
+pub use crate::grpc::request_reader::Admission;
 pub use crate::grpc::services::is_grpc;
 use crate::platform::descriptors;
 pub use crate::platform::systemd::notify_ready;

@@ -26,7 +26,7 @@ async fn start(directory: &tempfile::TempDir) -> (TestDir, Member, KvClient<Chan
 }
 
 /// The member's peak resident memory, which includes its mapped files.
-fn peak_bytes(member: &Member) -> usize {
+pub(crate) fn peak_bytes(member: &Member) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
     status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap().parse::<usize>().unwrap() << 10
 }

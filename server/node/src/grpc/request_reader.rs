@@ -39,11 +39,11 @@ const GZIP_RATIO_MAX: usize = 1032;
 
 /// The limits that apply to all requests.
 #[derive(Clone, Debug)]
-pub(crate) struct Admission {
-    pub(crate) memory: MemoryBudget,
+pub struct Admission {
+    pub memory: MemoryBudget,
     /// The largest accepted message, in bytes.
-    pub(crate) receive_max: usize,
-    pub(crate) txn_ops_max: usize,
+    pub receive_max: usize,
+    pub txn_ops_max: usize,
 }
 
 /// Classifies methods by the memory cost of their requests.
@@ -184,6 +184,21 @@ impl<'a> RequestReader<'a> {
 }
 
 impl Admission {
+    /// Returns a request's uncompressed body, and the charge to hold until its response starts. The caller rejects
+    /// malformed and oversized messages.
+    ///
+    /// # Errors
+    /// The request stalls, or exceeds a limit.
+    pub async fn admit(&self, mut request: http::Request<Body>) -> Result<(Body, Option<Charge>), Status> {
+        let (kind, is_compressed) = (MethodKind::of(request.uri().path()), compression::take_encoding(&mut request));
+        let mut body = request.into_body();
+        if kind.is_client_streaming() {
+            return Ok((self.receive_stream(body, kind, is_compressed), None));
+        }
+        let Received { bytes, charge } = self.receive(&mut body, kind, is_compressed).await?;
+        Ok((bytes.into(), Some(charge)))
+    }
+
     /// Receives, decompresses and admits the single message of a request.
     pub(super) async fn receive(
         &self,

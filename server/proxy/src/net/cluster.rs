@@ -17,7 +17,7 @@ use super::flags::Flags;
 use super::namespace::Namespace;
 use super::pool::{Member, Pool, TXN};
 use super::wire::{Reader, decode, frame};
-use crate::service::{Messages, NO_LEADER, Reply, Retaining, Upstream, lock};
+use crate::service::{Messages, NO_LEADER, Reply, Upstream, lock};
 use crate::state::Caller;
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -56,7 +56,7 @@ impl Cluster {
                 "trying to send message larger than max ({length} vs. {max})"
             )));
         }
-        Ok(Bytes::from_owner(Retaining { body: frame(&message), _source: message }))
+        Ok(frame(&message))
     }
 
     fn responses(&self, path: &'static str, reader: Reader) -> Messages<Bytes> {

@@ -8,6 +8,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
+use detcd_io::memory::{Consumer, MemoryBudget, Shares};
+use detcd_node::frontend::Admission;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::schema::{METHODS, Method};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -16,6 +18,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prometheus::{IntCounterVec, register_int_counter_vec};
 use prost::Message as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
 use super::cluster::{Cluster, KEEP_ALIVE, MEMBER_LIST, RANGE, WATCH};
@@ -23,13 +26,21 @@ use super::flags::Flags;
 use super::pool::TXN;
 use super::registry::Registry;
 use super::wire::{Budget, Reader, decode, frame, rewrite};
-use crate::service::{Messages, Proxy};
+use crate::service::{Messages, Proxy, retryable};
 use crate::state::{Caller, prefix};
 
 /// gRPC's default limit for a request. A higher `--max-send-bytes` raises it.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The limit for all buffered requests.
 const REQUESTS_BYTES_MAX: usize = 256 << 20;
+/// The members' `--max-txn-ops` is unknown. This many operations fit into [`REQUESTS_BYTES_MAX`] when decoded.
+const TXN_OPS_MAX: usize = 1 << 18;
+/// The limit for the gRPC streams of all clients.
+const STREAMS_MAX: usize = 1 << 17;
+/// A fraction of it, so that one connection cannot lock out the others.
+pub(super) const CONNECTION_STREAMS_MAX: u32 = STREAMS_MAX as u32 / 8;
+/// The proxy is unhealthy while a request of this cost does not fit.
+const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// Renewals in flight per client stream.
 const RENEWALS_MAX: usize = 64;
 /// A message up to this size is copied, to share an HTTP/2 frame with its prefix.
@@ -39,7 +50,10 @@ pub(super) struct Server {
     pub(super) cluster: Arc<Cluster>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) registry: Registry,
+    admission: Admission,
+    /// Limits only the size of a message, because `admission` has charged it.
     budget: Budget,
+    streams: Arc<Semaphore>,
     linearizes_reads: bool,
     started: IntCounterVec,
     handled: IntCounterVec,
@@ -51,6 +65,8 @@ struct Call {
     labels: [&'static str; 3],
     /// `None` until the response ends.
     code: Option<Code>,
+    /// `None` if there are too many streams.
+    slot: Option<OwnedSemaphorePermit>,
 }
 
 impl Call {
@@ -62,7 +78,8 @@ impl Call {
             _ => "unary",
         };
         server.started.with_label_values(&[kind, service, name]).inc();
-        Self { server: Arc::clone(server), labels: [kind, service, name], code: None }
+        let slot = Arc::clone(&server.streams).try_acquire_owned().ok();
+        Self { server: Arc::clone(server), labels: [kind, service, name], code: None, slot }
     }
 
     fn respond(mut self, result: Result<Messages<Bytes>, Status>) -> Response {
@@ -136,15 +153,26 @@ impl Server {
         let labels = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let counter = |name, help, labels| register_int_counter_vec!(name, help, labels).expect("the name is unique");
         let request_bytes_max = REQUEST_BYTES_MAX.max(cluster.pool.send_bytes_max);
+        let requests_bytes_max = REQUESTS_BYTES_MAX.max(request_bytes_max);
+        let shares = Shares::default().with(Consumer::Requests, requests_bytes_max);
+        let memory = MemoryBudget::new(shares.with(Consumer::Watchers, REQUESTS_BYTES_MAX));
         Self {
             cluster,
             proxy,
             registry,
-            budget: Budget::new(request_bytes_max, REQUESTS_BYTES_MAX.max(request_bytes_max)),
+            admission: Admission { memory, receive_max: request_bytes_max, txn_ops_max: TXN_OPS_MAX },
+            budget: Budget::new(request_bytes_max, Semaphore::MAX_PERMITS),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             linearizes_reads: flags.boolean("experimental-serializable-ordering"),
             started: counter("grpc_server_started_total", "RPCs started.", &labels[..3]),
             handled: counter("grpc_server_handled_total", "RPCs completed, by status code.", &labels),
         }
+    }
+
+    /// Whether even a small request would be rejected.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.streams.available_permits() == 0
+            || self.admission.memory.try_charge(Consumer::Requests, SMALL_REQUEST_BYTES).is_none()
     }
 
     pub(super) async fn handle(self: &Arc<Self>, request: Request) -> Response {
@@ -159,6 +187,13 @@ impl Server {
             requires_leader: head.headers.get("hasleader").is_some_and(|value| value == "true"),
         };
         let call = Call::start(self, method);
+        if call.slot.is_none() {
+            return call.respond(Err(Status::unavailable("grpc-proxy: too many streams; use more proxies")));
+        }
+        let (body, _charge) = match Box::pin(self.admission.admit(Request::from_parts(head, body))).await {
+            Ok(admitted) => admitted,
+            Err(status) => return call.respond(Err(retryable(status))),
+        };
         let requests = Reader::new(body, &self.budget, false);
         call.respond(match method.path {
             WATCH => Ok(self.proxy.watch(caller, requests.decoded())),

@@ -32,7 +32,7 @@ use detcd_node::frontend::{self, Keepalive, Port};
 
 use self::cluster::Cluster;
 pub use self::flags::Flags;
-use self::grpc::Server;
+use self::grpc::{CONNECTION_STREAMS_MAX, Server};
 use self::pool::Pool;
 use self::registry::Registry;
 use crate::service::Proxy;
@@ -84,7 +84,11 @@ async fn start(flags: &Flags) -> Result<(), String> {
             .map_err(|error| format!("--metrics-addr: {error}; use http://HOST:PORT"))?;
         let (port, server) = (Port::bind("metrics", &url, tls.as_ref(), &protocol).await?, Arc::clone(&server));
         let router = Router::new().fallback(async move |request: Request| monitor::handle(&server, request).await);
-        tokio::spawn(port.serve_http(router, keepalive(flags), streams_max.unwrap_or(u32::MAX)));
+        tokio::spawn(port.serve_http(
+            router,
+            keepalive(flags),
+            streams_max.unwrap_or(u32::MAX).min(CONNECTION_STREAMS_MAX),
+        ));
         tracing::info!(address = url.as_str(), "gRPC proxy listening for metrics");
     }
     let router = Router::new().fallback(async move |request: Request| match frontend::is_grpc(&request) {
@@ -92,7 +96,7 @@ async fn start(flags: &Flags) -> Result<(), String> {
         false => monitor::handle(&server, request).await,
     });
     // As in etcd, `--max-concurrent-streams` does not limit gRPC.
-    tokio::spawn(port.serve_http(router, keepalive(flags), u32::MAX));
+    tokio::spawn(port.serve_http(router, keepalive(flags), CONNECTION_STREAMS_MAX));
     tracing::info!(address, "started gRPC proxy");
     Ok(())
 }

@@ -45,6 +45,7 @@ async fn health(server: &Server) -> Response {
         Ok(Err(status)) if !matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) => {
             status.message().to_owned()
         }
+        Ok(_) if server.is_overloaded() => "grpc-proxy: too many requests or streams".to_owned(),
         Ok(_) => return r#"{"health":"true","reason":""}"#.into_response(),
         Err(_) => "context deadline exceeded".to_owned(),
     };

@@ -1,6 +1,6 @@
 //! gRPC framing over HTTP bodies. tonic's codecs copy every message, so they cannot share one between streams.
 
-use std::io::Read as _;
+use std::error::Error as _;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
-use crate::service::{Messages, Retaining};
+use crate::service::{Messages, Retaining, retryable};
 use crate::state::{PREFIX_BYTES, prefix};
 
 /// The largest message that gRPC supports.
@@ -70,6 +70,12 @@ pub(super) fn connection_lost(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("grpc-proxy: connection lost: {error}"))
 }
 
+/// Admission reports its errors through the body of a request stream.
+fn body_error(error: &axum::Error) -> Status {
+    let status = std::iter::successors(error.source(), |cause| (*cause).source()).find_map(|it| it.downcast_ref());
+    status.cloned().map_or_else(|| connection_lost(error), retryable)
+}
+
 /// Reads a request or response body. Its methods are not cancel-safe.
 pub(super) struct Reader {
     body: Body,
@@ -87,7 +93,7 @@ impl Reader {
     /// Returns between 1 and `max` bytes, or `None` at the end.
     async fn chunk(&mut self, max: usize) -> Result<Option<Bytes>, Status> {
         while self.unread.is_empty() {
-            let Some(frame) = self.body.frame().await.transpose().map_err(connection_lost)? else {
+            let Some(frame) = self.body.frame().await.transpose().map_err(|error| body_error(&error))? else {
                 return if self.needs_status { Err(connection_lost("the response has no status")) } else { Ok(None) };
             };
             if let Some(trailers) = frame.trailers_ref() {
@@ -110,20 +116,15 @@ impl Reader {
         }
         let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
         self.budget.check(length)?;
+        // Admission has decompressed gzip, and members compress only on request.
+        if is_compressed {
+            return Err(Status::internal("grpc: the message is compressed, but grpc-encoding is not gzip"));
+        }
         let (mut message, mut permit) = (Vec::new(), self.budget.charge(0)?);
         while message.len() < length {
             let chunk = self.remainder(length - message.len()).await?;
             permit.merge(self.budget.charge(chunk.len())?);
             message.extend_from_slice(&chunk);
-        }
-        if is_compressed {
-            let compressed = std::mem::take(&mut message);
-            let mut decoder =
-                flate2::read::MultiGzDecoder::new(&*compressed).take(self.budget.message_bytes_max as u64 + 1);
-            let result = decoder.read_to_end(&mut message);
-            result.map_err(|error| Status::internal(format!("grpc: failed to decompress the message: {error}")))?;
-            self.budget.check(message.len())?;
-            permit = self.budget.charge(message.len())?;
         }
         Ok(Some(Bytes::from_owner(Retaining { body: message.into(), _source: permit })))
     }

@@ -22,6 +22,8 @@ use crate::state::{Caller, Limits};
 
 /// The error for a caller that requires a leader while there is none.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
+/// The error for a request that exceeds a memory budget.
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 
 pub type Reply<'a, T> = BoxFuture<'a, Result<T, Status>>;
 pub type Messages<T> = BoxStream<'static, Result<T, Status>>;
@@ -38,6 +40,11 @@ pub trait Upstream: Send + Sync {
         caller: Caller,
         requests: BoxStream<'static, pb::WatchRequest>,
     ) -> Reply<'_, Messages<pb::WatchResponse>>;
+}
+
+/// Gives an overload error the code that makes clients retry, and resume their streams.
+pub(crate) fn retryable(status: Status) -> Status {
+    if status.message() == TOO_MANY_REQUESTS { Status::unavailable(TOO_MANY_REQUESTS) } else { status }
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::{Messages, NO_LEADER, Proxy, lock};
+use super::{Messages, NO_LEADER, Proxy, lock, retryable};
 use crate::state::watch::{Effect, FeedId, Hub, StreamId};
 use crate::state::{Caller, Limits, cache};
 
@@ -66,7 +66,7 @@ impl Proxy {
         let proxy = Arc::clone(self);
         let reader = tokio::spawn(async move {
             if let Err(status) = proxy.read_requests(id, caller, requests).await {
-                proxy.update(|watches| watches.hub.end(id, status));
+                proxy.update(|watches| watches.hub.end(id, retryable(status)));
             }
         });
         Responses { proxy: Arc::clone(self), id, _reader: AbortOnDrop(reader) }.boxed()

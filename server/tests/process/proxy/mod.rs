@@ -2,6 +2,7 @@
 
 mod endpoints;
 mod leases;
+mod limits;
 
 use std::fs::File;
 use std::process::Command;
