@@ -42,7 +42,11 @@ pub(super) const CONNECTION_STREAMS_MAX: u32 = STREAMS_MAX as u32 / 8;
 /// The proxy is unhealthy while a request of this cost does not fit.
 const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// Renewals in flight per client stream.
-const RENEWALS_MAX: usize = 64;
+const RENEWALS_MAX: usize = 1024;
+/// Renewals in flight for all streams.
+const SHARED_RENEWALS_MAX: usize = 16 << 10;
+/// What each stream may have beyond that, so that stalled clients cannot block it.
+const RESERVED_RENEWALS: usize = 64;
 /// A message up to this size is copied, to share an HTTP/2 frame with its prefix.
 const COPY_BYTES_MAX: usize = 4 << 10;
 
@@ -54,6 +58,7 @@ pub(super) struct Server {
     /// Limits only the size of a message, because `admission` has charged it.
     budget: Budget,
     streams: Arc<Semaphore>,
+    renewals: Arc<Semaphore>,
     linearizes_reads: bool,
     started: IntCounterVec,
     handled: IntCounterVec,
@@ -163,6 +168,7 @@ impl Server {
             admission: Admission { memory, receive_max: request_bytes_max, txn_ops_max: TXN_OPS_MAX },
             budget: Budget::new(request_bytes_max, Semaphore::MAX_PERMITS),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            renewals: Arc::new(Semaphore::new(SHARED_RENEWALS_MAX)),
             linearizes_reads: flags.boolean("experimental-serializable-ordering"),
             started: counter("grpc_server_started_total", "RPCs started.", &labels[..3]),
             handled: counter("grpc_server_handled_total", "RPCs completed, by status code.", &labels),
@@ -204,9 +210,17 @@ impl Server {
 
     fn keep_alive(&self, caller: Caller, requests: Messages<pb::LeaseKeepAliveRequest>) -> Messages<Bytes> {
         let proxy = Arc::clone(&self.proxy);
-        let renewals = requests.map(move |request| {
+        let (shared, reserved) = (Arc::clone(&self.renewals), Arc::new(Semaphore::new(RESERVED_RENEWALS)));
+        let admitted = requests.then(move |request| {
+            let (slot, reserved) = (Arc::clone(&shared).try_acquire_owned().ok(), Arc::clone(&reserved));
+            async move { (request, if slot.is_some() { slot } else { reserved.acquire_owned().await.ok() }) }
+        });
+        let renewals = admitted.map(move |(request, slot)| {
             let (proxy, caller) = (Arc::clone(&proxy), caller.clone());
-            async move { Ok(frame(&proxy.renew(caller, request?.id).await?.encode_to_vec())) }
+            async move {
+                let _slot = slot;
+                Ok(frame(&proxy.renew(caller, request?.id).await?.encode_to_vec()))
+            }
         });
         renewals.buffered(RENEWALS_MAX).boxed()
     }

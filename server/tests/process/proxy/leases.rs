@@ -1,5 +1,7 @@
 //! Keep-alives through the proxy.
 
+use std::sync::Arc;
+
 use detcd_proto::etcdserverpb as pb;
 use futures_util::{TryStreamExt as _, stream};
 use pb::lease_client::LeaseClient;
@@ -20,4 +22,31 @@ async fn idle_keep_alive_stream_does_not_block_other_requests() {
     let proxy = Server::proxy(&member.address(), &[]).await;
     renew(&proxy, 1).await;
     proxy.put("v").await;
+}
+
+#[tokio::test]
+async fn renewals_of_one_stream_share_a_round_trip() {
+    const LEASES: usize = 500;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = Server::proxy(&listener.local_addr().unwrap().to_string(), &[]).await;
+    // A member that responds only when all renewals have arrived.
+    tokio::spawn(async move {
+        let mut builder = h2::server::Builder::new();
+        let handshake = builder.initial_connection_window_size(1 << 20).handshake(listener.accept().await.unwrap().0);
+        let (mut connection, barrier) = (handshake.await.unwrap(), Arc::new(tokio::sync::Barrier::new(LEASES)));
+        while let Some(Ok((mut request, mut respond))) = connection.accept().await {
+            let barrier = Arc::clone(&barrier);
+            tokio::spawn(async move {
+                let mut message = request.body_mut().data().await.unwrap().unwrap().to_vec();
+                if request.uri().path().ends_with("KeepAlive") {
+                    // The ID is field 1 of the request, and field 2 of the response.
+                    message[5] = 2 << 3;
+                    barrier.wait().await;
+                }
+                let head = http::Response::builder().header("grpc-status", "0").body(()).unwrap();
+                respond.send_response(head, false).unwrap().send_data(bytes::Bytes::from(message), true).unwrap();
+            });
+        }
+    });
+    renew(&proxy, LEASES as i64).await;
 }
