@@ -1,6 +1,7 @@
 //! Calls to the cluster, within the namespace. Only reads and lease renewals are retried.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::namespace::Namespace;
 use super::pool::{Member, Pool, TXN};
 use super::wire::{Reader, decode, frame};
 use crate::service::{Messages, NO_LEADER, Reply, Upstream, lock};
-use crate::state::Caller;
+use crate::state::{Caller, Epoch};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -39,13 +40,15 @@ struct KeepAliveStream {
 pub(super) struct Cluster {
     pub(super) pool: Arc<Pool>,
     namespace: Namespace,
+    writes: AtomicU64,
     /// Each with whether it was already idle at the last check.
     idle_streams: Mutex<VecDeque<(KeepAliveStream, bool)>>,
 }
 
 impl Cluster {
     pub(super) fn new(pool: Arc<Pool>, flags: &Flags) -> Self {
-        Self { pool, namespace: Namespace(flags.text("namespace").to_owned().into()), idle_streams: Mutex::default() }
+        let namespace = Namespace(flags.text("namespace").to_owned().into());
+        Self { pool, namespace, writes: AtomicU64::new(0), idle_streams: Mutex::default() }
     }
 
     fn request_body(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
@@ -72,8 +75,11 @@ impl Cluster {
         message: Bytes,
     ) -> Result<Messages<Bytes>, Status> {
         let body = self.request_body(path, message)?;
-        let reader = self.pool.send(&self.pool.pick(caller).await?, path, caller, body.into()).await?;
-        Ok(self.responses(path, reader))
+        let reader = self.pool.send(&self.pool.pick(caller).await?, path, caller, body.into()).await;
+        if matches!(path, "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/DeleteRange" | TXN) {
+            self.writes.fetch_add(1, Ordering::SeqCst);
+        }
+        Ok(self.responses(path, reader?))
     }
 
     /// Sends a unary request that is safe to repeat.
@@ -148,6 +154,10 @@ impl Cluster {
 }
 
 impl Upstream for Cluster {
+    fn epoch(&self) -> Epoch {
+        Epoch { connections: self.pool.connections.load(Ordering::SeqCst), writes: self.writes.load(Ordering::SeqCst) }
+    }
+
     fn range(&self, caller: Caller, request: pb::RangeRequest) -> Reply<'_, pb::RangeResponse> {
         self.call(RANGE, caller, request).boxed()
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -58,6 +58,8 @@ pub(super) struct Pool {
     endpoints: Mutex<BTreeMap<String, (Url, oneshot::Sender<()>)>>,
     members: watch::Sender<Vec<Member>>,
     picks: AtomicUsize,
+    /// How many connections have become usable.
+    pub(super) connections: AtomicU64,
 }
 
 /// The members that requests may go to.
@@ -103,6 +105,7 @@ impl Pool {
             endpoints: Mutex::default(),
             members: watch::Sender::default(),
             picks: AtomicUsize::new(0),
+            connections: AtomicU64::new(0),
         });
         pool.set_endpoints(pool.configured.clone());
         Ok(pool)
@@ -189,6 +192,7 @@ impl Pool {
             if let Some(listed) = members.iter_mut().find(|listed| Arc::ptr_eq(&listed.url, &member.url)) {
                 return std::mem::replace(&mut listed.is_healthy, healthy) != healthy;
             }
+            self.connections.fetch_add(1, Ordering::SeqCst);
             members.push(member);
             true
         };

@@ -18,7 +18,7 @@ use tonic::Status;
 use self::watch::Watches;
 use crate::state::cache::{self, Cache};
 use crate::state::rounds::Rounds;
-use crate::state::{Caller, Limits};
+use crate::state::{Caller, Epoch, Limits};
 
 /// The error for a caller that requires a leader while there is none.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
@@ -30,6 +30,10 @@ pub type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The cluster behind the proxy. Any call may go to any member.
 pub trait Upstream: Send + Sync {
+    /// The default suits a cluster that is never restored.
+    fn epoch(&self) -> Epoch {
+        Epoch::default()
+    }
     fn range(&self, caller: Caller, request: pb::RangeRequest) -> Reply<'_, pb::RangeResponse>;
     /// The transaction is read-only.
     fn txn(&self, caller: Caller, request: pb::TxnRequest) -> Reply<'_, pb::TxnResponse>;
@@ -150,19 +154,19 @@ impl Proxy {
     async fn read_through(self: Arc<Self>, key: cache::Key, request: pb::RangeRequest) -> Result<[Bytes; 2], Status> {
         let head = |header| pb::RangeResponse { header: Some(header), ..Default::default() }.encode_to_vec().into();
         // If the probe fails, the range itself produces the exact error.
-        if lock(&self.cache).may_hit(&key)
+        if lock(&self.cache).may_hit(&key, self.upstream.epoch())
             && let probe = cache::probe(&request.key, &request.range_end, request.revision)
             && let Ok(pb::TxnResponse { header: Some(header), .. }) = self.upstream.txn(key.0.clone(), probe).await
-            && let Some(body) = lock(&self.cache).get(&key, header)
+            && let Some(body) = lock(&self.cache).get(&key, header, self.upstream.epoch())
         {
             return Ok([head(header), body]);
         }
         lock(&self.cache).misses += 1;
-        let is_pinned = request.revision > 0;
+        let (is_pinned, epoch) = (request.revision > 0, self.upstream.epoch());
         let mut response = self.upstream.range(key.0.clone(), request).await?;
         let header = response.header.take().unwrap_or_default();
         let body = Bytes::from(response.encode_to_vec());
-        lock(&self.cache).insert(&key, header, body.clone(), is_pinned);
+        lock(&self.cache).insert(&key, header, epoch, body.clone(), is_pinned);
         // Holds the received message until the response is sent, so that the transport's memory limit covers it.
         Ok([head(header), Bytes::from_owner(Retaining { body, _source: response.kvs.pop() })])
     }

@@ -1,14 +1,14 @@
 //! The LRU cache of serializable ranges.
 //!
 //! An entry is served only after a [`probe`] has confirmed the caller's permission and the revision. Writes therefore
-//! need no invalidation, and may bypass the proxy.
+//! may bypass the proxy.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
 
-use super::Caller;
+use super::{Caller, Epoch};
 
 /// The estimated overhead of an entry.
 const ENTRY_BYTES: usize = 512;
@@ -29,6 +29,8 @@ pub(crate) fn probe(key: &Bytes, range_end: &Bytes, revision: i64) -> pb::TxnReq
 }
 
 struct Entry {
+    /// From before the request was sent.
+    epoch: Epoch,
     header: pb::ResponseHeader,
     /// The encoded response without its header.
     body: Bytes,
@@ -38,10 +40,11 @@ struct Entry {
 }
 
 impl Entry {
-    const fn is_valid_at(&self, header: &pb::ResponseHeader) -> bool {
+    const fn is_valid_at(&self, header: &pb::ResponseHeader, epoch: Epoch) -> bool {
         // A cluster that was restored from a backup reuses revisions.
         let is_same_history = self.header.cluster_id == header.cluster_id && self.header.raft_term == header.raft_term;
-        is_same_history && (self.is_pinned || self.header.revision == header.revision)
+        let is_current = self.header.revision == header.revision && self.epoch.writes == epoch.writes;
+        is_same_history && self.epoch.connections == epoch.connections && (self.is_pinned || is_current)
     }
 }
 
@@ -72,20 +75,20 @@ impl Cache {
     }
 
     /// Whether a probe could lead to a hit.
-    pub(crate) fn may_hit(&self, key: &Key) -> bool {
-        self.entries.get(key).is_some_and(|entry| entry.is_valid_at(&self.latest))
+    pub(crate) fn may_hit(&self, key: &Key, epoch: Epoch) -> bool {
+        self.entries.get(key).is_some_and(|entry| entry.is_valid_at(&self.latest, epoch))
     }
 
     /// Returns the cached body if it is valid at `header`, which comes from a successful probe.
-    pub(crate) fn get(&mut self, key: &Key, header: pb::ResponseHeader) -> Option<Bytes> {
+    pub(crate) fn get(&mut self, key: &Key, header: pb::ResponseHeader, epoch: Epoch) -> Option<Bytes> {
         self.latest = header;
-        let Entry { body, is_pinned, .. } = self.remove(key).filter(|entry| entry.is_valid_at(&header))?;
+        let Entry { body, is_pinned, .. } = self.remove(key).filter(|entry| entry.is_valid_at(&header, epoch))?;
         self.hits += 1;
-        self.insert(key, header, body.clone(), is_pinned);
+        self.insert(key, header, epoch, body.clone(), is_pinned);
         Some(body)
     }
 
-    pub(crate) fn insert(&mut self, key: &Key, header: pb::ResponseHeader, body: Bytes, is_pinned: bool) {
+    pub(crate) fn insert(&mut self, key: &Key, header: pb::ResponseHeader, epoch: Epoch, body: Bytes, is_pinned: bool) {
         self.latest = header;
         self.remove(key);
         let bytes = size(key, &body);
@@ -100,7 +103,7 @@ impl Cache {
         self.uses += 1;
         self.bytes += bytes;
         self.by_last_use.insert(self.uses, key.clone());
-        self.entries.insert(key.clone(), Entry { header, body, is_pinned, last_use: self.uses });
+        self.entries.insert(key.clone(), Entry { epoch, header, body, is_pinned, last_use: self.uses });
     }
 
     fn remove(&mut self, key: &Key) -> Option<Entry> {
@@ -115,6 +118,8 @@ impl Cache {
 mod tests {
     use super::*;
 
+    const EPOCH: Epoch = Epoch { connections: 0, writes: 0 };
+
     fn key(token: &'static str) -> Key {
         (Caller { token: Some(token.into()), requires_leader: false }, "request".into())
     }
@@ -126,22 +131,31 @@ mod tests {
     #[test]
     fn entry_is_served_only_to_its_caller_and_at_its_revision() {
         let mut cache = Cache::new(1 << 20);
-        cache.insert(&key("a"), at(5), "latest".into(), false);
-        cache.insert(&key("b"), at(5), "pinned".into(), true);
-        assert_eq!(cache.get(&key("c"), at(5)), None);
-        assert_eq!(cache.get(&key("a"), at(5)), Some("latest".into()));
-        assert_eq!(cache.get(&key("a"), at(6)), None);
-        assert_eq!(cache.get(&key("b"), at(6)), Some("pinned".into()));
-        assert_eq!(cache.get(&key("b"), pb::ResponseHeader { cluster_id: 1, ..at(6) }), None);
+        cache.insert(&key("a"), at(5), EPOCH, "latest".into(), false);
+        cache.insert(&key("b"), at(5), EPOCH, "pinned".into(), true);
+        assert_eq!(cache.get(&key("c"), at(5), EPOCH), None);
+        assert_eq!(cache.get(&key("a"), at(5), EPOCH), Some("latest".into()));
+        assert_eq!(cache.get(&key("a"), at(6), EPOCH), None);
+        assert_eq!(cache.get(&key("b"), at(6), EPOCH), Some("pinned".into()));
+        assert_eq!(cache.get(&key("b"), pb::ResponseHeader { cluster_id: 1, ..at(6) }, EPOCH), None);
+    }
+
+    #[test]
+    fn write_invalidates_unpinned_entries_even_if_the_revision_repeats() {
+        let mut cache = Cache::new(1 << 20);
+        for is_pinned in [false, true] {
+            cache.insert(&key("a"), at(5), EPOCH, "old".into(), is_pinned);
+            assert_eq!(cache.get(&key("a"), at(5), Epoch { writes: 1, ..EPOCH }).is_some(), is_pinned);
+        }
     }
 
     #[test]
     fn least_recently_used_entry_is_evicted_at_the_byte_limit() {
         let mut cache = Cache::new(25_000);
         for (token, bytes) in [("a", 10_000), ("b", 10_000), ("c", 10_000), ("d", 30_000)] {
-            cache.get(&key("a"), at(1));
-            cache.insert(&key(token), at(1), vec![0; bytes].into(), false);
+            cache.get(&key("a"), at(1), EPOCH);
+            cache.insert(&key(token), at(1), EPOCH, vec![0; bytes].into(), false);
         }
-        assert_eq!(["a", "b", "c", "d"].map(|token| cache.may_hit(&key(token))), [true, false, true, false]);
+        assert_eq!(["a", "b", "c", "d"].map(|token| cache.may_hit(&key(token), EPOCH)), [true, false, true, false]);
     }
 }

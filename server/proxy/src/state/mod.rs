@@ -22,6 +22,16 @@ impl Caller {
     }
 }
 
+/// Counts the events that invalidate cached ranges. Headers are not enough, because a cluster that was restored from a
+/// backup can repeat its ID, term and revision with other data.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Epoch {
+    /// Connections to members, counted before their first use. A restore restarts the members.
+    pub connections: u64,
+    /// Writes, counted before their response. A load balancer may hide the restart.
+    pub writes: u64,
+}
+
 /// Memory limits, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {

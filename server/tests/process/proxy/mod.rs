@@ -1,5 +1,6 @@
 //! Tests `detcd grpc-proxy`. The conformance suite compares it with etcd's, and the simulator checks its guarantees.
 
+mod cache;
 mod endpoints;
 mod leases;
 mod limits;
