@@ -39,6 +39,8 @@ const GRPC_PROXY: &[Flag] = &[
     ("advertise-client-url", Text, "127.0.0.1:23790", "address in MemberList; if empty, the members are listed"),
     ("resolver-prefix", Text, "", "register the advertised address under this key prefix"),
     ("resolver-ttl", Integer, "0", "TTL of the registration, in seconds"),
+    ("user", Text, "", "user for auto-sync and registration; never used for clients' requests"),
+    ("password-file", Text, "", "file with the password of --user"),
     ("namespace", Text, "", "prepend this prefix to the keys of KV, Watch and Lease requests"),
     ("max-send-bytes", Integer, "1572864", "size limit of a request to a member"),
     ("max-recv-bytes", Integer, "2147483647", "size limit of a member's response"),

@@ -21,6 +21,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
+use super::account::Account;
 use super::cluster::{Cluster, KEEP_ALIVE, MEMBER_LIST, RANGE, WATCH};
 use super::flags::Flags;
 use super::pool::TXN;
@@ -54,6 +55,7 @@ pub(super) struct Server {
     pub(super) cluster: Arc<Cluster>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) registry: Registry,
+    account: Arc<Account>,
     admission: Admission,
     /// Limits only the size of a message, because `admission` has charged it.
     budget: Budget,
@@ -154,15 +156,16 @@ fn linearize(path: &str, message: Bytes) -> Result<Bytes, Status> {
 }
 
 impl Server {
-    pub(super) fn new(cluster: Arc<Cluster>, proxy: Arc<Proxy>, registry: Registry, flags: &Flags) -> Self {
+    pub(super) fn new(account: Arc<Account>, proxy: Arc<Proxy>, registry: Registry, flags: &Flags) -> Self {
         let labels = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let counter = |name, help, labels| register_int_counter_vec!(name, help, labels).expect("the name is unique");
-        let request_bytes_max = REQUEST_BYTES_MAX.max(cluster.pool.send_bytes_max);
+        let request_bytes_max = REQUEST_BYTES_MAX.max(account.cluster.pool.send_bytes_max);
         let requests_bytes_max = REQUESTS_BYTES_MAX.max(request_bytes_max);
         let shares = Shares::default().with(Consumer::Requests, requests_bytes_max);
         let memory = MemoryBudget::new(shares.with(Consumer::Watchers, REQUESTS_BYTES_MAX));
         Self {
-            cluster,
+            cluster: Arc::clone(&account.cluster),
+            account,
             proxy,
             registry,
             admission: Admission { memory, receive_max: request_bytes_max, txn_ops_max: TXN_OPS_MAX },
@@ -241,7 +244,7 @@ impl Server {
                 _ => framed(&[self.cluster.fetch(path, &caller, message).await?]),
             },
             MEMBER_LIST if !self.registry.address.is_empty() => {
-                framed(&[self.registry.member_list(&self.cluster).await.encode_to_vec().into()])
+                framed(&[self.registry.member_list(&self.account).await.encode_to_vec().into()])
             }
             _ => {
                 let responses = self.cluster.forward(path, &caller, message).await?;

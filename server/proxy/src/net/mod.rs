@@ -6,9 +6,11 @@
 //! - `wire`: gRPC framing
 //! - `pool`: connections to members
 //! - `namespace`, `cluster`: typed calls to the cluster
+//! - `account`: the proxy's own user
 //! - `registry`: endpoint auto-sync and the proxy's own registration
 //! - `grpc`, `monitor`: the gRPC and HTTP handlers
 
+mod account;
 mod cluster;
 mod dial;
 mod flags;
@@ -30,6 +32,7 @@ use axum::extract::Request;
 use detcd_io::boot::url::Url;
 use detcd_node::frontend::{self, Keepalive, Port};
 
+use self::account::Account;
 use self::cluster::Cluster;
 pub use self::flags::Flags;
 use self::grpc::{CONNECTION_STREAMS_MAX, Server};
@@ -72,12 +75,13 @@ async fn start(flags: &Flags) -> Result<(), String> {
     let port = Port::bind("client", &dial::listen_url(address, tls.is_some())?, tls.as_ref(), &protocol).await?;
     tracing::info!(address, "listening for gRPC proxy client requests");
     let cluster = Arc::new(Cluster::new(Pool::new(flags).await?, flags));
+    let account = Arc::new(Account::new(Arc::clone(&cluster), flags)?);
     let limits = Limits { fragment_bytes: cluster.pool.send_bytes_max + GRPC_OVERHEAD_BYTES, ..Limits::default() };
     let proxy = Proxy::new(Arc::<Cluster>::clone(&cluster), limits, RENEWAL_INTERVAL);
     tokio::spawn(Arc::clone(&cluster).close_idle_streams());
-    tokio::spawn(registry::sync_endpoints(Arc::clone(&cluster), flags.duration("endpoints-auto-sync-interval")));
-    tokio::spawn(registry.clone().stay_registered(Arc::clone(&cluster)));
-    let server = Arc::new(Server::new(cluster, proxy, registry, flags));
+    tokio::spawn(registry::sync_endpoints(Arc::clone(&account), flags.duration("endpoints-auto-sync-interval")));
+    tokio::spawn(registry.clone().stay_registered(Arc::clone(&account)));
+    let server = Arc::new(Server::new(account, proxy, registry, flags));
     let streams_max = u32::try_from(flags.integer("max-concurrent-streams")).ok().filter(|max| *max > 0);
     if !flags.text("metrics-addr").is_empty() {
         let url = Url::parse(flags.text("metrics-addr"))

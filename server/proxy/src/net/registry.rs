@@ -9,34 +9,34 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::cluster::{Cluster, MEMBER_LIST};
+use super::account::Account;
+use super::cluster::{MEMBER_LIST, RANGE};
 use super::dial::parse_endpoint;
 use super::flags::Flags;
 use crate::service::{Upstream as _, lock};
-use crate::state::Caller;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// After this time, MemberList returns the proxies that were last known.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Replaces the endpoints with the client URLs of the started voters.
-pub(super) async fn sync_endpoints(cluster: Arc<Cluster>, interval: Option<Duration>) {
+pub(super) async fn sync_endpoints(account: Arc<Account>, interval: Option<Duration>) {
     let Some(interval) = interval else { return };
     let mut last_skipped = Vec::new();
     loop {
         sleep(interval).await;
-        match cluster.call(MEMBER_LIST, Caller::default(), pb::MemberListRequest { linearizable: true }).await {
+        match account.call(MEMBER_LIST, pb::MemberListRequest { linearizable: true }).await {
             Ok(pb::MemberListResponse { members, .. }) => {
                 let urls = members.iter().filter(|member| !member.is_learner).flat_map(|member| &member.client_ur_ls);
-                let urls = urls.flat_map(|url| parse_endpoint(url, cluster.pool.tls.is_configured()));
-                let (urls, skipped): (Vec<_>, Vec<_>) = urls.partition(|url| cluster.pool.permits(url));
+                let urls = urls.flat_map(|url| parse_endpoint(url, account.cluster.pool.tls.is_configured()));
+                let (urls, skipped): (Vec<_>, Vec<_>) = urls.partition(|url| account.cluster.pool.permits(url));
                 for url in skipped.iter().filter(|url| !last_skipped.contains(*url)) {
                     let hint = "give the member an https URL in --advertise-client-urls";
                     tracing::warn!(url = url.as_str(), hint, "ignoring a member's plaintext URL");
                 }
                 last_skipped = skipped;
                 if !urls.is_empty() {
-                    cluster.pool.set_endpoints(urls);
+                    account.cluster.pool.set_endpoints(urls);
                 }
             }
             Err(status) => {
@@ -82,21 +82,20 @@ impl Registry {
         }
     }
 
-    pub(super) async fn stay_registered(self, cluster: Arc<Cluster>) {
+    pub(super) async fn stay_registered(self, account: Arc<Account>) {
         if self.prefix.is_empty() {
             return;
         }
         loop {
-            let Err(status) = self.register(&cluster).await;
+            let Err(status) = self.register(&account).await;
             tracing::warn!(error = status.message(), "failed to register under --resolver-prefix; retrying");
             sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn register(&self, cluster: &Cluster) -> Result<Infallible, Status> {
+    async fn register(&self, account: &Account) -> Result<Infallible, Status> {
         let grant = pb::LeaseGrantRequest { ttl: self.ttl, id: 0 };
-        let lease: pb::LeaseGrantResponse =
-            cluster.call("/etcdserverpb.Lease/LeaseGrant", Caller::default(), grant).await?;
+        let lease: pb::LeaseGrantResponse = account.call("/etcdserverpb.Lease/LeaseGrant", grant).await?;
         let (address, metadata) = (json!(self.address), json!(json!({ "name": self.host_name }).to_string()));
         let put = pb::PutRequest {
             key: format!("{}/{}", self.prefix, self.address).into(),
@@ -104,20 +103,20 @@ impl Registry {
             lease: lease.id,
             ..Default::default()
         };
-        let _: pb::PutResponse = cluster.call("/etcdserverpb.KV/Put", Caller::default(), put).await?;
+        let _: pb::PutResponse = account.call("/etcdserverpb.KV/Put", put).await?;
         tracing::info!(addr = self.address, "lease-ttl" = self.ttl, "registered session with lease");
-        while cluster.renew(Caller::default(), lease.id).await?.ttl > 0 {
+        while account.with_token(|caller| account.cluster.renew(caller, lease.id)).await?.ttl > 0 {
             sleep(Duration::from_secs(lease.ttl.unsigned_abs()) / 3).await;
         }
         Err(Status::not_found("the lease expired"))
     }
 
     /// The registered proxies, or else this one.
-    pub(super) async fn member_list(&self, cluster: &Cluster) -> pb::MemberListResponse {
+    pub(super) async fn member_list(&self, account: &Account) -> pb::MemberListResponse {
         let (key, range_end) = (format!("{}/", self.prefix).into(), format!("{}0", self.prefix).into());
         let request = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
         if !self.prefix.is_empty()
-            && let Ok(Ok(response)) = timeout(LIST_TIMEOUT, cluster.range(Caller::default(), request)).await
+            && let Ok(Ok(response)) = timeout(LIST_TIMEOUT, account.call::<pb::RangeResponse>(RANGE, request)).await
         {
             *lock(&self.last_known) = response.kvs.iter().filter_map(|kv| parse_registration(&kv.value)).collect();
         }

@@ -2,6 +2,7 @@
 
 use std::io::Read as _;
 
+use detcd_proto::etcdserverpb as pb;
 use tokio::net::TcpListener;
 
 use super::Server;
@@ -47,4 +48,42 @@ async fn auto_sync_does_not_leave_tls() {
     proxy.test_dir.wait_for_log("removed an endpoint").await;
     proxy.put("v").await;
     assert!(!proxy.test_dir.log().contains(r#""endpoint":"http://"#), "{}", proxy.test_dir.log());
+}
+
+#[tokio::test]
+async fn auto_sync_and_registration_log_in_but_clients_stay_anonymous() {
+    let member = Server::member(&["--bcrypt-cost=4"]).await;
+    let (port, file) = (member.test_dir.client_port, member.test_dir.directory.join("password"));
+    let post = |path: &str, headers: &str, body: &str| {
+        let response = member.test_dir.request(port, &format!("POST /v3/auth/{path}"), headers, body.as_bytes());
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        response
+    };
+    post("user/add", "", r#"{"name":"root","password":"old"}"#);
+    post("user/grant", "", r#"{"user":"root","role":"root"}"#);
+    post("enable", "", "{}");
+    let register = async |address: &str| {
+        let common =
+            ["--user=root", "--resolver-prefix=p", "--resolver-ttl=600", "--endpoints-auto-sync-interval=50ms"];
+        let own = ["--password-file", file.to_str().unwrap(), "--advertise-client-url", address];
+        let proxy = Server::proxy(&format!("localhost:{port}"), &[common, own].concat()).await;
+        proxy.test_dir.wait_for_log("registered session").await;
+        proxy.test_dir.wait_for_log("removed an endpoint").await;
+        proxy
+    };
+    std::fs::write(&file, "old\n").unwrap();
+    let first = register("first:1").await;
+    // A new password invalidates the first proxy's token.
+    std::fs::write(&file, "new").unwrap();
+    let login = post("authenticate", "", r#"{"name":"root","password":"old"}"#);
+    let token = login.split('"').skip_while(|part| *part != "token").nth(2).unwrap();
+    post("user/changepw", &format!("Authorization: {token}\r\n"), r#"{"name":"root","password":"new"}"#);
+    let _second = register("second:1").await;
+    let mut cluster = pb::cluster_client::ClusterClient::new(first.channel.clone());
+    let both_listed = async {
+        while cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members.len() < 2 {}
+    };
+    tokio::time::timeout(super::TIMEOUT, both_listed).await.unwrap();
+    let denied = first.kv().range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.unwrap_err();
+    assert_eq!(denied.message(), "etcdserver: user name is empty");
 }

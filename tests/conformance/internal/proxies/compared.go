@@ -77,6 +77,9 @@ func services(e *testEnv) {
 		for _, match := range regexp.MustCompile(`(?m)^ {6}--([a-z-]+)`).FindAllStringSubmatch(help, -1) {
 			flags[match[1]] = true
 		}
+		// Only detcd's proxy has a user of its own.
+		delete(flags, "user")
+		delete(flags, "password-file")
 		e.note(flags, nil)
 	}
 }
