@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// A watch stream plus a KV client for writes.
 pub(crate) struct Watcher {
     requests: Option<mpsc::Sender<pb::WatchRequest>>,
-    responses: Streaming<pb::WatchResponse>,
+    pub(crate) responses: Streaming<pb::WatchResponse>,
     kv: KvClient<Channel>,
 }
 

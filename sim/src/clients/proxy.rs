@@ -4,7 +4,7 @@
 //! forwards other requests unchanged, so they go directly to the member.
 //!
 //! Unary calls stay on the proxy's member, because the oracles check local reads against that member's state. While
-//! faults are injected, feeds go to random members and break at random.
+//! faults are injected, watch streams go to random members and break at random.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -106,7 +106,7 @@ struct Members {
 }
 
 impl Members {
-    /// The member for a new feed, and when the feed breaks.
+    /// The member for a new watch stream, and when the stream breaks.
     fn place_feed(&self) -> (&LocalClient, Instant) {
         let (mut rng, now) = (self.rng.lock().expect("a panic ends the run"), Instant::now());
         if self.faults_end <= now {

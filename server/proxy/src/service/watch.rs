@@ -1,4 +1,4 @@
-//! Drives the watch hub, with one task per feed and one per client stream for its requests.
+//! Drives the watch hub, with one task per link and one per client stream for its requests.
 //!
 //! The transport polls responses straight from the hub. The lock is never held across an await.
 
@@ -18,11 +18,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::{Messages, NO_LEADER, Proxy, lock, retryable};
-use crate::state::watch::{Effect, FeedId, Hub, StreamId};
+use super::{Messages, NO_LEADER, Proxy, TOO_MANY_REQUESTS, lock, retryable};
+use crate::state::watch::{Effect, Hub, LinkId, StreamId};
 use crate::state::{Caller, Limits, cache};
 
-/// The delay before retrying a feed that got no response, or a progress request.
+/// The delay before retrying a link that got no response, or a progress request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CURSOR_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const AUTH_RETRIES: usize = 3;
@@ -45,13 +45,13 @@ struct Client {
 pub(super) struct Watches {
     pub(super) hub: Hub,
     clients: BTreeMap<StreamId, Client>,
-    /// Each feed's task, and the signal that makes it request progress.
-    feeds: BTreeMap<FeedId, (AbortOnDrop, Arc<Notify>)>,
+    /// Each link's task, and the signal that makes it send requests.
+    links: BTreeMap<LinkId, (AbortOnDrop, Arc<Notify>)>,
 }
 
 impl Watches {
     pub(super) fn new(limits: Limits) -> Self {
-        Self { hub: Hub::new(limits), clients: BTreeMap::new(), feeds: BTreeMap::new() }
+        Self { hub: Hub::new(limits), clients: BTreeMap::new(), links: BTreeMap::new() }
     }
 }
 
@@ -76,16 +76,16 @@ impl Proxy {
     fn update<T>(self: &Arc<Self>, step: impl FnOnce(&mut Watches) -> T) -> T {
         let (mut watches, mut wakers) = (lock(&self.watches), Vec::new());
         let result = step(&mut watches);
-        let Watches { hub, clients, feeds } = &mut *watches;
+        let Watches { hub, clients, links } = &mut *watches;
         for effect in hub.effects.drain(..) {
             match effect {
-                Effect::Open(id, caller, request) => {
-                    let progress = Arc::new(Notify::new());
-                    let task = tokio::spawn(Arc::clone(self).run_feed(id, caller, request, Arc::clone(&progress)));
-                    feeds.insert(id, (AbortOnDrop(task), progress));
+                Effect::Open(id, caller) => {
+                    let wakeup = Arc::new(Notify::new());
+                    let task = tokio::spawn(Arc::clone(self).run_link(id, caller, Arc::clone(&wakeup)));
+                    links.insert(id, (AbortOnDrop(task), wakeup));
                 }
-                Effect::Close(id) => drop(feeds.remove(&id)),
-                Effect::RequestProgress(id) => feeds[&id].1.notify_one(),
+                Effect::Close(id) => drop(links.remove(&id)),
+                Effect::Send(id) => links[&id].1.notify_one(),
                 Effect::Readable(id) => wakers.extend(clients.get_mut(&id).and_then(|client| client.readable.take())),
                 Effect::Writable(id) => wakers.extend(clients.get_mut(&id).and_then(|client| client.writable.take())),
                 Effect::End(id, remainder, status) => {
@@ -181,31 +181,32 @@ impl Proxy {
         Ok(())
     }
 
-    async fn run_feed(
-        self: Arc<Self>,
-        id: FeedId,
-        caller: Caller,
-        create: pb::WatchCreateRequest,
-        progress: Arc<Notify>,
-    ) {
-        let request = |union| pb::WatchRequest { request_union: Some(union) };
-        let (sender, mut receiver) = mpsc::channel(1);
-        let polls = stream::poll_fn(move |context| receiver.poll_recv(context)).map(RequestUnion::ProgressRequest);
-        let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(polls).map(request);
-        let request_progress = async {
-            progress.notified().await;
+    async fn run_link(self: Arc<Self>, id: LinkId, caller: Caller, wakeup: Arc<Notify>) {
+        let ((sender, mut receiver), progress_sent) = (mpsc::channel(1), Notify::new());
+        let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let send = async {
             loop {
-                let _ = sender.try_send(pb::WatchProgressRequest {});
-                if timeout(RETRY_DELAY, progress.notified()).await.is_err() {
-                    self.update(|watches| watches.hub.poll_progress(id));
-                    progress.notified().await;
+                wakeup.notified().await;
+                while let Some(request) = self.update(|watches| watches.hub.next_request(id)) {
+                    if matches!(request, RequestUnion::ProgressRequest(_)) {
+                        progress_sent.notify_one();
+                    }
+                    // If the stream has failed, its responses give the cause.
+                    let _ = sender.send(pb::WatchRequest { request_union: Some(request) }).await;
                 }
             }
         };
-        let refresh_cursor = async {
+        let retry_progress = async {
+            loop {
+                progress_sent.notified().await;
+                while timeout(RETRY_DELAY, progress_sent.notified()).await.is_ok() {}
+                self.update(|watches| watches.hub.retry_progress(id));
+            }
+        };
+        let refresh_cursors = async {
             loop {
                 sleep(CURSOR_REFRESH_INTERVAL).await;
-                self.update(|watches| watches.hub.refresh_cursor(id));
+                self.update(|watches| watches.hub.refresh_cursors(id));
             }
         };
         let mut has_responded = false;
@@ -213,25 +214,29 @@ impl Proxy {
             let mut responses = self.upstream.watch(caller, requests.boxed()).await?;
             while let Some(response) = responses.next().await.transpose()? {
                 has_responded = true;
-                self.update(|watches| watches.hub.receive(id, &response));
+                self.update(|watches| watches.hub.on_response(id, &response));
             }
             Ok(())
         };
         let result: Result<(), Status> = tokio::select! {
             biased;
+            // Receiving comes last, so that a busy link still sends requests.
+            result = retry_progress => result,
+            result = refresh_cursors => result,
+            result = send => result,
             result = receive => result,
-            result = request_progress => result,
-            result = refresh_cursor => result,
         };
-        if let Err(status) = result
+        let error = result.err().map(retryable);
+        if let Some(status) = &error
             && (status.message() == NO_LEADER || !matches!(status.code(), Code::Unavailable | Code::Cancelled))
         {
-            return self.update(|watches| watches.hub.fail(id, &status));
+            return self.update(|watches| watches.hub.fail_link(id, status));
         }
         if !has_responded {
             sleep(RETRY_DELAY).await;
         }
-        self.update(|watches| watches.hub.resume(id));
+        let rejection = error.as_ref().map(Status::message).filter(|message| *message == TOO_MANY_REQUESTS);
+        self.update(|watches| watches.hub.resume_link(id, rejection));
     }
 }
 

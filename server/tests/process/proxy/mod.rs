@@ -4,6 +4,7 @@ mod cache;
 mod endpoints;
 mod leases;
 mod limits;
+mod watches;
 
 use std::fs::File;
 use std::process::Command;

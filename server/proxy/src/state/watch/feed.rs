@@ -9,19 +9,42 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::outbox::{Shared, id_field};
-use super::{Effect, FeedId, Hub, NO_ID, State, Topic, WatcherId, empty};
+use super::{Class, Effect, FeedId, Hub, LinkId, NO_ID, State, Topic, WatcherId, empty};
+
+/// A feed that starts within this many revisions catches up in one batch.
+const RECENT_REVISIONS: i64 = 1_000;
 
 pub(super) struct Feed {
+    pub(super) link_id: LinkId,
     topic: Arc<Topic>,
     watchers: BTreeSet<WatcherId>,
     /// The cursor.
-    pub(super) next: i64,
+    next: i64,
     /// Whether the member has created the watcher.
-    pub(super) is_created: bool,
+    is_created: bool,
     /// Whether it started at, or has reached, its member's current revision.
-    pub(super) is_synced: bool,
+    is_synced: bool,
     /// The revision that a progress request waits for.
     pub(super) awaited: i64,
+}
+
+impl Feed {
+    pub(super) fn create_request(&self) -> pb::WatchCreateRequest {
+        pb::WatchCreateRequest {
+            key: self.topic.key.clone(),
+            range_end: self.topic.range_end.clone(),
+            // A start revision in the future would suppress the progress notifications of the whole link.
+            start_revision: if self.is_synced { 0 } else { self.next },
+            progress_notify: true,
+            filters: self.topic.filters.clone(),
+            prev_kv: self.topic.prev_kv,
+            ..Default::default()
+        }
+    }
+
+    pub(super) const fn needs_progress(&self) -> bool {
+        self.is_created && (!self.is_synced || self.next <= self.awaited)
+    }
 }
 
 fn revision(event: &Event) -> i64 {
@@ -39,26 +62,17 @@ impl Hub {
         let (topic, next) = (Arc::clone(&self.watcher(id).topic), self.watcher(id).next);
         let fits = |feed: &Feed| feed.next == next || feed.next < next && feed.is_synced;
         let existing = self.topics.get(&topic).into_iter().flatten().copied().find(|id| fits(&self.feeds[id]));
-        let feed_id = existing.unwrap_or_else(|| self.open_feed(topic, next));
+        let feed_id = existing.unwrap_or_else(|| self.open_feed(topic, next, None));
         self.join(feed_id, id);
     }
 
-    fn open_feed(&mut self, topic: Arc<Topic>, next: i64) -> FeedId {
+    fn open_feed(&mut self, topic: Arc<Topic>, next: i64, class: Option<Class>) -> FeedId {
         self.sequence += 1;
         let (feed_id, is_synced) = (FeedId(self.sequence), self.header.revision < next);
-        let request = pb::WatchCreateRequest {
-            key: topic.key.clone(),
-            range_end: topic.range_end.clone(),
-            // A member sends no progress notifications to a watcher that starts at a future revision.
-            start_revision: if is_synced { 0 } else { next },
-            progress_notify: true,
-            filters: topic.filters.clone(),
-            prev_kv: topic.prev_kv,
-            ..Default::default()
-        };
-        self.effects.push(Effect::Open(feed_id, topic.caller.clone(), request));
+        let by_age = if self.header.revision - next < RECENT_REVISIONS { Class::Recent } else { Class::Historical };
+        let link_id = self.link(feed_id, &topic.caller, class.unwrap_or(by_age));
         self.topics.entry(Arc::clone(&topic)).or_default().insert(feed_id);
-        let feed = Feed { topic, watchers: BTreeSet::new(), next, is_created: false, is_synced, awaited: 0 };
+        let feed = Feed { link_id, topic, watchers: BTreeSet::new(), next, is_created: false, is_synced, awaited: 0 };
         self.feeds.insert(feed_id, feed);
         feed_id
     }
@@ -70,7 +84,7 @@ impl Hub {
         if siblings.is_empty() {
             self.topics.remove(&feed.topic);
         }
-        self.effects.push(Effect::Close(feed_id));
+        self.unlink(feed.link_id, feed_id);
         Some(feed)
     }
 
@@ -100,22 +114,34 @@ impl Hub {
     }
 
     /// Replaces a feed by one that starts at the lowest cursor of its watchers.
-    pub(crate) fn resume(&mut self, feed_id: FeedId) {
+    pub(super) fn resume(&mut self, feed_id: FeedId, class: Option<Class>) {
         let Some(Feed { topic, watchers, .. }) = self.close_feed(feed_id) else { return };
         let next = watchers.iter().map(|id| self.watcher(*id).next).min().expect("every feed has a watcher");
-        let feed_id = self.open_feed(topic, next);
+        let feed_id = self.open_feed(topic, next, class);
         watchers.into_iter().for_each(|id| self.join(feed_id, id));
     }
 
     /// Ends the streams of a feed's watchers.
-    pub(crate) fn fail(&mut self, feed_id: FeedId, status: &Status) {
+    pub(super) fn fail(&mut self, feed_id: FeedId, status: &Status) {
         for (stream_id, _) in self.close_feed(feed_id).into_iter().flat_map(|feed| feed.watchers) {
             self.end(stream_id, status.clone());
         }
     }
 
+    /// Rejects the watchers that still wait for their create response. Their streams continue.
+    pub(super) fn reject_new_watchers(&mut self, feed_id: FeedId, reason: &str) {
+        for (stream_id, id) in self.feeds.get(&feed_id).map(|feed| feed.watchers.clone()).unwrap_or_default() {
+            let stream = self.streams.get_mut(&stream_id).expect("an attached watcher has a stream");
+            let Some((_, header)) = stream.creating.take_if(|(creating, _)| *creating == id) else { continue };
+            let watcher = stream.watchers.remove(&id).expect("the watcher exists");
+            self.release((stream_id, id), &watcher);
+            self.reject(stream_id, reason, header);
+            self.effects.push(Effect::Writable(stream_id));
+        }
+    }
+
     /// Handles a member's response.
-    pub(crate) fn receive(&mut self, feed_id: FeedId, response: &pb::WatchResponse) {
+    pub(super) fn receive(&mut self, feed_id: FeedId, response: &pb::WatchResponse) {
         self.sequence += 1;
         self.shed();
         let Some(feed) = self.feeds.get_mut(&feed_id) else { return };
@@ -123,16 +149,21 @@ impl Hub {
             return self.on_compacted(feed_id, response);
         }
         if response.canceled {
-            // Usually the token has expired. Clients retry this code on a new stream, which gets a new token.
+            // Only authorization errors have this form. The probe passed, so usually the token has expired since.
+            if !response.cancel_reason.starts_with("rpc error:") {
+                self.reject_new_watchers(feed_id, &response.cancel_reason);
+            }
+            // Clients retry this code on a new stream, which gets a new token.
             let message = format!("grpc-proxy: a member rejected a watcher ({}); resume it", response.cancel_reason);
             return self.fail(feed_id, &Status::unavailable(message));
         }
         let header = response.header.unwrap_or_default();
         self.header = header;
         if response.created {
-            if feed.is_synced && feed.next <= header.revision {
-                // A write overtook the request.
-                return self.resume(feed_id);
+            if feed.is_synced != (header.revision < feed.next) {
+                // A write overtook the request, or the member has not reached the start revision.
+                feed.is_synced = !feed.is_synced;
+                return self.recreate(feed_id);
             }
             if feed.is_synced {
                 feed.next = header.revision + 1;
@@ -160,7 +191,7 @@ impl Hub {
                 self.report_progress(id.0);
             }
         }
-        self.resume(feed_id);
+        self.resume(feed_id, None);
     }
 
     /// Queues events or a progress notification, and advances the cursors beyond `reached`.

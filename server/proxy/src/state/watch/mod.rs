@@ -4,7 +4,8 @@
 //! watcher that starts in the past gets its own feed, which merges with the others when it has caught up. If a stream's
 //! outbox is full, its watchers detach until the client has read it, so a feed never waits for a client.
 //!
-//! This file handles clients, `feed` handles members' responses, and `progress` handles progress requests.
+//! This file handles clients, `feed` handles members' responses, `link` multiplexes feeds on streams to members, and
+//! `progress` handles progress requests.
 //!
 //! Invariants:
 //! - Every event below a watcher's cursor has been queued for it, and no other.
@@ -12,6 +13,7 @@
 //! - Every feed has a watcher.
 
 mod feed;
+mod link;
 mod outbox;
 mod progress;
 #[cfg(test)]
@@ -25,6 +27,7 @@ use detcd_proto::etcdserverpb as pb;
 use tonic::Status;
 
 use self::feed::Feed;
+use self::link::{Class, Links};
 use self::outbox::{Outbox, Shared};
 use self::progress::ProgressRequests;
 use super::{Caller, Limits};
@@ -38,16 +41,20 @@ const WATCHER_BYTES: usize = 1 << 10;
 pub(crate) struct StreamId(u64);
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) struct FeedId(u64);
+struct FeedId(u64);
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct LinkId(u64);
 
 type WatcherId = (StreamId, i64);
 
 #[derive(Debug)]
 pub(crate) enum Effect {
-    /// Create this watcher on its own stream to a member.
-    Open(FeedId, Caller, pb::WatchCreateRequest),
-    Close(FeedId),
-    RequestProgress(FeedId),
+    /// Open a watch stream to a member.
+    Open(LinkId, Caller),
+    Close(LinkId),
+    /// The link has requests to send.
+    Send(LinkId),
     /// The stream's outbox is no longer empty.
     Readable(StreamId),
     /// The stream may accept requests again.
@@ -113,6 +120,7 @@ pub(crate) struct Hub {
     streams: BTreeMap<StreamId, Stream>,
     feeds: BTreeMap<FeedId, Feed>,
     topics: BTreeMap<Arc<Topic>, BTreeSet<FeedId>>,
+    links: Links,
     progress_requests: BTreeMap<StreamId, ProgressRequests>,
     /// A recent header from a member.
     header: pb::ResponseHeader,

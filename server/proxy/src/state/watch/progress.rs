@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use detcd_proto::etcdserverpb as pb;
 
-use super::{Effect, FeedId, Hub, NO_ID, State, StreamId, Watcher, empty};
+use super::{FeedId, Hub, NO_ID, State, StreamId, Watcher, empty};
 
 /// Beyond this many waiting requests of a stream, the newest ones share a response.
 const REQUESTS_MAX: usize = 64;
@@ -43,22 +43,10 @@ impl Hub {
         self.report_progress(stream_id);
     }
 
-    /// Requests a feed's progress if a client or a merge waits for it. Must be repeated until it returns without an
-    /// effect, because etcd ignores the request while the watcher is unsynced.
-    pub(crate) fn poll_progress(&mut self, feed_id: FeedId) {
-        if self
-            .feeds
-            .get(&feed_id)
-            .is_some_and(|feed| feed.is_created && (!feed.is_synced || feed.next <= feed.awaited))
-        {
-            self.effects.push(Effect::RequestProgress(feed_id));
-        }
-    }
-
-    /// Advances the cursor of a feed without events. Otherwise it would resume at a compacted revision.
-    pub(crate) fn refresh_cursor(&mut self, feed_id: FeedId) {
-        if self.feeds.get(&feed_id).is_some_and(|feed| feed.is_created) {
-            self.effects.push(Effect::RequestProgress(feed_id));
+    /// Requests a feed's progress if a client or a merge waits for it.
+    pub(super) fn poll_progress(&mut self, feed_id: FeedId) {
+        if let Some(feed) = self.feeds.get(&feed_id).filter(|feed| feed.needs_progress()) {
+            self.refresh_cursors(feed.link_id);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use bytes::Buf as _;
 use detcd_proto::mvccpb::{Event, KeyValue};
+use pb::watch_request::RequestUnion;
 use prost::Message as _;
 
 use super::*;
@@ -15,13 +16,18 @@ fn put(mod_revision: i64) -> pb::WatchResponse {
     pb::WatchResponse { events: vec![Event { kv: Some(kv), ..Default::default() }], ..empty(at(mod_revision)) }
 }
 
-/// Confirms the feed that the hub has opened, if any. Returns it with its start revision.
+fn requests(hub: &mut Hub, link_id: LinkId) -> Vec<RequestUnion> {
+    std::iter::from_fn(|| hub.next_request(link_id)).collect()
+}
+
+/// Confirms the feed that the hub has opened, if any, with its ID as the watch ID. Returns it with its start revision.
 fn opened(hub: &mut Hub, revision: i64) -> Option<(FeedId, i64)> {
-    let (id, start) = hub.effects.drain(..).find_map(|effect| match effect {
-        Effect::Open(id, _, request) => Some((id, request.start_revision)),
+    let (id, link_id) = hub.feeds.last_key_value().map(|(id, feed)| (*id, feed.link_id))?;
+    let start = requests(hub, link_id).into_iter().find_map(|request| match request {
+        RequestUnion::CreateRequest(request) => Some(request.start_revision),
         _ => None,
     })?;
-    hub.receive(id, &pb::WatchResponse { created: true, ..empty(at(revision)) });
+    hub.on_response(link_id, &pb::WatchResponse { created: true, watch_id: id.0 as i64, ..empty(at(revision)) });
     Some((id, start))
 }
 
@@ -83,6 +89,7 @@ fn stalled_stream_ends_at_the_total_limit() {
     assert!(hub.effects.iter().any(|effect| matches!(effect, Effect::End(id, ..) if *id == stalled)));
     hub.end(fast, Status::cancelled(""));
     assert_eq!([hub.queued_bytes, hub.watcher_bytes, hub.feeds.len(), hub.topics.len()], [0; 4]);
+    assert!(hub.links.open.is_empty() && hub.links.vacancies.is_empty());
 }
 
 #[test]
@@ -115,4 +122,57 @@ fn progress_waits_for_every_feed_and_never_precedes_a_sent_event() {
     hub.request_progress(stream, at(3));
     hub.receive(quiet, &progress(NO_ID, 3));
     assert_eq!(responses(&mut hub, stream), [progress(NO_ID, 3)]);
+}
+
+fn create_from(hub: &mut Hub, stream: StreamId, start_revision: i64, revision: i64) {
+    hub.create(stream, &pb::WatchCreateRequest { key: "h".into(), start_revision, ..Default::default() }, at(revision));
+}
+
+#[test]
+fn progress_that_a_create_response_overtook_does_not_skip_history() {
+    let (mut hub, [stream, _], feed) = pair(Limits::default(), [9, 9]);
+    let (link_id, progress) = (hub.feeds[&feed].link_id, pb::WatchResponse { watch_id: NO_ID, ..empty(at(9)) });
+    hub.refresh_cursors(link_id);
+    assert_eq!(requests(&mut hub, link_id).len(), 1);
+    create_from(&mut hub, stream, 2, 9);
+    let (historical, _) = opened(&mut hub, 9).unwrap();
+    hub.on_response(link_id, &progress);
+    hub.on_response(link_id, &pb::WatchResponse { watch_id: historical.0 as i64, header: Some(at(9)), ..put(2) });
+    assert!(responses(&mut hub, stream).last().unwrap().events == put(2).events);
+    assert!(matches!(requests(&mut hub, link_id)[..], [RequestUnion::ProgressRequest(_)]));
+    hub.on_response(link_id, &progress);
+    assert!(!hub.feeds[&historical].needs_progress());
+}
+
+#[test]
+fn feed_that_closes_before_its_create_response_is_canceled() {
+    let (mut hub, [stream, _], feed) = pair(Limits::default(), [1, 1]);
+    let link_id = hub.feeds[&feed].link_id;
+    create_from(&mut hub, stream, 0, 1);
+    assert_eq!(requests(&mut hub, link_id).len(), 1);
+    hub.end(stream, Status::cancelled(""));
+    hub.on_response(link_id, &pb::WatchResponse { created: true, watch_id: 77, ..empty(at(1)) });
+    assert_eq!(requests(&mut hub, link_id), [RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 77 })]);
+}
+
+#[test]
+fn feed_does_not_start_in_the_future_of_a_lagging_member() {
+    let (mut hub, [stream, _], _) = pair(Limits::default(), [1, 1]);
+    create_from(&mut hub, stream, 5, 9);
+    assert_eq!([(); 2].map(|()| opened(&mut hub, 3).unwrap().1), [5, 0]);
+}
+
+#[test]
+fn long_histories_and_unsynced_links_are_kept_from_other_feeds() {
+    let (mut hub, [first, second], feed) = pair(Limits::default(), [5_000, 5_000]);
+    let link_id = hub.feeds[&feed].link_id;
+    create_from(&mut hub, first, 2, 5_000);
+    assert_eq!(hub.links.open.len(), 2);
+    hub.refresh_cursors(link_id);
+    for _ in 0..8 {
+        assert_eq!(requests(&mut hub, link_id).len(), 1);
+        hub.retry_progress(link_id);
+    }
+    watch(&mut hub, second, "new", 5_000);
+    assert_eq!(hub.links.open.len(), 3);
 }
