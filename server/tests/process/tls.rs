@@ -1,6 +1,7 @@
 //! TLS in the real binary: client certificates, certificate reloading, and rolling migration to TLS and back.
 
 mod certificates;
+mod files;
 
 use std::fs;
 use std::io;

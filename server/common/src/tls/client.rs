@@ -24,6 +24,10 @@ pub fn config(
         true => Verifier::accept_any(),
         false => Verifier::new(&PortTls { trusted_ca: trusted_ca.map(Path::to_owned), ..PortTls::default() })?.0,
     };
+    // Every handshake would fail, with a less useful error.
+    if let Some(defect) = verifier.bundle_defect().filter(|_| !verifier.has_roots()) {
+        return Err(defect.clone());
+    }
     let builder = ClientConfig::builder_with_provider(crypto::provider(&Protocol::default()));
     let builder = builder.with_safe_default_protocol_versions().expect("each TLS version has cipher suites");
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));

@@ -17,6 +17,7 @@ use rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme, SupportedCipherSuite, SupportedProtocolVersion, version};
 
 use super::key_exchange::X25519MlKem768;
+use super::private_key::irregular_rsa;
 use super::x509::signature::{Algorithm, Hash, RSA_BYTES_MIN, sign_rsa};
 use crate::tls::settings::Protocol;
 
@@ -88,7 +89,7 @@ impl KeyProvider for SystemProvider {
 }
 
 /// Loads a signing key of any supported type.
-pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
+pub fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
     sign::any_supported_type(key).or_else(|error| P521Key::load(key).or_else(|| RsaKey::load(key)).ok_or(error))
 }
 
@@ -153,7 +154,10 @@ impl RsaKey {
         use rsa::pkcs8::DecodePrivateKey as _;
         let key = match key {
             PrivateKeyDer::Pkcs8(der) => rsa::PrivateKey::from_pkcs8_der(der.secret_pkcs8_der()).ok(),
-            PrivateKeyDer::Pkcs1(der) => rsa::PrivateKey::from_pkcs1_der(der.secret_pkcs1_der()).ok(),
+            PrivateKeyDer::Pkcs1(der) => {
+                let der = der.secret_pkcs1_der();
+                rsa::PrivateKey::from_pkcs1_der(der).ok().or_else(|| irregular_rsa(der))
+            }
             _ => None,
         };
         let key = Arc::new(key.filter(|key| key.size() >= RSA_BYTES_MIN)?);

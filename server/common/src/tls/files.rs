@@ -3,21 +3,21 @@
 //! It accepts chains in any order, text around the PEM blocks, three key formats, and the encodings and line endings of
 //! Windows editors.
 //!
-//! Invariant: an unusable file is rejected with its path, the cause and a hint. Nothing is skipped: a corrupt block is
-//! an error.
+//! Invariant: an unusable file is rejected with its path, the cause and a hint. As in etcd, a corrupt PEM block
+//! beside usable ones is skipped, but never in a CRL, where that would accept revoked certificates.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use rustls::pki_types::pem::{self, PemObject as _, SectionKind};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::sign::{CertifiedKey, SigningKey};
 use x509_parser::prelude::{ASN1Time, CertificateRevocationList, FromDer as _, X509Certificate};
 
-use super::crypto;
+use super::pem::Pem;
 use super::x509::certificate::Certificate;
+use super::{crypto, private_key};
 use crate::tls::settings::KeyFiles;
 
 /// A TLS file that cannot be used.
@@ -81,34 +81,8 @@ fn read_text(path: &Path) -> Result<String, TlsFileError> {
     Ok(text.replace('\r', "\n"))
 }
 
-/// Extracts the PEM blocks with one of the given labels, without any surrounding text.
-fn filter_blocks(text: &str, labels: &[&str]) -> String {
-    let (mut filtered, mut is_inside) = (String::new(), false);
-    for line in text.lines().map(str::trim) {
-        if let Some(label) = line.strip_prefix("-----BEGIN ") {
-            is_inside = labels.iter().any(|expected| label.strip_suffix("-----") == Some(expected));
-        }
-        if is_inside {
-            filtered.push_str(line);
-            filtered.push('\n');
-        }
-        is_inside &= !line.starts_with("-----END ");
-    }
-    filtered
-}
-
-/// Decodes the PEM blocks with one of the given labels.
-fn decode_blocks(path: &Path, text: &str, labels: &[&str]) -> Result<Vec<(SectionKind, Vec<u8>)>, TlsFileError> {
-    let filtered = filter_blocks(text, labels);
-    let result: Result<Vec<_>, pem::Error> = <(SectionKind, Vec<u8>)>::pem_slice_iter(filtered.as_bytes()).collect();
-    result.map_err(|error| {
-        let cause = match error {
-            pem::Error::MissingSectionEnd { .. } => "the last PEM block has no END line".to_owned(),
-            pem::Error::Base64Decode(_) => "a PEM block is corrupt".to_owned(),
-            error => format!("invalid PEM: {error}"),
-        };
-        TlsFileError::new(path, cause, "copy the file again from its source")
-    })
+fn corrupt_file_error(path: &Path, cause: &str) -> TlsFileError {
+    TlsFileError::new(path, cause, "copy the file again from its source")
 }
 
 /// The error for a file that lacks the expected PEM block.
@@ -134,23 +108,43 @@ fn missing_block_error(path: &Path, text: &str, expected: &str) -> TlsFileError 
     TlsFileError::new(path, cause, hint)
 }
 
-/// Loads all certificates in a file. Fails if there are none.
-pub(super) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
+/// Loads our own chain. Fails if there is no certificate.
+fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
     let text = read_text(path)?;
-    let blocks = decode_blocks(path, &text, &["CERTIFICATE"])?;
-    let certificates: Vec<_> = blocks.into_iter().map(|(_, der)| CertificateDer::from(der)).collect();
-    if certificates.is_empty() {
-        return Err(missing_block_error(path, &text, "certificate"));
-    }
-    for certificate in &certificates {
-        if let Err(error) = Certificate::parse(certificate)
-            && parse_lenient(certificate).is_none()
-        {
-            let hint = "copy the file again from its source";
-            return Err(TlsFileError::new(path, format!("a certificate is corrupt: {error}"), hint));
+    let pem = Pem::decode(&text);
+    let (mut chain, mut defect) = (Vec::new(), pem.defect.map(|cause| corrupt_file_error(path, cause)));
+    for block in pem.blocks.into_iter().filter(|block| block.label == "CERTIFICATE") {
+        let certificate = CertificateDer::from(block.der);
+        match Certificate::parse(&certificate) {
+            Err(error) if parse_lenient(&certificate).is_none() => {
+                defect = Some(corrupt_file_error(path, &format!("a certificate is corrupt: {error}")));
+            }
+            _ => chain.push(certificate),
         }
     }
-    Ok(certificates)
+    if chain.is_empty() {
+        return Err(defect.unwrap_or_else(|| missing_block_error(path, &text, "certificate")));
+    }
+    if let Some(error) = defect {
+        tracing::warn!(%error, hint = error.hint.as_str(), "skipped part of a certificate file");
+    }
+    Ok(chain)
+}
+
+/// Loads the certificates of a CA bundle, whatever their labels. etcd starts with a bundle that is empty or has corrupt
+/// blocks, so such a defect is returned beside the certificates.
+pub(super) fn load_bundle(path: &Path) -> Result<(Vec<CertificateDer<'static>>, Option<TlsFileError>), TlsFileError> {
+    let text = read_text(path)?;
+    let Pem { mut blocks, defect } = Pem::decode(&text);
+    let has_blocks = !blocks.is_empty();
+    blocks.retain(|block| block.label == "CERTIFICATE" || Certificate::parse(&block.der).is_ok());
+    match blocks.is_empty().then(|| missing_block_error(path, &text, "certificate")) {
+        Some(missing) if has_blocks => Err(missing),
+        missing => {
+            let defect = defect.map(|cause| corrupt_file_error(path, cause)).or(missing);
+            Ok((blocks.into_iter().map(|block| block.der.into()).collect(), defect))
+        }
+    }
 }
 
 /// Parses a trusted certificate, or our own, from the file at `path`. etcd also refuses to start if this fails.
@@ -183,23 +177,27 @@ pub(super) fn expiries(path: &Path, certificates: &[CertificateDer<'_>]) -> Vec<
 /// Loads the first private key in a file.
 fn load_key(path: &Path) -> Result<Arc<dyn SigningKey>, TlsFileError> {
     let text = read_text(path)?;
+    let mut pem = Pem::decode(&text);
+    pem.blocks.retain(|block| block.label.ends_with("PRIVATE KEY"));
+    if let Some(key) = private_key::find(&pem).and_then(|key| crypto::signing_key(&key).ok()) {
+        return Ok(key);
+    }
     if text.lines().any(|line| line.contains("ENCRYPTED") && (line.contains("BEGIN") || line.contains("Proc-Type"))) {
         let display_path = path.display();
         let hint = format!("decrypt it (openssl pkey -in {display_path} -out NEW) and restrict access to NEW");
         return Err(TlsFileError::new(path, "the key is encrypted, and passphrases are not supported", hint));
     }
-    let blocks = decode_blocks(path, &text, &["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"])?;
-    let (kind, der) = blocks.into_iter().next().ok_or_else(|| missing_block_error(path, &text, "private key"))?;
-    let key = PrivateKeyDer::from_pem(kind, der).expect("only key blocks were decoded");
-    crypto::signing_key(&key).map_err(|error| {
-        let hint = "supported keys are RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
-        TlsFileError::new(path, format!("failed to load the key: {error}"), hint)
-    })
+    if pem.blocks.is_empty() {
+        let defect = pem.defect.map(|cause| corrupt_file_error(path, cause));
+        return Err(defect.unwrap_or_else(|| missing_block_error(path, &text, "private key")));
+    }
+    let hint = "supported keys are RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
+    Err(TlsFileError::new(path, "failed to parse private key", hint))
 }
 
 /// Loads a certificate chain and its key, which may be in the same file.
 pub fn load_identity(files: &KeyFiles) -> Result<Identity, TlsFileError> {
-    let chain = load_certificates(&files.certificate)?;
+    let chain = load_chain(&files.certificate)?;
     let key = load_key(&files.key)?;
     let public_key = key.public_key();
     let matches_key = |certificate: &CertificateDer<'_>| {
@@ -261,7 +259,11 @@ pub(super) fn load_revoked_serials(path: &Path) -> Result<BTreeSet<Vec<u8>>, Tls
     let mut lists = vec![bytes];
     if CertificateRevocationList::from_der(&lists[0]).is_err() {
         let text = read_text(path)?;
-        lists = decode_blocks(path, &text, &["X509 CRL"])?.into_iter().map(|(_, der)| der).collect();
+        let pem = Pem::decode(&text);
+        if let Some(cause) = pem.defect {
+            return Err(corrupt_file_error(path, cause));
+        }
+        lists = pem.blocks.into_iter().filter(|block| block.label == "X509 CRL").map(|block| block.der).collect();
         if lists.is_empty() {
             return Err(missing_block_error(path, &text, "revocation list"));
         }

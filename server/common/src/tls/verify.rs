@@ -17,7 +17,7 @@ use rustls::{
 };
 
 use super::crypto::SCHEMES;
-use super::files::{CertificateExpiry, TlsFileError, expiries, load_certificates, load_revoked_serials, parse};
+use super::files::{CertificateExpiry, TlsFileError, expiries, load_bundle, load_revoked_serials, parse};
 use super::x509::certificate::Certificate;
 use super::x509::chain::{self, ChainError, SignatureError, Usage};
 use super::x509::signature::{Algorithm, Curve, Hash, PublicKey};
@@ -31,6 +31,7 @@ pub struct Verifier {
     roots: Vec<Certificate>,
     /// The subjects of `roots`, sent as hints for the client's choice of certificate.
     root_subjects: Vec<DistinguishedName>,
+    bundle_defect: Option<TlsFileError>,
     allowed: Allowed,
     revoked: BTreeSet<Vec<u8>>,
 }
@@ -79,6 +80,7 @@ impl Verifier {
             skip_verification: true,
             roots: Vec::new(),
             root_subjects: Vec::new(),
+            bundle_defect: None,
             allowed: Allowed::Any,
             revoked: BTreeSet::new(),
         }
@@ -86,9 +88,11 @@ impl Verifier {
 
     /// Builds the verifier for a port's TLS config. Also returns the expiry times of the trusted certificates.
     pub fn new(config: &PortTls) -> Result<(Self, Vec<CertificateExpiry>), TlsFileError> {
+        let mut bundle_defect = None;
         let (roots, expiries): (Vec<_>, _) = match &config.trusted_ca {
             Some(path) => {
-                let trusted = load_certificates(path)?;
+                let (trusted, defect) = load_bundle(path)?;
+                bundle_defect = defect;
                 (trusted.iter().map(|der| parse(path, der)).collect::<Result<_, _>>()?, expiries(path, &trusted))
             }
             None => {
@@ -100,10 +104,20 @@ impl Verifier {
             skip_verification: false,
             root_subjects: roots.iter().map(|root| root.subject.der.clone().into()).collect(),
             roots,
+            bundle_defect,
             allowed: config.allowed.clone(),
             revoked: config.crl_file.as_deref().map(load_revoked_serials).transpose()?.unwrap_or_default(),
         };
         Ok((verifier, expiries))
+    }
+
+    /// Set if the CA bundle is empty, or if a block of it was skipped.
+    pub const fn bundle_defect(&self) -> Option<&TlsFileError> {
+        self.bundle_defect.as_ref()
+    }
+
+    pub(super) const fn has_roots(&self) -> bool {
+        !self.roots.is_empty()
     }
 
     /// Returns the parsed leaf.

@@ -17,5 +17,5 @@ mod constraints;
 mod extensions;
 mod names;
 mod policies;
-mod reader;
+pub(super) mod reader;
 pub(super) mod signature;

@@ -3,10 +3,10 @@
 use der::{Decode as _, Length, Reader as _, SliceReader};
 
 pub(super) const BOOLEAN: u8 = 0x01;
-pub(super) const INTEGER: u8 = 0x02;
-pub(super) const OCTET_STRING: u8 = 0x04;
+pub(in crate::tls) const INTEGER: u8 = 0x02;
+pub(in crate::tls) const OCTET_STRING: u8 = 0x04;
 pub(super) const OID: u8 = 0x06;
-pub(super) const SEQUENCE: u8 = 0x30;
+pub(in crate::tls) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 const BIT_STRING: u8 = 0x03;
 
@@ -19,20 +19,20 @@ pub(super) const fn primitive(number: u8) -> u8 {
 }
 
 /// The tag of a constructed context-specific field.
-pub(super) const fn constructed(number: u8) -> u8 {
+pub(in crate::tls) const fn constructed(number: u8) -> u8 {
     0xA0 | number
 }
 
 /// The unread input. Like Go, most callers ignore any data after the last field they know.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(in crate::tls) struct Reader<'a>(pub(in crate::tls) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(super) const fn is_empty(self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn is_at(self, tag: u8) -> bool {
+    pub(in crate::tls) fn is_at(self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
 
@@ -48,13 +48,13 @@ impl<'a> Reader<'a> {
     }
 
     /// The next element with its header.
-    pub(super) fn encoded(&mut self) -> Option<&'a [u8]> {
+    pub(in crate::tls) fn encoded(&mut self) -> Option<&'a [u8]> {
         let before = self.0;
         self.any()?;
         Some(&before[..before.len() - self.0.len()])
     }
 
-    pub(super) fn read(&mut self, tag: u8) -> Option<Self> {
+    pub(in crate::tls) fn read(&mut self, tag: u8) -> Option<Self> {
         self.any().filter(|(actual, _)| *actual == tag).map(|(_, contents)| Self(contents))
     }
 
@@ -64,7 +64,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses all remaining elements.
-    pub(super) fn all<T>(mut self, mut parse: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+    pub(in crate::tls) fn all<T>(mut self, mut parse: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         std::iter::from_fn(|| (!self.is_empty()).then(|| parse(&mut self))).collect()
     }
 
@@ -75,7 +75,7 @@ impl<'a> Reader<'a> {
     }
 
     /// An object identifier whose arcs fit in 31 bits, as Go requires.
-    pub(super) fn oid(&mut self) -> Option<&'a [u8]> {
+    pub(in crate::tls) fn oid(&mut self) -> Option<&'a [u8]> {
         let oid = self.read(OID)?.into_long_oid()?;
         let fits = |arc: &[u8]| arc.len() < 5 || arc.len() == 5 && arc[0] < 0x88;
         oid.split_inclusive(|byte| *byte < 0x80).all(fits).then_some(oid)
@@ -95,12 +95,12 @@ impl<'a> Reader<'a> {
     }
 
     /// A non-negative integer of any size: big-endian, without leading zeros.
-    pub(super) fn unsigned(&mut self) -> Option<&'a [u8]> {
+    pub(in crate::tls) fn unsigned(&mut self) -> Option<&'a [u8]> {
         let bytes = self.read(INTEGER)?.into_minimal().filter(|bytes| bytes[0] < 0x80)?;
         Some(bytes.strip_prefix(&[0]).unwrap_or(bytes))
     }
 
-    pub(super) fn integer(&mut self) -> Option<i64> {
+    pub(in crate::tls) fn integer(&mut self) -> Option<i64> {
         self.read(INTEGER)?.into_integer()
     }
 
@@ -119,7 +119,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The object identifier and encoded parameters (empty if absent) of an `AlgorithmIdentifier`.
-    pub(super) fn algorithm(&mut self) -> Option<(&'a [u8], &'a [u8])> {
+    pub(in crate::tls) fn algorithm(&mut self) -> Option<(&'a [u8], &'a [u8])> {
         let mut fields = self.read(SEQUENCE)?;
         Some((fields.oid()?, if fields.is_empty() { &[] } else { fields.encoded()? }))
     }

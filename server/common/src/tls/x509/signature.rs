@@ -14,11 +14,11 @@ pub(in crate::tls) const RSA_BYTES_MIN: usize = 256;
 /// The largest RSA modulus that ring verifies, and that Go accepts in a handshake. A trusted CA's may be larger.
 pub(super) const RSA_BYTES_MAX: usize = 1024;
 
-const ED25519: &[u8] = &[0x2B, 101, 112];
+pub(in crate::tls) const ED25519: &[u8] = &[0x2B, 101, 112];
 const X25519: &[u8] = &[0x2B, 101, 110];
 /// Prefixes of object identifiers.
-const PKCS1: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 1];
-const X962: &[u8] = &[0x2A, 0x86, 0x48, 0xCE, 0x3D];
+pub(in crate::tls) const PKCS1: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 1];
+pub(in crate::tls) const X962: &[u8] = &[0x2A, 0x86, 0x48, 0xCE, 0x3D];
 const NIST_HASH: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -115,6 +115,18 @@ fn pss_hash(mut parameters: Reader<'_>) -> Option<Hash> {
     is_supported.then_some(message_hash)
 }
 
+impl Curve {
+    pub(in crate::tls) const fn from_oid(oid: &[u8]) -> Option<Self> {
+        match oid {
+            [0x2B, 0x81, 4, 0, 33] => Some(Self::P224),
+            [0x2A, 0x86, 0x48, 0xCE, 0x3D, 3, 1, 7] => Some(Self::P256),
+            [0x2B, 0x81, 4, 0, 34] => Some(Self::P384),
+            [0x2B, 0x81, 4, 0, 35] => Some(Self::P521),
+            _ => None,
+        }
+    }
+}
+
 impl Hash {
     /// In the order of their object identifiers.
     const ALL: [Self; 3] = [Self::Sha256, Self::Sha384, Self::Sha512];
@@ -176,14 +188,12 @@ impl PublicKey {
         } else if oid.strip_prefix(X962) == Some(&[2, 1]) {
             const UNCOMPRESSED: u8 = 4;
             key.first().filter(|form| **form == UNCOMPRESSED)?;
-            let (curve, is_on_curve) = match Reader(parameters).oid()? {
-                [0x2B, 0x81, 4, 0, 33] => (Curve::P224, p224::PublicKey::from_sec1_bytes(&key).is_ok()),
-                [0x2A, 0x86, 0x48, 0xCE, 0x3D, 3, 1, 7] => {
-                    (Curve::P256, p256::PublicKey::from_sec1_bytes(&key).is_ok())
-                }
-                [0x2B, 0x81, 4, 0, 34] => (Curve::P384, p384::PublicKey::from_sec1_bytes(&key).is_ok()),
-                [0x2B, 0x81, 4, 0, 35] => (Curve::P521, p521::PublicKey::from_sec1_bytes(&key).is_ok()),
-                _ => return None,
+            let curve = Curve::from_oid(Reader(parameters).oid()?)?;
+            let is_on_curve = match curve {
+                Curve::P224 => p224::PublicKey::from_sec1_bytes(&key).is_ok(),
+                Curve::P256 => p256::PublicKey::from_sec1_bytes(&key).is_ok(),
+                Curve::P384 => p384::PublicKey::from_sec1_bytes(&key).is_ok(),
+                Curve::P521 => p521::PublicKey::from_sec1_bytes(&key).is_ok(),
             };
             is_on_curve.then_some(Self::Ecdsa(curve, key))
         } else if oid == ED25519 || oid == X25519 {

@@ -20,6 +20,7 @@ mod reload;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -109,8 +110,10 @@ impl PortTls {
         let server = match key_files(settings) {
             Some(own_files) => {
                 let paths = watched_paths(settings, Some(&own_files));
-                let (settings, protocol) = (settings.clone(), protocol.clone());
-                Some(Reloadable::new(port, paths, move || load_server_config(&settings, &own_files, &protocol, alpn))?)
+                let (settings, protocol, loader) = (settings.clone(), protocol.clone(), VerifierLoader::default());
+                Some(Reloadable::new(port, paths, move || {
+                    load_server_config(&settings, &loader, &own_files, &protocol, alpn)
+                })?)
             }
             None => None,
         };
@@ -143,11 +146,11 @@ impl PortTls {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let (settings, protocol) = (self.settings.clone(), self.protocol.clone());
+        let (settings, protocol, loader) = (self.settings.clone(), self.protocol.clone(), VerifierLoader::default());
         let client_files = settings.client_certificate.clone().or_else(|| key_files(&settings));
         let paths = watched_paths(&settings, client_files.as_ref());
         let loaded = Reloadable::new(self.failures.port, paths, move || {
-            load_client_config(&settings, client_files.as_ref(), &protocol)
+            load_client_config(&settings, &loader, client_files.as_ref(), &protocol)
         })?;
         Ok(self.client.get_or_init(|| loaded))
     }
@@ -243,8 +246,27 @@ fn check_expiry(own: &KeyFiles, is_strict: bool) -> Result<(), TlsFileError> {
     }
 }
 
+/// Accepts a defective CA bundle at startup, as etcd does, but never in place of an intact one: it may be half-written.
+#[derive(Default)]
+struct VerifierLoader {
+    was_intact: Cell<bool>,
+}
+
+impl VerifierLoader {
+    fn load(&self, settings: &tls_config::PortTls) -> Result<(Verifier, Vec<CertificateExpiry>), TlsFileError> {
+        let (verifier, expiries) = Verifier::new(settings)?;
+        match verifier.bundle_defect() {
+            None => self.was_intact.set(true),
+            Some(error) if self.was_intact.get() => return Err(error.clone()),
+            Some(error) => tracing::warn!(%error, hint = error.hint.as_str(), "the CA bundle is incomplete"),
+        }
+        Ok((verifier, expiries))
+    }
+}
+
 fn load_server_config(
     settings: &tls_config::PortTls,
+    loader: &VerifierLoader,
     own_files: &KeyFiles,
     protocol: &Protocol,
     alpn: &[&[u8]],
@@ -253,7 +275,7 @@ fn load_server_config(
     check_expiry(own_files, settings.rejects_expired)?;
     let mut expiries = identity.expiries;
     let verifier: Arc<dyn ClientCertVerifier> = if settings.requires_client_cert {
-        let (verifier, ca_expiries) = Verifier::new(settings)?;
+        let (verifier, ca_expiries) = loader.load(settings)?;
         expiries.extend(ca_expiries);
         Arc::new(verifier)
     } else {
@@ -279,12 +301,13 @@ fn load_server_config(
 
 fn load_client_config(
     settings: &tls_config::PortTls,
+    loader: &VerifierLoader,
     client_files: Option<&KeyFiles>,
     protocol: &Protocol,
 ) -> Result<LoadedConfig<ClientConfig>, TlsFileError> {
     let (verifier, mut expiries) = match settings.certificate {
         Certificate::Generated { .. } => (Verifier::accept_any(), Vec::new()),
-        Certificate::None | Certificate::Files(_) => Verifier::new(settings)?,
+        Certificate::None | Certificate::Files(_) => loader.load(settings)?,
     };
     let builder = ClientConfig::builder_with_provider(crypto::provider(protocol));
     let builder = builder.with_protocol_versions(&crypto::versions(protocol)).expect("each version has a suite");

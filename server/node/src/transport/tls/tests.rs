@@ -555,7 +555,7 @@ fn invalid_files_are_rejected_with_cause_and_hint() {
     let mut old = leaf_params("old", &[]);
     old.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let old = files.issue_with(old, &ca);
-    let encrypted = key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
+    let encrypted = key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY").replace("MIG", "MIH");
     let rows = [
         (files.0.path().join("gone"), own.key.clone(), "gone: no such file or directory", "check the path"),
         (files.0.path().to_owned(), own.key.clone(), "is a directory", "check the path"),
