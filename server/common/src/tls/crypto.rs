@@ -18,6 +18,7 @@ use rustls::{Error, SignatureAlgorithm, SignatureScheme, SupportedCipherSuite, S
 
 use super::key_exchange::X25519MlKem768;
 use super::private_key::irregular_rsa;
+use super::x509::reader::{Reader, SEQUENCE};
 use super::x509::signature::{Algorithm, Hash, RSA_BYTES_MIN, sign_rsa};
 use crate::tls::settings::Protocol;
 
@@ -91,6 +92,12 @@ impl KeyProvider for SystemProvider {
 /// Loads a signing key of any supported type.
 pub fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
     sign::any_supported_type(key).or_else(|error| P521Key::load(key).or_else(|| RsaKey::load(key)).ok_or(error))
+}
+
+/// Whether `der` is an RSA public key in PKCS #1.
+#[must_use]
+pub fn is_rsa_public_key(der: &[u8]) -> bool {
+    Reader(der).read(SEQUENCE).and_then(|fields| fields.all(Reader::unsigned)).is_some_and(|all| all.len() == 2)
 }
 
 /// An ECDSA key on P-521.

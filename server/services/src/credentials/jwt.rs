@@ -10,16 +10,16 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use detcd_common::tls::files::parse_lenient;
+use detcd_common::tls::pem::{Block, Pem};
+use detcd_common::tls::{crypto, private_key};
 use detcd_core::auth::AuthInfo;
 use p256::pkcs8::spki::SubjectPublicKeyInfoRef;
 use ring::hmac;
-use ring::rand::SystemRandom;
-use ring::signature::{self as signatures, Ed25519KeyPair, KeyPair as _, RsaEncoding, RsaKeyPair, RsaParameters};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
+use ring::signature::{self as signatures, Ed25519KeyPair, KeyPair as _, RsaParameters};
+use rustls::SignatureScheme;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use x509_parser::pem::Pem;
 
 /// An error loading the signing or verification keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -139,12 +139,12 @@ fn load_keys(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, KeyErr
         "HS256" => hmac_keys(hmac::HMAC_SHA256, private),
         "HS384" => hmac_keys(hmac::HMAC_SHA384, private),
         "HS512" => hmac_keys(hmac::HMAC_SHA512, private),
-        "RS256" => rsa(&signatures::RSA_PKCS1_SHA256, &signatures::RSA_PKCS1_2048_8192_SHA256, public, private),
-        "RS384" => rsa(&signatures::RSA_PKCS1_SHA384, &signatures::RSA_PKCS1_2048_8192_SHA384, public, private),
-        "RS512" => rsa(&signatures::RSA_PKCS1_SHA512, &signatures::RSA_PKCS1_2048_8192_SHA512, public, private),
-        "PS256" => rsa(&signatures::RSA_PSS_SHA256, &signatures::RSA_PSS_2048_8192_SHA256, public, private),
-        "PS384" => rsa(&signatures::RSA_PSS_SHA384, &signatures::RSA_PSS_2048_8192_SHA384, public, private),
-        "PS512" => rsa(&signatures::RSA_PSS_SHA512, &signatures::RSA_PSS_2048_8192_SHA512, public, private),
+        "RS256" => rsa(SignatureScheme::RSA_PKCS1_SHA256, &signatures::RSA_PKCS1_2048_8192_SHA256, public, private),
+        "RS384" => rsa(SignatureScheme::RSA_PKCS1_SHA384, &signatures::RSA_PKCS1_2048_8192_SHA384, public, private),
+        "RS512" => rsa(SignatureScheme::RSA_PKCS1_SHA512, &signatures::RSA_PKCS1_2048_8192_SHA512, public, private),
+        "PS256" => rsa(SignatureScheme::RSA_PSS_SHA256, &signatures::RSA_PSS_2048_8192_SHA256, public, private),
+        "PS384" => rsa(SignatureScheme::RSA_PSS_SHA384, &signatures::RSA_PSS_2048_8192_SHA384, public, private),
+        "PS512" => rsa(SignatureScheme::RSA_PSS_SHA512, &signatures::RSA_PSS_2048_8192_SHA512, public, private),
         "ES256" => p256(public, private),
         "ES384" => p384(public, private),
         "ES512" => p521(public, private),
@@ -170,7 +170,7 @@ fn private_key<K>(pem: &[u8], parse: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K
     if pem.is_empty() {
         return Ok(None);
     }
-    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| KeyError::Private)?;
+    let key = private_key::find(&Pem::decode(&String::from_utf8_lossy(pem))).ok_or(KeyError::Private)?;
     parse(&key).ok_or(KeyError::Private).map(Some)
 }
 
@@ -180,19 +180,16 @@ fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
     if pem.is_empty() {
         return Ok(None);
     }
-    let key_info = match (SubjectPublicKeyInfoDer::from_pem_slice(pem), CertificateDer::from_pem_slice(pem)) {
-        (Ok(key_info), _) => key_info.to_vec(),
-        (_, Ok(certificate)) => parse_lenient(&certificate).ok_or(KeyError::Public)?.public_key().raw.to_vec(),
-        (Err(_), Err(_)) => {
-            let mut blocks = Pem::iter_from_buffer(pem).map_while(Result::ok);
-            let pkcs1 = blocks.find(|block| block.label == "RSA PUBLIC KEY").ok_or(KeyError::Public)?;
-            // Some tools put a SubjectPublicKeyInfo under this label, and Go accepts that.
-            let wrapped = SubjectPublicKeyInfoRef::try_from(pkcs1.contents.as_slice());
-            return Ok(Some(wrapped.map_or(&pkcs1.contents[..], |info| info.subject_public_key.raw_bytes()).to_vec()));
-        }
+    // Go ignores the label.
+    let parse = |Block { der, .. }| {
+        let key = raw_key(&der).or_else(|| raw_key(parse_lenient(&CertificateDer::from(&der[..]))?.public_key().raw));
+        key.or_else(|| crypto::is_rsa_public_key(&der).then_some(der))
     };
-    let info = SubjectPublicKeyInfoRef::try_from(key_info.as_slice()).map_err(|_| KeyError::Public)?;
-    Ok(Some(info.subject_public_key.raw_bytes().to_vec()))
+    Pem::decode(&String::from_utf8_lossy(pem)).blocks.into_iter().find_map(parse).ok_or(KeyError::Public).map(Some)
+}
+
+fn raw_key(key_info: &[u8]) -> Option<Vec<u8>> {
+    Some(SubjectPublicKeyInfoRef::try_from(key_info).ok()?.subject_public_key.raw_bytes().to_vec())
 }
 
 /// Selects the verification key. If both are present, the key derived from the private key must equal the given one.
@@ -206,25 +203,18 @@ fn verification_key(derived: Option<Vec<u8>>, given: Option<Vec<u8>>) -> Result<
 }
 
 fn rsa(
-    encoding: &'static dyn RsaEncoding,
+    scheme: SignatureScheme,
     parameters: &'static RsaParameters,
     public: &[u8],
     private: &[u8],
 ) -> Result<Keys, KeyError> {
-    let pair = private_key(private, |key| match key {
-        PrivateKeyDer::Pkcs1(der) => RsaKeyPair::from_der(der.secret_pkcs1_der()).ok(),
-        PrivateKeyDer::Pkcs8(der) => RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok(),
-        _ => None,
+    let pair = private_key(private, |key| {
+        let key = crypto::signing_key(key).ok()?;
+        Some((key.choose_scheme(&[scheme])?, raw_key(&key.public_key()?)?))
     })?;
-    let derived = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let (signer, derived) = pair.unzip();
     let key = signatures::UnparsedPublicKey::new(parameters, verification_key(derived, public_key(public)?)?);
-    let sign = pair.map(|pair| -> Sign {
-        Box::new(move |message| {
-            let mut signature = vec![0; pair.public().modulus_len()];
-            pair.sign(encoding, &SystemRandom::new(), message, &mut signature).ok()?;
-            Some(signature)
-        })
-    });
+    let sign = signer.map(|signer| -> Sign { Box::new(move |message| signer.sign(message).ok()) });
     Ok(Keys { sign, verify: Box::new(move |message, signature| key.verify(message, signature).is_ok()) })
 }
 
@@ -252,11 +242,7 @@ macro_rules! curve {
             use $name::pkcs8::DecodePrivateKey as _;
 
             let pair = private_key(private, |key| {
-                let secret = match key {
-                    PrivateKeyDer::Sec1(der) => $name::SecretKey::from_sec1_der(der.secret_sec1_der()).ok()?,
-                    PrivateKeyDer::Pkcs8(der) => $name::SecretKey::from_pkcs8_der(der.secret_pkcs8_der()).ok()?,
-                    _ => return None,
-                };
+                let secret = $name::SecretKey::from_pkcs8_der(key.secret_der()).ok()?;
                 SigningKey::from_slice(&secret.to_bytes()).ok()
             })?;
             let own = pair.as_ref().map(|pair| VerifyingKey::from(pair).to_encoded_point(false).as_bytes().to_vec());

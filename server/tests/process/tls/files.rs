@@ -48,3 +48,13 @@ async fn truncated_ca_bundle_is_used_at_startup_but_does_not_replace_an_intact_o
         test_dir.wait_for_log(line).await;
     }
 }
+
+#[tokio::test]
+async fn jwt_keys_may_have_any_label_and_an_unusual_size() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("jwt.pem");
+    let both = include_str!("../../certificates/rsa2560.pem");
+    fs::write(&path, both.replace("PRIVATE KEY", "KEY").replace("CERTIFICATE", "PUBLIC KEY")).unwrap();
+    let option = format!("--auth-token=jwt,sign-method=RS256,priv-key={0},pub-key={0}", path.display());
+    TestDir::new(directory.path()).with_args(&[&option]).start().await;
+}
