@@ -1,10 +1,11 @@
 //! Accepts any `:authority`, as grpc-go does.
 //!
 //! h2 resets a stream whose authority is not valid in a URI, and gRPC clients send their whole target there: an address
-//! list, a socket path, or `#initially=[...]`. Such a value is overwritten before h2 reads it. The replacement has the
-//! same decoded length, so both sides' HPACK tables evict the same entries.
+//! list, a socket path, `#initially=[...]`, or nothing. Such a field is overwritten before h2 reads it. The replacement
+//! has the same decoded length, so both sides' HPACK tables evict the same entries.
 //!
-//! A client has one authority per connection. If that of the first request is valid, nothing more is inspected.
+//! A load balancer multiplexes many clients on one connection, so every request is inspected. Bytes are copied only
+//! from a HEADERS frame that is incomplete or needs a replacement.
 
 use std::io;
 use std::ops::Range;
@@ -27,6 +28,11 @@ const PRIORITY_BYTES: usize = 5;
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 const HUFFMAN: u8 = 0x80;
+/// Marks a literal field that is added to the dynamic table.
+const INDEXING: u8 = 0x40;
+/// An empty `set-cookie`, which means nothing in a request and has the size of an empty `:authority`. It is not a
+/// pseudo-header, so it can replace only the last one. Encoders normally use the static table's entry instead.
+const EMPTY_FILLER: [u8; 2] = [INDEXING | 55, 0];
 
 /// The read half of a socket, with invalid authorities replaced.
 pub(super) struct AnyAuthority<S> {
@@ -52,8 +58,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
             if buffer.filled().len() == filled {
                 return Poll::Ready(Ok(()));
             }
-            filter.push(&buffer.filled()[filled..]);
-            buffer.set_filled(filled);
+            let unchanged = filter.push(&buffer.filled()[filled..]);
+            buffer.set_filled(filled + unchanged);
+            if 0 < unchanged {
+                return Poll::Ready(Ok(()));
+            }
         }
         let count = filter.output.len().min(buffer.remaining());
         buffer.put_slice(&filter.output[..count]);
@@ -69,9 +78,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
 enum State {
     #[default]
     Preface,
-    BeforeFirstRequest,
-    /// The client sends the value again whenever HPACK has evicted it.
-    Replacing,
+    FrameStart,
+    /// Inside a frame other than HEADERS, with this many bytes left.
+    Skipping(usize),
+    /// The connection is not HTTP/2.
     Off,
 }
 
@@ -84,41 +94,52 @@ struct Filter {
 }
 
 impl Filter {
-    fn push(&mut self, bytes: &[u8]) {
-        self.input.extend_from_slice(bytes);
-        while self.advance().is_some() {}
-        if self.state == State::Off {
-            self.output.extend_from_slice(&std::mem::take(&mut self.input));
+    /// Returns how many leading bytes the caller passes on itself. The rest follows in `output`, which must be empty.
+    fn push(&mut self, bytes: &[u8]) -> usize {
+        let mut unchanged = 0;
+        while self.input.is_empty()
+            && let Some((count, None)) = self.state.advance(&bytes[unchanged..])
+        {
+            unchanged += count;
         }
+        self.input.extend_from_slice(&bytes[unchanged..]);
+        while let Some((count, replaced)) = self.state.advance(&self.input) {
+            self.output.extend_from_slice(replaced.as_deref().unwrap_or_else(|| &self.input[..count]));
+            self.input.advance(count);
+        }
+        if self.input.is_empty() {
+            self.input = BytesMut::new();
+        }
+        unchanged
     }
+}
 
-    /// Moves the preface or one frame to the output, if it is complete.
-    fn advance(&mut self) -> Option<()> {
-        if self.state == State::Preface {
-            if !self.input.iter().zip(PREFACE).all(|(byte, expected)| byte == expected) {
-                self.state = State::Off;
-            } else if PREFACE.len() <= self.input.len() {
-                self.output.extend_from_slice(&self.input.split_to(PREFACE.len()));
-                self.state = State::BeforeFirstRequest;
+impl State {
+    /// Returns the number of bytes consumed and their replacement, or `None` if it needs more bytes. A replacement does
+    /// not change the state.
+    fn advance(&mut self, bytes: &[u8]) -> Option<(usize, Option<Vec<u8>>)> {
+        bytes.first()?;
+        let remaining = match *self {
+            Self::Preface if bytes.starts_with(PREFACE) => PREFACE.len(),
+            Self::Preface if PREFACE.starts_with(bytes) => return None,
+            Self::Preface | Self::Off => {
+                *self = Self::Off;
+                return Some((bytes.len(), None));
             }
-        }
-        if matches!(self.state, State::Preface | State::Off) {
-            return None;
-        }
-        let &[a, b, c, kind, ..] = self.input.first_chunk::<FRAME_HEAD_BYTES>()?;
-        let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        if FRAME_BYTES_MAX < length {
-            self.state = State::Off;
-            return None;
-        }
-        let frame = self.input.get(..FRAME_HEAD_BYTES + length)?;
-        let replaced = if kind == HEADERS { with_valid_authority(frame) } else { None };
-        if kind == HEADERS && self.state == State::BeforeFirstRequest {
-            self.state = if replaced.is_some() { State::Replacing } else { State::Off };
-        }
-        self.output.extend_from_slice(replaced.as_deref().unwrap_or(frame));
-        self.input.advance(FRAME_HEAD_BYTES + length);
-        Some(())
+            Self::Skipping(remaining) => remaining,
+            Self::FrameStart => {
+                let &[a, b, c, kind] = bytes.first_chunk()?;
+                let length = u32::from_be_bytes([0, a, b, c]) as usize;
+                if kind == HEADERS && length <= FRAME_BYTES_MAX {
+                    let frame = bytes.get(..FRAME_HEAD_BYTES + length)?;
+                    return Some((frame.len(), with_valid_authority(frame)));
+                }
+                FRAME_HEAD_BYTES + length
+            }
+        };
+        let count = remaining.min(bytes.len());
+        *self = if count == remaining { Self::FrameStart } else { Self::Skipping(remaining - count) };
+        Some((count, None))
     }
 }
 
@@ -135,13 +156,21 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
         start += PRIORITY_BYTES;
     }
     let (range, value) = Block { bytes: &frame[..end], position: start }.authority()?;
-    if value.is_empty() || Authority::try_from(value.as_slice()).is_ok() {
+    if Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
-    // No character has a shorter Huffman code than `a`, so the frame never grows.
-    let mut encoded = Vec::new();
-    httlib_huffman::encode(&vec![b'a'; value.len()], &mut encoded).ok()?;
-    let mut replaced = [&frame[..range.start], &huffman_length(encoded.len()), &encoded, &frame[range.end..]].concat();
+    let indexing = frame[range.start] & INDEXING;
+    let field = if !value.is_empty() {
+        // No character has a shorter Huffman code than `a`, so the frame never grows.
+        let mut encoded = Vec::new();
+        httlib_huffman::encode(&vec![b'a'; value.len()], &mut encoded).ok()?;
+        [vec![indexing | AUTHORITY_INDEX as u8], huffman_length(encoded.len()), encoded].concat()
+    } else if indexing != 0 {
+        EMPTY_FILLER.to_vec()
+    } else {
+        Vec::new()
+    };
+    let mut replaced = [&frame[..range.start], &field, &frame[range.end..]].concat();
     let length = u32::try_from(replaced.len() - FRAME_HEAD_BYTES).ok()?;
     replaced[..3].copy_from_slice(&length.to_be_bytes()[1..]);
     Some(replaced)
@@ -167,9 +196,11 @@ struct Block<'a> {
 }
 
 impl Block<'_> {
-    /// The byte range and decoded value of a literal `:authority` (RFC 7541, section 6).
+    /// The byte range and decoded value of an `:authority` field that is not from the dynamic table
+    /// (RFC 7541, section 6).
     fn authority(mut self) -> Option<(Range<usize>, Vec<u8>)> {
         loop {
+            let start = self.position;
             let (mask, is_literal) = match self.bytes.get(self.position)? {
                 0x80.. => (0x7f, false),
                 0x40.. => (0x3f, true),
@@ -179,13 +210,15 @@ impl Block<'_> {
             let index = self.integer(mask)?;
             if is_literal {
                 let is_authority = if index == 0 { self.string()? == b":authority" } else { index == AUTHORITY_INDEX };
-                let start = self.position;
                 if is_authority {
                     let value = self.string()?;
                     return Some((start..self.position, value));
                 }
                 let length = self.integer(0x7f)?;
                 self.position += length;
+            } else if mask == 0x7f && index == AUTHORITY_INDEX {
+                // The static table's value is empty.
+                return Some((start..self.position, Vec::new()));
             }
         }
     }
@@ -264,7 +297,7 @@ mod tests {
         let (mut connection, mut seen) = (h2::server::handshake(socket).await.unwrap(), Vec::new());
         while seen.len() < blocks.len() {
             let (request, _) = connection.accept().await.expect("the stream was reset").unwrap();
-            seen.push(request.uri().authority().unwrap().to_string());
+            seen.push(request.uri().authority().map(ToString::to_string).unwrap_or_default());
         }
         seen
     }
@@ -295,13 +328,33 @@ mod tests {
         assert_eq!(authorities(&[(0, [POST, &[0x41], &string("etcd:2379", true)].concat())]).await, ["etcd:2379"]);
     }
 
+    #[tokio::test]
+    async fn empty_authority_is_dropped_and_keeps_its_table_entry() {
+        let fields: [&[u8]; 6] = [&[0x41, 1, b'b'], &[0x81], &[0x01, 0], &[0x41, 0], &[0xbe], &[0xbf]];
+        assert_eq!(authorities(&fields.map(|field| (0, [POST, field].concat()))).await, ["b", "", "", "", "", "b"]);
+    }
+
     #[test]
-    fn other_connections_are_not_inspected_after_their_first_request() {
-        let http2 = [PREFACE, &frame(HEADERS, 4, 1, &[POST, &[0x41, 1, b'a']].concat()), b"rest"].concat();
+    fn valid_requests_are_not_copied() {
+        let data = frame(0, 0, 1, b"incomplete");
+        let http2 = [PREFACE, &frame(HEADERS, 4, 1, &[POST, &[0x41, 1, b'a']].concat()), &data[..12]].concat();
         for bytes in [&http2[..], b"POST / HTTP/1.1\r\n"] {
-            let mut filter = Filter::default();
-            filter.push(bytes);
-            assert_eq!((filter.state, &filter.output[..]), (State::Off, bytes));
+            assert_eq!(Filter::default().push(bytes), bytes.len());
+        }
+    }
+
+    #[test]
+    fn output_does_not_depend_on_the_read_size() {
+        let (empty, absent) = (frame(HEADERS, 4, 1, &[&[0x81], POST].concat()), frame(HEADERS, 4, 1, POST));
+        let data = frame(0, 0, 1, &empty);
+        let [sent, expected] = [&empty, &absent].map(|head| [PREFACE, &absent, &data, head, &data, head].concat());
+        for size in 1..=sent.len() {
+            let (mut filter, mut seen) = (Filter::default(), Vec::new());
+            for read in sent.chunks(size) {
+                seen.extend_from_slice(&read[..filter.push(read)]);
+                seen.extend(filter.output.split());
+            }
+            assert_eq!(seen, expected, "reads of {size} bytes");
         }
     }
 
