@@ -128,6 +128,8 @@ pub struct Keepalive {
     pub timeout: Duration,
     /// The minimum interval between pings from a client with an open request.
     pub client_interval: Duration,
+    /// Whether that interval also applies to a client without one.
+    pub permits_idle_pings: bool,
 }
 
 /// Thresholds for logging slow requests, and the metrics level.

@@ -80,7 +80,12 @@ pub(crate) async fn run(flags: &Flags, shutdown: &ShutdownSignal) -> Result<(), 
         };
         (status, [(CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
     });
-    let keepalive = Keepalive { interval: PING_INTERVAL, timeout: PING_INTERVAL, client_interval: PING_INTERVAL };
+    let keepalive = Keepalive {
+        interval: PING_INTERVAL,
+        timeout: PING_INTERVAL,
+        client_interval: PING_INTERVAL,
+        permits_idle_pings: false,
+    };
     tokio::spawn(port.serve_http(router, keepalive, STREAMS_MAX));
     tokio::select! {
         () = Controller::new(cluster, stdout).run(calls) => {}

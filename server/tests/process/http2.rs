@@ -56,3 +56,19 @@ async fn one_connection_carries_valid_invalid_and_empty_authorities() {
     });
     assert_eq!(responses.collect::<Vec<_>>(), [HEADERS; 5]);
 }
+
+#[tokio::test]
+async fn pings_without_a_stream_need_the_flag_and_the_minimum_interval() {
+    for (is_permitted, interval, expected) in [(true, "1ns", PING), (false, "1ns", GOAWAY), (true, "1h", GOAWAY)] {
+        let directory = tempfile::tempdir().unwrap();
+        let flag = format!("--grpc-keepalive-permit-without-stream={is_permitted}");
+        let test_dir = TestDir::new(directory.path()).with_args(&[&flag, "--grpc-keepalive-min-time", interval]);
+        let _member = test_dir.start().await;
+        let mut client = Client::connect(test_dir.client_port);
+        let responses = [(); 4].map(|()| {
+            client.send(PING, 0, 0, &[0; 8]);
+            client.response()
+        });
+        assert_eq!(responses, [PING, PING, PING, expected], "{flag} {interval}");
+    }
+}

@@ -152,8 +152,8 @@ async fn serve_connection(
     let is_tls = socket.is_tls();
     let common_name = socket.common_name().filter(|_| config.client_cert_auth);
     let certificate = common_name.map(|name| ClientCertificate { common_name: name.into() });
-    let (new_streams, output) =
-        (StartedStreams::default(), BufferedSocket::new(socket, config.keepalive.client_interval));
+    let new_streams = StartedStreams::default();
+    let output = BufferedSocket::new(socket, config.keepalive.client_interval, config.keepalive.permits_idle_pings);
     let mut builder = auto::Builder::new(new_streams.clone());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     builder
@@ -252,7 +252,7 @@ mod tests {
         let (_close, closed) = watch::channel(false);
         let handlers = Handlers::http_only(Router::new().route("/", any(async || "here")));
         let interval = Duration::from_secs(100);
-        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval };
+        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval, permits_idle_pings: false };
         let config =
             ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
         tokio::spawn(serve(Listener::for_test(listener), handlers, config, closed));
@@ -283,7 +283,7 @@ mod tests {
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (_close, closed) = watch::channel(false);
         let interval = Duration::from_secs(100);
-        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval };
+        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval, permits_idle_pings: false };
         let config =
             ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
         tokio::spawn(serve(Listener::for_test(listener), Handlers::http_only(Router::new()), config, closed));

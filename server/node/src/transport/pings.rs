@@ -16,7 +16,7 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 /// The GOAWAY debug data that makes gRPC clients ping less often.
 const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
-/// The minimum ping interval for a client without open streams.
+/// The default minimum ping interval for a client without open streams.
 const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);
 /// The number of early pings that are tolerated before the client is disconnected.
 const STRIKES_MAX: u8 = 2;
@@ -25,6 +25,7 @@ const STRIKES_MAX: u8 = 2;
 #[derive(Debug)]
 pub(super) struct PingEnforcer {
     min_interval: Duration,
+    idle_min_interval: Duration,
     /// The preface bytes received so far; `None` if the connection is not HTTP/2.
     preface: Option<usize>,
     received: FrameTracker,
@@ -71,9 +72,10 @@ impl FrameTracker {
 
 impl PingEnforcer {
     /// `min_interval` is the minimum ping interval while streams are open.
-    pub(super) fn new(min_interval: Duration) -> Self {
+    pub(super) fn new(min_interval: Duration, permits_idle_pings: bool) -> Self {
         Self {
             min_interval,
+            idle_min_interval: if permits_idle_pings { min_interval } else { IDLE_PING_INTERVAL_MIN },
             preface: Some(0),
             received: FrameTracker::default(),
             sent: FrameTracker::default(),
@@ -121,7 +123,7 @@ impl PingEnforcer {
             self.strikes = 0;
             return;
         }
-        let min_interval = if streams == 0 { IDLE_PING_INTERVAL_MIN } else { self.min_interval };
+        let min_interval = if streams == 0 { self.idle_min_interval } else { self.min_interval };
         if last.is_some_and(|last| now < last + min_interval) {
             self.strikes = self.strikes.saturating_add(1);
         }
@@ -156,7 +158,7 @@ mod tests {
     fn excessive_pings_trigger_goaway_with_any_read_size() {
         let sent = [PREFACE.to_vec(), frame(HEADERS, 4, 5, b"head"), ping(), ping(), ping()].concat();
         for size in [1, 2, 9, 10, 1000] {
-            let mut pings = PingEnforcer::new(MINUTE);
+            let mut pings = PingEnforcer::new(MINUTE, false);
             assert!(sent.chunks(size).all(|part| pings.on_received(part, 1).is_none()), "three pings are allowed");
             let goaway = pings.on_received(&ping(), 1).expect("the fourth is too many");
             let expected = frame(GOAWAY, 0, 0, b"\0\0\0\x05\0\0\0\x0btoo_many_pings");
@@ -166,7 +168,7 @@ mod tests {
 
     #[test]
     fn served_or_slowly_pinging_client_is_not_disconnected() {
-        let mut served = PingEnforcer::new(MINUTE);
+        let mut served = PingEnforcer::new(MINUTE, false);
         assert!(served.on_received(PREFACE, 1).is_none());
         for _ in 0..10 {
             served.on_sent(&frame(DATA, 0, 1, b"an event"));
@@ -178,7 +180,7 @@ mod tests {
         assert!((0..2).all(|_| served.on_received(&ping(), 1).is_none()));
         assert!(served.on_received(&ping(), 1).is_some());
 
-        let (mut slow, start) = (PingEnforcer::new(MINUTE), Instant::now());
+        let (mut slow, start) = (PingEnforcer::new(MINUTE, false), Instant::now());
         (0..10).for_each(|round| slow.on_ping(1, start + round * MINUTE));
         assert_eq!(slow.strikes, 0);
         (10..13).for_each(|round| slow.on_ping(0, start + round * MINUTE));
@@ -187,7 +189,7 @@ mod tests {
 
     #[test]
     fn goaway_is_never_sent_mid_frame_or_over_http1() {
-        let mut pings = PingEnforcer::new(MINUTE);
+        let mut pings = PingEnforcer::new(MINUTE, false);
         assert!(pings.on_received(PREFACE, 1).is_none());
         let data = frame(HEADERS, 0, 1, b"a long answer");
         let (first_part, last_part) = data.split_at(12);
@@ -197,7 +199,7 @@ mod tests {
         pings.on_sent(last_part);
         assert!(pings.on_received(&ping(), 1).is_some());
 
-        let mut http1 = PingEnforcer::new(MINUTE);
+        let mut http1 = PingEnforcer::new(MINUTE, false);
         assert!(http1.on_received(b"PUT /x HTTP/1.1\r\n\r\n", 1).is_none());
         assert!((0..5).all(|_| http1.on_received(&ping(), 1).is_none()));
     }

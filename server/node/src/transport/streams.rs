@@ -247,7 +247,7 @@ mod tests {
         let shutdown = pin!(async move { stop_receiver.await.unwrap() });
         let task = ConnectionTask::new(
             connection,
-            (new_streams, BufferedSocket::new(socket.into(), Duration::ZERO)),
+            (new_streams, BufferedSocket::new(socket.into(), Duration::ZERO, false)),
             shutdown,
         );
         assert_eq!(task.await, "closed");

@@ -42,9 +42,10 @@ struct Shared {
 }
 
 impl BufferedSocket {
-    /// `min_ping_interval` is the minimum ping interval for a client with open streams.
-    pub(crate) fn new(socket: Connection, min_ping_interval: Duration) -> Self {
-        let pings = PingEnforcer::new(min_ping_interval);
+    /// `min_ping_interval` is the minimum ping interval for a client with open streams or, with `permits_idle_pings`,
+    /// for any client.
+    pub(crate) fn new(socket: Connection, min_ping_interval: Duration, permits_idle_pings: bool) -> Self {
+        let pings = PingEnforcer::new(min_ping_interval, permits_idle_pings);
         let shared = Shared { socket, buffer: BytesMut::new(), pings, goaway_sent: false, flush_enabled: false };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
     }
@@ -194,7 +195,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = TcpStream::connect(listener.local_addr().unwrap());
         let (socket, peer) = tokio::join!(listener.accept(), peer);
-        (BufferedSocket::new(socket.unwrap().0.into(), Duration::ZERO), peer.unwrap())
+        (BufferedSocket::new(socket.unwrap().0.into(), Duration::ZERO, false), peer.unwrap())
     }
 
     async fn send(socket: &BufferedSocket) {

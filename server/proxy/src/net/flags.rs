@@ -49,6 +49,7 @@ const GRPC_PROXY: &[Flag] = &[
     ("dial-keepalive-timeout", Time, "20s", "disconnect from a member that ignores a ping for this long"),
     ("permit-without-stream", Boolean, "false", "also ping a member while no request is open"),
     ("grpc-keepalive-min-time", Time, "5s", "minimum interval between a client's pings"),
+    ("grpc-keepalive-permit-without-stream", Boolean, "false", "also accept pings from a client without open streams"),
     ("grpc-keepalive-interval", Time, "2h", "ping a silent client at this interval"),
     ("grpc-keepalive-timeout", Time, "20s", "disconnect a client that ignores a ping for this long"),
     ("cert", Text, "", "certificate presented to members; it must have no common name"),

@@ -114,5 +114,6 @@ fn keepalive(flags: &Flags) -> Keepalive {
             .max(Duration::from_secs(1)),
         timeout: flags.duration("grpc-keepalive-timeout").unwrap_or(Duration::from_secs(20)),
         client_interval: flags.duration("grpc-keepalive-min-time").unwrap_or(Duration::from_mins(5)),
+        permits_idle_pings: flags.boolean("grpc-keepalive-permit-without-stream"),
     }
 }

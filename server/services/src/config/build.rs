@@ -223,11 +223,17 @@ fn keepalive(settings: &Settings) -> Keepalive {
     let timeout = duration(settings, "grpc-keepalive-timeout");
     let min_time = duration(settings, "grpc-keepalive-min-time");
     let client_interval = if min_time.is_zero() { Duration::from_mins(5) } else { min_time };
+    let permits_idle_pings = settings.boolean("grpc-keepalive-permit-without-stream");
     if interval.is_zero() || timeout.is_zero() {
-        return Keepalive { interval: Duration::from_hours(2), timeout: Duration::from_secs(20), client_interval };
+        return Keepalive {
+            interval: Duration::from_hours(2),
+            timeout: Duration::from_secs(20),
+            client_interval,
+            permits_idle_pings,
+        };
     }
     // gRPC pings at most once per second.
-    Keepalive { interval: interval.max(Duration::from_secs(1)), timeout, client_interval }
+    Keepalive { interval: interval.max(Duration::from_secs(1)), timeout, client_interval, permits_idle_pings }
 }
 
 fn warnings(settings: &Settings) -> Warnings {

@@ -211,6 +211,7 @@ pub const FLAGS: &[Flag] = &[
     supported("max-txn-ops", Uint, "128", Member, "maximum number of operations in a transaction"),
     supported("max-request-bytes", Uint, "1572864", Member, "maximum size of a client request in bytes; capped at 66000000"),
     supported("grpc-keepalive-min-time", Duration, "5s", Member, "minimum interval between a client's keepalive pings; clients that keep pinging more often are disconnected; 0 means 5m"),
+    supported("grpc-keepalive-permit-without-stream", Bool, "false", Member, "apply --grpc-keepalive-min-time also to clients without an open stream, which may otherwise ping only every 2h"),
     supported("grpc-keepalive-interval", Duration, "2h0m0s", Member, "idle time after which the server pings a client connection, at least 1s; 0 selects an interval of 2h and a timeout of 20s"),
     supported("grpc-keepalive-timeout", Duration, "20s", Member, "time to wait for a keepalive ping response before closing the client connection; 0 selects an interval of 2h and a timeout of 20s"),
     supported("socket-reuse-port", Bool, "false", Member, "set SO_REUSEPORT on listeners, so that several processes can bind the same port").yaml("socket-options.reuse-port"),
@@ -346,7 +347,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (145, 123));
+        assert_eq!((names.len(), keys.len()), (146, 124));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

@@ -446,7 +446,7 @@ async fn requests_carry_the_common_name_only_with_client_cert_auth() {
     };
     let handlers = Handlers::http_only(Router::new().route("/", get(handler)));
     let interval = Duration::from_secs(100);
-    let keepalive = Keepalive { interval, timeout: interval, client_interval: interval };
+    let keepalive = Keepalive { interval, timeout: interval, client_interval: interval, permits_idle_pings: false };
     for (client_cert_auth, expected) in [(true, "anna"), (false, "nobody")] {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
