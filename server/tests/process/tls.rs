@@ -2,6 +2,7 @@
 
 mod certificates;
 mod files;
+mod server_names;
 
 use std::fs;
 use std::io;

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use detcd_common::log::repeats::LogLimiter;
 use detcd_common::tls::error::{describe, go_message};
 use detcd_io::stats::add;
-use rustls::{CertificateError, Error};
+use rustls::{CertificateError, Error, InvalidMessage};
 
 use super::address::AddressMismatch;
 
@@ -16,7 +16,7 @@ use super::address::AddressMismatch;
 const LOGGED_FAILURES_MAX: usize = 256;
 
 /// The causes of a failed handshake, as metric label values.
-const CAUSES: [&str; 12] = [
+const CAUSES: [&str; 13] = [
     "disconnected",
     "timeout",
     "no certificate",
@@ -29,6 +29,7 @@ const CAUSES: [&str; 12] = [
     "refused by the client",
     "no common version or cipher",
     "no TLS",
+    "protocol error",
 ];
 
 /// The handshake failures of one port.
@@ -91,7 +92,10 @@ fn classify(error: &io::Error) -> &'static str {
         },
         Some(Error::AlertReceived(_)) => "refused by the client",
         Some(Error::PeerIncompatible(_) | Error::NoApplicationProtocol) => "no common version or cipher",
-        Some(_) => "no TLS",
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion)) => {
+            "no TLS"
+        }
+        Some(_) => "protocol error",
         None => "disconnected",
     }
 }

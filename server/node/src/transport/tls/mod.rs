@@ -10,10 +10,12 @@
 //!
 //! - [`reload`]: reloading changed files
 //! - [`address`]: checking a peer's source address
+//! - [`any_name`]: accepting a server name that is not a host name
 //! - [`failures`]: metrics and logs for failed handshakes
 //! - [`generate`]: auto-generated certificates
 
 mod address;
+mod any_name;
 mod failures;
 mod generate;
 mod reload;
@@ -38,12 +40,12 @@ use detcd_common::tls::x509;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, NamedGroup, ServerConfig, client, server};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{TlsConnector, TlsStream};
 
 pub(crate) use self::failures::HandshakeFailures;
 use self::reload::Reloadable;
@@ -57,7 +59,7 @@ pub(crate) struct PortTls {
     settings: tls_config::PortTls,
     protocol: Protocol,
     /// The config for accepted connections; `None` without a certificate.
-    server: Option<Reloadable<LoadedConfig<ServerConfigs>>>,
+    server: Option<Reloadable<LoadedConfig<PortConfigs>>>,
     /// The config for outgoing connections, built on first use.
     client: OnceLock<Reloadable<LoadedConfig<ClientConfig>>>,
     pub(crate) failures: HandshakeFailures,
@@ -73,6 +75,12 @@ pub(crate) struct HandshakeFailed(String);
 struct LoadedConfig<T> {
     config: Arc<T>,
     expiries: Vec<CertificateExpiry>,
+}
+
+struct PortConfigs {
+    regular: ServerConfigs,
+    /// See [`any_name`].
+    hidden_name: ServerConfigs,
 }
 
 /// rustls ranks P-384 above X25519 and P-256 even if the client has sent no key share for it, which costs a
@@ -162,9 +170,12 @@ impl PortTls {
     {
         let configs = Arc::clone(&self.server.as_ref()?.current().await.0.config);
         let handshake = async {
-            let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
-            let config = configs.select(&start.client_hello());
-            let stream = start.into_stream(config).await?;
+            let select = |hello: &ClientHello<'_>, is_name_hidden| match is_name_hidden {
+                true => configs.hidden_name.select(hello),
+                false => configs.regular.select(hello),
+            };
+            // Boxed, so that the connection's task does not keep the size of a handshake.
+            let stream = Box::pin(any_name::accept(socket, select)).await?;
             if self.settings.verifies_client_san
                 && let Some([leaf, ..]) = stream.get_ref().1.peer_certificates()
             {
@@ -270,7 +281,7 @@ fn load_server_config(
     own_files: &KeyFiles,
     protocol: &Protocol,
     alpn: &[&[u8]],
-) -> Result<LoadedConfig<ServerConfigs>, TlsFileError> {
+) -> Result<LoadedConfig<PortConfigs>, TlsFileError> {
     let identity = files::load_identity(own_files)?;
     check_expiry(own_files, settings.rejects_expired)?;
     let mut expiries = identity.expiries;
@@ -282,20 +293,23 @@ fn load_server_config(
         WebPkiClientVerifier::no_client_auth()
     };
     let cert_resolver: Arc<dyn server::ResolvesServerCert> = Arc::new(SingleCertAndKey::from(identity.certified));
-    let build = |provider: Arc<CryptoProvider>| {
-        let builder = ServerConfig::builder_with_provider(provider);
+    let build = |provider: CryptoProvider, verifier| {
+        let builder = ServerConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_protocol_versions(&crypto::versions(protocol)).expect("each version has a suite");
-        let mut config =
-            builder.with_client_cert_verifier(Arc::clone(&verifier)).with_cert_resolver(Arc::clone(&cert_resolver));
+        let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(Arc::clone(&cert_resolver));
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Arc::new(config)
     };
-    let provider = crypto::provider(protocol);
-    let mut reduced = CryptoProvider::clone(&provider);
-    reduced.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
-    let configs = ServerConfigs { without_p384: build(Arc::new(reduced)), with_p384: build(provider) };
+    let build_both = |(provider, verifier): (CryptoProvider, Arc<dyn ClientCertVerifier>)| {
+        let mut reduced = provider.clone();
+        reduced.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+        ServerConfigs { without_p384: build(reduced, Arc::clone(&verifier)), with_p384: build(provider, verifier) }
+    };
+    let provider = Arc::unwrap_or_clone(crypto::provider(protocol));
+    let hidden_name = build_both(any_name::restoring(&provider, Arc::clone(&verifier)));
+    let configs = PortConfigs { regular: build_both((provider, verifier)), hidden_name };
     Ok(LoadedConfig { config: Arc::new(configs), expiries })
 }
 
