@@ -28,6 +28,7 @@ mod memory_budget;
 mod monitoring;
 mod network;
 mod overload;
+mod peer_links;
 mod proxy;
 mod quota;
 mod refusals;

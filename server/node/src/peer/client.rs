@@ -53,11 +53,11 @@ pub(super) fn is_rejection(error: &io::Error) -> bool {
 
 /// The error for an unexpected response. Status 412 means a wrong cluster ID, member ID or version.
 pub(super) fn status_error(status: StatusCode, text: &str) -> io::Error {
-    let message = format!("peer responded with {status}: {text}");
     if status == StatusCode::PRECONDITION_FAILED {
-        io::Error::other(Rejected(message))
+        // Bitnami's entry script waits for exactly `"error":"cluster ID mismatch"` in the server log.
+        io::Error::other(Rejected(text.to_owned()))
     } else {
-        io::Error::other(message)
+        io::Error::other(format!("peer responded with {status}: {text}"))
     }
 }
 

@@ -149,6 +149,8 @@ fn open_stream(network: &Network, path: &str, headers: &HeaderMap) -> Response<B
         return not_found("error sender not found");
     };
     if headers::text(headers, &headers::TO) != Some(&format!("{:x}", network.shared.directory.member().0)) {
+        // Bitnami's entry script waits for this message.
+        tracing::warn!(from = %id, to = headers::text(headers, &headers::TO), "ignored streaming request; ID mismatch");
         return text(StatusCode::PRECONDITION_FAILED, "to field mismatch\n".to_owned());
     }
     remote.snapshots.set_format(headers::snapshot_format(headers));
