@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
-use axum::http::{Request, StatusCode};
+use axum::http::{Request, Response, StatusCode};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::client::{Connection, full_body, read_body, status_error};
 use super::remote::Remote;
-use super::{receive, timeouts};
+use super::{headers, receive, timeouts};
 
 /// Size of one snapshot read: a typical chunk plus its last row.
 const READ_BYTES: usize = 320 << 10;
@@ -70,8 +70,7 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
         let request = request.body(full_body(bytes.into())).map_err(io::Error::other)?;
         let connection = connection.as_mut().expect("opened above");
-        let (status, text) = connection.send_and_read(request, timeouts::POST).await?;
-        check_accepted(remote, status, &text).await
+        check_accepted(remote, connection.send(request, timeouts::POST).await?).await
     };
     send_request
         .await
@@ -79,15 +78,19 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
         .inspect_err(|error| remote.on_failure(&url, error))
 }
 
-/// Checks that the peer accepted a POST. Status 403 means that this member was removed.
-async fn check_accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Result<()> {
+/// Checks that the peer accepted a POST. From a member of this cluster, status 403 means that this
+/// member was removed. A proxy or a sidecar sends it too, without the cluster ID.
+async fn check_accepted(remote: &Remote, response: Response<hyper::body::Incoming>) -> io::Result<()> {
+    let status = response.status();
     if status == StatusCode::NO_CONTENT {
         return Ok(());
     }
-    if status == StatusCode::FORBIDDEN {
+    let cluster = headers::id_value(remote.shared.directory.cluster());
+    if status == StatusCode::FORBIDDEN && response.headers().get(headers::CLUSTER) == Some(&cluster) {
         let _ = remote.shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;
     }
-    let text = String::from_utf8_lossy(text.get(..200).unwrap_or(text));
+    let text = read_body(response).await.unwrap_or_default();
+    let text = String::from_utf8_lossy(text.get(..200).unwrap_or(&text));
     Err(status_error(status, text.trim_end()))
 }
 
@@ -147,12 +150,11 @@ async fn post_snapshot(remote: &Remote, message: &Message, store_copy: StoreCopy
                 Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the response")),
             },
         };
-        let status = response.status();
-        if status == StatusCode::NOT_FOUND {
+        if response.status() == StatusCode::NOT_FOUND {
             // The peer has been replaced by etcd, which has no path for rows.
             remote.snapshots.set_format(Format::Bbolt);
         }
-        check_accepted(remote, status, &read_body(response).await.unwrap_or_default()).await
+        check_accepted(remote, response).await
     };
     let (result, bytes) = tokio::join!(send_request, feed_body);
     result.map(|()| bytes).inspect_err(|error| remote.on_failure(&url, error))
