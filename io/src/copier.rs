@@ -8,8 +8,10 @@
 //! thread, because its calls block.
 //!
 //! A peer gets a *stream* of that file or of rows instead, which needs no disk space and no pauses. A stream does hold
-//! a read transaction, with a timeout that depends on its size. After a timeout the stream is aborted, and the next
-//! copy for a peer is a file.
+//! a read transaction, for a time that depends on its size. After that, its unread part is spilled to a file, and the
+//! peer continues from there at any speed. The transport drops a stream that makes no progress.
+
+mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -22,6 +24,7 @@ use detcd_core::ids::Index;
 use detcd_core::raft::snapshot::Snapshot;
 use tokio::sync::{mpsc, oneshot};
 
+use self::stream::{Encoder, Stream};
 use crate::bbolt::write::Finished;
 use crate::clock::{Instant, sleep_until_deadline};
 use crate::disk::shrink::ShrinkingFile;
@@ -37,7 +40,7 @@ use crate::store::online_copy::{ChunkLimits, CopyPause};
 use crate::store::row_stream::RowEncoder;
 use crate::store::snapshot_metadata::read_metadata;
 
-/// A stream's timeout is this base plus the time to transfer its bytes at the minimum rate.
+/// A stream is spilled after this base plus the time to transfer its bytes at the minimum rate.
 const STREAM_BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAM_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
 
@@ -49,9 +52,6 @@ pub enum CopyError {
     /// Too many requests are waiting for a copy.
     #[error("too many snapshot requests")]
     TooMany,
-    /// A stream was not read before its timeout.
-    #[error("the snapshot was read too slowly; the next one is written to disk first")]
-    TooSlow,
     /// Writing the file or reading the store failed.
     #[error(transparent)]
     Failed(#[from] Fault),
@@ -73,8 +73,6 @@ pub enum Format {
 enum CopyMode {
     File,
     Stream(Format),
-    /// A row stream even after a stream has timed out, because the receiver accepts nothing else.
-    RowsOnly,
 }
 
 #[derive(Debug)]
@@ -130,17 +128,12 @@ struct Copies<R, F> {
     open: BTreeMap<u64, CopySource<R, F>>,
     /// Dropped files that are being truncated, each with the time of its next step. Only the first one is advanced.
     reclaiming: VecDeque<(Instant, ShrinkingFile<F>)>,
-    /// Whether the last stream was read too slowly.
-    was_too_slow: bool,
 }
 
 /// Where a finished copy is read from.
 enum CopySource<R, F> {
     File(F),
-    /// With the deadline at which it is aborted.
-    Stream(Box<ExportStream<R>>, Instant),
-    Rows(Box<RowEncoder<R>>, Instant),
-    TimedOut,
+    Stream(Box<Stream<R, F>>),
 }
 
 impl<R: Frozen, F: File> CopySource<R, F> {
@@ -152,17 +145,7 @@ impl<R: Frozen, F: File> CopySource<R, F> {
     ) -> Result<Bytes, CopyError> {
         match self {
             Self::File(file) => Ok(read(file, offset, bytes).await.map_err(Fault::disk("read", directory))?),
-            Self::Stream(stream, _) => Ok(stream.read(offset, bytes, chunk)?),
-            Self::Rows(rows, _) => Ok(rows.read(bytes, chunk)?),
-            Self::TimedOut => Err(CopyError::TooSlow),
-        }
-    }
-
-    fn stream_deadline(&self) -> Option<Instant> {
-        match self {
-            Self::Stream(stream, deadline) => stream.is_reading().then_some(*deadline),
-            Self::Rows(rows, deadline) => rows.is_reading().then_some(*deadline),
-            Self::File(_) | Self::TimedOut => None,
+            Self::Stream(stream) => Ok(stream.read(bytes, chunk, directory).await?),
         }
     }
 }
@@ -177,21 +160,23 @@ impl<R: Frozen, F: File> Copies<R, F> {
     }
 
     async fn on_released(&mut self, id: u64) {
-        if let Some(CopySource::File(file)) = self.open.remove(&id) {
+        let file = match self.open.remove(&id) {
+            Some(CopySource::File(file)) => Some(file),
+            Some(CopySource::Stream(stream)) => stream.into_file(),
+            None => None,
+        };
+        if let Some(file) = file {
             self.reclaim(file).await;
         }
     }
 
-    fn stream_deadline(&self) -> Option<Instant> {
-        self.open.values().filter_map(CopySource::stream_deadline).min()
-    }
-
-    fn abort_expired_streams(&mut self, now: Instant) {
-        for source in
-            self.open.values_mut().filter(|source| source.stream_deadline().is_some_and(|deadline| deadline <= now))
-        {
-            (*source, self.was_too_slow) = (CopySource::TimedOut, true);
-        }
+    /// Of the streams that hold a read transaction, the one that is due first, with its ID.
+    fn next_to_spill(&mut self) -> Option<(u64, &mut Stream<R, F>)> {
+        let streams = self.open.iter_mut().filter_map(|(id, source)| match source {
+            CopySource::Stream(stream) if stream.is_reading() => Some((*id, &mut **stream)),
+            CopySource::Stream(_) | CopySource::File(_) => None,
+        });
+        streams.min_by_key(|(_, stream)| stream.spill_at)
     }
 
     /// Queues a file for incremental truncation. Best effort: on failure, closing the file frees the space.
@@ -260,7 +245,7 @@ pub fn copier<B: Backend, D: Disk>(
         chunk,
         requests: receiver,
         released: mpsc::channel(limits::COPIES_MAX),
-        copies: Copies { open: BTreeMap::new(), reclaiming: VecDeque::new(), was_too_slow: false },
+        copies: Copies { open: BTreeMap::new(), reclaiming: VecDeque::new() },
         in_progress: None,
         waiting: VecDeque::new(),
         newest_id: 0,
@@ -278,8 +263,7 @@ impl CopierHandle {
         self.create_with_mode(CopyMode::File).await
     }
 
-    /// Creates a copy for a peer, which must read it promptly, once, and in order. If the previous stream timed out,
-    /// the copy is a bbolt file regardless of `format`.
+    /// Creates a copy for a peer, which must read it once and in order.
     ///
     /// # Errors
     /// As [`Self::create`].
@@ -292,7 +276,7 @@ impl CopierHandle {
     /// # Errors
     /// As [`Self::create`].
     pub async fn stream_rows(&self) -> Result<StoreCopy, CopyError> {
-        self.create_with_mode(CopyMode::RowsOnly).await
+        self.create_with_mode(CopyMode::Stream(Format::Rows)).await
     }
 
     async fn create_with_mode(&self, mode: CopyMode) -> Result<StoreCopy, CopyError> {
@@ -345,10 +329,10 @@ impl<B: Backend, D: Disk> Copier<B, D> {
     /// Runs until all handles and copies are dropped.
     pub async fn run(mut self) {
         loop {
+            let spill_at = self.copies.next_to_spill().map(|(_, stream)| stream.spill_at);
             tokio::select! {
                 biased;
                 Some(id) = self.released.1.recv() => self.copies.on_released(id).await,
-                () = sleep_until_deadline(self.copies.stream_deadline()) => self.copies.abort_expired_streams(Instant::now()),
                 request = self.requests.recv() => match request {
                     Some(CopyRequest::Create { mode, responder }) => self.on_create(mode, responder),
                     Some(CopyRequest::Read { id, offset, bytes, responder }) => {
@@ -360,6 +344,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                     None => return,
                 },
                 () = sleep_until_deadline(self.copies.next_shrink_at()) => self.copies.shrink().await,
+                () = sleep_until_deadline(spill_at) => self.spill().await,
                 () = sleep_until_deadline(self.in_progress.as_ref().map(|copy| copy.due)) => self.advance().await,
             }
             self.start_next().await;
@@ -382,8 +367,21 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         if self.copies.open.len() == limits::COPIES_MAX {
             tracing::warn!(copies = limits::COPIES_MAX, "too many open snapshots; waiting for one to finish");
         }
-        let needs_file = matches!(mode, CopyMode::Stream(_)) && std::mem::take(&mut self.copies.was_too_slow);
-        self.waiting.push_back((if needs_file { CopyMode::File } else { mode }, responder));
+        self.waiting.push_back((mode, responder));
+    }
+
+    /// Moves one chunk of a slowly read stream to its file. Without disk space for that, the stream keeps its read
+    /// transaction, as in etcd: the peer could otherwise never catch up.
+    async fn spill(&mut self) {
+        let Some((id, stream)) = self.copies.next_to_spill() else { return };
+        let started = Instant::now();
+        if !stream.has_file() && !self.store.has_space_for_copy() {
+            stream.spill_at = started + STREAM_BASE_TIMEOUT;
+            return;
+        }
+        stream.spill(&self.disk, self.directory.join(format!("tmp.snapshot-{id}")), self.chunk).await;
+        let now = Instant::now();
+        stream.spill_at = now + self.write_activity.pause(now).after(now - started);
     }
 
     /// Starts the next requested copy if a slot is free.
@@ -402,7 +400,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                         .map(Some)
                 }
                 CopyMode::Stream(Format::Bbolt) => Ok(None),
-                CopyMode::Stream(Format::Rows) | CopyMode::RowsOnly => {
+                CopyMode::Stream(Format::Rows) => {
                     let _ = responder.send(self.start_row_stream().await.map_err(|fault| self.report(fault.into())));
                     continue;
                 }
@@ -426,13 +424,14 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         let size_bytes = self.store.size().await?.in_use + self.store.saved_bytes()?;
         let frozen = self.store.freeze()?;
         let snapshot = read_metadata(&frozen)?;
-        let source = CopySource::Rows(Box::new(RowEncoder::new(frozen)), Instant::now() + stream_timeout(size_bytes));
+        let stream = Stream::new(Encoder::Rows(RowEncoder::new(frozen)), Instant::now() + stream_timeout(size_bytes));
+        let source = CopySource::Stream(Box::new(stream));
         Ok(self.register(source, size_bytes, snapshot))
     }
 
     /// Registers the newest copy until its slot is dropped.
     fn register(&mut self, source: CopySource<B::Frozen, D::File>, size_bytes: u64, snapshot: Snapshot) -> Slot {
-        let format = if matches!(source, CopySource::Rows(..)) { Format::Rows } else { Format::Bbolt };
+        let format = if let CopySource::Stream(stream) = &source { stream.format() } else { Format::Bbolt };
         self.copies.open.insert(self.newest_id, source);
         Slot { released: self.released.0.clone(), id: self.newest_id, format, size_bytes, snapshot }
     }
@@ -464,10 +463,10 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                 let size_bytes = finished.size_bytes;
                 let source = match copy.file {
                     Some((file, _)) => CopySource::File(file),
-                    None => CopySource::Stream(
-                        Box::new(ExportStream::new(copy.frozen, finished)),
-                        started + stream_timeout(size_bytes),
-                    ),
+                    None => {
+                        let encoder = Encoder::Bbolt(Box::new(ExportStream::new(copy.frozen, finished)));
+                        CopySource::Stream(Box::new(Stream::new(encoder, started + stream_timeout(size_bytes))))
+                    }
                 };
                 let slot = self.register(source, size_bytes, copy.snapshot);
                 // If the request was cancelled, the slot is dropped here, which releases the copy.
@@ -478,7 +477,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
     }
 }
 
-/// How long a stream of this size may hold its read transaction.
+/// How long a stream of this size is read from the store before it is spilled.
 fn stream_timeout(size_bytes: u64) -> Duration {
     STREAM_BASE_TIMEOUT + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_MIN)
 }

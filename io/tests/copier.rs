@@ -160,15 +160,16 @@ async fn stream_matches_file_copy_without_using_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_stream_reader_gets_a_file_next_time() {
-    let (handle, _disk) = start_large_copier().await;
+async fn slow_stream_reader_continues_from_a_file() {
+    let (handle, disk) = start_large_copier().await;
     for format in [Format::Bbolt, Format::Rows] {
-        for is_stream in [true, false] {
-            let copy = handle.stream(format).await.expect("a copy");
-            assert_eq!(copy.format(), if is_stream { format } else { Format::Bbolt });
-            tokio::time::sleep(Duration::from_secs(60)).await;
-            let result = read_to_end(&copy).await.map(drop);
-            assert!(if is_stream { matches!(result, Err(CopyError::TooSlow)) } else { result.is_ok() }, "{result:?}");
+        let expected = read_to_end(&handle.stream(format).await.expect("a stream")).await.expect("read stream");
+        let (copy, syncs, mut bytes) = (handle.stream(format).await.expect("a stream"), disk.syncs(), Vec::new());
+        while let chunk @ [_, ..] = &copy.read(bytes.len() as u64, 5_000).await.expect("read slowly")[..] {
+            bytes.extend_from_slice(chunk);
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
+        assert!(bytes == expected, "{format:?}");
+        assert!(syncs < disk.syncs(), "the stream was spilled");
     }
 }

@@ -48,7 +48,6 @@ fn to_status(error: CopyError) -> Status {
     match error {
         CopyError::Stopping => Refused::Stopped.into(),
         CopyError::TooMany => status::status(status::propose_error(detcd_io::handle::ProposeError::TooManyRequests)),
-        CopyError::TooSlow => unreachable!("client snapshots are written to files"),
         CopyError::Failed(fault) => {
             tracing::error!(%fault, "failed to create a snapshot of the store");
             Status::unknown(fault.to_string())
