@@ -21,7 +21,7 @@ use detcd_io::peer::stream::{Encoder, Kind, REUSED_BUFFER_BYTES_MAX};
 use detcd_io::stats::add;
 use http_body::{Body, Frame};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
 use super::remote::Remote;
 use super::timeouts;
@@ -146,17 +146,26 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, attachment: Attachmen
             () = writer.outbox.wait_non_empty() => {}
             _ = ticks.tick() => encoder.heartbeat(&mut out),
         }
-        let limit = if is_last { timeouts::FINAL_FLUSH } else { timeouts::write() };
         let (messages, _charge) = writer.outbox.take();
         let send = send_batch(messages, &mut encoder, &mut out, (&sink, &remote.traffic));
-        match timeout(limit, send).await {
-            Ok(true) if is_last => break CloseReason::Stopped,
-            Ok(true) => {}
-            Ok(false) | Err(_) => {
-                // The batch was either dropped or written to a connection in an unknown state.
-                remote.report_lost();
-                break CloseReason::Lost;
-            }
+        let flush_expired = async {
+            let _ = stop.wait_for(|stop| *stop).await;
+            sleep(timeouts::FINAL_FLUSH).await;
+        };
+        // A batch has no deadline. If the peer stops reading, the socket's write timeout closes the sink.
+        let failure = tokio::select! {
+            biased;
+            is_sent = send => (!is_sent).then_some(CloseReason::Lost),
+            _ = &mut replaced => Some(CloseReason::Replaced),
+            () = flush_expired => Some(CloseReason::Stopped),
+        };
+        if let Some(reason) = failure {
+            // The batch was either dropped or written to a connection in an unknown state.
+            remote.report_lost();
+            break reason;
+        }
+        if is_last {
+            break CloseReason::Stopped;
         }
     };
     if !writer.close(id).is_empty() {

@@ -1,6 +1,7 @@
 //! Transport tests over real sockets: streams, reconnects, unknown peers, snapshots and misbehaving clients.
 
 mod snapshots;
+mod thin_links;
 
 use std::time::Duration;
 

@@ -22,6 +22,7 @@ pub(super) struct WriteTimeout {
 impl WriteTimeout {
     /// Wraps a socket whose writes may stall for at most `timeout`.
     pub(super) fn new(socket: Connection, timeout: Duration) -> Self {
+        socket.limit_unsent_bytes();
         Self { socket, timeout, deadline: Box::pin(tokio::time::sleep(timeout)), is_waiting: false }
     }
 

@@ -62,6 +62,17 @@ impl Connection {
         }
     }
 
+    /// Makes a slow link's progress visible to a write timeout. Linux otherwise wakes a writer only when a third of the
+    /// send buffer, which grows to megabytes, has drained. Data in flight is not limited.
+    pub(crate) fn limit_unsent_bytes(&self) {
+        match self {
+            #[cfg(target_os = "linux")]
+            Self::Tcp(socket) => drop(SockRef::from(socket).set_tcp_notsent_lowat(256 << 10)),
+            Self::Tls(stream) => stream.get_ref().0.limit_unsent_bytes(),
+            _ => {}
+        }
+    }
+
     pub(crate) const fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
