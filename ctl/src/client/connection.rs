@@ -51,6 +51,14 @@ impl Connection {
             Ok(Err(error)) => root_cause(&error),
             Err(_) => "no response within --dial-timeout".to_owned(),
         };
+        if let Some(proxy) = endpoint.proxy().filter(|_| !cause.contains("certificate")) {
+            let hint = "check the member and HTTPS_PROXY, or add the host to NO_PROXY";
+            return Err(format!(
+                "cannot reach {} through the proxy {}: {cause}; {hint}",
+                endpoint.name,
+                proxy.address()
+            ));
+        }
         let hint = match CONNECT_HINTS.iter().find(|(pattern, _)| cause.contains(pattern)) {
             Some((_, hint)) => hint,
             None if config.tls.is_used_for(endpoint) => "check that it serves TLS and accepts this --cert and --key",

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use detcd_common::http_proxy::{Proxy, Traffic};
 use detcd_io::boot::url::socket_path;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -67,12 +68,22 @@ impl Endpoint {
         }
     }
 
+    /// The proxy that connections to this endpoint go through.
+    pub(super) fn proxy(&self) -> Option<Proxy> {
+        Proxy::from_environment(Traffic::Grpc, &self.authority())
+    }
+
     pub(crate) async fn open(&self) -> io::Result<Box<dyn Socket>> {
         match &self.address {
             Address::Unix(path) => Ok(Box::new(UnixStream::connect(socket_path(path)).await?)),
             Address::Tcp(host, port) => {
-                let socket = TcpStream::connect((host.as_str(), *port)).await?;
+                let proxy = self.proxy();
+                let (host, port) = proxy.as_ref().map_or((host, port), |proxy| (&proxy.host, &proxy.port));
+                let mut socket = TcpStream::connect((host.as_str(), *port)).await?;
                 socket.set_nodelay(true)?;
+                if let Some(proxy) = proxy {
+                    proxy.tunnel(&mut socket, &self.authority()).await?;
+                }
                 Ok(Box::new(socket))
             }
         }

@@ -7,6 +7,7 @@ mod backup;
 mod client;
 mod fault;
 mod files;
+mod http_proxy;
 mod member;
 mod paths;
 mod point_in_time;

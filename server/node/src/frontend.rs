@@ -58,6 +58,14 @@ impl Connector {
     pub async fn connect(&self, url: &Url, timeout: Duration) -> io::Result<Box<dyn Socket>> {
         Ok(Box::new(dialer::connect(&self.0, url, None, timeout).await?))
     }
+
+    /// Like [`Self::connect`], but tries `HTTPS_PROXY` if the direct dial fails.
+    ///
+    /// # Errors
+    /// The URL cannot be reached in time.
+    pub async fn connect_grpc(&self, url: &Url, timeout: Duration) -> io::Result<Box<dyn Socket>> {
+        Ok(Box::new(dialer::connect_grpc(&self.0, url, timeout).await?))
+    }
 }
 
 /// A listening socket.

@@ -6,9 +6,10 @@ use std::error::Error;
 use std::io;
 use std::time::Duration;
 
-use axum::http::header::{HOST, HeaderValue};
+use axum::http::header::{HOST, HeaderValue, PROXY_AUTHORIZATION};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
+use detcd_common::http_proxy::Proxy;
 use detcd_common::tls::error::describe;
 use detcd_io::boot::url::Url;
 use detcd_services::task;
@@ -36,6 +37,8 @@ pub(super) type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
 pub(super) struct Connection {
     sender: SendRequest<RequestBody>,
     host: HeaderValue,
+    /// Set if the socket leads to an HTTP proxy that forwards each request.
+    forwarder: Option<Proxy>,
     task: Option<JoinHandle<()>>,
     /// It uses TLS and has had no response yet. In TLS 1.3 a client learns only then that its certificate was refused.
     is_unconfirmed: bool,
@@ -92,7 +95,7 @@ impl Connection {
         dialer: &Dialer,
         url: &Url,
     ) -> io::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
-        let socket = tokio::select! {
+        let (socket, forwarder) = tokio::select! {
             biased;
             () = partitioned_from(url.as_str()) => return Err(io::ErrorKind::HostUnreachable.into()),
             socket = dialer.dial(url, timeouts::DIAL) => socket?,
@@ -108,7 +111,7 @@ impl Connection {
         let host = url.host_port().map_or("localhost", |_| url.authority());
         let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
         // A connection error surfaces in the request in flight.
-        Ok((Self { sender, host, task: None, is_unconfirmed: url.scheme().is_secure() }, async move {
+        Ok((Self { sender, host, forwarder, task: None, is_unconfirmed: url.scheme().is_secure() }, async move {
             tokio::select! {
                 biased;
                 () = partitioned => {}
@@ -129,6 +132,13 @@ impl Connection {
         timeout: Duration,
     ) -> io::Result<Response<Incoming>> {
         request.headers_mut().insert(HOST, self.host.clone());
+        if let Some(proxy) = &self.forwarder {
+            let absolute = format!("http://{}{}", self.host.to_str().map_err(io::Error::other)?, request.uri());
+            *request.uri_mut() = absolute.parse().map_err(io::Error::other)?;
+            if let Some(value) = proxy.authorization() {
+                request.headers_mut().insert(PROXY_AUTHORIZATION, value.parse().map_err(io::Error::other)?);
+            }
+        }
         let exchange = async {
             let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
             let failure = |error| if is_unconfirmed { closed_after_handshake(&error) } else { io::Error::other(error) };

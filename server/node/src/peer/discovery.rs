@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::client::{Connection, full_body, read_body};
 use super::timeouts;
-use crate::transport::dialer::Dialer;
+use crate::transport::dialer::{Dialer, peer_proxy};
 
 /// Dial timeout when bootstrapping a new cluster, as in etcd.
 const BOOTSTRAP_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,6 +65,8 @@ fn has_started_before(cluster: &RunningCluster, own_urls: &[Url]) -> bool {
 }
 
 async fn fetch_members(dialer: &Dialer, url: &Url, dial_timeout: Duration) -> io::Result<RunningCluster> {
+    // The proxy is tried only after name resolution and the direct dial.
+    let dial_timeout = if peer_proxy(url).is_some() { 3 * timeouts::DIAL } else { dial_timeout };
     let mut connection =
         timeout(dial_timeout, Connection::open(dialer, url)).await.map_err(|_| io::ErrorKind::TimedOut)??;
     let request = Request::get("/members").body(full_body(Bytes::new())).map_err(io::Error::other)?;

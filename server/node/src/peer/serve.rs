@@ -22,6 +22,7 @@ use super::timeouts;
 use super::write_timeout::WriteTimeout;
 use crate::http::paths::{self, Port};
 use crate::transport::connection_limit::{ConnectionSlot, Listener};
+use crate::transport::dialer::ROUTE_CHECK;
 use crate::transport::sockets::Accepted;
 
 /// Serves a listener until `closed` resolves, then drains its connections.
@@ -90,6 +91,9 @@ async fn handle_request(
 ) -> io::Result<Response<Body>> {
     if let Some(response) = paths::early_response(&request, Port::Peer) {
         return Ok(response);
+    }
+    if request.headers().contains_key(ROUTE_CHECK) {
+        return Ok(Response::default());
     }
     let mut response = match router.call(request.map(Body::new)).await {
         Ok(response) => response,

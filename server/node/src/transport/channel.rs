@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use detcd_common::http_proxy::Traffic;
 use detcd_common::tls::error::with_description;
 use detcd_io::boot::url::Url;
 use detcd_services::config::discovery::Timeouts;
@@ -15,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::dialer::{connect, host};
+use super::dialer::{connect_grpc, host, proxy_for};
 use super::resolver::Resolver;
 use super::sockets::Connection;
 
@@ -28,8 +29,10 @@ pub(crate) fn channel(url: &Url, tls: Option<ClientConfig>, timeouts: Timeouts) 
     // Used only for the request's `:authority`, where a socket path is not valid.
     let host_endpoint = url.host_port().and_then(|_| Endpoint::from_shared(format!("http://{}", url.authority())).ok());
     let dial_timeout = timeouts.dial.unwrap_or(DEFAULT_DIAL_TIMEOUT);
+    // Name resolution and the direct dial may both use up their timeouts before the proxy is tried.
+    let total_timeout = dial_timeout.saturating_mul(if proxy_for(url, Traffic::Grpc).is_some() { 3 } else { 1 });
     let mut endpoint =
-        host_endpoint.unwrap_or_else(|| Endpoint::from_static("http://localhost")).connect_timeout(dial_timeout);
+        host_endpoint.unwrap_or_else(|| Endpoint::from_static("http://localhost")).connect_timeout(total_timeout);
     if let Some(duration) = timeouts.request {
         endpoint = endpoint.timeout(duration);
     }
@@ -55,7 +58,7 @@ async fn open(
     tls: Option<TlsConnector>,
     timeout: Duration,
 ) -> io::Result<TokioIo<Connection>> {
-    let connection = connect(&resolver, &url, None, timeout).await?;
+    let connection = connect_grpc(&resolver, &url, timeout).await?;
     let Some(tls) = tls else { return Ok(TokioIo::new(connection)) };
     let name = ServerName::try_from(host(&url).to_owned()).map_err(io::Error::other)?;
     Ok(TokioIo::new(Connection::Tls(Box::new(tls.connect(name, connection).await.map_err(with_description)?.into()))))

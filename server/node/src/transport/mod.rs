@@ -7,6 +7,7 @@ pub(crate) mod http1_head;
 pub(crate) mod local;
 mod pings;
 pub(crate) mod resolver;
+mod routes;
 pub(crate) mod sockets;
 pub(crate) mod streams;
 pub(crate) mod takeover;

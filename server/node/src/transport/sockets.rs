@@ -54,12 +54,9 @@ impl From<TcpStream> for Connection {
 }
 
 impl Connection {
-    /// Performs the client-side TLS handshake with the member at `host`, unless the connection already uses TLS.
+    /// Performs the client-side TLS handshake with the member or proxy at `host`.
     pub(crate) async fn into_tls(self, tls: &PortTls, host: &str) -> io::Result<Self> {
-        match self {
-            connection @ Self::Tls(_) => Ok(connection),
-            plain => Ok(Self::Tls(Box::new(tls.connect(plain, host).await?))),
-        }
+        Ok(Self::Tls(Box::new(tls.connect(self, host).await?)))
     }
 
     /// Makes a slow link's progress visible to a write timeout. Linux otherwise wakes a writer only when a third of the

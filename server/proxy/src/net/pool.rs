@@ -151,7 +151,7 @@ impl Pool {
     }
 
     async fn open(&self, url: &Url, alpn: &str) -> io::Result<TokioIo<Box<dyn Socket>>> {
-        let mut socket = self.connector.connect(url, DIAL_TIMEOUT).await?;
+        let mut socket = self.connector.connect_grpc(url, DIAL_TIMEOUT).await?;
         if url.scheme().is_secure() {
             let host = url.host_port().map_or("localhost", |(host, _)| host);
             socket = timeout(DIAL_TIMEOUT, self.tls.connect(socket, host, alpn)).await??;
