@@ -1,4 +1,4 @@
-// Package chains compares how etcd and detcd verify generated certificate chains.
+// Package chains compares how etcd and detcd verify generated certificate chains, load TLS files and negotiate.
 //
 // Every verdict of detcd comes from a TLS handshake with the real detcd or detcdctl. The reference is the real etcd;
 // for detcdctl it is the TLS configuration of etcd's client, and for a sample the real etcdctl as well.
@@ -74,6 +74,8 @@ func (config Config) Run(ctx context.Context, binaries pair.Binaries, root strin
 	for batch := range slices.Chunk(sample(trustable, 7), 100) {
 		c.check(c.compareDialing(batch))
 	}
+	c.check(c.compareFiles())
+	c.check(c.compareHellos())
 	each(all, c.compareTools)
 	each(sample(filter(all, func(one *chain) bool { return !one.isTrustable() }), 15), c.compareStart)
 
