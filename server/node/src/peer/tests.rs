@@ -156,10 +156,13 @@ async fn three_members_exchange_messages_in_order_on_both_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_streams_stay_open() {
-    let (a, b) = (TestPeer::new(1).await, TestPeer::new(2).await);
+    let (a, mut b) = (TestPeer::new(1).await, TestPeer::new(2).await);
     a.set_peers(&[&b]);
     b.set_peers(&[&a]);
     a.wait_for_streams_to(&b).await;
+    // `a` attaches a stream before `b` has read the response.
+    a.network.send(b.id, vote_granted(1));
+    b.next_message().await;
     let since = b.network.active_since(a.id).unwrap();
     sleep(timeouts::read() + Duration::from_secs(1)).await;
     let remote = a.network.peer(b.id).unwrap();
