@@ -152,7 +152,8 @@ mod tests {
         let scope = Scope::new(PeerTimeouts::MIN, None);
         let start = || {
             let idle = spawn_with_runtime("idle", std::future::pending()).unwrap();
-            (idle, spawn_without_runtime("broken", async { panic!("row {}", 7) }).unwrap())
+            // The fuzz tests in this process ignore the panics of threads that are named like a test.
+            (idle, spawn_without_runtime(module_path!(), async { panic!("row {}", 7) }).unwrap())
         };
         let (idle, broken) = std::thread::scope(|threads| threads.spawn(|| scope.run(start)).join().unwrap().unwrap());
         broken.join().unwrap();
