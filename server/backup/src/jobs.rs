@@ -111,7 +111,8 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
             return Err(BackupError::Compacted(after));
         }
         let kind = if after.is_some() { SegmentKind::Changes } else { SegmentKind::Snapshot };
-        let spool = Spool::new(self.disk.clone(), self.spool_dir.join(format!("tmp.backup-{}", kind.directory())));
+        let path = self.spool_dir.join(format!("tmp.backup-{}", kind.directory()));
+        let spool = Spool::new(self.disk.clone(), path, self.store.backend().reserve());
         let mut capture = Capture::new(spool, self.part_bytes);
         let fingerprint = fingerprint(&capture.read(view, after).await?, capture.revision, self.timeline.salt)?;
         let Capture { mut spool, digests, index, revision, .. } = capture;

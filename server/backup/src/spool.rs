@@ -9,18 +9,20 @@ use std::path::PathBuf;
 use detcd_io::Fault;
 use detcd_io::disk::shrink::shrink;
 use detcd_io::disk::{Access, Disk, File as _};
+use detcd_io::store::backend::Reserve;
 
 use crate::error::BackupError;
 
 const PARTS_IN_MEMORY: usize = 4;
-/// The file is given up when less than this is left for the WAL and the store.
-const FREE_BYTES_MIN: u64 = 256 << 20;
+/// The file is given up when less than this multiple of the store's reserve is left for the WAL and the store.
+const FREE_RESERVES_MIN: u64 = 4;
 /// Bounds how long a WAL fsync waits behind one of this file.
 const SYNC_BYTES: usize = 256 << 10;
 
 pub(crate) struct Spool<D: Disk> {
     disk: D,
     path: PathBuf,
+    free_bytes_min: u64,
     in_memory: VecDeque<Vec<u8>>,
     file: Option<D::File>,
     /// The offset and length of each part in the file.
@@ -28,8 +30,9 @@ pub(crate) struct Spool<D: Disk> {
 }
 
 impl<D: Disk> Spool<D> {
-    pub(crate) const fn new(disk: D, path: PathBuf) -> Self {
-        Self { disk, path, in_memory: VecDeque::new(), file: None, on_disk: VecDeque::new() }
+    pub(crate) const fn new(disk: D, path: PathBuf, reserve: Reserve) -> Self {
+        let free_bytes_min = FREE_RESERVES_MIN * reserve.bytes;
+        Self { disk, path, free_bytes_min, in_memory: VecDeque::new(), file: None, on_disk: VecDeque::new() }
     }
 
     pub(crate) fn parts(&self) -> u32 {
@@ -85,6 +88,6 @@ impl<D: Disk> Spool<D> {
 
     async fn check_space(&self) -> Result<(), BackupError> {
         let available = self.disk.available_bytes(&self.path.with_file_name("")).await;
-        if available.is_some_and(|bytes| bytes < FREE_BYTES_MIN) { Err(BackupError::NoSpace) } else { Ok(()) }
+        if available.is_some_and(|bytes| bytes < self.free_bytes_min) { Err(BackupError::NoSpace) } else { Ok(()) }
     }
 }

@@ -63,3 +63,17 @@ async fn member_without_space_for_its_first_write_is_not_ready() {
     let verbose = get("/readyz?verbose");
     assert!(verbose.starts_with("HTTP/1.1 200") && !verbose.contains("disk_space"), "{verbose}");
 }
+
+#[tokio::test]
+async fn small_volume_spools_a_backup_snapshot() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut test_dir = TestDir::new(directory.path());
+    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 200) else { return println!("{SKIPPED}") };
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    assert_eq!(fill(&mut test_dir.wait_until_serving(&mut member).await, 26).await.0, 26);
+    drop(member);
+    test_dir.add_args(&[&format!("--backup-url={}", directory.path().join("archive").display())]);
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    test_dir.wait_until_serving(&mut member).await;
+    test_dir.wait_for_metric("\netcd_backup_revision 27\n").await;
+}
