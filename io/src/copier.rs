@@ -10,6 +10,8 @@
 //! A peer gets a *stream* of that file or of rows instead, which needs no disk space and no pauses. A stream does hold
 //! a read transaction, for a time that depends on its size. After that, its unread part is spilled to a file, and the
 //! peer continues from there at any speed. The transport drops a stream that makes no progress.
+//!
+//! A client also gets a stream if the disk has no space for the file. So every copy must be read once and in order.
 
 mod stream;
 
@@ -260,7 +262,13 @@ impl CopierHandle {
     /// # Errors
     /// The disk is full, or the member is stopping.
     pub async fn create(&self) -> Result<StoreCopy, CopyError> {
-        self.create_with_mode(CopyMode::File).await
+        match self.create_with_mode(CopyMode::File).await {
+            // Compressed values can make the file larger than its estimate.
+            Err(CopyError::Failed(fault)) if fault.is_no_space() => {
+                self.create_with_mode(CopyMode::Stream(Format::Bbolt)).await
+            }
+            result => result,
+        }
     }
 
     /// Creates a copy for a peer, which must read it once and in order.
@@ -394,12 +402,12 @@ impl<B: Backend, D: Disk> Copier<B, D> {
             }
             self.newest_id += 1;
             let file = match mode {
-                CopyMode::File => {
+                CopyMode::File if self.store.has_space_for_copy() => {
                     create_unlinked(&self.disk, self.directory.join(format!("tmp.snapshot-{}", self.newest_id)))
                         .await
                         .map(Some)
                 }
-                CopyMode::Stream(Format::Bbolt) => Ok(None),
+                CopyMode::File | CopyMode::Stream(Format::Bbolt) => Ok(None),
                 CopyMode::Stream(Format::Rows) => {
                     let _ = responder.send(self.start_row_stream().await.map_err(|fault| self.report(fault.into())));
                     continue;

@@ -204,7 +204,7 @@ pub async fn export_for_etcd(disk: &impl Disk, backend: &impl Backend, data: &Da
 }
 
 pub fn log_export_failure(error: &impl std::fmt::Display) {
-    let hint = "remove the cause and run detcdutl export --in-place before you start etcd";
+    let hint = "before you start etcd, remove the cause and run detcdutl export --in-place, or export to another volume with --output-dir";
     tracing::error!(%error, hint, "failed to export the store for etcd");
 }
 

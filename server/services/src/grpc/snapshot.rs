@@ -1,7 +1,7 @@
 //! Streams a snapshot to a client: etcd's database file in chunks, followed by its SHA-256.
 //!
 //! The file is complete before the first chunk is sent, so a slow client holds only a file on disk and one chunk in
-//! memory.
+//! memory. Without disk space for the file, the client holds a read transaction instead, as in etcd.
 
 use std::time::Duration;
 

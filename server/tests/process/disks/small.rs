@@ -77,3 +77,20 @@ async fn small_volume_spools_a_backup_snapshot() {
     test_dir.wait_until_serving(&mut member).await;
     test_dir.wait_for_metric("\netcd_backup_revision 27\n").await;
 }
+
+#[tokio::test]
+async fn snapshot_is_streamed_if_its_file_does_not_fit() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let Some(disk) = SmallDisk::mount(&test_dir.data_dir(), 32) else { return println!("{SKIPPED}") };
+    let mut member = run_wrapped(&test_dir, disk.command("env"));
+    assert!(fill(&mut test_dir.wait_until_serving(&mut member).await, 32).await.1.is_some());
+    let url = format!("http://127.0.0.1:{}", test_dir.client_port);
+    let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();
+    let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
+    let (mut chunks, mut bytes) = (client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner(), 0);
+    while let Some(chunk) = chunks.message().await.unwrap() {
+        bytes += chunk.blob.len();
+    }
+    assert!(4 << 20 < bytes && bytes % 4096 == 32, "{bytes} bytes are not the pages and their hash");
+}
