@@ -28,6 +28,8 @@ pub(super) const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const RETRIES: usize = 2;
 const IDLE_STREAMS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// After this time, a renewal also goes to a second member. A short lease would not outlast the health check.
+const HEDGE_DELAY: Duration = Duration::from_millis(700);
 
 /// A keep-alive stream. It carries one renewal at a time, because an error ends it and must reach the right client.
 struct KeepAliveStream {
@@ -169,13 +171,6 @@ impl Upstream for Cluster {
     fn renew(&self, caller: Caller, id: i64) -> Reply<'_, pb::LeaseKeepAliveResponse> {
         Box::pin(async move {
             let (caller, request) = (&caller, &frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec()));
-            // An idle stream may have failed earlier, so only the error of a new one is reported.
-            if let Some(stream) = self.take_idle_stream(caller)
-                && stream.requests.try_send(request.clone()).is_ok()
-                && let Ok(response) = self.finish_renewal(stream).await
-            {
-                return Ok(response);
-            }
             let send = |member| async move {
                 let (requests, mut later) = mpsc::channel(1);
                 let body =
@@ -184,7 +179,33 @@ impl Upstream for Cluster {
                 let responses = self.pool.send(&member, KEEP_ALIVE, caller, body).await?;
                 self.finish_renewal(KeepAliveStream { caller: caller.clone(), member, requests, responses }).await
             };
-            self.with_retries(caller, send).await
+            let awaited = Mutex::new(None);
+            let first = async {
+                if let Some(stream) = self.take_idle_stream(caller) {
+                    *lock(&awaited) = Some(stream.member.clone());
+                    // An idle stream may have failed earlier, so only the error of a new one is reported.
+                    if stream.requests.try_send(request.clone()).is_ok()
+                        && let Ok(response) = self.finish_renewal(stream).await
+                    {
+                        return Ok(response);
+                    }
+                }
+                let send_first = |member: Member| {
+                    *lock(&awaited) = Some(member.clone());
+                    send(member)
+                };
+                self.with_retries(caller, send_first).await
+            };
+            let hedged = async {
+                tokio::time::sleep(HEDGE_DELAY).await;
+                let awaited = lock(&awaited).take()?;
+                Box::pin(send(self.pool.pick_other(&awaited)?)).await.ok()
+            };
+            tokio::select! {
+                biased;
+                result = first => result,
+                Some(response) = hedged => Ok(response),
+            }
         })
     }
 

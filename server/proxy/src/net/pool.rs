@@ -186,6 +186,13 @@ impl Pool {
         }
     }
 
+    /// A usable member other than `excluded`, in rotation.
+    pub(super) fn pick_other(&self, excluded: &Member) -> Option<Member> {
+        let members = self.members.borrow();
+        let others = || usable(&members).filter(|member| member.url != excluded.url);
+        others().nth(self.picks.fetch_add(1, Ordering::Relaxed).checked_rem(others().count())?).cloned()
+    }
+
     fn publish(&self, member: Member) {
         let (endpoint, healthy) = (member.url.to_string(), member.is_healthy);
         let update = |members: &mut Vec<Member>| {

@@ -34,7 +34,7 @@ impl Upstream for QuietMember {
         let (header, start_revisions) = (Arc::clone(&self.header), Arc::clone(&self.start_revisions));
         let respond = move |request: pb::WatchRequest| {
             let mut response = pb::WatchResponse { header: Some(*lock(&header)), ..Default::default() };
-            match request.request_union.unwrap() {
+            match request.request_union.expect("no request is empty") {
                 RequestUnion::CreateRequest(create) => {
                     lock(&start_revisions).push(create.start_revision);
                     response.created = true;

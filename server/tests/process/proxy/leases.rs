@@ -24,16 +24,14 @@ async fn idle_keep_alive_stream_does_not_block_other_requests() {
     proxy.put("v").await;
 }
 
-#[tokio::test]
-async fn renewals_of_one_stream_share_a_round_trip() {
-    const LEASES: usize = 500;
+/// Starts a member that passes health checks, but responds to renewals only once `count` have arrived.
+async fn member_that_holds_renewals(count: usize) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let proxy = Server::proxy(&listener.local_addr().unwrap().to_string(), &[]).await;
-    // A member that responds only when all renewals have arrived.
+    let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let mut builder = h2::server::Builder::new();
         let handshake = builder.initial_connection_window_size(1 << 20).handshake(listener.accept().await.unwrap().0);
-        let (mut connection, barrier) = (handshake.await.unwrap(), Arc::new(tokio::sync::Barrier::new(LEASES)));
+        let (mut connection, barrier) = (handshake.await.unwrap(), Arc::new(tokio::sync::Barrier::new(count)));
         while let Some(Ok((mut request, mut respond))) = connection.accept().await {
             let barrier = Arc::clone(&barrier);
             tokio::spawn(async move {
@@ -48,5 +46,20 @@ async fn renewals_of_one_stream_share_a_round_trip() {
             });
         }
     });
-    renew(&proxy, LEASES as i64).await;
+    address
+}
+
+#[tokio::test]
+async fn renewals_of_one_stream_share_a_round_trip() {
+    renew(&Server::proxy(&member_that_holds_renewals(500).await, &[]).await, 500).await;
+}
+
+#[tokio::test]
+async fn unanswered_renewal_also_goes_to_another_member() {
+    let members = [member_that_holds_renewals(1_000).await, member_that_holds_renewals(1).await];
+    let proxy = Server::proxy(&members.join(","), &[]).await;
+    for member in members {
+        proxy.test_dir.wait_for_log(&format!(r#"{member}","healthy":true"#)).await;
+    }
+    renew(&proxy, 50).await;
 }
