@@ -89,6 +89,8 @@ async fn cors_and_host_whitelist_are_enforced() {
             && allowed.contains("access-control-allow-origin: http://page.example:80\r\n"),
         "{allowed}"
     );
+    let from_browser = get_version(test_dir.client_port, "localhost:1", "http://page.example");
+    assert!(from_browser.contains("access-control-allow-origin: http://page.example\r\n"), "{from_browser}");
     let other = get_version(test_dir.client_port, "localhost:1", "http://other.example:80");
     assert!(other.starts_with("http/1.1 403 ") && !other.contains("access-control"), "{other}");
     for (origin, status) in [("http://other.example", 403), ("http://page.example", 200), ("http://localhost", 200)] {

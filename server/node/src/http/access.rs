@@ -57,8 +57,14 @@ impl Access {
         let origin = request.headers().get(ORIGIN);
         Ok(Cors(match allows(&self.allowed.origins, "*") {
             true => Some(HeaderValue::from_static("*")),
-            false => origin.filter(|origin| origin.to_str().is_ok_and(|it| allows(&self.allowed.origins, it))).cloned(),
+            false => origin.filter(|origin| origin.to_str().is_ok_and(|it| self.is_listed(it))).cloned(),
         }))
+    }
+
+    fn is_listed(&self, origin: &str) -> bool {
+        let (scheme, address) = origin.split_once("://").unwrap_or_default();
+        let spellings = [origin, &format!("{scheme}://{}", with_port(address, scheme == "https"))];
+        self.allowed.origins.iter().any(|listed| spellings.iter().any(|it| listed.eq_ignore_ascii_case(it)))
     }
 
     /// Withholding the CORS headers is not enough: a `text/plain` POST and a WebSocket need no preflight.
@@ -68,8 +74,7 @@ impl Access {
             let (scheme, address) = origin.split_once("://").unwrap_or_default();
             let is_https = scheme == "https";
             let address = with_port(address, is_https);
-            let spellings = [origin, &format!("{scheme}://{address}")];
-            self.allowed.origins.iter().any(|listed| spellings.iter().any(|it| listed.eq_ignore_ascii_case(it)))
+            self.is_listed(origin)
                 || address.eq_ignore_ascii_case(&with_port(authority(request), is_secured || is_https))
         };
         if allows(&self.allowed.origins, "*") || request.headers().get_all(ORIGIN).iter().all(is_allowed) {
