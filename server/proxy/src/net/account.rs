@@ -22,7 +22,10 @@ pub(super) struct Account {
 
 fn read_password(path: &Path) -> Result<String, String> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("failed to read --password-file: {error}"))?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {
+        "" => Err("--password-file is empty; write the password of --user into it".to_owned()),
+        password => Ok(password.to_owned()),
+    }
 }
 
 impl Account {

@@ -71,7 +71,7 @@ async fn auto_sync_and_registration_log_in_but_clients_stay_anonymous() {
         proxy.test_dir.wait_for_log("removed an endpoint").await;
         proxy
     };
-    std::fs::write(&file, "old\n").unwrap();
+    std::fs::write(&file, "\u{feff}old\r\n").unwrap();
     let first = register("first:1").await;
     // A new password invalidates the first proxy's token.
     std::fs::write(&file, "new").unwrap();
