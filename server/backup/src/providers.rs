@@ -130,10 +130,20 @@ fn describe(error: &(dyn Error + 'static)) -> String {
     text.split_inclusive("</Message>").next().unwrap_or_default().replace(['\r', '\n'], " ")
 }
 
+/// Cuts each URL after its host. A mistyped secret can end up in the path or the query of a request.
+fn without_url_paths(text: &str) -> String {
+    let end_of_host = |word: &str| {
+        let host = word.find("://")? + "://".len();
+        Some(host + word[host..].find(['/', '?'])?)
+    };
+    text.split(' ').map(|word| end_of_host(word).map_or(word, |end| &word[..end])).collect::<Vec<_>>().join(" ")
+}
+
 /// The library reports all failures of a listing as one variant, so the text decides.
 fn classify(error: object_store::Error) -> BackupError {
     let text = describe(&error);
     let mentions = |markers: &[&str]| markers.iter().any(|marker| text.contains(marker));
+    let text = without_url_paths(&text);
     if mentions(&["/latest/api/token", "/computeMetadata/", "/metadata/identity/"]) {
         BackupError::NoCredentials(text)
     } else if mentions(&["NoSuchBucket", "ContainerNotFound"]) {
@@ -215,5 +225,17 @@ impl Storage for Provider {
             }
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_only_the_host_of_a_request() {
+        let source = "Error performing GET http://s3:9000/SECRET/b?prefix=SECRET in 2ms: 403 Forbidden".into();
+        let text = classify(object_store::Error::Generic { store: "S3", source }).to_string();
+        assert!(text.contains("GET http://s3:9000 in 2ms: 403") && !text.contains("SECRET"), "{text}");
     }
 }
