@@ -179,10 +179,11 @@ mod tests {
     }
 
     #[test]
-    fn origins_must_match_exactly() {
+    fn listed_origin_gets_cors_headers_with_or_without_its_default_port() {
         let two_origins = access(&["http://a:80", "http://b:80"], &["*"]);
         assert_eq!(admit_result(&two_origins, "h", "http://b:80", false), "http://b:80");
-        assert_eq!(admit_result(&two_origins, "h", "http://b", false), "none");
+        assert_eq!(admit_result(&two_origins, "h", "http://b", false), "http://b");
+        assert_eq!(admit_result(&two_origins, "h", "http://b:81", false), "403");
         assert_eq!(admit_result(&access(&["*"], &["*"]), "h", "http://b", false), "*");
     }
 

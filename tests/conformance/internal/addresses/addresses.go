@@ -56,12 +56,12 @@ var settings = []setting{
 	{"together", func(_, metrics string) []string {
 		return []string{"--listen-metrics-urls=http://" + metrics}
 	}, func(s server) []string {
-		return slices.Concat(s.probeBrowsers(s.client, unlisted), s.probeBrowsers(s.metrics, unlisted), s.probeGRPC(s.client))
+		return slices.Concat(s.probeBrowsers(s.client, differing...), s.probeBrowsers(s.metrics, differing...), s.probeGRPC(s.client))
 	}},
 	{"browsers", func(_, metrics string) []string {
 		return []string{"--listen-metrics-urls=http://" + metrics, "--cors=http://a.example:80,http://b.example:80", "--host-whitelist=localhost,a.example"}
 	}, func(s server) []string {
-		return slices.Concat(s.probeBrowsers(s.client), s.probeBrowsers(s.metrics, unlisted), s.probeGRPC(s.client))
+		return slices.Concat(s.probeBrowsers(s.client), s.probeBrowsers(s.metrics, differing...), s.probeGRPC(s.client))
 	}},
 	{"socket", func(http, _ string) []string {
 		return []string{"--listen-client-urls=unix://socket,http://" + http, "--advertise-client-urls=unix://socket"}
@@ -178,14 +178,14 @@ func (s server) probePaths(address string) []string {
 	return all
 }
 
-// unlisted is an origin that only detcd rejects on a client port with --cors (cors-origin).
-const unlisted = "http://evil.example:80"
+// On a client port with --cors, only detcd rejects the first origin, and matches the second (cors-origin).
+var differing = []string{"http://evil.example:80", "http://a.example"}
 
 // probeBrowsers sends browser-like requests with various Host and Origin headers.
 func (s server) probeBrowsers(address string, moreOrigins ...string) []string {
 	var all []string
 	for _, host := range []string{"localhost", "localhost:2379", "a.example:1", "127.0.0.1:2379", "evil.example", "[::1]:2379"} {
-		for _, origin := range append([]string{"", "http://a.example:80", "http://a.example"}, moreOrigins...) {
+		for _, origin := range append([]string{"", "http://a.example:80"}, moreOrigins...) {
 			for _, method := range []string{http.MethodGet, http.MethodOptions} {
 				all = append(all, s.request(address, method, "/health", host, origin))
 			}
