@@ -108,7 +108,7 @@ test: ## Run all tests that need only Rust and a C compiler
 	cargo test --workspace --exclude detcd-sim
 
 # Selecting one package would change the features of its dependencies, and so rebuild them.
-test-quick: ## Run one SUITE of tests without optimization (a file in a tests/ folder, or lib; ONLY: a name filter)
+test-quick: ## Run one SUITE of tests without optimization (a test binary, or lib; ONLY: a name filter)
 	cargo test --profile test-quick --workspace --exclude detcd-sim $(if $(filter-out lib,$(SUITE)),--test $(SUITE),--lib) -- $(ONLY)
 
 check: deny ## Check dependencies, formatting, clippy, rustdoc, the Raft API and the tidy rules

@@ -1,11 +1,13 @@
 //! Tests a member's disk guarantees: no write is acknowledged before it is durable, the disk is not touched after a
 //! failure, and a full disk rejects puts while reads continue.
 //!
-//! The clock is paused and advances only when all tasks are idle, so every wait is deterministic.
+//! The clock is paused and advances only when all tasks are idle, so every wait is deterministic. These tests
+//! have their own binary, because a child process of another test would briefly inherit their file locks.
 #![allow(clippy::unwrap_used)]
 
 mod disk;
 mod member;
+mod stopping;
 
 use std::time::Duration;
 

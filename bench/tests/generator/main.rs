@@ -1,0 +1,4 @@
+//! The integration tests of the load generator.
+
+mod floor;
+mod streams;

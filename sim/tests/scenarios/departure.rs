@@ -1,0 +1,34 @@
+//! Checks that a leader that is stopped or removed transfers leadership, so that no election timeout has to expire.
+
+use std::time::Duration;
+
+use detcd_sim::cluster::departure::{Departure, run_scenario};
+use detcd_sim::record::TraceOutput;
+
+/// Half of the shortest election timeout.
+const STALL_MAX: Duration = Duration::from_millis(500);
+
+fn assert_writes_continue(departure: Departure) {
+    let run_seed =
+        |seed| (seed, run_scenario(seed, departure, None, TraceOutput::Discard).expect("all invariants hold"));
+    let stalls: Vec<(u64, Duration)> = (1..=60).map(run_seed).collect();
+    let long_stalls: Vec<_> = stalls.iter().filter(|(_, stall)| STALL_MAX <= *stall).collect();
+    assert!(
+        long_stalls.is_empty(),
+        "writes stalled for too long in {} of {} runs: {long_stalls:?}",
+        long_stalls.len(),
+        stalls.len()
+    );
+}
+
+#[test]
+fn writes_continue_when_leader_shuts_down() {
+    assert_writes_continue(Departure::Stopped);
+}
+
+/// Regression test: members that applied the leader's removal before the leader did then ignored its messages. That
+/// dropped its final message, which makes another member take over immediately.
+#[test]
+fn writes_continue_when_leader_is_removed_via_another_member() {
+    assert_writes_continue(Departure::Removed);
+}

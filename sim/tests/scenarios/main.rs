@@ -1,0 +1,17 @@
+//! The simulator's scripted scenarios, and the tests of its oracles.
+#![cfg(madsim)]
+#![allow(clippy::unwrap_used)]
+
+mod cluster;
+mod departure;
+mod import;
+mod limits_oracle;
+mod locks;
+mod oracles;
+mod proxy;
+mod renewals;
+mod report;
+mod runs;
+mod sweep;
+mod users;
+mod watch_oracle;
