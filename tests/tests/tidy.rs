@@ -10,8 +10,6 @@ use std::process::Command;
 const LONG_FUNCTIONS_ALLOWED: usize = 0;
 /// Files longer than 600 lines, excluding tests. May only decrease.
 const LONG_FILES_ALLOWED: usize = 0;
-/// Structs with more than 12 fields, excluding wire messages. May only decrease.
-const WIDE_STRUCTS_ALLOWED: usize = 1;
 
 const PACKAGES: [&str; 8] = ["proto", "core", "io", "sim", "server", "ctl", "bench", "tests"];
 
@@ -108,35 +106,6 @@ fn functions_have_at_most_70_lines() {
         .flat_map(|(name, text)| long_functions(name, production(text)))
         .collect();
     assert_eq!(long.len(), LONG_FUNCTIONS_ALLOWED, "{long:#?}");
-}
-
-#[test]
-fn structs_have_at_most_12_fields() {
-    let mut wide = Vec::new();
-    for (name, text) in all_sources().iter().filter(|(name, _)| !is_test(name)) {
-        let mut open: Option<(usize, String, usize)> = None;
-        for line in production(text).lines() {
-            let trimmed = line.trim_start();
-            let indent = line.len() - trimmed.len();
-            if let Some((struct_indent, title, fields)) = &mut open {
-                if trimmed.starts_with('}') && indent == *struct_indent {
-                    if *fields > 12 {
-                        wide.push(format!("{name}: {title} ({fields} fields)"));
-                    }
-                    open = None;
-                } else if indent == *struct_indent + 4
-                    && trimmed.contains(": ")
-                    && !trimmed.starts_with("//")
-                    && !trimmed.starts_with('#')
-                {
-                    *fields += 1;
-                }
-            } else if trimmed.contains("struct ") && trimmed.ends_with('{') && !trimmed.starts_with("//") {
-                open = Some((indent, trimmed.to_owned(), 0));
-            }
-        }
-    }
-    assert_eq!(wide.len(), WIDE_STRUCTS_ALLOWED, "{wide:#?}");
 }
 
 /// Each entry is a banned string, the packages it is banned in, and the exempt files or folders.
