@@ -32,8 +32,8 @@ use crate::clock::{Instant, sleep_until_deadline};
 use crate::disk::shrink::ShrinkingFile;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
-use crate::gauges::Gauges;
 use crate::limits;
+use crate::member_state::MemberState;
 use crate::mutants::mutated;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
@@ -204,7 +204,7 @@ impl<R: Frozen, F: File> Copies<R, F> {
 
 /// Tracks whether the member is applying writes, which determines the pause between chunks.
 struct WriteActivity {
-    gauges: Arc<Gauges>,
+    state: Arc<MemberState>,
     /// The applied index at the last check.
     applied: Index,
     /// When the applied index was last seen to change.
@@ -213,7 +213,7 @@ struct WriteActivity {
 
 impl WriteActivity {
     fn pause(&mut self, now: Instant) -> CopyPause {
-        let applied = self.gauges.applied();
+        let applied = self.state.applied();
         if applied != self.applied {
             (self.applied, self.changed_at) = (applied, now);
         }
@@ -237,7 +237,7 @@ pub fn copier<B: Backend, D: Disk>(
     disk: D,
     directory: &Path,
     chunk: ChunkLimits,
-    gauges: Arc<Gauges>,
+    state: Arc<MemberState>,
 ) -> (Copier<B, D>, CopierHandle) {
     let (requests, receiver) = mpsc::channel(limits::COPY_REQUESTS_MAX);
     let copier = Copier {
@@ -251,7 +251,7 @@ pub fn copier<B: Backend, D: Disk>(
         in_progress: None,
         waiting: VecDeque::new(),
         newest_id: 0,
-        write_activity: WriteActivity { applied: gauges.applied(), changed_at: Instant::now(), gauges },
+        write_activity: WriteActivity { applied: state.applied(), changed_at: Instant::now(), state },
     };
     (copier, CopierHandle { requests })
 }
@@ -362,7 +362,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
     /// A copy reads every row, so it may be the first to find corruption.
     fn report(&self, error: CopyError) -> CopyError {
         if let CopyError::Failed(fault) = &error {
-            self.write_activity.gauges.store_health().on_read_error(fault);
+            self.write_activity.state.store_health().on_read_error(fault);
         }
         error
     }

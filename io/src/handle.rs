@@ -14,7 +14,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::clock::Instant;
-use crate::gauges::Gauges;
+use crate::member_state::MemberState;
 use crate::memory::{Consumer, MemoryBudget};
 use crate::store::compaction::Pin;
 
@@ -36,7 +36,7 @@ pub enum Request {
     },
     /// Commit all applied changes to the store now, and respond once they are durable.
     Flush { responder: oneshot::Sender<()> },
-    /// Try to transfer leadership to a member. The outcome is visible in the gauges.
+    /// Try to transfer leadership to a member. The outcome is visible in the state.
     Transfer {
         /// The transferee.
         to: MemberId,
@@ -144,7 +144,7 @@ fn queued_units_max(memory: &MemoryBudget) -> u32 {
 pub struct DriverHandle {
     requests: mpsc::Sender<Request>,
     urgent: mpsc::Sender<Request>,
-    gauges: Arc<Gauges>,
+    state: Arc<MemberState>,
     request_ids: Arc<RequestIds>,
     memory: MemoryBudget,
     /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `requests`.
@@ -157,7 +157,7 @@ impl DriverHandle {
     pub(crate) fn new(
         requests: mpsc::Sender<Request>,
         urgent: mpsc::Sender<Request>,
-        gauges: Arc<Gauges>,
+        state: Arc<MemberState>,
         request_ids: RequestIds,
         memory: MemoryBudget,
     ) -> Self {
@@ -165,7 +165,7 @@ impl DriverHandle {
         Self {
             requests,
             urgent,
-            gauges,
+            state,
             request_ids: Arc::new(request_ids),
             memory,
             queued,
@@ -187,14 +187,14 @@ impl DriverHandle {
 
     /// The member's current state and counters.
     #[must_use]
-    pub fn gauges(&self) -> &Gauges {
-        &self.gauges
+    pub fn state(&self) -> &MemberState {
+        &self.state
     }
 
-    /// A shared reference to the gauges that can outlive this handle.
+    /// A shared reference to the state that can outlive this handle.
     #[must_use]
-    pub fn shared_gauges(&self) -> Arc<Gauges> {
-        Arc::clone(&self.gauges)
+    pub fn shared_state(&self) -> Arc<MemberState> {
+        Arc::clone(&self.state)
     }
 
     /// Proposes `payload`, whose header carries `ticket`, and waits until it is applied locally.

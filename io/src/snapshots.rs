@@ -9,7 +9,7 @@ use detcd_core::raft::snapshot::Snapshot;
 use tokio::sync::oneshot;
 
 use crate::copier::StoreCopy;
-use crate::gauges::Gauges;
+use crate::member_state::MemberState;
 use crate::peer::{SnapshotBody, SnapshotRefused};
 
 /// A result from a snapshot worker.
@@ -45,14 +45,14 @@ pub struct ReceivedSnapshot {
 
 /// Marks a snapshot install as in progress until it is dropped. At most one exists at a time.
 #[derive(Debug)]
-pub struct InstallGuard(Arc<Gauges>);
+pub struct InstallGuard(Arc<MemberState>);
 
 impl InstallGuard {
     /// Sets the install gauge. `None` if an install is already in progress.
     #[must_use]
-    pub fn new(gauges: Arc<Gauges>) -> Option<Self> {
-        let is_first = gauges.counters().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
-        is_first.then(|| Self(gauges))
+    pub fn new(state: Arc<MemberState>) -> Option<Self> {
+        let is_first = state.counters().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
+        is_first.then(|| Self(state))
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn only_one_install_guard_exists_at_a_time() {
-        let gauges = Arc::new(Gauges::default());
-        let acquire = || InstallGuard::new(Arc::clone(&gauges));
+        let state = Arc::new(MemberState::default());
+        let acquire = || InstallGuard::new(Arc::clone(&state));
         let first = acquire().expect("no install is in progress");
         for _ in 0..2 {
             assert!(acquire().is_none(), "a failed attempt does not release the guard");

@@ -12,13 +12,13 @@ use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
     pub(super) fn is_halted(&self) -> bool {
-        self.handle.gauges().store_health().is_halted()
+        self.handle.state().store_health().is_halted()
     }
 
     /// Halts if `result` is corruption. Any other fault stops the driver.
     pub(super) fn halt_on_corruption<T: Default>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
         match result {
-            Err(fault) if self.handle.gauges().store_health().halt_if_corrupt(&fault) => Ok(T::default()),
+            Err(fault) if self.handle.state().store_health().halt_if_corrupt(&fault) => Ok(T::default()),
             result => result,
         }
     }

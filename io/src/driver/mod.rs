@@ -33,8 +33,8 @@ use detcd_core::raft::{Effect, Effects, Input, Limits, LogLost, Message, Raft, R
 use tokio::sync::{mpsc, oneshot};
 
 use crate::failpoints::{self, Failpoint};
-use crate::gauges::{Gauges, increment};
 use crate::limits;
+use crate::member_state::{MemberState, increment};
 use crate::mutants::mutated;
 
 use self::durability::Durability;
@@ -183,12 +183,11 @@ impl<B: Backend> Driver<B> {
         let Parts { raft, store, workers, entry_reads, peers, entropy, settings, stop } = parts;
         let (sender, requests) = mpsc::channel(limits::QUEUED_REQUESTS_MAX);
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_REQUESTS_MAX);
-        let gauges = Arc::new(Gauges::default());
+        let state = Arc::new(MemberState::default());
         let request_ids = RequestIds::new(settings.member, settings.wall_millis);
-        let handle =
-            DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), request_ids, settings.memory.clone());
+        let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&state), request_ids, settings.memory.clone());
         let applied = store.applied();
-        gauges.set_applied(applied.index, applied.term);
+        state.set_applied(applied.index, applied.term);
         let applier = Applier::new(store.clone());
         #[cfg(mutants)]
         let applier = applier.with_member_id(settings.member);
@@ -369,7 +368,7 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.pending.add_proposal(ticket, responder, now);
-                increment(&self.handle.gauges().counters().proposals);
+                increment(&self.handle.state().counters().proposals);
                 self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
             Request::Read { responder } => self.pending.add_read(responder, None, now),
@@ -472,7 +471,7 @@ impl<B: Backend> Driver<B> {
                 Effect::ReadReady { ticket, index } => {
                     let leader_term = self.raft.is_leader().then(|| self.raft.term());
                     if !self.pending.on_read_index(ticket, index, leader_term, now) {
-                        increment(&self.handle.gauges().counters().slow_reads);
+                        increment(&self.handle.state().counters().slow_reads);
                     }
                 }
                 Effect::Refused { ticket, why } => self.pending.reject(ticket, to_propose_error(why)),
@@ -530,7 +529,7 @@ impl<B: Backend> Driver<B> {
             let now = *finished_at.insert(Instant::now());
             self.execute_effects(now)?;
             let applied = self.durability.store.applied();
-            self.handle.gauges().set_applied(applied.index, applied.term);
+            self.handle.state().set_applied(applied.index, applied.term);
             for (ticket, response) in self.apply_report.responses.drain(..) {
                 self.pending.respond(ticket, response, now);
             }
@@ -581,8 +580,8 @@ impl<B: Backend> Driver<B> {
     }
 
     fn update_gauges(&self) {
-        self.handle.gauges().update_raft(&self.raft);
-        self.handle.gauges().set_disk_space(self.durability.space(), self.durability.is_stalled());
+        self.handle.state().update_raft(&self.raft);
+        self.handle.state().set_disk_space(self.durability.space(), self.durability.is_stalled());
     }
 }
 

@@ -91,7 +91,7 @@ impl<B: Backend> Driver<B> {
             return Ok(());
         }
         let snapshot = snapshot.clone();
-        let Some(guard) = InstallGuard::new(self.handle.shared_gauges()) else {
+        let Some(guard) = InstallGuard::new(self.handle.shared_state()) else {
             self.discard_snapshot(store);
             let _ = responder.send(rejection(BUSY));
             return Ok(());
@@ -134,7 +134,7 @@ impl<B: Backend> Driver<B> {
         self.applier.on_installed();
         store.load_tenants()?;
         self.network.update_membership(&store.membership(), self.raft.leader());
-        self.handle.gauges().set_applied(applied.index, applied.term);
+        self.handle.state().set_applied(applied.index, applied.term);
         self.step(Input::Applied { upto: applied.index });
         Failpoint::RaftAfterWALRelease.hit();
         self.transitions.installing = None;

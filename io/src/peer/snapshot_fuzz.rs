@@ -36,7 +36,7 @@ use crate::boot::inspect::MemberPaths;
 use crate::copier::Format;
 use crate::disk::{Disk, MemoryDisk};
 use crate::fault::Fault;
-use crate::gauges::Gauges;
+use crate::member_state::MemberState;
 use crate::snapshots::SnapshotEvent;
 use crate::snapshots::{InstallGuard, ReceivedSnapshot};
 use crate::store::Store;
@@ -269,7 +269,7 @@ impl Harness {
             self.disk.fail_syncs(1);
         }
         let (responder, response) = oneshot::channel();
-        let guard = InstallGuard::new(Arc::new(Gauges::default())).expect("no other install is in progress");
+        let guard = InstallGuard::new(Arc::new(MemberState::default())).expect("no other install is in progress");
         let received = ReceivedSnapshot { from, message, snapshot, store, responder, guard };
         jobs.send(Job::Stage(received)).await.map_err(|_| "the installer exited".to_owned())?;
         tokio::select! {

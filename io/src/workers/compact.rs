@@ -107,7 +107,7 @@ impl<B: Backend> Compactor<B> {
             let (policy, sweep) = (self.store.checkpoint_policy(), self.store.next_sweep());
             if policy.is_invalidated_by(self.store.compacted()) || policy.is_due() && checkpoint_at <= Instant::now() {
                 let flush = || async { Ok(self.driver.flush().await?) };
-                if !self.driver.gauges().store_health().is_corrupt()
+                if !self.driver.state().store_health().is_corrupt()
                     && let Err(reason) = self.store.checkpoint_index(disk, index_path, flush).await
                 {
                     return reason;

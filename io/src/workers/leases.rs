@@ -88,7 +88,7 @@ impl<B: Backend> LessorTask<B> {
             tokio::select! {
                 biased;
                 () = self.driver.closed() => {}
-                () = self.driver.gauges().leadership_changed() => {}
+                () = self.driver.state().leadership_changed() => {}
                 () = self.store.lease_granted() => {}
             }
         }
@@ -100,14 +100,14 @@ impl<B: Backend> LessorTask<B> {
             Ok(Ok(_)) => {
                 // The leader of some term responded. If this member still leads in the request's term, it was that
                 // leader.
-                if self.driver.gauges().leader_term() == Some(check.term) {
+                if self.driver.state().leader_term() == Some(check.term) {
                     self.store.on_leadership_confirmed(check.term, check.sent_at);
                 }
                 self.leadership_check = None;
             }
             Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => self.leadership_check = None,
             Err(oneshot::error::TryRecvError::Empty) => {
-                if check.deadline <= Instant::now() || self.driver.gauges().leader_term() != Some(check.term) {
+                if check.deadline <= Instant::now() || self.driver.state().leader_term() != Some(check.term) {
                     self.leadership_check = None;
                 }
             }
@@ -115,7 +115,7 @@ impl<B: Backend> LessorTask<B> {
     }
 
     fn poll_proposals(&mut self) {
-        let leader_term = self.driver.gauges().leader_term();
+        let leader_term = self.driver.state().leader_term();
         let store = &self.store;
         self.proposals.retain_mut(|proposal| match proposal.response.try_recv() {
             Ok(Ok(applied)) => {
@@ -152,7 +152,7 @@ impl<B: Backend> LessorTask<B> {
         // Read this first: the store must not be locked while holding the lessor's lock.
         let auth_info = store.auth().as_root();
         store.with_lessor_and_table(|lessor, table, now| {
-            let leading = self.driver.gauges().leader_term();
+            let leading = self.driver.state().leader_term();
             let LeaseActions { confirm_leadership, revoke, checkpoint } =
                 lessor.tick_paced(now, leading, |id| table.key_count(id));
             if let Some(term) = confirm_leadership {
@@ -247,7 +247,7 @@ pub async fn catch_up<B: Backend>(store: &Store<B>, driver: &DriverHandle, term:
     let sent_at = store.lease_time();
     driver.read_barrier_urgently().await?;
     // The term is read under the lock, so that the lessor never returns to a term that it has left.
-    store.with_lessor(|lessor, _| lessor.on_leader_term(driver.gauges().leader_term()));
+    store.with_lessor(|lessor, _| lessor.on_leader_term(driver.state().leader_term()));
     store.on_leadership_confirmed(term, sent_at);
     Ok(())
 }
@@ -283,7 +283,7 @@ pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, t
         {
             break;
         }
-        let Some(term) = driver.gauges().leader_term().filter(|_| Instant::now() < deadline) else { break };
+        let Some(term) = driver.state().leader_term().filter(|_| Instant::now() < deadline) else { break };
         let (proposal, next) = store.with_lessor(|lessor, now| {
             // The deadlines of an earlier term may lack later renewals.
             if lessor.leading() != Some(term) {
@@ -328,7 +328,7 @@ async fn finish_checkpoint<B: Backend>(store: &Store<B>, driver: &DriverHandle, 
             Ok(Ok(Ok(Applied { reply: Ok(_), .. }))) => return true,
             Ok(Ok(Ok(_))) => break Failure::Rejected,
             Ok(Ok(Err(_))) => break Failure::Dropped,
-            Err(_) if driver.gauges().leader_term() == Some(proposal.term) => {}
+            Err(_) if driver.state().leader_term() == Some(proposal.term) => {}
             Ok(Err(_)) | Err(_) => break Failure::Indeterminate,
         }
     };
@@ -348,8 +348,8 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::gauges::Gauges;
     use crate::handle::RequestIds;
+    use crate::member_state::MemberState;
     use crate::memory::MemoryBudget;
     use crate::store::leases::LeaseSettings;
     use crate::store::memory::MemoryBackend;
@@ -374,10 +374,10 @@ mod tests {
         store.apply_writes(leases.to_vec(), &[], Index(1), TERM);
         let (request_sender, _request_receiver) = mpsc::channel(1);
         let (urgent, mut urgent_requests) = mpsc::channel(16);
-        let gauges = Arc::new(Gauges::default());
-        gauges.elect(TERM);
+        let state = Arc::new(MemberState::default());
+        state.elect(TERM);
         let tickets = RequestIds::new(MemberId(1), 0);
-        let driver = DriverHandle::new(request_sender, urgent, gauges, tickets, MemoryBudget::default());
+        let driver = DriverHandle::new(request_sender, urgent, state, tickets, MemoryBudget::default());
         tokio::spawn(LessorTask::new(store, driver, Duration::from_secs(7)).run());
         let (mut revoked, mut checkpoints) = (0, 0);
         while revoked == 0 || checkpoints == 0 {
@@ -409,7 +409,7 @@ mod tests {
         let (requests, _unanswered) = mpsc::channel(1);
         let tickets = RequestIds::new(MemberId(1), 0);
         let driver = DriverHandle::new(requests.clone(), requests, Arc::default(), tickets, MemoryBudget::default());
-        driver.gauges().elect(TERM);
+        driver.state().elect(TERM);
         tokio::spawn(checkpoint_all(store.clone(), driver, Duration::from_secs(2)));
         tokio::time::sleep(Duration::from_secs(10)).await;
         store.apply_writes(cleared(), &[], Index(2), TERM);
@@ -428,11 +428,11 @@ mod tests {
         let store = Store::load(MemoryBackend::default(), lease_settings).await.unwrap();
         let (request_sender, _request_receiver) = mpsc::channel(1);
         let (urgent, mut urgent_requests) = mpsc::channel(16);
-        let gauges = Arc::new(Gauges::default());
+        let state = Arc::new(MemberState::default());
         let driver = DriverHandle::new(
             request_sender,
             urgent,
-            Arc::clone(&gauges),
+            Arc::clone(&state),
             RequestIds::new(MemberId(1), 0),
             MemoryBudget::default(),
         );
@@ -441,7 +441,7 @@ mod tests {
         assert!(tokio::time::timeout(hour, urgent_requests.recv()).await.is_err(), "a follower sends no requests");
 
         let started = Instant::now();
-        gauges.elect(TERM);
+        state.elect(TERM);
         let Request::Read { responder } = next_request(&mut urgent_requests).await else {
             panic!("expected a ReadIndex")
         };

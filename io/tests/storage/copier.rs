@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use detcd_io::copier::{Copier, CopierHandle, CopyError, Format, StoreCopy, copier};
 use detcd_io::disk::{Disk as _, MemoryDisk};
-use detcd_io::gauges::Gauges;
 use detcd_io::limits::{COPIES_MAX, COPY_REQUESTS_MAX};
+use detcd_io::member_state::MemberState;
 use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::memory::MemoryBackend;
@@ -16,7 +16,7 @@ use detcd_io::store::online_copy::ChunkLimits;
 async fn new_copier() -> (Copier<MemoryBackend, MemoryDisk>, CopierHandle) {
     let (disk, directory) = (MemoryDisk::new(), Path::new("/copies"));
     disk.create_dir_all(directory).await.expect("create directory");
-    copier(MemoryBackend::default(), disk, directory, ChunkLimits::DEFAULT, Arc::<Gauges>::default())
+    copier(MemoryBackend::default(), disk, directory, ChunkLimits::DEFAULT, Arc::<MemberState>::default())
 }
 
 /// Waits long enough for all runnable tasks to make progress.

@@ -94,7 +94,7 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         let barrier = timeout(DRIVER_TIMEOUT, self.driver.read_barrier_urgently()).await;
         let (index, revision) = (self.store.applied().index.0, self.store.current());
         self.flush().await?;
-        if !matches!(barrier, Ok(Ok(_))) || self.driver.gauges().leader_term() != Some(Term(self.claim.term)) {
+        if !matches!(barrier, Ok(Ok(_))) || self.driver.state().leader_term() != Some(Term(self.claim.term)) {
             return Err(BackupError::NotReady);
         }
         let (view, swept) = self.freeze().await?;

@@ -73,13 +73,13 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
 
     /// The term, if this member leads and its data is not known to be wrong.
     fn uploading_term(&self) -> Option<Term> {
-        let is_corrupt = self.driver.gauges().store_health().is_corrupt()
+        let is_corrupt = self.driver.state().store_health().is_corrupt()
             || self.store.alarms().of_kind(AlarmKind::Corrupt).any(|alarm| alarm.member == self.member);
-        self.driver.gauges().leader_term().filter(|_| !is_corrupt)
+        self.driver.state().leader_term().filter(|_| !is_corrupt)
     }
 
     async fn follow(&self) {
-        let leader = self.driver.gauges().leader();
+        let leader = self.driver.state().leader();
         self.copy_status(|peer| Some(peer) == leader).await;
         // A failover before the followers know the timeline could start another one.
         sleep(if leader.is_some() && self.timeline().is_some() { FOLLOW_INTERVAL } else { POLL_INTERVAL }).await;
@@ -170,7 +170,7 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
         Sample {
             now: started.elapsed(),
             wall_millis: wall_millis(),
-            index: self.driver.gauges().applied().0,
+            index: self.driver.state().applied().0,
             revision: self.store.current(),
             compacted: self.store.compacted(),
             swept: self.store.swept(),
@@ -189,7 +189,7 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
 
     fn on_failed(&self, action: Action, error: &BackupError) {
         if let BackupError::Local(fault) = error {
-            self.driver.gauges().store_health().on_read_error(fault);
+            self.driver.state().store_health().on_read_error(fault);
         }
         self.update(|status| status.failures += 1);
         let operation = match action {

@@ -92,7 +92,7 @@ impl<'a, B: Backend> Authorizer<'a, B> {
     /// Looks up the user of a simple token. Simple tokens always use the current auth revision.
     async fn resolve_simple_token(&self, caller: &Caller, token: &str) -> Option<AuthInfo> {
         let mut user = self.member.store().user_for_token(token);
-        if user.is_none() && is_token_unapplied(token, self.member.driver().gauges().applied()) {
+        if user.is_none() && is_token_unapplied(token, self.member.driver().state().applied()) {
             // Another member issued the token, in an entry that this member has not applied yet.
             read_barrier(self.member, caller).await.ok()?;
             user = self.member.store().user_for_token(token);

@@ -150,7 +150,7 @@ pub fn assemble<D: Disk, B: Backend>(
         stop: stopped,
     });
     if booted.is_read_only {
-        handle.gauges().store_health().set_read_only();
+        handle.state().store_health().set_read_only();
     }
     let compactor =
         Compactor::new(booted.store.clone(), handle.clone(), config.store.compaction_pace, fault_sender.clone());
@@ -221,9 +221,9 @@ fn snapshot_workers<D: Disk, B: Backend>(
     entry_reader: EntryReadWorker<D>,
 ) -> (SnapshotWorkers<D, B>, CopierHandle) {
     let SnapshotWorkerQueues { requests, installs, events } = queues;
-    let (paths, gauges) = (&config.data.paths, handle.shared_gauges());
+    let (paths, state) = (&config.data.paths, handle.shared_state());
     let (copier, copier_handle) =
-        copier(store.backend().clone(), disk.clone(), &paths.snap(), config.store.copy_chunk, gauges);
+        copier(store.backend().clone(), disk.clone(), &paths.snap(), config.store.copy_chunk, state);
     let channels = (installs, events.clone());
     let installer = Installer::new(store, disk, paths.clone(), channels, handle.memory().clone());
     let snapshot_sender = SnapshotSender::new(handle.clone(), copier_handle.clone(), requests, events);

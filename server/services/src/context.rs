@@ -283,7 +283,7 @@ impl<B: Backend> ServerContext<B> {
             cluster_id: self.inner.identity.cluster,
             member_id: self.inner.identity.member.0,
             revision,
-            raft_term: self.inner.driver.gauges().applied_term().0,
+            raft_term: self.inner.driver.state().applied_term().0,
         }
     }
 
@@ -315,7 +315,7 @@ impl<B: Backend> ServerContext<B> {
         {
             return Err(Refused::ClientApiVersion.into());
         }
-        if self.requires_leader(metadata) && self.inner.driver.gauges().leader().is_none() {
+        if self.requires_leader(metadata) && self.inner.driver.state().leader().is_none() {
             return Err(Refused::NoLeader.into());
         }
         Ok(Caller::from_request(request))
@@ -342,7 +342,7 @@ impl<B: Backend> ServerContext<B> {
     /// Reports a fatal local error, which stops the member. Returns the "server stopped" status, on which clients retry
     /// elsewhere. A read-only member has no peers and expects corrupt values, so only this request fails there.
     pub fn fail(&self, fault: Fault) -> Status {
-        let health = self.inner.driver.gauges().store_health();
+        let health = self.inner.driver.state().store_health();
         health.on_read_error(&fault);
         if health.is_read_only() && fault.is_store_corrupt() {
             return status::status(status::rejected(Rejected::Corrupt));

@@ -125,7 +125,7 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
         tokio::select! {
             biased;
             signal = host.signal() => {
-                if !parts.member.driver().gauges().store_health().is_corrupt() {
+                if !parts.member.driver().state().store_health().is_corrupt() {
                     let disk = parts.writer.disk().clone();
                     save_at_stop(&disk, parts.member.store(), &config.data, config.limits.quota_bytes).await;
                 }
@@ -166,7 +166,7 @@ pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
         let _ = done.await;
     }
     // Corruption may also be found during a shutdown.
-    let health = parts.member.driver().gauges().store_health();
+    let health = parts.member.driver().state().store_health();
     if let Some(fault) = health.halt_fault() {
         marker::write(&disk, &config.data.paths, &fault).await;
     }
@@ -237,7 +237,7 @@ async fn serve<B: Backend, H: Host<B>>(
     config: &Config,
     host: &mut H,
 ) -> Result<ExitReason<H::Signal>, Failure> {
-    let (health, publishing) = (member.driver().gauges().store_health(), prepare_to_serve(member, config));
+    let (health, publishing) = (member.driver().state().store_health(), prepare_to_serve(member, config));
     tokio::pin!(publishing);
     if config.raft.initial_election_tick_advance {
         let (context, raft) = (member.clone(), config.raft.clone());
@@ -298,7 +298,7 @@ async fn serve<B: Backend, H: Host<B>>(
 async fn prepare_to_serve<B: Backend>(member: &ServerContext<B>, config: &Config) {
     let client_urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
     publish::publish(member, &client_urls, config.features.keeps_cluster_version).await;
-    while member.driver().gauges().store_health().is_read_only() && !raise_alarm(member, member.identity().member).await
+    while member.driver().state().store_health().is_read_only() && !raise_alarm(member, member.identity().member).await
     {
         tokio::time::sleep(ALARM_RETRY_INTERVAL).await;
     }
@@ -324,7 +324,7 @@ async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) 
 
 /// Starts the background tasks that run once the member serves clients.
 fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, disk: &impl Disk, config: &Config) {
-    if member.driver().gauges().store_health().is_read_only() {
+    if member.driver().state().store_health().is_read_only() {
         return;
     }
     if member.store().backend().needs_migration() {

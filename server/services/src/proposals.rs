@@ -135,7 +135,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let leaderless = AtomicBool::new(false);
         let proposal = async {
             loop {
-                leaderless.store(self.member.driver().gauges().leader().is_none(), Ordering::Relaxed);
+                leaderless.store(self.member.driver().state().leader().is_none(), Ordering::Relaxed);
                 let propose = || self.member.driver().propose_change(ticket, payload.clone());
                 match overload::retry(WhenFull::Wait, propose).await {
                     // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
@@ -175,12 +175,12 @@ impl<'a, B: Backend> Proposer<'a, B> {
     fn timeout_error(&self, started: Instant) -> Refused {
         let (driver, store, limits, identity) =
             (self.member.driver(), self.member.store(), self.member.limits(), self.member.identity());
-        if driver.gauges().elected_at().is_some_and(|at| at < started + limits.failover_timeout && started < at) {
+        if driver.state().elected_at().is_some_and(|at| at < started + limits.failover_timeout && started < at) {
             return Refused::TimeoutLeaderFailed;
         }
         let local_id = identity.member;
         let is_connected = |id| self.member.transport().active_since(id).is_some_and(|since| since < started);
-        let is_disconnected = match driver.gauges().leader() {
+        let is_disconnected = match driver.state().leader() {
             None => false,
             Some(leader) if leader == local_id => {
                 let membership = store.membership();
@@ -203,7 +203,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
     ) -> Result<Applied, ProposeError> {
         let (driver, mut backoff) = (self.member.driver(), FIRST_LEADER_POLL);
         loop {
-            leaderless.store(driver.gauges().leader().is_none(), Ordering::Relaxed);
+            leaderless.store(driver.state().leader().is_none(), Ordering::Relaxed);
             let result = match is_urgent {
                 true => driver.propose_urgently(ticket, payload.clone(), None).await,
                 false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,

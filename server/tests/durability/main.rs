@@ -136,14 +136,14 @@ async fn full_wal_disk_rejects_puts_until_space_is_freed() {
     settle().await;
     assert_no_space(&node.put("again").await.unwrap());
     assert_eq!(node.get().await.unwrap(), last_value, "a rejected put has no effect");
-    assert!(node.member.driver().gauges().is_disk_full());
+    assert!(node.member.driver().state().is_disk_full());
     let request = Request::new(pb::AlarmRequest::default());
     let response = MaintenanceService::new(node.member.clone()).alarm(request).await.unwrap();
     assert!(response.into_inner().alarms.is_empty(), "alarm requests are served, and a full disk raises no alarm");
 
     storage.disk.memory.limit_allocation(None);
     settle().await;
-    assert!(!node.member.driver().gauges().is_disk_full(), "recovery is automatic");
+    assert!(!node.member.driver().state().is_disk_full(), "recovery is automatic");
     node.put("room").await.unwrap().unwrap();
     assert_eq!(node.get().await.unwrap(), "room");
     assert!(!node.driver.is_finished());

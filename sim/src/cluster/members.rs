@@ -152,8 +152,8 @@ impl Cluster {
         let leaders: Vec<_> = active_slots
             .map(|slot| {
                 let (member, _) = self.net.server_at(slot)?;
-                let gauges = member.driver().gauges();
-                gauges.leader().map(|leader| (leader, gauges.term()))
+                let state = member.driver().state();
+                state.leader().map(|leader| (leader, state.term()))
             })
             .collect();
         leaders.iter().all(|leader| leader.is_some() && *leader == leaders[0])
@@ -172,7 +172,7 @@ impl Cluster {
     /// Whether a member's store still has to be repaired.
     fn is_corrupt(&self, world: &World) -> bool {
         let member = world.index().and_then(|slot| self.net.server_at(slot));
-        member.is_some_and(|(member, _)| member.driver().gauges().store_health().is_corrupt())
+        member.is_some_and(|(member, _)| member.driver().state().store_health().is_corrupt())
             || !world.machine().is_store_intact()
     }
 
@@ -198,7 +198,7 @@ impl Cluster {
     async fn wait_for_convergence(&mut self) -> Result<(), Violation> {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
-            let applied = |slot| self.net.server_at(slot).map(|(member, _)| member.driver().gauges().applied());
+            let applied = |slot| self.net.server_at(slot).map(|(member, _)| member.driver().state().applied());
             let active_slots = (0..self.worlds.len()).filter(|slot| self.worlds[*slot].should_run());
             let indexes: Vec<_> = active_slots.map(applied).collect();
             if indexes.iter().all(|slot| *slot == indexes[0]) {

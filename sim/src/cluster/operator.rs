@@ -233,7 +233,7 @@ impl Operator {
             (Promote, _) if !learners.is_empty() => (learners[0].id, String::new()),
             (Remove, _) if may_remove => (random_voter.id, String::new()),
             (RemoveLeader, _) if may_remove => {
-                (member.driver().gauges().leader().unwrap_or(random_voter.id), String::new())
+                (member.driver().state().leader().unwrap_or(random_voter.id), String::new())
             }
             (LoseMachine, _) if voters.len() > 2 && self.tolerates_loss_of(random_voter.id, &voters) => {
                 return self.lose_machine(random_voter.id, &membership, member.identity().cluster);

@@ -182,7 +182,7 @@ impl TestCluster {
                 return Err(ErrorKind::Rejected.with("the cluster has no quorum; heal it first"));
             }
             let is_followed = |leader: &Context| {
-                available.iter().all(|(_, other)| other.driver().gauges().leader() == Some(leader.identity().member))
+                available.iter().all(|(_, other)| other.driver().state().leader() == Some(leader.identity().member))
             };
             if let Some(leader) = available.iter().find(|(_, context)| is_followed(context)) {
                 return Ok(leader.clone());

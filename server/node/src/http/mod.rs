@@ -214,7 +214,7 @@ async fn health<B: Backend>(
     let excluded: Vec<&str> = parameters(query.as_deref(), "exclude").collect();
     let reason = if let Some(alarm) = active_alarm(&state.member, &excluded) {
         Some(format!("ALARM {alarm}"))
-    } else if !serializable && state.member.driver().gauges().leader().is_none() {
+    } else if !serializable && state.member.driver().state().leader().is_none() {
         Some("RAFT NO LEADER".to_owned())
     } else {
         probe(&state.member, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
@@ -288,11 +288,11 @@ impl Check {
             Self::DataCorruption if member.store().alarms().any(AlarmKind::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
-            Self::DataCorruption if member.driver().gauges().store_health().is_corrupt() => {
+            Self::DataCorruption if member.driver().state().store_health().is_corrupt() => {
                 Err("the store is corrupt".to_owned())
             }
             // A member with data stays ready on a full disk, because clients need it to read and to delete.
-            Self::DiskSpace if member.driver().gauges().is_disk_full() && member.store().current() <= 1 => {
+            Self::DiskSpace if member.driver().state().is_disk_full() && member.store().current() <= 1 => {
                 Err("no disk space for the first write".to_owned())
             }
             Self::DataCorruption | Self::DiskSpace => Ok(()),

@@ -64,13 +64,13 @@ pub(super) async fn page<B: Backend>(
 }
 
 fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
-    let (gauges, alarms) = (member.driver().gauges(), member.store().alarms());
+    let (state, alarms) = (member.driver().state(), member.store().alarms());
     let mut problems: Vec<_> =
         alarms.iter().map(|alarm| format!("Alarm {} of member {}.", alarm_name(alarm.kind), alarm.member)).collect();
     problems.extend(
-        gauges.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
+        state.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
     );
-    problems.extend(gauges.is_disk_full().then(|| "The disk is full.".to_owned()));
+    problems.extend(state.is_disk_full().then(|| "The disk is full.".to_owned()));
     if member.counters().backup.borrow().is_some_and(|backup| LAG_WARNING_MILLIS < backup.lag_millis(wall_millis())) {
         problems.push("The backup is behind: see the leader's log.".to_owned());
     }
@@ -88,7 +88,7 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
 async fn member_row<B: Backend>(member: &ServerContext<B>, other: &Member) -> [String; 5] {
     let role = match other.is_learner {
         true => "learner",
-        false if member.driver().gauges().leader() == Some(other.id) => "leader",
+        false if member.driver().state().leader() == Some(other.id) => "leader",
         false => "follower",
     };
     let connection = match member.transport().active_since(other.id) {
@@ -106,9 +106,9 @@ async fn lag<B: Backend>(member: &ServerContext<B>, member_id: MemberId) -> Opti
 }
 
 fn log_row<B: Backend>(member: &ServerContext<B>) -> [String; 3] {
-    let gauges = member.driver().gauges();
-    let committed = gauges.committed().0;
-    [gauges.term().0, committed, committed.saturating_sub(gauges.applied().0)].map(|value| value.to_string())
+    let state = member.driver().state();
+    let committed = state.committed().0;
+    [state.term().0, committed, committed.saturating_sub(state.applied().0)].map(|value| value.to_string())
 }
 
 fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {

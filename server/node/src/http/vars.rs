@@ -36,21 +36,21 @@ fn status_bytes(status: &str, name: &str) -> u64 {
 
 /// The Raft status. A leader also reports `progress`, but only its own.
 fn raft_status<B: Backend>(member: &ServerContext<B>) -> String {
-    let gauges = member.driver().gauges();
-    let (id, leader) = (member.identity().member, gauges.leader().map_or(0, |leader| leader.0));
-    let last = gauges.last_index().0;
-    let progress = if gauges.is_leader() {
+    let state = member.driver().state();
+    let (id, leader) = (member.identity().member, state.leader().map_or(0, |leader| leader.0));
+    let last = state.last_index().0;
+    let progress = if state.is_leader() {
         format!("\"{id}\":{{\"match\":{last},\"next\":{},\"state\":\"StateReplicate\"}}", last + 1)
     } else {
         String::new()
     };
     format!(
         "{{\"id\":\"{id}\",\"term\":{},\"vote\":\"{:x}\",\"commit\":{},\"lead\":\"{leader:x}\",\"raftState\":\"{}\",\"applied\":{},\"progress\":{{{progress}}},\"leadtransferee\":\"0\"}}",
-        gauges.term().0,
-        gauges.vote().map_or(0, |vote| vote.0),
-        gauges.committed().0,
-        gauges.state(),
-        gauges.applied().0,
+        state.term().0,
+        state.vote().map_or(0, |vote| vote.0),
+        state.committed().0,
+        state.role(),
+        state.applied().0,
     )
 }
 

@@ -225,7 +225,7 @@ impl Metrics {
         store_health::add(&mut out, member, &self.inner.sources.disk.commits.scrub, self.inner.sources.repairs);
         tenants::add(&mut out, member.store());
         memory::add(&mut out, member);
-        member_stats::add_driver(&mut out, member.driver().gauges().counters());
+        member_stats::add_driver(&mut out, member.driver().state().counters());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());
         self.inner.rpcs.add(&mut out);
@@ -342,16 +342,16 @@ impl Sampled {
     }
 
     fn sample<B: Backend>(&self, member: &ServerContext<B>) {
-        let gauges = member.driver().gauges();
+        let state = member.driver().state();
         let counts = member.counters();
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        self.has_leader.set(i64::from(gauges.leader().is_some()));
-        self.is_leader.set(i64::from(gauges.is_leader()));
+        self.has_leader.set(i64::from(state.leader().is_some()));
+        self.is_leader.set(i64::from(state.is_leader()));
         self.is_learner.set(i64::from(member.is_learner()));
-        self.committed.set(number(gauges.committed().0));
-        self.applied.set(number(gauges.applied().0));
+        self.committed.set(number(state.committed().0));
+        self.applied.set(number(state.applied().0));
         self.pending.set(number(counts.proposals_pending.load(Ordering::Relaxed)));
-        advance_to(&self.leader_changes, gauges.counters().leader_changes.load(Ordering::Relaxed));
+        advance_to(&self.leader_changes, state.counters().leader_changes.load(Ordering::Relaxed));
         advance_to(&self.proposals_failed, counts.proposals_failed.load(Ordering::Relaxed));
         advance_to(&self.reads_failed, counts.reads_failed.load(Ordering::Relaxed));
         let size = member.store().size();

@@ -51,7 +51,7 @@ impl<B: Backend> Agent<B> {
                 }
                 leader.step(survey).await;
             }
-            leaderless = if member.driver().gauges().leader().is_some() { 0 } else { leaderless + 1 };
+            leaderless = if member.driver().state().leader().is_some() { 0 } else { leaderless + 1 };
             if leaderless == REMOVAL_CHECK_ROUNDS {
                 leaderless = 0;
                 let (survey, cluster) = (self.survey(&member, size).await, member.identity().cluster);
@@ -116,7 +116,7 @@ impl<'a, B: Backend> Leader<'a, B> {
     /// The inputs of a round, without a survey. `None` unless this member leads.
     async fn observe(&self) -> Option<Observation> {
         let driver = self.member.driver();
-        let leader = driver.gauges().leader().filter(|leader| *leader == self.member.identity().member)?;
+        let leader = driver.state().leader().filter(|leader| *leader == self.member.identity().member)?;
         let persisted = driver.progress(leader).await.ok()??.leader_persisted;
         let (membership, mut members) = (self.member.store().membership(), Vec::new());
         for other in membership.iter() {
@@ -132,7 +132,7 @@ impl<'a, B: Backend> Leader<'a, B> {
     }
 
     async fn step(&mut self, survey: Survey) {
-        let term = self.member.driver().gauges().term();
+        let term = self.member.driver().state().term();
         if std::mem::replace(&mut self.term, term) != term {
             self.reconciler = Reconciler::default();
         }

@@ -135,7 +135,7 @@ impl<B: Backend> Agent<B> {
             Phase::Starting => return None,
             Phase::Waiting(id, state) => (*id, state.clone()),
             Phase::Running(member) => {
-                let applied = member.driver().gauges().applied().0;
+                let applied = member.driver().state().applied().0;
                 let (membership, cluster) = (member.store().membership(), member.identity().cluster);
                 let ids: Vec<MemberId> = membership.iter().map(|member| member.id).collect();
                 let is_initial = cluster_id(&ids).0 == cluster;
@@ -143,7 +143,7 @@ impl<B: Backend> Agent<B> {
                 let members = membership.iter().filter(|_| is_initial || (ids.len() as u64) < applied);
                 let view = ClusterView {
                     cluster,
-                    leader: member.driver().gauges().leader(),
+                    leader: member.driver().state().leader(),
                     members: members.map(|member| slot_member(&self.config.slots, member)).collect(),
                     is_initial,
                     has_removed_requester: membership.is_removed(requester),

@@ -23,7 +23,7 @@ const TICKS_LEFT: u64 = 2;
 /// Fast-forwards the election timer once a quorum is connected. Also returns if there is a leader or the member stops.
 pub async fn advance<B: Backend>(member: &ServerContext<B>, raft: Raft) {
     let driver = member.driver();
-    while driver.gauges().leader().is_none() && !driver.is_closed() {
+    while driver.state().leader().is_none() && !driver.is_closed() {
         if let Some(lowest) = lowest_connected_voter(member) {
             let campaigns_now = raft.pre_vote && lowest == member.identity().member;
             // The randomized election timeout is always shorter than twice the configured one.

@@ -155,8 +155,8 @@ impl<'a, B: Backend> Members<'a, B> {
     /// # Errors
     /// The status that etcd returns, or the member is stopping.
     pub async fn move_leader(&self, _: &Administrator, transferee: MemberId) -> Result<(), Status> {
-        let gauges = self.member.driver().gauges();
-        if gauges.leader() != Some(self.member.identity().member) {
+        let state = self.member.driver().state();
+        if state.leader() != Some(self.member.identity().member) {
             return Err(Refused::NotLeader.into());
         }
         if self.member.store().membership().get(transferee).is_none_or(|member| member.is_learner) {
@@ -168,7 +168,7 @@ impl<'a, B: Backend> Members<'a, B> {
             .transfer(transferee)
             .await
             .map_err(|reason| status::status(status::propose_error(reason)))?;
-        while gauges.leader() != Some(transferee) {
+        while state.leader() != Some(transferee) {
             if self.member.driver().is_closed() {
                 return Err(Refused::Stopped.into());
             }
@@ -181,7 +181,7 @@ impl<'a, B: Backend> Members<'a, B> {
     /// timeout.
     pub async fn transfer_leadership_on_shutdown(&self) {
         let local_id = self.member.identity().member;
-        if self.member.driver().gauges().leader() != Some(local_id) {
+        if self.member.driver().state().leader() != Some(local_id) {
             return;
         }
         let others = reconfig::voters(&self.member.store().membership()).into_iter().filter(|&id| id != local_id);
@@ -207,7 +207,7 @@ impl<'a, B: Backend> Members<'a, B> {
         let election_timeout = Duration::from_millis(self.member.store().lease_settings().lessor_config.extension);
         let mut last_led = Instant::now();
         loop {
-            match self.member.driver().gauges().leader() {
+            match self.member.driver().state().leader() {
                 Some(leader) if leader == self.member.identity().member => last_led = Instant::now(),
                 Some(_) => return,
                 None if election_timeout <= last_led.elapsed() => return,
@@ -219,13 +219,13 @@ impl<'a, B: Backend> Members<'a, B> {
 
     /// The current leader, which may differ from the requested transferee.
     fn current_leader(&self) -> Result<MemberId, Status> {
-        self.member.driver().gauges().leader().ok_or_else(|| Refused::NoLeader.into())
+        self.member.driver().state().leader().ok_or_else(|| Refused::NoLeader.into())
     }
 
     /// The leader's peer URLs. Waits until there is a leader.
     pub(crate) async fn leader_urls(&self) -> Vec<String> {
         loop {
-            let leader = self.member.driver().gauges().leader();
+            let leader = self.member.driver().state().leader();
             let urls =
                 leader.and_then(|id| self.member.store().membership().get(id).map(|member| member.peer_urls.clone()));
             match urls {

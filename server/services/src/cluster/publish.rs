@@ -89,10 +89,10 @@ async fn publish_unless_full<B: Backend>(member: &ServerContext<B>, client_urls:
 
 /// Returns once a previously published member cannot write entries, and has caught up as far as it can.
 async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
-    let gauges = member.driver().gauges();
+    let state = member.driver().state();
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        if !gauges.is_reserve_exhausted() {
+        if !state.is_reserve_exhausted() {
             continue;
         }
         // A new member's store may still lack the cluster's users and permissions.
@@ -105,7 +105,7 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(member.limits().timeout, barrier).await.is_ok() || gauges.is_reserve_exhausted() {
+        if tokio::time::timeout(member.limits().timeout, barrier).await.is_ok() || state.is_reserve_exhausted() {
             return;
         }
     }
@@ -135,7 +135,7 @@ async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: 
 pub async fn monitor_cluster_version<B: Backend>(member: &ServerContext<B>, keeps_version: bool) {
     let driver = member.driver();
     while !driver.is_closed() {
-        if driver.gauges().leader_term().is_some()
+        if driver.state().leader_term().is_some()
             && let Some(version) = poll_cluster_version(member).await
             && !(keeps_version && is_upgrade(member.store().membership().cluster_version(), version))
         {
@@ -182,7 +182,7 @@ async fn poll_cluster_version<B: Backend>(member: &ServerContext<B>) -> Option<V
 
 async fn propose_until_applied<B: Backend>(member: &ServerContext<B>, field: Field, message: &impl prost::Message) {
     // `propose` also waits for a leader, but polls less often.
-    while member.driver().gauges().leader().is_none() {
+    while member.driver().state().leader().is_none() {
         tokio::time::sleep(LEADER_POLL).await;
     }
     let mut logged = LogLimiter::new(LOGGED_REASONS_MAX);

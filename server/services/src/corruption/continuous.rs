@@ -34,7 +34,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>, hash_interval: Duration) 
     while checker.sleep_unless_stopped(hash_interval.min(DIGEST_INTERVAL_MAX)).await {
         let (after, last) = range;
         range = (last, member.store().current());
-        let is_comparing = member.driver().gauges().is_leader() && 1 < member.store().membership().iter().len();
+        let is_comparing = member.driver().state().is_leader() && 1 < member.store().membership().iter().len();
         let result = if is_comparing { compare_digests(&member, after, last).await } else { Digests::default() };
         if result.is_unsupported {
             hash_delay = hash_delay.min(FALLBACK_INTERVAL);

@@ -72,7 +72,7 @@ pub(super) struct Checker<B> {
 pub async fn run<B: Backend>(member: ServerContext<B>, comparison: Comparison, interval: Duration) {
     let mut checker = Checker::new(member, comparison);
     while checker.sleep_unless_stopped(interval).await {
-        if checker.member.driver().gauges().is_leader() {
+        if checker.member.driver().state().is_leader() {
             checker.check_and_report(Reaction::Accuse).await;
         }
     }

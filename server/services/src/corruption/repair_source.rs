@@ -27,7 +27,7 @@ pub fn requester_urls<B: Backend>(member: &ServerContext<B>, request: FetchReque
 /// # Errors
 /// This member cannot show that its store is good, or the store is too old for the requester.
 pub async fn open<B: Backend>(member: &ServerContext<B>, request: FetchRequest) -> Result<StoreCopy, FetchError> {
-    if member.driver().gauges().store_health().is_corrupt() {
+    if member.driver().state().store_health().is_corrupt() {
         return Err(unavailable("its store is corrupt too"));
     }
     if member.store().backend().needs_migration() {

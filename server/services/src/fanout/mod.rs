@@ -521,7 +521,7 @@ impl<B: Backend> Fanout<B> {
         if self.leader.due.is_none_or(|due| now < due) {
             return;
         }
-        let has_leader = self.driver.gauges().leader().is_some();
+        let has_leader = self.driver.state().leader().is_some();
         self.leader.failed = if has_leader { 0 } else { self.leader.failed + 1 };
         let mut requiring_leader: Vec<StreamId> = Vec::new();
         for (stream, state) in self.streams.iter().filter(|(_, state)| state.require_leader) {

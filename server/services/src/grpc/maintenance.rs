@@ -124,18 +124,18 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
         let caller = self.member.check_metadata_allow_learner(&request)?;
         let _permit = Authorizer::new(&self.member).permit(&caller, Action::Authenticated).await?;
-        let (store, gauges) = (self.member.store(), self.member.driver().gauges());
+        let (store, state) = (self.member.store(), self.member.driver().state());
         let size = store.size();
-        let leader = gauges.leader();
-        let disk_full = gauges.is_disk_full().then(|| status::DISK_FULL.to_owned());
+        let leader = state.leader();
+        let disk_full = state.is_disk_full().then(|| status::DISK_FULL.to_owned());
         respond(pb::StatusResponse {
             header: Some(self.member.header(store.current())),
             version: VERSION.to_owned(),
             db_size: i64::try_from(size.allocated).unwrap_or(i64::MAX),
             leader: leader.map_or(0, |id| id.0),
-            raft_index: gauges.committed().0,
-            raft_term: gauges.term().0,
-            raft_applied_index: gauges.applied().0,
+            raft_index: state.committed().0,
+            raft_term: state.term().0,
+            raft_applied_index: state.applied().0,
             errors: status_errors(leader.is_none(), &store.alarms()).into_iter().chain(disk_full).collect(),
             db_size_in_use: i64::try_from(size.in_use).unwrap_or(i64::MAX),
             is_learner: self.member.is_learner(),
@@ -179,10 +179,10 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }
         let is_disarming = AlarmAction::from_number(request.action) == AlarmAction::Deactivate
             && AlarmKind::from_number(request.alarm) == AlarmKind::Corrupt;
-        if is_disarming && self.member.driver().gauges().store_health().is_read_only() {
+        if is_disarming && self.member.driver().state().store_health().is_read_only() {
             return Err(Status::failed_precondition("the store is still corrupt; restore a backup or salvage it"));
         }
-        if is_get && self.member.driver().gauges().is_disk_full() {
+        if is_get && self.member.driver().state().is_disk_full() {
             return self.read_alarms(&caller, &request).await;
         }
         let applied = Proposer::new(&self.member).propose(&caller, Field::Alarm, &request).await?;
@@ -198,7 +198,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
-        if self.member.driver().gauges().store_health().is_read_only() {
+        if self.member.driver().state().store_health().is_read_only() {
             return Err(status::status(status::rejected(Rejected::Corrupt)));
         }
         let maintenance = self.member.maintenance().clone();

@@ -32,7 +32,7 @@ pub(super) type ChunkSender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>
 
 /// Creates a snapshot file that includes everything applied so far.
 pub(super) async fn create<B: Backend>(member: &ServerContext<B>, _: &Administrator) -> Result<StoreCopy, Status> {
-    if member.driver().gauges().store_health().is_read_only() {
+    if member.driver().state().store_health().is_read_only() {
         return Err(Status::data_loss("the store is corrupt; use detcdutl verify --salvage to save its intact keys"));
     }
     let flushed = tokio::time::timeout(member.limits().timeout, member.driver().flush()).await;

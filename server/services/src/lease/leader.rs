@@ -27,7 +27,7 @@ impl<B: Backend> Leases<'_, B> {
     pub async fn renew_lease_locally(&self, id: LeaseId) -> Result<i64, Status> {
         Failpoint::BeforeServeHTTPLeaseRenew.hit_async().await;
         let renewal = async {
-            while self.member.driver().gauges().is_leader() {
+            while self.member.driver().state().is_leader() {
                 for lane in [Lane::Confirm, Lane::Apply] {
                     if let Some(&[Some(ttl)]) = self.attempt_as_leader(&[id], lane).await.as_deref() {
                         return Ok(ttl);
@@ -53,7 +53,7 @@ impl<B: Backend> Leases<'_, B> {
     /// Makes one attempt on the local lessor. Returns `None` if leadership was not confirmed.
     pub(super) async fn attempt_as_leader(&self, ids: &[LeaseId], lane: Lane) -> Option<Ttls> {
         let store = self.member.store();
-        let term = self.member.driver().gauges().leader_term()?;
+        let term = self.member.driver().state().leader_term()?;
         Failpoint::BeforeCheckpointInLeaseRenew.hit_async().await;
         // Renew first, so that the leases do not expire during the wait.
         let ttls = match store.renew_leases(term, ids) {

@@ -65,8 +65,7 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// The leader's ID and peer URLs, if another member is the leader.
     fn remote_leader(&self) -> Option<(MemberId, Vec<String>)> {
-        let leader =
-            self.member.driver().gauges().leader().filter(|&leader| leader != self.member.identity().member)?;
+        let leader = self.member.driver().state().leader().filter(|&leader| leader != self.member.identity().member)?;
         self.member.store().membership().get(leader).map(|member| (leader, member.peer_urls.clone()))
     }
 
@@ -78,7 +77,7 @@ impl<'a, B: Backend> Leases<'a, B> {
         request: impl Future<Output = Result<T, ForwardError>>,
     ) -> Option<T> {
         let leader_changed = async {
-            while self.member.driver().gauges().leader() == Some(leader) {
+            while self.member.driver().state().leader() == Some(leader) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
@@ -210,7 +209,7 @@ impl<'a, B: Backend> Leases<'a, B> {
     pub async fn checkpoint_leases(&self) {
         let (store, driver) = (self.member.store().clone(), self.member.driver().clone());
         let has_leases_to_checkpoint =
-            !driver.is_closed() && driver.gauges().leader_term().is_some() && !store.leases().is_empty();
+            !driver.is_closed() && driver.state().leader_term().is_some() && !store.leases().is_empty();
         if has_leases_to_checkpoint && self.others_clear_checkpoints().await {
             // A separate task, because the caller may be cancelled.
             let task = task::spawn(leases::checkpoint_all(store, driver, CHECKPOINT_TIMEOUT));
@@ -233,10 +232,10 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// The error to return when no lessor responded in time.
     fn lessor_timeout_error(&self) -> Status {
-        let gauges = self.member.driver().gauges();
-        match gauges.leader() {
+        let state = self.member.driver().state();
+        match state.leader() {
             None => Refused::NoLeader.into(),
-            Some(_) if gauges.leader_term().is_some() => Refused::NotPrimary.into(),
+            Some(_) if state.leader_term().is_some() => Refused::NotPrimary.into(),
             Some(_) => Refused::Timeout.into(),
         }
     }

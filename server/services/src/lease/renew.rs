@@ -92,9 +92,9 @@ impl<B: Backend> Leases<'_, B> {
 
     /// Makes one attempt. Returns `None` if no leader responded.
     async fn attempt(&self, ids: Vec<LeaseId>, lane: Lane) -> Option<Ttls> {
-        let gauges = self.member.driver().gauges();
-        gauges.leader()?;
-        if lane == Lane::Confirm && gauges.is_leader() && self.is_only_member() {
+        let state = self.member.driver().state();
+        state.leader()?;
+        if lane == Lane::Confirm && state.is_leader() && self.is_only_member() {
             // There is no confirmation to share.
             return self.attempt_as_leader(&ids, lane).await;
         }
@@ -150,7 +150,7 @@ impl<B: Backend> Leases<'_, B> {
         ids: &[LeaseId],
         lane: Lane,
     ) -> Result<Ttls, ForwardError> {
-        let leadership = Some((leader, self.member.driver().gauges().term()));
+        let leadership = Some((leader, self.member.driver().state().term()));
         if *self.queues().unbatched_leader() != leadership {
             match self.member.forward().renew_leases(urls.clone(), ids.to_vec(), lane).await? {
                 Some(ttls) => return Ok(ttls),

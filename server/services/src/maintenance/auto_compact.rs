@@ -26,7 +26,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
             () = member.driver().stopped() => return,
             () = tokio::time::sleep(Duration::from_millis(schedule.poll_interval())) => {}
         }
-        let is_leader = member.driver().gauges().is_leader();
+        let is_leader = member.driver().state().is_leader();
         let current = member.store().current();
         let Some(mut revision) = schedule.due(now(), current, is_leader) else { continue };
         if mutated!(OldKept) {

@@ -68,7 +68,7 @@ async fn is_any_peer_defragmenting<B: Backend>(member: &ServerContext<B>) -> boo
 async fn defragment<B: Backend>(member: &ServerContext<B>, sample: StoreSample, available: Option<u64>) {
     let StoreSample { allocated, in_use, .. } = sample;
     let reserve = member.store().backend().reserve();
-    if member.driver().gauges().is_disk_full() || available.is_some_and(|bytes| !sample.copy_fits(bytes, reserve.bytes))
+    if member.driver().state().is_disk_full() || available.is_some_and(|bytes| !sample.copy_fits(bytes, reserve.bytes))
     {
         let hint = "free disk space, or run detcdctl defrag";
         tracing::warn!(in_use, available, hint, "skipped automatic defragmentation: no disk space for the copy");

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use detcd_io::gauges::DriverCounters;
+use detcd_io::member_state::DriverCounters;
 use detcd_io::stats::ops;
 use detcd_io::store::backend::Backend;
 use detcd_services::compose::DiskStats;
@@ -41,11 +41,11 @@ pub(super) fn add_disk(out: &mut Families, DiskStats { wal, commits, skips_fsync
 
 /// Store contents and operation counts.
 pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
-    let gauges = member.driver().gauges();
+    let state = member.driver().state();
     let help = "1 while the disk is full and writes that add data are rejected, 0 otherwise.";
-    out.gauge("etcd_disk_full", help, f64::from(u8::from(gauges.is_disk_full())));
+    out.gauge("etcd_disk_full", help, f64::from(u8::from(state.is_disk_full())));
     let help = "1 while the disk space reserve is exhausted and the member is waiting for space, 0 otherwise.";
-    out.gauge("etcd_disk_reserve_exhausted", help, f64::from(u8::from(gauges.waits_for_space())));
+    out.gauge("etcd_disk_reserve_exhausted", help, f64::from(u8::from(state.waits_for_space())));
     let store = member.store();
     let help = "Number of open backend transactions, including a commit in progress.";
     out.gauge("etcd_mvcc_db_open_read_transactions", help, store.backend().open_transactions() as f64);

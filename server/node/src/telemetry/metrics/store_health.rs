@@ -11,7 +11,7 @@ use prometheus::TextEncoder;
 use super::families::Families;
 
 pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>, scrub: &ScrubStats, repairs: u64) {
-    add_corruption(out, member.driver().gauges().store_health().is_corrupt(), repairs);
+    add_corruption(out, member.driver().state().store_health().is_corrupt(), repairs);
     let help = "Version of the store's format. Version 1 has no checksums.";
     let backend = member.store().backend();
     out.gauge("etcd_store_format_version", help, if backend.needs_migration() { 1.0 } else { VERSION.into() });

@@ -13,11 +13,11 @@ use crate::wal::DiskSpace;
 
 /// The member's current state. Each value is atomic, but several values do not form a consistent snapshot.
 #[derive(Debug, Default)]
-pub struct Gauges {
+pub struct MemberState {
     term: AtomicU64,
     leader: AtomicU64,
     vote: AtomicU64,
-    state: AtomicU8,
+    role: AtomicU8,
     last: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
@@ -64,14 +64,14 @@ struct LeaderState {
 }
 
 /// etcd's names for the roles, follower first.
-const STATES: [(&str, &str); 4] = [
+const ROLES: [(&str, &str); 4] = [
     ("follower", "StateFollower"),
     ("pre-candidate", "StatePreCandidate"),
     ("candidate", "StateCandidate"),
     ("leader", "StateLeader"),
 ];
 
-impl Gauges {
+impl MemberState {
     /// The current Raft term.
     pub fn term(&self) -> Term {
         Term(self.term.load(Ordering::Relaxed))
@@ -102,8 +102,8 @@ impl Gauges {
         Some(MemberId(self.vote.load(Ordering::Relaxed))).filter(|id| id.0 != 0)
     }
     /// The member's Raft role, as etcd names it.
-    pub fn state(&self) -> &'static str {
-        STATES[usize::from(self.state.load(Ordering::Relaxed))].1
+    pub fn role(&self) -> &'static str {
+        ROLES[usize::from(self.role.load(Ordering::Relaxed))].1
     }
     /// The index of the last entry in the Raft log.
     pub fn last_index(&self) -> Index {
@@ -152,9 +152,9 @@ impl Gauges {
             self.leading.changed.notify_one();
         }
         self.vote.store(raw_id(raft.hard_state().vote), Ordering::Relaxed);
-        let state = STATES.iter().zip(0..).find(|((name, _), _)| *name == raft.role().name());
-        let (_, state) = state.expect("every role has a name");
-        self.state.store(state, Ordering::Relaxed);
+        let role = ROLES.iter().zip(0..).find(|((name, _), _)| *name == raft.role().name());
+        let (_, role) = role.expect("every role has a name");
+        self.role.store(role, Ordering::Relaxed);
         self.last.store(raft.last().index.0, Ordering::Relaxed);
         self.committed.store(raft.commit().0, Ordering::Relaxed);
     }
