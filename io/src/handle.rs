@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use crate::clock::Instant;
 use crate::member_state::MemberState;
 use crate::memory::{Consumer, MemoryBudget};
+use crate::stats::driver::DriverCounters;
 use crate::store::compaction::Pin;
 
 /// A request to the driver, with its response channel.
@@ -145,6 +146,7 @@ pub struct DriverHandle {
     requests: mpsc::Sender<Request>,
     urgent: mpsc::Sender<Request>,
     state: Arc<MemberState>,
+    counters: Arc<DriverCounters>,
     request_ids: Arc<RequestIds>,
     memory: MemoryBudget,
     /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `requests`.
@@ -166,6 +168,7 @@ impl DriverHandle {
             requests,
             urgent,
             state,
+            counters: Arc::default(),
             request_ids: Arc::new(request_ids),
             memory,
             queued,
@@ -189,6 +192,11 @@ impl DriverHandle {
     #[must_use]
     pub fn state(&self) -> &MemberState {
         &self.state
+    }
+
+    #[must_use]
+    pub fn counters(&self) -> &DriverCounters {
+        &self.counters
     }
 
     /// A shared reference to the state that can outlive this handle.

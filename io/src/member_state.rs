@@ -1,4 +1,4 @@
-//! The state and counters of a running member. The driver writes them, and any task may read them at any time.
+//! The state of a running member. The driver writes it, and any task may read it at any time.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -25,26 +25,8 @@ pub struct MemberState {
     leading: LeaderState,
     disk: DiskState,
     store_health: StoreHealth,
-    counters: DriverCounters,
-}
-
-/// The driver's counters, since process start unless noted otherwise.
-#[derive(Debug, Default)]
-pub struct DriverCounters {
-    /// Leader changes seen.
-    pub leader_changes: AtomicU64,
-    /// Proposals submitted to Raft.
-    pub proposals: AtomicU64,
-    /// Heartbeats that this leader sent more than two intervals after the previous one to the same follower.
-    pub late_heartbeats: AtomicU64,
-    /// ReadIndex responses that arrived after their request was abandoned.
-    pub slow_reads: AtomicU64,
-    /// A gauge: snapshots that are being installed now.
-    pub installing: AtomicU64,
-}
-
-pub(crate) fn increment(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
+    /// Set while an `InstallGuard` exists.
+    pub(crate) is_installing: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -136,8 +118,9 @@ impl MemberState {
     pub const fn store_health(&self) -> &StoreHealth {
         &self.store_health
     }
-    pub const fn counters(&self) -> &DriverCounters {
-        &self.counters
+    /// Whether a snapshot is being installed.
+    pub fn is_installing(&self) -> bool {
+        self.is_installing.load(Ordering::Relaxed)
     }
 
     pub(crate) fn update_raft(&self, raft: &Raft) {

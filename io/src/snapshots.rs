@@ -51,14 +51,14 @@ impl InstallGuard {
     /// Sets the install gauge. `None` if an install is already in progress.
     #[must_use]
     pub fn new(state: Arc<MemberState>) -> Option<Self> {
-        let is_first = state.counters().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
+        let is_first = !state.is_installing.swap(true, Ordering::AcqRel);
         is_first.then(|| Self(state))
     }
 }
 
 impl Drop for InstallGuard {
     fn drop(&mut self) {
-        self.0.counters().installing.store(0, Ordering::Release);
+        self.0.is_installing.store(false, Ordering::Release);
     }
 }
 

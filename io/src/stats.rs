@@ -3,6 +3,7 @@
 //! Invariant: recording never affects behaviour, takes a lock or does a map lookup. Series are indexed by a number that
 //! the caller already has. All bucket bounds are etcd's. Metric names and labels belong to the exporter.
 
+pub mod driver;
 pub mod ops;
 pub mod slow;
 

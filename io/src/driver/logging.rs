@@ -5,7 +5,7 @@ use detcd_core::raft::{Cause, Change};
 
 use super::Driver;
 use crate::clock::Instant;
-use crate::member_state::increment;
+use crate::stats::driver::increment;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
@@ -14,7 +14,7 @@ impl<B: Backend> Driver<B> {
         self.timers.reset_heartbeats();
         let (id, previous) = (self.raft.id(), std::mem::replace(&mut self.transitions.leader, leader));
         if let Some(leader) = leader {
-            increment(&self.handle.state().counters().leader_changes);
+            increment(&self.handle.counters().leader_changes);
             if leader == id {
                 tracing::info!("{id} became leader at term {term}");
             }
@@ -39,7 +39,7 @@ impl<B: Backend> Driver<B> {
     pub(super) fn check_heartbeat_delay(&mut self, to: MemberId, now: Instant) {
         if let Some(late) = self.timers.late_by(to, now) {
             tracing::warn!(%to, ?late, "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk");
-            increment(&self.handle.state().counters().late_heartbeats);
+            increment(&self.handle.counters().late_heartbeats);
         }
     }
 }

@@ -34,8 +34,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::failpoints::{self, Failpoint};
 use crate::limits;
-use crate::member_state::{MemberState, increment};
+use crate::member_state::MemberState;
 use crate::mutants::mutated;
+use crate::stats::driver::increment;
 
 use self::durability::Durability;
 pub use self::durability::SnapshotInterval;
@@ -368,7 +369,7 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.pending.add_proposal(ticket, responder, now);
-                increment(&self.handle.state().counters().proposals);
+                increment(&self.handle.counters().proposals);
                 self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
             Request::Read { responder } => self.pending.add_read(responder, None, now),
@@ -471,7 +472,7 @@ impl<B: Backend> Driver<B> {
                 Effect::ReadReady { ticket, index } => {
                     let leader_term = self.raft.is_leader().then(|| self.raft.term());
                     if !self.pending.on_read_index(ticket, index, leader_term, now) {
-                        increment(&self.handle.state().counters().slow_reads);
+                        increment(&self.handle.counters().slow_reads);
                     }
                 }
                 Effect::Refused { ticket, why } => self.pending.reject(ticket, to_propose_error(why)),

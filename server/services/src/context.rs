@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_common::log::repeats::LogLimiter;
 use detcd_common::status::{self, Refused};
+use detcd_core::backup::status::BackupStatus;
 use detcd_core::ids::MemberId;
 use detcd_core::reply::Rejected;
 use detcd_io::clock::Instant;
@@ -160,6 +161,8 @@ struct Inner<B> {
     counters: ServiceCounters,
     reply_budget: ReplyBudget,
     admission: Admission,
+    renewals: RenewalQueues,
+    backup_status: watch::Sender<Option<BackupStatus>>,
     fanout: FanoutHandle,
     maintenance: MaintenanceHandles,
     network: Network,
@@ -188,6 +191,8 @@ impl<B: Backend> ServerContext<B> {
                 counters,
                 reply_budget,
                 admission: Admission::default(),
+                renewals: RenewalQueues::default(),
+                backup_status: watch::Sender::new(None),
                 fanout,
                 maintenance,
                 network,
@@ -220,6 +225,16 @@ impl<B: Backend> ServerContext<B> {
 
     pub(crate) fn admission(&self) -> &Admission {
         &self.inner.admission
+    }
+
+    pub(crate) fn renewals(&self) -> &RenewalQueues {
+        &self.inner.renewals
+    }
+
+    /// The timeline and progress of continuous backup. `None` without it.
+    #[must_use]
+    pub fn backup_status(&self) -> &watch::Sender<Option<BackupStatus>> {
+        &self.inner.backup_status
     }
 
     /// For test clusters: while `remaining` is positive, each committed write decrements it and reports a timeout.
@@ -361,12 +376,11 @@ pub(crate) fn respond<T>(message: T) -> Result<Response<T>, Status> {
 /// The most distinct rejections that are logged per rate-limit interval.
 const LOGGED_REJECTIONS_MAX: usize = 32;
 
-/// A member's state for admitting tenants' requests and lease renewals.
+/// A member's state for admitting tenants' requests.
 #[derive(Debug)]
 pub(crate) struct Admission {
     /// The time origin of the rate limiters.
     pub(crate) started: Instant,
-    pub(crate) renewals: RenewalQueues,
     pub(crate) log_limiter: Mutex<LogLimiter<(Bytes, &'static str)>>,
     /// See [`ServerContext::inject_ambiguous_writes`].
     pub(crate) ambiguous_writes: OnceLock<Arc<AtomicU32>>,
@@ -376,7 +390,6 @@ impl Default for Admission {
     fn default() -> Self {
         Self {
             started: Instant::now(),
-            renewals: RenewalQueues::default(),
             ambiguous_writes: OnceLock::new(),
             log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)),
         }

@@ -38,7 +38,7 @@ pub async fn read_barrier<B: Backend>(member: &ServerContext<B>, caller: &Caller
         }
         Ok(Err(reason)) => Err(status::status(status::propose_error(reason))),
         Err(_) => {
-            member.driver().state().counters().slow_reads.fetch_add(1, Ordering::Relaxed);
+            member.driver().counters().slow_reads.fetch_add(1, Ordering::Relaxed);
             return Err(Refused::Timeout.into());
         }
     };

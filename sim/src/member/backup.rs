@@ -92,7 +92,7 @@ impl SimBucket {
                 let response = context.forward().backup_status(urls);
                 Box::pin(async move { response.await.ok()? })
             }),
-            status: member.counters().backup.clone(),
+            status: member.backup_status().clone(),
         };
         drop(tokio::spawn(uploader.run(rng_for(seed, "backup"))));
     }

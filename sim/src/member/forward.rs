@@ -100,7 +100,7 @@ impl MemberClient for SimForward {
 
     fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
         self.call(&urls, |member| {
-            std::future::ready(Ok(member.counters().backup.borrow().and_then(|status| status.to_shared())))
+            std::future::ready(Ok(member.backup_status().borrow().and_then(|status| status.to_shared())))
         })
     }
 

@@ -53,7 +53,7 @@ pub(super) async fn page<B: Backend>(
         table("Members", ["name", "id", "role", "connection", "entries behind"], members),
         table("Log", ["term", "committed", "not yet applied"], [log_row(&member)]),
         table("Store", ["keys", "revision", "size", "in use", "quota"], [store_row(&member)]),
-        member.counters().backup.borrow().as_ref().map(backup_table).unwrap_or_default(),
+        member.backup_status().borrow().as_ref().map(backup_table).unwrap_or_default(),
         table("Slowest request per minute", ["when", "method", "result", "time", "spent in"], slowest),
         r#"<p><a href="metrics">metrics</a> · <a href="readyz?verbose">readiness</a></p>"#.to_owned(),
     ];
@@ -71,7 +71,7 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
         state.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
     );
     problems.extend(state.is_disk_full().then(|| "The disk is full.".to_owned()));
-    if member.counters().backup.borrow().is_some_and(|backup| LAG_WARNING_MILLIS < backup.lag_millis(wall_millis())) {
+    if member.backup_status().borrow().is_some_and(|backup| LAG_WARNING_MILLIS < backup.lag_millis(wall_millis())) {
         problems.push("The backup is behind: see the leader's log.".to_owned());
     }
     let is_down =

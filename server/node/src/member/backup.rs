@@ -58,7 +58,7 @@ impl Backup {
                 let response = workers.spawn(supervised(context.forward().backup_status(urls)));
                 Box::pin(async move { response.await.ok()?.ok()? })
             }),
-            status: member.counters().backup.clone(),
+            status: member.backup_status().clone(),
         };
         spawn_with_io_runtime("detcd-backup", async move {
             priority::lower();

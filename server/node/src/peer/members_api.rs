@@ -126,7 +126,7 @@ async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B
 }
 
 async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
-    let shared = member.counters().backup.borrow().and_then(|status| status.to_shared());
+    let shared = member.backup_status().borrow().and_then(|status| status.to_shared());
     ok_response(JSON, serde_json::Value::from(shared).to_string())
 }
 

@@ -221,11 +221,11 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
-        backup::add(&mut out, *member.counters().backup.borrow());
+        backup::add(&mut out, *member.backup_status().borrow());
         store_health::add(&mut out, member, &self.inner.sources.disk.commits.scrub, self.inner.sources.repairs);
         tenants::add(&mut out, member.store());
         memory::add(&mut out, member);
-        member_stats::add_driver(&mut out, member.driver().state().counters());
+        member_stats::add_driver(&mut out, member.driver());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());
         self.inner.rpcs.add(&mut out);
@@ -351,7 +351,7 @@ impl Sampled {
         self.committed.set(number(state.committed().0));
         self.applied.set(number(state.applied().0));
         self.pending.set(number(counts.proposals_pending.load(Ordering::Relaxed)));
-        advance_to(&self.leader_changes, state.counters().leader_changes.load(Ordering::Relaxed));
+        advance_to(&self.leader_changes, member.driver().counters().leader_changes.load(Ordering::Relaxed));
         advance_to(&self.proposals_failed, counts.proposals_failed.load(Ordering::Relaxed));
         advance_to(&self.reads_failed, counts.reads_failed.load(Ordering::Relaxed));
         let size = member.store().size();

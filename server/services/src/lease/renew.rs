@@ -184,6 +184,6 @@ impl<B: Backend> Leases<'_, B> {
     }
 
     fn queues(&self) -> &RenewalQueues {
-        &self.member.admission().renewals
+        self.member.renewals()
     }
 }

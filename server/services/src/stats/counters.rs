@@ -2,9 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use detcd_core::backup::status::BackupStatus;
 use detcd_io::stats::{self, Histogram, OutcomeHistograms, ops};
-use tokio::sync::watch;
 
 use crate::peers::promotions::Promotions;
 use crate::stats::findings::Findings;
@@ -31,8 +29,6 @@ pub struct ServiceCounters {
     pub refusals: Refusals,
     /// The findings of the corruption checks.
     pub corruption: Findings,
-    /// `None` without continuous backup.
-    pub backup: watch::Sender<Option<BackupStatus>>,
 }
 
 impl Default for ServiceCounters {
@@ -54,7 +50,6 @@ impl Default for ServiceCounters {
             promotions: Promotions::default(),
             refusals: Refusals::default(),
             corruption: Findings::default(),
-            backup: watch::Sender::new(None),
         }
     }
 }

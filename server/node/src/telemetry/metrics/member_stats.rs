@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use detcd_io::member_state::DriverCounters;
+use detcd_io::handle::DriverHandle;
 use detcd_io::stats::ops;
 use detcd_io::store::backend::Backend;
 use detcd_services::compose::DiskStats;
@@ -83,13 +83,14 @@ pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B
 }
 
 /// Late heartbeats, slow ReadIndex requests and snapshot installs.
-pub(super) fn add_driver(out: &mut Families, counters: &DriverCounters) {
+pub(super) fn add_driver(out: &mut Families, driver: &DriverHandle) {
+    let counters = driver.counters();
     let (name, help) = ("etcd_server_heartbeat_send_failures_total", "Total number of heartbeats sent late.");
     out.counter(name, help, load(&counters.late_heartbeats));
     let help = "Total number of ReadIndex requests that timed out, and of responses that arrived too late.";
     out.counter("etcd_server_slow_read_indexes_total", help, load(&counters.slow_reads));
     let (name, help) = ("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot is being installed.");
-    out.gauge(name, help, load(&counters.installing) as f64);
+    out.gauge(name, help, f64::from(u8::from(driver.state().is_installing())));
 }
 
 /// Learner promotions that this member decided.
