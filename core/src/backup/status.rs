@@ -35,14 +35,40 @@ impl BackupStatus {
 
     /// The fields that followers copy from the leader. `None` without a timeline.
     #[must_use]
-    pub fn to_shared(&self) -> Option<[u64; 6]> {
-        let Timeline { id, salt } = self.timeline?;
-        Some([id, salt, self.revision.cast_unsigned(), self.success_millis, self.snapshot_millis, self.verified_millis])
+    pub fn to_shared(&self) -> Option<SharedStatus> {
+        let Self { revision, success_millis, snapshot_millis, verified_millis, .. } = *self;
+        Some(SharedStatus { timeline: self.timeline?, revision, success_millis, snapshot_millis, verified_millis })
     }
 
     /// The inverse of [`Self::to_shared`].
-    pub const fn set_shared(&mut self, [id, salt, revision, success, snapshot, verified]: [u64; 6]) {
-        (self.timeline, self.revision) = (Some(Timeline { id, salt }), revision.cast_signed());
-        (self.success_millis, self.snapshot_millis, self.verified_millis) = (success, snapshot, verified);
+    pub const fn set_shared(&mut self, shared: SharedStatus) {
+        let SharedStatus { timeline, revision, success_millis, snapshot_millis, verified_millis } = shared;
+        *self = Self { timeline: Some(timeline), revision, success_millis, snapshot_millis, verified_millis, ..*self };
+    }
+}
+
+/// The part of a [`BackupStatus`] that is the same on all members.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct SharedStatus {
+    pub timeline: Timeline,
+    pub revision: i64,
+    pub success_millis: u64,
+    pub snapshot_millis: u64,
+    pub verified_millis: u64,
+}
+
+impl SharedStatus {
+    /// The JSON array of the peer protocol.
+    #[must_use]
+    pub const fn to_wire(self) -> [u64; 6] {
+        let Timeline { id, salt } = self.timeline;
+        [id, salt, self.revision.cast_unsigned(), self.success_millis, self.snapshot_millis, self.verified_millis]
+    }
+
+    #[must_use]
+    pub const fn from_wire(numbers: [u64; 6]) -> Self {
+        let [id, salt, revision, success_millis, snapshot_millis, verified_millis] = numbers;
+        let timeline = Timeline { id, salt };
+        Self { timeline, revision: revision.cast_signed(), success_millis, snapshot_millis, verified_millis }
     }
 }

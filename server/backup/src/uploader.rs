@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use detcd_core::backup::ownership::Claim;
 use detcd_core::backup::schedule::{Action, BackupPolicy, Sample, Scheduler};
-use detcd_core::backup::status::{BackupStatus, Timeline};
+use detcd_core::backup::status::{BackupStatus, SharedStatus, Timeline};
 use detcd_core::command::AlarmKind;
 use detcd_core::ids::{MemberId, Term};
 use detcd_io::boot::inspect::MemberPaths;
@@ -38,7 +38,7 @@ const COMPACTION_DELAY_MAX: Duration = Duration::from_secs(1);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches [`BackupStatus::to_shared`] from the peer at these URLs.
-pub type QueryPeer = Box<dyn Fn(Vec<String>) -> BoxFuture<'static, Option<[u64; 6]>> + Send + Sync>;
+pub type QueryPeer = Box<dyn Fn(Vec<String>) -> BoxFuture<'static, Option<SharedStatus>> + Send + Sync>;
 
 pub struct Uploader<B, D> {
     pub archive: Archive,
@@ -92,7 +92,7 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
             queries.push(timeout(PEER_TIMEOUT, (self.query_peer)(peer.peer_urls.clone())));
         }
         let responses = join_all(queries).await.into_iter().flatten().flatten();
-        let Some(shared) = responses.max_by_key(|[_, _, _, success_millis, ..]| *success_millis) else { return };
+        let Some(shared) = responses.max_by_key(|shared| shared.success_millis) else { return };
         let previous = self.timeline();
         self.update(|status| status.set_shared(shared));
         if let Some(timeline) = self.timeline().filter(|timeline| Some(*timeline) != previous) {

@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use detcd_core::backup::status::SharedStatus;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_proto::etcdserverpb as pb;
@@ -98,7 +99,7 @@ impl MemberClient for SimForward {
         self.call(&urls, |member| async move { Ok(member.maintenance().is_defragmenting()) })
     }
 
-    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<SharedStatus>> {
         self.call(&urls, |member| {
             std::future::ready(Ok(member.backup_status().borrow().and_then(|status| status.to_shared())))
         })

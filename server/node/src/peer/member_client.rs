@@ -11,6 +11,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
+use detcd_core::backup::status::SharedStatus;
 use detcd_core::ids::LeaseId;
 use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
@@ -271,11 +272,11 @@ impl MemberClient for HttpMemberClient {
         })
     }
 
-    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<SharedStatus>> {
         let client = self.clone();
         Box::pin(async move {
             let (status, body) = client.send(&urls, &PeerRequest::new(BACKUP_PATH, Payload::Empty)).await?;
-            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK))
+            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK).map(SharedStatus::from_wire))
         })
     }
 

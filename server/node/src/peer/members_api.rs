@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
 use axum::routing::{any, get};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
+use detcd_core::backup::status::SharedStatus;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_io::codec::member::encode;
@@ -127,7 +128,7 @@ async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B
 
 async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
     let shared = member.backup_status().borrow().and_then(|status| status.to_shared());
-    ok_response(JSON, serde_json::Value::from(shared).to_string())
+    ok_response(JSON, serde_json::Value::from(shared.map(SharedStatus::to_wire)).to_string())
 }
 
 async fn promote<B: Backend>(

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use detcd_core::backup::status::SharedStatus;
 use detcd_core::ids::LeaseId;
 use detcd_core::membership;
 
@@ -72,7 +73,7 @@ pub trait MemberClient: Send + Sync + 'static {
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
     /// The shared fields of a peer's backup status, if it has a timeline.
-    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<[u64; 6]>>;
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<SharedStatus>>;
 
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
@@ -116,7 +117,7 @@ impl MemberClient for NoMembers {
         unreachable_peer()
     }
 
-    fn backup_status(&self, _: Vec<String>) -> ForwardFuture<Option<[u64; 6]>> {
+    fn backup_status(&self, _: Vec<String>) -> ForwardFuture<Option<SharedStatus>> {
         unreachable_peer()
     }
 
