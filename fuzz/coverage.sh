@@ -11,7 +11,7 @@ attacked() {
   case $1 in
     apply)
       echo core/src/apply core/src/mvcc/{delete,pending_writes,index,put,range,txn,validate,view}.rs core/src/mvcc/index core/src/types/key_range.rs \
-        core/src/{lease/table,alarm,quota}.rs io/src/codec/{entry,request}.rs
+        core/src/{lease/table,alarm,quota/cost}.rs io/src/codec/{entry,request}.rs
       ;;
     bbolt) echo io/src/bbolt ;;
     boot)

@@ -13,10 +13,8 @@
 //! - `mvcc`: the multi-version key-value store
 //! - `lease`: key expiry
 //! - `auth`: users, roles and permissions
-//! - `tenant`, `demand`: prefix quotas
-//! - `membership`, `reconfig`: members, and which changes to them are safe
-//! - `auto_cluster`: automatic membership
-//! - `reclaim`: automatic defragmentation and quota recovery
+//! - `quota`: the backend quota, prefix quotas and automatic defragmentation
+//! - `membership`: members, which changes to them are safe, and automatic membership
 //! - `backup`: continuous backup
 //! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
@@ -35,11 +33,7 @@ pub mod apply;
 #[doc(hidden)]
 pub mod auth;
 #[doc(hidden)]
-pub mod auto_cluster;
-#[doc(hidden)]
 pub mod backup;
-#[doc(hidden)]
-pub mod demand;
 #[doc(hidden)]
 pub mod integrity;
 #[doc(hidden)]
@@ -55,12 +49,6 @@ pub mod mvcc;
 #[doc(hidden)]
 pub mod quota;
 pub mod raft;
-#[doc(hidden)]
-pub mod reclaim;
-#[doc(hidden)]
-pub mod reconfig;
-#[doc(hidden)]
-pub mod tenant;
 #[doc(hidden)]
 pub mod types;
 #[doc(hidden)]

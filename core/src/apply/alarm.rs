@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use super::{Outcome, Step, Write};
 use crate::alarm::{Alarm, Alarms};
 use crate::command::{AlarmAction, AlarmKind, AlarmRequest, Command};
-use crate::quota;
+use crate::quota::cost;
 use crate::reply::{Rejected, Reply};
 
 /// The rejection that an active alarm causes for `command`, if any. CORRUPT takes precedence over NOSPACE.
@@ -44,7 +44,7 @@ const fn touches_data(command: &Command) -> bool {
 fn consumes_space(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant(_) => true,
-        Command::Txn(request) => 0 < quota::txn_cost(request),
+        Command::Txn(request) => 0 < cost::txn_cost(request),
         _ => false,
     }
 }

@@ -1,6 +1,6 @@
 //! `member add --dry-run` and `member remove --dry-run`: the effect of a change on quorum and fault tolerance.
 
-use detcd_core::reconfig::quorum;
+use detcd_core::membership::reconfig::quorum;
 use detcd_proto::etcdserverpb as pb;
 use futures_util::future::join_all;
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
 use detcd_common::size;
-use detcd_core::tenant::{QUOTAS, Quota};
+use detcd_core::quota::tenant::{QUOTAS, Quota};
 use detcd_io::codec::quota::encode;
 use detcd_proto::detcdpb::{PrefixQuota, QuotasRequest};
 use detcd_proto::etcdserverpb as pb;

@@ -1,6 +1,6 @@
 //! Encodes a tenant's quota as the JSON value of its key, so that any client can set one.
 
-use detcd_core::tenant::Quota;
+use detcd_core::quota::tenant::Quota;
 use serde::{Deserialize, Serialize};
 
 /// Unknown fields are rejected, so that a typo is not read as "no limit".

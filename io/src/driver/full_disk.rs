@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use detcd_core::command::Command;
 use detcd_core::ids::MemberId;
-use detcd_core::quota;
+use detcd_core::quota::cost;
 use detcd_core::raft::{EntryKind, Input, Message};
 
 use super::Driver;
@@ -67,7 +67,7 @@ fn adds_data(kind: EntryKind, payload: &Bytes) -> bool {
     kind == EntryKind::Normal
         && decode(payload.clone()).is_ok_and(|request| match &request.command {
             Command::Put(_) | Command::LeaseGrant(_) => true,
-            Command::Txn(txn) => 0 < quota::txn_cost(txn),
+            Command::Txn(txn) => 0 < cost::txn_cost(txn),
             _ => false,
         })
 }

@@ -12,7 +12,7 @@ use detcd_core::apply::{Outcome, Write};
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::mvcc::{KeyValue, Scan, View as _};
-use detcd_core::tenant::{QUOTAS, Tenants, Usage, UsageCount};
+use detcd_core::quota::tenant::{QUOTAS, Tenants, Usage, UsageCount};
 use detcd_core::types::TombstoneRun;
 use tokio::sync::Notify;
 

@@ -31,7 +31,7 @@ use std::time::Duration;
 use detcd_common::log::{Format, Line, Output, Severity};
 use detcd_core::memory::Shares;
 use detcd_core::mvcc::auto_compact::Retention;
-use detcd_core::reclaim::ReclaimConfig;
+use detcd_core::quota::reclaim::ReclaimConfig;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::StartOptions;
 use detcd_io::boot::url::Url;

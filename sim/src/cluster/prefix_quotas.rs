@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::tenant::Usage;
+use detcd_core::quota::tenant::Usage;
 use detcd_proto::etcdserverpb as pb;
 
 use super::members::Cluster;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use detcd_core::reconfig::quorum;
+use detcd_core::membership::reconfig::quorum;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::context::ServerContext;
 use futures_util::future::try_join_all;

@@ -6,7 +6,7 @@
 
 use detcd_common::status;
 use detcd_core::command::{AlarmKind, PutRequest, TxnRequest};
-use detcd_core::quota;
+use detcd_core::quota::cost;
 use detcd_core::reply::Rejected;
 use detcd_io::codec::entry::Field;
 use detcd_io::mutants::mutated;
@@ -25,16 +25,16 @@ pub struct Cost(u64);
 impl Cost {
     #[must_use]
     pub fn of_put(request: &PutRequest) -> Self {
-        Self(quota::put_cost(request))
+        Self(cost::put_cost(request))
     }
 
     #[must_use]
     fn of_txn(request: &TxnRequest) -> Self {
-        Self(quota::txn_cost(request))
+        Self(cost::txn_cost(request))
     }
 
     /// The cost of granting a lease.
-    pub const LEASE: Self = Self(quota::LEASE_COST);
+    pub const LEASE: Self = Self(cost::LEASE_COST);
 }
 
 /// Whether `cost` fits in the quota. As in etcd, `allocated` is the size at the last commit.

@@ -1,4 +1,4 @@
-//! Enforces [tenant](detcd_core::tenant) quotas on a request before it is proposed or read.
+//! Enforces [tenant](detcd_core::quota::tenant) quotas on a request before it is proposed or read.
 //!
 //! Invariant: an unauthorized request never consumes a tenant's quota, and only administrators change quotas.
 
@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_common::status;
 use detcd_core::apply::permit::{self, Action};
-use detcd_core::demand::{Lookup, Operation};
+use detcd_core::command::Command;
 use detcd_core::mvcc::{ReadPoint, View as _};
-use detcd_core::tenant::{Demand, Exceeded, Resource, TENANTS_MAX, Usage};
+use detcd_core::quota::demand::{Lookup, Operation};
+use detcd_core::quota::tenant::{Demand, Exceeded, Resource, TENANTS_MAX, Usage};
 use detcd_io::clock::Instant;
 use detcd_io::codec::quota;
 use detcd_io::handle::ProposeError;
@@ -53,7 +54,7 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
         caller: &Caller,
         action: Action<'_>,
     ) -> Result<Option<Reservation<'a, B>>, Status> {
-        if !self.member.store().has_tenants() && !Operation::from_action(action).changes_quotas(false) {
+        if !self.member.store().has_tenants() && !operation_of(action).changes_quotas(false) {
             return Ok(None);
         }
         // Boxed, so that a cluster without quotas does not pay for a larger future on every request.
@@ -65,7 +66,7 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
         caller: &Caller,
         action: Action<'_>,
     ) -> Result<Option<Reservation<'a, B>>, Status> {
-        let (request, mut is_up_to_date) = (Operation::from_action(action), false);
+        let (request, mut is_up_to_date) = (operation_of(action), false);
         if request.changes_quotas(true) {
             Authorizer::new(self.member).require_admin(caller.clone()).await?;
         }
@@ -168,5 +169,15 @@ pub(crate) async fn count_usage<B: Backend>(member: ServerContext<B>) {
         biased;
         () = member.driver().stopped() => {}
         fault = member.store().count_tenants() => drop(member.fail(fault)),
+    }
+}
+
+fn operation_of(action: Action<'_>) -> Operation<'_> {
+    match action {
+        Action::Range(range) => Operation::Read(&range.key),
+        Action::Apply(Command::Put(put)) => Operation::Put(put),
+        Action::Apply(Command::DeleteRange(delete)) => Operation::Delete(delete),
+        Action::Apply(Command::Txn(txn)) | Action::ReadTxn(txn) => Operation::Txn(txn),
+        other => unreachable!("only KV requests have tenants, not {other:?}"),
     }
 }

@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use detcd_core::auto_cluster::admission::{Admission, ArchiveState, WaitReason, decide};
-use detcd_core::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
+use detcd_core::membership::auto_cluster::admission::{Admission, ArchiveState, WaitReason, decide};
+use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_io::boot::execute::{BootConfig, BootError, lock_and_plan};
 use detcd_io::boot::identity::{ClusterId, InitialMember, cluster_id};
 use detcd_io::boot::inspect::MemberPaths;

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use detcd_core::auto_cluster::Survey;
-use detcd_core::auto_cluster::reconcile::{Action, MemberStatus, Observation, Reconciler, RemovalReason};
 use detcd_core::ids::{MemberId, Term};
 use detcd_core::membership::Member;
+use detcd_core::membership::auto_cluster::Survey;
+use detcd_core::membership::auto_cluster::reconcile::{Action, MemberStatus, Observation, Reconciler, RemovalReason};
 use detcd_io::clock::Instant;
 use detcd_io::codec::conf_change::{self, ProposedChange};
 use detcd_io::store::backend::Backend;

@@ -1,4 +1,4 @@
-//! Executes the decisions of [`detcd_core::auto_cluster`], in the binary and in the simulator.
+//! Executes the decisions of [`detcd_core::membership::auto_cluster`], in the binary and in the simulator.
 //!
 //! A host routes peers' requests to [`Agent::respond`], calls [`Agent::admit`] before boot, and runs
 //! [`Agent::supervise`] beside the member.
@@ -19,9 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
+use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_io::boot::identity::cluster_id;
 use detcd_io::boot::url::Url;
 use detcd_io::entropy::Entropy;

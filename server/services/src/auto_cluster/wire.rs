@@ -5,8 +5,8 @@
 use std::io;
 
 use bytes::Bytes;
-use detcd_core::auto_cluster::{ClusterView, Report, SlotMember, State};
 use detcd_core::ids::MemberId;
+use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State};
 use prost::Message;
 use ring::hmac;
 

@@ -12,7 +12,7 @@ use detcd_io::store::backend::Backend;
 
 use crate::config::Raft;
 use crate::context::ServerContext;
-use detcd_core::reconfig::voters;
+use detcd_core::membership::reconfig::voters;
 
 /// The interval between checks of peer connectivity.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

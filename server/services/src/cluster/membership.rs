@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use detcd_common::status::{self, Refused};
 use detcd_core::ids::MemberId;
+use detcd_core::membership::reconfig::{self, QuorumRisk};
 use detcd_core::membership::{self};
-use detcd_core::reconfig::{self, QuorumRisk};
 use detcd_core::reply::{Rejected, Reply};
 use detcd_io::boot::identity;
 use detcd_io::boot::url::Url;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use detcd_core::auto_cluster::SLOTS_MAX;
+use detcd_core::membership::auto_cluster::SLOTS_MAX;
 use detcd_io::boot::url::Url;
 
 use super::validate::{DEFAULT_CLUSTER, Invalid};

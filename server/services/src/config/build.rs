@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use detcd_common::log::{Line, Severity};
 use detcd_core::memory::{Consumer, Shares};
-use detcd_core::reclaim::{FREE_BYTES_MIN, FREE_PERCENT_MIN, ReclaimConfig};
+use detcd_core::quota::reclaim::{FREE_BYTES_MIN, FREE_PERCENT_MIN, ReclaimConfig};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, single_member_cluster};
 use detcd_io::boot::url::Url;

@@ -1,10 +1,10 @@
-//! Automatic defragmentation and quota recovery. [`detcd_core::reclaim`] decides; this module samples the store,
+//! Automatic defragmentation and quota recovery. [`detcd_core::quota::reclaim`] decides; this module samples the store,
 //! queries the peers and executes the actions.
 
 use std::path::PathBuf;
 
 use detcd_core::command::AlarmKind;
-use detcd_core::reclaim::{ReclaimAction, ReclaimConfig, Reclaimer, StoreSample};
+use detcd_core::quota::reclaim::{ReclaimAction, ReclaimConfig, Reclaimer, StoreSample};
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::disk::Disk;

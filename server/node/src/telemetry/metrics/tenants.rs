@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::View as _;
-use detcd_core::tenant::{QUOTAS, Quota, Resource, Tenants};
+use detcd_core::quota::tenant::{QUOTAS, Quota, Resource, Tenants};
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 

@@ -1,14 +1,13 @@
-//! Computes what a KV request needs from the quotas of its [tenants](crate::tenant).
+//! Computes what a KV request needs from the quotas of its [tenants](crate::quota::tenant).
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-use crate::apply::permit::Action;
-use crate::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
+use crate::command::{DeleteRangeRequest, Op, PutRequest, TxnRequest};
 use crate::mvcc::key_range::KeyRange;
-use crate::tenant::{Demand, QUOTAS, Usage};
+use crate::quota::tenant::{Demand, QUOTAS, Usage};
 
 /// The local state that a demand depends on.
 pub trait Lookup {
@@ -35,18 +34,6 @@ pub enum Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// The operation of a KV request.
-    #[must_use]
-    pub fn from_action(action: Action<'a>) -> Self {
-        match action {
-            Action::Range(range) => Self::Read(&range.key),
-            Action::Apply(Command::Put(put)) => Self::Put(put),
-            Action::Apply(Command::DeleteRange(delete)) => Self::Delete(delete),
-            Action::Apply(Command::Txn(txn)) | Action::ReadTxn(txn) => Self::Txn(txn),
-            other => unreachable!("only KV requests have tenants, not {other:?}"),
-        }
-    }
-
     fn from_ops(ops: &'a [Op]) -> impl Iterator<Item = Self> {
         ops.iter().filter_map(|op| match op {
             Op::Range(range) => Some(Self::Read(&range.key)),

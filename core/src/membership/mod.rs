@@ -2,6 +2,12 @@
 //!
 //! Only the writes of apply change it ([`Membership::on_write`]). Invariants: a removed ID is never reused, and no ID
 //! is both a member and removed.
+//!
+//! - [`reconfig`]: which changes are safe to propose
+//! - [`auto_cluster`]: automatic membership
+
+pub mod auto_cluster;
+pub mod reconfig;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 

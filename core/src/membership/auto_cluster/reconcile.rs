@@ -9,8 +9,8 @@ use core::time::Duration;
 
 use super::{ClusterView, Report, SlotMember, Survey};
 use crate::ids::{Index, MemberId};
+use crate::membership::reconfig::quorum;
 use crate::mutants::mutated;
-use crate::reconfig::quorum;
 
 /// How long a member must be unreachable before it counts as down.
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
