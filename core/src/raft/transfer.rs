@@ -32,6 +32,9 @@ impl Raft {
     /// Handles a request from an operator, or from `to` itself, to transfer leadership to `to`.
     pub(super) fn on_transfer_request(&mut self, to: MemberId, effects: &mut Effects) {
         if let Some(reason) = self.reason_to_ignore_transfer(to) {
+            if reason == Ignored::LeadsAlready {
+                self.withdraw_timeout_now(effects);
+            }
             return self.ignore(Some(to), reason, effects);
         }
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader transfers leadership") };
@@ -95,6 +98,10 @@ impl Raft {
 
     /// Handles the transfer timeout.
     pub(super) fn on_transfer_expired(&mut self, effects: &mut Effects) {
+        // The host has not armed this transfer's timer yet, so the one that expired belongs to an earlier transfer.
+        if effects.iter().any(|effect| matches!(effect, Effect::Arm { timer: Timer::Transfer, .. })) {
+            return self.ignore(None, Ignored::IdleTimer, effects);
+        }
         if !self.is_voter() && matches!(self.role, Role::Leader(_)) {
             return self.step_down(effects);
         }
@@ -102,10 +109,16 @@ impl Raft {
             Role::Leader(leader) => leader.transfer.take(),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => None,
         };
-        match aborted {
-            Some(transfer) => self.ignore(Some(transfer.to), Ignored::TransferTooSlow, effects),
-            None => self.ignore(None, Ignored::IdleTimer, effects),
-        }
+        let Some(transfer) = aborted else { return self.ignore(None, Ignored::IdleTimer, effects) };
+        self.withdraw_timeout_now(effects);
+        self.ignore(Some(transfer.to), Ignored::TransferTooSlow, effects);
+    }
+
+    /// Takes back a `TimeoutNow` that the host has not sent yet. The log may grow again before it would leave, and the
+    /// transferee would then depose this leader without being able to win.
+    fn withdraw_timeout_now(&self, effects: &mut Effects) {
+        let timeout_now = Message::TimeoutNow { term: self.hard_state.term };
+        effects.retain(|effect| !matches!(effect, Effect::Send { message, .. } if *message == timeout_now));
     }
 
     /// Handles `TimeoutNow`. It may be the last message of a removed leader, so the sender is checked against the

@@ -253,9 +253,8 @@ impl<B: Backend> Driver<B> {
                 return self.durability.finish().await.map(|()| ExitReason::Removed);
             }
             self.drain_inbox()?;
-            self.drain_requests(urgent, now)?;
+            self.drain_requests(urgent, now);
             self.drain_reports()?;
-            self.flush_transfer(now)?;
             self.fire_timers(now);
             self.release_held()?;
             self.execute_effects(now)?;
@@ -328,7 +327,7 @@ impl<B: Backend> Driver<B> {
 
     /// Processes a bounded number of queued requests. Urgent ones come first, and are accepted even while the WAL
     /// writer lags.
-    fn drain_requests(&mut self, mut urgent: Option<Request>, now: Instant) -> Result<(), Fault> {
+    fn drain_requests(&mut self, mut urgent: Option<Request>, now: Instant) {
         for _ in 0..limits::URGENT_REQUESTS_MAX {
             let Some(request) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
             self.on_request(request, limits::UNAPPLIED_URGENT_MAX, now);
@@ -338,7 +337,6 @@ impl<B: Backend> Driver<B> {
                 let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {
                     break;
                 };
-                self.flush_transfer(now)?;
                 self.on_request(request, limits::UNAPPLIED_MAX, now);
             }
         }
@@ -347,7 +345,6 @@ impl<B: Backend> Driver<B> {
         if self.pending.proposals() > limits::QUEUED_REQUESTS_MAX * 2 {
             self.pending.remove_cancelled();
         }
-        Ok(())
     }
 
     /// Sends a ReadIndex request for the batched reads, unless one is already in flight.
@@ -420,13 +417,6 @@ impl<B: Backend> Driver<B> {
             self.step(Input::Persisted { writes });
         }
         Ok(())
-    }
-
-    /// Executes a transfer's effects before an input can end it. Otherwise the previous transfer's timer could abort
-    /// it, and its `TimeoutNow` could leave after the log has grown again.
-    fn flush_transfer(&mut self, now: Instant) -> Result<(), Fault> {
-        let is_transferring = matches!(self.raft.role(), Role::Leader(leader) if leader.transfer.is_some());
-        if is_transferring { self.execute_effects(now) } else { Ok(()) }
     }
 
     fn fire_timers(&mut self, now: Instant) {

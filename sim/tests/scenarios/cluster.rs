@@ -29,18 +29,6 @@ fn cluster_regression_seeds_satisfy_all_invariants() {
     }
 }
 
-/// In these runs, a transfer expires or is cancelled in the driver step that sends its `TimeoutNow`.
-#[test]
-fn timeout_now_is_sent_before_its_transfer_ends() {
-    for seed in [573, 1_763, 4_525, 4_767] {
-        assert_eq!(
-            run(&Options::draw(Kind::Auto, seed), None, TraceOutput::Discard).violation,
-            None,
-            "auto run {seed}"
-        );
-    }
-}
-
 #[test]
 fn cluster_runs_satisfy_all_invariants() {
     for seed in 1..=4 {
