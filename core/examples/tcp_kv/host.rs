@@ -123,7 +123,7 @@ impl Host {
             let kind = if matches!(command, Command::Put(..)) { EntryKind::Normal } else { EntryKind::ConfChange };
             self.step(Input::Proposed { ticket, kind, payload: payload.into(), only_in: None });
         } else {
-            self.step(Input::ReadAsked { ticket });
+            self.step(Input::read_index(ticket));
         }
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.pending.insert(ticket, Pending { request, reply, deadline, read_index: None });

@@ -82,6 +82,20 @@ pub enum Input {
     Unreachable { member: MemberId },
 }
 
+impl Input {
+    /// Starts a ReadIndex request.
+    #[must_use]
+    pub const fn read_index(ticket: Ticket) -> Self {
+        Self::ReadAsked { ticket }
+    }
+
+    /// Starts a leadership transfer.
+    #[must_use]
+    pub const fn transfer_leader(to: MemberId) -> Self {
+        Self::TransferAsked { to }
+    }
+}
+
 /// A member's timers. Arming a running timer resets it. The expiry of a timer that is no longer relevant is ignored.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Timer {

@@ -91,6 +91,24 @@ impl Progress {
         Self { heard: true, ..Self::new(last.max(Index(1))) }
     }
 
+    /// Whether the follower has responded since the last quorum check.
+    #[must_use]
+    pub const fn recent_active(&self) -> bool {
+        self.heard
+    }
+
+    /// The highest commit index sent to the follower.
+    #[must_use]
+    pub const fn sent_commit(&self) -> Index {
+        self.told
+    }
+
+    /// The highest read token that the follower has acknowledged.
+    #[must_use]
+    pub const fn acknowledged_read(&self) -> u64 {
+        self.proved
+    }
+
     /// Whether appends must wait for a response.
     #[must_use]
     pub fn is_paused(&self, limits: &Limits) -> bool {

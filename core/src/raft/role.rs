@@ -43,6 +43,14 @@ pub struct Follower {
     pub asked: VecDeque<Ticket>,
 }
 
+impl Follower {
+    /// The ReadIndex requests that were forwarded to the leader, oldest first.
+    #[must_use]
+    pub const fn forwarded_reads(&self) -> &VecDeque<Ticket> {
+        &self.asked
+    }
+}
+
 /// Whether the leader was heard from within the minimum election timeout.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub enum LeaderLease {

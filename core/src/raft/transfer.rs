@@ -28,6 +28,14 @@ pub struct Transfer {
     pub is_told: bool,
 }
 
+impl Transfer {
+    /// Whether `TimeoutNow` was sent to the transferee.
+    #[must_use]
+    pub const fn is_timeout_now_sent(&self) -> bool {
+        self.is_told
+    }
+}
+
 impl Raft {
     /// Handles a request from an operator, or from `to` itself, to transfer leadership to `to`.
     pub(super) fn on_transfer_request(&mut self, to: MemberId, effects: &mut Effects) {

@@ -352,7 +352,7 @@ impl<B: Backend> Driver<B> {
         if self.pending.needs_read_index() {
             let ticket = self.handle.ticket();
             self.pending.start_read_index(ticket, Instant::now());
-            self.step(Input::ReadAsked { ticket });
+            self.step(Input::read_index(ticket));
         }
     }
 
@@ -372,7 +372,7 @@ impl<B: Backend> Driver<B> {
             Request::Read { responder } => self.pending.add_read(responder, None, now),
             Request::ConfirmLeadership { term, responder } => self.pending.add_read(responder, Some(term), now),
             Request::Progress { member, responder } => drop(responder.send(self.progress(member))),
-            Request::Transfer { to } => self.step(Input::TransferAsked { to }),
+            Request::Transfer { to } => self.step(Input::transfer_leader(to)),
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
             Request::Flush { responder } => self.durability.flush(responder),
         }

@@ -9,8 +9,8 @@ const FOLLOWER: MemberId = MemberId(2);
 const TERM: Term = Term(2);
 const CAUGHT_UP: Input =
     Input::Received { from: FOLLOWER, message: Message::AppendAccepted { term: TERM, index: Index(2) } };
-const TRANSFER: Input = Input::TransferAsked { to: FOLLOWER };
-const CANCEL: Input = Input::TransferAsked { to: LEADER };
+const TRANSFER: Input = Input::transfer_leader(FOLLOWER);
+const CANCEL: Input = Input::transfer_leader(LEADER);
 const TIMEOUT: Input = Input::Expired(Timer::Transfer);
 
 fn leader() -> Raft {
