@@ -1,0 +1,61 @@
+//! Turns the peer transport's events into Raft inputs.
+
+use detcd_core::ids::MemberId;
+use detcd_core::raft::{Input, LogLost, Message, Received};
+
+use super::Driver;
+use crate::clock::Instant;
+use crate::fault::Fault;
+use crate::limits;
+use crate::peer::Incoming;
+use crate::store::backend::Backend;
+
+impl<B: Backend> Driver<B> {
+    /// Passes a peer's message to Raft.
+    pub(super) fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
+        self.observer.on_step();
+        self.timers.idle.on_message(&message);
+        self.timers.failover.on_message(&mut self.raft, from, &message, &mut self.effects);
+        let resident = self.raft.log().resident_bytes();
+        // A member that has lost its log exits, as in etcd.
+        let received = self.raft.receive(from, message, &mut self.effects);
+        self.queues.log.on_grown(&self.raft, resident);
+        received.map_err(|LogLost { leader }| Fault::LogLost { leader })
+    }
+
+    /// Processes a bounded number of incoming peer messages.
+    pub(super) fn drain_inbox(&mut self) -> Result<(), Fault> {
+        for _ in 0..limits::PEER_MESSAGES_PER_STEP {
+            let has_capacity = self.log_has_capacity();
+            let inbox = self.network.inbox();
+            inbox.admit_entries(has_capacity);
+            let Some(incoming) = inbox.try_recv() else { break };
+            self.on_incoming(incoming)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_incoming(&mut self, incoming: Incoming) -> Result<(), Fault> {
+        let input = match incoming {
+            Incoming::Message { from, message } => return self.on_message(from, message),
+            Incoming::Unreachable { member } => Input::Unreachable { member },
+            Incoming::Refused { member } => {
+                self.on_refused(member);
+                return Ok(());
+            }
+            Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
+            Incoming::Snapshot { from, message, store, responder } => {
+                return self.on_snapshot_received(from, message, store, responder);
+            }
+            Incoming::Removed { by } => {
+                if self.transitions.removal_deadline.is_none() {
+                    tracing::warn!(%by, "a peer reports that this member was removed from the cluster; stopping");
+                    self.transitions.removal_deadline = Some(Instant::now());
+                }
+                return Ok(());
+            }
+        };
+        self.step(input);
+        Ok(())
+    }
+}
