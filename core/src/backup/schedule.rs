@@ -69,7 +69,17 @@ impl Lane {
         self.running.is_none() && self.retry_at <= now
     }
 
+    fn finish(&mut self) {
+        assert!(self.running.take().is_some(), "a result was reported for an action that is not running");
+    }
+
+    fn succeed(&mut self) {
+        self.finish();
+        *self = Self::default();
+    }
+
     fn back_off(&mut self, now: Duration, delay_max: Duration) {
+        self.finish();
         let retry_delay = (self.retry_delay * 2).clamp(RETRY_DELAY_MIN, delay_max);
         *self = Self { running: None, retry_at: now + retry_delay, retry_delay };
     }
@@ -138,6 +148,7 @@ impl Scheduler {
         }
         let after =
             self.pending_after(sample).filter(|after| self.changes_at <= sample.now || *after < sample.compacted)?;
+        assert!(sample.swept <= after, "the changes would have a gap");
         self.changes_at = sample.now.saturating_add(self.policy.interval);
         Some(Action::UploadChanges { after })
     }
@@ -177,7 +188,10 @@ impl Scheduler {
     }
 
     pub fn on_listed(&mut self, now: Duration, catalog: Catalog) {
-        (self.catalog, self.listed_at, self.changes.running) = (catalog, Some(now), None);
+        assert!(self.listed_at.is_none(), "the catalog was trusted during a listing");
+        self.changes.finish();
+        self.catalog = catalog;
+        self.listed_at = Some(now);
         self.on_catalog_changed();
     }
 
@@ -185,15 +199,16 @@ impl Scheduler {
     pub fn on_uploaded(&mut self, segment: Segment, sizes: &[u64]) {
         (1..).zip(sizes).for_each(|(part, bytes)| self.catalog.insert(segment, part, *bytes));
         if segment.is_snapshot() {
-            (self.snapshots, self.needs_expiry) = (Lane::default(), true);
+            self.snapshots.succeed();
+            self.needs_expiry = true;
         } else {
-            self.changes = Lane::default();
+            self.changes.succeed();
         }
         self.on_catalog_changed();
     }
 
     pub fn on_expired(&mut self) {
-        self.snapshots.running = None;
+        self.snapshots.finish();
     }
 
     pub fn on_failed(&mut self, now: Duration, action: Action) {

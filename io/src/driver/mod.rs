@@ -269,6 +269,7 @@ impl<B: Backend> Driver<B> {
             self.request_read_index();
             self.execute_effects(now)?;
             self.durability.dispatch(&self.raft, now)?;
+            self.check_invariants();
             self.publish_state();
         }
     }
@@ -302,6 +303,16 @@ impl<B: Backend> Driver<B> {
                 self.step(Input::Expired(timer));
             }
         }
+    }
+
+    /// Runs before the driver waits again, while the published state is still that of the previous round.
+    fn check_invariants(&self) {
+        let published = self.handle.state();
+        assert!(self.effects.is_empty(), "an effect would wait for the next wakeup");
+        assert!(published.term() <= self.raft.term(), "the term went back");
+        assert!(published.committed() <= self.raft.commit(), "the commit index went back");
+        assert!(self.is_halted() || self.apply_report.responses.is_empty(), "an applied request has no response");
+        assert!(self.is_halted() || self.apply_report.changes.is_empty(), "Raft has missed a membership change");
     }
 
     fn publish_state(&self) {

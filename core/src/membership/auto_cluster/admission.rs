@@ -69,6 +69,8 @@ pub fn decide(local: &Report, survey: &Survey, archive: ArchiveState) -> Admissi
         Ok(roster) => roster,
         Err(reason) => return Admission::Wait(reason),
     };
+    assert!(survey.views().next().is_none(), "a second cluster would bootstrap");
+    assert!(roster.len() == local.size, "the roster lacks an initial member");
     if mutated!(BootstrapDespiteBackup) && archive == ArchiveState::HasBackup {
         return decide(local, survey, ArchiveState::Empty);
     }

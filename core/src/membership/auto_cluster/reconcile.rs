@@ -101,6 +101,26 @@ impl Observation {
         self.members.iter().map(|status| status.member).find(|member| member.slot == Some(slot))
     }
 
+    fn check_invariants(&self, action: Action) {
+        match action {
+            Action::AddLearner { slot, .. } => {
+                assert!(self.member_at(slot).is_none(), "a slot would have two members");
+                assert!(self.learners().count() < self.learners_max, "there would be too many learners");
+            }
+            Action::Promote(id) => assert!(self.learners().any(|status| status.member.id == id), "{id} is no learner"),
+            Action::Remove(id, _) => {
+                let remaining = || self.voters().filter(|status| status.member.id != id);
+                let healthy = remaining().filter(|status| self.is_healthy(status)).count();
+                assert!(id != self.leader, "the leader must transfer leadership first");
+                assert!(quorum(remaining().count()) <= healthy, "removing {id} would lose quorum");
+            }
+            Action::TransferLeadership(id) => {
+                let is_ready = self.voters().any(|status| status.member.id == id && self.is_healthy(status));
+                assert!(is_ready && id != self.leader, "{id} cannot take over");
+            }
+        }
+    }
+
     /// Whether exactly the first `size` slots are connected voters, so that a survey would lead to no change.
     #[must_use]
     pub fn is_settled(&self, size: usize) -> bool {
@@ -126,6 +146,7 @@ impl Reconciler {
             .or_else(|| self.shrink(round))
             .or_else(|| promote(round, catch_up_index?))
             .or_else(|| self.grow(round))
+            .inspect(|action| round.check_invariants(*action))
     }
 
     fn is_unreachable_for(&self, time: Duration, status: &MemberStatus, round: &Observation) -> bool {
