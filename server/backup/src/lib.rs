@@ -8,15 +8,17 @@
 //! - `spool`, `capture`: read a segment from the store
 //! - `jobs`, [`uploader`]: the member's backup task
 //! - `encryption`, `providers`: age and the real object stores, which the simulator replaces
+//! - [`open`]: a member's archive
 
 pub mod archive;
 mod capture;
-#[cfg(not(madsim))]
+#[cfg(feature = "providers")]
 pub mod encryption;
 pub mod error;
 pub mod format;
 mod jobs;
-#[cfg(not(madsim))]
+pub mod open;
+#[cfg(feature = "providers")]
 pub mod providers;
 pub mod replay;
 mod spool;

@@ -1,12 +1,10 @@
 //! Runs continuous backup on a low-priority thread of its own, so that it never occupies a worker that serves clients.
 
-use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use detcd_backup::archive::{Archive, Cipher};
-use detcd_backup::encryption::AgeKeys;
+use detcd_backup::archive::Archive;
 use detcd_backup::error::BackupError;
-use detcd_backup::providers;
+use detcd_backup::open::open_archive;
 use detcd_backup::uploader::{PART_BYTES, Uploader};
 use detcd_core::backup::schedule::BackupPolicy;
 use detcd_io::boot::inspect::MemberPaths;
@@ -29,11 +27,7 @@ pub(super) struct Backup {
 impl Backup {
     /// Validates the URL and the keys. An unreachable bucket does not prevent a start.
     pub(super) fn open(config: &BackupConfig) -> Result<Self, BackupError> {
-        let cipher: Option<Arc<dyn Cipher>> = match config.recipients.as_slice() {
-            [] => None,
-            recipients => Some(Arc::new(AgeKeys::from_recipients(recipients)?)),
-        };
-        Ok(Self { archive: Archive { storage: providers::open(&config.url)?, cipher }, policy: config.policy })
+        Ok(Self { archive: open_archive(&config.url, &config.recipients)?, policy: config.policy })
     }
 
     /// The thread exits after the driver.

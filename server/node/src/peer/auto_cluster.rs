@@ -11,8 +11,7 @@ use axum::extract::State;
 use axum::http::{Request, Response, StatusCode};
 use axum::routing::post;
 use bytes::Bytes;
-use detcd_backup::archive::Archive;
-use detcd_backup::providers;
+use detcd_backup::open::open_archive;
 use detcd_io::boot::url::Url;
 use detcd_io::peer::Incoming;
 use detcd_io::store::lmdb::Lmdb;
@@ -62,7 +61,7 @@ impl Environment for RealEnvironment {
         let url = self.backup_url.clone();
         Box::pin(async move {
             let Some(url) = url else { return Ok(false) };
-            let archive = Archive { storage: providers::open(&url).map_err(io::Error::other)?, cipher: None };
+            let archive = open_archive(&url, &[]).map_err(io::Error::other)?;
             // A missing directory is an error too: it may be an unmounted volume that holds the backup.
             Ok(!archive.timelines().await.map_err(io::Error::other)?.is_empty())
         })
