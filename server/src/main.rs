@@ -22,6 +22,7 @@ use clap::Parser as _;
 use detcd_common::log::{Format, Line, LineQueue, Log, Severity};
 use detcd_embed::Server;
 use detcd_io::boot::machine::go_arch;
+use detcd_member::lifecycle::ExitReason;
 use detcd_node::member::failure::Failure;
 use detcd_node::member::run::Environment;
 use detcd_node::platform::allocator::tune_process;
@@ -31,7 +32,6 @@ use detcd_services::config::{self, Config, Logging, Request};
 use detcd_services::flags::help;
 use detcd_services::flags::redact::redacted_command_line;
 use detcd_services::grpc::diagnostics::ProcessInfo;
-use detcd_services::lifecycle::ExitReason;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 fn main() -> ExitCode {

@@ -134,7 +134,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ),
     (
         "tokio::spawn",
-        &["server/node", "server/services"],
+        &["server/member", "server/node", "server/services"],
         &["server/services/src/task.rs", "server/node/src/transport/resolver.rs"],
     ),
     ("global_allocator", &["core", "io", "server"], &["server/src/"]),
@@ -187,11 +187,12 @@ const EDGES: &[(&str, &[&str])] = &[
     ("server/backup", &["core", "io"]),
     ("server/common", &["core", "io"]),
     ("server/services", &["common", "core", "io", "proto"]),
-    ("server/node", &["backup", "common", "core", "io", "proto", "services"]),
+    ("server/member", &["backup", "core", "io", "services"]),
+    ("server/node", &["backup", "common", "core", "io", "member", "proto", "services"]),
     ("server/proxy", &["common", "core", "io", "node", "proto"]),
-    ("server/embed", &["common", "core", "io", "node", "proto", "services"]),
-    ("server", &["common", "embed", "io", "node", "proxy", "services"]),
-    ("sim", &["backup", "core", "io", "proto", "proxy", "services"]),
+    ("server/embed", &["common", "core", "io", "member", "node", "proto", "services"]),
+    ("server", &["common", "embed", "io", "member", "node", "proxy", "services"]),
+    ("sim", &["backup", "core", "io", "member", "proto", "proxy", "services"]),
     ("ctl", &["backup", "common", "core", "io", "proto"]),
     ("bench", &["proto"]),
 ];
@@ -425,9 +426,18 @@ fn module_dependencies(package: &str) -> BTreeMap<String, BTreeSet<String>> {
 
 #[test]
 fn modules_have_no_dependency_cycles() {
-    for package in
-        ["core", "io", "server/common", "server/services", "server/node", "server/proxy", "sim", "ctl", "bench"]
-    {
+    for package in [
+        "core",
+        "io",
+        "server/common",
+        "server/services",
+        "server/member",
+        "server/node",
+        "server/proxy",
+        "sim",
+        "ctl",
+        "bench",
+    ] {
         let mut uses = module_dependencies(package);
         // A module with no remaining dependencies is not part of a cycle.
         while let Some(leaf) = uses.iter().find(|(_, used)| used.is_empty()).map(|(module, _)| module.clone()) {

@@ -2,9 +2,9 @@
 
 use std::{fmt, io};
 
+use detcd_member::lifecycle::ExitReason;
 use detcd_node::member::handle::{MemberHandle, Outcome};
 use detcd_node::member::run::Environment;
-use detcd_services::lifecycle::ExitReason;
 use futures_util::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint};

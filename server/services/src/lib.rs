@@ -12,13 +12,12 @@
 //! - [`corruption`], [`maintenance`]: background checks and maintenance
 //! - [`auto_cluster`]: automatic membership
 //! - [`grpc`]: the services
-//! - `root_user`, [`compose`], [`lifecycle`]: a member from startup to graceful shutdown
+//! - [`root_user`]: enables authentication at the first start
 
 pub mod admission;
 pub mod auth;
 pub mod auto_cluster;
 pub mod cluster;
-pub mod compose;
 pub mod config;
 pub mod context;
 pub mod corruption;
@@ -28,7 +27,6 @@ pub mod flags;
 pub mod grpc;
 pub mod json;
 pub mod lease;
-pub mod lifecycle;
 pub mod maintenance;
 pub mod peers;
 pub mod proposals;
@@ -36,7 +34,7 @@ pub mod read_index;
 pub mod reply;
 pub mod request;
 pub mod respond;
-mod root_user;
+pub mod root_user;
 pub mod stats;
 pub mod task;
 pub mod watch;

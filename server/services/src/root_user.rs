@@ -25,7 +25,7 @@ use crate::request::caller::Caller;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns once authentication is enabled on this member.
-pub(crate) async fn enable_auth<B: Backend>(member: &ServerContext<B>, password: &RootPassword) {
+pub async fn enable_auth<B: Backend>(member: &ServerContext<B>, password: &RootPassword) {
     while !member.store().is_auth_enabled() {
         match try_enable(member, password).await {
             Ok(()) => tracing::info!("enabled authentication with the initial root password"),

@@ -20,9 +20,9 @@ use detcd_io::store::backend::{Backend, CommitOutcome, RawRow, ScanRange, Size, 
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::memory::{MemoryBackend, MemoryFrozen};
+use detcd_member::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
-use detcd_services::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_services::config::{self, Config};
 use detcd_services::context::ServerContext;
 use detcd_services::grpc::kv::KvService;

@@ -16,7 +16,7 @@ use detcd_io::memory::MemoryBudget;
 use detcd_io::peer::{Directory, NoPeers, inbox};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
-use detcd_services::compose::{Assembled, Dependencies, assemble, lease_settings};
+use detcd_member::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_services::config::{self, Config, Request};
 use detcd_services::lease::Leases;
 use detcd_services::peers::forward::NoMembers;

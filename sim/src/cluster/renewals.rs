@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use detcd_core::ids::LeaseId;
 use detcd_io::store::leases::LeaseSettings;
+use detcd_member::compose::lease_settings;
 use detcd_proto::etcdserverpb as pb;
-use detcd_services::compose::lease_settings;
 use futures_util::future::join_all;
 use madsim::runtime::Handle;
 

@@ -17,7 +17,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_io::wal::WalError;
-use detcd_services::compose::lease_settings;
+use detcd_member::compose::lease_settings;
 use detcd_services::config::{self, Config};
 use madsim::runtime::{Handle, NodeHandle};
 use tokio::sync::mpsc;

@@ -4,8 +4,8 @@ use detcd_backup::error::BackupError;
 use detcd_common::log::{Line, Severity};
 use detcd_io::boot::execute::BootError;
 use detcd_io::fault::Fault;
+use detcd_member::lifecycle;
 use detcd_services::corruption::initial::Inconsistent;
-use detcd_services::lifecycle;
 
 use crate::discovery::DiscoveryError;
 use crate::transport::tls::TlsFileError;

@@ -9,8 +9,8 @@ use detcd_io::boot::{marker, rollback};
 use detcd_io::disk::RealDisk;
 use detcd_io::fault::Fault;
 use detcd_io::store::lmdb::Lmdb;
+use detcd_member::lifecycle::{export_for_etcd, log_export_failure};
 use detcd_services::config::Config;
-use detcd_services::lifecycle::{export_for_etcd, log_export_failure};
 
 use crate::member::failure::Failure;
 use crate::platform::signals::{RunningGuard, ShutdownSignal};

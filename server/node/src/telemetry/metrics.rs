@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use detcd_common::program::VERSION;
 use detcd_io::boot::start_counters::StartCounters;
 use detcd_io::store::backend::Backend;
-use detcd_services::compose::DiskStats;
+use detcd_member::compose::DiskStats;
 use detcd_services::config::Config;
 use detcd_services::context::ServerContext;
 use detcd_services::flags::gates::GATES;

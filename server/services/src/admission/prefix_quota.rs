@@ -164,7 +164,7 @@ async fn throttle(caller: &Caller, delay: Duration) {
 }
 
 /// Counts tenant usage until the member stops.
-pub(crate) async fn count_usage<B: Backend>(member: ServerContext<B>) {
+pub async fn count_usage<B: Backend>(member: ServerContext<B>) {
     tokio::select! {
         biased;
         () = member.driver().stopped() => {}

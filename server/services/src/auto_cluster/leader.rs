@@ -91,7 +91,7 @@ impl<B: Backend> Agent<B> {
 }
 
 /// `--auto-promote-learners` without `--auto-cluster`.
-pub(crate) async fn promote_learners<B: Backend>(member: ServerContext<B>) {
+pub async fn promote_learners<B: Backend>(member: ServerContext<B>) {
     let mut leader = Leader::new(&member, &[], true);
     while !member.driver().is_closed() {
         sleep(ROUND_INTERVAL).await;

@@ -27,7 +27,7 @@ use detcd_io::boot::url::Url;
 use detcd_io::entropy::Entropy;
 use detcd_io::store::backend::Backend;
 
-pub(crate) use self::leader::promote_learners;
+pub use self::leader::promote_learners;
 use self::wire::{Codec, Query};
 use crate::config::Config;
 use crate::config::auto_cluster::{AutoClusterConfig, Slot, parse_size};

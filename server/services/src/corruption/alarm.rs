@@ -12,7 +12,7 @@ use crate::proposals::Proposer;
 use crate::request::caller::Caller;
 
 /// Returns whether the alarm for `corrupt_member` is active.
-pub(crate) async fn raise_alarm<B: Backend>(member: &ServerContext<B>, corrupt_member: MemberId) -> bool {
+pub async fn raise_alarm<B: Backend>(member: &ServerContext<B>, corrupt_member: MemberId) -> bool {
     if member.store().alarms().contains(Alarm { member: corrupt_member, kind: AlarmKind::Corrupt }) {
         return true;
     }

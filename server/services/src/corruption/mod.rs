@@ -12,7 +12,7 @@
 //! - [`divergence`]: finds the first divergent revision
 //! - [`repair_source`]: sends the store to a peer whose own fails its checksums
 
-pub(crate) mod alarm;
+pub mod alarm;
 pub mod continuous;
 pub mod divergence;
 pub mod hashes;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use detcd_io::handle::DriverHandle;
 use detcd_io::stats::ops;
 use detcd_io::store::backend::Backend;
-use detcd_services::compose::DiskStats;
+use detcd_member::compose::DiskStats;
 use detcd_services::context::ServerContext;
 use detcd_services::stats::counters::ServiceCounters;
 

@@ -31,13 +31,12 @@ use detcd_io::workers::leases::LessorTask;
 use detcd_io::workers::read_entries::EntryReadWorker;
 use detcd_io::workers::scrub::Scrubber;
 use detcd_io::workers::send_snapshot::SnapshotSender;
+use detcd_services::config::Config;
+use detcd_services::context::{ContextParts, Identity, MaintenanceHandles, Network, RequestLimits, ServerContext};
+use detcd_services::credentials::authenticator::Authenticator;
+use detcd_services::fanout::{self, Fanout};
+use detcd_services::peers::forward::MemberClient;
 use tokio::sync::{mpsc, oneshot};
-
-use crate::config::Config;
-use crate::context::{ContextParts, Identity, MaintenanceHandles, Network, RequestLimits, ServerContext};
-use crate::credentials::authenticator::Authenticator;
-use crate::fanout::{self, Fanout};
-use crate::peers::forward::MemberClient;
 
 /// What etcd adds to the request size limit to get the size at which watch responses are fragmented.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 * 1024;

@@ -19,24 +19,24 @@ use detcd_io::fault::Fault;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiver;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
+use detcd_services::admission::prefix_quota;
+use detcd_services::auto_cluster;
+use detcd_services::cluster::membership::Members;
+use detcd_services::cluster::{election, publish};
+use detcd_services::config::{Config, Data, Features};
+use detcd_services::context::ServerContext;
+use detcd_services::corruption::alarm::raise_alarm;
+use detcd_services::corruption::continuous;
+use detcd_services::corruption::initial::{self, Inconsistent};
+use detcd_services::corruption::periodic::{self, Comparison};
+use detcd_services::lease::Leases;
+use detcd_services::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
+use detcd_services::root_user;
+use detcd_services::task;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 
-use crate::admission::prefix_quota;
-use crate::auto_cluster;
-use crate::cluster::membership::Members;
-use crate::cluster::{election, publish};
 use crate::compose::{Assembled, SnapshotWorkers};
-use crate::config::{Config, Data, Features};
-use crate::context::ServerContext;
-use crate::corruption::alarm::raise_alarm;
-use crate::corruption::continuous;
-use crate::corruption::initial::{self, Inconsistent};
-use crate::corruption::periodic::{self, Comparison};
-use crate::lease::Leases;
-use crate::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
-use crate::root_user;
-use crate::task;
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);

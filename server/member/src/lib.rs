@@ -1,0 +1,4 @@
+//! A member from boot to exit.
+
+pub mod compose;
+pub mod lifecycle;
