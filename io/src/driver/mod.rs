@@ -214,9 +214,8 @@ impl<B: Backend> Driver<B> {
     }
 
     /// Attaches an observer of the Raft state.
-    #[must_use]
-    pub fn with_observer(self, observer: Arc<dyn EngineObserver>) -> Self {
-        Self { observer: ObserverSlot::new(observer), ..self }
+    pub fn set_observer(&mut self, observer: Arc<dyn EngineObserver>) {
+        self.observer = ObserverSlot::new(observer);
     }
 
     /// Runs until shutdown is requested, the member is removed, or a fatal local error occurs.

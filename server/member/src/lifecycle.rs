@@ -12,6 +12,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use detcd_io::boot::execute::BootError;
 use detcd_io::boot::{marker, rollback};
 use detcd_io::disk::Disk;
 use detcd_io::driver;
@@ -37,52 +38,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 
 use crate::compose::{Assembled, SnapshotWorkers};
+use crate::host::Runtime;
 
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 const ALARM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const PENDING_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The environment that a member runs in: threads, client and peer connections, and the shutdown signal.
-pub trait Host<B: Backend>: Send {
-    /// The shutdown signal.
-    type Signal: Send;
-
-    /// Runs a worker that does file I/O and may block its thread.
-    ///
-    /// # Errors
-    /// The thread cannot be spawned.
-    fn run_blocking(&mut self, name: &str, worker: impl Future<Output = ()> + Send + 'static) -> io::Result<()>;
-
-    /// Runs the WAL writer, a blocking worker that is woken for every write and needs no timers.
-    ///
-    /// # Errors
-    /// The thread cannot be spawned.
-    fn run_wal_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
-        self.run_blocking(name, writer)
-    }
-
-    /// Lowers the scheduling priority of the calling thread, which must belong to a blocking worker.
-    fn lower_priority() {}
-
-    /// Runs the driver, which the blocking workers wake frequently.
-    fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        task::spawn(driver)
-    }
-
-    /// Waits for the shutdown signal. Cancel safe.
-    fn signal(&mut self) -> impl Future<Output = Self::Signal> + Send;
-
-    /// Starts serving clients.
-    fn serve(&mut self, member: &ServerContext<B>);
-
-    /// Stops accepting requests and waits for those in flight. Cancelled if that takes too long or the driver has
-    /// stopped.
-    fn drain(&mut self) -> impl Future<Output = ()> + Send;
-
-    /// Flushes the driver's last messages to the peers, then closes the peer connections.
-    fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
-}
 
 /// Why a member exited normally.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -96,6 +57,8 @@ pub enum ExitReason<S> {
 /// Why a member exited abnormally.
 #[derive(Debug)]
 pub enum Failure {
+    /// Booting from the data directory failed.
+    Boot(BootError),
     /// A fatal local error, such as a disk failure.
     Fault(Fault),
     /// A thread could not be spawned, or the driver task failed.
@@ -115,7 +78,7 @@ struct Engine {
 ///
 /// # Errors
 /// A fatal local error or a process failure. The member was shut down as cleanly as possible.
-pub async fn run_member<D: Disk, B: Backend, H: Host<B>>(
+pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     parts: Assembled<D, B>,
     receiver: SnapshotReceiver<D>,
     config: &Config,
@@ -210,7 +173,7 @@ pub fn log_export_failure(error: &impl std::fmt::Display) {
 
 /// Runs a blocking worker. The returned receiver resolves when the worker exits.
 fn spawn_tracked<B: Backend>(
-    host: &mut impl Host<B>,
+    host: &mut impl Runtime<B>,
     name: &str,
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> Result<oneshot::Receiver<()>, Failure> {
@@ -230,7 +193,7 @@ fn with_done_signal(worker: impl Future<Output = ()>) -> (impl Future<Output = (
 }
 
 /// Runs from publishing the member's attributes until the driver has stopped.
-async fn serve<B: Backend, H: Host<B>>(
+async fn serve<B: Backend, H: Runtime<B>>(
     member: &ServerContext<B>,
     mut engine: Engine,
     disk: &impl Disk,

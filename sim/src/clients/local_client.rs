@@ -9,14 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use detcd_proto::etcdserverpb as pb;
-use detcd_services::context::ServerContext;
-use detcd_services::grpc::auth::AuthService;
-use detcd_services::grpc::cluster::ClusterService;
-use detcd_services::grpc::kv::KvService;
-use detcd_services::grpc::lease::LeaseService;
-use detcd_services::grpc::lock::LockService;
-use detcd_services::grpc::maintenance::MaintenanceService;
-use detcd_services::grpc::watch::WatchService;
 use madsim::runtime::NodeHandle;
 use madsim::task::JoinHandle;
 use pb::watch_server::Watch as _;
@@ -31,30 +23,7 @@ use crate::machine::store::SimBackend;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A member's gRPC services. Every in-flight request holds a reference to them.
-pub struct Services {
-    pub auth: AuthService<SimBackend>,
-    pub kv: KvService<SimBackend>,
-    pub lease: LeaseService<SimBackend>,
-    pub lock: LockService<SimBackend>,
-    pub cluster: ClusterService<SimBackend>,
-    pub maintenance: MaintenanceService<SimBackend>,
-    watch: WatchService<SimBackend>,
-}
-
-impl Services {
-    #[must_use]
-    pub fn new(member: &ServerContext<SimBackend>) -> Self {
-        Self {
-            auth: AuthService::new(member.clone()),
-            kv: KvService::new(member.clone()),
-            lease: LeaseService::new(member.clone()),
-            lock: LockService::new(member.clone()),
-            cluster: ClusterService::new(member.clone()),
-            maintenance: MaintenanceService::new(member.clone()),
-            watch: WatchService::new(member.clone()),
-        }
-    }
-}
+pub type Services = detcd_member::services::Services<SimBackend>;
 
 /// A handle to the currently serving incarnation, if any. Clones share state.
 #[derive(Clone, Default)]

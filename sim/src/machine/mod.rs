@@ -166,6 +166,7 @@ pub struct MachineState {
 struct Process {
     node: NodeId,
     on_sigterm: SigtermAction,
+    is_signaled: bool,
 }
 
 /// How a process reacts to SIGTERM.
@@ -176,6 +177,8 @@ enum SigtermAction {
     Notify { _sender: oneshot::Sender<()> },
     /// The member is already shutting down.
     Ignore,
+    /// The member has shut down, so the process dies immediately.
+    Exit,
 }
 
 /// The machine's counters.
@@ -234,7 +237,7 @@ impl Machine {
     pub fn begin_incarnation(&self, node: NodeId) -> Incarnation {
         let mut inner = self.lock();
         inner.incarnation += 1;
-        inner.process = Some(Process { node, on_sigterm: SigtermAction::Kill });
+        inner.process = Some(Process { node, on_sigterm: SigtermAction::Kill, is_signaled: false });
         inner.io_errors = 0;
         let number = inner.incarnation;
         drop(inner);
@@ -284,8 +287,10 @@ impl Machine {
     pub(crate) fn try_crash(&self, crash: Crash) -> bool {
         let mut inner = self.lock();
         let Some(process) = &mut inner.process else { return false };
+        process.is_signaled = true;
         let node = process.node;
-        let exits_immediately = crash != Crash::Stop || matches!(process.on_sigterm, SigtermAction::Kill);
+        let exits_immediately =
+            crash != Crash::Stop || matches!(process.on_sigterm, SigtermAction::Kill | SigtermAction::Exit);
         let calls = inner.counts.calls;
         inner.crash_point = inner.next_crash_point.take().map(|point| match point.at {
             CrashTrigger::Call(call) => CrashPoint { at: CrashTrigger::Call(calls + call), ..point },
@@ -333,7 +338,7 @@ impl Machine {
     /// Whether the running member is shutting down.
     #[must_use]
     pub fn is_shutting_down(&self) -> bool {
-        matches!(self.lock().process, Some(Process { on_sigterm: SigtermAction::Ignore, .. }))
+        matches!(self.lock().process, Some(Process { on_sigterm: SigtermAction::Ignore | SigtermAction::Exit, .. }))
     }
 
     /// Waits for the next crash.
@@ -443,6 +448,16 @@ impl Incarnation {
             }
         });
         receiver
+    }
+
+    /// Lets SIGTERM kill the process again. Returns whether one has arrived.
+    #[must_use]
+    pub fn remove_signal_handler(&self) -> bool {
+        let mut inner = self.machine.lock();
+        inner.process.as_mut().is_some_and(|process| {
+            process.on_sigterm = SigtermAction::Exit;
+            process.is_signaled
+        })
     }
 
     /// Marks the member as shutting down, for any reason.

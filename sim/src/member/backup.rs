@@ -7,17 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_backup::archive::{Archive, Storage, StorageFuture};
 use detcd_backup::error::BackupError;
-use detcd_backup::uploader::Uploader;
 use detcd_core::backup::catalog::Retention;
 use detcd_core::backup::schedule::BackupPolicy;
-use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::entropy::Entropy;
-use detcd_services::context::ServerContext;
+use detcd_member::backup::Backup;
 use tokio::time::{Instant, sleep};
 
 use crate::check::backup::Objects;
-use crate::machine::disk::SimDisk;
-use crate::machine::store::SimBackend;
 use crate::random::{chance, pick, rng_for};
 use crate::scenario::options::Options;
 
@@ -71,30 +67,9 @@ impl SimBucket {
         (options.seed % 8 == 2).then(|| Self(Arc::new(Mutex::new(state))))
     }
 
-    pub(crate) fn start_uploader(
-        &self,
-        member: &ServerContext<SimBackend>,
-        disk: SimDisk,
-        paths: MemberPaths,
-        seed: u64,
-    ) {
-        let context = member.clone();
-        let uploader = Uploader {
-            archive: Archive { storage: Arc::new(self.clone()), cipher: None },
-            policy: POLICY,
-            part_bytes: PART_BYTES,
-            member: member.identity().member,
-            store: member.store().clone(),
-            driver: member.driver().clone(),
-            disk,
-            paths,
-            query_peer: Box::new(move |urls| {
-                let response = context.forward().backup_status(urls);
-                Box::pin(async move { response.await.ok()? })
-            }),
-            status: member.backup_status().clone(),
-        };
-        drop(tokio::spawn(uploader.run(rng_for(seed, "backup"))));
+    pub(crate) fn backup(&self) -> Backup {
+        let archive = Archive { storage: Arc::new(self.clone()), cipher: None };
+        Backup { archive, policy: POLICY, part_bytes: PART_BYTES }
     }
 
     /// The contents before each deletion, and now.

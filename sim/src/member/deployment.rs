@@ -6,11 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::url::Url;
-use detcd_io::boot::volume;
 use detcd_io::entropy::Entropy;
-use detcd_io::fault::Fault;
 use detcd_io::wal::Metadata;
 use detcd_services::auto_cluster::{Agent, Environment, IoFuture};
 use detcd_services::config::Config;
@@ -18,9 +15,7 @@ use madsim::runtime::NodeHandle;
 
 use super::net::Net;
 use super::node_config::NodeConfig;
-use super::process::MemberEvent;
 use crate::check::auto_cluster::AutoClusterOracle;
-use crate::machine::disk::SimDisk;
 use crate::machine::store::SimBackend;
 use crate::random::{chance, pick, rng_for};
 use crate::scenario::options::{Kind, Options};
@@ -140,18 +135,9 @@ impl NodeConfig {
         Some(agent)
     }
 
-    pub(crate) async fn on_booted(&self, disk: &SimDisk, paths: &MemberPaths, metadata: Metadata) -> Result<(), Fault> {
-        let Some(deployment) = &self.deployment else { return Ok(()) };
-        deployment.lock().oracle.on_booted(self.slot, metadata, self.ledger.configurations().len());
-        volume::on_booted(disk, paths, metadata.cluster).await
-    }
-
-    /// Sets a removed member's data aside. The supervisor then restarts the member.
-    pub(crate) async fn retire(&self, disk: &SimDisk, paths: &MemberPaths) -> MemberEvent {
-        if !self.ledger.is_removed(self.net.id_at(self.slot)) {
-            // The supervisor reports this as a violation.
-            return MemberEvent::Removed;
+    pub(crate) fn on_booted(&self, metadata: Metadata) {
+        if let Some(deployment) = &self.deployment {
+            deployment.lock().oracle.on_booted(self.slot, metadata, self.ledger.configurations().len());
         }
-        volume::retire(disk, paths).await.map_or_else(MemberEvent::Faulted, |()| MemberEvent::Stopped)
     }
 }

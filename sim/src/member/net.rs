@@ -18,19 +18,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::ids::MemberId;
-use detcd_core::membership;
 use detcd_core::raft::Message;
 use detcd_io::boot::identity::initial_members;
 use detcd_io::boot::options::parse_members;
 use detcd_io::clock::{DeadlineTimer, Instant};
 use detcd_io::copier::Format;
-use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::peer::codec::{self, Decoded};
 use detcd_io::peer::limits::STREAM_MESSAGES_MAX;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
-use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, inbox};
-use detcd_io::wal::Metadata;
+use detcd_io::peer::{Directory, Inbox, Incoming, PeerStatus, Transport};
+use detcd_member::host::PeerEndpoint;
 use detcd_services::context::ServerContext;
 use madsim::runtime::NodeHandle;
 use prost::Message as _;
@@ -233,28 +231,20 @@ impl Net {
         self.lock().violation.clone().map_or(Ok(()), Err)
     }
 
-    /// Connects a new incarnation of the member at `slot`. Incoming snapshots go to `receiver_handle`. For a joining
-    /// member, `others` lists the existing members.
+    /// Connects a new incarnation of the member at `slot`.
     #[must_use]
-    pub fn join(
-        &self,
-        slot: usize,
-        metadata: Metadata,
-        receiver_handle: SnapshotReceiverHandle,
-        others: &[membership::Member],
-    ) -> Peers {
-        let (inbox, inbox_receiver) = inbox();
-        let directory = Directory::new(metadata.cluster, metadata.member);
-        let mut inner = self.lock();
-        let socket = &mut inner.sockets[slot];
-        *socket = Socket { id: metadata.member, is_paused: socket.is_paused, ..Socket::default() };
-        (socket.inbox, socket.receiver_handle, socket.active_since) =
-            (Some(inbox), Some(receiver_handle), Some(Instant::now()));
-        socket.directory = Some(directory.clone());
-        drop(inner);
-        let transport = Arc::new(SimTransport::new(self.clone(), slot));
-        let initial_peers = others.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
-        Peers { transport, inbox: inbox_receiver, directory, initial_peers }
+    pub fn join(&self, slot: usize, endpoint: PeerEndpoint<SimBackend>) -> Arc<dyn Transport> {
+        let socket = &mut self.lock().sockets[slot];
+        *socket = Socket {
+            id: endpoint.directory.member(),
+            is_paused: socket.is_paused,
+            inbox: Some(endpoint.inbox),
+            receiver_handle: Some(endpoint.snapshots),
+            active_since: Some(Instant::now()),
+            directory: Some(endpoint.directory),
+            ..Socket::default()
+        };
+        Arc::new(SimTransport::new(self.clone(), slot))
     }
 
     /// Makes the member at `slot` available for non-Raft calls.
@@ -283,11 +273,6 @@ impl Net {
         let mut inner = self.lock();
         let socket = &mut inner.sockets[slot];
         *socket = Socket { id: socket.id, ..Socket::default() };
-    }
-
-    /// The inbox of the member that runs at `slot`.
-    pub(crate) fn inbox_at(&self, slot: usize) -> Option<Inbox> {
-        self.lock().sockets[slot].inbox.clone()
     }
 
     /// Stops delivery to the member at `slot`.

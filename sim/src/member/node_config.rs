@@ -4,12 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use detcd_core::membership::Member;
-use detcd_io::driver::{Driver, Peers};
-use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
-use detcd_io::store::backend::Backend;
-use detcd_io::wal::Metadata;
-use detcd_services::context;
-use detcd_services::peers::forward::MemberClient;
+use detcd_io::driver::EngineObserver;
+use detcd_member::host::PeerEndpoint;
+use detcd_services::context::{Network, ServerContext};
 use madsim::runtime::NodeHandle;
 
 use super::backup::SimBucket;
@@ -17,7 +14,6 @@ use super::deployment::{Deployment, SECRET_FILE, SIZE_FILE};
 use super::forward::SimForward;
 use super::net::Net;
 use crate::check::Violation;
-use crate::check::bounds::raft_log::RaftLogOracle;
 use crate::check::consensus::{ConsensusLedger, ConsensusObserver};
 use crate::machine::store::SimBackend;
 use crate::scenario::addresses::ip;
@@ -104,31 +100,19 @@ impl NodeConfig {
         .into()
     }
 
-    /// Connects a new incarnation to its peers. Incoming snapshots go to `receiver_handle`. For a joining member,
-    /// `others` lists the existing members.
+    /// Connects a new incarnation to its peers.
     #[must_use]
-    pub fn connect(
-        &self,
-        metadata: Metadata,
-        receiver_handle: SnapshotReceiverHandle,
-        others: &[Member],
-    ) -> (Peers, Arc<dyn MemberClient>) {
-        let peers = self.net.join(self.slot, metadata, receiver_handle, others);
+    pub fn connect(&self, endpoint: PeerEndpoint<SimBackend>) -> Network {
+        let transport = self.net.join(self.slot, endpoint);
         self.ledger.on_stopped(self.slot);
-        (peers, Arc::new(SimForward::new(self.net.clone(), self.slot)))
+        Network { transport, forward: Arc::new(SimForward::new(self.net.clone(), self.slot)) }
     }
 
-    /// Registers the member, which runs on `node`, for non-Raft calls, and attaches the oracles' probe to its driver.
+    /// Registers the member, which runs on `node`, for non-Raft calls. Returns the oracles' probe for its driver.
     #[must_use]
-    pub fn attach<B: Backend>(
-        &self,
-        driver: Driver<B>,
-        member: &context::ServerContext<SimBackend>,
-        node: &NodeHandle,
-    ) -> Driver<B> {
+    pub fn attach(&self, member: &ServerContext<SimBackend>, node: &NodeHandle) -> Arc<dyn EngineObserver> {
         self.net.register_server(self.slot, member.clone(), node.clone());
-        let probe = Arc::new(ConsensusObserver::new(self.slot, self.ledger.clone()));
-        driver.with_observer(RaftLogOracle::wrap(probe, member.driver().memory()))
+        Arc::new(ConsensusObserver::new(self.slot, self.ledger.clone()))
     }
 
     /// Checks the consensus invariants and the validity of peer messages.

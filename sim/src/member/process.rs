@@ -1,44 +1,38 @@
-//! Runs one incarnation of a member, from boot to exit. After boot, it runs the same lifecycle code as the server
-//! binary, with a simulated [`Host`].
+//! The simulated machine as the [`Host`] of one incarnation of a member, and the oracles' probes into it.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use detcd_core::integrity::RepairLimit;
-use detcd_io::boot::execute::{BootConfig, BootError, boot};
-use detcd_io::boot::refusal::StartRefusal;
-use detcd_io::driver::Peers;
+use detcd_io::boot::execute::{BootConfig, BootError, Booted};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
-use detcd_io::memory::{Consumer, MemoryBudget};
-use detcd_io::peer::Incoming;
-use detcd_io::peer::snapshot_receiver::receiver;
-use detcd_io::repair::{RepairConfig, boot_with_repair};
-use detcd_member::compose::{Dependencies, assemble};
-use detcd_member::lifecycle::{self, ExitReason, Failure, Host};
+use detcd_io::memory::Consumer;
+use detcd_io::peer::NoPeers;
+use detcd_io::repair::StoreSource;
+use detcd_member::compose::Assembled;
+use detcd_member::host::{BootStage, Host, PeerEndpoint, Runtime};
+use detcd_member::lifecycle::{ExitReason, Failure};
+use detcd_member::restart::{Next, after_stop};
+use detcd_member::services::Services;
+use detcd_member::start::{self, Start};
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
 use detcd_proto::etcdserverpb::kv_server::KvServer;
 use detcd_proto::etcdserverpb::lease_server::LeaseServer;
 use detcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use detcd_proto::etcdserverpb::watch_server::WatchServer;
+use detcd_proto::grpc_health_v1::health_server::HealthServer;
+use detcd_proto::v3electionpb::election_server::ElectionServer;
 use detcd_proto::v3lockpb::lock_server::LockServer;
-use detcd_services::auto_cluster::Agent;
 use detcd_services::config::Config;
-use detcd_services::context::ServerContext;
+use detcd_services::context::{Network, ServerContext};
 use detcd_services::corruption::initial::Inconsistent;
-use detcd_services::credentials::passwords::{Lane, verify};
-use detcd_services::grpc::auth::AuthService;
-use detcd_services::grpc::cluster::ClusterService;
-use detcd_services::grpc::kv::KvService;
-use detcd_services::grpc::lease::LeaseService;
-use detcd_services::grpc::lock::LockService;
-use detcd_services::grpc::maintenance::MaintenanceService;
-use detcd_services::grpc::watch::WatchService;
-use detcd_services::peers::forward::{MemberClient, NoMembers};
+use detcd_services::peers::forward::NoMembers;
 use madsim::runtime::NodeHandle;
 use madsim::task::JoinHandle;
 use tokio::sync::{mpsc, oneshot};
@@ -46,13 +40,14 @@ use tonic::transport::server::Router;
 
 use crate::check::bounds::raft_log::RaftLogOracle;
 use crate::clients::link::Endpoints;
-use crate::clients::local_client::Services;
 use crate::clients::read_gate::{GatedWatch, ReadGates};
 use crate::machine::Incarnation;
 use crate::machine::disk::SimDisk;
 use crate::machine::store::SimBackend;
+use crate::member::backup::SimBucket;
 use crate::member::gauges::Gauges;
 use crate::member::node_config::NodeConfig;
+use crate::member::store_source::SimStoreSource;
 use crate::mutants::Mutant;
 use crate::random::{pick, rng_for};
 use crate::scenario::addresses::address;
@@ -80,6 +75,8 @@ pub(crate) enum MemberEvent {
     Stopped,
     /// The member was removed from its cluster.
     Removed,
+    /// The member starts again at once: to repair its store, or else after its removal.
+    Restarting { corruption: Option<Fault> },
 }
 
 /// State shared by all incarnations of a member.
@@ -96,6 +93,8 @@ pub(crate) struct MemberSetup {
 /// The inputs of an incarnation, besides the machine and the configuration.
 pub(crate) struct IncarnationParams {
     pub(crate) seed: u64,
+    /// The corruption that the previous incarnation restarted for.
+    pub(crate) corruption: Option<Fault>,
     /// The wall-clock time at start.
     pub(crate) wall_millis: u64,
     pub(crate) setup: MemberSetup,
@@ -108,13 +107,13 @@ struct Process {
     incarnation: Incarnation,
     setup: MemberSetup,
     node: NodeHandle,
-    shutdown_signal: oneshot::Receiver<()>,
+    shutdown_signal: Option<oneshot::Receiver<()>>,
     event_sender: mpsc::UnboundedSender<MemberEvent>,
     /// A sender whose drop stops accepting clients, and the task that serves them.
     clients: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
-impl Host<SimBackend> for Process {
+impl Runtime<SimBackend> for Process {
     type Signal = ();
 
     fn run_blocking(&mut self, _name: &str, task: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
@@ -123,7 +122,7 @@ impl Host<SimBackend> for Process {
     }
 
     async fn signal(&mut self) {
-        let _ = (&mut self.shutdown_signal).await;
+        let _ = self.shutdown_signal.as_mut().expect("a running member handles signals").await;
     }
 
     fn serve(&mut self, member: &ServerContext<SimBackend>) {
@@ -173,156 +172,140 @@ async fn serve(setup: MemberSetup, member: ServerContext<SimBackend>, node: Node
 
 /// Builds the client-facing services. Each in-flight request holds a strong reference to its service, so the weak
 /// references show when draining is complete.
-fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, [Weak<dyn Any + Send + Sync>; 7]) {
-    let auth = Arc::new(AuthService::new(member.clone()));
-    let kv = Arc::new(KvService::new(member.clone()));
-    let lease = Arc::new(LeaseService::new(member.clone()));
-    let cluster = Arc::new(ClusterService::new(member.clone()));
-    let maintenance = Arc::new(MaintenanceService::new(member.clone()));
-    let watch = Arc::new(WatchService::new(member.clone()));
-    let lock = Arc::new(LockService::new(member.clone()));
-    let services: [Weak<dyn Any + Send + Sync>; 7] = [
-        Arc::<AuthService<_>>::downgrade(&auth),
-        Arc::<KvService<_>>::downgrade(&kv),
-        Arc::<LeaseService<_>>::downgrade(&lease),
-        Arc::<ClusterService<_>>::downgrade(&cluster),
-        Arc::<MaintenanceService<_>>::downgrade(&maintenance),
-        Arc::<WatchService<_>>::downgrade(&watch),
-        Arc::<LockService<_>>::downgrade(&lock),
+fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, Vec<Weak<dyn Any + Send + Sync>>) {
+    let Services { auth, cluster, election, health, kv, lease, lock, maintenance, watch } = Services::new(member);
+    let services: [Arc<dyn Any + Send + Sync>; _] = [
+        auth.clone(),
+        cluster.clone(),
+        election.clone(),
+        health.clone(),
+        kv.clone(),
+        lease.clone(),
+        lock.clone(),
+        maintenance.clone(),
+        watch.clone(),
     ];
-    let router = tonic::transport::Server::builder().add_service(KvServer::from_arc(kv));
-    let router = router.add_service(LeaseServer::from_arc(lease)).add_service(ClusterServer::from_arc(cluster));
-    let router = router.add_service(MaintenanceServer::from_arc(maintenance)).add_service(AuthServer::from_arc(auth));
-    let router = router.add_service(LockServer::from_arc(lock));
-    (router.add_service(WatchServer::new(GatedWatch::new(watch, gates.clone()))), services)
+    let router = tonic::transport::Server::builder()
+        .add_service(AuthServer::from_arc(auth))
+        .add_service(ClusterServer::from_arc(cluster))
+        .add_service(ElectionServer::from_arc(election))
+        .add_service(HealthServer::from_arc(health))
+        .add_service(KvServer::from_arc(kv))
+        .add_service(LeaseServer::from_arc(lease))
+        .add_service(LockServer::from_arc(lock))
+        .add_service(MaintenanceServer::from_arc(maintenance))
+        .add_service(WatchServer::new(GatedWatch::new(watch, gates.clone())));
+    (router, services.iter().map(Arc::downgrade).collect())
 }
 
 /// The Raft log's share of the memory budget, drawn at each start. The small ones make apply and followers read from
 /// the WAL.
 const RAFT_LOG_SHARES: [Option<usize>; 4] = [None, None, Some(4 << 10), Some(32 << 10)];
 
-/// Runs one incarnation of the member, with the steps that `--auto-cluster` adds before and after it.
+/// Runs one incarnation of the member, and returns how it ended.
 pub(crate) async fn run_incarnation(
     incarnation: Incarnation,
-    mut start: BootConfig,
-    config: Config,
-    params: IncarnationParams,
-) -> MemberEvent {
-    let node_config = params.setup.node_config.clone();
-    let agent =
-        node_config.as_ref().and_then(|node_config| node_config.start_agent(&config, &params.node, params.seed));
-    let Some((node_config, agent)) = node_config.zip(agent) else {
-        return boot_and_run(incarnation, start, config, params, None).await;
-    };
-    let (disk, paths) = (SimDisk::new(incarnation.clone()), start.paths.clone());
-    if let Err(error) = agent.admit(&disk, &mut start).await {
-        return MemberEvent::BootFailed(error);
-    }
-    if start.options.assigned.is_some() {
-        incarnation.lock_machine().image.forget_removed_files();
-    }
-    match boot_and_run(incarnation, start, config, params, Some(agent)).await {
-        MemberEvent::Removed | MemberEvent::BootFailed(BootError::Refused(StartRefusal::Removed)) => {
-            node_config.retire(&disk, &paths).await
-        }
-        event => event,
-    }
-}
-
-/// Boots, then runs the same lifecycle as the server binary.
-async fn boot_and_run(
-    incarnation: Incarnation,
-    start: BootConfig,
+    boot: BootConfig,
     mut config: Config,
     params: IncarnationParams,
-    agent: Option<Arc<Agent<SimBackend>>>,
 ) -> MemberEvent {
-    let IncarnationParams { seed, wall_millis, setup, node, event_sender } = params;
+    let IncarnationParams { seed, corruption, wall_millis, setup, node, event_sender } = params;
     if let Some(share) = pick(&mut rng_for(seed, "raftlog"), &RAFT_LOG_SHARES) {
         config.limits.memory = config.limits.memory.with(Consumer::RaftLog, share);
     }
-    let disk = SimDisk::new(incarnation.clone());
-    let open_backend = |directory: PathBuf| crate::mutants::open(incarnation.clone(), directory, setup.mutant);
-    // Without store faults, a repair would hide a bug that corrupts the store.
-    let has_store_faults = incarnation.lock_machine().stores.checked.is_some();
-    let result = match setup.node_config.as_ref().filter(|_| has_store_faults) {
-        Some(source) => {
-            boot_with_repair(&disk, &start, open_backend, RepairConfig { source, limit: REPAIR_LIMIT, found: None })
-                .await
-        }
-        None => boot(&disk, &start, open_backend).await,
+    let node_config = setup.node_config.as_ref();
+    let start = Start {
+        boot,
+        agent: node_config.and_then(|node_config| node_config.start_agent(&config, &node, seed)),
+        backup: node_config.and_then(|node_config| node_config.bucket.as_ref()).map(SimBucket::backup),
+        repair_limit: REPAIR_LIMIT,
+        corruption,
+        entropy: Entropy::seeded(seed),
+        wall_millis,
     };
-    let booted = match result {
-        Ok(booted) => booted,
-        Err(error) if incarnation.lock_machine().undo_corruption() => {
-            return MemberEvent::BootFailedOnCorruptWal(error);
-        }
-        Err(error) => return MemberEvent::BootFailed(error),
-    };
-    incarnation.lock_machine().undo_corruption();
-    if let Some(node_config) = &setup.node_config
-        && let Err(fault) = node_config.on_booted(&disk, &start.paths, booted.metadata).await
-    {
-        return MemberEvent::Faulted(fault);
-    }
-    let (receiver, receiver_handle) = receiver(disk.clone(), &config.data.paths.snap());
-    let (peers, forward): (Peers, Arc<dyn MemberClient>) = match &setup.node_config {
-        None => (Peers::alone(booted.metadata.cluster, booted.metadata.member), Arc::new(NoMembers)),
-        Some(node_config) => node_config.connect(booted.metadata, receiver_handle, &booted.existing_members),
-    };
-    let memory = MemoryBudget::new(config.limits.memory);
-    let surroundings = Dependencies { entropy: Entropy::seeded(seed), wall_millis, peers, forward, memory };
-    let mut parts = assemble(booted, &config, surroundings);
-    parts.driver = match &setup.node_config {
-        None => {
-            drop(tokio::spawn(setup.gauges.clone().run_sampler(parts.member.clone())));
-            parts
-                .driver
-                .with_observer(RaftLogOracle::wrap(Arc::new(setup.gauges.clone()), parts.member.driver().memory()))
-        }
-        Some(node_config) => node_config.attach(parts.driver, &parts.member, &node),
-    };
-    spawn_tasks(&setup, &parts.member, agent, disk, &config, seed);
-    let serves_early = crate::mutants::serves_before_replay(setup.mutant);
-    let shutdown_signal = incarnation.install_signal_handler();
-    let mut process = Process { incarnation, setup, node, shutdown_signal, event_sender, clients: None };
-    if serves_early {
-        process.start_serving(&parts.member);
-    }
-    match lifecycle::run_member(parts, receiver, &config, &mut process).await {
-        Ok(ExitReason::Signal(())) => MemberEvent::Stopped,
-        Ok(ExitReason::Removed) => MemberEvent::Removed,
-        Err(Failure::Fault(fault)) => MemberEvent::Faulted(fault),
-        Err(Failure::Inconsistent(reason)) => MemberEvent::Inconsistent(reason),
+    let host =
+        Process { incarnation: incarnation.clone(), setup, node, shutdown_signal: None, event_sender, clients: None };
+    let disk = host.disk();
+    let result = start::run(&config, host, start).await;
+    let has_corrupt_wal = incarnation.lock_machine().undo_corruption();
+    let stopped = match result {
+        Ok(stopped) => stopped,
+        Err(Failure::Boot(error)) if has_corrupt_wal => return MemberEvent::BootFailedOnCorruptWal(error),
+        Err(Failure::Boot(error)) => return MemberEvent::BootFailed(error),
+        Err(Failure::Fault(fault)) => return MemberEvent::Faulted(fault),
+        Err(Failure::Inconsistent(reason)) => return MemberEvent::Inconsistent(reason),
         Err(Failure::Process(error)) => panic!("unexpected process error without real threads or sockets: {error}"),
+    };
+    match after_stop(&config, &disk, stopped, incarnation.remove_signal_handler().then_some(())).await {
+        Ok(Next::Exit(ExitReason::Signal(()))) => MemberEvent::Stopped,
+        Ok(Next::Exit(ExitReason::Removed)) => MemberEvent::Removed,
+        Ok(Next::Restart { corruption }) => MemberEvent::Restarting { corruption },
+        Err(fault) => MemberEvent::Faulted(fault),
     }
 }
 
-/// Starts the tasks that the binary runs beside the member.
-fn spawn_tasks(
-    setup: &MemberSetup,
-    member: &ServerContext<SimBackend>,
-    agent: Option<Arc<Agent<SimBackend>>>,
-    disk: SimDisk,
-    config: &Config,
-    seed: u64,
-) {
-    if let Some(bucket) = setup.node_config.as_ref().and_then(|node_config| node_config.bucket.as_ref()) {
-        bucket.start_uploader(member, disk, config.data.paths.clone(), seed);
+impl Host for Process {
+    type Disk = SimDisk;
+    type Backend = SimBackend;
+    type Signal = ();
+    type Runtime = Self;
+
+    fn disk(&self) -> SimDisk {
+        SimDisk::new(self.incarnation.clone())
     }
-    if setup.kind.has_users() {
-        let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
-        drop(tokio::spawn(async move {
-            let work = |lane| passwords.clone().run_worker(lane, verify, driver.stopped());
-            tokio::join!(work(Lane::Normal), work(Lane::LowPriority))
-        }));
+
+    async fn open_store(&self, directory: PathBuf) -> Result<SimBackend, Fault> {
+        crate::mutants::open(self.incarnation.clone(), directory, self.setup.mutant).await
     }
-    if let Some((node_config, agent)) = setup.node_config.as_ref().zip(agent) {
-        let (supervise, inbox) = (agent.supervise(member.clone()), node_config.net.inbox_at(node_config.slot));
-        drop(tokio::spawn(async move {
-            if let Some((by, inbox)) = supervise.await.zip(inbox) {
-                let _ = inbox.deliver(Incoming::Removed { by }).await;
+
+    fn store_source(&self) -> impl StoreSource {
+        SimStoreSource { incarnation: self.incarnation.clone(), node_config: self.setup.node_config.clone() }
+    }
+
+    /// A signal kills a member that is still booting.
+    async fn interrupted(&self) {
+        std::future::pending().await
+    }
+
+    async fn during(&self, stage: BootStage<'_>) -> Infallible {
+        if matches!(stage, BootStage::Loading(boot) if boot.options.assigned.is_some()) {
+            self.incarnation.lock_machine().image.forget_removed_files();
+        }
+        std::future::pending().await
+    }
+
+    fn on_booted(&self, booted: &Booted<SimDisk, SimBackend>) {
+        assert!(!booted.is_read_only, "the member has given up repairing its store");
+        self.incarnation.lock_machine().undo_corruption();
+        if let Some(node_config) = &self.setup.node_config {
+            node_config.on_booted(booted.metadata);
+        }
+    }
+
+    fn handle_signals(&mut self) -> Option<()> {
+        self.shutdown_signal = Some(self.incarnation.install_signal_handler());
+        None
+    }
+
+    fn connect(&mut self, endpoint: PeerEndpoint<SimBackend>) -> Network {
+        match &self.setup.node_config {
+            None => Network { transport: Arc::new(NoPeers), forward: Arc::new(NoMembers) },
+            Some(node_config) => node_config.connect(endpoint),
+        }
+    }
+
+    async fn attach(mut self, parts: &mut Assembled<SimDisk, SimBackend>) -> io::Result<Self> {
+        let observer = match &self.setup.node_config {
+            None => {
+                drop(tokio::spawn(self.setup.gauges.clone().run_sampler(parts.member.clone())));
+                Arc::new(self.setup.gauges.clone())
             }
-        }));
+            Some(node_config) => node_config.attach(&parts.member, &self.node),
+        };
+        parts.driver.set_observer(RaftLogOracle::wrap(observer, parts.member.driver().memory()));
+        if crate::mutants::serves_before_replay(self.setup.mutant) {
+            self.start_serving(&parts.member);
+        }
+        Ok(self)
     }
 }

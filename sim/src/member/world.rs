@@ -7,8 +7,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use detcd_core::ids::MemberId;
-use detcd_core::raft;
 use detcd_io::boot::execute::{BootConfig, BootError};
 use detcd_io::boot::machine::Machine as Hardware;
 use detcd_io::boot::refusal::StartRefusal;
@@ -17,7 +15,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_io::wal::WalError;
-use detcd_member::compose::lease_settings;
+use detcd_member::start::boot_config;
 use detcd_services::config::{self, Config};
 use madsim::runtime::{Handle, NodeHandle};
 use tokio::sync::mpsc;
@@ -321,6 +319,10 @@ impl World {
 
     /// Starts the member.
     pub fn start(&mut self) {
+        self.start_after(None);
+    }
+
+    fn start_after(&mut self, corruption: Option<Fault>) {
         assert!(self.state == State::Down, "the member is already running");
         // Discard stale events from the previous incarnation.
         while self.channels.event_rx.try_recv().is_ok() {}
@@ -336,7 +338,14 @@ impl World {
         let (shared, node) = (self.shared.clone(), self.node.clone());
         let wall_millis = self.wall_millis();
         self.node.spawn(async move {
-            let running = IncarnationParams { seed, wall_millis, setup: shared, node, event_sender: event_tx.clone() };
+            let running = IncarnationParams {
+                seed,
+                corruption,
+                wall_millis,
+                setup: shared,
+                node,
+                event_sender: event_tx.clone(),
+            };
             let event = run_incarnation(incarnation, settings, config, running).await;
             let _ = event_tx.send(event);
         });
@@ -352,21 +361,13 @@ impl World {
     }
 
     fn boot_settings(&self) -> BootConfig {
-        let ticks = u32::try_from(self.config.raft.election_ticks).expect("election ticks fit in u32");
-        let election = raft::Delay::between(ticks, ticks * 2 - 1);
-        let raft = raft::Config { election, pre_vote: self.config.raft.pre_vote, ..raft::Config::new(MemberId(0)) };
-        let mut leases = lease_settings(&self.config);
-        assert!(leases.ttl_min == LEASE_TTL_MIN, "the oracles assume this minimum lease TTL");
-        leases.lessor_config.checkpoint_interval = CHECKPOINT_MILLIS;
-        let start = BootConfig {
-            paths: self.config.data.paths.clone(),
-            options: self.config.start_options.clone(),
-            machine: Hardware { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 65_536 },
-            segment_bytes: self.options.member.segment_bytes,
-            raft,
-            leases: self.lease_settings.unwrap_or(leases),
-            index_batch_rows_max: self.options.member.steps.index_load_rows,
-        };
+        let hardware = Hardware { arch: "amd64".to_owned(), unsupported_arch: None, fd_limit: 65_536 };
+        let mut start = boot_config(&self.config, hardware);
+        assert!(start.leases.ttl_min == LEASE_TTL_MIN, "the oracles assume this minimum lease TTL");
+        start.leases.lessor_config.checkpoint_interval = CHECKPOINT_MILLIS;
+        start.leases = self.lease_settings.unwrap_or(start.leases);
+        start.segment_bytes = self.options.member.segment_bytes;
+        start.index_batch_rows_max = self.options.member.steps.index_load_rows;
         crate::mutants::inject_mutant(start, self.shared.mutant)
     }
 
@@ -412,6 +413,14 @@ impl World {
                 return;
             }
             MemberEvent::Stopped => None,
+            MemberEvent::Restarting { corruption } => {
+                let violation = match &corruption {
+                    Some(fault) => self.check_fault(fault),
+                    None => self.on_removed(),
+                };
+                self.on_exited(violation);
+                return self.start_after(corruption);
+            }
             // The store reports the removal before the WAL is read, so this also happens with a corrupt WAL.
             MemberEvent::Removed
             | MemberEvent::BootFailed(BootError::Refused(StartRefusal::Removed))
@@ -436,6 +445,10 @@ impl World {
                 Some(Violation::new(Invariant::Recovery, format!("the member failed to start: {error}")))
             }
         };
+        self.on_exited(violation);
+    }
+
+    fn on_exited(&mut self, violation: Option<Violation>) {
         self.on_down();
         self.machine.end_process();
         // Kill the member's remaining tasks.
@@ -466,7 +479,7 @@ impl World {
             let message = "a member exited as removed, but was never removed".to_owned();
             return Some(Violation::new(Invariant::Consensus, message));
         }
-        if !chance(&mut self.rng, RESTART_REMOVED_PER_MILLE) {
+        if node_config.deployment.is_none() && !chance(&mut self.rng, RESTART_REMOVED_PER_MILLE) {
             self.desired_state = DesiredState::Idle;
         }
         None

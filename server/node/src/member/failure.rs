@@ -35,6 +35,7 @@ pub enum Failure {
 impl From<lifecycle::Failure> for Failure {
     fn from(failure: lifecycle::Failure) -> Self {
         match failure {
+            lifecycle::Failure::Boot(error) => Self::Boot(error),
             lifecycle::Failure::Fault(fault) => Self::Fault(fault),
             lifecycle::Failure::Process(error) => Self::Process(error),
             lifecycle::Failure::Inconsistent(error) => Self::Inconsistent(error),

@@ -11,6 +11,7 @@ use detcd_common::tls::settings::PortTls as PortTlsConfig;
 use detcd_io::boot::machine::ConnectionLimits;
 use detcd_io::boot::url::{Url, socket_path};
 use detcd_io::store::backend::Backend;
+use detcd_member::services::Services;
 use detcd_proto::detcdpb::diagnostics_server::DiagnosticsServer;
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
@@ -23,16 +24,8 @@ use detcd_proto::v3electionpb::election_server::ElectionServer;
 use detcd_proto::v3lockpb::lock_server::LockServer;
 use detcd_services::config::{Config, Sockets, Tls};
 use detcd_services::context::ServerContext;
-use detcd_services::grpc::auth::AuthService;
-use detcd_services::grpc::cluster::ClusterService;
 use detcd_services::grpc::diagnostics::{DiagnosticsService, ProcessInfo};
-use detcd_services::grpc::election::ElectionService;
-use detcd_services::grpc::health::HealthService;
 use detcd_services::grpc::kv::KvService;
-use detcd_services::grpc::lease::LeaseService;
-use detcd_services::grpc::lock::LockService;
-use detcd_services::grpc::maintenance::MaintenanceService;
-use detcd_services::grpc::watch::WatchService;
 use detcd_services::task::supervised;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -196,21 +189,22 @@ pub(crate) fn serve_clients<B: Backend>(
     let request_bytes = usize::try_from(config.limits.request_bytes_max).unwrap_or(usize::MAX);
     let receive_max = request_bytes.saturating_add(GRPC_OVERHEAD_BYTES);
     let send_max = usize::try_from(i32::MAX).expect("i32::MAX fits in usize");
-    let kv = KvServer::new(KvService::new(member.clone()));
-    let maintenance = MaintenanceServer::new(MaintenanceService::new(member.clone()));
-    let watch = WatchServer::new(WatchService::new(member.clone()));
+    let Services { auth, cluster, election, health, kv, lease, lock, maintenance, watch } = Services::new(member);
+    let kv = KvServer::from_arc(kv);
+    let maintenance = MaintenanceServer::from_arc(maintenance);
+    let watch = WatchServer::from_arc(watch);
     let grpc = GrpcServices::new(Arc::clone(metrics.rpcs()), receive_max)
         .with_limits(member.driver().memory().clone(), member.limits().txn_ops_max)
         .with_service(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
         .with_fast_path(Box::new(KvService::new(member.clone())))
-        .with_service(AuthServer::new(AuthService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with_service(ClusterServer::new(ClusterService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(AuthServer::from_arc(auth).max_decoding_message_size(receive_max))
+        .with_service(ClusterServer::from_arc(cluster).max_decoding_message_size(receive_max))
         .with_service(watch.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
-        .with_service(LeaseServer::new(LeaseService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with_service(LeaseServer::from_arc(lease).max_decoding_message_size(receive_max))
         .with_service(maintenance.max_decoding_message_size(receive_max))
-        .with_service(LockServer::new(LockService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with_service(ElectionServer::new(ElectionService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with_service(HealthServer::new(HealthService::new(member.clone())))
+        .with_service(LockServer::from_arc(lock).max_decoding_message_size(receive_max))
+        .with_service(ElectionServer::from_arc(election).max_decoding_message_size(receive_max))
+        .with_service(HealthServer::from_arc(health))
         .with_service(
             DiagnosticsServer::new(DiagnosticsService::new(member.clone(), info))
                 .max_decoding_message_size(receive_max),

@@ -1,9 +1,8 @@
 //! Starts a member, binds its listeners, and runs it until it stops.
 
-mod backup;
 pub mod failure;
 pub mod handle;
-mod initial_peers;
+mod host;
 mod listeners;
 mod repairing;
 mod revision_times;

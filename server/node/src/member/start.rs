@@ -1,4 +1,4 @@
-//! The steps before a member runs: binding its ports, finding its cluster and booting from its data directory.
+//! The steps of a start that only a real machine has: binding ports, discovery, and opening LMDB.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -6,43 +6,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_common::log::{Line, Log, Severity};
-use detcd_core::ids::MemberId;
-use detcd_core::integrity::RepairLimit;
-use detcd_core::mvcc::index::IndexLoader;
-use detcd_core::raft;
-use detcd_io::boot::execute::{BootConfig, BootError, Booted};
+use detcd_io::boot::execute::Booted;
 use detcd_io::boot::inspect::inspect;
 use detcd_io::boot::machine::{Machine, go_arch};
 use detcd_io::boot::options::{StartOptions, single_member_cluster};
 use detcd_io::boot::plan::{Plan, StartPlan, plan};
 use detcd_io::boot::refusal::StartRefusal;
-use detcd_io::boot::volume;
 use detcd_io::disk::{RealDisk, sizing};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
-use detcd_io::memory::Consumer;
-use detcd_io::peer::limits::ByteLimits;
-use detcd_io::repair::history::RepairHistory;
-use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::lmdb::pages::PageFile;
-use detcd_member::compose::lease_settings;
 use detcd_services::auto_cluster::Agent;
 use detcd_services::config::discovery::Discovery;
 use detcd_services::config::{Config, Data};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::discovery::{DiscoveryError, discover};
 use crate::member::failure::Failure;
-use crate::member::initial_peers;
 use crate::member::listeners::{self, BoundListeners, ClientListener, ListenerTasks};
-use crate::member::repairing::{self, PeerSource, Waiting};
 use crate::peer::auto_cluster::{self, RealEnvironment};
 use crate::peer::discovery::fetch_running_cluster;
-use crate::peer::repair::RepairToken;
 use crate::peer::starting::Starting;
 use crate::platform::descriptors;
-use crate::platform::systemd::{ServiceManager, Stage};
 use crate::transport::connection_limit::{ConnectionSlots, Listener};
 use crate::transport::dialer::Dialer;
 use crate::transport::resolver::Resolver;
@@ -94,61 +80,6 @@ pub(super) fn fit_to_volumes(mut config: Config) -> Config {
     config
 }
 
-pub(super) async fn start(
-    config: &Config,
-    options: StartOptions,
-    ports: &Ports,
-    manager: &ServiceManager,
-    (token, found): (RepairToken, Option<Fault>),
-) -> Result<Booted<RealDisk, Lmdb>, BootError> {
-    let mut start = BootConfig {
-        paths: config.data.paths.clone(),
-        options,
-        machine: machine(),
-        segment_bytes: config.data.wal_segment_bytes,
-        raft: raft_config(config),
-        leases: lease_settings(config),
-        index_batch_rows_max: IndexLoader::ROWS_MAX,
-    };
-    let disk = RealDisk { skips_fsync: config.data.unsafe_no_fsync };
-    if disk.skips_fsync {
-        tracing::warn!("--unsafe-no-fsync is set: fsync is disabled, so a machine crash can lose or corrupt data");
-    }
-    if let Some(agent) = &ports.agent {
-        manager.enter(Stage::Starting("waiting to bootstrap or join the cluster"));
-        let probes = repairing::serve_probes(&ports.clients, &ports.monitors, Waiting::Admission(Arc::clone(agent)));
-        tokio::select! {
-            biased;
-            result = agent.admit(&disk, &mut start) => result?,
-            never = probes => match never {},
-        }
-        manager.enter(Stage::Starting("loading the store and the WAL"));
-    }
-    let (paths, started) = (&config.data.paths, Notify::new());
-    let source = PeerSource { dialer: &ports.dialer, starting: &ports.starting, manager, token, started: &started };
-    let repair = RepairConfig { source, limit: RepairLimit::DEFAULT, found };
-    let probes = async {
-        started.notified().await;
-        let repairs = RepairHistory::read(&disk, paths).await.total;
-        repairing::serve_probes(&ports.clients, &ports.monitors, Waiting::Repair(repairs)).await
-    };
-    let mut booted = tokio::select! {
-        biased;
-        result = boot_with_repair(&disk, &start, |directory| async move { open_store(disk, &config.data, &directory) }, repair) => result?,
-        never = probes => match never {},
-    };
-    if ports.agent.is_some() {
-        volume::on_booted(&disk, paths, booted.metadata.cluster).await?;
-    }
-    initial_peers::save_or_restore(&mut booted, paths).await;
-    Ok(booted)
-}
-
-/// Sets the data of a removed member aside, so that its next start joins under a new ID.
-pub(super) fn retire(config: &Config) -> Result<(), Failure> {
-    futures_executor::block_on(volume::retire(&RealDisk::default(), &config.data.paths)).map_err(Failure::Fault)
-}
-
 pub(super) fn entropy() -> Result<Entropy, Failure> {
     let mut seed = [0; 32];
     getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
@@ -156,7 +87,7 @@ pub(super) fn entropy() -> Result<Entropy, Failure> {
 }
 
 /// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.
-fn open_store(disk: RealDisk, data: &Data, directory: &Path) -> Result<Lmdb, Fault> {
+pub(super) fn open_store(disk: RealDisk, data: &Data, directory: &Path) -> Result<Lmdb, Fault> {
     let file = directory.join("data.mdb");
     if data.paths.corruption_marker().exists() && file.exists() {
         let mut pages = PageFile::open(&file)?;
@@ -202,20 +133,12 @@ pub(super) async fn resolve_start_options(config: &Config, ports: &mut Ports) ->
     }
 }
 
-fn machine() -> Machine {
+pub(super) fn machine() -> Machine {
     Machine {
         arch: go_arch(std::env::consts::ARCH).to_owned(),
         unsupported_arch: std::env::var("ETCD_UNSUPPORTED_ARCH").ok(),
         fd_limit: descriptors::limit(),
     }
-}
-
-fn raft_config(config: &Config) -> raft::Config {
-    let ticks = u32::try_from(config.raft.election_ticks).unwrap_or(u32::MAX / 2);
-    let election = raft::Delay::between(ticks, ticks * 2 - 1);
-    let in_flight_bytes_max = ByteLimits::of_share(config.limits.memory.get(Consumer::Peers)).in_flight as u64;
-    let limits = raft::Limits { in_flight_bytes_max, ..raft::Limits::DEFAULT };
-    raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
 }
 
 pub(super) fn log_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {

@@ -13,16 +13,13 @@ use axum::routing::post;
 use bytes::Bytes;
 use detcd_backup::open::open_archive;
 use detcd_io::boot::url::Url;
-use detcd_io::peer::Incoming;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::auto_cluster::{Agent, Environment, IoFuture, NoReport};
-use detcd_services::context::ServerContext;
-use detcd_services::task;
 use tokio::time::timeout;
 
 use super::client::{Connection, full_body, read_body};
 use super::routes::empty;
-use super::{Network, timeouts};
+use super::timeouts;
 use crate::http::text;
 use crate::transport::dialer::Dialer;
 
@@ -83,15 +80,4 @@ async fn respond(State(agent): State<Arc<Agent<Lmdb>>>, body: Body) -> Response<
         Err(reason @ NoReport::Unauthenticated) => text(StatusCode::FORBIDDEN, format!("{reason}\n")),
         Err(reason @ NoReport::Starting) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
-}
-
-/// Runs the agent beside the member.
-pub(crate) fn spawn(agent: Option<Arc<Agent<Lmdb>>>, member: &ServerContext<Lmdb>, network: &Network) {
-    let Some(agent) = agent else { return };
-    let (supervise, inbox) = (agent.supervise(member.clone()), network.shared.inbox.clone());
-    task::spawn(async move {
-        if let Some(by) = supervise.await {
-            let _ = inbox.deliver(Incoming::Removed { by }).await;
-        }
-    });
 }

@@ -1,51 +1,55 @@
 //! Runs continuous backup on a low-priority thread of its own, so that it never occupies a worker that serves clients.
 
-use std::thread::JoinHandle;
-
 use detcd_backup::archive::Archive;
 use detcd_backup::error::BackupError;
 use detcd_backup::open::open_archive;
 use detcd_backup::uploader::{PART_BYTES, Uploader};
 use detcd_core::backup::schedule::BackupPolicy;
 use detcd_io::boot::inspect::MemberPaths;
-use detcd_io::disk::RealDisk;
+use detcd_io::disk::Disk;
 use detcd_io::entropy::Entropy;
-use detcd_io::store::lmdb::Lmdb;
+use detcd_io::store::backend::Backend;
 use detcd_services::config::backup::BackupConfig;
 use detcd_services::context::ServerContext;
 use detcd_services::task::supervised;
 use tokio::runtime::Handle;
 
-use crate::platform::priority;
-use crate::platform::worker_threads::spawn_with_io_runtime;
+use crate::host::Runtime;
 
-pub(super) struct Backup {
-    archive: Archive,
-    policy: BackupPolicy,
+pub struct Backup {
+    pub archive: Archive,
+    pub policy: BackupPolicy,
+    pub part_bytes: usize,
 }
 
 impl Backup {
     /// Validates the URL and the keys. An unreachable bucket does not prevent a start.
-    pub(super) fn open(config: &BackupConfig) -> Result<Self, BackupError> {
-        Ok(Self { archive: open_archive(&config.url, &config.recipients)?, policy: config.policy })
+    pub fn open(config: &BackupConfig) -> Result<Self, BackupError> {
+        Ok(Self {
+            archive: open_archive(&config.url, &config.recipients)?,
+            policy: config.policy,
+            part_bytes: PART_BYTES,
+        })
     }
 
-    /// The thread exits after the driver.
-    pub(super) fn spawn(
+    /// The worker exits after the driver.
+    pub(crate) fn spawn<B: Backend, R: Runtime<B>>(
         self,
-        member: &ServerContext<Lmdb>,
+        runtime: &mut R,
+        member: &ServerContext<B>,
+        disk: impl Disk,
         paths: &MemberPaths,
         rng: Entropy,
-    ) -> std::io::Result<JoinHandle<()>> {
+    ) -> std::io::Result<()> {
         let (context, workers) = (member.clone(), Handle::current());
         let uploader = Uploader {
             archive: self.archive,
             policy: self.policy,
-            part_bytes: PART_BYTES,
+            part_bytes: self.part_bytes,
             member: member.identity().member,
             store: member.store().clone(),
             driver: member.driver().clone(),
-            disk: RealDisk::default(),
+            disk,
             paths: paths.clone(),
             query_peer: Box::new(move |urls| {
                 // Peer connections are pooled, so they must not belong to this thread's runtime.
@@ -54,8 +58,9 @@ impl Backup {
             }),
             status: member.backup_status().clone(),
         };
-        spawn_with_io_runtime("detcd-backup", async move {
-            priority::lower();
+        let lower_priority: fn() = R::lower_priority;
+        runtime.run_with_sockets("detcd-backup", async move {
+            lower_priority();
             uploader.run(rng).await;
         })
     }

@@ -6,15 +6,15 @@
 use detcd_io::boot::execute::Booted;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::codec::member;
-use detcd_io::disk::{Disk as _, RealDisk, read_all, write_atomically};
-use detcd_io::store::lmdb::Lmdb;
+use detcd_io::disk::{Disk, read_all, write_atomically};
+use detcd_io::store::backend::Backend;
 
 const NAME: &str = "initial-peers";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Saves the peers at a join, restores them while the store has no membership, and then removes the file.
-pub(super) async fn save_or_restore(booted: &mut Booted<RealDisk, Lmdb>, paths: &MemberPaths) {
-    let (disk, path) = (*booted.wal.disk(), paths.member().join(NAME));
+pub(crate) async fn save_or_restore(booted: &mut Booted<impl Disk, impl Backend>, paths: &MemberPaths) {
+    let (disk, path) = (booted.wal.disk().clone(), paths.member().join(NAME));
     if !booted.existing_members.is_empty() {
         let lines: Vec<_> = booted.existing_members.iter().map(member::encode).collect();
         if let Err(error) = write_atomically(&disk, &paths.member(), NAME, &lines.join(&b'\n')).await {
