@@ -10,6 +10,7 @@
 //! Suggested reading order of the source:
 //! - `types`: types shared by all modules
 //! - [`raft`]: Raft consensus
+//! - `redial`: when a peer stream is dialed again
 //! - `mvcc`: the multi-version key-value store
 //! - `lease`: key expiry
 //! - `auth`: users, roles and permissions
@@ -49,6 +50,8 @@ pub mod mvcc;
 #[doc(hidden)]
 pub mod quota;
 pub mod raft;
+#[doc(hidden)]
+pub mod redial;
 #[doc(hidden)]
 pub mod types;
 #[doc(hidden)]

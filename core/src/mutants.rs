@@ -135,6 +135,10 @@ pub enum Mutant {
     DownMemberRemoved,
     /// A learner is promoted before it has caught up.
     PromotedBeforeCatchUp,
+    /// A redial that is reset hides the refusal that follows it.
+    ResetHidesRefusal,
+    /// A stream is given up once its refusal is reported.
+    RefusedPeerNotRedialed,
 }
 
 #[cfg(mutants)]

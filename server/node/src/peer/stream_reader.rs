@@ -1,7 +1,7 @@
 //! Receives Raft messages from a peer on the two streams that this member dials.
 //!
-//! A stream that fails, stays silent for too long or carries malformed data is closed and redialed after a delay,
-//! indefinitely. The first refused redial of a lost stream is reported to the driver, for fast failover.
+//! A stream that fails, stays silent for too long or carries malformed data is closed and redialed, by the rules of
+//! [`detcd_core::redial`].
 
 use std::io;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_common::log::repeats::LogLimiter;
+use detcd_core::redial::{Outcome, Redial};
 use detcd_io::memory::Consumer;
 use detcd_io::peer::Incoming;
 use detcd_io::peer::stream::{Decoder, Kind};
@@ -16,7 +17,7 @@ use detcd_io::stats::add;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming as Body;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{Connection, full_body, read_body, status_error};
 use super::remote::Remote;
@@ -25,34 +26,28 @@ use crate::platform::one_worker::on_one_worker;
 
 /// Maximum number of distinct errors logged per stream and rate-limit interval.
 const LOGGED_ERRORS_MAX: usize = 8;
-/// An exiting process may close its streams before its listener, so the first redials may be reset instead of refused.
-const QUICK_REDIALS: u32 = 4;
 
 /// Dials and reads one stream, reconnecting until the peer is stopped.
 pub(super) async fn run(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiver<bool>) {
     let mut log_limiter = LogLimiter::new(LOGGED_ERRORS_MAX);
-    let (mut was_established, mut quick_redials) = (false, 0);
+    let mut redial = Redial::default();
     loop {
         let mut is_established = false;
-        let earliest_redial = Instant::now() + timeouts::REDIAL;
+        let started = Instant::now();
         let result = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = remote.shared.inbox.closed() => return,
             result = dial_and_read(&remote, kind, &mut is_established) => result,
         };
-        if is_established {
-            was_established = true;
-            // A stream that breaks at once must not be redialed in a tight loop.
-            quick_redials = if earliest_redial <= Instant::now() { QUICK_REDIALS } else { 0 };
-        } else if was_established
-            && result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-        {
-            (was_established, quick_redials) = (false, 0);
-            // The last stream to close reports, so that the report follows all messages of both.
-            if remote.active_since().is_none() {
-                let _ = remote.shared.inbox.deliver(Incoming::Refused { member: remote.id() }).await;
-            }
+        let outcome = match &result {
+            _ if is_established => Outcome::Lost,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Outcome::Refused,
+            _ => Outcome::Failed,
+        };
+        let next = redial.on_ended(outcome, started.elapsed(), remote.active_since().is_some());
+        if next.reports_refusal {
+            let _ = remote.shared.inbox.deliver(Incoming::Refused { member: remote.id() }).await;
         }
         if let Err(error) = result.map_err(|error| error.to_string())
             && log_limiter.should_log(error.clone())
@@ -62,8 +57,8 @@ pub(super) async fn run(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiv
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            _ = async { tokio::join!(sleep_until(earliest_redial), remote.backoff().wait()) } => {}
-            () = sleep(timeouts::QUICK_REDIAL), if 0 < quick_redials => quick_redials -= 1,
+            _ = async { tokio::join!(sleep(next.delay), remote.backoff().wait()) } => {}
+            () = sleep(next.delay), if next.is_quick => {}
         }
     }
 }

@@ -2,16 +2,11 @@
 
 use std::time::Duration;
 
+pub(super) use detcd_core::redial::{DIAL_TIMEOUT as DIAL, REDIAL_INTERVAL as REDIAL};
 use detcd_services::config::PeerTimeouts;
 
 use crate::platform::scope;
 
-/// Timeout for establishing a connection.
-pub(super) const DIAL: Duration = Duration::from_secs(2);
-/// Minimum interval between attempts to open a stream.
-pub(super) const REDIAL: Duration = Duration::from_millis(100);
-/// The interval between the first redials of a lost stream.
-pub(super) const QUICK_REDIAL: Duration = Duration::from_millis(10);
 /// The longest backoff after a rejection.
 pub(super) const REDIAL_MAX: Duration = Duration::from_secs(5);
 /// Interval between stream heartbeats, short enough for the smallest allowed read timeout.
