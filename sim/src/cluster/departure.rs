@@ -1,8 +1,8 @@
-//! Measures how long writes stall when the leader is shut down gracefully or is removed through another member.
+//! Measures how long writes stall when the leader is shut down, is killed, or is removed through another member.
 //!
 //! Disk speed determines which member applies a removal first, and each disk's speed is drawn from the seed. Sometimes
 //! the leader is first, and sometimes the followers learn of its removal before it does. No other faults are injected,
-//! so a stall as long as an election timeout means that the leadership transfer failed.
+//! so a stall as long as an election timeout means that the leadership transfer or the fast failover failed.
 
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::check::{Invariant, Violation};
 use crate::clients::Client;
 use crate::clients::link::Link;
 use crate::machine::Crash;
+use crate::member::operator_commands::DesiredState;
 use crate::mutants::Mutant;
 use crate::random::{pick, rng_for};
 use crate::record::leases::{Span, now};
@@ -49,6 +50,8 @@ const WRITE_AFTER: Duration = Duration::from_secs(4);
 pub enum Departure {
     /// It shuts down gracefully and restarts.
     Stopped,
+    /// It is killed, and its port refuses connections until writes have resumed.
+    Killed,
     /// Another member receives a request to remove it.
     Removed,
 }
@@ -106,6 +109,10 @@ async fn run_steps(
     trace.log(|| format!("{leader_id:x} at {leader} leaves: {departure:?}"));
     match departure {
         Departure::Stopped => cluster.worlds[leader].machine().crash(Crash::Stop),
+        Departure::Killed => {
+            cluster.net.end_silent_exits();
+            cluster.worlds[leader].decommission().await;
+        }
         Departure::Removed => cluster.supervise(POLL_INTERVAL, remove(link, via_slot, leader_id)).await?,
     }
     cluster.run_for(WRITE_AFTER).await?;
@@ -114,7 +121,7 @@ async fn run_steps(
         cluster.supervise(POLL_INTERVAL, async { writer.await.expect("a panic ends the run") }).await?;
     }
     let has_left = match departure {
-        Departure::Stopped => cluster.ledger.leader() != Some(leader),
+        Departure::Stopped | Departure::Killed => cluster.ledger.leader() != Some(leader),
         Departure::Removed => cluster.ledger.is_removed(MemberId(leader_id)),
     };
     if !has_left {
@@ -122,6 +129,9 @@ async fn run_steps(
     }
     let stall = longest_stall(&recorder.history(), (departed_at, departed_at + WRITE_AFTER));
 
+    if departure == Departure::Killed {
+        cluster.worlds[leader].desired_state = DesiredState::Running;
+    }
     cluster.clear_faults();
     cluster.recover().await?;
     cluster.ledger.heal();

@@ -131,13 +131,15 @@ impl Cluster {
             let pending: Vec<usize> =
                 self.worlds.iter().enumerate().filter(|(_, world)| is_pending(world)).map(|(slot, _)| slot).collect();
             let is_settled = self.is_settled.load(Ordering::Relaxed);
-            if pending.is_empty() && is_settled && self.agrees_on_leader() {
+            let missing_streams = self.net.missing_streams();
+            if pending.is_empty() && missing_streams.is_empty() && is_settled && self.agrees_on_leader() {
                 return Ok(());
             }
             if deadline < Instant::now() {
                 let has_leader = self.agrees_on_leader();
                 let message = format!(
-                    "members {pending:?} not recovered in {RECOVERY_TIMEOUT:?} (settled: {is_settled}, leader: {has_leader})"
+                    "members {pending:?} not recovered in {RECOVERY_TIMEOUT:?} (settled: {is_settled}, leader: {has_leader}, \
+                     missing streams: {missing_streams:?})"
                 );
                 return Err(Violation::new(Invariant::Progress, message));
             }

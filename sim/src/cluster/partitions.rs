@@ -20,6 +20,8 @@ use crate::scenario::options::Options;
 const SHORTEST_MILLIS: u64 = 50;
 /// Maximum time between two state changes of a flapping partition.
 const FLAP_MILLIS_MAX: u64 = 400;
+/// The faults have ended once no link delays a message by more than this.
+const BACKLOG_MAX: Duration = Duration::from_millis(100);
 /// Maximum time between two steps of a swizzle. Long enough for an election in between.
 const SWIZZLE_MILLIS_MAX: u64 = 2_500;
 
@@ -121,6 +123,9 @@ impl Partitions {
         }
         tokio::time::sleep_until(deadline).await;
         self.net.set_faults(NetworkFaults::HEALTHY);
+        while self.net.has_backlog(BACKLOG_MAX) {
+            tokio::time::sleep(BACKLOG_MAX).await;
+        }
         self.leases.end_fault();
     }
 

@@ -9,7 +9,7 @@
 //! losses, but not all. Each link is bounded and drops messages when it is full.
 
 mod dns;
-mod refusals;
+mod streams;
 mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,7 @@ use madsim::runtime::NodeHandle;
 use prost::Message as _;
 use tokio::sync::Notify;
 
+use self::streams::{ClosedPort, Remote, SILENCE_CHANCE, StreamWriter};
 use self::transport::SimTransport;
 use super::node_config::{initial_cluster, peer_url};
 use crate::check::consensus::ConsensusLedger;
@@ -55,8 +56,10 @@ const STRAY_MILLIS_MAX: u64 = 4_000;
 const REORDER_MICROS_MAX: u64 = 30_000;
 /// Packets that are due within the same window are delivered together.
 const BATCH_WINDOW: Duration = Duration::from_millis(1);
-/// How often a member redials its peers.
-const DIAL_INTERVAL: Duration = Duration::from_millis(500);
+/// Longer than the read timeout of a stream.
+const STALL_MILLIS_MAX: u64 = 7_000;
+/// When the delivery task polls an empty queue.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle to the simulated network. Clones share the same state.
 #[derive(Clone)]
@@ -72,6 +75,9 @@ struct Inner {
     rng: Entropy,
     sockets: Vec<Socket>,
     blocked_links: BTreeSet<(usize, usize)>,
+    /// Whether the blocked links refuse connections.
+    is_partition_refusing: bool,
+    silence_chance: u64,
     stale_dns: BTreeMap<(usize, usize), usize>,
     /// The state of each directed link, indexed by source slot and then by destination slot.
     links: Vec<Vec<LinkState>>,
@@ -88,12 +94,12 @@ struct Inner {
 struct Socket {
     id: MemberId,
     inbox: Option<Inbox>,
-    active_since: Option<Instant>,
+    closed_port: ClosedPort,
+    writers: Vec<StreamWriter>,
     is_paused: bool,
     buffered: Vec<Packet>,
     receiver_handle: Option<SnapshotReceiverHandle>,
-    /// The slot at which this member reaches each peer.
-    peers: BTreeMap<MemberId, usize>,
+    peers: BTreeMap<MemberId, Remote>,
     directory: Option<Directory>,
     server: Option<(ServerContext<SimBackend>, NodeHandle)>,
 }
@@ -101,6 +107,7 @@ struct Socket {
 #[derive(Clone, Copy, Debug, Default)]
 struct LinkState {
     last_arrival: Duration,
+    stalled_until: Duration,
     in_flight: usize,
 }
 
@@ -124,10 +131,6 @@ enum Payload {
     Bytes(Bytes),
     /// Local notification that a message did not reach this member.
     Unreachable(MemberId),
-    /// Local notification that this member refused a reconnect.
-    Refused(MemberId),
-    /// A peer reports that the receiver was removed from the cluster.
-    Removed,
     /// Local notification of whether this member received a snapshot.
     SnapshotSent(MemberId, bool),
 }
@@ -179,6 +182,8 @@ impl Net {
             rng: rng_for(seed, "net"),
             sockets: (0..slot_count).map(|_| Socket::default()).collect(),
             blocked_links: BTreeSet::new(),
+            is_partition_refusing: false,
+            silence_chance: SILENCE_CHANCE,
             stale_dns: BTreeMap::new(),
             links: vec![vec![LinkState::default(); slot_count]; slot_count],
             queue: BTreeMap::new(),
@@ -240,7 +245,6 @@ impl Net {
             is_paused: socket.is_paused,
             inbox: Some(endpoint.inbox),
             receiver_handle: Some(endpoint.snapshots),
-            active_since: Some(Instant::now()),
             directory: Some(endpoint.directory),
             ..Socket::default()
         };
@@ -269,10 +273,10 @@ impl Net {
 
     /// Disconnects the member at `slot`.
     pub fn leave(&self, slot: usize) {
-        self.refuse_after_exit(slot);
         let mut inner = self.lock();
+        let closed_port = inner.close_port(slot);
         let socket = &mut inner.sockets[slot];
-        *socket = Socket { id: socket.id, ..Socket::default() };
+        *socket = Socket { id: socket.id, closed_port, ..Socket::default() };
     }
 
     /// Stops delivery to the member at `slot`.
@@ -312,6 +316,12 @@ impl Net {
         inner.trace.log(|| "mended".to_owned());
         inner.trace.record_event(|| TraceEvent::Partition(Vec::new()));
         inner.blocked_links.clear();
+        inner.is_partition_refusing = false;
+    }
+
+    /// Whether a stall or a lack of bandwidth still delays a message by more than `delay`.
+    pub(crate) fn has_backlog(&self, delay: Duration) -> bool {
+        self.lock().links.iter().flatten().any(|link| now() + delay < link.last_arrival.max(link.stalled_until))
     }
 
     /// Simulates one direction of a non-Raft call between two members. Returns `None` if it is lost.
@@ -387,7 +397,7 @@ impl Net {
 
     /// The delivery task. Never returns.
     pub async fn run(self) {
-        let (mut next_dial, mut timer) = (now() + DIAL_INTERVAL, DeadlineTimer::default());
+        let mut timer = DeadlineTimer::default();
         loop {
             let current_time = now();
             let next = {
@@ -396,12 +406,8 @@ impl Net {
                     let packet = entry.remove();
                     inner.deliver(packet);
                 }
-                if next_dial <= current_time {
-                    inner.dial();
-                    next_dial = current_time + DIAL_INTERVAL;
-                }
-                inner.next_poll =
-                    batch_deadline(inner.queue.first_key_value().map_or(next_dial, |(key, _)| key.0.min(next_dial)));
+                let due = inner.queue.first_key_value().map_or(current_time + IDLE_INTERVAL, |(key, _)| key.0);
+                inner.next_poll = batch_deadline(due);
                 inner.next_poll
             };
             let due = Instant::now() + next.saturating_sub(current_time);
@@ -423,32 +429,13 @@ impl Inner {
     /// from.
     fn route(&self, slot: usize, to: MemberId) -> Option<Endpoint> {
         let find_by_id = || self.sockets.iter().position(|socket| socket.id == to);
-        let slot = self.resolve(slot, self.sockets[slot].peers.get(&to).copied().or_else(find_by_id)?);
+        let slot = self.resolve(slot, self.sockets[slot].peers.get(&to).map(|remote| remote.slot).or_else(find_by_id)?);
         Some(Endpoint { slot, id: to })
-    }
-
-    /// Every member dials its peers. A removed member is notified of its removal.
-    fn dial(&mut self) {
-        for slot in 0..self.sockets.len() {
-            let (local, socket) = (self.endpoint(slot), &self.sockets[slot]);
-            if socket.is_paused || socket.inbox.is_none() {
-                continue;
-            }
-            let reports_removal = |other: &usize| {
-                let is_open =
-                    !self.blocked_links.contains(&(slot, *other)) && !self.blocked_links.contains(&(*other, slot));
-                is_open && !self.sockets[*other].is_paused && self.sockets[*other].has_removed(local.id)
-            };
-            if let Some(reporter) = socket.peers.values().copied().find(reports_removal) {
-                let (from, due) = (self.endpoint(reporter), now() + self.draw_delay());
-                self.enqueue(Packet { from, to: local, payload: Payload::Removed, number: 0 }, due);
-            }
-        }
     }
 
     fn draw_outcome(&mut self, link: (usize, usize)) -> MessageOutcome {
         let is_cut = self.blocked_links.contains(&link);
-        let is_lost = chance(&mut self.rng, self.faults.loss);
+        let is_lost = self.draw_link_fault(link.0, link.1) || chance(&mut self.rng, self.faults.loss);
         let has_receiver = self.sockets[link.1].inbox.as_ref().is_some_and(|inbox| !inbox.is_closed());
         let is_full = STREAM_MESSAGES_MAX <= self.links[link.0][link.1].in_flight;
         if is_cut {
@@ -462,6 +449,21 @@ impl Inner {
         } else {
             MessageOutcome::Sent
         }
+    }
+
+    /// May stall or reset a connection. Returns whether it was reset, which loses the message that is being sent.
+    fn draw_link_fault(&mut self, from: usize, to: usize) -> bool {
+        if self.faults.messages_per_link_fault == 0 || self.rng.draw(1, self.faults.messages_per_link_fault) != 1 {
+            return false;
+        }
+        let is_reset = chance(&mut self.rng, 600);
+        self.trace.log(|| format!("{from} -> {to} {}", if is_reset { "is reset" } else { "stalls" }));
+        if is_reset {
+            self.reset_streams(from, to);
+        } else {
+            self.links[from][to].stalled_until = now() + Duration::from_millis(self.rng.draw(1, STALL_MILLIS_MAX));
+        }
+        is_reset
     }
 
     fn draw_delay(&mut self) -> Duration {
@@ -483,7 +485,9 @@ impl Inner {
                 due += Duration::from_micros(self.rng.draw(1, REORDER_MICROS_MAX));
             } else {
                 let link = &mut self.links[from.slot][to.slot];
-                due = due.max(link.last_arrival);
+                let transmission =
+                    (bytes.len() as u64 * 1_000_000).checked_div(self.faults.bytes_per_second).unwrap_or(0);
+                due = due.max(link.last_arrival).max(link.stalled_until) + Duration::from_micros(transmission);
                 link.last_arrival = due;
             }
             self.enqueue(Packet { from, to, payload: Payload::Bytes(bytes.clone()), number }, due);
@@ -521,8 +525,6 @@ impl Inner {
         let incoming = match packet.payload {
             Payload::Unreachable(member) => Incoming::Unreachable { member },
             Payload::SnapshotSent(to, is_received) => Incoming::SnapshotSent { to, is_received },
-            Payload::Refused(member) => Incoming::Refused { member },
-            Payload::Removed => Incoming::Removed { by: from.id },
             // Messages from a removed member are dropped. It learns of its removal when it requests a stream.
             Payload::Bytes(_) if socket.has_removed(from.id) => {
                 return self.trace_delivery(link, number, MessageOutcome::Removed);

@@ -99,6 +99,10 @@ pub struct NetworkFaults {
     pub snapshot_corruption: u64,
     /// Whether messages to a paused member are buffered instead of dropped.
     pub buffers_while_paused: bool,
+    /// Mean number of messages until a connection stalls or is reset. Zero disables that.
+    pub messages_per_link_fault: u64,
+    /// The bandwidth of each link, for Raft messages. Zero is unlimited.
+    pub bytes_per_second: u64,
 }
 
 /// Options for network partitions.
@@ -126,6 +130,8 @@ impl NetworkFaults {
         stray: 0,
         snapshot_corruption: 0,
         buffers_while_paused: true,
+        messages_per_link_fault: 0,
+        bytes_per_second: 0,
     };
 
     fn draw(rng: &mut Entropy) -> Self {
@@ -137,13 +143,19 @@ impl NetworkFaults {
             stray: pick(rng, &[0, 0, 2, 20]),
             snapshot_corruption: pick(rng, &[0, 200]),
             buffers_while_paused: chance(rng, 500),
+            messages_per_link_fault: pick(rng, &[0, 0, 0, 3_000]),
+            bytes_per_second: pick(rng, &[0, 0, 0, 0, 1 << 20]),
         }
     }
 
     /// Whether no message is lost, or delayed long enough for a leader to notice.
     #[must_use]
     pub const fn is_healthy(&self) -> bool {
-        self.loss == 0 && self.stray == 0 && self.delay_micros.1 <= 5_000
+        self.loss == 0
+            && self.messages_per_link_fault == 0
+            && self.bytes_per_second == 0
+            && self.stray == 0
+            && self.delay_micros.1 <= 5_000
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use detcd_sim::cluster::departure::{Departure, run_scenario};
+use detcd_sim::mutants::Mutant;
 use detcd_sim::record::TraceOutput;
 
 /// Half of the shortest election timeout.
@@ -31,4 +32,19 @@ fn writes_continue_when_leader_shuts_down() {
 #[test]
 fn writes_continue_when_leader_is_removed_via_another_member() {
     assert_writes_continue(Departure::Removed);
+}
+
+/// Without a fast failover, writes would stall for an election timeout.
+fn fails_over_quickly(mutant: Option<Mutant>) -> bool {
+    (1..=20).all(|seed| {
+        run_scenario(seed, Departure::Killed, mutant, TraceOutput::Discard).expect("all invariants hold")
+            < 2 * STALL_MAX
+    })
+}
+
+#[test]
+fn refused_redial_starts_a_fast_failover() {
+    assert!(fails_over_quickly(None));
+    #[cfg(mutants)]
+    assert!(!fails_over_quickly(Some(Mutant::Core(detcd_core::mutants::Mutant::ResetHidesRefusal))));
 }

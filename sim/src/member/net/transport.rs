@@ -181,13 +181,10 @@ impl Transport for SimTransport {
     fn set_peers(&self, peers: &[Peer]) {
         let slot_of = |peer: &Peer| peer.urls.iter().find_map(|url| self.net.slot_of(url));
         let peers = peers.iter().filter_map(|peer| Some((peer.id, slot_of(peer)?))).collect();
-        self.net.lock().sockets[self.slot].peers = peers;
+        self.net.set_peers(self.slot, &peers);
     }
 
     fn active_since(&self, member: MemberId) -> Option<Instant> {
-        let inner = self.net.lock();
-        let slot = inner.route(self.slot, member)?.slot;
-        let socket = &inner.sockets[slot];
-        socket.active_since.filter(|_| socket.id == member && !inner.blocked_links.contains(&(slot, self.slot)))
+        self.net.active_since(self.slot, member)
     }
 }
