@@ -153,6 +153,12 @@ impl Workload {
         self.value_count += 1;
         let mut value = format!("{}:{};", self.client, self.value_count).into_bytes();
         let size = self.rng.draw(0, self.load.values.bytes_max) as usize;
+        // Random bytes do not compress.
+        if chance(&mut self.rng, 300) {
+            while value.len() + 8 <= size {
+                value.extend(self.rng.bytes::<8>());
+            }
+        }
         // A sector-sized run of zeros looks like a torn write.
         let filler = if chance(&mut self.rng, 100) { 0 } else { b'.' };
         value.resize(value.len().max(size), filler);

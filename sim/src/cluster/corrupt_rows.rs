@@ -8,7 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_core::command::AlarmKind;
 use detcd_core::ids::MemberId;
+use detcd_io::store::backend::RawRow;
 use detcd_io::store::buckets::Bucket;
+use detcd_io::store::checked;
+use detcd_io::store::checked::map::MapTables;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::KeyValue;
 use detcd_services::stats::findings::Divergence;
@@ -113,15 +116,28 @@ async fn compact(link: Link, revision: i64) {
     link.compact(&pb::CompactionRequest { revision, physical: false }).await.expect("all faults are healed");
 }
 
-/// Flips a bit in the stored value of a key, and returns the row's revision.
+/// Flips a bit in the value of a key, as faulty memory would before the checksum is computed. Returns the revision.
 fn flip_bit(machine: &Machine, key: &Bytes, bit: u64) -> i64 {
-    let (mut inner, mut revision) = (machine.lock(), None);
-    for (_, row) in inner.stores.tables.values_mut().filter_map(|tables| tables.get_mut(&Bucket::Key)).flatten() {
-        let stored = KeyValue::decode(row.clone()).expect("the row is a valid KeyValue");
-        if stored.key == key {
-            revision = Some(stored.mod_revision);
-            *row = KeyValue { value: (1_u64 << bit).to_be_bytes().to_vec().into(), ..stored }.encode_to_vec().into();
+    let stores = &mut machine.lock().stores;
+    let mut revision = None;
+    for (inode, tables) in &mut stores.tables {
+        let mut rows = Vec::new();
+        for (&bucket, table) in tables {
+            for (row_key, row) in table {
+                if bucket == Bucket::Key
+                    && let Ok(stored) = KeyValue::decode(row.clone())
+                    && stored.key == key
+                {
+                    revision = Some(stored.mod_revision);
+                    *row = KeyValue { value: (1_u64 << bit).to_be_bytes().to_vec().into(), ..stored }
+                        .encode_to_vec()
+                        .into();
+                }
+                rows.push(RawRow { bucket, key: row_key.clone(), value: Some(row.clone()) });
+            }
         }
+        let stored = stores.checked.entry(*inode).insert_entry(MapTables::default()).into_mut();
+        checked::write_rows(stored, &rows).expect("an empty store is intact");
     }
     revision.expect("the row has reached the store")
 }

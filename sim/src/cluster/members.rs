@@ -1,7 +1,6 @@
 //! Manages the members of a simulated cluster: starts them, injects and heals faults, waits for convergence and stops
 //! them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -73,7 +72,6 @@ impl Cluster {
         let world = |slot: usize| {
             let seed = member_seed(options, slot);
             let machine = Machine::new(seed, seed ^ CRASH_SEED_SALT, trace.for_member(slot), recorder.for_member(slot));
-            machine.lock().stores.checked = (options.cluster.store_fault_millis > 0).then(BTreeMap::new);
             let (net, ledger) = (net.clone(), ledger.clone());
             let node_config = NodeConfig {
                 slot,

@@ -39,15 +39,15 @@ pub type Tables = BTreeMap<Bucket, BTreeMap<Bytes, Bytes>>;
 pub struct Stores {
     /// What was written. The oracles read this.
     pub tables: BTreeMap<Inode, Tables>,
-    /// The stored bytes, which the member reads in runs with store faults. Other runs save the cost of checksums.
-    pub checked: Option<BTreeMap<Inode, MapTables>>,
+    /// The stored bytes, which the member reads: with checksums and compression, as in production.
+    pub checked: BTreeMap<Inode, MapTables>,
     /// Whether a fault has been injected.
     pub was_corrupted: bool,
 }
 
 impl Stores {
-    fn checked(&mut self, inode: Inode) -> Option<&mut MapTables> {
-        self.checked.as_mut().map(|stores| stores.entry(inode).or_default())
+    fn checked(&mut self, inode: Inode) -> &mut MapTables {
+        self.checked.entry(inode).or_default()
     }
 }
 
@@ -65,10 +65,7 @@ pub struct SimBackend {
 }
 
 /// A point-in-time copy of the tables.
-pub enum SimFrozen {
-    Plain(Tables),
-    Checked(Box<MapTables>),
-}
+pub struct SimFrozen(MapTables);
 
 impl SimBackend {
     /// Opens the store in `directory`.
@@ -81,7 +78,9 @@ impl SimBackend {
         let inode = result.map_err(Fault::disk("open", &path))?.inode();
         let backend = Self::new(process, directory, inode);
         backend.remove_copies().await?;
-        if let Some(stored) = backend.process.lock_machine().stores.checked(inode) {
+        {
+            let mut machine = backend.process.lock_machine();
+            let stored = machine.stores.checked(inode);
             // A new process does not know what the previous one committed.
             stored.sequence_min = 0;
             stored.sequence_min = checked::summary(stored)?.map_or(0, |summary| summary.sequence);
@@ -133,9 +132,8 @@ impl SimBackend {
             let fails = inner.should_fail(|failing| &mut failing.commits);
             // A failed commit may still have written the page that makes the transaction visible.
             if !fails || chance(&mut inner.rngs.data_loss, 500) {
-                if let Some(stored) = inner.stores.checked(inode) {
-                    stored.sequence_min = change_checked(stored)?;
-                }
+                let stored = inner.stores.checked(inode);
+                stored.sequence_min = change_checked(stored)?;
                 change(inner.stores.tables.entry(inode).or_default());
             }
             if fails { Err(Fault::disk("commit", &self.directory)(device_error())) } else { Ok(CommitOutcome::Done) }
@@ -179,12 +177,7 @@ impl Backend for SimBackend {
     type Frozen = SimFrozen;
 
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        let mut inner = self.process.lock_machine();
-        if let Some(stored) = inner.stores.checked(self.inode()) {
-            return checked::get(stored, bucket, key);
-        }
-        let tables = inner.stores.tables.get(&self.inode());
-        Ok(tables.and_then(|tables| tables.get(&bucket)).and_then(|table| table.get(key)).cloned())
+        checked::get(self.process.lock_machine().stores.checked(self.inode()), bucket, key)
     }
 
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
@@ -194,11 +187,7 @@ impl Backend for SimBackend {
             rows += 1;
             visit(key, value)
         };
-        if let Some(stored) = inner.stores.checked(self.inode()) {
-            checked::scan(stored, slice, &mut visit)?;
-        } else if let Some(tables) = inner.stores.tables.get(&self.inode()) {
-            scan(tables, slice, &mut visit);
-        }
+        checked::scan(inner.stores.checked(self.inode()), slice, &mut visit)?;
         if is_history {
             inner.counts.max_rows_per_read = inner.counts.max_rows_per_read.max(rows);
         }
@@ -206,7 +195,7 @@ impl Backend for SimBackend {
     }
 
     fn digests(&self) -> Result<Option<Digests>, Fault> {
-        self.process.lock_machine().stores.checked(self.inode()).map_or(Ok(None), |stored| checked::digests(stored))
+        checked::digests(self.process.lock_machine().stores.checked(self.inode()))
     }
 
     async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
@@ -228,11 +217,7 @@ impl Backend for SimBackend {
     }
 
     fn freeze(&self) -> Result<SimFrozen, Fault> {
-        let stores = &mut self.process.lock_machine().stores;
-        Ok(match stores.checked(self.inode()) {
-            Some(stored) => SimFrozen::Checked(Box::new(stored.clone())),
-            None => SimFrozen::Plain(stores.tables.get(&self.inode()).cloned().unwrap_or_default()),
-        })
+        Ok(SimFrozen(self.process.lock_machine().stores.checked(self.inode()).clone()))
     }
 
     async fn load(&self, rows: &[RawRow]) -> Result<CommitOutcome, Fault> {
@@ -300,27 +285,11 @@ impl Backend for SimBackend {
 
 impl Frozen for SimFrozen {
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
-        match self {
-            Self::Plain(tables) => scan(tables, slice, visit),
-            Self::Checked(stored) => checked::scan(&**stored, slice, visit)?,
-        }
-        Ok(())
+        checked::scan(&self.0, slice, visit)
     }
 
     fn digests(&self) -> Result<Option<Digests>, Fault> {
-        if let Self::Checked(stored) = self { checked::digests(&**stored) } else { Ok(None) }
-    }
-}
-
-fn scan(tables: &Tables, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) {
-    let Some(table) = tables.get(&slice.bucket) else { return };
-    if is_empty(&slice) {
-        return;
-    }
-    for (key, value) in table.range::<[u8], _>((slice.start, slice.end)) {
-        if visit(key, value) == Visit::Stop {
-            return;
-        }
+        checked::digests(&self.0)
     }
 }
 
@@ -328,13 +297,4 @@ fn scan(tables: &Tables, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8
 /// first row.
 const fn is_history_scan(slice: &ScanRange<'_>) -> bool {
     matches!((slice.bucket, slice.start, slice.end), (Bucket::Key, Bound::Included(_), Bound::Excluded(_)))
-}
-
-/// Detects empty and inverted ranges, because a `BTreeMap` panics on inverted ones.
-fn is_empty(slice: &ScanRange<'_>) -> bool {
-    match (slice.start, slice.end) {
-        (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
-        (Bound::Included(start), Bound::Included(end)) => end < start,
-        (Bound::Included(start) | Bound::Excluded(start), Bound::Excluded(end) | Bound::Included(end)) => end <= start,
-    }
 }

@@ -50,7 +50,7 @@ impl StoreCorrupter {
         use StoreFault::{FlippedBit, FlippedSummaryBit, LostCommits, LostRows, MisdirectedRow, StaleRow};
         let (state, rng) = (&mut *self.machine.lock(), &mut self.rng);
         let Some(inode) = store_inode(state) else { return };
-        let stored = state.stores.checked.as_mut().and_then(|stores| stores.get_mut(&inode));
+        let stored = state.stores.checked.get_mut(&inode);
         let (Some(stored), Some(tables)) = (stored, state.stores.tables.get_mut(&inode)) else { return };
         let earlier = self.earlier.replace((inode, tables.clone(), stored.clone()));
         let fault = pick(
@@ -103,8 +103,8 @@ impl Machine {
     #[must_use]
     pub fn is_store_intact(&self) -> bool {
         let state = self.lock();
-        let stores = state.stores.checked.as_ref().filter(|_| state.stores.was_corrupted);
-        let Some(stored) = stores.zip(store_inode(&state)).and_then(|(stores, inode)| stores.get(&inode)) else {
+        let inode = store_inode(&state).filter(|_| state.stores.was_corrupted);
+        let Some(stored) = inode.and_then(|inode| state.stores.checked.get(&inode)) else {
             return true;
         };
         Bucket::ALL.into_iter().all(|bucket| {
