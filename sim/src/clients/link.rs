@@ -8,6 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use detcd_proto::etcdserverpb as pb;
+use detcd_proto::v3electionpb::election_client::ElectionClient;
+use detcd_proto::v3electionpb::election_server::Election as _;
+use detcd_proto::v3electionpb::{CampaignRequest, CampaignResponse};
 use detcd_proto::v3lockpb::lock_client::LockClient;
 use detcd_proto::v3lockpb::lock_server::Lock as _;
 use detcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -288,6 +291,11 @@ impl Link {
     /// The member returns an error or is unreachable.
     pub async fn lock(&self, request: &LockRequest) -> Result<LockResponse, Status> {
         with_auth_retry!(self, call_unary!(self, lock, LockClient, lock, request))
+    }
+
+    /// Calls the `Campaign` RPC.
+    pub async fn campaign(&self, request: &CampaignRequest) -> Result<CampaignResponse, Status> {
+        with_auth_retry!(self, call_unary!(self, campaign, ElectionClient, election, request))
     }
 
     /// Calls the `Unlock` RPC.

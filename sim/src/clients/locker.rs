@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
+use detcd_proto::v3electionpb::CampaignRequest;
 use detcd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -60,11 +61,10 @@ impl Locker {
         }
         // Some clients time out early and leave the other waiters queued.
         let timeout_millis = if chance(&mut self.rng, 300) { self.rng.draw(1, 1_000) } else { 20_000 };
-        let request = LockRequest { name: Bytes::from_static(LOCK), lease };
-        let result = tokio::time::timeout(Duration::from_millis(timeout_millis), self.link.lock(&request)).await;
+        let result = tokio::time::timeout(Duration::from_millis(timeout_millis), self.acquire(lease)).await;
         let client = self.id;
         self.context.trace.log(|| format!("locker {client}: lease {lease} {result:?}"));
-        let key = if let Ok(Ok(response)) = result { response.key } else { Bytes::new() };
+        let key = if let Ok(Ok(key)) = result { key } else { Bytes::new() };
         if !key.is_empty() {
             self.hold(&key).await;
         }
@@ -79,6 +79,16 @@ impl Locker {
                 let _ = tokio::time::timeout(REQUEST_TIMEOUT, self.link.lease_revoke(&request)).await;
             }
         }
+    }
+
+    /// Returns the key that holds the lock. An election of the same name shares the lock's queue.
+    async fn acquire(&self, lease: i64) -> Result<Bytes, Status> {
+        let name = Bytes::from_static(LOCK);
+        if self.id.is_multiple_of(2) {
+            return Ok(self.link.lock(&LockRequest { name, lease }).await?.key);
+        }
+        let response = self.link.campaign(&CampaignRequest { name, lease, value: Bytes::new() }).await?;
+        Ok(response.leader.expect("a won campaign has a leader key").key)
     }
 
     /// Writes a few times while it holds the lock. Between writes it may sleep for longer than the lease's TTL.
