@@ -17,6 +17,7 @@ use detcd_io::clock::Instant;
 use detcd_io::copier::CopierHandle;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
+use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::peer::Transport;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
@@ -240,6 +241,15 @@ impl<B: Backend> ServerContext<B> {
     /// For test clusters: while `remaining` is positive, each committed write decrements it and reports a timeout.
     pub fn inject_ambiguous_writes(&self, remaining: Arc<AtomicU32>) {
         let _ = self.inner.admission.ambiguous_writes.set(remaining);
+    }
+
+    /// The memory budget, with the current usage of all consumers.
+    pub fn sample_memory(&self) -> &MemoryBudget {
+        let budget = self.driver().memory();
+        // These two enforce their limits themselves.
+        budget.record(Consumer::Apply, self.store().pending().1);
+        budget.record(Consumer::WatchCache, self.store().recent_bytes());
+        budget
     }
 
     /// The memory budget for responses that are being built.

@@ -11,13 +11,12 @@ use detcd_proto::mvccpb::KeyValue;
 use super::{Invariant, Violation};
 use crate::record::{History, KvRequest, KvResponse, Operation, Outcome};
 
-/// The consumers that clients drive. The Raft log has its own bound, because one entry may exceed its share.
-const CLIENT_DRIVEN: [Consumer; 3] = [Consumer::Watchers, Consumer::WatchEvents, Consumer::Responses];
-
 /// The first consumer that ever exceeded its share, with its peak usage in bytes.
 #[must_use]
 pub fn overdraft(budget: &MemoryBudget) -> Option<(Consumer, usize)> {
-    let peaks = CLIENT_DRIVEN.into_iter().map(|consumer| (consumer, budget.peak(consumer)));
+    // The Raft log has its own oracle, because one entry may exceed its share.
+    let consumers = Consumer::ALL.into_iter().filter(|consumer| *consumer != Consumer::RaftLog);
+    let peaks = consumers.map(|consumer| (consumer, budget.peak(consumer)));
     peaks.into_iter().find(|(consumer, peak)| budget.limit(*consumer) < *peak)
 }
 

@@ -65,7 +65,7 @@ impl Gauges {
         peaks.outbox_bytes = peaks.outbox_bytes.max(counts.peak_bytes.load(Ordering::Relaxed));
         peaks.outbox_messages = peaks.outbox_messages.max(counts.peak_messages.load(Ordering::Relaxed));
         peaks.reply_bytes_held = member.reply_budget().held_bytes();
-        peaks.over_budget = peaks.over_budget.or_else(|| memory::overdraft(member.driver().memory()));
+        peaks.over_budget = peaks.over_budget.or_else(|| memory::overdraft(member.sample_memory()));
     }
 
     fn lock(&self) -> MutexGuard<'_, HighWaterMarks> {

@@ -350,6 +350,13 @@ impl Options {
         let (mut rng, limits) = (rng_for(self.seed, "memory"), self.watch.limits);
         let ample = 4 * limits.outbox.bytes.max(limits.chunk.bytes);
         let shares = Shares::default().with(Consumer::WatchEvents, pick(&mut rng, &[ample, ample, 1_000]));
+        let mut shares = shares.with(Consumer::WatchCache, 2 * limits.recent_bytes).with(Consumer::Probes, 1 << 20);
+        // One message or apply batch may exceed its share, so these are small only if the values are.
+        let ValueSizes { bytes_max, large_per_mille } = self.load.values;
+        if bytes_max <= 200 && large_per_mille == 0 && self.load.large_keyspace.is_none() {
+            let apply_bytes = 2 * self.member.overlay_max.bytes.max(512 << 10);
+            shares = shares.with(Consumer::Peers, 2 << 20).with(Consumer::Apply, apply_bytes);
+        }
         // Clients that list their keys or fill a quota need large responses.
         let may_reject = self.kind == Kind::Engine && self.member.quota_bytes == 0 && self.watch.page_size.is_none();
         if may_reject && chance(&mut rng, 300) { shares.with(Consumer::Responses, 3_000) } else { shares }

@@ -67,7 +67,7 @@ pub(crate) fn check_run(
     watch::check(watches, &rows, replay_state.compactions(), options.watch.limits.fragment_bytes)?;
     active.iter().try_for_each(|world| bounds::check(&world.options, &world.high_water_marks(), &rows))?;
     active.iter().try_for_each(|world| {
-        memory::check(&options.memory_shares(), world.high_water_marks().over_budget, &history)
+        memory::check(&world.config.limits.memory, world.high_water_marks().over_budget, &history)
     })?;
     progress::check(&history, quiet)?;
     latency::check_watchers(options, watches, &history, quiet)?;

@@ -7,10 +7,7 @@ use detcd_services::context::ServerContext;
 use super::families::Families;
 
 pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
-    let budget = member.driver().memory();
-    // These two enforce their limits themselves.
-    budget.record(Consumer::Apply, member.store().pending().1);
-    budget.record(Consumer::WatchCache, member.store().recent_bytes());
+    let budget = member.sample_memory();
     let mut gauges = |name, help, bytes: fn(&MemoryBudget, Consumer) -> usize| {
         let mut series = out.gauges(name, help);
         for consumer in Consumer::ALL {
