@@ -18,7 +18,7 @@
 //! - [`boot`]: member startup
 //! - [`store_health`] and [`repair`]: what happens to a corrupt store
 //! - [`stats`]: counters and histograms
-//! - [`failpoints`]: hooks for etcd's tests, inert in a release
+//! - [`failpoints`], [`marks`]: hooks for etcd's tests and the simulator, inert in a release
 
 pub mod bbolt;
 pub mod boot;
@@ -33,6 +33,7 @@ pub mod failpoints;
 pub mod fault;
 pub mod handle;
 pub mod limits;
+pub mod marks;
 pub mod member_state;
 pub mod memory;
 pub mod mutants;

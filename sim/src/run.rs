@@ -3,7 +3,10 @@
 //! Every run has its own thread, because the standard library seeds its hash maps once per thread. A panic in the run
 //! is reported as a violation.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
+
+use detcd_io::marks::{self, Mark};
 
 use crate::check::Violation;
 use crate::clients::start::Clients;
@@ -16,7 +19,7 @@ use crate::scenario::options::Options;
 use crate::supervise::{CRASH_SEED_SALT, Members, client_context, run_on_thread, stop_and_check};
 
 /// The result of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Verdict {
     pub seed: u64,
     /// The first invariant violation.
@@ -27,6 +30,8 @@ pub struct Verdict {
     pub operations: usize,
     /// Duration in virtual seconds.
     pub seconds: u64,
+    /// The coverage marks that the run reached.
+    pub marks: BTreeSet<Mark>,
 }
 
 /// Runs a simulation with these options.
@@ -54,9 +59,10 @@ pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, record
             hash: 0,
             operations: recorder.completed_count(),
             seconds: madsim::time::TimeHandle::current().elapsed().as_secs(),
+            marks: marks::reached(),
         }
     })
-    .unwrap_or_else(|violation| Verdict { seed, violation: Some(violation), hash: 0, operations: 0, seconds: 0 });
+    .unwrap_or_else(|violation| Verdict { seed, violation: Some(violation), ..Verdict::default() });
     verdict.hash = trace.hash();
     verdict
 }

@@ -9,6 +9,7 @@ use detcd_core::raft::LogPosition;
 use super::inspect::MemberPaths;
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::wal;
 
@@ -45,6 +46,7 @@ pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<()
     for position in received {
         let path = file(paths, position);
         if newest == Some(position) {
+            Mark::SnapshotInstalledAtBoot.hit();
             tracing::info!(path = %path.display(), "Recovering from snapshot backend");
             install(disk, paths, position).await?;
             tracing::info!(

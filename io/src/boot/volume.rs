@@ -10,6 +10,7 @@ use detcd_core::ids::MemberId;
 use super::inspect::{MemberPaths, lock_data_dir, sync_ancestors};
 use crate::disk::{Disk, exists, read_all, write_atomically};
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::wal::read_metadata;
 
 const PENDING_ID: &str = "pending-id";
@@ -95,6 +96,7 @@ pub async fn retire(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> 
     }
     let (member, target) = (paths.member(), retired(paths));
     disk.rename(&member, &target).await.map_err(Fault::disk("rename", &member))?;
+    Mark::RemovedDataSetAside.hit();
     tracing::info!(path = %target.display(), "set the data of the removed member aside");
     disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))
 }

@@ -10,6 +10,7 @@ use crate::clock::Instant;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::limits;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::store::backend::Backend;
 
@@ -61,6 +62,7 @@ impl<B: Backend> Driver<B> {
         let membership = self.durability.store.membership();
         self.network.update_membership(&membership, self.raft.leader());
         if membership.is_removed(self.raft.id()) && self.transitions.removal_deadline.is_none() {
+            Mark::RemovalApplied.hit();
             tracing::warn!("this member was removed from the cluster; stopping");
             self.transitions.removal_deadline = Some(Instant::now() + REMOVAL_GRACE_PERIOD);
         }

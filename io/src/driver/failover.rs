@@ -4,6 +4,7 @@ use detcd_core::ids::MemberId;
 
 use super::Driver;
 use crate::clock::Instant;
+use crate::marks::Mark;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
@@ -16,6 +17,7 @@ impl<B: Backend> Driver<B> {
         }
         self.observer.on_step();
         if self.timers.failover.on_refused(&mut self.raft, member, self.timers.epoch.elapsed(), &mut self.effects) {
+            Mark::FastFailoverStarted.hit();
             tracing::info!(leader = %member, "leader refused a reconnect; starting fast failover");
         }
     }

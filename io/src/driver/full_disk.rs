@@ -13,6 +13,7 @@ use detcd_core::raft::{EntryKind, Input, Message};
 use super::Driver;
 use crate::clock::Instant;
 use crate::codec::entry::decode;
+use crate::marks::Mark;
 use crate::store::backend::Backend;
 use crate::wal::DiskSpace;
 
@@ -55,6 +56,7 @@ impl<B: Backend> Driver<B> {
         let now = Instant::now();
         let is_due = self.transitions.next_transfer.is_none_or(|due| due <= now);
         if is_due && self.raft.is_leader() && self.raft.configuration().voters.contains(&to) {
+            Mark::FullDiskTransfer.hit();
             tracing::warn!(%to, "the disk is full; transferring leadership");
             self.transitions.next_transfer = Some(now + TRANSFER_INTERVAL * self.durability.election_timeout());
             self.step(Input::TransferAsked { to });

@@ -7,6 +7,7 @@ use super::Driver;
 use crate::clock::Instant;
 use crate::fault::Fault;
 use crate::limits;
+use crate::marks::Mark;
 use crate::peer::Incoming;
 use crate::store::backend::Backend;
 
@@ -49,6 +50,7 @@ impl<B: Backend> Driver<B> {
             }
             Incoming::Removed { by } => {
                 if self.transitions.removal_deadline.is_none() {
+                    Mark::RemovalReportedByPeer.hit();
                     tracing::warn!(%by, "a peer reports that this member was removed from the cluster; stopping");
                     self.transitions.removal_deadline = Some(Instant::now());
                 }

@@ -15,6 +15,7 @@ use detcd_core::raft::{EntryRange, Input, Raft};
 
 use super::Driver;
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::memory::{Consumer, MemoryBudget};
 use crate::mutants::mutated;
 use crate::store::backend::Backend;
@@ -133,6 +134,7 @@ impl<B: Backend> Driver<B> {
         let error = match result.ok_or(Fault::TaskExited("the WAL reader"))? {
             Ok(entries) => {
                 self.observer.on_step();
+                Mark::EvictedEntriesReloaded.hit();
                 self.raft.reload(entries, &mut self.effects);
                 return Ok(());
             }

@@ -13,6 +13,7 @@ use super::Driver;
 use crate::clock::Instant;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::peer::{SnapshotBody, SnapshotRefused};
 use crate::snapshots::OutgoingSnapshot;
 use crate::snapshots::{InstallGuard, ReceivedSnapshot, StagedStore};
@@ -138,6 +139,7 @@ impl<B: Backend> Driver<B> {
         self.step(Input::Applied { upto: applied.index });
         Failpoint::RaftAfterWALRelease.hit();
         self.transitions.installing = None;
+        Mark::SnapshotInstalled.hit();
         tracing::info!(index = applied.index.0, revision = store.current(), "applied snapshot");
         Ok(())
     }

@@ -9,6 +9,7 @@ use detcd_core::raft::held::{Forwarded, HeldProposals, Leadership};
 use super::Driver;
 use crate::clock::Instant;
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::memory::{Consumer, MemoryBudget};
 use crate::mutants::mutated;
 use crate::store::backend::Backend;
@@ -60,6 +61,7 @@ impl<B: Backend> Driver<B> {
             if leader == self.raft.id() {
                 self.on_message(from, message)?;
             } else {
+                Mark::HeldProposalForwarded.hit();
                 // Bypasses Raft, which would drop a proposal that came from the new leader itself.
                 self.network.send(leader, message);
             }

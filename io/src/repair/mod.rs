@@ -30,6 +30,7 @@ use crate::boot::options::Recovery;
 use crate::boot::plan::Plan;
 use crate::disk::Disk;
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::store::backend::Backend;
 use crate::wal::{self, Recovered};
 
@@ -98,6 +99,7 @@ where
             Some(urls) => replace_from_peer(disk, config, &open, &repair_config.source, &log, &urls).await?,
             None => {
                 install::set_aside(disk, &config.paths, true).await?;
+                Mark::RepairedFromWal.hit();
                 tracing::info!("rebuilding the store from the WAL");
             }
         }
@@ -141,6 +143,7 @@ async fn replace_from_peer<D: Disk, B: Backend, F: Future<Output = Result<B, Fau
             match fetch::fetch(disk, &config.paths, open, source, url, request).await? {
                 Ok(copy) => {
                     install::install(disk, config, log, &copy).await?;
+                    Mark::RepairedFromPeer.hit();
                     tracing::info!(from = url, index = copy.snapshot.mark.index.0, "repaired the store");
                     return Ok(());
                 }

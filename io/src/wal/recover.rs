@@ -22,6 +22,7 @@ use super::segment::{Segment, SegmentName, is_zero_from, list_segments, select_s
 use super::{AppendPosition, Options, Wal, parent};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 
 /// The state recovered from a WAL.
@@ -326,6 +327,7 @@ impl<D: Disk> Wal<D> {
         }
         match Self::open_with_floor(disk.clone(), options.clone(), start, floor, resident_bytes_max).await {
             Err(WalError::Corrupt(error)) if error.kind.is_repairable() => {
+                Mark::WalTailTorn.hit();
                 tracing::warn!(%error, "the WAL ends in an unfinished write");
                 if let Some(floor) = floor {
                     floor.check(

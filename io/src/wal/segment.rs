@@ -15,6 +15,7 @@ use super::error::WalError;
 use super::record::FRAME_HEADER_BYTES;
 use crate::disk::{Access, Disk, File, Kind, Lock};
 use crate::fault::Fault;
+use crate::marks::Mark;
 
 /// Size at which a new segment is started. This is etcd's value, which is not a power of two.
 pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
@@ -252,6 +253,7 @@ pub async fn purge_one<D: Disk>(
     }
     disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
     disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
+    Mark::WalPurged.hit();
     tracing::info!(path = %path.display(), "purged");
     Ok(Some(file))
 }

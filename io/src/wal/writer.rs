@@ -25,6 +25,7 @@ use super::{DiskSpace, SnapshotRecord, Wal};
 use crate::disk::Disk;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 
 /// A group is closed at this size, which bounds how long a response waits for its fsync.
@@ -177,6 +178,7 @@ impl<D: Disk> Writer<D> {
         if space != self.disk_space {
             if self.disk_space == DiskSpace::Enough {
                 let (path, bytes) = (self.wal.dir().display(), self.wal.segment_bytes());
+                Mark::WalOutOfSpace.hit();
                 tracing::warn!(%path, bytes, "failed to allocate the next WAL segment");
             }
             self.disk_space = space;

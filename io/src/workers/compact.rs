@@ -20,6 +20,7 @@ use crate::disk::Disk;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::handle::{DriverHandle, ProposeError};
+use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::stats::add;
 use crate::store::Store;
@@ -178,6 +179,7 @@ impl<B: Backend> Compactor<B> {
         stats.sweep.observe(started.elapsed());
         add(&stats.rows, rows as u64);
         stats.last_seconds.store(wall_millis() / 1000, Ordering::Relaxed);
+        Mark::CompactionFinished.hit();
         tracing::info!(
             revision,
             rows,

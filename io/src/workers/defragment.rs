@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::clock::Instant;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::stats::CommitStats;
 use crate::store::backend::{Backend, Release, Size};
@@ -128,6 +129,7 @@ impl<B: Backend> Defragmenter<B> {
                 self.release_due = Some(Instant::now());
                 let size = store.size().await?;
                 stats.defragment.observe(run.started.elapsed());
+                Mark::DefragmentationFinished.hit();
                 tracing::info!(size = size.allocated, in_use = size.in_use, "finished defragmenting");
                 Ok(Some(Finished { size, requests: run.requests }))
             }

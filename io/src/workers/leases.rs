@@ -26,6 +26,7 @@ use crate::clock::Instant;
 use crate::codec::entry::{self, Field};
 use crate::handle::{Applied, DriverHandle, ProposeError, ReadTimes, Request};
 use crate::limits;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::store::Store;
 use crate::store::backend::Backend;
@@ -160,6 +161,7 @@ impl<B: Backend> LessorTask<B> {
             }
             let Some(term) = leading else { return };
             for id in revoke {
+                Mark::LeaseExpired.hit();
                 let message = pb::LeaseRevokeRequest { id: id.0 };
                 self.propose(lessor, now, term, Action::Revoke(id), |ticket| {
                     entry::encode(ticket, auth_info.clone(), Field::LeaseRevoke, &message)
@@ -260,6 +262,7 @@ pub async fn clear_checkpoints(driver: &DriverHandle, term: Term, ids: &[LeaseId
     if ids.is_empty() {
         return Ok(());
     }
+    Mark::LeaseCheckpointCleared.hit();
     let cleared: Vec<_> = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
     let ticket = driver.ticket();
     driver.propose_urgently(ticket, encode_checkpoints(ticket, &cleared), Some(term)).await.map(drop)

@@ -15,6 +15,7 @@ use detcd_io::clock::{Instant, wall_millis};
 use detcd_io::disk::{Access, Disk, File as _};
 use detcd_io::entropy::Entropy;
 use detcd_io::handle::DriverHandle;
+use detcd_io::marks::Mark;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use futures_util::StreamExt as _;
@@ -134,6 +135,7 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
                 }
                 Ok(Completion::Uploaded(segment, sizes)) => {
                     if segment.is_snapshot() {
+                        Mark::BackupSnapshotUploaded.hit();
                         let bytes: u64 = sizes.iter().sum();
                         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup snapshot");
                     }
@@ -191,6 +193,7 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
         if let BackupError::Local(fault) = error {
             self.driver.state().store_health().on_read_error(fault);
         }
+        Mark::BackupFailed.hit();
         self.update(|status| status.failures += 1);
         let operation = match action {
             Action::List => "open the archive",

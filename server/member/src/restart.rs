@@ -5,6 +5,7 @@
 use detcd_io::boot::volume;
 use detcd_io::disk::Disk;
 use detcd_io::fault::Fault;
+use detcd_io::marks::Mark;
 use detcd_services::config::Config;
 
 use crate::lifecycle::ExitReason;
@@ -40,6 +41,7 @@ pub async fn after_stop<S>(
             Next::Exit(ExitReason::Signal(signal))
         }
         (Stopped::ForRepair(fault), None) => {
+            Mark::RestartedForRepair.hit();
             tracing::warn!("restarting the member because its store is corrupt");
             Next::Restart { corruption: Some(fault) }
         }

@@ -17,6 +17,7 @@ use detcd_io::clock::Instant;
 use detcd_io::copier::CopierHandle;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
+use detcd_io::marks::Mark;
 use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::peer::Transport;
 use detcd_io::store::Store;
@@ -324,6 +325,7 @@ impl<B: Backend> ServerContext<B> {
     /// UTF-8.
     pub fn check_metadata<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         if self.is_learner() {
+            Mark::LearnerRefusedRequest.hit();
             return Err(Refused::Learner.into());
         }
         self.check_metadata_allow_learner(request)

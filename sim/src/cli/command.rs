@@ -3,12 +3,14 @@
 //! Each failure prints the command line that reproduces it. The last line is the pass/fail count, which also goes to
 //! the ledger.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
+
+use detcd_io::marks::Mark;
 
 use crate::check::{Invariant, Violation};
 use crate::cli::args::{Arguments, help, is_help_requested, parse};
@@ -80,6 +82,7 @@ pub(crate) fn for_each_seed_in_parallel(jobs: u64, first: u64, count: u64, work:
 struct Tally {
     seconds: u64,
     operations: usize,
+    marks: BTreeSet<Mark>,
     failed: BTreeMap<u64, Violation>,
     /// A failure to write a requested file. It is not attributed to a seed, and no further seed is started.
     error: Option<io::Error>,
@@ -99,7 +102,7 @@ fn run_campaign(args: &Arguments) -> io::Result<bool> {
         }
         tally.error.is_none()
     });
-    let Tally { seconds, operations, failed, error } =
+    let Tally { seconds, operations, marks, failed, error } =
         tally.into_inner().expect("runs catch panics, so the lock is not poisoned");
     error.map_or(Ok(()), Err)?;
     // Measured before shrinking, so that its extra runs count toward neither total.
@@ -114,6 +117,8 @@ fn run_campaign(args: &Arguments) -> io::Result<bool> {
     if let Some(cpu_time) = cpu_time.filter(|cpu_time| *cpu_time > 0.0) {
         print_line(&format!("{:.0} virtual seconds per second of one core", seconds as f64 / cpu_time));
     }
+    let unreached: Vec<_> = Mark::ALL.iter().filter(|mark| !marks.contains(mark)).collect();
+    print_line(&format!("{} of {} marks reached; not reached: {unreached:?}", marks.len(), Mark::ALL.len()));
     print_line(&format!("{} passed, {} failed", args.count - failed.len() as u64, failed.len()));
     if let (Some(file), Some(path)) = (&mut ledger, &args.ledger) {
         let failed: Vec<u64> = failed.keys().copied().collect();
@@ -128,6 +133,7 @@ impl Tally {
     fn add(&mut self, args: &Arguments, seed: u64, verdict: Verdict) {
         self.seconds += verdict.seconds;
         self.operations += verdict.operations;
+        self.marks.extend(verdict.marks);
         if let Some(violation) = verdict.violation {
             print_line(&format!(
                 "FAILED seed {seed}: {violation}\n  repeat: {}",

@@ -353,7 +353,7 @@ fn shrinking_preserves_the_conditions_of_the_violation() {
         runs += 1;
         // Runs without those conditions violate a different invariant.
         let invariant = if fails(options) { Invariant::Linear } else { Invariant::Watch };
-        Verdict { seed, violation: Some(violation(invariant)), hash: 0, operations: 0, seconds: 1 }
+        Verdict { seed, violation: Some(violation(invariant)), seconds: 1, ..Verdict::default() }
     });
     assert_eq!(runs, shrunk.attempts);
     let options = shrunk.failed_run.overrides.options_for(Kind::Cluster, seed);
@@ -387,7 +387,7 @@ fn shrinking_stops_at_its_budget() {
     let shrunk = shrink_with(&failure, &mut |options| {
         seconds += 400;
         let _ = options;
-        Verdict { seed: 1, violation: Some(violation.clone()), hash: 0, operations: 0, seconds: 400 }
+        Verdict { seed: 1, violation: Some(violation.clone()), seconds: 400, ..Verdict::default() }
     });
     assert!(shrunk.attempts <= ATTEMPTS_MAX && seconds < SECONDS_MAX + 400, "{seconds} virtual seconds");
 }

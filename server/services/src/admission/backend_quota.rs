@@ -9,6 +9,7 @@ use detcd_core::command::{AlarmKind, PutRequest, TxnRequest};
 use detcd_core::quota::cost;
 use detcd_core::reply::Rejected;
 use detcd_io::codec::entry::Field;
+use detcd_io::marks::Mark;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
@@ -104,6 +105,7 @@ impl<'a, B: Backend> BackendQuota<'a, B> {
             member_id: self.member.identity().member.0,
             alarm: pb::AlarmType::Nospace.into(),
         };
+        Mark::QuotaExceeded.hit();
         // The request is rejected whether or not this succeeds. Boxed, because it would otherwise enlarge the future of
         // every write.
         if let Err(status) = Box::pin(Proposer::new(self.member).propose(&Caller::MEMBER, Field::Alarm, &request)).await

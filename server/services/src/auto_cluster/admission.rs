@@ -14,6 +14,7 @@ use detcd_io::boot::plan::{Create, Plan};
 use detcd_io::boot::volume;
 use detcd_io::disk::Disk;
 use detcd_io::fault::Fault;
+use detcd_io::marks::Mark;
 use detcd_io::store::backend::Backend;
 
 use super::{Agent, Phase, ROUND_INTERVAL};
@@ -157,6 +158,7 @@ impl<B: Backend> Agent<B> {
         };
         let existing_members = view.members.iter().filter(|other| other.id != member).filter_map(peer).collect();
         let cluster = ClusterId(view.cluster);
+        Mark::JoinedAutomatically.hit();
         tracing::info!(%member, %cluster, "joining the cluster");
         Create { member, cluster, initial_members: Vec::new(), existing_members }
     }

@@ -8,6 +8,7 @@ use detcd_core::quota::reclaim::{ReclaimAction, ReclaimConfig, Reclaimer, StoreS
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::disk::Disk;
+use detcd_io::marks::Mark;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 
@@ -74,12 +75,14 @@ async fn defragment<B: Backend>(member: &ServerContext<B>, sample: StoreSample, 
         tracing::warn!(in_use, available, hint, "skipped automatic defragmentation: no disk space for the copy");
         return;
     }
+    Mark::AutomaticDefragmentationStarted.hit();
     tracing::info!(allocated, in_use, "starting automatic defragmentation");
     // The committer logs the result.
     let _ = member.maintenance().defragment(&Administrator::MEMBER).await;
 }
 
 async fn compact<B: Backend>(member: &ServerContext<B>, revision: i64) {
+    Mark::QuotaRecoveryCompacted.hit();
     tracing::warn!(revision, "store is near its quota; compacting");
     let request = pb::CompactionRequest { revision, physical: false };
     if let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, Field::Compaction, &request).await {
