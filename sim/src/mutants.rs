@@ -296,7 +296,7 @@ mod with {
     pub(crate) const fn mutants_for(kind: Kind) -> &'static [(Mutant, &'static str)] {
         match kind {
             Kind::Engine | Kind::Server => &SINGLE_MEMBER_MUTANTS,
-            Kind::Cluster => &CLUSTER_MUTANTS,
+            Kind::Cluster | Kind::Swarm => &CLUSTER_MUTANTS,
             Kind::Services => &LOCK_MUTANTS,
             Kind::Users => &AUTH_MUTANTS,
             Kind::Auto => &AUTO_MUTANTS,

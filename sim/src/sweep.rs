@@ -23,8 +23,8 @@ use crate::mutants::Mutant;
 use crate::record::{Recorder, Trace, TraceOutput};
 use crate::scenario::cluster::ClusterOptions;
 use crate::scenario::options::{
-    BatchOptions, CLIENT_TIMEOUT_MILLIS, ELECTION_MILLIS, Faults, Kind, Load, MemberOptions, Options, SlowDisk,
-    StepLimits, ValueSizes, WatchLoad, Weights,
+    BatchOptions, CLIENT_TIMEOUT_MILLIS, ELECTION_MILLIS, Faults, Features, Kind, Load, MemberOptions, Options,
+    SlowDisk, StepLimits, ValueSizes, WatchLoad, Weights,
 };
 use crate::supervise::{client_context, run_on_thread, stop_and_check};
 
@@ -86,7 +86,7 @@ pub fn scenario(separate_wal_dir: bool) -> Options {
         },
         cluster: ClusterOptions::SINGLE_MEMBER,
         lock_clients: 0,
-        has_proxy: false,
+        features: Features::default(),
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Arguments {
 const FLAGS: [(&str, &str, &str); 19] = [
     ("--kind", "KIND", "engine: one member without gRPC (fastest); server: one full server (default);"),
     ("", "", "cluster: several members; services: several full servers; users: with authentication"),
-    ("", "", "auto: automatic membership"),
+    ("", "", "auto: automatic membership; swarm: all features and faults, drawn independently"),
     ("--engine", "", "same as --kind engine"),
     ("--seed", "S", "first seed (default: 1)"),
     ("--count", "N", "number of seeds (default: 1); with --scoreboard, the limit per search (default: 2000)"),
@@ -105,7 +105,7 @@ pub(crate) fn parse(args: &[String]) -> Result<Arguments, String> {
             "--kind" => {
                 let arg = value()?;
                 arguments.spec.kind = Kind::parse(arg).ok_or_else(|| {
-                    format!("unknown kind {arg:?}: use engine, server, cluster, services, users or auto")
+                    format!("unknown kind {arg:?}: use engine, server, cluster, services, users, auto or swarm")
                 })?;
             }
             _ => return Err(format!("unknown flag {arg:?}")),

@@ -26,7 +26,7 @@ pub(crate) struct ScoreboardPage {
 const fn section_index(kind: Kind) -> usize {
     match kind {
         Kind::Engine | Kind::Server => 0,
-        Kind::Cluster => 1,
+        Kind::Cluster | Kind::Swarm => 1,
         Kind::Users => 2,
         Kind::Services => 3,
         Kind::Auto => 4,

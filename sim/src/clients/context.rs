@@ -50,7 +50,7 @@ impl ClientContext {
         recorder: &Recorder,
     ) -> Arc<Self> {
         let mut local_clients: Vec<_> = members.iter().map(|member| member.local_client.clone()).collect();
-        if options.has_proxy {
+        if options.features.proxy {
             assert!(!options.kind.has_network(), "the proxy override needs the kind engine, cluster or users");
             super::proxy::install(&mut local_clients, options);
         }

@@ -58,13 +58,12 @@ impl State {
 }
 
 impl SimBucket {
-    /// One seed in eight has a backup, because its oracle is expensive.
     pub(crate) fn for_run(options: &Options) -> Option<Self> {
         let (mut rng, (objects, earlier, in_flight)) = (rng_for(options.seed, "bucket"), Default::default());
         let failure_per_mille = pick(&mut rng, &[0, 20, 100]);
         let heals_at = Instant::now() + Duration::from_secs(options.fault_seconds);
         let state = State { objects, earlier, in_flight, rng, failure_per_mille, heals_at };
-        (options.seed % 8 == 2).then(|| Self(Arc::new(Mutex::new(state))))
+        options.features.backup.then(|| Self(Arc::new(Mutex::new(state))))
     }
 
     pub(crate) fn backup(&self) -> Backup {

@@ -18,7 +18,7 @@ use super::node_config::NodeConfig;
 use crate::check::auto_cluster::AutoClusterOracle;
 use crate::machine::store::SimBackend;
 use crate::random::{chance, pick, rng_for};
-use crate::scenario::options::{Kind, Options};
+use crate::scenario::options::Options;
 
 pub(crate) const SIZE_FILE: &str = "/size";
 pub(crate) const SECRET_FILE: &str = "/secret";
@@ -64,7 +64,7 @@ impl Deployment {
             oracle: AutoClusterOracle { smallest_size: size, ..AutoClusterOracle::default() },
             rng,
         };
-        (options.kind == Kind::Auto).then(|| Self(Arc::new(Mutex::new(state))))
+        options.features.auto_membership.then(|| Self(Arc::new(Mutex::new(state))))
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, DeploymentState> {

@@ -96,7 +96,7 @@ pub(crate) fn with_sim_settings(mut config: Config, options: &Options, index: us
     config.watch.limits = watch_load.limits;
     config.limits.memory = options.memory_shares();
     config.store.overlay_max = options.member.overlay_max;
-    if options.seed % 4 == 3 {
+    if options.features.auto_defragment {
         // A simulated store has no free pages, so only thresholds of zero start an automatic defragmentation.
         let reclaim = &mut config.store.reclaim;
         (reclaim.delay, reclaim.free_bytes_min, reclaim.free_percent_min) = (Some(Duration::from_secs(8)), 0, 0);

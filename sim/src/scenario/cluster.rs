@@ -178,7 +178,7 @@ impl MembershipChanges {
     /// No membership changes.
     pub const NONE: Self = Self { change_millis: 0, concurrent: 0, voters_min: 0, spares: 0 };
 
-    fn draw(rng: &mut Entropy) -> Self {
+    pub(super) fn draw(rng: &mut Entropy) -> Self {
         Self {
             change_millis: pick(rng, &[500, 2_000, 5_000]),
             concurrent: pick(rng, &[0, 300]),
@@ -263,6 +263,7 @@ pub(crate) fn extend_to_cluster(options: &mut Options) {
     }
     let mut lease_rng = rng_for(options.seed, "leases");
     match lease_rng.draw(1, 1_000) {
+        _ if options.kind == Kind::Swarm => {}
         1..=60 => configure_lease_run(options, LeaderFault::Pause),
         61..=100 => configure_lease_run(options, LeaderFault::Transfer),
         _ => {}
@@ -350,6 +351,8 @@ impl Options {
                 LargeKeyspace::raise_batch_sizes(&mut options.member);
             }
         }
+        // Automatic membership sets a member's data aside with one rename, and so refuses --wal-dir.
+        options.member.separate_wal_dir &= !self.features.auto_membership;
         options
     }
 }

@@ -3,6 +3,8 @@
 pub mod addresses;
 pub mod cluster;
 pub mod keyspace;
+mod kind;
 pub mod options;
 pub mod overrides;
+mod swarm;
 pub mod users;

@@ -20,66 +20,8 @@ use crate::machine::store::ROW_BYTES;
 use crate::random::{chance, pick, rng_for};
 use crate::scenario::cluster::ClusterOptions;
 use crate::scenario::keyspace::LargeKeyspace;
+pub use crate::scenario::kind::Kind;
 use crate::scenario::users::UserOptions;
-
-/// The kind of simulation run.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Kind {
-    /// Driver, Raft engine, WAL and store. Clients call the services in-process.
-    Engine,
-    /// The whole server, with generated gRPC clients over a simulated network.
-    Server,
-    /// Several members, each as in an engine run, connected by a faulty network.
-    Cluster,
-    /// A cluster of whole servers, with generated gRPC clients on a separate simulated network.
-    Services,
-    /// A cluster run with authentication enabled. Most clients have limited permissions.
-    Users,
-    /// A cluster run with `--auto-cluster`, lost volumes, scaling and stale DNS, under a light load.
-    Auto,
-}
-
-impl Kind {
-    /// All kinds.
-    pub const ALL: [Self; 6] = [Self::Engine, Self::Server, Self::Cluster, Self::Services, Self::Users, Self::Auto];
-
-    /// The name used on the command line and in the ledger.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Engine => "engine",
-            Self::Server => "server",
-            Self::Cluster => "cluster",
-            Self::Services => "services",
-            Self::Users => "users",
-            Self::Auto => "auto",
-        }
-    }
-
-    /// Whether the run has several members.
-    #[must_use]
-    pub const fn is_multi_member(self) -> bool {
-        matches!(self, Self::Cluster | Self::Services | Self::Users | Self::Auto)
-    }
-
-    /// Whether clients connect over a network.
-    #[must_use]
-    pub const fn has_network(self) -> bool {
-        matches!(self, Self::Server | Self::Services)
-    }
-
-    /// Whether authentication is enabled.
-    #[must_use]
-    pub const fn has_users(self) -> bool {
-        matches!(self, Self::Users)
-    }
-
-    /// Looks up a kind by name.
-    #[must_use]
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
-    }
-}
 
 /// Client timeout in single-member runs. Longer than the member's own timeout for a proposal.
 pub const CLIENT_TIMEOUT_MILLIS: u64 = 10_000;
@@ -118,8 +60,32 @@ pub struct Options {
     pub cluster: ClusterOptions,
     /// Number of clients that contend for the same lock.
     pub lock_clients: u64,
-    /// Whether clients connect through gRPC proxies. Only an override sets this.
-    pub has_proxy: bool,
+    pub features: Features,
+}
+
+/// The optional features that a run enables.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Features {
+    pub users: bool,
+    /// Clients connect through gRPC proxies.
+    pub proxy: bool,
+    pub backup: bool,
+    pub auto_defragment: bool,
+    pub auto_membership: bool,
+}
+
+impl Features {
+    /// The features of the kinds other than the swarm.
+    fn preset(kind: Kind, seed: u64) -> Self {
+        Self {
+            users: kind == Kind::Users,
+            proxy: false,
+            // Rare, because its oracle is expensive.
+            backup: kind.is_multi_member() && seed % 8 == 2,
+            auto_defragment: seed % 4 == 3,
+            auto_membership: kind == Kind::Auto,
+        }
+    }
 }
 
 /// The configuration of a member.
@@ -317,7 +283,7 @@ impl Options {
             faults: Faults::draw(&mut rng, kind, seed),
             cluster: ClusterOptions::SINGLE_MEMBER,
             lock_clients: 0,
-            has_proxy: false,
+            features: Features::preset(kind, seed),
         };
         options.load.lease_clients = pick(&mut rng, &[0, 2, 4]);
         options.faults.pause_millis = pick(&mut rng, &[0, 0, 6_000]);
@@ -325,6 +291,9 @@ impl Options {
         options.draw_quota();
         if kind.is_multi_member() {
             crate::scenario::cluster::extend_to_cluster(&mut options);
+        }
+        if kind == Kind::Swarm {
+            crate::scenario::swarm::draw(&mut options);
         }
         if options.member.quota_bytes > 0 {
             // A full disk causes the same error as an exceeded quota, so the two could not be told apart.
@@ -392,7 +361,7 @@ impl Options {
     /// combined, because lists over a large keyspace are already long.
     fn draw_sizes(&mut self) {
         let mut rng = rng_for(self.seed, "crowds");
-        if !self.kind.has_users() && chance(&mut rng, LARGE_KEYSPACE_PER_MILLE) {
+        if !self.features.users && chance(&mut rng, LARGE_KEYSPACE_PER_MILLE) {
             LargeKeyspace::draw(self, &mut rng);
         } else {
             self.load.values.large_per_mille = pick(&mut rng_for(self.seed, "large\0"), &[0, 0, 0, 0, 0, 5]);
@@ -414,7 +383,7 @@ impl Options {
     /// Returns the users of the run, if authentication is enabled.
     #[must_use]
     pub fn users(&self) -> Option<UserOptions> {
-        self.kind.has_users().then(|| UserOptions::draw(self.seed))
+        self.features.users.then(|| UserOptions::draw(self.seed))
     }
 
     /// Whether a client or a member may compact during the run.

@@ -10,7 +10,7 @@ use crate::scenario::cluster::{ClockFaults, MembershipChanges, NetworkFaults, Pa
 use crate::scenario::options::{Kind, Options, StepLimits};
 
 /// Overrides without a number, in the order that the shrinker tries them. Those that clutter a diagram most come first.
-pub const SWITCHES: [&str; 40] = [
+pub const SWITCHES: [&str; 44] = [
     "operations",
     "cuts",
     "weather",
@@ -51,6 +51,10 @@ pub const SWITCHES: [&str; 40] = [
     "flaps",
     "swizzles",
     "laggard",
+    "users",
+    "proxies",
+    "backup",
+    "auto-defragment",
 ];
 
 /// Overrides that take a number.
@@ -117,7 +121,7 @@ impl Overrides {
         let mut options = Options::draw(kind, seed);
         for (name, number) in &self.entries {
             match number {
-                None if name == "proxy" => options.has_proxy = true,
+                None if name == "proxy" => options.features.proxy = true,
                 None => disable(&mut options, name),
                 Some(number) => set(&mut options, name, *number),
             }
@@ -139,7 +143,7 @@ impl std::fmt::Display for Overrides {
     }
 }
 
-fn disable(options: &mut Options, name: &str) {
+pub(super) fn disable(options: &mut Options, name: &str) {
     let (faults, load, cluster) = (&mut options.faults, &mut options.load, &mut options.cluster);
     let weights = &mut load.weights;
     match name {
@@ -184,6 +188,10 @@ fn disable(options: &mut Options, name: &str) {
         "rewrites" => load.rewrite_per_mille = 0,
         "transactions" => weights.txn = 0,
         "deletes" => weights.delete = 0,
+        "users" => options.features.users = false,
+        "proxies" => options.features.proxy = false,
+        "backup" => options.features.backup = false,
+        "auto-defragment" => options.features.auto_defragment = false,
         "ranges" => weights.range = 0,
         _ => unreachable!("override names are validated when parsed"),
     }
