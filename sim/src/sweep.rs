@@ -168,7 +168,7 @@ async fn run_phases(
 
 /// Spawns maintenance work on its own node, shortly after the clients start.
 fn spawn_delayed(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-    spawn_on_node("archivist", (5, 1), async {
+    spawn_on_node("archivist", 5, 1, async {
         tokio::time::sleep(MAINTENANCE_DELAY).await;
         work.await;
     })
@@ -180,7 +180,7 @@ async fn run_client_with_restarts(world: &mut World, client: Client, operations:
     world.recover().await?;
     let (mut calls_at_crash, mut restart_calls) = (None, 0);
     let id = client.id();
-    let mut client_task = spawn_on_node(&format!("client {id}"), (1, id + 1), client.run_operations(operations));
+    let mut client_task = spawn_on_node(&format!("client {id}"), 1, id + 1, client.run_operations(operations));
     for _ in 0..2_000 {
         tokio::select! {
             biased;

@@ -34,11 +34,8 @@ pub(super) async fn force<D: Disk, B: Backend>(
         .map_err(|cause| Fault::Inconsistent { path: wal.dir().to_owned(), cause })?;
     let known_commit = recovered.hard_state.commit.max(applied);
     let conf_changes = recovered.changes();
-    let (kept_count, membership) = select_kept_changes(
-        &conf_changes,
-        (local_id, known_commit),
-        (applied, Membership::clone(&store.membership())),
-    )?;
+    let (kept_count, membership) =
+        select_kept_changes(&conf_changes, local_id, known_commit, applied, Membership::clone(&store.membership()))?;
     if membership.get(local_id).is_none() {
         return Err(Fault::Inconsistent { path: wal.dir().to_owned(), cause: not_a_member_message(local_id) });
     }
@@ -90,8 +87,10 @@ pub(super) fn not_a_member_message(local_id: MemberId) -> String {
 /// before it.
 pub(super) fn select_kept_changes(
     entries: &[Entry],
-    (local_id, known_commit): (MemberId, Index),
-    (applied, mut membership): (Index, Membership),
+    local_id: MemberId,
+    known_commit: Index,
+    applied: Index,
+    mut membership: Membership,
 ) -> Result<(usize, Membership), Fault> {
     for (position, entry) in entries.iter().enumerate() {
         if entry.kind != EntryKind::ConfChange || entry.index <= applied {
@@ -174,7 +173,7 @@ mod tests {
         };
         let entries: Vec<Entry> = changes.iter().enumerate().map(entry).collect();
         let (kept_count, after) =
-            select_kept_changes(&entries, (MemberId(1), Index(known_commit)), (Index(10), membership))
+            select_kept_changes(&entries, MemberId(1), Index(known_commit), Index(10), membership)
                 .expect("supported changes");
         (kept_count, after.iter().map(|member| member.id.0).collect())
     }

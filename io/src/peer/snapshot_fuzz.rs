@@ -172,13 +172,14 @@ fn run_plan(body: &[u8], plan: Plan) -> Outcome {
     let position = header.snapshot.mark;
     let harness = Harness::new();
     let result = harness.receive(header, (&database, Format::Bbolt), plan);
-    check_outcome(&harness, (position, plan), result, || tables(&database))
+    check_outcome(&harness, position, plan, result, || tables(&database))
 }
 
 /// Checks the files left in `harness` after a snapshot with the rows `sent` ended in `result`.
 fn check_outcome(
     harness: &Harness,
-    (position, plan): (LogPosition, Plan),
+    position: LogPosition,
+    plan: Plan,
     result: Result<(), String>,
     sent: impl FnOnce() -> Option<Tables>,
 ) -> Outcome {
@@ -239,10 +240,11 @@ impl Harness {
             store,
             self.disk.clone(),
             self.paths.clone(),
-            (job_receiver, event_sender),
+            job_receiver,
+            event_sender,
             crate::memory::MemoryBudget::default(),
         );
-        let work = self.send_snapshot(header, (sent, plan), receiver_handle, (jobs, events));
+        let work = self.send_snapshot(header, (sent, plan), receiver_handle, jobs, events);
         run_with_tasks(work, vec![Box::pin(receiver.run()), Box::pin(installer.run())])
     }
 
@@ -251,7 +253,8 @@ impl Harness {
         header: SnapshotHead,
         ((bytes, format), plan): ((&Bytes, Format), Plan),
         receiver_handle: SnapshotReceiverHandle,
-        (jobs, mut events): (mpsc::Sender<Job>, mpsc::Receiver<SnapshotEvent>),
+        jobs: mpsc::Sender<Job>,
+        mut events: mpsc::Receiver<SnapshotEvent>,
     ) -> Result<(), String> {
         let SnapshotHead { from, message, snapshot } = header;
         let store = match format {

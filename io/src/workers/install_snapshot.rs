@@ -57,7 +57,8 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         store: Store<B>,
         disk: D,
         paths: MemberPaths,
-        (jobs, events): (mpsc::Receiver<Job>, mpsc::Sender<SnapshotEvent>),
+        jobs: mpsc::Receiver<Job>,
+        events: mpsc::Sender<SnapshotEvent>,
         memory: MemoryBudget,
     ) -> Self {
         Self { store, disk, paths, jobs, events, memory }
@@ -142,7 +143,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
                 receive(&self.disk, path, copy, lease_settings, &received.snapshot, charge).await?
             }
             SnapshotBody::Rows(chunks) => {
-                rows::receive((chunks, &self.events), copy, lease_settings, &received.snapshot, charge).await?
+                rows::receive(chunks, &self.events, copy, lease_settings, &received.snapshot, charge).await?
             }
         };
         self.check_revision(&new_store)?;

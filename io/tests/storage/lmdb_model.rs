@@ -122,8 +122,10 @@ fn commit_both(lmdb: &Lmdb, memory: &MemoryBackend, batch: &Batch) {
 fn defragment(
     lmdb: &Lmdb,
     memory: &MemoryBackend,
-    (main, index): (&mut i64, &mut u64),
-    (chunk, batches): (usize, &[(usize, Option<usize>)]),
+    main: &mut i64,
+    index: &mut u64,
+    chunk: usize,
+    batches: &[(usize, Option<usize>)],
 ) {
     let mut copier = ready(OnlineCopy::begin(lmdb)).unwrap();
     let mut batches = batches.iter();
@@ -239,7 +241,7 @@ proptest! {
                 }
                 Action::Freeze => frozen = Some((lmdb.freeze().unwrap(), dump_tables(&memory))),
                 Action::Defragment(chunk, batches) => {
-                    defragment(&lmdb, &memory, (&mut main, &mut index), (*chunk, batches));
+                    defragment(&lmdb, &memory,&mut main, &mut index,*chunk, batches);
                     prop_assert_eq!(dump_tables(&lmdb), dump_tables(&memory));
                     prop_assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 1, "copy not removed");
                 }

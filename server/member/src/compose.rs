@@ -154,7 +154,7 @@ pub fn assemble<D: Disk, B: Backend>(
     let compactor =
         Compactor::new(booted.store.clone(), handle.clone(), config.store.compaction_pace, fault_sender.clone());
     let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
-    let (snapshot_workers, copier_handle) = snapshot_workers((store, disk), config, &handle, worker_ends, entry_reader);
+    let (snapshot_workers, copier_handle) = snapshot_workers(store, disk, config, &handle, worker_ends, entry_reader);
     let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
     let (fanout, fanout_handle) =
         Fanout::new(booted.store.clone(), handle.clone(), rng, watch_config, fault_sender.clone());
@@ -213,7 +213,8 @@ fn worker_queues() -> (SnapshotQueues, SnapshotWorkerQueues) {
 }
 
 fn snapshot_workers<D: Disk, B: Backend>(
-    (store, disk): (Store<B>, D),
+    store: Store<B>,
+    disk: D,
     config: &Config,
     handle: &DriverHandle,
     queues: SnapshotWorkerQueues,
@@ -223,8 +224,7 @@ fn snapshot_workers<D: Disk, B: Backend>(
     let (paths, state) = (&config.data.paths, handle.shared_state());
     let (copier, copier_handle) =
         copier(store.backend().clone(), disk.clone(), &paths.snap(), config.store.copy_chunk, state);
-    let channels = (installs, events.clone());
-    let installer = Installer::new(store, disk, paths.clone(), channels, handle.memory().clone());
+    let installer = Installer::new(store, disk, paths.clone(), installs, events.clone(), handle.memory().clone());
     let snapshot_sender = SnapshotSender::new(handle.clone(), copier_handle.clone(), requests, events);
     (SnapshotWorkers { copier, installer, snapshot_sender, entry_reader }, copier_handle)
 }

@@ -109,7 +109,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let leaderless = AtomicBool::new(false);
         let is_urgent = field == Field::LeaseRevoke && self.member.limits().prioritize_revokes;
         // Pinned here so that it is stored once, instead of in every future that it is passed to.
-        let proposal = pin!(self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless));
+        let proposal = pin!(self.propose_to_leader(ticket, &payload, is_urgent, caller.when_full, &leaderless));
         caller.enter(Phase::Unanswered);
         let applied = self.wait_for_apply(proposal, &leaderless).await?;
         if let (Some(timeline), Some(times)) = (&caller.timeline, applied.times) {
@@ -196,7 +196,8 @@ impl<'a, B: Backend> Proposer<'a, B> {
     /// Proposes, retrying until a leader accepts proposals. `leaderless` tracks whether there currently is none.
     async fn propose_to_leader(
         &self,
-        (ticket, payload): (Ticket, &Bytes),
+        ticket: Ticket,
+        payload: &Bytes,
         is_urgent: bool,
         when_full: WhenFull,
         leaderless: &AtomicBool,

@@ -458,7 +458,7 @@ impl Inner {
             (state.configuration, state.configuration_id) = (configuration.clone(), None);
         }
         let Ok(configuration_id) =
-            self.membership.find_configuration(configuration, state.configuration_id, (applied, commit))
+            self.membership.find_configuration(configuration, state.configuration_id, applied, commit)
         else {
             return Err(format!(
                 "is a member of a cluster {configuration}, which nobody made, at {applied} to {commit}"

@@ -19,7 +19,8 @@ pub fn check<'a>(
     options: &Options,
     recorder: &'a Recorder,
     replay_state: &Replay,
-    (members, healed): (usize, u64),
+    members: usize,
+    healed: u64,
 ) -> Result<(MutexGuard<'a, History>, Rows), Violation> {
     let rows = Rows::read(&replay_state.history)?;
     let retention = Duration::from_secs(options.member.retention_seconds);
@@ -31,6 +32,6 @@ pub fn check<'a>(
     let compactions =
         Compactions::from_history(&history).with_periodic(retention, replay_state.compactions(), &history);
     linear::check(&history, &rows, &compactions, members)?;
-    progress::check_auto_compaction(&compactions, &history, (healed, options))?;
+    progress::check_auto_compaction(&compactions, &history, healed, options)?;
     Ok((history, rows))
 }

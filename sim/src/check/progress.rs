@@ -47,7 +47,8 @@ pub fn check(history: &History, quiet: &QuietPeriod) -> Result<(), Violation> {
 pub fn check_auto_compaction(
     compactions: &Compactions,
     history: &History,
-    (healed, options): (u64, &Options),
+    healed: u64,
+    options: &Options,
 ) -> Result<(), Violation> {
     let quiet_duration = Duration::from_secs(options.quiet_seconds);
     compactions

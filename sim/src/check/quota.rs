@@ -44,7 +44,8 @@ impl AlarmHistory {
     /// The entry made a write that an active alarm forbids.
     pub fn on_entry(
         &mut self,
-        (index, revision): (u64, i64),
+        index: u64,
+        revision: i64,
         writes: &[Write],
         is_grant: impl Fn(&Write) -> bool,
     ) -> Result<(), String> {
@@ -174,7 +175,7 @@ pub fn check(history: &History, alarms: &AlarmHistory, quotas: &Quotas<'_>) -> R
         let slot = (quotas.slot_of)(period.member).ok_or_else(|| unknown_member(period))?;
         let sizes = slot_sizes.get(slot).ok_or_else(|| unknown_member(period))?;
         let previous_index = alarms.previous_alarm_index(position, quotas.bytes.len());
-        check_alarm_cause(sizes, (period, previous_index), max_cost, quotas.for_slot(slot))
+        check_alarm_cause(sizes, period, previous_index, max_cost, quotas.for_slot(slot))
     })
 }
 
@@ -230,7 +231,8 @@ fn revision_ceilings(history: &History) -> Vec<i64> {
 /// request.
 fn check_alarm_cause(
     sizes: &[SizeSample],
-    (period, previous_index): (&AlarmPeriod, u64),
+    period: &AlarmPeriod,
+    previous_index: u64,
     max_cost: u64,
     quota: u64,
 ) -> Result<(), Violation> {

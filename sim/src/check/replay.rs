@@ -342,7 +342,7 @@ impl Replay {
                 Ok(Step::Done(outcome)) => {
                     let is_grant =
                         |write: &Write| matches!(write, Write::Lease(row) if self.leases.get(row.id).is_none());
-                    self.alarm_history.on_entry((index.0, revision), &outcome.writes, is_grant)?;
+                    self.alarm_history.on_entry(index.0, revision, &outcome.writes, is_grant)?;
                     outcome.writes.iter().for_each(|write| self.write(write));
                     revision = outcome.writes.iter().filter_map(revision_of).max().unwrap_or(revision);
                     rejection = outcome.reply.err();

@@ -163,7 +163,7 @@ impl LeaseHolder {
             },
         };
         self.context.trace.log(|| format!("holder {client} got: {op:?} {id} {observation:?}"));
-        self.context.leases.record_operation((id, op), sent, (observation, self.link.member()));
+        self.context.leases.record_operation(id, op, sent, observation, self.link.member());
         observation
     }
 
@@ -259,7 +259,7 @@ impl LeaseHolder {
             _ => LeaseOutcome::Unknown,
         };
         self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
-        self.context.recorder.end((client, self.link.member()), op, invoked, outcome);
+        self.context.recorder.end(client, self.link.member(), op, invoked, outcome);
         observation
     }
 }

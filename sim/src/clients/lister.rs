@@ -68,7 +68,7 @@ impl Lister {
             .trace
             .log_values(&[client, invoked, outcome.digest()], || format!("lister {client} got {invoked}: {outcome:?}"));
         self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
-        self.context.recorder.end((client, link.member()), op, invoked, outcome);
+        self.context.recorder.end(client, link.member(), op, invoked, outcome);
         response
     }
 }

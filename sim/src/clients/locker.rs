@@ -141,7 +141,7 @@ impl Locker {
             .trace
             .log_values(&[client, invoked, outcome.digest()], || format!("locker {client}: {op:?} {outcome:?}"));
         self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
-        self.context.recorder.end((client, self.link.member()), op, invoked, outcome.clone());
+        self.context.recorder.end(client, self.link.member(), op, invoked, outcome.clone());
         outcome
     }
 }

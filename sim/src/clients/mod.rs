@@ -122,7 +122,7 @@ impl Client {
             .log_values(&[id, invoked, outcome.digest()], || format!("client {id} got {invoked}: {outcome:?}"));
         self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
         self.workload.observe(&op, &outcome);
-        self.context.recorder.end((id, self.link.member()), op, invoked, outcome);
+        self.context.recorder.end(id, self.link.member(), op, invoked, outcome);
     }
 
     async fn send(&self, op: &KvRequest) -> Result<KvResponse, Status> {

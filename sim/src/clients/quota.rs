@@ -94,7 +94,7 @@ impl QuotaClient {
             .log_values(&[QUOTA_CLIENT_ID, invoked, outcome.digest()], || format!("steward: {op:?} {outcome:?}"));
         self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
         let response = if let Outcome::Success(response) = &outcome { Some(response.clone()) } else { None };
-        self.context.recorder.end((QUOTA_CLIENT_ID, self.link.member()), op, invoked, outcome);
+        self.context.recorder.end(QUOTA_CLIENT_ID, self.link.member(), op, invoked, outcome);
         response
     }
 }

@@ -90,7 +90,7 @@ impl RestrictedClient {
         self.context
             .trace
             .log_values(&[self.id, invoked, outcome.digest()], || format!("{}: {op:?} {outcome:?}", self.user));
-        self.context.recorder.end((self.id, self.link.member()), op, invoked, outcome);
+        self.context.recorder.end(self.id, self.link.member(), op, invoked, outcome);
     }
 
     async fn renew(&self, id: i64) {

@@ -27,7 +27,8 @@ pub(crate) struct Clients {
 /// Spawns `work` on a new node with the address 10.0.`subnet`.`number`.
 pub(crate) fn spawn_on_node(
     name: &str,
-    (subnet, number): (u8, u64),
+    subnet: u8,
+    number: u64,
     work: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
     let ip = Ipv4Addr::new(10, 0, subnet, u8::try_from(number).expect("a host number fits in one byte"));
@@ -41,15 +42,11 @@ impl Clients {
     /// runs. New client types must therefore start last.
     pub(crate) fn start(context: &Arc<ClientContext>, start_operators: impl FnOnce() -> Vec<JoinHandle<()>>) -> Self {
         let (options, is_multi_member) = (&context.options, context.options.kind.is_multi_member());
-        let client = |id: u64| spawn_on_node(&format!("client {id}"), (1, id + 1), Client::new(id, context).run());
+        let client = |id: u64| spawn_on_node(&format!("client {id}"), 1, id + 1, Client::new(id, context).run());
         let holder = |id: u64| {
-            spawn_on_node(
-                &format!("holder {id}"),
-                (2, id - FIRST_LEASE_CLIENT + 1),
-                LeaseHolder::new(id, context).run(),
-            )
+            spawn_on_node(&format!("holder {id}"), 2, id - FIRST_LEASE_CLIENT + 1, LeaseHolder::new(id, context).run())
         };
-        let watcher = |id: u64| spawn_on_node(&format!("watcher {id}"), (3, id + 1), Watcher::new(id, context).run());
+        let watcher = |id: u64| spawn_on_node(&format!("watcher {id}"), 3, id + 1, Watcher::new(id, context).run());
         let mut workers: Vec<_> = (0..options.load.clients).map(client).collect();
         if !is_multi_member {
             workers.extend(start_maintenance(context));
@@ -65,7 +62,7 @@ impl Clients {
         }
         let locker = |index: u64| {
             let id = locker::FIRST_ID + index;
-            spawn_on_node(&format!("locker {id}"), (10, index + 1), Locker::new(id, context).run())
+            spawn_on_node(&format!("locker {id}"), 10, index + 1, Locker::new(id, context).run())
         };
         workers.extend((0..options.lock_clients).map(locker));
         Self { context: Arc::clone(context), workers, watchers }
@@ -89,8 +86,8 @@ impl Clients {
 /// Starts the snapshot client if the run has periodic maintenance, and the quota client if it has a backend quota.
 fn start_maintenance(context: &Arc<ClientContext>) -> impl Iterator<Item = JoinHandle<()>> {
     let snapshot_client = (context.options.load.maintenance_millis > 0)
-        .then(|| spawn_on_node("archivist", (5, 1), SnapshotClient::new(context).run()));
+        .then(|| spawn_on_node("archivist", 5, 1, SnapshotClient::new(context).run()));
     let quota_client = (context.options.member.quota_bytes > 0)
-        .then(|| spawn_on_node("steward", (4, 1), QuotaClient::new(context).run()));
+        .then(|| spawn_on_node("steward", 4, 1, QuotaClient::new(context).run()));
     snapshot_client.into_iter().chain(quota_client)
 }

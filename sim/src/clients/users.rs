@@ -40,11 +40,11 @@ impl Users {
     #[must_use]
     pub(crate) fn start(&self, context: &Arc<ClientContext>) -> Vec<JoinHandle<()>> {
         let administrator = Administrator::new(&self.options, self.passwords.clone(), context);
-        let mut tasks = vec![spawn_on_node("administrator", (8, 1), administrator.run())];
+        let mut tasks = vec![spawn_on_node("administrator", 8, 1, administrator.run())];
         for number in 0..self.options.restricted {
             let id = crate::scenario::users::FIRST_RESTRICTED_CLIENT + number;
             let client = RestrictedClient::new(id, self.options.user_of_client(id), context);
-            tasks.push(spawn_on_node(&format!("client {id}"), (9, number + 1), client.run()));
+            tasks.push(spawn_on_node(&format!("client {id}"), 9, number + 1, client.run()));
         }
         tasks
     }

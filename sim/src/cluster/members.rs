@@ -248,17 +248,22 @@ impl Members for Cluster {
         self.is_settled.store(false, Ordering::Relaxed);
         let (is_healed, is_settled) = (Arc::clone(&self.is_healed), Arc::clone(&self.is_settled));
         let operator = match Orchestrator::new(self, &context.options) {
-            Some(orchestrator) => spawn_on_node("operator", (7, 1), orchestrator.run(is_healed, is_settled)),
-            None => spawn_on_node("operator", (7, 1), self.operator(context).run(is_healed, is_settled)),
+            Some(orchestrator) => spawn_on_node("operator", 7, 1, orchestrator.run(is_healed, is_settled)),
+            None => spawn_on_node("operator", 7, 1, self.operator(context).run(is_healed, is_settled)),
         };
-        [operator, spawn_on_node("mover", (6, 1), mover.run(Arc::clone(&self.is_healed)))].into()
+        [operator, spawn_on_node("mover", 6, 1, mover.run(Arc::clone(&self.is_healed)))].into()
     }
 
     async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation> {
         let deadline = Instant::now() + Duration::from_secs(options.fault_seconds);
-        let network_options = (options.cluster.partitions, options.cluster.network_faults);
-        let partitions =
-            Partitions::new(options.seed, network_options, self.net.clone(), self.ledger.clone(), self.leases.clone());
+        let partitions = Partitions::new(
+            options.seed,
+            options.cluster.partitions,
+            options.cluster.network_faults,
+            self.net.clone(),
+            self.ledger.clone(),
+            self.leases.clone(),
+        );
         let partitions = tokio::spawn(partitions.run(deadline));
         let machines: Vec<Machine> = self.worlds.iter().map(|world| world.machine().clone()).collect();
         if options.cluster.store_fault_millis > 0 {

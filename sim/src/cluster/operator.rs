@@ -138,7 +138,7 @@ impl Operator {
                         .find_map(|(_, membership)| Some(membership.iter().find(|member| member.is_learner)?.id));
                     let id = if action == Action::Promote { learner.unwrap_or(departing) } else { departing };
                     let request = self.spawn_request(via_slot, action, id, peer_url(self.initial_members.len()));
-                    self.await_response((action, id), request).await;
+                    self.await_response(action, id, request).await;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
                 self.reconcile();
@@ -246,7 +246,7 @@ impl Operator {
             _ => return,
         };
         let request = self.spawn_request(via_slot, action, id, url);
-        self.await_response((action, id), request).await;
+        self.await_response(action, id, request).await;
     }
 
     /// Sends a request to the member in a slot, or to another member if that one is down.
@@ -275,7 +275,7 @@ impl Operator {
         })
     }
 
-    async fn await_response(&mut self, (action, id): (Action, MemberId), request: JoinHandle<RequestResult>) {
+    async fn await_response(&mut self, action: Action, id: MemberId, request: JoinHandle<RequestResult>) {
         let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
         // The target member may have died. Discard the `JoinError`, because it contains a task ID that does not depend
         // on the seed.
@@ -291,7 +291,7 @@ impl Operator {
     async fn remove(&mut self, id: MemberId) {
         let Some(via_slot) = self.pick_running_slot() else { return };
         let request = self.spawn_request(via_slot, Action::Remove, id, String::new());
-        self.await_response((Action::Remove, id), request).await;
+        self.await_response(Action::Remove, id, request).await;
     }
 
     /// Whether all other voters are running and agree on the set of voters. As in etcd, a configuration change takes

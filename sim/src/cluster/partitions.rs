@@ -93,7 +93,8 @@ impl Partitions {
     #[must_use]
     pub fn new(
         seed: u64,
-        (options, faults): (PartitionOptions, NetworkFaults),
+        options: PartitionOptions,
+        faults: NetworkFaults,
         net: Net,
         ledger: ConsensusLedger,
         leases: LeaseRecorder,

@@ -47,7 +47,7 @@ async fn run_steps(options: &Options, trace: Trace) -> Result<(), Violation> {
     let mut cluster = Cluster::new(options, None, &trace, &recorder);
     let context = client_context(options, &cluster.worlds, &trace, &recorder);
     for id in 1..=WRITERS {
-        spawn_on_node(&format!("client {id}"), (1, id), write_until_shutdown(id, Arc::clone(&context)));
+        spawn_on_node(&format!("client {id}"), 1, id, write_until_shutdown(id, Arc::clone(&context)));
     }
     cluster.inject_faults(options).await?;
     context.shutdown.request();

@@ -74,15 +74,17 @@ pub fn run_scenario(
     lines: TraceOutput,
 ) -> Result<ScenarioResult, Violation> {
     let options = options.clone();
-    run_on_thread(options.seed, move || async move {
-        run_steps(&options, mutant, (target, point), Trace::new(lines)).await
-    })?
+    run_on_thread(
+        options.seed,
+        move || async move { run_steps(&options, mutant, target, point, Trace::new(lines)).await },
+    )?
 }
 
 async fn run_steps(
     options: &Options,
     mutant: Option<Mutant>,
-    (target, point): (CrashTarget, Option<CrashPoint>),
+    target: CrashTarget,
+    point: Option<CrashPoint>,
     trace: Trace,
 ) -> Result<ScenarioResult, Violation> {
     let recorder = Recorder::default();

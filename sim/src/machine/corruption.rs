@@ -106,7 +106,7 @@ impl Machine {
         };
         let patches = match kind {
             CorruptionKind::BitFlip => {
-                flip_bit(frame, &files[frame.file].bytes, (scope, frame.file + 1 == files.len()), rng)
+                flip_bit(frame, &files[frame.file].bytes, scope, frame.file + 1 == files.len(), rng)
             }
             CorruptionKind::MisdirectedWrite => misdirect_write(frame, frames, &files[frame.file].bytes, rng),
             CorruptionKind::LostWrites if frame.file + 1 == files.len() => {
@@ -177,7 +177,8 @@ fn parse_frames(file: usize, bytes: &[u8]) -> Vec<Frame> {
 fn flip_bit(
     frame: Frame,
     bytes: &[u8],
-    (scope, is_last_file): (CorruptionScope, bool),
+    scope: CorruptionScope,
+    is_last_file: bool,
     rng: &mut Entropy,
 ) -> Vec<(usize, Vec<u8>)> {
     let body = frame.start + FRAME_HEADER_BYTES;

@@ -105,9 +105,11 @@ impl LeaseRecorder {
     /// Records an operation that was sent at `sent` and has just completed on the given member.
     pub fn record_operation(
         &self,
-        (id, action): (i64, LeaseAction),
+        id: i64,
+        action: LeaseAction,
         sent: Duration,
-        (outcome, member_index): (LeaseOutcome, usize),
+        outcome: LeaseOutcome,
+        member_index: usize,
     ) {
         self.lock().operations.push(LeaseOperation { id, action, sent, completed: now(), outcome, member_index });
     }

@@ -154,7 +154,7 @@ pub struct Operation {
 impl Operation {
     /// Creates an operation of client 0 with zero latency, for testing oracles.
     #[must_use]
-    pub const fn for_test(request: KvRequest, (invoked, completed): (u64, u64), outcome: Outcome) -> Self {
+    pub const fn for_test(request: KvRequest, invoked: u64, completed: u64, outcome: Outcome) -> Self {
         Self {
             client: 0,
             request,
@@ -290,7 +290,7 @@ impl Recorder {
     }
 
     /// Records the completion of an operation, with the member that it was last sent to.
-    pub fn end(&self, (client, member_index): (u64, usize), request: KvRequest, invoked: u64, outcome: Outcome) {
+    pub fn end(&self, client: u64, member_index: usize, request: KvRequest, invoked: u64, outcome: Outcome) {
         let mut history = self.lock();
         history.events += 1;
         let completed = history.events;

@@ -44,7 +44,7 @@ pub(crate) fn check_run(
     };
     let replay_state = replay::replay(&machines, &log, &snapshots)?;
     let members = ledger.map_or(1, ConsensusLedger::member_count);
-    let (history, rows) = kv_history::check(options, recorder, &replay_state, (members, quiet.healed))?;
+    let (history, rows) = kv_history::check(options, recorder, &replay_state, members, quiet.healed)?;
     if let (Some(users), Some(ledger)) = (options.users(), ledger) {
         let (results, progress) = (&replay_state.results, &ledger.progress());
         let auth_context = AuthContext { log: &log, results, rows: &rows, progress };

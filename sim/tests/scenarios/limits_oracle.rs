@@ -44,7 +44,7 @@ fn build_history(operations: Vec<(u64, KvRequest, Outcome)>) -> History {
     for ((bytes, request, outcome), index) in operations.into_iter().zip(0..) {
         let (event, observed) = (index * 10 + 1, Some(index * 10 + 2));
         history.sizes.push(SizeSample { event, applied: index, bytes, member_index: 0, observed });
-        history.operations.push(Operation::for_test(request, (index * 10 + 3, index * 10 + 4), outcome));
+        history.operations.push(Operation::for_test(request, index * 10 + 3, index * 10 + 4, outcome));
     }
     history
 }
@@ -52,7 +52,7 @@ fn build_history(operations: Vec<(u64, KvRequest, Outcome)>) -> History {
 fn alarm_raised_at(index: u64, revision: i64) -> AlarmHistory {
     let mut alarms = AlarmHistory::default();
     let alarm = Alarm { member: MemberId(1), kind: AlarmKind::NoSpace };
-    let result = alarms.on_entry((index, revision), &[Write::AlarmRaised(alarm)], |_| false);
+    let result = alarms.on_entry(index, revision, &[Write::AlarmRaised(alarm)], |_| false);
     result.expect("raising the alarm is valid");
     alarms
 }
@@ -121,12 +121,12 @@ fn nospace_alarm_justifies_rejections_and_forbids_writes() {
 
     let mut alarms = alarm_raised_at(1, 1);
     let row = Write::Row { revision: Revision::new(2, 0), kv: KeyValue::default() };
-    assert!(alarms.on_entry((2, 1), std::slice::from_ref(&row), |_| false).is_err());
-    assert!(alarms.on_entry((2, 1), &[Write::LeaseRemoved(detcd_core::ids::LeaseId(1))], |_| true).is_err());
+    assert!(alarms.on_entry(2, 1, std::slice::from_ref(&row), |_| false).is_err());
+    assert!(alarms.on_entry(2, 1, &[Write::LeaseRemoved(detcd_core::ids::LeaseId(1))], |_| true).is_err());
     let alarm = Alarm { member: MemberId(1), kind: AlarmKind::NoSpace };
-    assert_eq!(alarms.on_entry((3, 1), &[Write::AlarmCleared(alarm)], |_| false), Ok(()));
-    assert_eq!(alarms.on_entry((4, 1), &[row], |_| false), Ok(()));
-    assert!(alarms.on_entry((5, 2), &[Write::AlarmCleared(alarm)], |_| false).is_err(), "the alarm is already cleared");
+    assert_eq!(alarms.on_entry(3, 1, &[Write::AlarmCleared(alarm)], |_| false), Ok(()));
+    assert_eq!(alarms.on_entry(4, 1, &[row], |_| false), Ok(()));
+    assert!(alarms.on_entry(5, 2, &[Write::AlarmCleared(alarm)], |_| false).is_err(), "the alarm is already cleared");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn guarded_write(revision: i64, lock_revision: i64) -> Operation {
     let header = Some(pb::ResponseHeader { revision, ..Default::default() });
     let response = pb::TxnResponse { header, succeeded: true, responses: Vec::new() };
     let request = KvRequest::Txn(pb::TxnRequest { compare: vec![compare], ..Default::default() });
-    Operation::for_test(request, (1, 2), Outcome::Success(KvResponse::Txn(response)))
+    Operation::for_test(request, 1, 2, Outcome::Success(KvResponse::Txn(response)))
 }
 
 #[test]

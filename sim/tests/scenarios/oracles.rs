@@ -85,7 +85,7 @@ fn delete(revision: i64) -> (KvRequest, Outcome) {
 fn build_history(operations: Vec<(KvRequest, Outcome)>) -> History {
     let mut history = History::default();
     for ((request, outcome), index) in operations.into_iter().zip(0..) {
-        history.operations.push(Operation::for_test(request, (index * 2 + 1, index * 2 + 2), outcome));
+        history.operations.push(Operation::for_test(request, index * 2 + 1, index * 2 + 2, outcome));
     }
     history
 }

@@ -125,7 +125,7 @@ impl IndexLoader {
                 index.restore_uncounted(row.change.at(), row.metadata(keys)).map_err(|reason| row.misplaced(reason))?;
             }
         } else {
-            merge(index, (rows, keys), &order, *on_yield)?;
+            merge(index, rows, keys, &order, *on_yield)?;
         }
         rows.clear();
         keys.clear();
@@ -199,7 +199,8 @@ fn prefix(key: &[u8]) -> u64 {
 /// Merges the sorted rows into the map in one pass.
 fn merge(
     index: &mut KeyIndex,
-    (rows, keys): (&[BufferedRow], &[u8]),
+    rows: &[BufferedRow],
+    keys: &[u8],
     order: &[SortEntry],
     on_yield: fn(),
 ) -> Result<(), MisplacedRow> {

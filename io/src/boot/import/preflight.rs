@@ -77,8 +77,10 @@ pub(super) async fn check<D: Disk>(disk: &D, config: &BootConfig, source: &Sourc
         let known_commit = recovered.hard_state.commit.max(applied.index);
         let (_, after) = force_new_cluster::select_kept_changes(
             &recovered.changes(),
-            (local_id, known_commit),
-            (applied.index, before),
+            local_id,
+            known_commit,
+            applied.index,
+            before,
         )?;
         if after.get(local_id).is_none() {
             return Err(source.invalid(force_new_cluster::not_a_member_message(local_id)).into());

@@ -34,7 +34,7 @@ pub fn receive_rows(input: &[u8]) -> Outcome {
     let harness = Harness::new();
     let result = harness.receive(SnapshotHead { from: REMOTE, message, snapshot }, (&stream, Format::Rows), plan);
     assert_eq!(result.is_ok(), should_succeed, "{result:?}");
-    check_outcome(&harness, (position, plan), result, || sent)
+    check_outcome(&harness, position, plan, result, || sent)
 }
 
 /// Encodes an etcd database as the row stream that a leader would send.

@@ -31,7 +31,8 @@ const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 /// # Errors
 /// The stream is truncated, corrupt or does not match `snapshot`, or a fatal local error occurred.
 pub(super) async fn receive<B: Backend>(
-    (chunks, driver): (&mut mpsc::Receiver<Bytes>, &mpsc::Sender<SnapshotEvent>),
+    chunks: &mut mpsc::Receiver<Bytes>,
+    driver: &mpsc::Sender<SnapshotEvent>,
     store: &B,
     lease_settings: LeaseSettings,
     snapshot: &Snapshot,
@@ -121,7 +122,7 @@ mod tests {
         let _driver_receiver = is_complete.then_some(driver_receiver);
         let (store, lease_settings) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
         let charge = MemoryBudget::default().open(Consumer::Peers);
-        let future = receive((&mut chunks, &driver), &store, lease_settings, &snapshot, charge);
+        let future = receive(&mut chunks, &driver, &store, lease_settings, &snapshot, charge);
         let result = tokio::time::timeout(Duration::from_secs(20), future);
         result.await.expect("receive timed out").err().map(|fault| fault.to_string())
     }
@@ -149,7 +150,7 @@ mod tests {
             drop(sender);
             let memory = MemoryBudget::default();
             let charge = memory.open(Consumer::Peers);
-            let result = receive((&mut chunks, &driver), &store, lease_settings, &Snapshot::default(), charge).await;
+            let result = receive(&mut chunks, &driver, &store, lease_settings, &Snapshot::default(), charge).await;
             assert!(result.err().unwrap().to_string().contains(expected_error), "{frame_length}");
             assert_eq!((memory.peak(Consumer::Peers), memory.used(Consumer::Peers)), (5_004, 0));
         }

@@ -109,7 +109,7 @@ impl Registry {
             if registered.is_none() && members.len() == size {
                 return Err(DiscoveryError::Full.into());
             }
-            check_unique_names(&members, (&own_key, &options.name))?;
+            check_unique_names(&members, &own_key, &options.name)?;
             if registered.is_none_or(|(_, urls)| *urls != own_value) {
                 if std::mem::replace(&mut has_put, true) && registered.is_some() {
                     return Err(DiscoveryError::UrlTaken.into());
@@ -159,7 +159,7 @@ impl Registry {
 }
 
 /// Rejects duplicate names, which would be parsed as one member with two URLs.
-fn check_unique_names(members: &[(String, String)], (own_key, own_name): (&str, &str)) -> Result<(), DiscoveryError> {
+fn check_unique_names(members: &[(String, String)], own_key: &str, own_name: &str) -> Result<(), DiscoveryError> {
     let mut names = vec![own_name.to_owned()];
     for (key, urls) in members.iter().filter(|(key, _)| key != own_key) {
         let parsed = parse_members(urls).map_err(|_| DiscoveryError::BadRegistration { key: key.clone() })?;

@@ -171,8 +171,8 @@ fn nested_txns(member: char, depth: usize) -> [Vec<u8>; 3] {
 fn close_while_streams_open(members: &Members) {
     let block = b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x41\x01a\x5f\x10application/grpc";
     let (mut preface, mut streams) = (PREFACE.to_vec(), Vec::new());
-    frame(&mut preface, (SETTINGS, 0, 0), &[]);
-    (0..100).for_each(|stream| frame(&mut streams, (HEADERS_FRAME, END_HEADERS, 2 * stream + 1), block));
+    frame(&mut preface, SETTINGS, 0, 0, &[]);
+    (0..100).for_each(|stream| frame(&mut streams, HEADERS_FRAME, END_HEADERS, 2 * stream + 1, block));
     for round in 0..100 {
         let mut socket = UnixStream::connect(members.guarded.directory.join("client")).unwrap();
         socket.write_all(&preface).unwrap();

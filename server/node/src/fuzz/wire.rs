@@ -135,12 +135,12 @@ fn http2(line: &[u8], headers: &[&[u8]], body: &[u8]) -> Vec<u8> {
         hpack_string(&mut block, value);
     }
     let mut bytes = PREFACE.to_vec();
-    frame(&mut bytes, (SETTINGS, 0, 0), &[]);
-    frame(&mut bytes, (HEADERS, END_HEADERS, 1), &block);
+    frame(&mut bytes, SETTINGS, 0, 0, &[]);
+    frame(&mut bytes, HEADERS, END_HEADERS, 1, &block);
     let mut chunks = body.chunks(FRAME_BYTES_MAX);
     let last = chunks.next_back().unwrap_or_default();
-    chunks.for_each(|chunk| frame(&mut bytes, (DATA, 0, 1), chunk));
-    frame(&mut bytes, (DATA, END_STREAM, 1), last);
+    chunks.for_each(|chunk| frame(&mut bytes, DATA, 0, 1, chunk));
+    frame(&mut bytes, DATA, END_STREAM, 1, last);
     bytes
 }
 
@@ -152,7 +152,7 @@ fn hpack_string(block: &mut Vec<u8>, text: &[u8]) {
     block.extend(text);
 }
 
-pub(super) fn frame(bytes: &mut Vec<u8>, (kind, flags, stream): (u8, u8, u32), payload: &[u8]) {
+pub(super) fn frame(bytes: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     bytes.extend(&(payload.len() as u32).to_be_bytes()[1..]);
     bytes.extend([kind, flags].iter().chain(&stream.to_be_bytes()).chain(payload));
 }

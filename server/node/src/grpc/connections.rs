@@ -124,7 +124,7 @@ pub(crate) async fn serve(
 ) {
     let handlers = Handlers { http: handlers.http.with_state(()), ..handlers };
     let shutdown = until_closed(closed.clone());
-    let handler = |socket, slot| serve_connection((socket, slot), handlers.clone(), config, closed.clone());
+    let handler = |socket, slot| serve_connection(socket, slot, handlers.clone(), config, closed.clone());
     let mut connections = listener.serve(shutdown, handler).await;
     while connections.join_next().await.is_some() {}
 }
@@ -136,7 +136,8 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
 }
 
 async fn serve_connection(
-    (accepted, _slot): (Accepted, ConnectionSlot),
+    accepted: Accepted,
+    _slot: ConnectionSlot,
     handlers: Handlers,
     config: ConnectionConfig,
     closed: watch::Receiver<bool>,
@@ -195,7 +196,7 @@ async fn serve_connection(
     let connection = pin!(
         builder.serve_connection(TokioIo::new(tokio::io::join(AnyAuthority::new(input), output.clone())), service)
     );
-    if let Err(error) = ConnectionTask::new(connection, (new_streams, output.clone()), shutdown).await {
+    if let Err(error) = ConnectionTask::new(connection, new_streams, output.clone(), shutdown).await {
         tracing::debug!(%error, "client connection failed");
     } else if output.enable_flush().await.is_ok()
         && let Some(upgrade_handler) = takeover.take()

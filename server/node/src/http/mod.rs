@@ -64,7 +64,8 @@ struct PeerState<B> {
 pub(crate) fn client_router<B: Backend>(
     member: ServerContext<B>,
     metrics: Metrics,
-    (access, optional): (Arc<Access>, Router),
+    access: Arc<Access>,
+    optional: Router,
     grpc: Option<Arc<GrpcServices>>,
 ) -> Router {
     let serves_grpc = grpc.is_some();

@@ -145,7 +145,7 @@ impl<'a> Host for RealHost<'a> {
         let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
         let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
         let dialer = self.ports.dialer.clone();
-        let network = Network::new(directory, inbox, snapshots, members, (&urls, dialer.clone()), Arc::default());
+        let network = Network::new(directory, inbox, snapshots, members, &urls, dialer.clone(), Arc::default());
         self.network = Some(network.clone());
         context::Network { transport: Arc::new(network), forward: Arc::new(HttpMemberClient::new(dialer)) }
     }
@@ -270,7 +270,7 @@ impl Runtime<Lmdb> for Process<'_> {
         if let Clients::Bound(sockets, info) = std::mem::replace(&mut self.clients, Clients::Closed) {
             let closed = self.closing_clients.subscribe();
             let serving =
-                listeners::serve_clients(sockets, member, (self.metrics.clone(), info), self.resources.config, &closed);
+                listeners::serve_clients(sockets, member, self.metrics.clone(), info, self.resources.config, &closed);
             self.clients = Clients::Served(serving);
         }
         self.report_ready();

@@ -182,7 +182,8 @@ impl ListenerTasks {
 pub(crate) fn serve_clients<B: Backend>(
     listeners: Vec<ClientListener>,
     member: &ServerContext<B>,
-    (metrics, info): (Metrics, ProcessInfo),
+    metrics: Metrics,
+    info: ProcessInfo,
     config: &Config,
     closed: &watch::Receiver<bool>,
 ) -> ListenerTasks {
@@ -221,10 +222,13 @@ pub(crate) fn serve_clients<B: Backend>(
         let grpc = (protocols != Protocols::Http).then(|| Arc::clone(&grpc));
         let http = match protocols {
             Protocols::Grpc => http::grpc_only_router(),
-            Protocols::Both | Protocols::Http => {
-                let paths = (Arc::clone(&access), optional_routes.clone());
-                http::client_router(member.clone(), metrics.clone(), paths, grpc.clone())
-            }
+            Protocols::Both | Protocols::Http => http::client_router(
+                member.clone(),
+                metrics.clone(),
+                Arc::clone(&access),
+                optional_routes.clone(),
+                grpc.clone(),
+            ),
         };
         let handlers = Handlers { grpc, http, memory: member.driver().memory().clone() };
         tasks.spawn(supervised(connections::serve(

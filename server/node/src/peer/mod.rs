@@ -124,7 +124,8 @@ impl Network {
         inbox: Inbox,
         receiver_handle: SnapshotReceiverHandle,
         membership: Membership,
-        (peer_urls, dialer): (&[String], Dialer),
+        peer_urls: &[String],
+        dialer: Dialer,
         counts: Arc<PeerCounters>,
     ) -> Self {
         let peer_urls =

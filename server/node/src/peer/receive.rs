@@ -113,7 +113,7 @@ async fn receive(network: &Network, mut reader: BodyReader, format: Format) -> R
         Format::Bbolt => {
             let file = receiver_handle.begin(snapshot.mark.index).ok_or(SnapshotError::Busy)?;
             log_start();
-            let (path, _permit) = save(file, (first_chunk, reader), (&traffic, counts)).await?;
+            let (path, _permit) = save(file, first_chunk, reader, &traffic, counts).await?;
             tracing::info!(%from, what = %message, path = %path.display(), "received and saved database snapshot");
             install(network, from, message, SnapshotBody::File(path)).await?;
         }
@@ -121,7 +121,7 @@ async fn receive(network: &Network, mut reader: BodyReader, format: Format) -> R
             let (chunks, store, _permit) = receiver_handle.begin_rows().ok_or(SnapshotError::Busy)?;
             log_start();
             let install_future = install(network, from, message.clone(), store);
-            let (result, ()) = tokio::join!(install_future, forward_rows(chunks, (first_chunk, reader), &traffic));
+            let (result, ()) = tokio::join!(install_future, forward_rows(chunks, first_chunk, reader, &traffic));
             result?;
             counts.snapshot_save.observe(transfer.started.elapsed());
             tracing::info!(%from, what = %message, "received and saved database snapshot");
@@ -146,11 +146,7 @@ async fn install(
 }
 
 /// Forwards rows until the receiver stops accepting them. The receiver checks that they are complete.
-async fn forward_rows(
-    chunks: mpsc::Sender<Bytes>,
-    (mut chunk, mut reader): (Bytes, BodyReader),
-    traffic: &PeerTraffic,
-) {
+async fn forward_rows(chunks: mpsc::Sender<Bytes>, mut chunk: Bytes, mut reader: BodyReader, traffic: &PeerTraffic) {
     loop {
         add(&traffic.received_bytes, chunk.len() as u64);
         if chunks.send(chunk).await.is_err() {
@@ -193,8 +189,10 @@ impl Drop for TransferGuard {
 
 async fn save(
     mut file: snapshot_receiver::ReceivingFile,
-    (first_chunk, mut reader): (Bytes, BodyReader),
-    (traffic, counts): (&PeerTraffic, &PeerCounters),
+    first_chunk: Bytes,
+    mut reader: BodyReader,
+    traffic: &PeerTraffic,
+    counts: &PeerCounters,
 ) -> Result<(std::path::PathBuf, snapshot_receiver::ReceivePermit), SnapshotError> {
     let started = Instant::now();
     let failed = |error: ReceiveError| SnapshotError::Save(error.to_string());

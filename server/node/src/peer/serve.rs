@@ -30,19 +30,20 @@ pub(crate) async fn serve<F>(listener: Listener, router: Router, closed: impl Fn
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let handle_connection = |socket, permit| serve_connection((socket, permit), router.clone(), closed());
+    let handle_connection = |socket, permit| serve_connection(socket, permit, router.clone(), closed());
     let mut connections = listener.serve(closed(), handle_connection).await;
     let _ = timeout(timeouts::FINAL_FLUSH, async { while connections.join_next().await.is_some() {} }).await;
 }
 
 /// Serves a connection on this task, and moves it to the streams task if it turns out to carry a stream.
 async fn serve_connection(
-    (accepted, _permit): (Accepted, ConnectionSlot),
+    accepted: Accepted,
+    _permit: ConnectionSlot,
     router: Router,
     closed: impl Future<Output = ()> + Send + 'static,
 ) {
     let (move_sender, mut move_receiver) = mpsc::channel(1);
-    let mut connection = Box::pin(run_http(accepted, (router, move_sender), closed));
+    let mut connection = Box::pin(run_http(accepted, router, move_sender, closed));
     tokio::select! {
         biased;
         () = &mut connection => {}
@@ -52,7 +53,8 @@ async fn serve_connection(
 
 async fn run_http(
     accepted: Accepted,
-    (router, move_sender): (Router, mpsc::Sender<StreamsTask>),
+    router: Router,
+    move_sender: mpsc::Sender<StreamsTask>,
     closed: impl Future<Output = ()>,
 ) {
     let mut closed = pin!(closed);

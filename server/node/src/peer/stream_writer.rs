@@ -147,7 +147,7 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, attachment: Attachmen
             _ = ticks.tick() => encoder.heartbeat(&mut out),
         }
         let (messages, _charge) = writer.outbox.take();
-        let send = send_batch(messages, &mut encoder, &mut out, (&sink, &remote.traffic));
+        let send = send_batch(messages, &mut encoder, &mut out, &sink, &remote.traffic);
         let flush_expired = async {
             let _ = stop.wait_for(|stop| *stop).await;
             sleep(timeouts::FINAL_FLUSH).await;
@@ -202,7 +202,8 @@ async fn send_batch(
     messages: VecDeque<Message>,
     encoder: &mut Encoder,
     out: &mut BytesMut,
-    (sink, traffic): (&mpsc::Sender<Bytes>, &PeerTraffic),
+    sink: &mpsc::Sender<Bytes>,
+    traffic: &PeerTraffic,
 ) -> bool {
     for message in messages {
         if CHUNK_BYTES <= out.len() {
@@ -232,7 +233,7 @@ mod tests {
         let message = Message::HeartbeatAnswered { term: Term(1), context: vec![1; CHUNK_BYTES].into() };
         let (mut encoder, mut out) = (Encoder::new(Kind::Messages, MemberId(1), MemberId(2)), BytesMut::new());
         let ((sink, chunks), traffic) = (mpsc::channel(9), PeerTraffic::default());
-        let mut send = pin!(send_batch(vec![message; 3].into(), &mut encoder, &mut out, (&sink, &traffic)));
+        let mut send = pin!(send_batch(vec![message; 3].into(), &mut encoder, &mut out, &sink, &traffic));
         let polls = [(); 3].map(|()| (send.as_mut().now_or_never(), chunks.len()));
         assert_eq!(polls, [(None, 1), (None, 2), (Some(true), 3)]);
     }

@@ -58,7 +58,8 @@ impl TestPeer {
             inbox,
             receiver_handle,
             membership,
-            (&[format!("http://{address}")], Dialer::default()),
+            &[format!("http://{address}")],
+            Dialer::default(),
             Arc::default(),
         );
         let server =

@@ -56,7 +56,7 @@ impl Dialer {
             Some(proxy) => {
                 let proxied = Box::pin(self.dial_through(&proxy, url, timeout));
                 let (connection, is_proxied) =
-                    self.routes.dial((url.authority(), &proxy), timeout, direct, proxied).await?;
+                    self.routes.dial(url.authority(), &proxy, timeout, direct, proxied).await?;
                 (connection, (is_proxied && !is_tunneled(&proxy, url)).then_some(proxy))
             }
         };
@@ -108,7 +108,7 @@ pub(crate) async fn connect_grpc(resolver: &Resolver, url: &Url, timeout: Durati
             sockets::connect(&resolver.resolve(&proxy.address(), timeout).await?, None, timeout).await?;
         proxy.tunnel(&mut connection, url.authority()).await.map(|()| connection)
     };
-    Ok(Routes::default().dial((url.authority(), &proxy), timeout, direct, proxied).await?.0)
+    Ok(Routes::default().dial(url.authority(), &proxy, timeout, direct, proxied).await?.0)
 }
 
 /// Opens a direct connection without a TLS handshake.

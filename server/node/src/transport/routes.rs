@@ -46,7 +46,8 @@ impl Routes {
     /// Runs `direct` with a timeout, and `proxied` if that fails. Also returns whether the proxy was used.
     pub(super) async fn dial<T, F: Future<Output = io::Result<T>>>(
         &self,
-        (target, proxy): (&str, &Proxy),
+        target: &str,
+        proxy: &Proxy,
         timeout: Duration,
         direct: impl FnOnce(Duration) -> F,
         proxied: impl Future<Output = io::Result<T>>,

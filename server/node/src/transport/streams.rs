@@ -111,7 +111,8 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
     /// when `shutdown` completes.
     pub(crate) fn new(
         connection: Pin<&'a mut C>,
-        (new_streams, output): (StartedStreams, BufferedSocket),
+        new_streams: StartedStreams,
+        output: BufferedSocket,
         shutdown: Pin<&'a mut U>,
     ) -> Self {
         let task = Arc::new(Task::default());
@@ -247,7 +248,8 @@ mod tests {
         let shutdown = pin!(async move { stop_receiver.await.unwrap() });
         let task = ConnectionTask::new(
             connection,
-            (new_streams, BufferedSocket::new(socket.into(), Duration::ZERO, false)),
+            new_streams,
+            BufferedSocket::new(socket.into(), Duration::ZERO, false),
             shutdown,
         );
         assert_eq!(task.await, "closed");

@@ -85,7 +85,7 @@ fn jwt<'a>(
     if !unknown.is_empty() {
         lines.push(Line::new(Severity::Warn, "unknown JWT options").with("keys", unknown.join(",")));
     }
-    Jwt::new(&method, ttl, (&public, &private)).map_err(|error| match error {
+    Jwt::new(&method, ttl, &public, &private).map_err(|error| match error {
         KeyError::Method => invalid_option("sign-method", error.to_string(), lines),
         _ => Invalid::AuthKeys(error),
     })

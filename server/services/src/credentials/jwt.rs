@@ -79,7 +79,7 @@ impl Jwt {
     ///
     /// # Errors
     /// [`KeyError`].
-    pub fn new(method: &str, ttl: Duration, (public, private): (&[u8], &[u8])) -> Result<Self, KeyError> {
+    pub fn new(method: &str, ttl: Duration, public: &[u8], private: &[u8]) -> Result<Self, KeyError> {
         let keys = load_keys(method, public, private)?;
         let mut digest = Sha256::new();
         for part in [public, private] {
@@ -282,7 +282,7 @@ mod tests {
     }
 
     fn jwt(method: &str, public: &[u8], private: &[u8]) -> Result<Jwt, KeyError> {
-        Jwt::new(method, Duration::from_mins(5), (public, private))
+        Jwt::new(method, Duration::from_mins(5), public, private)
     }
 
     /// Each method is tested with its key files and with a token that etcd 3.7.4 signed using the same keys.

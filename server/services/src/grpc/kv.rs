@@ -55,7 +55,8 @@ impl<B: Backend> KvService<B> {
     async fn apply(
         &self,
         caller: &Caller,
-        (field, command): (Field, &Command),
+        field: Field,
+        command: &Command,
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
         let _reservation = PrefixQuotas::new(&self.member).admit(caller, Action::Apply(command)).await?;
@@ -73,7 +74,7 @@ impl<B: Backend> KvService<B> {
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let delete = request::delete_range(request.clone());
         validate::delete_range(&delete).map_err(rejection_status)?;
-        let (reply, _pin) = self.apply(caller, (Field::DeleteRange, &Command::DeleteRange(delete)), &request).await?;
+        let (reply, _pin) = self.apply(caller, Field::DeleteRange, &Command::DeleteRange(delete), &request).await?;
         let Reply::DeleteRange(reply) = reply else { unreachable!("expected a DeleteRange reply, got {reply:?}") };
         let mut builder = ReplyBuilder::new(&self.member, chunks).after_write(reply.revision);
         let mut response = builder.delete_range(&reply).await?;
@@ -108,7 +109,7 @@ impl<B: Backend> KvService<B> {
             self.member.store().stats().slow.observe(received.elapsed(), || "read-only txn".to_owned());
             result?
         } else {
-            let (reply, pin) = self.apply(caller, (Field::Txn, &Command::Txn(txn)), &request).await?;
+            let (reply, pin) = self.apply(caller, Field::Txn, &Command::Txn(txn), &request).await?;
             let Reply::Txn(reply) = reply else { unreachable!("expected a Txn reply, got {reply:?}") };
             BackendQuota::new(&self.member).recheck_quota(cost).await?;
             (reply, pin)
@@ -211,7 +212,7 @@ impl<B: Backend> Kv for KvService<B> {
         let cost = Cost::of_put(&put);
         BackendQuota::new(&self.member).check_quota(cost).await?;
         validate::put(&put).map_err(rejection_status)?;
-        let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(put)), &request).await?;
+        let (reply, _pin) = self.apply(&caller, Field::Put, &Command::Put(put), &request).await?;
         let Reply::Put(reply) = reply else { unreachable!("expected a Put reply, got {reply:?}") };
         BackendQuota::new(&self.member).recheck_quota(cost).await?;
         let header = Some(self.member.header(reply.revision));

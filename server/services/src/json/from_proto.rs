@@ -111,7 +111,7 @@ impl JsonWriter {
                     let chunk = &bytes[..remaining.min(bytes.len())];
                     self.position += chunk.len();
                     let remaining = remaining - chunk.len();
-                    let (pending, count) = write_base64_chunk((pending, count), chunk, remaining == 0, out);
+                    let (pending, count) = write_base64_chunk(pending, count, chunk, remaining == 0, out);
                     self.state = self.continue_string(State::Bytes { remaining, pending, count }, remaining, out);
                     chunk.len()
                 }
@@ -261,7 +261,8 @@ fn write_escaped(chunk: &[u8], out: &mut Vec<u8>) {
 
 /// Base64-encodes a chunk. Encoding works on groups of three bytes, so one or two may be held back for the next call.
 fn write_base64_chunk(
-    (mut pending, mut count): ([u8; 3], usize),
+    mut pending: [u8; 3],
+    mut count: usize,
     mut chunk: &[u8],
     is_last: bool,
     out: &mut Vec<u8>,

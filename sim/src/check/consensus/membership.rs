@@ -55,7 +55,8 @@ impl MembershipModel {
         &self,
         configuration: &Configuration,
         cached: Option<usize>,
-        (first, last): (Index, Index),
+        first: Index,
+        last: Index,
     ) -> Result<Option<usize>, ()> {
         let start = self.configurations.partition_point(|(index, _)| *index <= first);
         let is_match =
@@ -162,7 +163,7 @@ mod tests {
         let configurations = vec![(Index(1), config(&[1])), (Index(5), config(&[1, 2])), (Index(9), config(&[2]))];
         let model = MembershipModel { configurations, ..MembershipModel::default() };
         let is_found = |voters: &[u64], first, last| {
-            model.find_configuration(&config(voters), None, (Index(first), Index(last))).is_ok()
+            model.find_configuration(&config(voters), None, Index(first), Index(last)).is_ok()
         };
         assert!(is_found(&[1], 4, 4) && !is_found(&[1], 5, 9) && !is_found(&[1, 2], 4, 4) && is_found(&[1, 2], 4, 5));
         assert!(is_found(&[], 0, 0) && !is_found(&[], 1, 1) && is_found(&[2], 5, 9) && !is_found(&[2], 5, 8));

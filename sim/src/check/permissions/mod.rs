@@ -262,7 +262,7 @@ fn check_entry(
     let Some(needs) = entry_requirements(request) else { return Ok(()) };
     let is_permitted = |need: &Requirement| match need {
         Requirement::Administrator => !auth_state.is_enabled() || auth_state.is_administrator(&header.username),
-        need => auth_state.allows_entry((&header.username, header.auth_revision), need, &keys_of),
+        need => auth_state.allows_entry(&header.username, header.auth_revision, need, &keys_of),
     };
     let is_allowed = needs.iter().all(is_permitted);
     let is_denied = matches!(
@@ -397,12 +397,7 @@ mod tests {
             })
         }
 
-        fn accepts_with_requirements(
-            &self,
-            needs: Vec<Requirement>,
-            (from, to): (u64, u64),
-            outcome: AuthOutcome,
-        ) -> bool {
+        fn accepts_with_requirements(&self, needs: Vec<Requirement>, from: u64, to: u64, outcome: AuthOutcome) -> bool {
             let (view, time) = (AuthView::Linearizable, (at(from), at(to)));
             self.accepts_observation(AuthObservation { user: "u".to_owned(), needs, view, time, outcome, token: None })
         }
@@ -437,7 +432,7 @@ mod tests {
         assert!(!denied((75, 78)));
         let inverted = Requirement::Keys(Access::Read, "b".into(), "a".into());
         assert!(
-            scenario.accepts_with_requirements(vec![inverted], (75, 78), AuthOutcome::Denied),
+            scenario.accepts_with_requirements(vec![inverted], 75, 78, AuthOutcome::Denied),
             "etcd may deny an inverted range"
         );
         let outdated = |time| scenario.accepts(AuthView::Linearizable, time, AuthOutcome::OldRevision);
@@ -525,7 +520,7 @@ mod tests {
             scenario.add(&put(author, 8, put_request.clone()), 2, None);
             let header = Some(pb::ResponseHeader { revision: 2, ..pb::ResponseHeader::default() });
             let response = KvResponse::Put(pb::PutResponse { header, prev_kv: None });
-            let mut operation = Operation::for_test(KvRequest::Put(put_request), (1, 2), Outcome::Success(response));
+            let mut operation = Operation::for_test(KvRequest::Put(put_request), 1, 2, Outcome::Success(response));
             (operation.sent, operation.latency) = (at(85), at(10));
             let mut history = History::default();
             history.operations.push(operation);

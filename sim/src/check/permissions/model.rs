@@ -148,7 +148,8 @@ impl AuthModel {
     /// has changed since, access to keys is denied.
     pub fn allows_entry(
         &self,
-        (user, revision): (&str, u64),
+        user: &str,
+        revision: u64,
         requirement: &Requirement,
         lease_keys: impl Fn(i64) -> Vec<Bytes>,
     ) -> bool {
@@ -319,14 +320,14 @@ pub(super) mod tests {
         let current = model.revision();
         let requirement = Requirement::Keys(Access::Write, "b".into(), Bytes::new());
         assert!(
-            model.allows_entry(("u", current), &requirement, no_keys)
-                && !model.allows_entry(("u", current - 1), &requirement, no_keys)
+            model.allows_entry("u", current, &requirement, no_keys)
+                && !model.allows_entry("u", current - 1, &requirement, no_keys)
         );
-        assert!(!model.allows_entry((ROOT, current - 1), &requirement, no_keys));
+        assert!(!model.allows_entry(ROOT, current - 1, &requirement, no_keys));
         let lease = Requirement::LeaseKeys(Access::Write, 7);
-        assert!(model.allows_entry(("u", current - 1), &lease, no_keys), "the lease has no keys");
-        assert!(!model.allows_entry(("u", current - 1), &lease, |_| vec!["b".into()]));
-        assert!(model.allows_entry((ROOT, current - 1), &lease, |_| vec!["b".into()]));
+        assert!(model.allows_entry("u", current - 1, &lease, no_keys), "the lease has no keys");
+        assert!(!model.allows_entry("u", current - 1, &lease, |_| vec!["b".into()]));
+        assert!(model.allows_entry(ROOT, current - 1, &lease, |_| vec!["b".into()]));
     }
 
     #[test]

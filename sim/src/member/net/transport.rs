@@ -49,7 +49,7 @@ impl SimTransport {
 
 impl Net {
     /// Sends a snapshot to another member in chunks. Returns `None` if it was lost or rejected.
-    async fn transfer_snapshot(&self, (from, to): (usize, MemberId), message: &Message, copy: StoreCopy) -> Option<()> {
+    async fn transfer_snapshot(&self, from: usize, to: MemberId, message: &Message, copy: StoreCopy) -> Option<()> {
         let (from, to, receiver_handle) = {
             let inner = self.lock();
             let (from, to) = (inner.endpoint(from), inner.route(from, to)?);
@@ -74,7 +74,7 @@ impl Net {
                     file.write(chunk).await.ok()?;
                 }
                 let (path, _permit) = file.finish().await.ok()?;
-                self.deliver_snapshot((from.id, to.slot), message, SnapshotBody::File(path)).await?
+                self.deliver_snapshot(from.id, to.slot, message, SnapshotBody::File(path)).await?
             }
             Format::Rows => {
                 let (sender, body, _permit) = receiver_handle.begin_rows()?;
@@ -83,7 +83,7 @@ impl Net {
                         && sender.send(chunk).await.is_ok()
                     {}
                 };
-                tokio::join!(self.deliver_snapshot((from.id, to.slot), message, body), forward_chunks).0?
+                tokio::join!(self.deliver_snapshot(from.id, to.slot, message, body), forward_chunks).0?
             }
         };
         self.lock().trace.log(|| format!("{link:?}: the snapshot: {result:?}"));
@@ -94,7 +94,8 @@ impl Net {
     /// Delivers a snapshot to the member in a slot and returns its response.
     async fn deliver_snapshot(
         &self,
-        (from, to): (MemberId, usize),
+        from: MemberId,
+        to: usize,
         message: Message,
         body: SnapshotBody,
     ) -> Option<Result<(), SnapshotRefused>> {
@@ -172,7 +173,7 @@ impl Transport for SimTransport {
         let (net, slot) = (self.net.clone(), self.slot);
         // The task runs on the sender's node, so it dies with the sender.
         drop(tokio::spawn(async move {
-            let transfer = tokio::time::timeout(SNAPSHOT_TIMEOUT, net.transfer_snapshot((slot, to), &message, copy));
+            let transfer = tokio::time::timeout(SNAPSHOT_TIMEOUT, net.transfer_snapshot(slot, to, &message, copy));
             let is_received = transfer.await.ok().flatten().is_some();
             net.notify_local(slot, Payload::SnapshotSent(to, is_received));
         }));

@@ -52,8 +52,8 @@ pub(super) fn add(out: &mut Families, local_id: MemberId, counts: &PeerCounters)
             series.histogram(&[("To", member)], SECONDS, &traffic.round_trips);
         }
     }
-    add_snapshots(out, ("send", "sent to", "To"), &peers, |traffic| &traffic.snapshots_sent);
-    add_snapshots(out, ("receive", "received from", "From"), &peers, |traffic| &traffic.snapshots_received);
+    add_snapshots(out, "send", "sent to", "To", &peers, |traffic| &traffic.snapshots_sent);
+    add_snapshots(out, "receive", "received from", "From", &peers, |traffic| &traffic.snapshots_received);
     let (name, help) = ("etcd_snap_db_save_total_duration_seconds", "Latency of saving a received snapshot.");
     out.histogram(name, help, SECONDS, &counts.snapshot_save);
     let (name, help) = ("etcd_snap_db_fsync_duration_seconds", "Latency of a received snapshot's final fsync.");
@@ -78,7 +78,9 @@ fn add_activity(out: &mut Families, local_id: &str, peers: &[(String, Arc<PeerTr
 
 fn add_snapshots(
     out: &mut Families,
-    (direction, verb, label): (&str, &str, &str),
+    direction: &str,
+    verb: &str,
+    label: &str,
     peers: &[(String, Arc<PeerTraffic>)],
     select: SnapshotSelector,
 ) {
