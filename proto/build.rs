@@ -61,7 +61,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Replaces tonic's codec with the one in `src/codec.rs`. The madsim generator has no option for this.
 fn replace_codec(directory: &Path) -> Result<(), Box<dyn Error>> {
     let path = directory.join("etcdserverpb.rs");
-    let (code, default_codec) = (fs::read_to_string(&path)?, "tonic_prost::ProstCodec");
+    let code = fs::read_to_string(&path)?;
+    let default_codec = "tonic_prost::ProstCodec";
     if !code.contains(default_codec) && env::var_os("CARGO_CFG_MADSIM").is_none() {
         return Err(format!("{} no longer mentions {default_codec}", path.display()).into());
     }
@@ -99,7 +100,8 @@ fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
             writeln!(fields, "    {},", field_literal(&field)?)?;
             pending.extend(field.kind().as_message().cloned());
         }
-        let (constant, name) = (static_name(&message), message.full_name());
+        let constant = static_name(&message);
+        let name = message.full_name();
         let text = format!("static {constant}: Message = Message {{ name: {name:?}, fields: &[\n{fields}] }};\n");
         messages.insert(name.to_owned(), text);
     }
@@ -131,7 +133,8 @@ fn field_literal(field: &FieldDescriptor) -> Result<String, Box<dyn Error>> {
         other => return Err(format!("{}: schema.rs has no kind for {other:?}", field.full_name()).into()),
     };
     let (name, json_name, number) = (field.name(), field.json_name(), field.number());
-    let (is_repeated, oneof) = (field.is_list(), field.containing_oneof().map(|oneof| oneof.full_name().to_owned()));
+    let is_repeated = field.is_list();
+    let oneof = field.containing_oneof().map(|oneof| oneof.full_name().to_owned());
     Ok(format!(
         "Field {{ name: {name:?}, json_name: {json_name:?}, number: {number}, kind: Kind::{kind}, is_repeated: {is_repeated}, oneof: {oneof:?} }}"
     ))

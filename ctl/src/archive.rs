@@ -126,7 +126,8 @@ impl Listing {
     pub(crate) fn plan(&self, timeline: u64, target: Target) -> Outcome<RestorePlan> {
         self.missing_objects(timeline).for_each(|name| eprint_line(format!("Warning: object {name} is missing")));
         let plan = self.timelines[&timeline].plan(target).map_err(plan_failure)?;
-        let (windows, last) = (self.timelines[&timeline].windows(), plan.last_whole());
+        let windows = self.timelines[&timeline].windows();
+        let last = plan.last_whole();
         if matches!(target, Target::Time(_)) && windows.iter().rev().skip(1).any(|window| window.last == *last) {
             eprint_line(format!("Warning: that time is in a gap; using the state at {}", format_millis(last.millis)));
         }

@@ -84,7 +84,9 @@ pub(crate) fn lenient(command: Command) -> Command {
 pub(crate) fn move_flags_last(tool: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let original: Vec<OsString> = args.into_iter().collect();
     let mut args = original.iter().cloned();
-    let (mut path, mut flags, mut command) = (Vec::from_iter(args.next()), Vec::new(), tool);
+    let mut path = Vec::from_iter(args.next());
+    let mut flags = Vec::new();
+    let mut command = tool;
     while command.has_subcommands() {
         let Some(arg) = args.next() else { return original };
         let text = arg.to_string_lossy().into_owned();

@@ -192,7 +192,8 @@ pub async fn read_all<D: Disk>(disk: &D, path: &Path, bytes_max: u64) -> io::Res
 ///
 /// As in etcd, temporary names start with `tmp`, and leftover files may be removed at startup.
 pub async fn write_atomically<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Fault> {
-    let (temp_path, path) = (dir.join(format!("tmp.{name}")), dir.join(name));
+    let temp_path = dir.join(format!("tmp.{name}"));
+    let path = dir.join(name);
     let write = async {
         let file = disk.open(&temp_path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
         file.set_size(0).await.map_err(Fault::disk("truncate", &path))?;

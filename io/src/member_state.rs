@@ -124,7 +124,8 @@ impl MemberState {
     }
 
     pub(crate) fn update_raft(&self, raft: &Raft) {
-        let (term, raw_id) = (raft.term().0, |id: Option<MemberId>| id.map_or(0, |id| id.0));
+        let term = raft.term().0;
+        let raw_id = |id: Option<MemberId>| id.map_or(0, |id| id.0);
         self.term.store(term, Ordering::Relaxed);
         self.leader.store(raw_id(raft.leader()), Ordering::Relaxed);
         let leader_term = if raft.is_leader() { term } else { 0 };

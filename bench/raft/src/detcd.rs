@@ -22,7 +22,8 @@ impl Members {
 
     fn execute(&mut self, member: usize) {
         let mut effects = mem::replace(&mut self.effects[member], mem::take(&mut self.executing));
-        let (from, mut writes) = (self.rafts[member].id(), 0);
+        let from = self.rafts[member].id();
+        let mut writes = 0;
         for effect in effects.drain(..) {
             match black_box(effect) {
                 Effect::Append(_) => writes += 1,

@@ -15,7 +15,9 @@ impl Storage for Log {
     }
 
     fn entries(&self, low: u64, high: u64, max: impl Into<Option<u64>>, _: GetEntriesContext) -> Result<Vec<Entry>> {
-        let (base, max, mut bytes) = (self.0[0].index, max.into().unwrap_or(u64::MAX), 0);
+        let base = self.0[0].index;
+        let max = max.into().unwrap_or(u64::MAX);
+        let mut bytes = 0;
         let entries = &self.0[(low - base) as usize..(high - base) as usize];
         let fits = |entry: &&Entry| {
             bytes += entry.data.len() as u64;

@@ -172,7 +172,8 @@ fn version_of(program: &Path) -> io::Result<String> {
 
 fn row_progress(row: Row, kind: Kind, cell: &Cell) -> String {
     let Cell { per_second, p50_ms, p99_ms, p999_ms, cpu_us } = cell;
-    let (name, clients) = (row.name(), row.clients);
+    let name = row.name();
+    let clients = row.clients;
     format!(
         "{name:<20} {clients:>4} {kind:<5} {per_second:>8.0}/s  p50 {p50_ms:.2} p99 {p99_ms:.2} p99.9 {p999_ms:.2} ms  \
          {cpu_us:.1} µs CPU"

@@ -59,7 +59,8 @@ impl Client {
 
     /// Makes a unary call, and retries while the server is overloaded or has no leader.
     pub(super) async fn call<R: Message + Default>(&self, path: &str, request: &impl Message) -> Result<R, LoadError> {
-        let (mut caller, deadline) = (self.caller.clone(), Instant::now() + REQUEST_TIMEOUT);
+        let mut caller = self.caller.clone();
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
             match timeout_at(deadline, caller.unary(path, request)).await.map_err(|_| timed_out(path))?? {
                 Response::Refused(refusal) if is_transient(&refusal) => self.retries.fetch_add(1, Ordering::Relaxed),
@@ -97,7 +98,8 @@ impl Client {
     /// Lists all pods at one revision, and returns the elapsed seconds. If that revision is compacted, the list resumes
     /// at the current one, as with Kubernetes' inconsistent continue token.
     pub(super) async fn list(&self, mode: ListMode, pods: u64) -> Result<f64, LoadError> {
-        let (started, mut cursor) = (Instant::now(), Cursor::new(mode));
+        let started = Instant::now();
+        let mut cursor = Cursor::new(mode);
         loop {
             let has_more = match mode {
                 ListMode::Paged => self.call(RANGE, &cursor.request).await.and_then(|page| cursor.advance(&page)),

@@ -32,9 +32,12 @@ pub(super) async fn open_loop<T, F>(
 where
     F: Future<Output = Result<T, LoadError>> + Send + 'static,
 {
-    let (started, mut stop, mut is_stopped) = (Instant::now(), pin!(stop), rate == 0);
+    let started = Instant::now();
+    let mut stop = pin!(stop);
+    let mut is_stopped = rate == 0;
     let (mut in_flight, mut sent) = (JoinSet::<Result<(usize, Duration), LoadError>>::new(), 0);
-    let (mut intervals, mut total) = (Vec::<Latency>::new(), Latency::default());
+    let mut intervals = Vec::<Latency>::new();
+    let mut total = Latency::default();
     let due = |number: u64| started + Duration::from_secs_f64(number as f64 / rate.max(1) as f64);
     while !is_stopped || !in_flight.is_empty() {
         while !is_stopped && in_flight.len() < IN_FLIGHT_MAX && due(sent) <= Instant::now() {
@@ -68,7 +71,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, LoadError>> + Send + 'static,
 {
-    let (mut requests, mut results) = (numbers.map(request), Vec::new());
+    let mut requests = numbers.map(request);
+    let mut results = Vec::new();
     let mut in_flight: JoinSet<_> = requests.by_ref().take(clients).collect();
     while let Some(joined) = in_flight.join_next().await {
         results.push(joined??);

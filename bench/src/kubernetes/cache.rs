@@ -38,7 +38,8 @@ impl Cache {
     pub(super) async fn start_all(writer: &Writer, tasks: &mut WatchTasks) -> Result<Vec<Arc<Self>>, LoadError> {
         let mut caches = Vec::new();
         for client in &writer.clients {
-            let (cache, revision) = (Arc::new(Self::default()), client.revision().await?);
+            let cache = Arc::new(Self::default());
+            let revision = client.revision().await?;
             cache.revision.send_replace(revision);
             let (key, range_end) = writer.resource.range();
             let create = WatchCreateRequest {
@@ -90,7 +91,8 @@ impl Cache {
 
     /// Requests progress notifications until the cache has reached `revision`.
     pub(super) async fn wait_for(&self, revision: i64) -> Result<(), LoadError> {
-        let (started, mut receiver) = (Instant::now(), self.revision.subscribe());
+        let started = Instant::now();
+        let mut receiver = self.revision.subscribe();
         while *receiver.borrow() < revision {
             if REQUEST_TIMEOUT < started.elapsed() {
                 return Err(timed_out("watch progress"));

@@ -39,7 +39,8 @@ pub(super) async fn wait_for_low_disk(directory: &Path, free_bytes_min: u64) -> 
 
 /// Runs `work`. Also returns the highest anonymous memory of any one member meanwhile, in MB.
 pub(super) async fn with_peak_memory<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, f64) {
-    let (pids, peak) = (cluster.process_ids(), Cell::new(0));
+    let pids = cluster.process_ids();
+    let peak = Cell::new(0);
     // A member that has exited fails the run elsewhere.
     let sample = || peak.set(pids.iter().filter_map(|&pid| anonymous_bytes(pid).ok()).fold(peak.get(), u64::max));
     let mut work = std::pin::pin!(work);

@@ -89,7 +89,9 @@ fn log_normal(seed: u64) -> f64 {
 }
 
 fn node_lease() -> (Template, Template) {
-    let (namespace, name, node_uid) = ("kube-node-lease", "pool-<x8 pool>-<u5 name>", UID.replace("uid", "node"));
+    let namespace = "kube-node-lease";
+    let name = "pool-<x8 pool>-<u5 name>";
+    let node_uid = UID.replace("uid", "node");
     let fields = format!(
         r#""f:metadata":{{"f:ownerReferences":{{{}}}}},"f:spec":{{{}}}"#,
         element("uid", &node_uid, &scalars("name")),

@@ -55,7 +55,8 @@ pub(super) async fn update_cpu(
     caches: &[Arc<Cache>],
     results: &mut Results,
 ) -> Result<(), ScenarioError> {
-    let (client, count) = (&pods.clients[0], updates(settings));
+    let client = &pods.clients[0];
+    let count = updates(settings);
     // Removes the load's history, so that the measured compaction is not charged for it.
     client.compact(client.revision().await?, true).await?;
     let meter = Meter::start(cluster.clocks()?)?;

@@ -200,7 +200,8 @@ impl Pod {
     /// Adds one random element, and returns about how many bytes it takes.
     fn grow(&mut self, vocabulary: &mut Vocabulary) -> usize {
         let index = vocabulary.below(self.containers.len());
-        let (container, name) = (&mut self.containers[index], vocabulary.name(2, "-"));
+        let container = &mut self.containers[index];
+        let name = vocabulary.name(2, "-");
         let variable = vocabulary.name(3, "_").to_uppercase();
         match vocabulary.below(24) {
             0 => self.annotations.push_pair(&format!("checksum/{name}"), &vocabulary.hash(64, HEX)),

@@ -47,7 +47,8 @@ pub(super) fn describe(settings: &Settings, removal: &str) -> String {
 }
 
 pub(super) async fn delete(cluster: &Cluster, settings: &Settings) -> Result<Results, ScenarioError> {
-    let (client, objects) = (Client::connect(cluster, 0).await?, objects(settings));
+    let client = Client::connect(cluster, 0).await?;
+    let objects = objects(settings);
     let nodes = preload(cluster, settings, &objects, Vec::new()).await?;
     host::flush(settings.size);
     let (key, range_end) = Resource::Events.range();
@@ -57,7 +58,8 @@ pub(super) async fn delete(cluster: &Cluster, settings: &Settings) -> Result<Res
 }
 
 pub(super) async fn expiry(cluster: &Cluster, settings: &Settings) -> Result<Results, ScenarioError> {
-    let (client, objects) = (Client::connect(cluster, 0).await?, objects(settings));
+    let client = Client::connect(cluster, 0).await?;
+    let objects = objects(settings);
     let ttl = Duration::from_secs(if settings.size == Size::Full { 30 } else { 4 });
     let leases = grant_leases(&client, settings.stall_keys, ttl).await?;
     // Renewals make the leases expire together, however long the preload takes.
@@ -108,7 +110,8 @@ async fn preload(
 
 async fn renew(client: &Client, leases: &[i64]) -> Result<(), LoadError> {
     let responses = closed_loop(0..leases.len() as u64, RENEWAL_CLIENTS, |index| {
-        let (client, request) = (client.clone(), LeaseKeepAliveRequest { id: leases[index as usize] });
+        let client = client.clone();
+        let request = LeaseKeepAliveRequest { id: leases[index as usize] };
         async move { client.call::<LeaseKeepAliveResponse>(KEEP_ALIVE, &request).await }
     });
     let renewed = responses.await?.iter().filter(|response| 0 < response.ttl).count();
@@ -120,7 +123,9 @@ async fn measure(
     nodes: &Arc<Writer>,
     removal: impl Future<Output = Result<(), LoadError>>,
 ) -> Result<Results, LoadError> {
-    let (rate, margin, done) = (settings.schedule.lease_rate, margin(settings), Notify::new());
+    let rate = settings.schedule.lease_rate;
+    let margin = margin(settings);
+    let done = Notify::new();
     let write = |number| Arc::clone(nodes).write(number);
     let baseline = open_loop(rate, Duration::MAX, sleep(margin), write).await?;
     let timed_removal = async {

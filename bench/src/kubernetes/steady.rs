@@ -62,7 +62,9 @@ pub(super) async fn run(
     let preloaded = preload(cluster, settings, &pods).await?;
     log(&preloaded.summary());
 
-    let (writers, mut caches, mut tasks) = ([nodes, Arc::clone(&pods), events], Vec::new(), WatchTasks::new());
+    let writers = [nodes, Arc::clone(&pods), events];
+    let mut caches = Vec::new();
+    let mut tasks = WatchTasks::new();
     for writer in &writers {
         caches.push(Cache::start_all(writer, &mut tasks).await?);
     }
@@ -87,7 +89,9 @@ pub(super) async fn run(
 }
 
 async fn preload(cluster: &Cluster, settings: &Settings, pods: &Arc<Writer>) -> Result<Results, ScenarioError> {
-    let (started, written, mut results) = (Instant::now(), host::written_megabytes(cluster)?, Results::default());
+    let started = Instant::now();
+    let written = host::written_megabytes(cluster)?;
+    let mut results = Results::default();
     let (bytes, memory) = host::with_peak_memory(cluster, pods.preload()).await;
     results.add(metric("preload, MB of pods", 0), bytes? as f64 / MEGA);
     results.add(metric("preload, s", 1), started.elapsed().as_secs_f64());
@@ -119,9 +123,13 @@ struct Load<'a> {
 
 impl Load<'_> {
     async fn measure(&self) -> Result<Results, ScenarioError> {
-        let (cluster, client) = (self.cluster, &self.writers[0].clients[0]);
-        let (first_revision, written) = (client.revision().await?, host::written_megabytes(cluster)?);
-        let (meter, started, retries) = (Meter::start(cluster.clocks()?)?, Instant::now(), self.retries());
+        let cluster = self.cluster;
+        let client = &self.writers[0].clients[0];
+        let first_revision = client.revision().await?;
+        let written = host::written_megabytes(cluster)?;
+        let meter = Meter::start(cluster.clocks()?)?;
+        let started = Instant::now();
+        let retries = self.retries();
         let traffic = async { Ok((self.traffic(started).await?, meter.read()?, started.elapsed())) };
         let all = async {
             let (compactions, counts) = (self.compactions(started), self.counts(started));
@@ -131,7 +139,8 @@ impl Load<'_> {
         let (([leases, pods, events, gets], cost, elapsed), sizes, compactions, (), [paged, streamed, backup]) =
             outcome?;
 
-        let (last_revision, mut watched) = (client.revision().await?, Latency::default());
+        let last_revision = client.revision().await?;
+        let mut watched = Latency::default();
         for cache in self.caches.iter().flatten() {
             cache.wait_for(last_revision).await?;
             cache.merge_latency_into(&mut watched);
@@ -179,13 +188,15 @@ impl Load<'_> {
     /// Returns the results of node lease writes, pod writes, event writes and consistent GETs.
     async fn traffic(&self, started: Instant) -> Result<[Arrivals; 4], LoadError> {
         let schedule = self.settings.schedule;
-        let (interval, end) = (schedule.interval(), started + schedule.duration);
+        let interval = schedule.interval();
+        let end = started + schedule.duration;
         let writes = |resource: Resource, rate| {
             let writer = &self.writers[resource as usize];
             open_loop(rate, interval, sleep_until(end), move |number| Arc::clone(writer).write(number))
         };
         let gets = open_loop(schedule.get_rate, interval, sleep_until(end), |number| {
-            let (pods, apiserver) = (Resource::Pods as usize, number as usize % APISERVERS);
+            let pods = Resource::Pods as usize;
+            let apiserver = number as usize % APISERVERS;
             Arc::clone(&self.caches[pods][apiserver]).consistent_get(self.writers[pods].clients[apiserver].clone())
         });
         let arrivals = tokio::try_join!(
@@ -200,7 +211,9 @@ impl Load<'_> {
     /// Between intervals, compacts to the start of the interval that just ended, as Kubernetes does. Returns how many
     /// compactions were acknowledged before the load ended: an overloaded server falls behind this schedule.
     async fn compactions(&self, started: Instant) -> Result<u32, ScenarioError> {
-        let (schedule, nodes, mut during_load) = (self.settings.schedule, &self.writers[0], 0);
+        let schedule = self.settings.schedule;
+        let nodes = &self.writers[0];
+        let mut during_load = 0;
         for index in 1..=schedule.compactions {
             // Like the write of Kubernetes' `compact_rev_key`, this gives each compaction a new revision.
             let revision = Arc::clone(nodes).write(self.settings.nodes - 1).await?;
@@ -217,7 +230,8 @@ impl Load<'_> {
 
     /// Returns each interval's final store size and peak memory, in MB.
     async fn sizes(&self, started: Instant) -> Result<Vec<(f64, f64)>, ScenarioError> {
-        let (schedule, mut sizes) = (self.settings.schedule, Vec::new());
+        let schedule = self.settings.schedule;
+        let mut sizes = Vec::new();
         for index in 0..=schedule.compactions {
             let end = sleep_until(started + schedule.interval() * (index + 1));
             let ((), memory) = host::with_peak_memory(self.cluster, end).await;
@@ -229,7 +243,8 @@ impl Load<'_> {
     }
 
     async fn counts(&self, started: Instant) -> Result<(), ScenarioError> {
-        let (schedule, apiservers) = (self.settings.schedule, APISERVERS as u32);
+        let schedule = self.settings.schedule;
+        let apiservers = APISERVERS as u32;
         for tick in 0..(schedule.compactions + 1) * apiservers {
             sleep_until(started + schedule.interval() * tick / apiservers).await;
             for writer in &self.writers {
@@ -246,7 +261,8 @@ impl Load<'_> {
     /// of the slower paged list, the streamed list and the backup; NaN if skipped.
     async fn bulk_reads(&self, started: Instant) -> Result<[f64; 3], ScenarioError> {
         let Settings { schedule, pods, .. } = *self.settings;
-        let (addresses, access) = (self.cluster.addresses(), self.cluster.access().clone());
+        let addresses = self.cluster.addresses();
+        let access = self.cluster.access().clone();
         let (sender, receiver) = oneshot::channel();
         let thread = BackgroundWork::start(move |ready| async move {
             ready.notify();

@@ -110,7 +110,8 @@ impl Template {
     pub(super) fn render(&self, object: u64, version: u64) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         for slot in &self.slots {
-            let (target, seed) = (&mut bytes[slot.range.clone()], splitmix(slot.seed, object));
+            let target = &mut bytes[slot.range.clone()];
+            let seed = splitmix(slot.seed, object);
             match slot.fill {
                 Fill::Random(alphabet) => {
                     for (index, chunk) in (0..).zip(target.chunks_mut(12)) {

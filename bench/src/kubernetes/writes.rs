@@ -68,10 +68,13 @@ impl Writer {
     }
 
     async fn preload_group(self: Arc<Self>, group: u64) -> Result<u64, LoadError> {
-        let (mut next, mut total_bytes) = (group * BATCH_OBJECTS_MAX, 0);
+        let mut next = group * BATCH_OBJECTS_MAX;
+        let mut total_bytes = 0;
         let end = (next + BATCH_OBJECTS_MAX).min(self.revisions.len() as u64);
         while next < end {
-            let (first, mut bytes, mut txn) = (next, 0, TxnRequest::default());
+            let first = next;
+            let mut bytes = 0;
+            let mut txn = TxnRequest::default();
             while next < end && bytes < BATCH_BYTES {
                 let value = self.objects.value(self.resource, next, 0);
                 bytes += value.len();

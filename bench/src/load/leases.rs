@@ -29,7 +29,8 @@ const KEEP_ALIVE_TTL_SECONDS: i64 = 600;
 /// Grants leases with IDs 1 to `leases`. Each client sends one request at a time on its own connection.
 pub async fn grant(server: SocketAddr, clients: usize, leases: i64, ttl: i64) -> Result<WindowReport, LoadError> {
     let callers = connect(server, clients).await?;
-    let (last_id, latency) = (Arc::new(AtomicI64::new(0)), Arc::new(Mutex::new(Latency::default())));
+    let last_id = Arc::new(AtomicI64::new(0));
+    let latency = Arc::new(Mutex::new(Latency::default()));
     let started = Instant::now();
     let mut tasks = JoinSet::new();
     for mut caller in callers {

@@ -26,14 +26,15 @@ fn suffix_digits(keys: u64) -> u32 {
 
 /// Sets the quotas. The quiet tenants never reach theirs. etcd treats quota keys as ordinary keys.
 pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> {
-    let (mut caller, digits) = (Caller::connect(server).await?, suffix_digits(keys));
+    let mut caller = Caller::connect(server).await?;
+    let digits = suffix_digits(keys);
     let quiet = (0..QUIET_TENANTS).map(|tenant| {
         let first = key(tenant * 10_u64.pow(digits));
         (first[..first.len() - digits as usize].to_vec(), 1_000_000)
     });
     for (prefix, rate) in quiet.chain([(NOISY_PREFIX.into(), NOISY_RATE)]) {
-        let (key, value) =
-            ([b"/_detcd/quota/", &prefix[..]].concat(), format!(r#"{{"bytes":2000000000,"rate":{rate}}}"#));
+        let key = [b"/_detcd/quota/", &prefix[..]].concat();
+        let value = format!(r#"{{"bytes":2000000000,"rate":{rate}}}"#);
         let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
         if let Response::Refused(refusal) = caller.unary(Rpc::Put.path(), &put).await? {
             return Err(LoadError::Refused { count: 1, refusal });
@@ -46,7 +47,8 @@ pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> 
 pub(super) async fn flood(caller: &Caller, clients: usize) -> Result<(), LoadError> {
     let mut tasks = JoinSet::<Result<(), LoadError>>::new();
     for client in 0..clients {
-        let (mut caller, key) = (caller.clone(), format!("{NOISY_PREFIX}{client}"));
+        let mut caller = caller.clone();
+        let key = format!("{NOISY_PREFIX}{client}");
         let put = PutRequest { key: key.into(), value: vec![0; 1024].into(), ..PutRequest::default() };
         tasks.spawn(async move {
             loop {

@@ -93,7 +93,8 @@ impl WatcherPool {
     /// Waits for the events of `puts` puts, stops the watchers, and checks the event count.
     pub async fn finish(self, puts: u64) -> Result<(), LoadError> {
         let expected = puts * if self.plan.target == WatchTarget::AllKeys { self.plan.watchers as u64 } else { 1 };
-        let (mut received, mut last_progress) = (self.events(), Instant::now());
+        let mut received = self.events();
+        let mut last_progress = Instant::now();
         while received < expected && last_progress.elapsed() < STALL_TIMEOUT {
             sleep(POLL_INTERVAL).await;
             if received != self.events() {

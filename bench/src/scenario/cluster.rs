@@ -286,7 +286,8 @@ impl ScenarioRunner<'_> {
     async fn idle(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let cluster = self.cluster(kind).await?;
         sleep(self.options.warm_up).await;
-        let (meter, started) = (Meter::start(cluster.clocks()?)?, Instant::now());
+        let meter = Meter::start(cluster.clocks()?)?;
+        let started = Instant::now();
         sleep(self.options.measured).await;
         let cost = meter.read()?;
         Ok(vec![cost.server.as_secs_f64() / started.elapsed().as_secs_f64() * 100.0])

@@ -104,7 +104,8 @@ impl Dataset {
         };
         run(&plan, |_| ()).await?;
         sleep(settle).await;
-        let (anonymous_bytes, revision) = (anonymous_bytes(server.process_id())?, revision(&server).await?);
+        let anonymous_bytes = anonymous_bytes(server.process_id())?;
+        let revision = revision(&server).await?;
         server.stop().await?;
         Ok(Self { temp_dir, anonymous_bytes, revision })
     }

@@ -33,11 +33,13 @@ struct Fanout {
 impl ScenarioRunner<'_> {
     /// Runs a scenario on a server and returns its values, in the order of its metrics.
     pub async fn run_scenario(&mut self, scenario: Scenario, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
-        let (scale, times) = (self.scale, (self.options.warm_up, self.options.measured));
+        let scale = self.scale;
+        let times = (self.options.warm_up, self.options.measured);
         match scenario {
             Scenario::FanoutPrefix => {
                 let watchers = scale.prefix_watchers;
-                let (keys, puts) = (self.options.keys, scale.prefix_puts);
+                let keys = self.options.keys;
+                let puts = scale.prefix_puts;
                 self.fanout(kind, Fanout { streams: watchers, watchers, target: WatchTarget::AllKeys, keys, puts })
                     .await
             }
@@ -47,7 +49,8 @@ impl ScenarioRunner<'_> {
                 self.fanout(kind, Fanout { streams, watchers, target: WatchTarget::OwnKey, keys, puts }).await
             }
             Scenario::WatchLatency => {
-                let (keys, puts) = (self.options.keys, self.put_rate().await?);
+                let keys = self.options.keys;
+                let puts = self.put_rate().await?;
                 let (streams, watchers) = (LATENCY_WATCHERS, LATENCY_WATCHERS);
                 let figures =
                     self.fanout(kind, Fanout { streams, watchers, target: WatchTarget::AllKeys, keys, puts }).await?;
@@ -108,7 +111,8 @@ impl ScenarioRunner<'_> {
         let latency = fleet.latency();
         fleet.finish(report.completed).await?;
         let (cost, after) = after.expect("the window has closed");
-        let (cost, events) = (cost?, after - before);
+        let cost = cost?;
+        let events = after - before;
         if events == 0 || latency.requests() == 0 {
             return Err(LoadError::NoResponses.into());
         }

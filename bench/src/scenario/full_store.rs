@@ -21,10 +21,12 @@ const WINDOWS_MAX: u32 = 12;
 impl ScenarioRunner<'_> {
     /// Measures memory and disk usage of a preloaded store, and its restart time.
     pub(super) async fn footprint(&mut self, kind: Kind, contents: Contents) -> Result<Vec<f64>, ScenarioError> {
-        let (program, parent) = (self.program(kind).clone(), self.options.directory.clone());
+        let program = self.program(kind).clone();
+        let parent = self.options.directory.clone();
         let dataset = self.dataset(kind, contents).await?;
         let (disk, store) = (dataset.disk_bytes()?, dataset.store_bytes()?);
-        let (after_puts, data) = (dataset.anonymous_bytes, dataset.path());
+        let after_puts = dataset.anonymous_bytes;
+        let data = dataset.path();
         let (server, start_time) = Server::start_on(kind, &program, &parent, &data).await?;
         let restarted = anonymous_bytes(server.process_id())?;
         server.stop().await?;

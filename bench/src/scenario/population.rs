@@ -24,7 +24,8 @@ impl ScenarioRunner<'_> {
         let setup_time = started.elapsed();
 
         sleep(self.options.warm_up).await;
-        let (mut meter, started) = (Meter::start([server.cpu_clock()?])?, Instant::now());
+        let mut meter = Meter::start([server.cpu_clock()?])?;
+        let started = Instant::now();
         sleep(self.options.measured).await;
         let idle = meter.read()?.server.as_secs_f64() / started.elapsed().as_secs_f64() * 100.0;
         let memory = anonymous_bytes(server.process_id())? as f64 / 1e6;

@@ -69,7 +69,8 @@ pub fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     fs::set_permissions(to, fs::metadata(from)?.permissions())?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_directory(&source, &target)?
         } else {
@@ -107,7 +108,8 @@ pub struct Cost {
 impl Meter {
     /// Starts measuring now.
     pub fn start(servers: impl IntoIterator<Item = CpuClock>) -> Result<Self, Errno> {
-        let (servers, generator) = (servers.into_iter().collect::<Vec<_>>(), CpuClock::of(std::process::id())?);
+        let servers = servers.into_iter().collect::<Vec<_>>();
+        let generator = CpuClock::of(std::process::id())?;
         let initial = Reading::now(&servers, generator);
         Ok(Self { servers, generator, initial })
     }
@@ -119,7 +121,8 @@ impl Meter {
 
     /// CPU usage since the last start or restart.
     pub fn read(&self) -> Result<Cost, Errno> {
-        let (initial, now) = (self.initial?, Reading::now(&self.servers, self.generator)?);
+        let initial = self.initial?;
+        let now = Reading::now(&self.servers, self.generator)?;
         let generator = now.generator.saturating_sub(initial.generator).as_secs_f64();
         let server = now.server.saturating_sub(initial.server);
         Ok(Cost { server, generator: generator / now.at.duration_since(initial.at).as_secs_f64() })

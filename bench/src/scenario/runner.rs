@@ -170,7 +170,8 @@ impl<'a> ScenarioRunner<'a> {
         if let Some(rate) = self.mixed_rate {
             return Ok(rate);
         }
-        let (kind, parent) = (self.reference_server(), self.options.directory.clone());
+        let kind = self.reference_server();
+        let parent = self.options.directory.clone();
         let copy = self.dataset(kind, Contents::History).await?.copy(&parent)?;
         let data = copy.path().join("data");
         let (server, _) = Server::start_on(kind, self.program(kind), &parent, &data).await?;

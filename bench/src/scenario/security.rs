@@ -26,7 +26,9 @@ impl ScenarioRunner<'_> {
     /// Compares a server without authentication to one with it. They alternate in short slices, because the machine's
     /// speed varies more within a second than the two servers differ.
     pub(super) async fn users(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
-        let (plain, secured, anonymous) = (self.server(kind).await?, self.server(kind).await?, Access::default());
+        let plain = self.server(kind).await?;
+        let secured = self.server(kind).await?;
+        let anonymous = Access::default();
         let user = users::enable_auth(secured.address(), &anonymous).await?;
         let mut sides = [(plain, anonymous), (secured, user)].map(|side| (side, <[CpuUsage; 2]>::default()));
         for ((server, access), _) in &sides {

@@ -15,9 +15,10 @@ use crate::table::server::{Kind, Server};
 impl ScenarioRunner<'_> {
     /// Starts one process per put, as a script would.
     pub(super) async fn tool_puts(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
-        let (server, temp_dir) =
-            (self.server(self.first_server()).await?, tempfile::tempdir_in(&self.options.directory)?);
-        let (endpoint, started) = (format!("--endpoints={}", server.address()), Instant::now());
+        let server = self.server(self.first_server()).await?;
+        let temp_dir = tempfile::tempdir_in(&self.options.directory)?;
+        let endpoint = format!("--endpoints={}", server.address());
+        let started = Instant::now();
         for _ in 0..self.scale.clients {
             wait_for_tool(
                 self.spawn_tool(kind, "ctl", &[&endpoint, "put", "key", "value"], temp_dir.path())?,
@@ -28,9 +29,11 @@ impl ScenarioRunner<'_> {
     }
 
     pub(super) async fn tool_restore(&mut self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
-        let (source, parent) = (self.first_server(), &self.options.directory);
+        let source = self.first_server();
+        let parent = &self.options.directory;
         let data = self.dataset(source, Contents::Large).await?.path();
-        let (backup, temp_dir) = (std::path::absolute(data.with_file_name("backup"))?, tempfile::tempdir_in(parent)?);
+        let backup = std::path::absolute(data.with_file_name("backup"))?;
+        let temp_dir = tempfile::tempdir_in(parent)?;
         let (file, temp_dir) = (backup.to_string_lossy(), temp_dir.path());
         if !backup.exists() {
             let (server, _) = Server::start_on(source, self.program(source), parent, &data).await?;
@@ -41,7 +44,8 @@ impl ScenarioRunner<'_> {
             )?;
         }
         self.sync_disks();
-        let (started, mut peak) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut peak = 0;
         let mut child = self.spawn_tool(kind, "utl", &["snapshot", "restore", &file], temp_dir)?;
         while child.try_wait()?.is_none() {
             peak = peak_bytes(child.id()).unwrap_or(peak);

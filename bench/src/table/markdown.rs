@@ -142,7 +142,8 @@ fn figures(table: &[RowResult]) -> Vec<String> {
                 let format_value = |value| figure.format(value);
                 result.spread(kind, figure).map_or_else(dash, |spread| format_spread(&spread, format_value))
             });
-            let (name, clients) = (result.row.name(), result.row.clients);
+            let name = result.row.name();
+            let clients = result.row.clients;
             lines.push(format!("| {name} | {clients} | {kind} | {} |", cells.join(" | ")));
         }
     }
@@ -168,7 +169,8 @@ fn comparisons(table: &[RowResult]) -> Vec<String> {
                 continue;
             }
             let cells = ratios.map(|ratio| ratio.map_or_else(dash, |spread| format_spread(&spread, format_ratio)));
-            let (name, clients) = (result.row.name(), result.row.clients);
+            let name = result.row.name();
+            let clients = result.row.clients;
             lines.push(format!("| {name} | {clients} | {against} | {} |", cells.join(" | ")));
         }
     }
@@ -195,7 +197,9 @@ fn verdicts(table: &[RowResult]) -> Vec<String> {
             Verdict::Unknown => "not measured",
         };
         let measured = ratio.map_or_else(dash, |spread| format_spread(&spread, format_ratio));
-        let (name, clients, figure) = (goal.row.name(), goal.row.clients, goal.figure.heading());
+        let name = goal.row.name();
+        let clients = goal.row.clients;
+        let figure = goal.figure.heading();
         lines.push(format!("| {name} | {clients} | {figure} | {target} | {measured} | {verdict} |"));
     }
     lines.push(String::new());

@@ -59,7 +59,8 @@ fn overlaps(left: &[Gap], right: &[Gap]) -> Vec<Gap> {
 
 /// Spins and returns the intervals in which this thread did not run.
 fn gaps(started: Instant, span: Duration) -> Vec<Gap> {
-    let (mut gaps, mut last) = (Vec::new(), started.elapsed());
+    let mut gaps = Vec::new();
+    let mut last = started.elapsed();
     while last < span {
         let now = started.elapsed();
         if last + PAUSE_MIN <= now {

@@ -188,7 +188,8 @@ impl Server {
     }
 
     fn spawn_tls(kind: Kind, program: &Path, parent: &Path) -> io::Result<(Self, Access)> {
-        let (temp_dir, identity) = (create_temp_dir(kind, parent)?, Certificate::generate()?);
+        let temp_dir = create_temp_dir(kind, parent)?;
+        let identity = Certificate::generate()?;
         let files = identity.save(temp_dir.path())?;
         let config = NodeConfig { tls: Some(files), ..NodeConfig::standalone(temp_dir.path().join("data"))? };
         Ok((Self::spawn_in(temp_dir, kind, program, &config)?, identity.access))

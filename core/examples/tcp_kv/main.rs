@@ -41,7 +41,8 @@ fn main() -> ExitCode {
 }
 
 fn serve(id: &str, address: &str, directory: &Path, initial: &[&str]) -> Result<()> {
-    let (id, address) = (parse_id(id)?, address.parse()?);
+    let id = parse_id(id)?;
+    let address = address.parse()?;
     let mut state = State::default();
     for member in initial {
         let (id, address) = member.split_once('=').ok_or(USAGE)?;

@@ -127,7 +127,8 @@ fn read_connection(stream: &TcpStream, events: &SyncSender<Event>) -> Result<()>
 fn write_to_peer(address: SocketAddr, outbox: Receiver<Envelope>, events: &SyncSender<Event>) {
     let mut connection = None;
     for envelope in outbox {
-        let (to, is_snapshot) = (envelope.to, envelope.snapshot_data.is_some());
+        let to = envelope.to;
+        let is_snapshot = envelope.snapshot_data.is_some();
         let stream = connection.or_else(|| connect(address).ok());
         connection = stream.filter(|stream| frame::write(stream, &Packet::Peer(envelope)).is_ok());
         if let Some(input) = send_report(to, is_snapshot, connection.is_some()) {

@@ -33,7 +33,8 @@ pub(super) fn initialize(auth: &AuthStore) -> Option<Write> {
 pub fn auth_command(auth: &AuthStore, command: AuthCommand) -> Step {
     let result = match command {
         AuthCommand::Status => {
-            let (is_enabled, revision) = (auth.is_enabled(), auth.revision().max(FIRST_REVISION));
+            let is_enabled = auth.is_enabled();
+            let revision = auth.revision().max(FIRST_REVISION);
             return Step::reply(Reply::AuthStatus { is_enabled, revision });
         }
         AuthCommand::UserList => return reply_with_names(Ok(auth.users().map(|user| user.name.clone()).collect())),

@@ -85,7 +85,9 @@ fn partition(
     stays_left: fn(&Permission, &Permission) -> bool,
 ) -> (usize, bool) {
     all.swap(from, pivot);
-    let (mut left, mut right, mut is_sorted) = (from + 1, to, true);
+    let mut left = from + 1;
+    let mut right = to;
+    let mut is_sorted = true;
     loop {
         while left < right && stays_left(&all[left], &all[from]) {
             left += 1;

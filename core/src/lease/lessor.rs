@@ -244,7 +244,8 @@ impl Lessor {
         );
         assert!(requested_at <= now, "time must be monotonic");
         let config = self.config;
-        let (early, is_same_term) = (core::mem::take(&mut self.early_grants.granted), self.early_grants.term == term);
+        let early = core::mem::take(&mut self.early_grants.granted);
+        let is_same_term = self.early_grants.term == term;
         let track = |row: LeaseRow| {
             if let Some(granted_at) = early.get(&row.id).filter(|_| is_same_term) {
                 return (

@@ -78,7 +78,8 @@ impl HashStart {
         if let Some(live_keys) = self.live_keys {
             return Some(HashRule { revision: self.revision, compacted: self.compacted, live_keys });
         }
-        let (range, at) = (KeyRange::all(), Revision::end_of(self.revision));
+        let range = KeyRange::all();
+        let at = Revision::end_of(self.revision);
         let after = self.after.as_deref();
         let chunk = view.keys(&Scan { range: &range, at, after, keys_max: 1, visits_max: budget });
         let is_found = chunk.keys.iter().any(|entry| !self.is_recreated(view, entry));
@@ -141,7 +142,8 @@ impl HashRule {
         if self.compacted <= 0 {
             return CountChunk::default();
         }
-        let (range, at) = (KeyRange::all(), self.newest_at());
+        let range = KeyRange::all();
+        let at = self.newest_at();
         let chunk = view.keys(&Scan { range: &range, at, after, keys_max: budget, visits_max: budget });
         let is_counted = |entry: &&KeyAt| self.includes(entry.metadata.modified, RowKind::Put).is_none();
         CountChunk { count: chunk.keys.iter().filter(is_counted).count(), visited: chunk.visited, resume: chunk.resume }

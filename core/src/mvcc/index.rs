@@ -200,9 +200,11 @@ impl KeyIndex {
     /// issue 19179). A tombstone for a key that is already deleted is ignored.
     pub fn restore(&mut self, at: Revision, row: RowMetadata<'_>) -> Result<(), BadRow> {
         let (RowMetadata::Put { key, .. } | RowMetadata::Tombstone { key }) = row;
-        let (entries, live) = (self.indexed().cast_signed(), self.live.cast_signed());
+        let entries = self.indexed().cast_signed();
+        let live = self.live.cast_signed();
         self.restore_uncounted(at, row)?;
-        let (entries, live) = (self.indexed().cast_signed() - entries, self.live.cast_signed() - live);
+        let entries = self.indexed().cast_signed() - entries;
+        let live = self.live.cast_signed() - live;
         self.counts.update(&self.keys, key, Delta { entries, live, main: at.main });
         Ok(())
     }

@@ -54,7 +54,8 @@ pub(crate) fn run<V: View>(
     request: &PutRequest,
 ) -> Result<Result<PutReply, Rejected>, V::Fault> {
     let state = pending.find(view, &request.key);
-    let (mut value, mut lease) = (request.value.clone(), request.lease);
+    let mut value = request.value.clone();
+    let mut lease = request.lease;
     if request.reuses_current_row() {
         let Some(metadata) = state.current else {
             return Ok(Err(Rejected::KeyNotFound));

@@ -317,7 +317,9 @@ impl RangeRead {
         let kv = match self.options.values {
             Values::Results => budget.read_row(view, &key, metadata.modified)?,
             Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
-                let (created, modified, version) = (metadata.created, metadata.modified.main, metadata.version);
+                let created = metadata.created;
+                let modified = metadata.modified.main;
+                let version = metadata.version;
                 let value = if self.options.values == Values::Candidates { value } else { Bytes::new() };
                 KeyValue { key, created, modified, version, value, lease }
             }
@@ -392,7 +394,8 @@ impl Filters {
 
     /// Whether a key passes the filters. A negative maximum is not treated as unset: no key passes it.
     const fn matches(&self, key: &KeyAt) -> bool {
-        let (modified, created) = (key.metadata.modified.main, key.metadata.created);
+        let modified = key.metadata.modified.main;
+        let created = key.metadata.created;
         (self.max_mod == 0 || modified <= self.max_mod)
             && (self.min_mod == 0 || self.min_mod <= modified)
             && (self.max_create == 0 || created <= self.max_create)

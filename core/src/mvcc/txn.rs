@@ -306,7 +306,8 @@ impl Compare {
         progress: &mut CompareProgress,
         budget: &mut usize,
     ) -> Result<Option<bool>, V::Fault> {
-        let (range, at) = (KeyRange::parse(&self.key, &self.range_end), pending.base().at);
+        let range = KeyRange::parse(&self.key, &self.range_end);
+        let at = pending.base().at;
         if range.end == KeyRangeEnd::One {
             *budget = budget.saturating_sub(1);
             return match view.key_at(&self.key, at) {

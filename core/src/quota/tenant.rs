@@ -133,7 +133,8 @@ impl Tenant {
 
     /// Charges one request. Returns how long it must wait before it proceeds.
     fn charge(&mut self, now: Duration) -> Duration {
-        let (due, slot) = (self.due(now), self.next_slot.max(now));
+        let due = self.due(now);
+        let slot = self.next_slot.max(now);
         self.next_slot = slot + BURST_INTERVAL_MAX.min(due.saturating_sub(self.covered_at.max(now)) / 2);
         self.covered_at = due;
         self.admitted += 1;

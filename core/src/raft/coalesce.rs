@@ -31,7 +31,8 @@ pub fn coalesce(effects: &mut Effects, bytes_max: u64) {
             merged.push(effect);
             continue;
         };
-        let (bytes, at) = (size(&message), merged.len());
+        let bytes = size(&message);
+        let at = merged.len();
         let Some(last) = last_messages.iter_mut().find(|entry| entry.to == to) else {
             last_messages.push(LastMessage { to, at, bytes });
             merged.push(Effect::Send { to, message });

@@ -76,7 +76,8 @@ impl Failover {
         if matches!(&raft.role, Role::Follower(follower) if follower.due.is_some()) {
             return false;
         }
-        let (term, slot) = (raft.term(), self.tick / SLOTS_PER_TICK);
+        let term = raft.term();
+        let slot = self.tick / SLOTS_PER_TICK;
         let rivals = || raft.other_voters().filter(|voter| *voter != member);
         self.schedule = Some(Schedule {
             term,

@@ -5,7 +5,9 @@ use super::role::Role;
 
 impl Raft {
     pub(super) fn check_invariants(&self) {
-        let (base, last, commit) = (self.log.base(), self.log.last(), self.hard_state.commit);
+        let base = self.log.base();
+        let last = self.log.last();
+        let commit = self.hard_state.commit;
         assert!(base.index <= commit);
         assert!(commit <= last.index);
         assert!(base.index <= self.applied || self.pending_snapshot.is_some() || self.applying == base.index);

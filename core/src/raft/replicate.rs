@@ -68,7 +68,8 @@ impl Raft {
 
     /// Handles a follower's acknowledgement that everything up to `index` is durable.
     pub(super) fn on_append_accepted(&mut self, from: MemberId, index: Index, effects: &mut Effects) {
-        let (base, is_beyond_log) = (self.log.base().index, self.log.last().index < index);
+        let base = self.log.base().index;
+        let is_beyond_log = self.log.last().index < index;
         let Some(progress) = self.progress(from) else { return self.ignore(Some(from), Ignored::NotLeader, effects) };
         progress.heard = true;
         if is_beyond_log {

@@ -58,7 +58,8 @@ impl Raft {
     }
 
     fn reason_to_ignore_transfer(&mut self, to: MemberId) -> Option<Ignored> {
-        let (own_id, voters) = (self.config.id, &self.configuration.voters);
+        let own_id = self.config.id;
+        let voters = &self.configuration.voters;
         let Role::Leader(leader) = &mut self.role else { return Some(Ignored::NotLeader) };
         if !voters.contains(&to) {
             return Some(Ignored::NotVoter);

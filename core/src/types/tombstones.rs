@@ -94,7 +94,8 @@ impl TombstoneRun {
 
     /// The number of keys before `key`.
     pub(crate) fn position(&self, key: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.count());
+        let mut low = 0;
+        let mut high = self.count();
         while low < high {
             let middle = low.midpoint(high);
             if self.key(middle) < key { low = middle + 1 } else { high = middle }

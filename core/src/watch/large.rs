@@ -60,7 +60,8 @@ impl Watchers {
     /// The scan is complete: moves the watchers that wait for this revision past it.
     pub fn on_large(&mut self, scan: &LargeRevision, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         for id in self.unsynced_within(scan.revision, scan.revision) {
-            let (group, position) = (self.registry.group_id(id), self.position);
+            let group = self.registry.group_id(id);
+            let position = self.position;
             if scan.last_group < group {
                 continue;
             }

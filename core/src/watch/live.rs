@@ -110,7 +110,8 @@ impl<'a> FilteredEvents<'a> {
     }
 
     pub(super) fn events_for(&mut self, filter: Filter) -> Events {
-        let (changes, indices) = (self.changes, &self.indices);
+        let changes = self.changes;
+        let indices = &self.indices;
         let make = || {
             let matching = indices.iter().map(|index| &changes[*index]).filter(|change| filter.passes(change.kind));
             Arc::new(matching.cloned().collect())

@@ -70,7 +70,8 @@ impl Connection {
     }
 
     async fn handshake(endpoint: &Endpoint, config: &Config) -> io::Result<Self> {
-        let (socket, limits) = (config.tls.open(endpoint, "h2").await?, &config.limits);
+        let socket = config.tls.open(endpoint, "h2").await?;
+        let limits = &config.limits;
         let mut builder = Builder::new(TokioExecutor::new());
         let ping_interval = (!limits.keepalive_time.is_zero()).then(|| limits.keepalive_time.max(PING_INTERVAL_MIN));
         builder.timer(TokioTimer::new()).keep_alive_interval(ping_interval);

@@ -135,7 +135,8 @@ impl Client {
     }
 
     async fn unary(&self, path: &'static str, message: Bytes, is_retryable: bool) -> Result<Bytes, CallError> {
-        let (length, limit) = (message.len(), self.config.limits.send_max());
+        let length = message.len();
+        let limit = self.config.limits.send_max();
         if limit < length {
             let text = format!("trying to send message larger than max ({length} vs. {limit})");
             return Err(Status::resource_exhausted(text).into());

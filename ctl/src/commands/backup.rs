@@ -64,7 +64,8 @@ impl ArchivedKeys {
         let directory = std::env::temp_dir();
         let file =
             tempfile::tempfile().map_err(|error| Exit::IO.with_message(format!("cannot use TMPDIR: {error}")))?;
-        let (mut rows, mut end) = (BTreeMap::new(), 0);
+        let mut rows = BTreeMap::new();
+        let mut end = 0;
         let mut on_row = |revision: &[u8], row: &[u8]| {
             // A revision bump leaves a row without a key.
             let key = RowHead::read(row).map(|head| head.key).filter(|key| !key.is_empty() && key.starts_with(prefix));
@@ -99,7 +100,8 @@ impl Recover {
         if !matches!(context.printer.format, Format::Simple | Format::Json) {
             return Err(Exit::UNSUPPORTED.with_message("this command supports only -w simple and -w json"));
         }
-        let (client, listing) = (context.client().await?, self.archive.list().await?);
+        let client = context.client().await?;
+        let listing = self.archive.list().await?;
         let replay = listing.replay(listing.only_timeline()?, self.target.target(), History::Discarded).await?;
         let point = format!("revision {}, {}", replay.plan().revision, describe_time(replay.plan()));
         let archived = ArchivedKeys::read(&replay, &self.prefix.0).await?;

@@ -119,9 +119,12 @@ async fn perf(context: &Context, load: Load<'_>, rate: u32) -> Outcome<(Vec<Stri
     let results = Load { puts: rate * PERF_SECONDS, duration, key_bytes: 256, value: vec![0; 1024].into(), ..load }
         .run(context)
         .await?;
-    let (throughput, count, slowest) = (results.count / results.elapsed, results.count.max(1.0), results.slowest);
+    let throughput = results.count / results.elapsed;
+    let count = results.count.max(1.0);
+    let slowest = results.slowest;
     let deviation = (results.squares / count - (results.sum / count).powi(2)).max(0.0).sqrt();
-    let (mut lines, mut has_passed) = (results.error_lines(), results.errors.is_empty());
+    let mut lines = results.error_lines();
+    let mut has_passed = results.errors.is_empty();
     let mut record_check = |is_ok: bool, pass_text: &str, fail_text: &str, value: String| {
         lines.push(format!("{} {value}", if is_ok { pass_text } else { fail_text }));
         has_passed &= is_ok;
@@ -172,7 +175,9 @@ impl Load<'_> {
             Client::new(context.config.clone(), endpoints)
         });
         let clients = try_join_all(connecting).await?;
-        let (results, next, started) = (RefCell::default(), Cell::new(0), Instant::now());
+        let results = RefCell::default();
+        let next = Cell::new(0);
+        let started = Instant::now();
         let writing =
             clients.iter().cycle().take(self.writers).map(|client| self.write(client, started, &next, &results));
         Progress::new("writing").during(join_all(writing)).await;
@@ -189,7 +194,8 @@ impl Load<'_> {
             let key = format!("{}{:-<width$x}", self.prefix, number.reverse_bits(), width = self.key_bytes).into();
             let sent_at = Instant::now();
             let result = client.call(pb::PutRequest { key, value: self.value.clone(), ..Default::default() }).await;
-            let (mut results, latency) = (results.borrow_mut(), sent_at.elapsed().as_secs_f64());
+            let mut results = results.borrow_mut();
+            let latency = sent_at.elapsed().as_secs_f64();
             match result {
                 Ok(_) => results.add(latency),
                 Err(error) => *results.errors.entry(error.to_string()).or_default() += 1,

@@ -10,7 +10,8 @@ use crate::client::Client;
 /// Returns a finding if the members' data differs, or could not be compared.
 pub(super) async fn compare(members: &[(Client, pb::StatusResponse)]) -> Option<String> {
     let headers = || members.iter().map(|(_, status)| status.header.unwrap_or_default());
-    let (cluster, revision) = (headers().next()?.cluster_id, headers().map(|header| header.revision).min()?);
+    let cluster = headers().next()?.cluster_id;
+    let revision = headers().map(|header| header.revision).min()?;
     if members.len() < 2 || headers().any(|header| header.cluster_id != cluster) {
         return None;
     }

@@ -23,7 +23,8 @@ impl Defrag {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let mut outcome = Ok(());
         for endpoint in context.endpoints(self.cluster).await? {
-            let (client, started) = (context.client_for(&endpoint).await?, Instant::now());
+            let client = context.client_for(&endpoint).await?;
+            let started = Instant::now();
             let result = Progress::new("defragmenting").during(client.call(pb::DefragmentRequest {})).await;
             let details = format!("etcd member[{}]. took {}", endpoint.name, text::duration(started.elapsed()));
             match result {

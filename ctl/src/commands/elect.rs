@@ -56,7 +56,8 @@ impl Elect {
 /// Prints each new leader, which is the election's oldest key. Watches all candidates, so that even a brief leadership
 /// is reported.
 async fn observe(context: &Context, name: &Bytes) -> Outcome {
-    let (client, prefix) = (context.client().await?, [name, &b"/"[..]].concat());
+    let client = context.client().await?;
+    let prefix = [name, &b"/"[..]].concat();
     let (key, range_end) = prefix_range(&prefix);
     let (sort_target, sort_order) = (SortTarget::Create.into(), SortOrder::Ascend.into());
     let response = client
@@ -66,7 +67,8 @@ async fn observe(context: &Context, name: &Bytes) -> Outcome {
         let header = response.header.map(|header| pb::ResponseHeader { revision, ..header });
         get::print(context.printer, &pb::RangeResponse { header, kvs: vec![leader], ..Default::default() })
     };
-    let (mut queue, start_revision) = (response.kvs, revision(response.header));
+    let mut queue = response.kvs;
+    let start_revision = revision(response.header);
     queue.first().map_or(Ok(()), |leader| print(start_revision, leader.clone()))?;
     let mut watcher = Watcher::for_prefix(&client, &prefix, start_revision + 1);
     loop {

@@ -125,7 +125,8 @@ async fn query_all<R: Rpc + Copy>(
         let response = client.call(request).await?;
         Outcome::Ok((client, response))
     });
-    let (mut responses, mut last_failure) = (Vec::new(), None);
+    let mut responses = Vec::new();
+    let mut last_failure = None;
     for (endpoint, result) in endpoints.iter().zip(join_all(requests).await) {
         match result {
             Ok(response) => responses.push(response),
@@ -149,7 +150,8 @@ fn json_list<M: HasSchema>(field: &'static str, responses: &[(Client, M)]) -> St
 async fn health(context: &Context, endpoint: &Endpoint) -> Health {
     let mut took = String::new();
     let checking = async {
-        let (client, started) = (context.client_for(endpoint).await?, Instant::now());
+        let client = context.client_for(endpoint).await?;
+        let started = Instant::now();
         let read = client.call(pb::RangeRequest { key: "health".into(), ..Default::default() }).await;
         took = text::duration(started.elapsed());
         // A permission error also proves that the read reached a quorum.
@@ -244,8 +246,8 @@ fn labelled_status(endpoint: &str, status: &pb::StatusResponse) -> String {
 }
 
 fn status_row(endpoint: &str, status: &pb::StatusResponse) -> Vec<String> {
-    let (id, downgrade) =
-        (status.header.unwrap_or_default().member_id, status.downgrade_info.clone().unwrap_or_default());
+    let id = status.header.unwrap_or_default().member_id;
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
     let size = |bytes: i64| text::size(bytes.cast_unsigned());
     vec![
         endpoint.to_owned(),

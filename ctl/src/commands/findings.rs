@@ -128,10 +128,12 @@ fn check_raft(status: &pb::StatusResponse, committed: u64) -> Option<String> {
 }
 
 fn check_space(status: &pb::StatusResponse) -> Option<String> {
-    let (free, size) = (status.db_size - status.db_size_in_use, |bytes: i64| text::size(bytes.unsigned_abs()));
+    let free = status.db_size - status.db_size_in_use;
+    let size = |bytes: i64| text::size(bytes.unsigned_abs());
     let percent = (status.db_size * 100).checked_div(status.db_size_quota).unwrap_or_default();
     if QUOTA_PERCENT_MAX <= percent {
-        let (quota, free) = (size(status.db_size_quota), size(free));
+        let quota = size(status.db_size_quota);
+        let free = size(free);
         return Some(format!(
             "has used {percent}% of its quota of {quota}: defrag reclaims {free}; detcdctl top shows what uses the rest"
         ));
@@ -143,15 +145,16 @@ fn check_space(status: &pb::StatusResponse) -> Option<String> {
 fn check_disk_latency(metrics: &Metrics) -> Option<String> {
     let buckets = metrics.by_label("etcd_disk_wal_fsync_duration_seconds_bucket", "le");
     let count = |bound: &str| buckets.iter().find(|(bucket, _)| *bucket == bound).map(|(_, count)| *count);
-    let (total, slow) = (count("+Inf")?, count("+Inf")? - count(SLOW_SYNC_SECONDS)?);
+    let total = count("+Inf")?;
+    let slow = count("+Inf")? - count(SLOW_SYNC_SECONDS)?;
     (SLOW_SYNCS_MIN.max(total / 100.0) < slow).then(|| {
         format!("has a slow disk: {slow} of {total} fsyncs since startup took over {SLOW_SYNC_SECONDS} s; put its WAL on a dedicated SSD (--wal-dir)")
     })
 }
 
 fn check_clock_skew(metrics: &Metrics) -> Option<String> {
-    let (seconds, direction) =
-        (metrics.clock_offset.abs(), if metrics.clock_offset < 0 { "behind" } else { "ahead of" });
+    let seconds = metrics.clock_offset.abs();
+    let direction = if metrics.clock_offset < 0 { "behind" } else { "ahead of" };
     (CLOCK_SKEW_SECONDS_MAX < seconds).then(|| {
         format!("has a clock {seconds} s {direction} this machine's: certificates and tokens depend on it, so run NTP")
     })

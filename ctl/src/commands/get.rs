@@ -68,7 +68,8 @@ struct Revisions {
 
 impl Get {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (request, printer) = (self.request()?, context.printer);
+        let request = self.request()?;
+        let printer = context.printer;
         if self.count_only && printer.format != Format::Fields {
             return Err(Exit::BAD_ARGUMENTS.with_message("--count-only is only for `--write-out=fields`"));
         }
@@ -163,7 +164,8 @@ pub(super) fn is_serializable(consistency: &str) -> Outcome<bool> {
 }
 
 async fn collect_range_stream(client: &Client, request: &pb::RangeRequest) -> Outcome<pb::RangeResponse> {
-    let (mut stream, mut response) = (client.range_stream(request).await?, pb::RangeResponse::default());
+    let mut stream = client.range_stream(request).await?;
+    let mut response = pb::RangeResponse::default();
     while let Some(chunk) = stream.next().await? {
         let mut chunk = chunk.range_response.unwrap_or_default();
         response.kvs.append(&mut chunk.kvs);

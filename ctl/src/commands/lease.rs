@@ -57,7 +57,8 @@ pub(super) fn parse_id(text: &str) -> Result<i64, &'static str> {
 
 impl Lease {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (client, printer) = (context.client().await?, context.printer);
+        let client = context.client().await?;
+        let printer = context.printer;
         // etcdctl uses this exit code for every failure of these subcommands.
         let to_failure = |error: CallError| Exit::BAD_CONNECTION.wrap(error);
         match self {

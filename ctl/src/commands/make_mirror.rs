@@ -92,7 +92,8 @@ impl MakeMirror {
             let conflict = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
             return Err(Exit::BAD_ARGUMENTS.with_message(conflict));
         }
-        let (destination, source) = (self.to.clone().client(&context.config).await?, context.client().await?);
+        let destination = self.to.clone().client(&context.config).await?;
+        let source = context.client().await?;
         let count = Cell::new(0);
         tokio::select! {
             failed = self.mirror(&source, &destination, &count) => failed,

@@ -63,7 +63,8 @@ pub(super) fn parse_id(text: &str) -> Result<u64, &'static str> {
 
 impl Member {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (client, printer) = (context.client().await?, context.printer);
+        let client = context.client().await?;
+        let printer = context.printer;
         match self {
             Self::Add { peer_urls, learner: is_learner, dry_run: true, .. } => {
                 member_dry_run::run(context, Change::Add { peer_urls: parse_peer_urls(&peer_urls)?, is_learner }).await

@@ -65,7 +65,9 @@ async fn download(client: &Client, path: &Path) -> Outcome<String> {
     let new_file = NewFile::create(path).map_err(write_failure)?;
     let mut stream = client.stream(pb::SnapshotRequest {}).await.map_err(CallError::with_code)?;
     let mut last = pb::SnapshotResponse::default();
-    let (mut progress, mut hasher, mut written) = (Progress::new("saving"), Sha256::new(), 0);
+    let mut progress = Progress::new("saving");
+    let mut hasher = Sha256::new();
+    let mut written = 0;
     progress.show(|| "waiting for the member to create the snapshot".to_owned());
     while let Some(chunk) = stream.next().await.map_err(CallError::with_code)? {
         new_file.file().write_all(&chunk.blob).map_err(write_failure)?;

@@ -68,10 +68,13 @@ type ClientColumn = (String, usize);
 
 impl Top {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (client, prefix) = (context.client().await?, &self.options.prefix.0);
+        let client = context.client().await?;
+        let prefix = &self.options.prefix.0;
         // Fail fast here, because the calls below wait indefinitely for a member and a leader.
         client.call(pb::RangeRequest { key: prefix_range(prefix).0, count_only: true, ..Default::default() }).await?;
-        let (usage, mut progress, mut keys) = (RefCell::new(Usage::default()), Progress::new("reading"), 0_u64);
+        let usage = RefCell::new(Usage::default());
+        let mut progress = Progress::new("reading");
+        let mut keys = 0_u64;
         // A deleted key has version 0.
         let record =
             |kv: KeyValue| usage.borrow_mut().on_write(&kv.key, (kv.version > 0).then_some(&kv.value), kv.lease);
@@ -108,7 +111,8 @@ impl Top {
     }
 
     async fn report(&self, context: &Context, client: &Client, usage: &RefCell<Usage>) -> Outcome {
-        let (printer, mut started) = (context.printer, Instant::now());
+        let printer = context.printer;
+        let mut started = Instant::now();
         let (mut members, mut unreachable_members) = (Vec::new(), Vec::new());
         for endpoint in context.members(self.cluster).await? {
             match context.client_for(&endpoint).await {
@@ -139,8 +143,8 @@ impl Top {
             let mut usage = usage.borrow_mut();
             let mut sections = usage.sections(&self.options);
             sections.extend([self.clients(writes), self.watchers(&usage, watched), self.requests(requests)]);
-            let (mut notes, mut screen) =
-                (Vec::from_iter(omissions.iter().map(|omission| format!("Note: {omission}"))), None);
+            let mut notes = Vec::from_iter(omissions.iter().map(|omission| format!("Note: {omission}")));
+            let mut screen = None;
             if count == 0 && printer.is_terminal && printer.format != Format::Json {
                 if let Some((remaining, notes_shown)) = Screen::of_stdout().map(|full| full.reserve_footer(&notes)) {
                     screen = Some(remaining);
@@ -163,7 +167,8 @@ impl Top {
         watched.entry(prefix_range(&self.options.prefix.0)).and_modify(|watchers| *watchers -= 1);
         let changed = usage.changed();
         let rows = watched.into_iter().filter(|(_, watchers)| *watchers > 0).map(|((key, end), watchers)| {
-            let (sum, first) = (changed.totals(&KeyRange::parse(&key, &end)), text::one_line(&key));
+            let sum = changed.totals(&KeyRange::parse(&key, &end));
+            let first = text::one_line(&key);
             let name = match (&key[..], &end[..]) {
                 (_, b"") => first,
                 (b"\0", b"\0") => "*".to_owned(),
@@ -198,7 +203,8 @@ impl Top {
 }
 
 fn summary(usage: &Usage, status: &pb::StatusResponse, elapsed: Duration) -> (String, Object) {
-    let (totals, seconds) = (usage.totals(&KeyRange::all()), format!("{:.1}", elapsed.as_secs_f64()));
+    let totals = usage.totals(&KeyRange::all());
+    let seconds = format!("{:.1}", elapsed.as_secs_f64());
     let [size, in_use] = [status.db_size, status.db_size_in_use].map(i64::unsigned_abs);
     let lines = format!(
         "{} keys hold {}. The store has {}, of which {} is in use, history included.\nIn the last {seconds} s: {} writes of {}.",
@@ -235,7 +241,8 @@ impl Member {
     }
 
     async fn poll_writes(&mut self, interval: Duration) -> Outcome<Vec<(ClientColumn, u64)>> {
-        let (previous, seconds) = (self.writers.take(), interval.as_secs() + TRACKING_GRACE_SECONDS);
+        let previous = self.writers.take();
+        let seconds = interval.as_secs() + TRACKING_GRACE_SECONDS;
         let writers = self.query("clients", detcdpb::WritersRequest { seconds }, interval).await?.writers;
         let current = writers.into_iter().flat_map(|detcdpb::Writer { user, address, requests, bytes }| {
             let name = match (user.is_empty(), address.is_empty()) {
@@ -249,7 +256,8 @@ impl Member {
     }
 
     async fn watched_ranges(&self, timeout: Duration) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
-        let (mut ranges, mut after) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut after = 0;
         for _ in 0..PAGES_MAX {
             let page = self.query("watchers", detcdpb::WatchedRangesRequest { after }, timeout).await?.ranges;
             let Some(last) = page.last() else { return Ok(ranges) };

@@ -148,7 +148,8 @@ impl PasswordInput {
 }
 
 async fn get(context: &Context, name: String, is_detailed: bool) -> Outcome {
-    let (client, heading) = (context.client().await?, format!("User: {name}"));
+    let client = context.client().await?;
+    let heading = format!("User: {name}");
     let user = client.call_no_default_timeout(pb::AuthUserGetRequest { name }).await?;
     if !is_detailed {
         let roles = user.roles.iter().fold("Roles:".to_owned(), |line, role| line + " " + role);

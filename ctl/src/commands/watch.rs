@@ -88,8 +88,10 @@ impl Watch {
 }
 
 async fn run_interactive(context: &Context) -> Outcome {
-    let (client, progress) = (context.client().await?, watch::Sender::new(()));
-    let (mut watchers, mut reading) = (FuturesUnordered::new(), spawn_blocking(input::line));
+    let client = context.client().await?;
+    let progress = watch::Sender::new(());
+    let mut watchers = FuturesUnordered::new();
+    let mut reading = spawn_blocking(input::line);
     loop {
         let line = tokio::select! {
             line = &mut reading => line.expect("stdin reader panicked")?,

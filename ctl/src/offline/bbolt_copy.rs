@@ -32,7 +32,8 @@ pub(super) struct BboltCopy<'a> {
 
 /// Replaces an etcd database with a compacted copy.
 pub(super) fn replace(source: &Source, meta: &Edits) -> Result<(), Fault> {
-    let (path, mut copy) = (&source.path, BboltCopy::create(source, &source.path)?);
+    let path = &source.path;
+    let mut copy = BboltCopy::create(source, &source.path)?;
     fs::metadata(path)
         .and_then(|old| inherit_owner(copy.file.file(), &old))
         .map_err(Fault::disk("keep the owner of", path))?;

@@ -37,7 +37,8 @@ pub(super) fn read_trailer(path: &Path) -> Result<Checksum, ToolError> {
 
 /// Appends the checksum to a database file.
 pub(super) fn append(path: &Path) -> io::Result<()> {
-    let (file, mut hasher) = (File::options().read(true).write(true).open(path)?, Sha256::new());
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut hasher = Sha256::new();
     let bytes = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, &file), &mut hasher)?;
     file.write_all_at(&hasher.finalize(), bytes)
 }
@@ -53,10 +54,12 @@ pub(super) fn warn_if_corrupt(path: &Path) {
 impl Checksum {
     /// Hashes the whole file and compares the digests.
     pub(super) fn verify(&self, path: &Path) -> Result<(), ToolError> {
-        let (file, mut hasher) = (File::open(path).map_err(Fault::disk("open", path))?, Sha256::new());
+        let file = File::open(path).map_err(Fault::disk("open", path))?;
+        let mut hasher = Sha256::new();
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(self.bytes));
         io::copy(&mut reader, &mut hasher).map_err(Fault::disk("read", path))?;
-        let (actual, expected) = (hasher.finalize(), sha2::digest::Output::<Sha256>::from(self.digest));
+        let actual = hasher.finalize();
+        let expected = sha2::digest::Output::<Sha256>::from(self.digest);
         if actual == expected {
             return Ok(());
         }

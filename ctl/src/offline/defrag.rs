@@ -43,7 +43,8 @@ impl Defrag {
             Format::Lmdb(_) => {
                 let staged = self.data_dir.join("member/lmdb.defragmenting");
                 remove_dir_if_exists(&staged)?;
-                let (replace_result, remove_result) = (replace_lmdb(source, &staged), remove_dir_if_exists(&staged));
+                let replace_result = replace_lmdb(source, &staged);
+                let remove_result = remove_dir_if_exists(&staged);
                 replace_result.and(remove_result)?;
             }
         }
@@ -58,7 +59,8 @@ impl Defrag {
 
 fn replace_lmdb(source: &Source, staged: &Path) -> Result<(), Fault> {
     let used = block_on(lmdb_copy::copy(source, staged)?.size())?.allocated;
-    let (new, old) = (staged.join(LMDB_FILE), &source.path);
+    let new = staged.join(LMDB_FILE);
+    let old = &source.path;
     let file = File::options().write(true).open(&new).map_err(Fault::disk("open", &new))?;
     // The rest is space preallocated for transactions; a member allocates its own.
     file.set_len(used).map_err(Fault::disk("truncate", &new))?;

@@ -80,8 +80,11 @@ pub(super) fn inspect_table(
     summary: Option<&Summary>,
     inspection: &mut Inspection,
 ) -> Result<(), Fault> {
-    let (format, problems_before) = (pages.format(), inspection.problem_count);
-    let (mut digest, mut previous, mut has_losses) = (TableDigest::default(), Vec::new(), false);
+    let format = pages.format();
+    let problems_before = inspection.problem_count;
+    let mut digest = TableDigest::default();
+    let mut previous = Vec::new();
+    let mut has_losses = false;
     // Consecutive losses are reported together, with the rows around them.
     let mut gap: Option<String> = None;
     pages.walk(bucket, &mut |found| {
@@ -100,7 +103,8 @@ pub(super) fn inspect_table(
                 (key, checksum)
             }
             Checked::CorruptValue { key, user_key, checksum } => {
-                let (row, user_key) = (describe(bucket, key), text::one_line(&user_key));
+                let row = describe(bucket, key);
+                let user_key = text::one_line(&user_key);
                 inspection.report(format!("{row}: corrupt value of key {user_key}"));
                 (key, checksum)
             }

@@ -19,8 +19,11 @@ const BATCH_BYTES: u64 = 8 << 20;
 /// Creates the store in `directory`, which must not exist yet.
 pub(super) fn copy(source: &Source, directory: &Path) -> Result<Lmdb, Fault> {
     std::fs::create_dir(directory).map_err(Fault::disk("create", directory))?;
-    let (store, mut progress) = (Lmdb::open(directory)?, Progress::new("copying"));
-    let (mut rows, mut read, mut written) = (Vec::new(), 0, 0);
+    let store = Lmdb::open(directory)?;
+    let mut progress = Progress::new("copying");
+    let mut rows = Vec::new();
+    let mut read = 0;
+    let mut written = 0;
     for bucket in Bucket::ALL {
         source.scan(bucket.name(), &mut |key, value| {
             rows.push(RawRow { bucket, key: Bytes::copy_from_slice(key), value: Some(Bytes::copy_from_slice(value)) });

@@ -62,8 +62,8 @@ impl Migrate {
             Some(reason) => return Err(Exit::ERROR.with_message(reason)),
             None => {}
         }
-        let (key, value) =
-            (buckets::STORAGE_VERSION, (STORAGE_VERSION_MIN <= target).then(|| target.to_string().into_bytes()));
+        let key = buckets::STORAGE_VERSION;
+        let value = (STORAGE_VERSION_MIN <= target).then(|| target.to_string().into_bytes());
         match &source.format {
             Format::Archive(_) => unreachable!("the source is a data directory"),
             Format::Bbolt(_) => bbolt_copy::replace(&source, &[(key.into(), value)].into())?,
@@ -102,11 +102,14 @@ impl Migrate {
             )));
         }
         let paths = MemberPaths::new(self.data_dir.clone(), self.wal_dir.clone());
-        let (disk, dir) = (RealDisk::default(), &paths.wal_dir);
+        let disk = RealDisk::default();
+        let dir = &paths.wal_dir;
         let base =
             block_on(wal::snapshot_records(&disk, dir))?.last().map_or(LogPosition::ZERO, |record| record.position);
         let recovered = block_on(wal::read_within(&disk, dir, base, wal::SCAN_BYTES))?;
-        let (mut reader, mut scanned, mut required) = (wal::EntryReader::new(disk, dir), base.index, None);
+        let mut reader = wal::EntryReader::new(disk, dir);
+        let mut scanned = base.index;
+        let mut required = None;
         while scanned < recovered.last(base).index {
             let entries = block_on(reader.batch_after(&recovered, scanned))?;
             scanned = scanned.plus(entries.len() as u64);

@@ -54,7 +54,8 @@ pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outco
     if inspection.has_unknown_losses {
         eprint_line("Warning: keys that the lost rows changed are missing, outdated or no longer deleted");
     }
-    let (saved, revision) = (live.rows.len() - lost.len(), live.revision);
+    let saved = live.rows.len() - lost.len();
+    let revision = live.revision;
     eprint_line(format!("salvaged {saved} keys at revision {revision} to {}", output.display()));
     Ok(())
 }
@@ -63,7 +64,8 @@ impl LiveKeys {
     fn read(pages: &mut PageFile) -> Result<Self, Fault> {
         let main_revision = |key: &[u8]| RevisionKey::parse(key).map_or(1, |(revision, _)| revision.main);
         let newest = pages.summary().map_or(1, |summary| main_revision(&summary.newest));
-        let (mut live, format) = (Self { revision: newest, ..Self::default() }, pages.format());
+        let mut live = Self { revision: newest, ..Self::default() };
+        let format = pages.format();
         pages.walk(Bucket::Key, &mut |found| {
             let (key, user_key, is_intact) = match Checked::new(format, Bucket::Key, found) {
                 Checked::Intact { key, value, .. } => {
@@ -93,7 +95,8 @@ impl LiveKeys {
 }
 
 fn copy_keys(pages: &mut PageFile, live: &LiveKeys, backup: &mut Backup<'_>) -> Result<(), Fault> {
-    let (format, mut last_revision) = (pages.format(), 1);
+    let format = pages.format();
+    let mut last_revision = 1;
     pages.walk(Bucket::Key, &mut |found| {
         let Checked::Intact { key, value, .. } = Checked::new(format, Bucket::Key, found) else { return Ok(()) };
         let newest = RowHead::read(&value).and_then(|head| *live.rows.get(head.key)?);
@@ -174,7 +177,8 @@ impl<'a> Backup<'a> {
     fn finish(mut self) -> Result<(), Fault> {
         let finished = self.writer.finish();
         self.flush()?;
-        let (mut file, mut hasher) = (self.file.file(), Sha256::new());
+        let mut file = self.file.file();
+        let mut hasher = Sha256::new();
         file.write_all_at(&finished.metas, 0)
             .and_then(|()| io::copy(&mut file, &mut hasher))
             .and_then(|_| file.write_all(&hasher.finalize()))

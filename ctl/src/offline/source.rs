@@ -94,7 +94,8 @@ impl Source {
     pub(super) fn open_data_dir(data_dir: &Path, timeout: Duration) -> Result<Self, Fault> {
         let paths = MemberPaths::new(data_dir.to_owned(), None);
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
-        let (path, member_lock) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
+        let path = paths.store().join(LMDB_FILE);
+        let member_lock = lock_member(&paths, timeout)?;
         let has_store = exists(&path)?;
         let is_exported = || has_store && !has_used_database(&paths);
         match (has_store, exists(&paths.etcd_store())? && !is_exported()) {
@@ -247,7 +248,8 @@ pub(super) fn locate_lmdb(path: &Path, timeout: Duration) -> Result<Option<Locke
         return Ok(is_lmdb.then(|| LockedStore { file: path.to_owned(), _member: None }));
     };
     let paths = MemberPaths::new(data_dir.to_owned(), None);
-    let (file, member) = (paths.store().join(LMDB_FILE), lock_member(&paths, timeout)?);
+    let file = paths.store().join(LMDB_FILE);
+    let member = lock_member(&paths, timeout)?;
     if path.is_dir() && file.exists() && has_used_database(&paths) {
         eprint_line("Note: etcd has run on this directory, so member/snap/db is read instead of member/lmdb/data.mdb");
         return Ok(None);
@@ -273,7 +275,8 @@ fn data_dir_of(absolute: &Path) -> Option<&Path> {
 
 /// The bytes up to the end of LMDB's magic number.
 fn read_prefix(path: &Path) -> Result<Vec<u8>, Fault> {
-    let (file, mut prefix) = (File::open(path).map_err(Fault::disk("open", path))?, Vec::new());
+    let file = File::open(path).map_err(Fault::disk("open", path))?;
+    let mut prefix = Vec::new();
     file.take(20).read_to_end(&mut prefix).map_err(Fault::disk("read", path))?;
     Ok(prefix)
 }

@@ -14,7 +14,9 @@ use crate::text;
 
 pub(super) fn run(source: &Source, printer: Printer) -> Outcome {
     checksum::warn_if_corrupt(&source.path);
-    let (mut digest, mut live_keys, mut revision) = (Digest::default(), BTreeSet::<Box<[u8]>>::new(), 0);
+    let mut digest = Digest::default();
+    let mut live_keys = BTreeSet::<Box<[u8]>>::new();
+    let mut revision = 0;
     for bucket_name in source.bucket_names()? {
         digest.add_bucket(&bucket_name);
         source.scan(&bucket_name, &mut |key, value| {
@@ -32,7 +34,9 @@ pub(super) fn run(source: &Source, printer: Printer) -> Outcome {
         })?;
     }
     let version = text::one_line(&source.row(Bucket::Meta, buckets::STORAGE_VERSION)?.unwrap_or_default());
-    let (hash, keys, size) = (digest.hash, live_keys.len(), source.size()?);
+    let hash = digest.hash;
+    let keys = live_keys.len();
+    let size = source.size()?;
     let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), text::size(size), version.clone()];
     printer
         .output()

@@ -24,7 +24,8 @@ pub(super) struct Top {
 
 impl Top {
     pub(super) fn run(self, timeout: Duration, printer: Printer) -> Outcome {
-        let (source, mut usage) = (Source::open(&self.file, timeout)?, Usage::default());
+        let source = Source::open(&self.file, timeout)?;
+        let mut usage = Usage::default();
         super::checksum::warn_if_corrupt(&source.path);
         source.scan(Bucket::Key.name(), &mut |key, value| {
             let (kind, kv) = source.decode_key_row(key, value)?;
@@ -34,7 +35,8 @@ impl Top {
             }
             Ok(())
         })?;
-        let (totals, db_size) = (usage.totals(&KeyRange::all()), source.size()?);
+        let totals = usage.totals(&KeyRange::all());
+        let db_size = source.size()?;
         let summary = format!(
             "{} keys hold {}. With their history that is {} writes of {}, in a store of {}.",
             totals.keys,

@@ -77,7 +77,8 @@ impl Verify {
     }
 
     fn verify_data_dir(&self, inspection: &mut Inspection) {
-        let (disk, paths) = (RealDisk::default(), MemberPaths::new(self.file.clone(), self.wal_dir.clone()));
+        let disk = RealDisk::default();
+        let paths = MemberPaths::new(self.file.clone(), self.wal_dir.clone());
         if !paths.wal_dir.exists() && self.wal_dir.is_none() {
             eprint_line("Note: there is no member/wal; pass --wal-dir to check the WAL too");
         } else {

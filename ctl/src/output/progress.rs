@@ -36,7 +36,8 @@ impl Progress {
 
     /// Shows the elapsed seconds while awaiting work that reports no progress of its own.
     pub(crate) async fn during<T>(mut self, work: impl Future<Output = T>) -> T {
-        let (started, mut work) = (Instant::now(), std::pin::pin!(work));
+        let started = Instant::now();
+        let mut work = std::pin::pin!(work);
         loop {
             self.show(|| format!("{} s", started.elapsed().as_secs()));
             if let Ok(output) = tokio::time::timeout(REDRAW_INTERVAL, &mut work).await {

@@ -27,14 +27,19 @@ pub(super) fn value(value: &[u8]) -> String {
 
 /// Changes only whitespace, because a parser would reorder keys and round numbers.
 fn indented(json: &str) -> String {
-    let (mut out, mut depth, mut in_string, mut is_escaped, mut last) = (String::new(), 0, false, false, ' ');
+    let mut out = String::new();
+    let mut depth = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let mut last = ' ';
     for ch in json.chars() {
         if in_string {
             (in_string, is_escaped) = (is_escaped || ch != '"', !is_escaped && ch == '\\');
         } else if ch.is_whitespace() {
             continue;
         } else {
-            let (has_opened, closes) = (matches!(last, '{' | '['), matches!(ch, '}' | ']'));
+            let has_opened = matches!(last, '{' | '[');
+            let closes = matches!(ch, '}' | ']');
             depth = depth + usize::from(has_opened) - usize::from(closes);
             if has_opened != closes || last == ',' {
                 new_line(depth, &mut out);

@@ -46,7 +46,8 @@ impl Screen {
             };
             chars.take_while(fits).collect()
         };
-        let (head, tail) = (half(&mut name.chars()), half(&mut name.chars().rev()));
+        let head = half(&mut name.chars());
+        let tail = half(&mut name.chars().rev());
         head.into_iter().chain(['…']).chain(tail.into_iter().rev()).collect()
     }
 

@@ -92,14 +92,16 @@ fn check(bytes: Vec<u8>) -> Outcome {
 }
 
 pub(crate) fn read_contents(bytes: Vec<u8>) -> Result<Contents, Fault> {
-    let (disk, path) = (MemoryDisk::new(), PathBuf::from("db"));
+    let disk = MemoryDisk::new();
+    let path = PathBuf::from("db");
     disk.put(&path, bytes);
     ready(async {
         let reader =
             Reader::open(disk.open(&path, Access::Read).await.expect("the file was just created"), path).await?;
         let mut contents = Contents::new();
         for bucket in reader.buckets().await? {
-            let (mut cursor, mut rows) = (reader.rows(&bucket), Vec::new());
+            let mut cursor = reader.rows(&bucket);
+            let mut rows = Vec::new();
             while let Some(row) = cursor.next().await? {
                 rows.push(row);
             }

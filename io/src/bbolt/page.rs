@@ -93,7 +93,8 @@ fn element_bytes(page: &Bytes, at: usize, position: u32, len: u32) -> Option<Byt
 #[must_use]
 pub fn branch_element(page: &Bytes, index: usize) -> Option<BranchElement> {
     let at = HEADER_BYTES + index * ELEMENT_BYTES;
-    let (position, key_len) = (u32_at(page, at)?, u32_at(page, at + 4)?);
+    let position = u32_at(page, at)?;
+    let key_len = u32_at(page, at + 4)?;
     Some(BranchElement { key: element_bytes(page, at, position, key_len)?, child: u64_at(page, at + 8)? })
 }
 
@@ -101,7 +102,8 @@ pub fn branch_element(page: &Bytes, index: usize) -> Option<BranchElement> {
 #[must_use]
 pub fn leaf_element(page: &Bytes, index: usize) -> Option<LeafElement> {
     let at = HEADER_BYTES + index * ELEMENT_BYTES;
-    let (flags, position) = (u32_at(page, at)?, u32_at(page, at + 4)?);
+    let flags = u32_at(page, at)?;
+    let position = u32_at(page, at + 4)?;
     let (key_len, value_len) = (u32_at(page, at + 8)?, u32_at(page, at + 12)?);
     let key = element_bytes(page, at, position, key_len)?;
     let value = element_bytes(page, at, position.checked_add(key_len)?, value_len)?;

@@ -183,7 +183,8 @@ impl Writer {
     pub fn take(&mut self) -> (u64, Vec<u8>) {
         // The next batch will be about the same size.
         let next_buffer = Vec::with_capacity(self.out.len() + PAGE_BYTES);
-        let (offset, out) = (self.offset, std::mem::replace(&mut self.out, next_buffer));
+        let offset = self.offset;
+        let out = std::mem::replace(&mut self.out, next_buffer);
         self.offset += out.len() as u64;
         (offset, out)
     }
@@ -243,7 +244,8 @@ impl Writer {
     }
 
     fn end_leaf(&mut self, tree: &mut Tree) {
-        let (pgid, first) = (self.write(&tree.leaf, LEAF), tree.leaf.first_key());
+        let pgid = self.write(&tree.leaf, LEAF);
+        let first = tree.leaf.first_key();
         tree.leaf.elements.clear();
         tree.leaf.data.clear();
         self.add_child(tree, 0, &first, pgid);

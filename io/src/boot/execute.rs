@@ -379,7 +379,8 @@ fn configuration<B: Backend>(
     let membership = store.membership();
     let mut configuration = Configuration::of(&membership);
     let applied = store.applied().index;
-    let (changes, commit) = (recovered.changes(), recovered.hard_state.commit);
+    let changes = recovered.changes();
+    let commit = recovered.hard_state.commit;
     let bootstrap_entries = changes.iter().zip(1..).map_while(|(entry, offset)| {
         let is_next = entry.mark() == LogPosition::new(base.index.plus(offset), Term(1));
         (is_next && entry.kind == EntryKind::ConfChange).then_some(entry)

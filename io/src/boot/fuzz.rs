@@ -128,7 +128,8 @@ pub fn start(input: &[u8]) -> Outcome {
     let applied = store.applied().index;
     let batch = store.seal();
     ready(store.backend().commit(&batch)).expect("an in-memory commit cannot fail");
-    let (local_id, tree_after_run) = (first.raft.id(), world.tree());
+    let local_id = first.raft.id();
+    let tree_after_run = world.tree();
     let third = match world.boot() {
         Ok(booted) => recovered_state(&booted),
         Err(BootError::Refused(refusal @ StartRefusal::Removed)) if store.membership().is_removed(local_id) => {
@@ -243,7 +244,8 @@ fn trimmed(content: Option<&Vec<u8>>) -> &[u8] {
 }
 
 fn recovered_state(booted: &Booted<MemoryDisk, MemoryBackend>) -> RecoveredState {
-    let (mut raft, mut reader) = (booted.raft.clone(), EntryReader::new(booted.wal.disk().clone(), booted.wal.dir()));
+    let mut raft = booted.raft.clone();
+    let mut reader = EntryReader::new(booted.wal.disk().clone(), booted.wal.dir());
     let entry = |index| {
         raft.log().entry(index).cloned().unwrap_or_else(|| {
             let term = raft.log().term_at(index).expect("it is in the log");

@@ -136,7 +136,8 @@ where
     if store.applied() != source.applied() {
         return Err(invalid("the import lost the applied index".to_owned()).into());
     }
-    let (current, applied) = (store.current(), store.applied().index);
+    let current = store.current();
+    let applied = store.applied().index;
     Ok(ImportStats { digest: source_digest, keys: store.live_keys(), revision: current, applied })
 }
 
@@ -148,7 +149,9 @@ async fn copy<D: Disk, B: Backend>(
     staged: &Path,
     mut on_buffered: impl FnMut(usize),
 ) -> Result<Digest, Fault> {
-    let (mut digest, mut chunk, mut bytes) = (DigestBuilder::new(), Vec::new(), 0);
+    let mut digest = DigestBuilder::new();
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     for bucket in Bucket::ALL {
         let mut rows = source.rows(bucket);
         while let Some((key, value)) = rows.next().await? {

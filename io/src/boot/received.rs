@@ -63,7 +63,8 @@ pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<()
 
 /// Durably renames a received file to the store's data file.
 pub(crate) async fn install<D: Disk>(disk: &D, paths: &MemberPaths, position: LogPosition) -> Result<(), Fault> {
-    let (path, store) = (file(paths, position), paths.store());
+    let path = file(paths, position);
+    let store = paths.store();
     disk.create_dir_all(&store).await.map_err(Fault::disk("create", &store))?;
     disk.rename(&path, &store.join("data.mdb")).await.map_err(Fault::disk("rename", &path))?;
     sync(disk, &store).await?;

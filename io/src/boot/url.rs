@@ -179,7 +179,8 @@ pub fn escape_non_utf8(argument: &OsStr) -> String {
 #[must_use]
 pub fn socket_path(text: &str) -> PathBuf {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let (mut path, mut rest) = (Vec::new(), text.as_bytes());
+    let mut path = Vec::new();
+    let mut rest = text.as_bytes();
     while let [first, tail @ ..] = rest {
         let decoded = match rest {
             [b'%', high, low, tail @ ..] => {

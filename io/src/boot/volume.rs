@@ -40,7 +40,8 @@ pub async fn save_pending_id(disk: &impl Disk, paths: &MemberPaths, id: MemberId
 
 /// Deletes the pending ID and the data of a removed predecessor. Called between boot and the start of Raft.
 pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths, cluster: u64) -> Result<(), Fault> {
-    let (member, path) = (paths.member(), paths.member().join(PENDING_ID));
+    let member = paths.member();
+    let path = paths.member().join(PENDING_ID);
     if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
         delete_retired(disk, paths, cluster).await?;
         if is_retired(disk, paths).await? {
@@ -94,7 +95,8 @@ pub async fn retire(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> 
     if is_retired(disk, paths).await? {
         rotate_retired(disk, paths).await?;
     }
-    let (member, target) = (paths.member(), retired(paths));
+    let member = paths.member();
+    let target = retired(paths);
     disk.rename(&member, &target).await.map_err(Fault::disk("rename", &member))?;
     Mark::RemovedDataSetAside.hit();
     tracing::info!(path = %target.display(), "set the data of the removed member aside");

@@ -46,7 +46,10 @@ impl PartialTxn {
 /// Decodes a transaction that is too deep for the generated code. `None` for any other payload, or if it exceeds the
 /// depth limit.
 pub(super) fn request(payload: &Bytes) -> Option<Request> {
-    let (mut id, mut header, mut txn_request, mut rest) = (0, None, None, &payload[..]);
+    let mut id = 0;
+    let mut header = None;
+    let mut txn_request = None;
+    let mut rest = &payload[..];
     while !rest.is_empty() {
         match wire::field(&mut rest)? {
             (ID, Value::Varint(number)) => id = number,

@@ -8,7 +8,9 @@ use super::wire::{self, Value};
 
 /// Returns the v2 key that such a request sets, or `None` for any other payload.
 pub(super) fn metadata_path(payload: &[u8]) -> Option<&[u8]> {
-    let (mut method, mut path, mut rest) = (&b""[..], &b""[..], payload);
+    let mut method = &b""[..];
+    let mut path = &b""[..];
+    let mut rest = payload;
     while !rest.is_empty() {
         match wire::field(&mut rest)? {
             (1, Value::Varint(_)) | (4, Value::Bytes(_)) => {}

@@ -154,7 +154,8 @@ impl LogSnapshots {
 impl<B: Backend> Durability<B> {
     pub(super) fn new(store: Store<B>, workers: WorkerQueues, settings: Settings) -> Self {
         let cluster_version = store.membership().cluster_version();
-        let (state, durable) = (LogSnapshotState::Idle(settings.snapshot_index), store.applied());
+        let state = LogSnapshotState::Idle(settings.snapshot_index);
+        let durable = store.applied();
         Self {
             store,
             workers,

@@ -12,7 +12,8 @@ impl<B: Backend> Driver<B> {
     /// Uses etcd's log messages, because scripts wait for them.
     pub(super) fn on_leader_changed(&mut self, term: Term, leader: Option<MemberId>) {
         self.timers.reset_heartbeats();
-        let (id, previous) = (self.raft.id(), std::mem::replace(&mut self.transitions.leader, leader));
+        let id = self.raft.id();
+        let previous = std::mem::replace(&mut self.transitions.leader, leader);
         if let Some(leader) = leader {
             increment(&self.handle.counters().leader_changes);
             if leader == id {

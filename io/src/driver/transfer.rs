@@ -48,7 +48,8 @@ impl<B: Backend> Driver<B> {
 
     /// Passes held proposals to the leader, once the transfer has succeeded or timed out.
     pub(super) fn release_held(&mut self) -> Result<(), Fault> {
-        let (held, leadership) = (&mut self.network.held, Leadership::of(&self.raft));
+        let held = &mut self.network.held;
+        let leadership = Leadership::of(&self.raft);
         if !held.proposals.is_holding(leadership) {
             return Ok(());
         }

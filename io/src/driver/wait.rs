@@ -76,9 +76,11 @@ impl<B: Backend> Driver<B> {
             self.removal_deadline(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
-        let (accepts_proposals, has_capacity) = (self.durability.accepts_proposals(), self.log_has_capacity());
+        let accepts_proposals = self.durability.accepts_proposals();
+        let has_capacity = self.log_has_capacity();
         let Queues { requests, urgent, stop, log } = &mut self.queues;
-        let (workers, inbox) = (&mut self.durability.workers, self.network.inbox());
+        let workers = &mut self.durability.workers;
+        let inbox = self.network.inbox();
         inbox.admit_entries(has_capacity);
         let admits_requests = log.admits_requests();
         // In order of priority.

@@ -378,7 +378,8 @@ fn propose(wire: &raftpb::Message, entries: Vec<raftpb::Entry>) -> Result<Messag
 }
 
 fn vote_request(wire: &raftpb::Message, kind: MessageType, index: Index) -> Result<Message, Malformed> {
-    let (term, last) = (term(wire)?, LogPosition::new(index, term_or_zero(wire.log_term, kind.into())?));
+    let term = term(wire)?;
+    let last = LogPosition::new(index, term_or_zero(wire.log_term, kind.into())?);
     if kind == MessageType::MsgPreVote {
         return Ok(Message::PreVoteRequest { term, last });
     }

@@ -128,7 +128,8 @@ pub(crate) fn snapshot_of_database(database: &[u8]) -> Option<Snapshot> {
 
 fn snapshot_of(tables: Tables) -> Option<Snapshot> {
     let store = ready(Store::load(MemoryBackend::with_tables(tables), lease_settings())).ok()?;
-    let (applied, configuration) = (store.applied(), Configuration::of(&store.membership()));
+    let applied = store.applied();
+    let configuration = Configuration::of(&store.membership());
     Some(Snapshot { mark: LogPosition::new(applied.index, applied.term), configuration })
 }
 
@@ -218,7 +219,8 @@ struct Harness {
 
 impl Harness {
     fn new() -> Self {
-        let (disk, paths) = (MemoryDisk::new(), MemberPaths::new(PathBuf::from("d"), None));
+        let disk = MemoryDisk::new();
+        let paths = MemberPaths::new(PathBuf::from("d"), None);
         ready(disk.create_dir_all(&paths.snap())).expect("a disk in memory");
         let copy = paths.member().join("lmdb.copy-0");
         let backend =

@@ -32,7 +32,8 @@ pub const DIRECT_IO: Option<OFlag> = Some(OFlag::O_DIRECT);
 
 pub(crate) fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<Allocation> {
     let signed = |bytes| i64::try_from(bytes).map_err(|_| io::ErrorKind::FileTooLarge);
-    let (start, length) = (signed(range.start)?, signed(range.end - range.start)?);
+    let start = signed(range.start)?;
+    let length = signed(range.end - range.start)?;
     loop {
         return match fallocate(file, FallocateFlags::empty(), start, length) {
             Ok(()) => Ok(Allocation::Done),

@@ -97,7 +97,8 @@ pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Faul
 async fn receive<B: Backend>(store: B, mut chunks: mpsc::Receiver<Bytes>) -> Result<FetchedStore, Fault> {
     // Nothing else uses memory yet.
     load_stream(&mut chunks, &store, MemoryBudget::default().open(Consumer::Peers)).await?;
-    let (snapshot, membership) = (read_metadata(&store.freeze()?)?, load_membership(&store)?);
+    let snapshot = read_metadata(&store.freeze()?)?;
+    let membership = load_membership(&store)?;
     Ok(FetchedStore { snapshot, membership, has_reserve: store.fill_reserve().await? })
 }
 

@@ -23,8 +23,10 @@ pub(super) async fn install<D: Disk>(
     log: &Log,
     copy: &FetchedStore,
 ) -> Result<(), BootError> {
-    let (paths, position) = (&config.paths, copy.snapshot.mark);
-    let (fetched, member) = (paths.repaired_store().join("data.mdb"), paths.member());
+    let paths = &config.paths;
+    let position = copy.snapshot.mark;
+    let fetched = paths.repaired_store().join("data.mdb");
+    let member = paths.member();
     disk.rename(&fetched, &received::file(paths, position)).await.map_err(Fault::disk("rename", &fetched))?;
     disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))?;
     remove_dir(disk, &paths.repaired_store()).await?;
@@ -47,7 +49,8 @@ async fn record_snapshot<D: Disk>(
     log: &Log,
     FetchedStore { snapshot, membership, .. }: &FetchedStore,
 ) -> Result<(), BootError> {
-    let (position, conf_state) = (snapshot.mark, wal::entry::conf_state(&snapshot.configuration));
+    let position = snapshot.mark;
+    let conf_state = wal::entry::conf_state(&snapshot.configuration);
     let file = snap::Snapshot { position, conf_state, data: snap::membership::json(membership).into() };
     snap::save(disk, &config.paths.snap(), &file).await?;
     let Opened { mut wal, recovered, .. } =
@@ -62,7 +65,9 @@ async fn record_snapshot<D: Disk>(
 /// Moves the corrupt store out of the way, replacing the one that an earlier repair kept. Deletes both unless
 /// `keeps_file` is set.
 pub(super) async fn set_aside<D: Disk>(disk: &D, paths: &MemberPaths, keeps_file: bool) -> Result<(), Fault> {
-    let (corrupt, kept, store) = (paths.store().join("data.mdb"), paths.corrupt_store(), paths.store());
+    let corrupt = paths.store().join("data.mdb");
+    let kept = paths.corrupt_store();
+    let store = paths.store();
     unless_missing(disk.remove_file(&paths.key_index()).await).map_err(Fault::disk("remove", &paths.key_index()))?;
     if keeps_file {
         unless_missing(disk.rename(&corrupt, &kept).await).map_err(Fault::disk("rename", &corrupt))?;

@@ -37,7 +37,8 @@ fn check(bytes: Vec<u8>) -> Result<Snapshot, SnapFileError> {
     if let Ok(snapshot) = &outcome {
         assert_eq!(decode(encode(snapshot)).as_ref(), Ok(snapshot), "round trip");
     }
-    let (disk, dir) = (MemoryDisk::new(), Path::new("snap"));
+    let disk = MemoryDisk::new();
+    let dir = Path::new("snap");
     let position = |index| LogPosition { term: Term(1), index: Index(index) };
     let older =
         Snapshot { position: position(1), conf_state: raftpb::ConfState::default(), data: Bytes::from_static(b"{}") };

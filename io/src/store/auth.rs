@@ -59,7 +59,8 @@ pub fn parse(bucket: Bucket, key: &[u8], value: &[u8]) -> Result<AuthWrite, Stri
 
 /// Loads the auth store at startup.
 pub(super) fn load<B: Backend>(backend: &B) -> Result<AuthStore, Fault> {
-    let (mut store, mut failure) = (AuthStore::default(), None);
+    let mut store = AuthStore::default();
+    let mut failure = None;
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
         let all = ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
         backend.scan(all, &mut |key, value| match parse(bucket, key, value) {

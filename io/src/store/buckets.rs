@@ -242,7 +242,8 @@ impl<'a> RowHead<'a> {
     /// [`decode_key_value`] then tells which.
     #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
-        let (mut head, mut rest) = (Self::default(), bytes);
+        let mut head = Self::default();
+        let mut rest = bytes;
         while let Some((tag, tail)) = rest.split_first() {
             rest = tail;
             let number = wire::varint(&mut rest)?;
@@ -271,7 +272,8 @@ impl<'a> RowHead<'a> {
 pub(super) fn value_span(row: &[u8]) -> Option<Range<usize>> {
     let mut rest = row;
     loop {
-        let (tag, number) = (*rest.split_off_first()?, wire::varint(&mut rest)?);
+        let tag = *rest.split_off_first()?;
+        let number = wire::varint(&mut rest)?;
         let start = row.len() - rest.len();
         if matches!(tag, BYTES_1 | BYTES_5) {
             rest = rest.get(usize::try_from(number).ok()?..)?;

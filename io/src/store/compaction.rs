@@ -76,7 +76,8 @@ impl Compactions {
     /// Restores the state at startup. An unfinished sweep is queued again, without a hash, because some of its rows are
     /// already gone.
     pub(super) fn restored(scheduled: i64, finished: i64) -> Self {
-        let (compacted, mut queue) = (scheduled.max(finished), VecDeque::new());
+        let compacted = scheduled.max(finished);
+        let mut queue = VecDeque::new();
         if finished < scheduled {
             queue.push_back(Sweep { revision: scheduled, hashed_from: None, readers: Vec::new(), waiters: Vec::new() });
         }

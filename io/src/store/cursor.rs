@@ -44,7 +44,8 @@ impl Cursor {
         mut visit: impl FnMut(&[u8], &[u8]) -> Visit,
     ) -> Result<(), Fault> {
         let Some(bucket) = self.table() else { return Ok(()) };
-        let (start, mut last) = (self.key.as_deref().map_or(Bound::Unbounded, Bound::Excluded), None);
+        let start = self.key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut last = None;
         scan(ScanRange { bucket, start, end: Bound::Unbounded }, &mut |key, value| {
             let control = visit(key, value);
             if control == Visit::Stop {

@@ -133,7 +133,8 @@ pub async fn copy<D: Disk>(disk: &D, source: &Path, target: &Path) -> Result<(),
     let to = disk.open(target, Access::CreateNew).await.map_err(Fault::disk("create", target))?;
     let size = from.size().await.map_err(Fault::disk("read", source))?;
     to.allocate(size).await.map_err(Fault::disk("preallocate", target))?;
-    let (mut chunk, mut offset) = (vec![0; COPY_BYTES], 0);
+    let mut chunk = vec![0; COPY_BYTES];
+    let mut offset = 0;
     while offset < size {
         let read = from.read_at(&mut chunk, offset).await.map_err(Fault::disk("read", source))?;
         if read == 0 {

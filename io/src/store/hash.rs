@@ -147,7 +147,9 @@ impl<B: Backend> HashKeys<B> {
         let slice = ScanRange { bucket: Bucket::Key, start, end: Bound::Excluded(end.as_slice()) };
         let (mut visited, mut bytes, mut last, mut invalid_key) = (0, 0, after, None);
         let is_spent = |visited, bytes| visited == budget || STEP_BYTES <= bytes;
-        let (view, sum, kept) = (&self.view, &mut self.sum, &mut self.kept.found);
+        let view = &self.view;
+        let sum = &mut self.sum;
+        let kept = &mut self.kept.found;
         view.store.shared.backend.scan(slice, &mut |key, value| {
             match RevisionKey::parse(key) {
                 Some((revision, kind)) => {
@@ -193,7 +195,8 @@ impl<B: Backend> HashKeys<B> {
 
 /// Whether any key was deleted at `main`.
 fn has_tombstone<B: Backend>(store: &Store<B>, main: i64) -> Result<bool, Fault> {
-    let (start, end) = (Revision::new(main, 0), Revision::end_of(main));
+    let start = Revision::new(main, 0);
+    let end = Revision::end_of(main);
     let mut found = store.read().overlay.rows(start, end).any(|row| matches!(row.change, Change::Tombstone(_)));
     let (start, end) = (RevisionKey::put(start), RevisionKey::tombstone(end));
     let slice = ScanRange {

@@ -88,7 +88,8 @@ impl<B: Backend> HistoryRead<B> {
     #[must_use]
     pub fn new(store: &Store<B>, from: i64, upto: i64, size: ChunkSize) -> Self {
         assert!(from <= upto && 0 < size.rows, "a chunk must not be empty");
-        let (store, revision) = (store.clone(), Revision::new(from.max(0), 0));
+        let store = store.clone();
+        let revision = Revision::new(from.max(0), 0);
         let revision_max = ChunkSize { rows: usize::MAX, bytes: usize::MAX };
         Self {
             store,
@@ -127,7 +128,8 @@ impl<B: Backend> HistoryRead<B> {
                 }
                 self.complete_prefix = (self.changes.len(), self.bytes);
             }
-            let (rows, bytes) = (self.changes.len() - self.complete_prefix.0, self.bytes - self.complete_prefix.1);
+            let rows = self.changes.len() - self.complete_prefix.0;
+            let bytes = self.bytes - self.complete_prefix.1;
             if self.revision_max.rows <= rows || self.revision_max.bytes < bytes {
                 self.changes.truncate(self.complete_prefix.0);
                 return Ok(if self.from < revision.main {
@@ -186,12 +188,13 @@ impl<B: Backend> Store<B> {
         drop(state);
         // The remaining rows were in the overlay just now. By the next read they may be in the backend.
         history.next = overlay;
-        let (start, before, last) =
-            (RevisionKey::put(first), overlay.map(RevisionKey::put), RevisionKey::tombstone(last));
+        let start = RevisionKey::put(first);
+        let before = overlay.map(RevisionKey::put);
+        let last = RevisionKey::tombstone(last);
         let end =
             before.as_ref().map_or_else(|| Bound::Included(last.as_slice()), |key| Bound::Excluded(key.as_slice()));
-        let (slice, mut failure) =
-            (ScanRange { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end }, None);
+        let slice = ScanRange { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end };
+        let mut failure = None;
         self.shared.backend.scan(slice, &mut |key, value| match read_row(key, value) {
             Ok((revision, kind, kv)) => history.add(revision, kind, kv, size),
             Err(cause) => {

@@ -69,7 +69,8 @@ impl SavedIndex {
     }
 
     async fn from_chunks<F: File>(mut chunks: ChunkFile<F>) -> io::Result<Self> {
-        let (started, size) = (Instant::now(), chunks.file.size().await?);
+        let started = Instant::now();
+        let size = chunks.file.size().await?;
         let (HEAD, mut head) = chunks.read(size).await? else { return Err(invalid_file()) };
         let (revision, swept, fingerprint) = (head.try_get_i64()?, head.try_get_i64()?, head.try_get_u32()?);
         let (mut keys, mut attached) = (IndexUnpacker::default(), Vec::new());
@@ -78,13 +79,15 @@ impl SavedIndex {
                 (KEYS, chunk) => keys = keys.with_chunk(&chunk).ok_or_else(invalid_file)?,
                 (ATTACHED, mut chunk) => {
                     while !chunk.is_empty() {
-                        let (lease, len) = (LeaseId(chunk.try_get_i64()?), chunk.try_get_u32()? as usize);
+                        let lease = LeaseId(chunk.try_get_i64()?);
+                        let len = chunk.try_get_u32()? as usize;
                         attached
                             .push((lease, (len <= chunk.len()).then(|| chunk.split_to(len)).ok_or_else(invalid_file)?));
                     }
                 }
                 (END, mut end) => {
-                    let (index, checkpoint) = (keys.finish(), Checkpoint { revision, bytes: size });
+                    let index = keys.finish();
+                    let checkpoint = Checkpoint { revision, bytes: size };
                     let revision_at_end = end.try_get_i64()?;
                     return Ok(Self { index, attached, checkpoint, swept, revision_at_end, started, fingerprint });
                 }
@@ -96,7 +99,8 @@ impl SavedIndex {
     /// Whether it was saved from this store, and the store still has every row that was written since.
     pub(super) fn matches_store<B: Backend>(&self, backend: &B) -> Result<bool, Fault> {
         let scheduled = read_revision(backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
-        let (finished, revision) = (finished_compaction(backend)?, self.checkpoint.revision);
+        let finished = finished_compaction(backend)?;
+        let revision = self.checkpoint.revision;
         Ok(self.swept <= finished
             && scheduled.max(finished) <= revision
             && fingerprint(backend, revision)? == self.fingerprint)
@@ -130,7 +134,9 @@ impl<B: Backend> Store<B> {
         path: &Path,
         flush: impl Fn() -> F,
     ) -> Result<(), E> {
-        let (started, revision, swept) = (Instant::now(), self.current(), self.swept());
+        let started = Instant::now();
+        let revision = self.current();
+        let swept = self.swept();
         // After an interrupted sweep, the index and the backend disagree on which dead rows are left.
         if finished_compaction(self.backend())? != swept {
             return Ok(());
@@ -166,7 +172,8 @@ impl<B: Backend> Store<B> {
         let mut chunks = ChunkFile::open(disk, path, Access::WriteOrCreate).await?;
         chunks.file.set_size(0).await?;
         chunks.write(HEAD, &mut head).await?;
-        let (mut chunk, mut from) = (Vec::new(), None);
+        let mut chunk = Vec::new();
+        let mut from = None;
         loop {
             from = self.read().index.pack(revision, from.as_deref(), CHUNK_BYTES, &mut chunk);
             chunks.write(KEYS, &mut chunk).await?;
@@ -204,7 +211,8 @@ impl<B: Backend> Store<B> {
 
 /// Identifies a history without a full scan: a checksum of the members and of the rows at `revision`.
 fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<u32, Fault> {
-    let (first, last) = (RevisionKey::put(Revision::new(revision, 0)), RevisionKey::put(Revision::end_of(revision)));
+    let first = RevisionKey::put(Revision::new(revision, 0));
+    let last = RevisionKey::put(Revision::end_of(revision));
     let (start, end) = (Bound::Included(first.as_slice()), Bound::Included(last.as_slice()));
     let mut crc = Crc32c::of(&[]);
     for slice in [ScanRange::all(Bucket::Members), ScanRange { bucket: Bucket::Key, start, end }] {
@@ -266,7 +274,8 @@ impl<F: File> ChunkFile<F> {
 
     async fn read_exactly(&mut self, len: u64, file_bytes: u64) -> io::Result<Bytes> {
         let len = usize::try_from(len).ok().filter(|_| len <= file_bytes - self.offset).ok_or_else(invalid_file)?;
-        let (mut bytes, mut filled) = (vec![0; len], 0);
+        let mut bytes = vec![0; len];
+        let mut filled = 0;
         while filled < len {
             match self.file.read_at(&mut bytes[filled..], self.offset + filled as u64).await? {
                 0 => return Err(invalid_file()),

@@ -30,7 +30,8 @@ pub(super) struct Installation<B> {
 
 impl<B> Default for Installation<B> {
     fn default() -> Self {
-        let (in_progress, exclusive) = (AtomicBool::new(false), tokio::sync::Mutex::new(()));
+        let in_progress = AtomicBool::new(false);
+        let exclusive = tokio::sync::Mutex::new(());
         Self { staged: Mutex::new(None), in_progress, changed: Notify::new(), exclusive }
     }
 }
@@ -154,7 +155,8 @@ mod tests {
 
     /// A store reloaded after committing these writes.
     async fn store(writes: Vec<Write>) -> Store<MemoryBackend> {
-        let (backend, settings) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
+        let backend = MemoryBackend::default();
+        let settings = LeaseSettings::new(Duration::from_millis(100), 10);
         let store = Store::load(backend.clone(), settings).await.unwrap();
         store.apply_writes(writes, &[], Index(1), Term(1));
         backend.commit(&store.seal()).await.unwrap();
@@ -164,8 +166,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn install_waits_for_earlier_readers_and_blocks_later_ones() {
         for read_duration in [Duration::from_secs(1), Duration::from_secs(60)] {
-            let (current, next) = (store(vec![]).await, store(vec![Write::Compacted(7)]).await);
-            let (view, started) = (current.view(), Instant::now());
+            let current = store(vec![]).await;
+            let next = store(vec![Write::Compacted(7)]).await;
+            let view = current.view();
+            let started = Instant::now();
             let earlier = async move {
                 sleep(read_duration).await;
                 drop(view);

@@ -223,7 +223,8 @@ impl Backend for Lmdb {
     }
 
     fn freeze(&self) -> Result<LmdbFrozen, Fault> {
-        let (generation, _access) = (self.generation(), AccessGuard::enter());
+        let generation = self.generation();
+        let _access = AccessGuard::enter();
         let sequence_min = generation.sequence();
         let transaction = generation.env.clone().static_read_txn().map_err(generation.fault("read"))?;
         Ok(LmdbFrozen { transaction, generation, sequence_min })

@@ -234,7 +234,9 @@ fn resume_index<B: Backend>(
     if !saved.matches_store(backend)? {
         return Ok(None);
     }
-    let (mut index, mut leases, mut from) = (saved.index, load_leases(backend)?, None);
+    let mut index = saved.index;
+    let mut leases = load_leases(backend)?;
+    let mut from = None;
     saved.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
     if saved.swept < finished {
         while let Some(resume) = index.compact(finished, from.as_deref(), scan.rows_max).resume {
@@ -257,7 +259,8 @@ fn load_index<B: Backend>(
     checkpoint: Option<Checkpoint>,
 ) -> Result<Indexed, Fault> {
     let mut loader = IndexLoader::with_batch_size(scan.rows_max).extending(index).with_yield(scan.between_batches);
-    let (mut last_revision, mut failure) = (checkpoint.map_or(0, |checkpoint| checkpoint.revision), None);
+    let mut last_revision = checkpoint.map_or(0, |checkpoint| checkpoint.revision);
+    let mut failure = None;
     let mut checkpoints = CheckpointPolicy::new(scan.rows_max, checkpoint);
     let after = RevisionKey::put(Revision::end_of(last_revision));
     let start = if checkpoint.is_some() { Bound::Excluded(after.as_slice()) } else { Bound::Unbounded };
@@ -349,7 +352,8 @@ fn read_version<B: Backend>(backend: &B, bucket: Bucket, key: &[u8]) -> Result<O
 }
 
 fn load_alarms<B: Backend>(backend: &B) -> Result<Alarms, Fault> {
-    let (mut alarms, mut failure) = (Vec::new(), None);
+    let mut alarms = Vec::new();
+    let mut failure = None;
     scan_bucket(backend, Bucket::Alarm, &mut |key, _| {
         match buckets::parse_alarm_key(key) {
             Ok(alarm) if alarm.kind != AlarmKind::None => alarms.push(alarm),

@@ -219,7 +219,8 @@ impl<B: Backend> Store<B> {
     pub fn view(&self) -> ReadView<B> {
         let state = self.read();
         let (membership, alarms) = (Arc::clone(&state.membership), Arc::clone(&state.alarms));
-        let (auth, pin) = (Arc::clone(&state.auth), state.compactions.pin());
+        let auth = Arc::clone(&state.auth);
+        let pin = state.compactions.pin();
         drop(state);
         ReadView { store: self.clone(), membership, alarms, auth, pin }
     }

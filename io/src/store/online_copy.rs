@@ -107,11 +107,13 @@ impl<B: Backend> OnlineCopy<B> {
     /// The copy cannot be written or the store cannot be read.
     pub async fn advance(&mut self, store: &B, limits: ChunkLimits) -> Result<CopyProgress, OnlineCopyError> {
         Failpoint::DefragdbFail.try_hit().map_err(OnlineCopyError::Copy)?;
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while let Some(bucket) = self.cursor.table() {
             let visit = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len();
-                let (key, value) = (Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
+                let key = Bytes::copy_from_slice(key);
+                let value = Some(Bytes::copy_from_slice(value));
                 rows.push(RawRow { bucket, key, value });
                 limits.visit_after(rows.len(), bytes)
             };

@@ -16,7 +16,9 @@ use crate::fault::Fault;
 /// # Errors
 /// The store cannot be read or is corrupt.
 pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
-    let (mut position, mut configuration, mut failure) = (LogPosition::ZERO, Configuration::default(), None);
+    let mut position = LogPosition::ZERO;
+    let mut configuration = Configuration::default();
+    let mut failure = None;
     store.scan(ScanRange::all(Bucket::Meta), &mut |key, value| {
         let field = match key {
             buckets::APPLIED_INDEX => &mut position.index.0,

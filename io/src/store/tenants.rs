@@ -74,8 +74,10 @@ impl<B: Backend> ReadView<B> {
         if quotas.is_empty() && !self.store.has_tenants() {
             return Ok(None);
         }
-        let (mut changes, mut keys) = (TenantChanges { quotas, ..TenantChanges::default() }, BTreeMap::new());
-        let (tenants, mut replaced) = (self.store.tenants(), 0);
+        let mut changes = TenantChanges { quotas, ..TenantChanges::default() };
+        let mut keys = BTreeMap::new();
+        let tenants = self.store.tenants();
+        let mut replaced = 0;
         for ((key, value), event) in writes().zip(&outcome.events) {
             for (nth, prefix) in tenants.prefixes_of(key).enumerate() {
                 changes.usage.entry(prefix.clone()).or_default();
@@ -197,7 +199,8 @@ impl<B: Backend> Store<B> {
 
     /// Counts one tenant's usage. A count whose revision is compacted is abandoned, and the caller restarts it.
     async fn count_tenant(&self, count: &UsageCount) -> Result<(), Fault> {
-        let (mut usage, mut after) = (Usage::default(), None);
+        let mut usage = Usage::default();
+        let mut after = None;
         loop {
             coop::yield_now().await;
             let result = self.view().scan_prefix_chunk(&count.prefix, count.revision, after.as_deref(), |kv| {

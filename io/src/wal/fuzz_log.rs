@@ -27,7 +27,8 @@ pub(crate) struct WalBuilder {
 impl WalBuilder {
     /// Starts an empty WAL owned by the first of `members`.
     pub(crate) fn new(members: [Member; 4], cluster: u64) -> Self {
-        let (mut bytes, mut crc) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut crc = 0;
         record::encode_crc(&mut bytes, crc);
         entry::put_metadata(&mut bytes, &mut crc, Metadata { member: members[0].id, cluster });
         entry::put_snapshot(&mut bytes, &mut crc, &SnapshotRecord { position: LogPosition::ZERO, conf_state: None });
@@ -37,7 +38,8 @@ impl WalBuilder {
     /// Builds a WAL with placeholder members from items that each have a one-byte length prefix.
     pub(crate) fn from_input(input: &[u8]) -> Self {
         let members = [1, 2, 3, 4].map(|id| Member { id: MemberId(id), ..Member::default() });
-        let (mut builder, mut rest) = (Self::new(members, 9), input);
+        let mut builder = Self::new(members, 9);
+        let mut rest = input;
         while let Some((length, tail)) = rest.split_first() {
             let (item, tail) = tail.split_at(usize::from(*length).min(tail.len()));
             builder.put(item);
@@ -78,7 +80,8 @@ impl WalBuilder {
     /// Appends the next entry, occasionally in a higher term.
     fn append_entry(&mut self, term_selector: u8, kind: EntryKind, payload: Bytes) {
         let last = self.last();
-        let (index, term) = (last.index.next(), Term(last.term.0.max(1) + u64::from(term_selector % 8 == 7)));
+        let index = last.index.next();
+        let term = Term(last.term.0.max(1) + u64::from(term_selector % 8 == 7));
         self.terms.push(term);
         entry::put_entry(&mut self.bytes, &mut self.crc, &Entry { term, index, kind, payload });
     }

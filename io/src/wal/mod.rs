@@ -125,7 +125,8 @@ impl<D: Disk> Wal<D> {
     pub async fn create(disk: D, options: Options, metadata: Metadata, bootstrap: &Write) -> Result<Self, WalError> {
         let dir = options.dir.clone();
         let name = SegmentName { seq: 0, index: Index::ZERO };
-        let (mut pending, mut crc) = (Vec::new(), 0);
+        let mut pending = Vec::new();
+        let mut crc = 0;
         record::encode_crc(&mut pending, crc);
         entry::put_metadata(&mut pending, &mut crc, metadata);
         entry::put_snapshot(
@@ -164,7 +165,8 @@ impl<D: Disk> Wal<D> {
         end: AppendPosition,
     ) -> Self {
         assert!(!segments.is_empty());
-        let (state, last_index) = (HardState::default(), Index::ZERO);
+        let state = HardState::default();
+        let last_index = Index::ZERO;
         let (allocation, stats) = (Allocation::new(), Arc::default());
         Self {
             disk,
@@ -305,7 +307,8 @@ impl<D: Disk> Wal<D> {
         old.file.sync_all().await.map_err(Fault::disk("sync", &old.path))?;
 
         let name = SegmentName { seq: old.name.seq + 1, index: Index(self.last_index.0.saturating_add(1)) };
-        let (mut header, crc) = (Vec::new(), self.end.crc);
+        let mut header = Vec::new();
+        let crc = self.end.crc;
         self.allocation.active_bytes = 0;
         record::encode_crc(&mut header, self.end.crc);
         entry::put_metadata(&mut header, &mut self.end.crc, self.metadata);
@@ -425,7 +428,8 @@ async fn create_in_directory<D: Disk>(
     name: SegmentName,
     records: &[u8],
 ) -> Result<D::File, WalError> {
-    let (dir, staged) = (&options.dir, segment::spare_path(&options.dir, 0));
+    let dir = &options.dir;
+    let staged = segment::spare_path(&options.dir, 0);
     check_no_segment(disk, dir).await?;
     let file = write_segment(disk, &staged, options.segment_bytes, records).await?;
     // The staged file is locked now, so no other process can create a WAL between this check and the rename.

@@ -121,7 +121,8 @@ impl<D: Disk> EntryReader<D> {
             }
             let entry = super::entry::decode_entry(record.data);
             let entry = entry.map_err(|cause| decoder.error_at_last_record(DecodeErrorKind::Malformed(cause)))?;
-            let (after, next) = (entry.index, batch.range.first.plus(batch.entries.len() as u64));
+            let after = entry.index;
+            let next = batch.range.first.plus(batch.entries.len() as u64);
             if entry.index != next || entry.term != batch.range.term {
                 continue;
             }

@@ -350,7 +350,8 @@ impl<D: Disk> Wal<D> {
     /// frame header. But a header corrupted to zero and followed by valid records looks the same, so non-zero data is
     /// backed up first.
     async fn clear_tail(&self) -> Result<(), Fault> {
-        let (offset, tail) = (self.end.offset, self.tail());
+        let offset = self.end.offset;
+        let tail = self.tail();
         let size = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
         assert!(offset <= size, "the last valid frame must be within the file");
         if offset == size {

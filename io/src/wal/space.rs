@@ -95,7 +95,8 @@ impl<D: Disk> Wal<D> {
         let lengths = [current_length.max(self.options.segment_bytes), current_length, needed];
         for length in lengths.into_iter().filter(|length| needed <= *length) {
             // A run of zeros shorter than a frame header would be read as a torn write.
-            let (length, tail) = (length.next_multiple_of(FRAME_HEADER_BYTES), self.tail());
+            let length = length.next_multiple_of(FRAME_HEADER_BYTES);
+            let tail = self.tail();
             match tail.file.allocate(length).await.map_err(Fault::disk("preallocate", &tail.path)) {
                 Ok(()) => {
                     self.allocation.active_bytes = length;

@@ -117,7 +117,8 @@ impl<D: Disk> Writer<D> {
         writes: &mut u32,
         snapshot_index: &mut Option<Index>,
     ) -> Result<bool, Fault> {
-        let (mut next, mut is_retry) = (Some(first), false);
+        let mut next = Some(first);
+        let mut is_retry = false;
         while let Some(batch) = next {
             if batch.writes.is_empty() && batch.snapshot.is_none() {
                 is_retry = true;
@@ -177,7 +178,8 @@ impl<D: Disk> Writer<D> {
         };
         if space != self.disk_space {
             if self.disk_space == DiskSpace::Enough {
-                let (path, bytes) = (self.wal.dir().display(), self.wal.segment_bytes());
+                let path = self.wal.dir().display();
+                let bytes = self.wal.segment_bytes();
                 Mark::WalOutOfSpace.hit();
                 tracing::warn!(%path, bytes, "failed to allocate the next WAL segment");
             }

@@ -316,7 +316,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         if let Some(completion) = self.commit_in_parts(&batch).await? {
             return Ok(Some(completion));
         }
-        let (started, adjustment) = (Instant::now(), self.scrubber.prepare(self.store.backend(), &batch)?);
+        let started = Instant::now();
+        let adjustment = self.scrubber.prepare(self.store.backend(), &batch)?;
         let schedules_compaction =
             failpoints::ENABLED && batch.tables.contains_key(&(Bucket::Meta, buckets::SCHEDULED_COMPACTION.into()));
         if schedules_compaction {

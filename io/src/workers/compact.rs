@@ -138,9 +138,12 @@ impl<B: Backend> Compactor<B> {
             Some(previous) => Some(self.hash(due.revision, previous).await?),
             None => None,
         };
-        let (revision, is_resumed) = (due.revision, self.store.swept() == due.revision);
+        let revision = due.revision;
+        let is_resumed = self.store.swept() == due.revision;
         self.store.begin_sweep(revision);
-        let (mut from, mut is_done, mut rows) = (None::<Bytes>, false, 0);
+        let mut from = None::<Bytes>;
+        let mut is_done = false;
+        let mut rows = 0;
         let stats = &self.store.stats().sweeps;
         let mut index_time = Duration::ZERO;
         while !is_done {

@@ -137,7 +137,8 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     /// Loads the received snapshot into `copy` and writes its `.snap` file.
     async fn fill(&self, copy: &B, received: &mut ReceivedSnapshot) -> Result<Store<B>, Fault> {
         let Snapshot { mark, configuration } = &received.snapshot;
-        let (lease_settings, charge) = (*self.store.lease_settings(), self.memory.open(Consumer::Peers));
+        let lease_settings = *self.store.lease_settings();
+        let charge = self.memory.open(Consumer::Peers);
         let new_store = match &mut received.store {
             SnapshotBody::File(path) => {
                 receive(&self.disk, path, copy, lease_settings, &received.snapshot, charge).await?
@@ -159,7 +160,8 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     /// A later index with an earlier revision proves another history. Installing it would lose acknowledged writes.
     fn check_revision(&self, new_store: &Store<B>) -> Result<(), Fault> {
         // Read before the index, because apply runs concurrently.
-        let (current, received) = (self.store.current(), new_store.current());
+        let current = self.store.current();
+        let received = new_store.current();
         if current <= received || new_store.applied().index <= self.store.applied().index {
             return Ok(());
         }

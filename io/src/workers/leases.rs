@@ -203,7 +203,8 @@ impl<B: Backend> LessorTask<B> {
     ) {
         let ticket = self.driver.ticket();
         let (sender, receiver) = oneshot::channel();
-        let (kind, payload) = (EntryKind::Normal, encode(ticket));
+        let kind = EntryKind::Normal;
+        let payload = encode(ticket);
         let mut only_in = Some(term);
         if mutated!(RevokedInAnyTerm) {
             only_in = None;
@@ -298,7 +299,8 @@ pub async fn checkpoint_all<B: Backend>(store: Store<B>, driver: DriverHandle, t
             }
             let (sender, receiver) = oneshot::channel();
             let ticket = driver.ticket();
-            let (kind, payload) = (EntryKind::Normal, encode_checkpoints(ticket, &checkpoints));
+            let kind = EntryKind::Normal;
+            let payload = encode_checkpoints(ticket, &checkpoints);
             let action = Action::from_checkpoints(&checkpoints);
             if driver.try_send_urgent(Request::Propose {
                 ticket,

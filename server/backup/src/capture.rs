@@ -31,9 +31,11 @@ pub(crate) struct Capture<D: Disk> {
 
 /// The key and checksum of the last row of a revision.
 fn last_row(view: &impl Frozen, revision: i64) -> Result<Option<(Vec<u8>, u64)>, Fault> {
-    let (start, end) =
-        (RevisionKey::put(Revision::new(revision, 0)), RevisionKey::tombstone(Revision::end_of(revision)));
-    let (start, end, mut last) = (Bound::Included(start.as_slice()), Bound::Included(end.as_slice()), None);
+    let start = RevisionKey::put(Revision::new(revision, 0));
+    let end = RevisionKey::tombstone(Revision::end_of(revision));
+    let start = Bound::Included(start.as_slice());
+    let end = Bound::Included(end.as_slice());
+    let mut last = None;
     view.scan(ScanRange { bucket: Bucket::Key, start, end }, &mut |key, value| {
         last = Some((key.to_vec(), checksum(Bucket::Key, key, value)));
         Visit::Continue
@@ -91,7 +93,8 @@ impl<D: Disk> Capture<D> {
         start: &Bound<Vec<u8>>,
         part: &mut Vec<u8>,
     ) -> Result<Option<Vec<u8>>, Fault> {
-        let (mut rows, mut last) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut last = None;
         let range = ScanRange { bucket: table, start: start.as_ref().map(Vec::as_slice), end: Bound::Unbounded };
         view.scan(range, &mut |key, value| {
             self.on_row(table, key, value);

@@ -106,7 +106,8 @@ impl Object {
     }
 
     pub(crate) fn scan(&self, table: Bucket, on_row: &mut OnRow<'_>) -> Result<(), BackupError> {
-        let (mut buffer, malformed) = (Vec::new(), || BackupError::corrupt(&self.name, "a block is malformed"));
+        let mut buffer = Vec::new();
+        let malformed = || BackupError::corrupt(&self.name, "a block is malformed");
         for block in self.blocks.iter().filter(|block| block.table == table) {
             buffer.resize(block.uncompressed_bytes, 0);
             if lz4_flex::block::decompress_into(&block.compressed, &mut buffer).ok() != Some(block.uncompressed_bytes) {

@@ -75,12 +75,14 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
     }
 
     async fn list(&self) -> Result<Completion, BackupError> {
-        let (timeline, mut catalog) = (self.timeline.id, Catalog::default());
+        let timeline = self.timeline.id;
+        let mut catalog = Catalog::default();
         self.archive.list(timeline, SegmentKind::Snapshot, 0, &mut catalog).await?;
         let from_index = catalog.snapshots().nth_back(1).map_or(0, |snapshot| snapshot.index);
         catalog.forget_before(from_index);
         self.archive.list(timeline, SegmentKind::Changes, from_index, &mut catalog).await?;
-        let (claim, newest) = (self.archive.claim(timeline).await?, catalog.finished().next_back());
+        let claim = self.archive.claim(timeline).await?;
+        let newest = catalog.finished().next_back();
         if !self.local_history(newest).await?.continues(claim, newest) {
             return Ok(Completion::Diverged);
         }
@@ -92,7 +94,8 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
 
     async fn local_history(&self, newest: Option<&Segment>) -> Result<LocalHistory, BackupError> {
         let barrier = timeout(DRIVER_TIMEOUT, self.driver.read_barrier_urgently()).await;
-        let (index, revision) = (self.store.applied().index.0, self.store.current());
+        let index = self.store.applied().index.0;
+        let revision = self.store.current();
         self.flush().await?;
         if !matches!(barrier, Ok(Ok(_))) || self.driver.state().leader_term() != Some(Term(self.claim.term)) {
             return Err(BackupError::NotReady);
@@ -155,7 +158,8 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
     }
 
     async fn expire(&self) -> Result<Completion, BackupError> {
-        let (timeline, mut catalog) = (self.timeline.id, Catalog::default());
+        let timeline = self.timeline.id;
+        let mut catalog = Catalog::default();
         for kind in [SegmentKind::Snapshot, SegmentKind::Changes] {
             self.archive.list(timeline, kind, 0, &mut catalog).await?;
         }

@@ -184,7 +184,8 @@ impl Replay {
             (*segment, part, self.archive.read(object_name(self.timeline, &segment.name(part))).await)
         };
         let mut objects = stream::iter(parts.map(download)).buffered(CONCURRENT_DOWNLOADS);
-        let (mut reached, mut last_row) = (skipped.last().map_or(0, |segment| segment.revision), None);
+        let mut reached = skipped.last().map_or(0, |segment| segment.revision);
+        let mut last_row = None;
         let (mut kept, mut found) = (TableDigest::default(), TableDigest::default());
         while let Some((segment, part, object)) = objects.next().await {
             let object = object?;

@@ -77,7 +77,8 @@ impl<D: Disk> Spool<D> {
             return Ok(None);
         };
         self.check_space().await?;
-        let (mut part, mut filled) = (vec![0; length], 0);
+        let mut part = vec![0; length];
+        let mut filled = 0;
         while filled < length {
             let read = file.read_at(&mut part[filled..], offset + filled as u64).await;
             let read = read.and_then(|bytes| if bytes == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(bytes) });

@@ -88,7 +88,8 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
 
     /// Adopts the most recent status among the selected peers.
     async fn copy_status(&self, is_selected: impl Fn(MemberId) -> bool) {
-        let (membership, mut queries) = (self.store.membership(), Vec::new());
+        let membership = self.store.membership();
+        let mut queries = Vec::new();
         for peer in membership.iter().filter(|peer| peer.id != self.member && is_selected(peer.id)) {
             queries.push(timeout(PEER_TIMEOUT, (self.query_peer)(peer.peer_urls.clone())));
         }
@@ -109,12 +110,15 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
         let Some(timeline) = self.timeline() else { return self.start_timeline(rng).await };
         tracing::info!(timeline = format!("{:016x}", timeline.id), "uploading continuous backup");
         let jobs = self.jobs(timeline, Claim { term: term.0, nonce: rng.draw(0, u64::MAX) });
-        let (started, mut scheduler, mut running) =
-            (Instant::now(), Scheduler::new(self.policy), FuturesUnordered::new());
+        let started = Instant::now();
+        let mut scheduler = Scheduler::new(self.policy);
+        let mut running = FuturesUnordered::new();
         // A compaction waits for pins that are older than itself.
-        let (mut _pin, mut pinned_at) = (self.store.view().pin(), started);
+        let mut _pin = self.store.view().pin();
+        let mut pinned_at = started;
         while self.uploading_term() == Some(term) {
-            let (pin, sample) = (self.store.view().pin(), self.sample(started));
+            let pin = self.store.view().pin();
+            let sample = self.sample(started);
             if !scheduler.delays_compaction(sample) || COMPACTION_DELAY_MAX <= pinned_at.elapsed() {
                 (_pin, pinned_at) = (pin, Instant::now());
             }
@@ -164,7 +168,9 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
 
     fn jobs(&self, timeline: Timeline, claim: Claim) -> Jobs<'_, B, D> {
         let Self { archive, store, driver, disk, .. } = self;
-        let (spool_dir, part_bytes, retention) = (self.paths.snap(), self.part_bytes, self.policy.retention);
+        let spool_dir = self.paths.snap();
+        let part_bytes = self.part_bytes;
+        let retention = self.policy.retention;
         Jobs { archive, store, driver, disk, spool_dir, part_bytes, retention, timeline, claim }
     }
 
@@ -228,7 +234,8 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
 
     /// Without a readable file, the member adopts its peers' timeline or starts one. Both are safe.
     async fn load_timeline(&self) -> Option<Timeline> {
-        let (file, mut record) = (self.disk.open(&self.timeline_path(), Access::Read).await.ok()?, [0; 64]);
+        let file = self.disk.open(&self.timeline_path(), Access::Read).await.ok()?;
+        let mut record = [0; 64];
         let length = file.read_at(&mut record, 0).await.ok()?;
         decode_pair(&record[..length]).map(|(id, salt)| Timeline { id, salt })
     }

@@ -55,7 +55,8 @@ impl Proxy {
             Traffic::Https | Traffic::Grpc => either_case("HTTPS_PROXY")?,
         };
         let (host, port) = split_host_port(target).ok()?;
-        let (host, exceptions) = (host.to_lowercase(), either_case("NO_PROXY").unwrap_or_default().to_lowercase());
+        let host = host.to_lowercase();
+        let exceptions = either_case("NO_PROXY").unwrap_or_default().to_lowercase();
         let is_local = host == "localhost" || parse_ip(&host).is_some_and(|ip| ip.is_loopback());
         if is_local || exceptions.split(',').any(|entry| is_excluded(entry.trim(), &host, port)) {
             return None;

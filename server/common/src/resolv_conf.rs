@@ -56,7 +56,8 @@ pub struct SrvRecord {
 /// # Errors
 /// No name has SRV records.
 pub async fn lookup_srv_records(name: &str, conf: &ResolvConf) -> Result<Vec<SrvRecord>, String> {
-    let (resolver, mut cause) = (StubResolver::from_conf(conf.clone()), format!("{name} has no records"));
+    let resolver = StubResolver::from_conf(conf.clone());
+    let mut cause = format!("{name} has no records");
     for candidate in candidates(name, conf) {
         match targets(&resolver, &candidate).await {
             Ok(targets) if targets.is_empty() => {}

@@ -41,7 +41,8 @@ impl Backup {
         paths: &MemberPaths,
         rng: Entropy,
     ) -> std::io::Result<()> {
-        let (context, workers) = (member.clone(), Handle::current());
+        let context = member.clone();
+        let workers = Handle::current();
         let uploader = Uploader {
             archive: self.archive,
             policy: self.policy,

@@ -153,7 +153,8 @@ pub fn assemble<D: Disk, B: Backend>(
     }
     let compactor =
         Compactor::new(booted.store.clone(), handle.clone(), config.store.compaction_pace, fault_sender.clone());
-    let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
+    let store = booted.store.clone();
+    let disk = booted.wal.disk().clone();
     let (snapshot_workers, copier_handle) = snapshot_workers(store, disk, config, &handle, worker_ends, entry_reader);
     let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
     let (fanout, fanout_handle) =
@@ -192,7 +193,8 @@ fn committer<D: Disk, B: Backend>(
     jobs: mpsc::Receiver<Job>,
     completions: mpsc::Sender<Completion>,
 ) -> (Committer<B, D>, mpsc::Sender<defragment::Request>) {
-    let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
+    let store = booted.store.clone();
+    let disk = booted.wal.disk().clone();
     let (defragment_sender, defragment_receiver) = mpsc::channel(limits::DEFRAGMENT_REQUESTS_MAX);
     let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk);
     // A read-only member knows that its store is corrupt.
@@ -221,7 +223,8 @@ fn snapshot_workers<D: Disk, B: Backend>(
     entry_reader: EntryReadWorker<D>,
 ) -> (SnapshotWorkers<D, B>, CopierHandle) {
     let SnapshotWorkerQueues { requests, installs, events } = queues;
-    let (paths, state) = (&config.data.paths, handle.shared_state());
+    let paths = &config.data.paths;
+    let state = handle.shared_state();
     let (copier, copier_handle) =
         copier(store.backend().clone(), disk.clone(), &paths.snap(), config.store.copy_chunk, state);
     let installer = Installer::new(store, disk, paths.clone(), installs, events.clone(), handle.memory().clone());

@@ -14,7 +14,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Saves the peers at a join, restores them while the store has no membership, and then removes the file.
 pub(crate) async fn save_or_restore(booted: &mut Booted<impl Disk, impl Backend>, paths: &MemberPaths) {
-    let (disk, path) = (booted.wal.disk().clone(), paths.member().join(NAME));
+    let disk = booted.wal.disk().clone();
+    let path = paths.member().join(NAME);
     if !booted.existing_members.is_empty() {
         let lines: Vec<_> = booted.existing_members.iter().map(member::encode).collect();
         if let Err(error) = write_atomically(&disk, &paths.member(), NAME, &lines.join(&b'\n')).await {

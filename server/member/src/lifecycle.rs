@@ -134,7 +134,9 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
         marker::write(&disk, &config.data.paths, &fault).await;
     }
     if matches!(result, Ok(ExitReason::Signal(_))) && !health.is_corrupt() {
-        let (store, data, quota) = (parts.member.store().clone(), config.data.clone(), config.limits.quota_bytes);
+        let store = parts.member.store().clone();
+        let data = config.data.clone();
+        let quota = config.limits.quota_bytes;
         let save = async move { save_at_stop(&disk, &store, &data, quota).await };
         let _ = spawn_tracked(host, "detcd-index", save)?.await;
     }
@@ -200,10 +202,12 @@ async fn serve<B: Backend, H: Runtime<B>>(
     config: &Config,
     host: &mut H,
 ) -> Result<ExitReason<H::Signal>, Failure> {
-    let (health, publishing) = (member.driver().state().store_health(), prepare_to_serve(member, config));
+    let health = member.driver().state().store_health();
+    let publishing = prepare_to_serve(member, config);
     tokio::pin!(publishing);
     if config.raft.initial_election_tick_advance {
-        let (context, raft) = (member.clone(), config.raft.clone());
+        let context = member.clone();
+        let raft = config.raft.clone();
         task::spawn(async move { election::advance(&context, raft).await });
     }
     let (mut is_published, mut driver_stopped) = (false, false);

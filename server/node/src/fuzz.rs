@@ -107,7 +107,8 @@ impl Member {
         let outcome = config::read(&flags, &[], |path| std::fs::read(path));
         let Ok(Request::Start(config)) = outcome.result else { panic!("invalid flags: {:?}", outcome.result) };
         let handle = MemberHandle::start(*config, Environment::embedded(outcome.settings)).expect("a thread");
-        let (member, started) = (Self { directory, handle }, Instant::now());
+        let member = Self { directory, handle };
+        let started = Instant::now();
         while UnixStream::connect(member.directory.join("client")).is_err() {
             assert!(started.elapsed() < TIMEOUT, "the member did not start listening");
             std::thread::sleep(IDLE);
@@ -124,7 +125,8 @@ impl Member {
         let (first, mut frames) = request.split_at(head.map_or(request.len(), |end| end + 4));
         // The member may respond and close before it has read everything.
         let _ = socket.write_all(first);
-        let (mut response, mut chunk) = (Vec::new(), [0; 16 << 10]);
+        let mut response = Vec::new();
+        let mut chunk = [0; 16 << 10];
         while let Ok(length @ 1..) = socket.read(&mut chunk) {
             let _ = socket.write_all(std::mem::take(&mut frames));
             response.extend_from_slice(&chunk[..length]);

@@ -202,7 +202,8 @@ impl<'a, B: Backend> Proposer<'a, B> {
         when_full: WhenFull,
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
-        let (driver, mut backoff) = (self.member.driver(), FIRST_LEADER_POLL);
+        let driver = self.member.driver();
+        let mut backoff = FIRST_LEADER_POLL;
         loop {
             leaderless.store(driver.state().leader().is_none(), Ordering::Relaxed);
             let result = match is_urgent {

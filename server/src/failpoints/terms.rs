@@ -32,7 +32,8 @@ pub(super) struct Terms {
 impl Terms {
     pub(super) fn parse(text: &str, entropy: Entropy) -> Result<Self, String> {
         let invalid = || format!(r#"invalid terms {text:?}; expected for example panic, return("x") or 2*sleep("1s")"#);
-        let (mut rest, mut chain) = (text.trim(), Vec::new());
+        let mut rest = text.trim();
+        let mut chain = Vec::new();
         loop {
             let modifiers = std::iter::from_fn(|| take_modifier(&mut rest)).collect();
             chain.push((modifiers, take_action(&mut rest).ok_or_else(invalid)?));

@@ -84,7 +84,8 @@ impl Controller {
             }
             Command::Chaos(config) => {
                 let result = self.cluster.heal().await;
-                let (seed, members) = (config.seed, self.cluster.endpoints().len());
+                let seed = config.seed;
+                let members = self.cluster.endpoints().len();
                 self.chaos = result.is_ok().then(|| Chaos::at_next_step(seed, Schedule::new(config, members)));
                 result
             }

@@ -110,7 +110,8 @@ impl Restores {
     }
 
     fn restore(&mut self, archive: &Archive, timeline: u64, plan: RestorePlan) -> Result<(), Violation> {
-        let (revision, is_whole) = (plan.revision, plan.last_whole().revision == plan.revision);
+        let revision = plan.revision;
+        let is_whole = plan.last_whole().revision == plan.revision;
         let history = if is_whole { History::Uncompacted } else { History::Discarded };
         let tables =
             finish(async { read_tables(&Replay::open(archive.clone(), timeline, plan, history).await?).await })?;

@@ -34,7 +34,8 @@ pub fn check(options: &Options, peaks: &HighWaterMarks, rows: &Rows) -> Result<(
 /// addition, a restart reads the WAL from its newest snapshot record, and the next record waits for a store commit,
 /// which may be slow.
 fn entries_max(options: &Options) -> u64 {
-    let (retained, batch) = (options.member.catch_up_entries, u64::from(Limits::DEFAULT.apply_entries_max));
+    let retained = options.member.catch_up_entries;
+    let batch = u64::from(Limits::DEFAULT.apply_entries_max);
     retained + retained.clamp(1, limits::TRIM_THRESHOLD_MAX) + batch + options.member.snapshot_entries + batch
 }
 

@@ -88,7 +88,8 @@ impl Compactions {
             Outcome::Success(response) => Some(revision_of(response)),
             _ => None,
         });
-        let (old, compacted) = (old_revisions.max().unwrap_or(0), logged.iter().max().copied().unwrap_or(-1));
+        let old = old_revisions.max().unwrap_or(0);
+        let compacted = logged.iter().max().copied().unwrap_or(-1);
         if old <= compacted {
             return Ok(());
         }
@@ -105,7 +106,8 @@ impl Compactions {
         match &operation.outcome {
             Outcome::Success(response) => self.check_response(operation, response, rows),
             Outcome::Rejected(_, text) if text == COMPACTED => {
-                let (mut revisions, mut is_negative_compaction) = (Vec::new(), false);
+                let mut revisions = Vec::new();
+                let mut is_negative_compaction = false;
                 match &operation.request {
                     // The current revision is never compacted, but a compaction may overtake a stream that reads it.
                     KvRequest::Range(request) if request.revision <= 0 => {}

@@ -151,7 +151,8 @@ impl ConsensusObserver {
 
 impl EngineObserver for ConsensusObserver {
     fn observe(&self, raft: &Raft) {
-        let (fingerprint, configuration) = (Fingerprint::new(raft), raft.configuration());
+        let fingerprint = Fingerprint::new(raft);
+        let configuration = raft.configuration();
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let is_same_config = last.as_ref().is_some_and(|(_, previous)| previous == configuration);
         match &mut *last {
@@ -309,7 +310,8 @@ impl Inner {
 
     /// Whether `member` has persisted the entire log of `other`.
     fn has_log_of(&self, member: MemberId, other: &MemberState) -> bool {
-        let (last, last_digest) = (other.last_index(), other.log.back().map(|(_, digest)| *digest));
+        let last = other.last_index();
+        let last_digest = other.log.back().map(|(_, digest)| *digest);
         let digest =
             last_digest.or_else(|| self.digests.get(&other.base).map(|(digest, _)| *digest)).unwrap_or_default();
         self.members.get(&member).is_some_and(|state| state.has_persisted(last, digest))
@@ -382,7 +384,8 @@ impl Inner {
         if let Some((retained, last)) = truncation.filter(|_| raft.is_leader() && previous_leader_term == Some(term)) {
             return Err(format!("a leader keeps only {retained} of {last} entries"));
         }
-        let (state, ballot) = (self.members.get_mut(&id).expect("member is registered"), raft.ballot());
+        let state = self.members.get_mut(&id).expect("member is registered");
+        let ballot = raft.ballot();
         (state.term, state.persisted) = (term, raft.persisted());
         if state.ballot != (ballot.term, ballot.vote) {
             state.ballot = (ballot.term, ballot.vote);
@@ -420,7 +423,8 @@ impl Inner {
     /// Checks that a leader only commits an entry of its own term that a quorum has persisted (Raft paper, section
     /// 5.4.2). The configuration may have changed in this step, so either one may provide the quorum.
     fn check_commit(&self, raft: &Raft) -> Result<(), String> {
-        let (commit, state) = (raft.commit(), &self.members[&raft.id()]);
+        let commit = raft.commit();
+        let state = &self.members[&raft.id()];
         let Some((term, digest)) = state.get(commit) else { return Ok(()) };
         if term != raft.term() {
             return Err(format!("commits {commit} of term {term}, counting copies in term {}", raft.term()));
@@ -441,7 +445,8 @@ impl Inner {
     /// Checks that the configuration results from committed changes, that at most one change is uncommitted, and that
     /// the member does not campaign with a committed change unapplied.
     fn check_configuration(&mut self, raft: &Raft, is_same_config: bool) -> Result<(), String> {
-        let (commit, applied) = (raft.commit(), raft.applied().max(raft.log().base().index));
+        let commit = raft.commit();
+        let applied = raft.applied().max(raft.log().base().index);
         let configuration = raft.configuration();
         let state = self.members.get_mut(&raft.id()).expect("member is registered");
         if !is_same_config && state.configuration != *configuration {

@@ -41,7 +41,8 @@ pub fn check(shares: &Shares, overdraft: Option<(Consumer, usize)>, history: &Hi
     let responses = history.operations.iter().map(|operation| (Consumer::Responses, response_bytes(operation)));
     match overdraft.into_iter().chain(responses).find(|(consumer, bytes)| shares.get(*consumer) < *bytes) {
         Some((consumer, bytes)) => {
-            let (name, share) = (consumer.name(), shares.get(consumer));
+            let name = consumer.name();
+            let share = shares.get(consumer);
             Err(Violation::new(Invariant::Bounds, format!("{name} held {bytes} bytes, but the share is {share}")))
         }
         None => Ok(()),

@@ -145,7 +145,8 @@ pub fn check(history: &History, alarms: &AlarmHistory, quotas: &Quotas<'_>) -> R
         // Operations are in completion order.
         let earlier_count = completions.partition_point(|(completed, _)| *completed < operation.invoked);
         let from = earlier_count.checked_sub(1).map_or(0, |last| completions[last].1);
-        let (cost, quota) = (cost(&operation.request), quotas.for_slot(operation.member_index));
+        let cost = cost(&operation.request);
+        let quota = quotas.for_slot(operation.member_index);
         let sizes = slot_sizes.get(operation.member_index).map_or(&[][..], Vec::as_slice);
         let mut sizes = sizes_between(sizes, operation.invoked, operation.completed).peekable();
         let is_measured = sizes.peek().is_some();

@@ -76,7 +76,8 @@ fn read_wal(machine: &Machine, dir: &Path, segments: Segments) -> Result<Option<
 
 /// The log position in the name of the newest `.snap` file. This is usually the WAL's newest snapshot record.
 fn newest_snap(machine: &Machine) -> LogPosition {
-    let (disk, dir) = (MemoryDisk::new(), Path::new(DATA_DIR).join("member/snap"));
+    let disk = MemoryDisk::new();
+    let dir = Path::new(DATA_DIR).join("member/snap");
     let is_snap = |path: &Path| path.extension().is_some_and(|extension| extension == "snap");
     for (path, bytes) in machine.lock().image.files_in(&dir, is_snap) {
         disk.put(&path, bytes);
@@ -336,7 +337,8 @@ impl Replay {
             }
             EntryKind::ConfChangeV2 => return Err(format!("entry {index} is a joint configuration change")),
         };
-        let (mut rejection, mut revision) = (None, self.current());
+        let mut rejection = None;
+        let mut revision = self.current();
         if let Some(mut apply_run) = apply_run {
             match apply_run.advance(self, usize::MAX) {
                 Ok(Step::Done(outcome)) => {

@@ -105,7 +105,8 @@ impl Rows {
         let is_kept = |info: &RowInfo| info.is_kept_at(revision, keep_mode);
         // Rows are sorted by revision.
         let count_up_to = |revision| self.row_infos.partition_point(|info| info.main <= revision);
-        let (compacted_end, end) = (count_up_to(compacted.min(revision)), count_up_to(revision));
+        let compacted_end = count_up_to(compacted.min(revision));
+        let end = count_up_to(revision);
         // etcd treats a key as deleted if this same revision deleted it and put it again.
         let changes =
             self.changes.get(&revision).filter(|_| compacted < revision && matches!(keep_mode, KeepMode::Live));
@@ -169,7 +170,8 @@ impl PrefixCrcs {
 
     /// Extends `crc` with the given rows.
     fn append(&self, crc: u32, rows: Range<usize>) -> u32 {
-        let (prefix_crc, bytes) = (self.crcs[rows.start], self.ends[rows.end] - self.ends[rows.start]);
+        let prefix_crc = self.crcs[rows.start];
+        let bytes = self.ends[rows.end] - self.ends[rows.start];
         if bytes == 0 {
             return crc;
         }

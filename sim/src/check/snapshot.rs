@@ -79,7 +79,8 @@ fn assemble_file(download: &DownloadedSnapshot) -> Result<Vec<u8>, String> {
 }
 
 async fn read_tables(file: Vec<u8>) -> Result<Tables, Fault> {
-    let (disk, path) = (MemoryDisk::new(), PathBuf::from("db"));
+    let disk = MemoryDisk::new();
+    let path = PathBuf::from("db");
     disk.put(&path, file);
     let handle = disk.open(&path, Access::Read).await.map_err(Fault::disk("open", &path))?;
     let reader = Reader::open(handle, path).await?;

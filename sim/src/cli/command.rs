@@ -106,7 +106,8 @@ fn run_campaign(args: &Arguments) -> io::Result<bool> {
         tally.into_inner().expect("runs catch panics, so the lock is not poisoned");
     error.map_or(Ok(()), Err)?;
     // Measured before shrinking, so that its extra runs count toward neither total.
-    let (wall_seconds, cpu_time) = (started.elapsed().as_secs_f64(), cpu_seconds());
+    let wall_seconds = started.elapsed().as_secs_f64();
+    let cpu_time = cpu_seconds();
     for (seed, violation) in failed.iter().take(EXPLAINED_FAILURES_MAX) {
         match args.spec.explain(*seed, violation, &args.artifacts) {
             Ok(lines) => lines.iter().for_each(|line| print_line(line)),

@@ -150,7 +150,8 @@ impl Administrator {
     async fn replace_user(&mut self, user: String) {
         self.submit(&AuthChange::DeleteUser(user.clone())).await;
         tokio::time::sleep(Duration::from_millis(self.rng.draw(0, 1_000))).await;
-        let (add, role) = (self.add_user(user.clone()), self.random_role());
+        let add = self.add_user(user.clone());
+        let role = self.random_role();
         self.submit(&add).await;
         self.submit(&AuthChange::GrantRole(user, role)).await;
     }

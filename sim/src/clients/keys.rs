@@ -53,7 +53,8 @@ impl Keys {
 
 /// Precomputed names for a small keyspace, because a client needs several per operation.
 static SHORT_NAMES: [[u8; 3]; 100] = {
-    let (mut names, mut number) = ([*b"k00"; 100], 0u8);
+    let mut names = [*b"k00"; 100];
+    let mut number = 0u8;
     while number < 100 {
         names[number as usize] = [b'k', b'0' + number / 10, b'0' + number % 10];
         number += 1;

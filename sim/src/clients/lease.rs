@@ -243,7 +243,9 @@ impl LeaseHolder {
         self.value_count += 1;
         let value = Bytes::from(format!("{}:{};", self.id, self.value_count));
         let request = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
-        let (op, invoked, client) = (KvRequest::Put(request.clone()), self.context.recorder.begin(), self.id);
+        let op = KvRequest::Put(request.clone());
+        let invoked = self.context.recorder.begin();
+        let client = self.id;
         self.context.trace.record_event(|| TraceEvent::Invoked { client, invoked, text: op.summary() });
         let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, self.link.put(&request)).await {
             Ok(Ok(response)) => {

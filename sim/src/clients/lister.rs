@@ -54,7 +54,9 @@ impl Lister {
 
     /// Fetches one page and records it in the KV history.
     async fn fetch_page(&self, link: &Link, request: &pb::RangeRequest) -> Option<pb::RangeResponse> {
-        let (op, invoked, client) = (KvRequest::Range(request.clone()), self.context.recorder.begin(), self.id);
+        let op = KvRequest::Range(request.clone());
+        let invoked = self.context.recorder.begin();
+        let client = self.id;
         self.context
             .trace
             .log_values(&[client, invoked, op.digest()], || format!("lister {client} asks {invoked}: {op:?}"));

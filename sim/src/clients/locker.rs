@@ -130,7 +130,8 @@ impl Locker {
 
     /// Executes an operation and records it in the KV history.
     async fn record(&self, op: KvRequest, call: impl AsyncFnOnce(&Link) -> Result<KvResponse, Status>) -> Outcome {
-        let (invoked, client) = (self.context.recorder.begin(), self.id);
+        let invoked = self.context.recorder.begin();
+        let client = self.id;
         self.context.trace.record_event(|| TraceEvent::Invoked { client, invoked, text: op.summary() });
         let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, call(&self.link)).await {
             Ok(Ok(response)) => Outcome::Success(response),

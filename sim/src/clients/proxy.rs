@@ -38,7 +38,8 @@ const CERTIFICATE: &str = "certificate:";
 
 /// Adds a proxy to each member's client.
 pub(super) fn install(members: &mut [LocalClient], options: &Options) {
-    let (direct, mut rng) = (members.to_vec(), rng_for(options.seed, "proxy"));
+    let direct = members.to_vec();
+    let mut rng = rng_for(options.seed, "proxy");
     let limits = Limits {
         stream_bytes: pick(&mut rng, &[2_000, 50_000, 4 << 20]),
         queued_bytes: pick(&mut rng, &[1 << 20, 256 << 20]),

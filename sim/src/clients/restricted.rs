@@ -43,7 +43,8 @@ impl RestrictedClient {
     /// Creates client `id`, which authenticates as `user`.
     #[must_use]
     pub fn new(id: u64, user: String, context: &Arc<ClientContext>) -> Self {
-        let (rng, keys) = (Entropy::seeded(context.client_seed(id)), Keys::from_load(&context.options.load));
+        let rng = Entropy::seeded(context.client_seed(id));
+        let keys = Keys::from_load(&context.options.load);
         Self { id, user, link: context.link_for_client(id), rng, keys, value_count: 0, context: Arc::clone(context) }
     }
 
@@ -66,7 +67,8 @@ impl RestrictedClient {
 
     async fn grant(&mut self, id: i64) {
         let request = pb::LeaseGrantRequest { id, ttl: pick(&mut self.rng, &[2, 5, 20]) };
-        let (sent, call) = (now(), self.link.lease_grant(&request));
+        let sent = now();
+        let call = self.link.lease_grant(&request);
         let result = with_timeout(call).await;
         self.record_auth_result((vec![Requirement::Authenticated], self.at_last_member()), sent, result.map(drop));
     }
@@ -75,9 +77,12 @@ impl RestrictedClient {
     async fn attach(&mut self, lease: i64) {
         self.value_count += 1;
         let value = Bytes::from(format!("{}:{};", self.id, self.value_count));
-        let (key, prev_kv) = (self.keys.draw(&mut self.rng), chance(&mut self.rng, 300));
+        let key = self.keys.draw(&mut self.rng);
+        let prev_kv = chance(&mut self.rng, 300);
         let request = pb::PutRequest { key, value, lease, prev_kv, ..pb::PutRequest::default() };
-        let (op, invoked, sent) = (KvRequest::Put(request.clone()), self.context.recorder.begin(), now());
+        let op = KvRequest::Put(request.clone());
+        let invoked = self.context.recorder.begin();
+        let sent = now();
         let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, self.link.put(&request)).await {
             Ok(Ok(response)) => Outcome::Success(KvResponse::Put(response)),
             Ok(Err(status)) => self.context.error_outcome(&status),
@@ -114,7 +119,8 @@ impl RestrictedClient {
     }
 
     async fn time_to_live(&mut self, id: i64) {
-        let (sent, keys) = (now(), chance(&mut self.rng, 800));
+        let sent = now();
+        let keys = chance(&mut self.rng, 800);
         let result = with_timeout(self.link.lease_time_to_live(&pb::LeaseTimeToLiveRequest { id, keys })).await;
         let requirement = if keys { Requirement::LeaseKeys(Access::Read, id) } else { Requirement::Authenticated };
         // Every returned key must be readable, including keys attached after the permission check.
@@ -159,7 +165,8 @@ impl RestrictedClient {
         let (sender, requests) = mpsc::channel(1);
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.clone())) };
         sender.try_send(create).expect("the channel has capacity for one request");
-        let (sent, deadline) = (now(), now() + Duration::from_millis(self.rng.draw(1, WATCH_MILLIS)));
+        let sent = now();
+        let deadline = now() + Duration::from_millis(self.rng.draw(1, WATCH_MILLIS));
         let Ok(Ok(mut stream)) = tokio::time::timeout(REQUEST_TIMEOUT, self.link.watch(requests, 10)).await else {
             return;
         };
@@ -206,7 +213,8 @@ impl RestrictedClient {
         let facts = [self.id, verdict.map_or(0, |verdict| 1 + u64::from(verdict == AuthOutcome::Served(None)))];
         self.context.trace.log_values(&facts, || format!("{} needs {needs:?}: {result:?}", self.user));
         if let Some(verdict) = verdict {
-            let (user, time) = (self.user.clone(), (sent, now()));
+            let user = self.user.clone();
+            let time = (sent, now());
             self.context.recorder.claim(AuthObservation { user, needs, view, time, outcome: verdict, token });
         }
     }

@@ -76,7 +76,8 @@ impl SnapshotClient {
     /// The newest revision that the member had returned to any client before event `requested_at`. In a cluster only
     /// responses since its last restart count, because it may have lost state that other members still have.
     fn min_revision(&self, requested_at: u64) -> i64 {
-        let (history, member) = (self.context.recorder.history(), self.link.member());
+        let history = self.context.recorder.history();
+        let member = self.link.member();
         let is_single_member = self.link.member_count() == 1;
         let start_event = if is_single_member { 0 } else { history.latest_incarnation(member) };
         let is_relevant = |operation: &&Operation| {

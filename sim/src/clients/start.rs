@@ -41,7 +41,8 @@ impl Clients {
     /// The start order is part of a seed's meaning, including that maintenance clients start earlier in single-member
     /// runs. New client types must therefore start last.
     pub(crate) fn start(context: &Arc<ClientContext>, start_operators: impl FnOnce() -> Vec<JoinHandle<()>>) -> Self {
-        let (options, is_multi_member) = (&context.options, context.options.kind.is_multi_member());
+        let options = &context.options;
+        let is_multi_member = context.options.kind.is_multi_member();
         let client = |id: u64| spawn_on_node(&format!("client {id}"), 1, id + 1, Client::new(id, context).run());
         let holder = |id: u64| {
             spawn_on_node(&format!("holder {id}"), 2, id - FIRST_LEASE_CLIENT + 1, LeaseHolder::new(id, context).run())

@@ -192,7 +192,8 @@ impl Watcher {
 
     /// Lists a range and adds a watcher that starts after the list's revision.
     async fn list_and_subscribe(&mut self) -> Option<()> {
-        let (key, range_end) = (self.keys.draw(&mut self.rng), Bytes::from_static(b"l"));
+        let key = self.keys.draw(&mut self.rng);
+        let range_end = Bytes::from_static(b"l");
         let key = if chance(&mut self.rng, 500) { key } else { Bytes::from_static(b"k") };
         let revision = self.lister.as_ref()?.list(&self.link, key.clone(), range_end.clone()).await?;
         let request = pb::WatchCreateRequest {

@@ -81,8 +81,10 @@ async fn run_steps(options: &Options, check: Check, trace: Trace) -> Result<bool
     cluster.supervise(POLL_INTERVAL, write_rows(context.link())).await?;
     cluster.run_for(SETTLE_TIME).await?;
     let mut rng = rng_for(options.seed, "rows\0\0");
-    let (slot, key) = (rng.draw(0, options.cluster.members as u64 - 1) as usize, key(rng.draw(1, ROWS)));
-    let (id, leader) = (cluster.net.id_at(slot), cluster.ledger.leader().expect("the cluster has a leader"));
+    let slot = rng.draw(0, options.cluster.members as u64 - 1) as usize;
+    let key = key(rng.draw(1, ROWS));
+    let id = cluster.net.id_at(slot);
+    let leader = cluster.ledger.leader().expect("the cluster has a leader");
     let revision = flip_bit(cluster.worlds[slot].machine(), &key, rng.draw(0, 63));
     let expected = match check {
         Check::Initial => return expect_startup_failure(&mut cluster, slot).await.map(|()| slot == leader),

@@ -103,7 +103,8 @@ async fn run_steps(
     let writers: Vec<_> = (0..CLIENTS).map(|id| client_node.spawn(client(id).run())).collect();
     cluster.run_for(WRITE_BEFORE).await?;
     let leader = cluster.ledger.leader().expect("the cluster has a leader");
-    let (leader_id, link) = (cluster.net.id_at(leader).0, context.link());
+    let leader_id = cluster.net.id_at(leader).0;
+    let link = context.link();
     let via_slot = (leader + 1 + rng.draw(0, options.cluster.members as u64 - 2) as usize) % options.cluster.members;
     let departed_at = now();
     trace.log(|| format!("{leader_id:x} at {leader} leaves: {departure:?}"));

@@ -27,7 +27,8 @@ pub(crate) struct LeaderMover {
 
 impl LeaderMover {
     pub(crate) fn new(context: &ClientContext, net: Net) -> Self {
-        let (options, trace) = (&context.options, context.trace.clone());
+        let options = &context.options;
+        let trace = context.trace.clone();
         let rng = rng_for(options.seed, "move");
         Self { link: context.link(), net, mean_interval_millis: options.cluster.move_millis, rng, trace }
     }

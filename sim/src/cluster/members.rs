@@ -271,7 +271,8 @@ impl Members for Cluster {
         }
         let blackouts = tokio::spawn(Blackouts::new(options, machines).run(deadline));
         let run_faults = |mut world: World, slot: usize| {
-            let (faults, seed) = (options.faults.clone(), member_seed(options, slot));
+            let faults = options.faults.clone();
+            let seed = member_seed(options, slot);
             let schedule = FaultSchedule::new(faults, seed, options.fault_seconds, &world);
             async move { (schedule.run(&mut world).await, world) }
         };

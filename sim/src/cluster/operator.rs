@@ -260,7 +260,8 @@ impl Operator {
         let link = self.link.clone();
         link.select_member(slot);
         tokio::spawn(async move {
-            let (peer_ur_ls, is_learner) = (vec![url], action == Action::AddLearner);
+            let peer_ur_ls = vec![url];
+            let is_learner = action == Action::AddLearner;
             match action {
                 Action::AddVoter | Action::AddLearner => {
                     link.member_add(&pb::MemberAddRequest { peer_ur_ls, is_learner }).await.map(drop)

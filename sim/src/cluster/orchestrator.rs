@@ -250,7 +250,8 @@ impl Cluster {
     /// unreachable at first. No second cluster may start.
     pub(super) async fn lose_quorum(&mut self, options: &Options) -> Result<(), Violation> {
         let Some(mut orchestrator) = Orchestrator::new(self, options) else { return Ok(()) };
-        let (survivor, slots) = (orchestrator.draw_slot(), 0..self.worlds.len());
+        let survivor = orchestrator.draw_slot();
+        let slots = 0..self.worlds.len();
         orchestrator.deployment.lock().has_backup = !self.worlds[survivor].should_run();
         orchestrator.deployment.lock().fault_per_mille = 100;
         slots.clone().filter(|slot| *slot != survivor).for_each(|slot| orchestrator.lose_volume(slot));

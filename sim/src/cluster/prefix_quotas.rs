@@ -72,10 +72,13 @@ async fn run_steps(options: &Options, trace: Trace) -> Result<(), Violation> {
 }
 
 async fn write_until_shutdown(id: u64, context: Arc<ClientContext>) {
-    let (link, mut rng) = (context.link(), rng_for(context.client_seed(id), "tenant"));
+    let link = context.link();
+    let mut rng = rng_for(context.client_seed(id), "tenant");
     while !context.shutdown.is_requested() {
         link.select_member(rng.draw(0, link.member_count() as u64 - 1) as usize);
-        let (key, choice, bytes) = (key(rng.draw(0, 2 * KEYS_MAX)), rng.draw(0, 99), rng.draw(0, 300) as usize);
+        let key = key(rng.draw(0, 2 * KEYS_MAX));
+        let choice = rng.draw(0, 99);
+        let bytes = rng.draw(0, 300) as usize;
         let request = async {
             match choice {
                 0 => link.delete_range(&delete(Bytes::from_static(QUOTA_KEY), b"")).await.map(drop),
@@ -118,7 +121,8 @@ async fn fill(context: Arc<ClientContext>) -> Result<(), Violation> {
     {
         return Err(violation(format!("a put failed with {status}")));
     }
-    let (accepted, stored) = (results.iter().flatten().count() as u64, usage(&link).await.keys);
+    let accepted = results.iter().flatten().count() as u64;
+    let stored = usage(&link).await.keys;
     if (accepted, stored) != (KEYS_MAX, KEYS_MAX as i64) {
         return Err(violation(format!("a quota of {KEYS_MAX} keys accepted {accepted} puts and holds {stored} keys")));
     }

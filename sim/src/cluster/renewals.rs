@@ -114,7 +114,8 @@ impl Scenario {
     }
 
     async fn run_steps(self, trace: Trace) -> Result<(), Violation> {
-        let (options, recorder) = (self.options(), Recorder::default());
+        let options = self.options();
+        let recorder = Recorder::default();
         let mut cluster = Cluster::new(&options, None, &trace, &recorder);
         let context = client_context(&options, &cluster.worlds, &trace, &recorder);
         let mut rng = rng_for(self.seed, "clocks");
@@ -187,7 +188,8 @@ impl Scenario {
             }
             Disruption::Transfers(pause_millis) => {
                 for _ in 0..TRANSFERS {
-                    let (link, from) = (context.link(), leader(cluster));
+                    let link = context.link();
+                    let from = leader(cluster);
                     link.select_member(from);
                     let request = pb::MoveLeaderRequest { target_id: cluster.net.id_at((from + 1) % self.members).0 };
                     let result = tokio::time::timeout(TRANSFER_TIMEOUT, link.move_leader(&request)).await;

@@ -14,7 +14,8 @@ const BURST_MILLIS_MAX: u64 = 300;
 
 /// Runs until `deadline`.
 pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Instant) {
-    let (mut rng, members) = (rng_for(options.seed, "bitrot"), options.cluster.members as u64);
+    let mut rng = rng_for(options.seed, "bitrot");
+    let members = options.cluster.members as u64;
     let first = rng.draw(0, members - 1);
     let corrupter = |offset| {
         let slot = (first + offset) % members;

@@ -94,7 +94,8 @@ async fn run_steps(
     cluster.recover().await?;
     cluster.supervise(POLL_INTERVAL, client(0).run_operations(OPERATIONS[0])).await?;
     let leader = cluster.ledger.leader().expect("the cluster has a leader");
-    let (isolated, joiner) = ((leader + 1) % options.cluster.members, options.cluster.members);
+    let isolated = (leader + 1) % options.cluster.members;
+    let joiner = options.cluster.members;
     cluster.net.partition(&links_where(cluster.net.slot_count(), |from, to| from == isolated || to == isolated));
     cluster.supervise(POLL_INTERVAL, client(1).run_operations(OPERATIONS[1])).await?;
 

@@ -156,11 +156,13 @@ fn wal_files(inner: &MachineState, dir: &Path) -> Vec<WalFile> {
 
 /// Parses the records of a WAL file from the format alone, without the production reader.
 fn parse_frames(file: usize, bytes: &[u8]) -> Vec<Frame> {
-    let (mut frames, mut start) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut start = 0;
     while let Some(header) = bytes.get(start..start + FRAME_HEADER_BYTES) {
         let field = u64::from_le_bytes(header.try_into().unwrap_or_default());
         let padding = if field >> 63 == 1 { field >> 56 & 7 } else { 0 };
-        let (length, padding) = ((field & 0x00ff_ffff_ffff_ffff) as usize, padding as usize);
+        let length = (field & 0x00ff_ffff_ffff_ffff) as usize;
+        let padding = padding as usize;
         let body = bytes.get(start + FRAME_HEADER_BYTES..start + FRAME_HEADER_BYTES + length);
         let Some(record) = body.filter(|_| field != 0).and_then(|body| walpb::Record::decode(body).ok()) else { break };
         let entry =

@@ -73,7 +73,8 @@ impl SimBackend {
     /// # Errors
     /// A disk operation failed.
     pub async fn open(process: Incarnation, directory: PathBuf) -> Result<Self, Fault> {
-        let (path, disk) = (directory.join("data.mdb"), SimDisk::new(process.clone()));
+        let path = directory.join("data.mdb");
+        let disk = SimDisk::new(process.clone());
         let result = disk.open(&path, Access::WriteOrCreate).await;
         let inode = result.map_err(Fault::disk("open", &path))?.inode();
         let backend = Self::new(process, directory, inode);
@@ -182,7 +183,8 @@ impl Backend for SimBackend {
 
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
         let mut inner = self.process.lock_machine();
-        let (mut rows, is_history) = (0, is_history_scan(&slice));
+        let mut rows = 0;
+        let is_history = is_history_scan(&slice);
         let mut visit = |key: &[u8], value: &[u8]| {
             rows += 1;
             visit(key, value)
@@ -243,7 +245,8 @@ impl Backend for SimBackend {
     async fn create_sibling(&self) -> Result<Self, Fault> {
         let copy_id = self.next_copy_id.fetch_add(1, Ordering::Relaxed);
         let directory = self.directory.with_file_name(format!("{COPY_PREFIX}{copy_id}"));
-        let (path, disk) = (directory.join("data.mdb"), SimDisk::new(self.process.clone()));
+        let path = directory.join("data.mdb");
+        let disk = SimDisk::new(self.process.clone());
         disk.create_dir_all(&directory).await.map_err(Fault::disk("create", &directory))?;
         let result = disk.open(&path, Access::CreateNew).await;
         let inode = result.map_err(Fault::disk("open", &path))?.inode();
@@ -251,7 +254,8 @@ impl Backend for SimBackend {
     }
 
     async fn replace(&self, copy: Self) -> Result<(), Fault> {
-        let (file, disk) = (copy.directory.join("data.mdb"), SimDisk::new(self.process.clone()));
+        let file = copy.directory.join("data.mdb");
+        let disk = SimDisk::new(self.process.clone());
         let result = disk.rename(&file, &self.directory.join("data.mdb")).await;
         result.map_err(Fault::disk("rename", &file))?;
         disk.sync_dir(&self.directory).await.map_err(Fault::disk("sync", &self.directory))?;
@@ -265,7 +269,8 @@ impl Backend for SimBackend {
     }
 
     async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
-        let (file, disk) = (copy.directory.join("data.mdb"), SimDisk::new(self.process.clone()));
+        let file = copy.directory.join("data.mdb");
+        let disk = SimDisk::new(self.process.clone());
         disk.rename(&file, to).await.map_err(Fault::disk("rename", &file))?;
         let parent = to.parent().unwrap_or(to);
         #[cfg(mutants)]

@@ -108,7 +108,8 @@ impl Machine {
             return true;
         };
         Bucket::ALL.into_iter().all(|bucket| {
-            let (mut expected, mut is_equal) = (state.tables().get(&bucket).into_iter().flatten(), true);
+            let mut expected = state.tables().get(&bucket).into_iter().flatten();
+            let mut is_equal = true;
             let result = checked::scan(stored, ScanRange::all(bucket), &mut |key, value| {
                 is_equal &= expected.next().is_some_and(|row| *row.0 == key && *row.1 == value);
                 Visit::Continue

@@ -96,7 +96,8 @@ impl SimBucket {
     /// Sends a request with these writes. If it fails, each write may still arrive. Any write may arrive again later.
     fn request<T: Send + 'static>(&self, writes: Vec<Write>, response: T) -> StorageFuture<'_, T> {
         let mut state = self.lock();
-        let (fails, millis_max) = (state.is_faulty(), if state.is_faulty() { 3_000 } else { 20 });
+        let fails = state.is_faulty();
+        let millis_max = if state.is_faulty() { 3_000 } else { 20 };
         let latency = state.delay(millis_max);
         for write in writes {
             if state.is_faulty() || fails && chance(&mut state.rng, 300) {

@@ -54,7 +54,8 @@ pub(crate) fn read_config_file(path: &Path) -> io::Result<Vec<u8>> {
 
 impl Deployment {
     pub(crate) fn for_run(options: &Options) -> Option<Self> {
-        let (slots, size) = (options.cluster.slot_count(), options.cluster.members);
+        let slots = options.cluster.slot_count();
+        let size = options.cluster.members;
         let mut rng = rng_for(options.seed, "deploy");
         let state = DeploymentState {
             agents: vec![None; slots],
@@ -96,7 +97,9 @@ struct SimEnvironment {
 
 impl Environment for SimEnvironment {
     fn poll(&self, url: &Url, request: Bytes) -> IoFuture<Bytes> {
-        let (deployment, net, from) = (self.deployment.clone(), self.net.clone(), self.slot);
+        let deployment = self.deployment.clone();
+        let net = self.net.clone();
+        let from = self.slot;
         let to = net.resolve(from, net.slot_of(url.as_str()).expect("every listed URL has a slot"));
         let round_trip = async move {
             net.transmit(from, to).await?;

@@ -51,7 +51,8 @@ impl SimForward {
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let (net, from) = (self.net.clone(), self.slot);
+        let net = self.net.clone();
+        let from = self.slot;
         let Some(to) = urls.iter().find_map(|url| net.slot_of(url)) else {
             return Box::pin(std::future::ready(Err(ForwardError::Retry)));
         };

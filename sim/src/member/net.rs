@@ -381,7 +381,8 @@ impl Net {
     /// Delivers a local notification to the member at `slot` after a short delay.
     fn notify_local(&self, slot: usize, payload: Payload) {
         let mut inner = self.lock();
-        let (due, local) = (now() + inner.draw_delay(), inner.endpoint(slot));
+        let due = now() + inner.draw_delay();
+        let local = inner.endpoint(slot);
         inner.enqueue(Packet { from: local, to: local, payload, number: 0 }, due);
         self.wake(inner);
     }
@@ -502,7 +503,8 @@ impl Inner {
 
     fn deliver(&mut self, packet: Packet) {
         let (from, to) = (packet.from, packet.to);
-        let (link, number) = ((from.slot, to.slot), packet.number);
+        let link = (from.slot, to.slot);
+        let number = packet.number;
         self.links[link.0][link.1].in_flight -= 1;
         let is_cut = self.blocked_links.contains(&link);
         let should_buffer = self.faults.buffers_while_paused;

@@ -333,8 +333,9 @@ impl World {
         self.machine.lock().trace.log(|| "start".to_owned());
         self.record_stage(ProcessStage::Starting);
         let settings = self.boot_settings();
-        let (config, event_tx, seed) =
-            (self.config.clone(), self.channels.event_tx.clone(), self.rng.draw(0, u64::MAX));
+        let config = self.config.clone();
+        let event_tx = self.channels.event_tx.clone();
+        let seed = self.rng.draw(0, u64::MAX);
         let (shared, node) = (self.shared.clone(), self.node.clone());
         let wall_millis = self.wall_millis();
         self.node.spawn(async move {

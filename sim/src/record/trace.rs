@@ -33,7 +33,8 @@ const FNV_PRIME: u64 = 0x0100_0000_01b3;
 impl Trace {
     #[must_use]
     pub fn new(output: TraceOutput) -> Self {
-        let (hash, clock) = (Arc::new(Mutex::new(FNV_OFFSET_BASIS)), Arc::default());
+        let hash = Arc::new(Mutex::new(FNV_OFFSET_BASIS));
+        let clock = Arc::default();
         Self { hash, output, member: None, timeline: None, clock }
     }
 

@@ -179,7 +179,8 @@ fn event_lists(
         );
     }
     for entry in input.timeline {
-        let (at, member_index) = (micros(entry), entry.member_index.map_or(-1, |member_index| member_index as i64));
+        let at = micros(entry);
+        let member_index = entry.member_index.map_or(-1, |member_index| member_index as i64);
         let member_index = if is_single_member && entry.member_index.is_none() { 0 } else { member_index };
         match &entry.event {
             TraceEvent::Stage(stage) => add("stages", 0, format!("[{member_index},{at},\"{}\"]", stage.name())),
@@ -282,7 +283,8 @@ fn operations(entries: &[TimelineEntry]) -> BTreeMap<u64, OperationSpan> {
     for entry in entries {
         match &entry.event {
             TraceEvent::Invoked { client, invoked, text } => {
-                let (sent_at, request) = (micros(entry), text.clone());
+                let sent_at = micros(entry);
+                let request = text.clone();
                 let span = OperationSpan {
                     client: *client,
                     sent_at,
@@ -308,7 +310,8 @@ fn message_spans(entries: &[TimelineEntry]) -> BTreeMap<u64, MessageSpan> {
     for entry in entries {
         match &entry.event {
             TraceEvent::Sent { number, from, to, text } => {
-                let (sent, text) = (micros(entry), text.clone());
+                let sent = micros(entry);
+                let text = text.clone();
                 messages.insert(*number, MessageSpan { sent, from: *from, to: *to, text, ends: Vec::new() });
             }
             TraceEvent::Ended { number, delivery } => {

@@ -287,7 +287,8 @@ pub(crate) fn restrict_to_auto(options: &mut Options) {
     let mut rng = rng_for(options.seed, "auto");
     let Options { cluster, member, load, faults, .. } = options;
     cluster.members = pick(&mut rng, &[1, 3, 3, 3, 3, 5, 5]);
-    let (change_millis, spares) = (pick(&mut rng, &[1_000, 2_500, 5_000]), 5 - cluster.members);
+    let change_millis = pick(&mut rng, &[1_000, 2_500, 5_000]);
+    let spares = 5 - cluster.members;
     cluster.membership_changes = MembershipChanges { change_millis, spares, ..MembershipChanges::NONE };
     (cluster.mixed_seed, cluster.has_slow_follower) = (None, false);
     (member.separate_wal_dir, member.quota_bytes, member.retention_seconds) = (false, 0, 0);
@@ -301,7 +302,8 @@ pub(crate) fn restrict_to_auto(options: &mut Options) {
 
 /// A corrupt member counts as failed, so these runs have a fixed membership in which a minority may fail.
 fn draw_store_faults(options: &mut Options) {
-    let (mut rng, cluster) = (rng_for(options.seed, "sealed"), &mut options.cluster);
+    let mut rng = rng_for(options.seed, "sealed");
+    let cluster = &mut options.cluster;
     let is_eligible = cluster.members >= 3 && cluster.membership_changes == MembershipChanges::NONE;
     if is_eligible && options.kind == Kind::Cluster && chance(&mut rng, 350) {
         cluster.store_fault_millis = pick(&mut rng, &[1_500, 4_000, 10_000]);

@@ -316,7 +316,8 @@ impl Options {
     /// fail.
     #[must_use]
     pub fn memory_shares(&self) -> Shares {
-        let (mut rng, limits) = (rng_for(self.seed, "memory"), self.watch.limits);
+        let mut rng = rng_for(self.seed, "memory");
+        let limits = self.watch.limits;
         let ample = 4 * limits.outbox.bytes.max(limits.chunk.bytes);
         let shares = Shares::default().with(Consumer::WatchEvents, pick(&mut rng, &[ample, ample, 1_000]));
         let mut shares = shares.with(Consumer::WatchCache, 2 * limits.recent_bytes).with(Consumer::Probes, 1 << 20);
@@ -370,7 +371,8 @@ impl Options {
 
     /// Draws the behaviours that only some watch clients have.
     fn draw_watch(&mut self) {
-        let (seed, watch) = (self.seed, &mut self.watch);
+        let seed = self.seed;
+        let watch = &mut self.watch;
         let page = pick(&mut rng_for(seed, "lists"), &[None, None, Some(2), Some(7)]);
         watch.page_size = page.map(|page: i64| page.max(self.load.keys.cast_signed() / LIST_PAGES_MAX));
         watch.relies_on_progress_notify =

@@ -46,7 +46,8 @@ pub(crate) fn check_run(
     let members = ledger.map_or(1, ConsensusLedger::member_count);
     let (history, rows) = kv_history::check(options, recorder, &replay_state, members, quiet.healed)?;
     if let (Some(users), Some(ledger)) = (options.users(), ledger) {
-        let (results, progress) = (&replay_state.results, &ledger.progress());
+        let results = &replay_state.results;
+        let progress = &ledger.progress();
         let auth_context = AuthContext { log: &log, results, rows: &rows, progress };
         permissions::check(&auth_context, &history, |client| users.user_of_client(client))?;
     }

@@ -124,7 +124,8 @@ impl Harness {
         let member = Member { id: MEMBER, ..Member::default() };
         let membership =
             Membership::restore([member], [MemberId(0)], None).expect("one current and one removed member");
-        let (store, reference) = (Store { membership, ..Store::default() }, ReferenceStore::default());
+        let store = Store { membership, ..Store::default() };
+        let reference = ReferenceStore::default();
         Self { store, tombstones: BTreeMap::new(), reference, compared: (0, 0), slices }
     }
 
@@ -199,7 +200,8 @@ impl Harness {
         loop {
             let swept = self.store.index.compact(revision, from.as_deref(), slices.step());
             for (row_revision, kind) in swept.dead {
-                let (row, tombstone) = (self.store.rows.remove(&row_revision), self.tombstones.remove(&row_revision));
+                let row = self.store.rows.remove(&row_revision);
+                let tombstone = self.tombstones.remove(&row_revision);
                 assert_eq!(
                     (row.is_some(), tombstone.is_some()),
                     (kind == RowKind::Put, kind != RowKind::Put),
@@ -224,7 +226,8 @@ impl Harness {
         }
         let member = |member: &Member| (member.id, (member.name.clone(), member.client_urls.clone()));
         let members = self.store.membership.iter().map(member).collect();
-        let (version, downgrade) = (self.store.membership.cluster_version(), self.store.membership.downgrade().clone());
+        let version = self.store.membership.cluster_version();
+        let downgrade = self.store.membership.downgrade().clone();
         assert_eq!((members, version, downgrade), self.reference.cluster);
         assert_eq!(self.store.alarms.iter().collect::<Vec<_>>(), self.reference.alarms());
         let leases: BTreeMap<LeaseId, LeaseRow> = self.store.leases.rows().map(|row| (row.id, row)).collect();

@@ -208,7 +208,9 @@ impl<'a> CommandGenerator<'a> {
 
     /// A transaction that puts many adjacent keys.
     fn bulk_put(&mut self) -> Command {
-        let (first, count, lease) = (self.byte(), self.choose(BULK_PUTS_MAX) + 1, self.lease());
+        let first = self.byte();
+        let count = self.choose(BULK_PUTS_MAX) + 1;
+        let lease = self.lease();
         let are_long = self.one_in(4);
         let key = |index: u8| if are_long { long_key(index) } else { numbered_key(index) };
         let put = |index: u8| PutRequest { key: key(first.wrapping_add(index)), lease, ..PutRequest::default() };
@@ -221,7 +223,8 @@ impl<'a> CommandGenerator<'a> {
     /// Deletes a run of numbered keys that spans one or more index leaves.
     fn bulk_delete(&mut self) -> Command {
         let (first, count) = (self.byte(), self.byte());
-        let (key, range_end) = (numbered_key(first), numbered_key(first.saturating_add(count)));
+        let key = numbered_key(first);
+        let range_end = numbered_key(first.saturating_add(count));
         Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: self.one_in(2) })
     }
 

@@ -219,7 +219,8 @@ impl ReferenceStore {
             return (Err(Rejected::LeaseNotFound), vec![]);
         }
         let before = self.state().clone();
-        let (mut state, mut changes) = (before.clone(), Vec::new());
+        let mut state = before.clone();
+        let mut changes = Vec::new();
         for key in self.keys_of(request.id) {
             state.remove(&key);
             changes.push((None, key.clone(), before.get(&key).cloned()));

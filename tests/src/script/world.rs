@@ -77,7 +77,9 @@ impl World {
             "trim" => Input::Trimmed { upto: words.index()? },
             "unreachable" => Input::Unreachable { member: words.member()? },
             "propose" => {
-                let (ticket, kind, payload) = (ticket(words)?, words.kind(), words.text()?);
+                let ticket = ticket(words)?;
+                let kind = words.kind();
+                let payload = words.text()?;
                 let only_in = if words.consume("in") { Some(words.term()?) } else { None };
                 Input::Proposed { ticket, kind, payload, only_in }
             }
@@ -97,7 +99,8 @@ impl World {
     fn start_cluster(&mut self, words: &mut Words<'_>, out: &mut String) -> CommandResult {
         let voters = words.members();
         for &id in &voters {
-            let (mut config, mut restored) = (Config::new(id), initial_state(Configuration::of_voters(voters.clone())));
+            let mut config = Config::new(id);
+            let mut restored = initial_state(Configuration::of_voters(voters.clone()));
             let mut options = Words::new(words.rest());
             self.read_options(&mut options, &mut config, &mut restored)?;
             self.start(config, restored, out)?;
@@ -108,7 +111,8 @@ impl World {
 
     fn start_member(&mut self, words: &mut Words<'_>, out: &mut String) -> CommandResult {
         let id = words.member()?;
-        let (mut config, mut restored) = (Config::new(id), initial_state(words.configuration()?));
+        let mut config = Config::new(id);
+        let mut restored = initial_state(words.configuration()?);
         self.read_options(words, &mut config, &mut restored)?;
         self.start(config, restored, out)
     }
@@ -141,7 +145,8 @@ impl World {
     }
 
     fn start(&mut self, config: Config, restored: Restored, out: &mut String) -> CommandResult {
-        let (id, disk) = (config.id, Disk::new(&restored));
+        let id = config.id;
+        let disk = Disk::new(&restored);
         let mut effects = Vec::new();
         match Raft::restore(config.clone(), restored) {
             Ok(mut raft) => {
@@ -290,7 +295,9 @@ impl World {
     fn show(&self, id: MemberId, out: &mut String) -> CommandResult {
         let raft = &self.members.get(&id).ok_or("no such member")?.raft;
         let (term, last, commit) = (raft.term(), raft.last(), raft.commit());
-        let (role, persisted, applied) = (raft.role().name(), raft.persisted(), raft.applied());
+        let role = raft.role().name();
+        let persisted = raft.persisted();
+        let applied = raft.applied();
         let _ = writeln!(
             out,
             "{id}: {role} t{term} last {last} persisted {persisted} commit {commit} applied {applied} base {}",

@@ -81,7 +81,8 @@ impl CountNode {
 
     /// Divides `entries` index entries from `start` on into bottom nodes.
     fn bottoms(keys: &KeyMap<Slot>, start: Box<[u8]>, mut entries: usize, per_node: usize) -> Vec<Self> {
-        let (mut nodes, mut node) = (Vec::new(), Self::bottom(start.clone()));
+        let mut nodes = Vec::new();
+        let mut node = Self::bottom(start.clone());
         keys.walk((Bound::Included(&start), Bound::Unbounded), |key, slot| {
             if node.entries == per_node {
                 nodes.push(core::mem::replace(&mut node, Self::bottom(key.to_vec().into())));

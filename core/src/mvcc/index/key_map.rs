@@ -144,7 +144,8 @@ impl<V> KeyMap<V> {
             LeafBuilder { leaves: Vec::with_capacity(self.leaves.len()), current: Leaf::EMPTY, target_len: LEN_MAX };
         let mut leaves = core::mem::take(&mut self.leaves).into_iter().peekable();
         let mut new_entries = Vec::new();
-        let (mut bound, mut leaf) = (Box::default(), leaves.next().map_or(Leaf::EMPTY, |(_, leaf)| leaf));
+        let mut bound = Box::default();
+        let mut leaf = leaves.next().map_or(Leaf::EMPTY, |(_, leaf)| leaf);
         loop {
             let next = leaves.peek().map(|(bound, _)| &**bound);
             while let Some((key, item)) = items.next_if(|(key, _)| next.is_none_or(|next| *key < next)) {
@@ -261,7 +262,8 @@ const fn upto(key: &[u8]) -> Bounds<'_> {
 
 /// The shortest bound that separates two leaves.
 fn bound_between<V>(left: &Leaf<V>, right: &Leaf<V>) -> Box<[u8]> {
-    let (last, mut first) = (left.key(left.len() - 1).to_vec(), right.key(0).to_vec());
+    let last = left.key(left.len() - 1).to_vec();
+    let mut first = right.key(0).to_vec();
     first.truncate(common_prefix_len(&last, &first) + 1);
     first.into()
 }

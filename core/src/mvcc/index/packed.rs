@@ -21,7 +21,10 @@ impl KeyIndex {
     /// which the next chunk starts. Changes after `revision` are left out, so apply may continue between chunks.
     #[must_use]
     pub fn pack(&self, revision: i64, from: Option<&[u8]>, bytes_max: usize, chunk: &mut Vec<u8>) -> Option<Bytes> {
-        let (mut previous, mut current, mut resume, start) = (Vec::new(), Vec::new(), None, chunk.len());
+        let mut previous = Vec::new();
+        let mut current = Vec::new();
+        let mut resume = None;
+        let start = chunk.len();
         self.keys.walk((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), |key, slot| {
             if start < chunk.len() && bytes_max <= chunk.len() {
                 resume = Some(key.to_bytes());
@@ -132,7 +135,8 @@ fn unpack_slot(chunk: &mut &[u8]) -> Option<Slot> {
 }
 
 fn unpack_change(chunk: &mut &[u8], previous: i64) -> Option<Change> {
-    let (main, sub_and_kind) = (previous.checked_add(take_varint(chunk)?)?, take_varint::<u64>(chunk)?);
+    let main = previous.checked_add(take_varint(chunk)?)?;
+    let sub_and_kind = take_varint::<u64>(chunk)?;
     let kind = if sub_and_kind % 2 == 0 { Kind::Put } else { Kind::Tombstone };
     Some(Change { main, sub: u32::try_from(sub_and_kind / 2).ok()?, kind })
 }

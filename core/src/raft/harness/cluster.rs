@@ -48,7 +48,8 @@ impl<'a, M: StateMachine> Cluster<'a, M> {
         self.environment.network.fault_percent = self.simulation.message_fault_percent;
         self.heal(100)?;
         for _ in 0..self.simulation.ticks {
-            let (id, command) = (self.random_id(), workload(&mut self.environment.rng));
+            let id = self.random_id();
+            let command = workload(&mut self.environment.rng);
             if command.is_empty() {
                 return Err(Violation::EmptyCommand);
             }

@@ -51,7 +51,8 @@ impl<M: StateMachine> Reference<M> {
         let Some(applied) = self.at(index).filter(|applied| applied.entry == *entry) else {
             return Err(Violation::Raft(format!("member {member} applied {entry}, which is not in the committed log")));
         };
-        let (expected, found) = ((&applied.output, &applied.state), (&apply(state), &*state));
+        let expected = (&applied.output, &applied.state);
+        let found = (&apply(state), &*state);
         if expected != found {
             let (expected, found) = (format!("{expected:?}"), format!("{found:?}"));
             return Err(Violation::Diverged { member, index, expected, found });
@@ -61,7 +62,8 @@ impl<M: StateMachine> Reference<M> {
 
     /// Restores a member's state from the snapshot at `index`, and checks the result.
     pub(super) fn restore(&self, member: MemberId, index: Index, data: &[u8]) -> Result<M, Violation> {
-        let (expected, found) = (self.state_at(index), M::restore(data));
+        let expected = self.state_at(index);
+        let found = M::restore(data);
         if *expected != found {
             let (expected, found) = (format!("{expected:?}"), format!("{found:?}"));
             return Err(Violation::Snapshot { member, index, expected, found });

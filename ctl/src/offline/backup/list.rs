@@ -31,7 +31,8 @@ struct TimelineReport {
 }
 
 fn spans(catalog: &Catalog) -> Vec<Span> {
-    let (windows, mut spans) = (catalog.windows(), Vec::new());
+    let windows = catalog.windows();
+    let mut spans = Vec::new();
     for (position, window) in windows.iter().enumerate() {
         let (first, last) = (&window.first, &window.last);
         spans.push(Span::new("restorable", [first.revision, last.revision], [first, last]));
@@ -84,7 +85,8 @@ impl TimelineReport {
 }
 
 pub(super) async fn run(archive: &ArchiveArguments, printer: Printer) -> Outcome {
-    let (listing, mut reports) = (archive.list().await?, Vec::new());
+    let listing = archive.list().await?;
+    let mut reports = Vec::new();
     for id in listing.candidates() {
         listing.missing_objects(id).for_each(|name| eprint_line(format!("Warning: object {name} is missing")));
         let catalog = &listing.timelines[&id];

@@ -42,12 +42,14 @@ impl RestoreBackup {
         // A member that grew into a cluster after an earlier restore had the same flags. With the same IDs too, its
         // peers would overwrite this restore.
         let mut restore = self.member.to_restore(&format!("/{}", wall_millis()))?;
-        let (listing, target) = (runtime.block_on(self.archive.list())?, self.target.target());
+        let listing = runtime.block_on(self.archive.list())?;
+        let target = self.target.target();
         let timeline = listing.only_timeline()?;
         let history = if self.bump_revision == Some(0) { History::Uncompacted } else { History::Discarded };
         let replay = runtime.block_on(listing.replay(timeline, target, history))?;
-        let (revision, whole, when) =
-            (replay.plan().revision, *replay.plan().last_whole(), describe_time(replay.plan()));
+        let revision = replay.plan().revision;
+        let whole = *replay.plan().last_whole();
+        let when = describe_time(replay.plan());
         let bump =
             self.bump_revision.unwrap_or_else(|| unused_revision(listing.timelines.values(), wall_millis()) - revision);
         let has_peers = 1 < restore.cluster.initial_members.len();

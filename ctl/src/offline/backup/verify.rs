@@ -41,15 +41,17 @@ pub(in crate::offline) struct VerifyBackup {
 
 impl VerifyBackup {
     pub(super) fn run(self, runtime: &Handle, printer: Printer) -> Outcome {
-        let (listing, target) = (runtime.block_on(self.archive.list())?, self.target.target());
+        let listing = runtime.block_on(self.archive.list())?;
+        let target = self.target.target();
         let mut others = listing.candidates();
         let timeline = others.pop().expect("a listing has a timeline");
         for other in others {
             eprint_line(format!("Warning: timeline {other:016x} is not verified; select one with --timeline"));
         }
         let replay = runtime.block_on(listing.replay(timeline, target, History::Uncompacted))?;
-        let (revision, whole, when) =
-            (replay.plan().revision, *replay.plan().last_whole(), describe_time(replay.plan()));
+        let revision = replay.plan().revision;
+        let whole = *replay.plan().last_whole();
+        let when = describe_time(replay.plan());
         // The restore would fall back to an older snapshot, but the operator must learn of the loss.
         let mut missing = listing.timelines[&timeline].missing_parts();
         if let Some((segment, part)) =
@@ -63,7 +65,8 @@ impl VerifyBackup {
             (scratch.path().join("data"), Source::from_archive(&self.archive.url, replay, runtime));
         MemberArguments::standalone(&data_dir).to_restore("")?.run(source, None)?;
         let store = load_store(lmdb_copy::copy(&Source::open(&data_dir, Duration::ZERO)?, &data_dir.join("lmdb"))?)?;
-        let (recorded, restored) = (archive.recorded_digests(), store.backend().digests()?.unwrap_or_default());
+        let recorded = archive.recorded_digests();
+        let restored = store.backend().digests()?.unwrap_or_default();
         let mut hash = 0_u64;
         // No lease table was recorded between two uploads.
         for table in COMPARED.into_iter().filter(|table| *table != Bucket::Lease || revision == whole.revision) {
@@ -81,8 +84,10 @@ impl VerifyBackup {
         {
             eprint_line(format!("Warning: failed to record the result for the members' metrics: {error}"));
         }
-        let (timeline, time, keys, hash) =
-            (format!("{timeline:016x}"), format_millis(whole.millis), store.live_keys(), format!("{hash:016x}"));
+        let timeline = format!("{timeline:016x}");
+        let time = format_millis(whole.millis);
+        let keys = store.live_keys();
+        let hash = format!("{hash:016x}");
         let line =
             format!("verified revision {revision} of timeline {timeline}, {when}: key count {keys}, hash {hash}");
         let object =

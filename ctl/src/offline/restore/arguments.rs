@@ -116,7 +116,8 @@ impl RestorePoint {
 fn revision_at(time: u64, member: &Path) -> Outcome<i64> {
     let revision_times = RevisionTimes::read(member)?;
     if let Some(last) = revision_times.ends_before(time) {
-        let (revision, when) = (last.revision, times::format_millis(last.millis));
+        let revision = last.revision;
+        let when = times::format_millis(last.millis);
         eprint_line(format!(
             "Warning: timestamps end with revision {revision} at {when}. A killed member may have later revisions: omit --to-time to restore all of them"
         ));
@@ -149,8 +150,8 @@ impl MemberArguments {
     pub(in crate::offline) fn to_restore(&self, token_suffix: &str) -> Result<Restore, ToolError> {
         // Decode the flags as the server does, so that both compute the same IDs.
         let text = url::escape_non_utf8;
-        let (name, urls) =
-            (text(&self.name), url::parse_list(&text(&self.initial_advertise_peer_urls)).map_err(StartRefusal::from)?);
+        let name = text(&self.name);
+        let urls = url::parse_list(&text(&self.initial_advertise_peer_urls)).map_err(StartRefusal::from)?;
         let non_empty = |path: &OsString| Some(path.clone()).filter(|path| !path.is_empty());
         let data_dir =
             non_empty(&self.data_dir).unwrap_or_else(|| OsString::from_iter([self.name.clone(), ".etcd".into()]));

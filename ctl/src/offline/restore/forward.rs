@@ -43,7 +43,8 @@ pub(super) fn roll_forward(
 }
 
 fn read_wal_after(store: &Store<Lmdb>, wal_dir: &Path) -> Result<Recovered, ToolError> {
-    let (disk, applied) = (RealDisk::default(), store.applied());
+    let disk = RealDisk::default();
+    let applied = store.applied();
     let end = LogPosition::new(applied.index, applied.term);
     let oldest_file = block_on(wal::list_segments(&disk, wal_dir))?.first().map(|name| name.index);
     let mut snapshots = block_on(wal::snapshot_records(&disk, wal_dir))?.into_iter().map(|record| record.position);

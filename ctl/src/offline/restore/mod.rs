@@ -60,8 +60,9 @@ impl Restore {
         let file = source.path.clone();
         let new_directories: Vec<&Path> = self.paths.data_dir.ancestors().take_while(|path| !path.exists()).collect();
         let absolute = |path: &Path| std::path::absolute(path).map_err(Fault::disk("find", path));
-        let (disk, member, wal_dir) =
-            (RealDisk::default(), absolute(&self.paths.member())?, absolute(&self.paths.wal_dir)?);
+        let disk = RealDisk::default();
+        let member = absolute(&self.paths.member())?;
+        let wal_dir = absolute(&self.paths.wal_dir)?;
         let has_separate_wal = wal_dir != member.join("wal");
         if has_separate_wal && (wal_dir.starts_with(&member) || member.starts_with(&wal_dir)) {
             return Err(refused(
@@ -108,7 +109,9 @@ impl Restore {
 
     /// Like etcdutl, prints nothing to stdout. Scripts wait for its "added member" and "restored snapshot" messages.
     pub(super) fn report(&self, revision: i64) {
-        let (revision, member, cluster) = (revision.max(1), self.cluster.member, self.cluster.cluster.0);
+        let revision = revision.max(1);
+        let member = self.cluster.member;
+        let cluster = self.cluster.cluster.0;
         let directory = self.paths.data_dir.display();
         for initial_member in &self.cluster.initial_members {
             eprint_line(format!("added member {}", initial_member.id));
@@ -150,7 +153,8 @@ impl Restore {
         staged: &Path,
         staged_wal: &Path,
     ) -> Result<i64, ToolError> {
-        let (snap_dir, initial_members) = (staged.join("snap"), &self.cluster.initial_members);
+        let snap_dir = staged.join("snap");
+        let initial_members = &self.cluster.initial_members;
         disk.create_dir_all(&snap_dir).await.map_err(Fault::disk("create", &snap_dir))?;
         let position = LogPosition { term: Term(1), index: Index(initial_members.len() as u64) };
         let scratch = staged.join("replayed");

@@ -35,7 +35,9 @@ pub(super) fn write_database(
             ));
         }
     }
-    let (mut copy, mut revision, mut needed_leases) = (BboltCopy::create(source, path)?, 0, BTreeSet::new());
+    let mut copy = BboltCopy::create(source, path)?;
+    let mut revision = 0;
+    let mut needed_leases = BTreeSet::new();
     // Buckets are in name order, so keys are processed before leases and metadata.
     for name in &bucket_names {
         match bucket_by_name(name) {
@@ -63,14 +65,17 @@ pub(super) fn write_database(
 /// Copies the key history and, as etcd does, appends an empty row `bump` revisions later. Returns the last revision
 /// and, if history is truncated, the leases of the keys that exist at that point.
 fn copy_keys(source: &Source, restore: &Restore, copy: &mut BboltCopy<'_>) -> Result<(i64, BTreeSet<LeaseId>), Fault> {
-    let (compacted, last) = (source.compacted()?, restore.revision.unwrap_or(i64::MAX));
+    let compacted = source.compacted()?;
+    let last = restore.revision.unwrap_or(i64::MAX);
     if last < compacted {
         return Err(invalid_store(
             &source.path,
             format!("is compacted up to revision {compacted}: for {last}, use an older backup"),
         ));
     }
-    let (mut revision, mut newest, mut leased) = (0, compacted.max(1), BTreeMap::new());
+    let mut revision = 0;
+    let mut newest = compacted.max(1);
+    let mut leased = BTreeMap::new();
     copy.begin_bucket(Bucket::Key.name().as_bytes());
     source.scan(Bucket::Key.name(), &mut |key, value| {
         let row_revision = source.revision(key)?;

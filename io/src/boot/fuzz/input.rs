@@ -228,7 +228,8 @@ fn put_item(input: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
 impl World {
     pub(super) fn parse(input: &[u8]) -> Self {
         let (option_bits, mut rest) = input.split_first().map_or((0, &[][..]), |(first, rest)| (*first, rest));
-        let (disk, mut config) = (MemoryDisk::new(), boot_config(option_bits));
+        let disk = MemoryDisk::new();
+        let mut config = boot_config(option_bits);
         let mut tables = Tables::new();
         let mut log = None;
         while let [tag, low, high, tail @ ..] = rest {

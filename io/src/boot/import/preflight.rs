@@ -56,7 +56,8 @@ pub(super) async fn check<D: Disk>(disk: &D, config: &BootConfig, source: &Sourc
     membership.set_learners_max(options.learners_max);
     let before = membership.clone();
     let mut is_member = before.get(local_id).is_some();
-    let (mut checked, last) = (applied.index, recovered.last(base).index);
+    let mut checked = applied.index;
+    let last = recovered.last(base).index;
     let mut reader = wal::EntryReader::new(disk.clone(), &paths.wal_dir);
     while checked < last {
         for entry in reader.batch_after(&recovered, checked).await? {

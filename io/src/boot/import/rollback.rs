@@ -69,7 +69,8 @@ async fn stage<D: Disk, B: Backend>(
 
     let digest = database::write(disk, backend, path).await?;
     let source = Source::open(disk, path.to_owned()).await?;
-    let (applied, snapshot_index) = (source.applied().index, preflight::newest_snapshot(disk, paths).await?.index);
+    let applied = source.applied().index;
+    let snapshot_index = preflight::newest_snapshot(disk, paths).await?.index;
     if applied < snapshot_index {
         let cause = format!(
             "ends at entry {applied}, before the WAL's snapshot at {snapshot_index}; start and stop detcd once"

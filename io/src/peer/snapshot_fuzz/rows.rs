@@ -30,7 +30,8 @@ pub fn receive_rows(input: &[u8]) -> Outcome {
     let matching = sent.clone().and_then(snapshot_of);
     let should_succeed = matching.is_some() && plan.failure == InjectedFailure::None;
     let snapshot = matching.unwrap_or_default();
-    let (position, message) = (snapshot.mark, Message::Snapshot { term: Term(1), snapshot: snapshot.clone() });
+    let position = snapshot.mark;
+    let message = Message::Snapshot { term: Term(1), snapshot: snapshot.clone() };
     let harness = Harness::new();
     let result = harness.receive(SnapshotHead { from: REMOTE, message, snapshot }, (&stream, Format::Rows), plan);
     assert_eq!(result.is_ok(), should_succeed, "{result:?}");
@@ -61,7 +62,8 @@ pub(super) fn queue_chunks(stream: &Bytes, plan: Plan) -> SnapshotBody {
 
 /// Recomputes the checksums of all frames up to the end marker.
 fn fix_checksums(mut stream: &[u8]) -> Bytes {
-    let (mut fixed, mut crc) = (Vec::new(), 0);
+    let mut fixed = Vec::new();
+    let mut crc = 0;
     while let Ok(length) = { stream }.try_get_u32()
         && let Some((frame, rest)) = stream.split_at_checked(4 + length as usize)
     {

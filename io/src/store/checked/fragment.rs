@@ -63,7 +63,8 @@ pub(super) fn join<'a>(
     bucket: Bucket,
     entries: impl Iterator<Item = Result<RawEntry<'a>, Fault>>,
 ) -> impl Iterator<Item = Result<(&'a [u8], Cow<'a, [u8]>), Fault>> {
-    let (mut entries, mut parts) = (entries.peekable(), Vec::new());
+    let mut entries = entries.peekable();
+    let mut parts = Vec::new();
     std::iter::from_fn(move || {
         Some(entries.next()?.and_then(|(key, first)| {
             if format == Format::V1 || !row::is_fragmented(first) {

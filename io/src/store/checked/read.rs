@@ -24,7 +24,8 @@ pub fn summary(tables: &impl RawTables) -> Result<Option<Summary>, Fault> {
     if mutated!(StaleSummaryAccepted) {
         return Ok(Some(summary));
     }
-    let (found, committed) = (summary.sequence, tables.sequence_min());
+    let found = summary.sequence;
+    let committed = tables.sequence_min();
     if found < committed {
         return Err(Fault::store_corrupt(format!("it has reverted from transaction {committed} to {found}")));
     }

@@ -92,7 +92,8 @@ pub(super) struct Contribution {
 impl Contribution {
     /// Reads the first part of a row, without decoding its value.
     pub(super) fn of(stored: &[u8]) -> Option<Self> {
-        let (checksum, body) = (u64::from_be_bytes(*stored.first_chunk()?), stored.get(HEADER_BYTES..)?);
+        let checksum = u64::from_be_bytes(*stored.first_chunk()?);
+        let body = stored.get(HEADER_BYTES..)?;
         let saved_bytes = if has_encoding(stored, COMPRESSED) { compression::saved_bytes(body) } else { 0 };
         Some(Self { checksum, saved_bytes })
     }

@@ -38,7 +38,9 @@ impl TableDigest {
         if mutated!(DigestUnchecked) {
             return Ok(());
         }
-        let (table, found, expected) = (bucket.name(), self.rows, committed.rows);
+        let table = bucket.name();
+        let found = self.rows;
+        let expected = committed.rows;
         if found != expected {
             return Err(Fault::store_corrupt(format!("table {table} has {found} rows instead of {expected}")));
         }

@@ -80,7 +80,8 @@ impl Generation {
         let tables = tables::open(&env).map_err(to_fault("open"))?;
         let file = fs::File::options().read(true).write(true).open(&path).map_err(Fault::disk("open", &path))?;
         let page_bytes = u64::from(env.stat().page_size);
-        let (reserved, directory) = (AtomicU64::new(0), directory.to_owned());
+        let reserved = AtomicU64::new(0);
+        let directory = directory.to_owned();
         let put_floor = AtomicU64::new(reserve.minimum());
         let sequence = AtomicU64::new(0);
         let this = Self {
@@ -105,7 +106,8 @@ impl Generation {
 
     /// Every format 2 commit allocates its pages first, so a shorter file was truncated.
     fn check_length(&self, path: &Path) -> Result<(), Fault> {
-        let (length, used) = (self.file.metadata().map_err(Fault::disk("stat", path))?.len(), self.used_bytes());
+        let length = self.file.metadata().map_err(Fault::disk("stat", path))?.len();
+        let used = self.used_bytes();
         if length < used {
             let path = path.display();
             return Err(Fault::store_corrupt(format!("{path} is truncated: it has {length} of {used} bytes")));
@@ -123,7 +125,8 @@ impl Generation {
         &self,
         work: impl FnOnce(&Transaction<'_, &RoTxn<'_, WithoutTls>>) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
-        let (_access, sequence_min) = (AccessGuard::enter(), self.sequence());
+        let _access = AccessGuard::enter();
+        let sequence_min = self.sequence();
         let inner = self.env.read_txn().map_err(self.fault("read"))?;
         work(&Transaction { generation: self, inner: &inner, sequence_min })
     }
@@ -133,7 +136,8 @@ impl Generation {
         &self,
         work: impl FnOnce(&mut Transaction<'_, RwTxn<'_>>) -> Result<u64, Fault>,
     ) -> Result<(), Fault> {
-        let (_access, sequence_min) = (AccessGuard::enter(), self.sequence());
+        let _access = AccessGuard::enter();
+        let sequence_min = self.sequence();
         Failpoint::BeforeStartDBTxn.hit();
         let inner = self.env.write_txn().map_err(self.fault("write"))?;
         Failpoint::AfterStartDBTxn.hit();
@@ -209,7 +213,8 @@ impl Generation {
     fn changed_pages(&self, buckets: impl IntoIterator<Item = Bucket>, rows: usize) -> u64 {
         let rows = rows as u64;
         let from_stats = || {
-            let (_access, transaction) = (AccessGuard::enter(), self.env.read_txn().ok()?);
+            let _access = AccessGuard::enter();
+            let transaction = self.env.read_txn().ok()?;
             let (mut leaves, mut branches) = (0_u64, 0_u64);
             for bucket in buckets {
                 let stat = self.table(bucket).stat(&transaction).ok()?;
@@ -324,7 +329,8 @@ impl Generation {
                 .into_iter()
                 .fold(pages, usize::saturating_add);
         }
-        let (in_use, allocated) = ((pages as u64).saturating_mul(self.page_bytes), self.used_bytes());
+        let in_use = (pages as u64).saturating_mul(self.page_bytes);
+        let allocated = self.used_bytes();
         if allocated < in_use {
             return Err(Fault::store_corrupt(format!("its tables claim {in_use} of {allocated} bytes")));
         }
@@ -338,8 +344,8 @@ impl Generation {
 fn length_for_copy(size: Size, reserve: Reserve, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
     let copy_reserve = if size.defrag_frees_reserve(reserve) { 0 } else { reserve.minimum() };
     // A copy has no free space within its pages, so it may be much smaller than what is in use here.
-    let (needed_min, needed_max) =
-        (size.in_use / 4 + copy_reserve, size.in_use + copy_reserve + 2 * reserve.growth_step());
+    let needed_min = size.in_use / 4 + copy_reserve;
+    let needed_max = size.in_use + copy_reserve + 2 * reserve.growth_step();
     let released = |new_length: u64| length.saturating_sub(new_length);
     let default_length = size.allocated + reserve.minimum();
     let is_last_resort = size.defrag_frees_reserve(reserve) && free.start() + released(default_length) < needed_max;

@@ -61,7 +61,8 @@ impl PageFile {
         let pages = (length / u64::from(meta.page_bytes)).min(meta.last_page + 1);
         let is_used = vec![0; pages.div_ceil(64) as usize];
         let mut this = Self { file, path: path.to_owned(), meta, pages, is_used, catalog: BTreeMap::new() };
-        let (mut catalog, path) = (BTreeMap::new(), path.display());
+        let mut catalog = BTreeMap::new();
+        let path = path.display();
         this.walk_tree(meta.main, true, &mut |found| match found {
             Found::Row { key, stored } => {
                 catalog.insert(key.to_vec(), stored.to_vec());
@@ -140,7 +141,9 @@ impl PageFile {
     /// # Errors
     /// A format 2 file ends before its last page.
     pub fn check_length(&self) -> Result<(), Fault> {
-        let (path, pages, expected) = (self.path.display(), self.pages, self.meta.last_page + 1);
+        let path = self.path.display();
+        let pages = self.pages;
+        let expected = self.meta.last_page + 1;
         if self.format() == Format::V2 && pages < expected {
             return Err(Fault::store_corrupt(format!("{path} is truncated: it has {pages} of {expected} pages")));
         }
@@ -165,7 +168,8 @@ impl PageFile {
             Found::Unreadable(cause) => Err(corrupt(&cause)),
         })?;
         // A format 1 file may end before its last free pages.
-        let (pages, last_page) = (self.pages, self.meta.last_page);
+        let pages = self.pages;
+        let last_page = self.meta.last_page;
         let mut existing = free.into_iter().filter(|page| !(pages..=last_page).contains(page));
         existing.try_for_each(|page| self.claim(page, 1).map_err(|cause| corrupt(&cause)))
     }
@@ -260,7 +264,8 @@ impl PageFile {
             return Err(format!("page {first} is beyond the end of the file"));
         }
         for page in first..first + count {
-            let (word, bit) = (&mut self.is_used[(page / 64) as usize], 1 << (page % 64));
+            let word = &mut self.is_used[(page / 64) as usize];
+            let bit = 1 << (page % 64);
             if *word & bit != 0 {
                 return Err(format!("page {page} is referenced twice"));
             }

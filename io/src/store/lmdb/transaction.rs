@@ -51,7 +51,8 @@ impl<T: Readable> RawTables for Transaction<'_, T> {
     }
 
     fn key_before(&self, bucket: Bucket, start: Bound<&[u8]>) -> Result<Option<&[u8]>, Fault> {
-        let (table, transaction) = (self.generation.table(bucket), self.inner.readable());
+        let table = self.generation.table(bucket);
+        let transaction = self.inner.readable();
         let row = match start {
             Bound::Unbounded => return Ok(None),
             Bound::Included(key) => table.get_lower_than(transaction, key),

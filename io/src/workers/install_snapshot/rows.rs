@@ -57,7 +57,9 @@ pub(crate) async fn load_stream<B: Backend>(
     mut charge: Charge,
 ) -> Result<(), Fault> {
     let mut decoder = RowDecoder::default();
-    let (mut pending_rows, mut bytes, mut fastest) = (Vec::new(), 0, None);
+    let mut pending_rows = Vec::new();
+    let mut bytes = 0;
+    let mut fastest = None;
     loop {
         charge.set(bytes + decoder.buffered_bytes());
         match decoder.read().map_err(receive_error)? {

@@ -73,7 +73,8 @@ impl RotatedFile {
 
     fn spawn_cleaner(&mut self) {
         if self.cleaner.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (path, rotation) = (self.path.clone(), self.rotation);
+            let path = self.path.clone();
+            let rotation = self.rotation;
             let clean = move || {
                 // On failure, the next run finishes the work.
                 let _ = clean_backups(&path, rotation, SystemTime::now());

@@ -112,7 +112,8 @@ fn missing_block_error(path: &Path, text: &str, expected: &str) -> TlsFileError 
 fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
     let text = read_text(path)?;
     let pem = Pem::decode(&text);
-    let (mut chain, mut defect) = (Vec::new(), pem.defect.map(|cause| corrupt_file_error(path, cause)));
+    let mut chain = Vec::new();
+    let mut defect = pem.defect.map(|cause| corrupt_file_error(path, cause));
     for block in pem.blocks.into_iter().filter(|block| block.label == "CERTIFICATE") {
         let certificate = CertificateDer::from(block.der);
         match Certificate::parse(&certificate) {

@@ -28,7 +28,8 @@ pub struct Pem {
 impl Pem {
     #[must_use]
     pub fn decode(text: &str) -> Self {
-        let (mut pem, mut open) = (Self::default(), None);
+        let mut pem = Self::default();
+        let mut open = None;
         for line in text.split(['\n', '\r']).map(str::trim) {
             if let Some(label) = line.strip_prefix("-----BEGIN ").and_then(|rest| rest.strip_suffix("-----")) {
                 if open.replace((label, String::new())).is_some() {

@@ -41,7 +41,8 @@ impl Backup {
         for offset in (0..copy.size_bytes()).step_by(CHUNK_BYTES) {
             file.write_all(&copy.read(offset, CHUNK_BYTES).await.map_err(failed)?).map_err(failed)?;
         }
-        let (cluster, membership) = (leader.identity().cluster, leader.store().membership());
+        let cluster = leader.identity().cluster;
+        let membership = leader.store().membership();
         let raft::Snapshot { mark: position, configuration } = copy.snapshot();
         let conf_state = wal::entry::conf_state(configuration);
         let snapshot = Snapshot { position: *position, conf_state, data: snap::membership::json(&membership).into() };
@@ -52,7 +53,8 @@ impl Backup {
     pub(super) async fn restore(&self, peer_url: &str, data_dir: &Path) -> Result<(), Error> {
         let member = self.membership.iter().find(|member| member.peer_urls == [peer_url]);
         let member = member.ok_or_else(|| failed("a client changed the membership"))?.id;
-        let (disk, paths) = (RealDisk { skips_fsync: true }, MemberPaths::new(data_dir.to_owned(), None));
+        let disk = RealDisk { skips_fsync: true };
+        let paths = MemberPaths::new(data_dir.to_owned(), None);
         fs::remove_dir_all(data_dir).map_err(failed)?;
         disk.create_dir_all(&paths.snap()).await.map_err(failed)?;
         fs::copy(self.file.path(), paths.etcd_store()).map_err(failed)?;

@@ -114,7 +114,8 @@ impl TestClusterBuilder {
         }
         let initial: Vec<_> = urls.iter().enumerate().map(|(index, (_, peer))| format!("m{index}={peer}")).collect();
         for (index, (client_url, peer_url)) in urls.into_iter().enumerate() {
-            let (name, unreachable_peers) = (format!("m{index}"), watch::Sender::default());
+            let name = format!("m{index}");
+            let unreachable_peers = watch::Sender::default();
             let data_dir = directory.path().join(&name);
             let config = self.flags.clone().client_url(&client_url).peer_url(&peer_url).flag("name", name);
             // Faults must never reach files outside the temporary directory.

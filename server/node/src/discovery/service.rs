@@ -86,7 +86,8 @@ impl Registry {
         let tls =
             || client::config(service.identity.as_ref(), service.trusted_ca.as_deref(), service.skips_verification);
         let tls = url.scheme().is_secure().then(tls).transpose().map_err(DiscoveryError::Tls)?;
-        let (channel, mut auth_token) = (channel(url, tls, service.timeouts), None);
+        let channel = channel(url, tls, service.timeouts);
+        let mut auth_token = None;
         if let Some(Credentials { name, password }) = service.credentials.clone() {
             match AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await {
                 // The service has authentication disabled.
@@ -100,8 +101,9 @@ impl Registry {
 
     async fn register_and_wait(&self, options: &StartOptions) -> Result<String, AttemptError> {
         let own_key = format!("{}/members/{}", self.prefix, member_id(&options.advertise_peer_urls, &options.token));
-        let (own_value, mut logged_count, mut has_put) =
-            (single_member_cluster(&options.name, &options.advertise_peer_urls), 0, false);
+        let own_value = single_member_cluster(&options.name, &options.advertise_peer_urls);
+        let mut logged_count = 0;
+        let mut has_put = false;
         loop {
             let size = self.size().await?;
             let members = self.first_members(size).await?;

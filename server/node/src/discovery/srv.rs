@@ -38,8 +38,9 @@ pub(super) async fn initial_cluster(
         Name::vec_from_str(&name).map(|_| name).map_err(|error| DiscoveryError::BadDomain(error.to_string()))
     };
     let sets = [("https", name("_etcd-server-ssl")?), ("http", name("_etcd-server")?)];
-    let (resolver, deadline, mut logged) =
-        (Resolver::default(), Instant::now() + DISCOVERY_TIMEOUT, LogLimiter::new(8));
+    let resolver = Resolver::default();
+    let deadline = Instant::now() + DISCOVERY_TIMEOUT;
+    let mut logged = LogLimiter::new(8);
     loop {
         match async { assign_names(&lookup_peer_urls(&sets).await?, options, &resolver).await }.await {
             Err(error) if Instant::now() < deadline => {

@@ -149,7 +149,8 @@ impl ResponseBody {
 
     /// Transcodes one chunk of the pending bytes.
     fn transcode(&mut self) -> Result<Vec<u8>, Malformed> {
-        let (mut out, mut remaining) = (Vec::new(), CHUNK_BYTES);
+        let mut out = Vec::new();
+        let mut remaining = CHUNK_BYTES;
         while !self.pending.is_empty() && remaining > 0 {
             if let Some(writer) = &mut self.writer {
                 let chunk = self.pending.split_to(remaining.min(self.pending.len()).min(writer.remaining()));

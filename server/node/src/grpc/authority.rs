@@ -147,7 +147,8 @@ impl State {
 /// malformed.
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
-    let (mut start, mut end) = (FRAME_HEAD_BYTES, frame.len());
+    let mut start = FRAME_HEAD_BYTES;
+    let mut end = frame.len();
     if flags & PADDED != 0 {
         end = end.checked_sub(usize::from(*frame.get(start)?))?;
         start += 1;

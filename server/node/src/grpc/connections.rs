@@ -94,7 +94,8 @@ impl Handlers {
                 Either::Left(async move { Ok(grpc.handle(request).await) })
             }
             None => {
-                let (mut http, mut request) = (self.http.clone(), request);
+                let mut http = self.http.clone();
+                let mut request = request;
                 if let Some(uri) = super::encoded_path::decode(request.uri()) {
                     *request.uri_mut() = uri;
                 }

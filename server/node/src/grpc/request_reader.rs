@@ -151,7 +151,9 @@ impl<'a> RequestReader<'a> {
 
     /// Collects a message that spans several frames.
     async fn gather(&mut self) -> Result<(Bytes, Option<Charge>), Status> {
-        let (mut message, mut charge, mut timer) = (BytesMut::new(), None, None);
+        let mut message = BytesMut::new();
+        let mut charge = None;
+        let mut timer = None;
         loop {
             while let missing @ 1.. =
                 self.admission.expected_length(&message).saturating_sub(message.len()).min(self.unread.len())
@@ -190,7 +192,8 @@ impl Admission {
     /// # Errors
     /// The request stalls, or exceeds a limit.
     pub async fn admit(&self, mut request: http::Request<Body>) -> Result<(Body, Option<Charge>), Status> {
-        let (kind, is_compressed) = (MethodKind::of(request.uri().path()), compression::take_encoding(&mut request));
+        let kind = MethodKind::of(request.uri().path());
+        let is_compressed = compression::take_encoding(&mut request);
         let mut body = request.into_body();
         if kind.is_client_streaming() {
             return Ok((self.receive_stream(body, kind, is_compressed), None));
@@ -284,8 +287,8 @@ impl Admission {
         if !is_cheap && self.txn_ops_max < shape.longest_path {
             return Err(status::status(status::rejected(Rejected::TooManyOps)));
         }
-        let (additional, priority) =
-            (shape.total * OPERATION_BYTES, if is_cheap { Priority::High } else { Priority::Low });
+        let additional = shape.total * OPERATION_BYTES;
+        let priority = if is_cheap { Priority::High } else { Priority::Low };
         if txn.charge.limit(priority) < txn.charge.bytes() + additional {
             self.memory.count_refusal(Consumer::Requests);
             return Err(Status::resource_exhausted(format!(
@@ -308,7 +311,8 @@ impl Admission {
                 drop(charge);
                 let mut reader = RequestReader { admission: &admission, kind, body: &mut body, unread };
                 let Received { bytes, charge } = reader.next().await?;
-                let (unread, charge) = (reader.unread, (STREAM_MESSAGE_BYTES < bytes.len()).then_some(charge));
+                let unread = reader.unread;
+                let charge = (STREAM_MESSAGE_BYTES < bytes.len()).then_some(charge);
                 Ok::<_, Status>((!bytes.is_empty()).then_some((bytes, (admission, body, unread, charge))))
             },
         ))

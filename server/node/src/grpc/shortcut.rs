@@ -28,7 +28,8 @@ pub(super) fn take_put(request: &mut Request<Body>, message: &Bytes) -> Option<t
 }
 
 fn decode(mut data: Bytes) -> Option<PutRequest> {
-    let (compression_flag, length) = (data.try_get_u8().ok()?, data.try_get_u32().ok()? as usize);
+    let compression_flag = data.try_get_u8().ok()?;
+    let length = data.try_get_u32().ok()? as usize;
     let is_eligible = compression_flag == 0 && length == data.len();
     is_eligible.then(|| PutRequest::decode(data).ok())?
 }

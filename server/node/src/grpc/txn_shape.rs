@@ -25,7 +25,8 @@ impl TxnShape {
     }
 
     fn at_depth(txn: &[u8], depth: usize) -> Self {
-        let (mut lengths, mut inner) = ([0; 3], Self::default());
+        let mut lengths = [0; 3];
+        let mut inner = Self::default();
         // Fields 1 to 3 are `compare`, `success` and `failure`.
         for (number, item) in messages(txn).filter(|(number, _)| *number <= 3) {
             lengths[number as usize - 1] += 1;

@@ -316,7 +316,8 @@ async fn run_checks<B: Backend>(
     query: Option<&str>,
 ) -> Response<Body> {
     let verbose = parameters(query, "verbose").next().is_some();
-    let (mut report, mut failed) = (String::new(), false);
+    let mut report = String::new();
+    let mut failed = false;
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
         let result = check.run(&state.member).await;
         // The metrics and a healthy member list exactly etcd's checks.

@@ -17,7 +17,8 @@ pub(crate) enum Port {
 
 /// Returns the response to a request that needs no routing.
 pub(crate) fn early_response<B>(request: &Request<B>, port: Port) -> Option<Response<Body>> {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     if is_grpc_request(request) {
         return None;
     }

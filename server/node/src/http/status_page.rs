@@ -38,12 +38,15 @@ th { font-weight: normal; opacity: .7 }
 pub(super) async fn page<B: Backend>(
     State(ClientState { member, metrics }): State<ClientState<B>>,
 ) -> impl IntoResponse {
-    let (identity, membership) = (member.identity(), member.store().membership());
-    let (name, cluster) = (escape(&identity.name), identity.cluster);
+    let identity = member.identity();
+    let membership = member.store().membership();
+    let name = escape(&identity.name);
+    let cluster = identity.cluster;
     let members = join_all(membership.iter().map(|other| member_row(&member, other))).await;
     let slowest = metrics.rpcs().slowest.recent().into_iter().map(|request| {
         let method = request.path.rsplit('/').next().unwrap_or_default().to_owned();
-        let (ago, phases) = (request.ended.elapsed().as_secs(), request.timeline.explain(request.ended).0);
+        let ago = request.ended.elapsed().as_secs();
+        let phases = request.timeline.explain(request.ended).0;
         [format!("{ago} s ago"), method, request.result.to_owned(), format!("{:.1?}", request.duration), phases]
     });
     let parts = [
@@ -112,7 +115,8 @@ fn log_row<B: Backend>(member: &ServerContext<B>) -> [String; 3] {
 }
 
 fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
-    let (store, mebibytes) = (member.store(), |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)));
+    let store = member.store();
+    let mebibytes = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     let quota = u64::try_from(member.limits().quota_bytes).map_or_else(|_| "none".to_owned(), mebibytes);
     [
         store.live_keys().to_string(),

@@ -37,7 +37,8 @@ fn status_bytes(status: &str, name: &str) -> u64 {
 /// The Raft status. A leader also reports `progress`, but only its own.
 fn raft_status<B: Backend>(member: &ServerContext<B>) -> String {
     let state = member.driver().state();
-    let (id, leader) = (member.identity().member, state.leader().map_or(0, |leader| leader.0));
+    let id = member.identity().member;
+    let leader = state.leader().map_or(0, |leader| leader.0);
     let last = state.last_index().0;
     let progress = if state.is_leader() {
         format!("\"{id}\":{{\"match\":{last},\"next\":{},\"state\":\"StateReplicate\"}}", last + 1)

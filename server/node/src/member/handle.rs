@@ -65,8 +65,8 @@ impl MemberHandle {
     /// # Errors
     /// The thread cannot be spawned. All other errors are reported by [`Self::stopped`].
     pub fn start(config: Config, environment: Environment) -> io::Result<Self> {
-        let (scope, shutdown) =
-            (Scope::new(config.raft.timeouts, environment.partition.clone()), environment.shutdown.clone());
+        let scope = Scope::new(config.raft.timeouts, environment.partition.clone());
+        let shutdown = environment.shutdown.clone();
         let ((connector, sockets), (outcome_sender, outcome)) = (mpsc::channel(1), watch::channel(None));
         let in_process = Arc::new(Mutex::new(sockets));
         let shared = Shared { environment, scope: Arc::clone(&scope), in_process, serving: watch::Sender::new(None) };

@@ -140,7 +140,8 @@ fn bind_all(urls: &[Url], options: &Sockets, slots: &Arc<ConnectionSlots>) -> Re
         match other.map(|other| sockets::listen(other, options)) {
             Some(Ok(socket)) => listeners.push(listener(socket)),
             Some(Err(error)) if !sockets::is_ipv6_unavailable(&error) => {
-                let (url, error) = (url.as_str(), go_error_text(&error));
+                let url = url.as_str();
+                let error = go_error_text(&error);
                 tracing::warn!(url, error, "localhost is served on IPv4 only");
             }
             Some(Err(_)) | None => {}
@@ -210,7 +211,8 @@ pub(crate) fn serve_clients<B: Backend>(
             DiagnosticsServer::new(DiagnosticsService::new(member.clone(), info))
                 .max_decoding_message_size(receive_max),
         );
-    let (grpc, mut tasks) = (Arc::new(grpc), JoinSet::new());
+    let grpc = Arc::new(grpc);
+    let mut tasks = JoinSet::new();
     let access = Arc::new(Access::new(config.limits.http_access.clone()));
     let json = || {
         let member = member.clone();

@@ -47,7 +47,8 @@ impl<'a> RollbackGuard<'a> {
     async fn try_export(&self) -> Result<(), Fault> {
         use Presence::{Absent, Present};
         let Config { data, limits, .. } = self.config;
-        let (disk, paths) = (RealDisk { skips_fsync: data.unsafe_no_fsync }, &data.paths);
+        let disk = RealDisk { skips_fsync: data.unsafe_no_fsync };
+        let paths = &data.paths;
         if !paths.store().exists() || paths.etcd_store().exists() {
             return Ok(());
         }

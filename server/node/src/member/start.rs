@@ -99,7 +99,8 @@ pub(super) fn open_store(disk: RealDisk, data: &Data, directory: &Path) -> Resul
 /// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
 /// cluster.
 pub(super) async fn resolve_start_options(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
-    let (mut options, machine) = (config.start_options.clone(), machine());
+    let mut options = config.start_options.clone();
+    let machine = machine();
     let data_dir_state = inspect(&RealDisk::default(), &config.data.paths).await;
     if let Ok(StartPlan { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&data_dir_state, &options, &machine) {
         return Ok(options);

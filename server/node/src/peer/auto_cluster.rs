@@ -34,7 +34,8 @@ pub(crate) struct RealEnvironment {
 
 impl Environment for RealEnvironment {
     fn poll(&self, url: &Url, request: Bytes) -> IoFuture<Bytes> {
-        let (dialer, url) = (self.dialer.clone(), url.clone());
+        let dialer = self.dialer.clone();
+        let url = url.clone();
         Box::pin(async move {
             let mut connection = Connection::open(&dialer, &url).await?;
             let request = Request::post(PATH).body(full_body(request)).map_err(io::Error::other)?;

@@ -226,7 +226,8 @@ const HASH_ERRORS: [(&str, &str); 3] = [
 
 impl MemberClient for HttpMemberClient {
     fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> ForwardFuture<Option<i64>> {
-        let (client, message) = (self.clone(), pb::LeaseKeepAliveRequest { id: id.0 });
+        let client = self.clone();
+        let message = pb::LeaseKeepAliveRequest { id: id.0 };
         Box::pin(async move {
             let request = PeerRequest::new("/leases", Payload::Protobuf(message.encode_to_vec().into()));
             let (status, body) = client.send(&urls, &request).await?;
@@ -309,7 +310,8 @@ impl MemberClient for HttpMemberClient {
     }
 
     fn history_digest(&self, urls: Vec<String>, cluster: u64, after: i64, last: i64) -> ForwardFuture<PeerDigest> {
-        let (client, path) = (self.clone(), format!("{DIGEST_PATH}/{after}/{last}"));
+        let client = self.clone();
+        let path = format!("{DIGEST_PATH}/{after}/{last}");
         Box::pin(async move {
             let request = PeerRequest::new(path, Payload::Json(Bytes::new(), headers::id_value(cluster)));
             match client.send(&urls, &PeerRequest { timeout: timeouts::HASH, ..request }).await? {

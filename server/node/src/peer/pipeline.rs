@@ -186,7 +186,8 @@ async fn feed(
     chunks: mpsc::Sender<BodyChunk>,
     done_sender: oneshot::Sender<()>,
 ) -> u64 {
-    let (mut next, mut offset) = (Ok(head), 0);
+    let mut next = Ok(head);
+    let mut offset = 0;
     while !next.as_ref().is_ok_and(Bytes::is_empty) {
         let has_failed = next.is_err();
         if chunks.send(next).await.is_err() || has_failed {

@@ -217,7 +217,8 @@ struct BodyReader {
 impl BodyReader {
     /// Reads the Raft message. Also returns any snapshot data that was read with it.
     async fn read_head(&mut self, charge: &mut BodyCharge<'_>) -> Result<(raftpb::Message, Bytes), SnapshotError> {
-        let (mut head, mut received) = (HeadDecoder::default(), 0);
+        let mut head = HeadDecoder::default();
+        let mut received = 0;
         loop {
             if let Some(message) = head.read()? {
                 return Ok((message, head.into_rest()));

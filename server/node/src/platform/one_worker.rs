@@ -79,7 +79,8 @@ impl Wake for Task {
 /// Runs `future` as described in the module documentation. Pass `event_waker` if threads outside the runtime wake it.
 pub(crate) async fn on_one_worker<T>(future: impl Future<Output = T>, event_waker: Option<EventFdWaker>) -> T {
     let task = Arc::new(Task { event_waker, ..Task::default() });
-    let (waker, mut future) = (Waker::from(Arc::clone(&task)), pin!(future));
+    let waker = Waker::from(Arc::clone(&task));
+    let mut future = pin!(future);
     poll_fn(|context| {
         task.waker.register(context.waker());
         if let Some(event_waker) = &task.event_waker {

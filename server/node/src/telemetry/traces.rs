@@ -161,7 +161,9 @@ struct Exporter {
 
 impl Exporter {
     async fn run(mut self, mut queue: mpsc::Receiver<TracedRequest>, mut closed: watch::Receiver<bool>) {
-        let (mut is_last, mut log_limiter, mut failure) = (false, LogLimiter::new(1), None);
+        let mut is_last = false;
+        let mut log_limiter = LogLimiter::new(1);
+        let mut failure = None;
         while !is_last {
             is_last = timeout(EXPORT_INTERVAL, closed.wait_for(|closed| *closed)).await.is_ok();
             for _ in 0..queue.len().div_ceil(BATCH_MAX) {
@@ -208,7 +210,10 @@ fn string_attribute(key: &str, value: &str) -> otlp::Attribute {
 fn parse_traceparent(header: &str) -> Option<(TraceContext, bool)> {
     let mut parts = header.split('-');
     let mut next = |digits| u128::from_str_radix(parts.next().filter(|part| part.len() == digits)?, 16).ok();
-    let (version, trace, span, flags) = (next(2)?, next(32)?, u64::try_from(next(16)?).ok()?, next(2)?);
+    let version = next(2)?;
+    let trace = next(32)?;
+    let span = u64::try_from(next(16)?).ok()?;
+    let flags = next(2)?;
     let context = TraceContext { trace_id: trace.to_be_bytes(), parent_span_id: Some(span.to_be_bytes()) };
     (version != 0xff && trace != 0 && span != 0).then_some((context, flags & 1 == 1))
 }

@@ -46,7 +46,8 @@ pub(crate) fn channel(url: &Url, tls: Option<ClientConfig>, timeouts: Timeouts) 
         config.alpn_protocols = vec![b"h2".into()];
         TlsConnector::from(Arc::new(config))
     });
-    let (resolver, url) = (Resolver::default(), url.clone());
+    let resolver = Resolver::default();
+    let url = url.clone();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         open(resolver.clone(), url.clone(), tls.clone(), dial_timeout)
     }))

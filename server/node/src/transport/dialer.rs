@@ -65,7 +65,8 @@ impl Dialer {
     }
 
     async fn dial_through(&self, proxy: &Proxy, url: &Url, timeout: Duration) -> io::Result<Connection> {
-        let (mut connection, target) = (self.dial_proxy(proxy, timeout).await?, url.authority());
+        let mut connection = self.dial_proxy(proxy, timeout).await?;
+        let target = url.authority();
         if is_tunneled(proxy, url) {
             return proxy.tunnel(&mut connection, target).await.map(|()| connection);
         }

@@ -97,7 +97,8 @@ impl PingEnforcer {
             bytes = rest;
         }
         self.preface?;
-        let (mut pings, mut last_stream) = (0, self.last_stream);
+        let mut pings = 0;
+        let mut last_stream = self.last_stream;
         self.received.scan(bytes, |kind, flags, stream| match kind {
             PING if flags & ACK == 0 => pings += 1,
             HEADERS => last_stream = last_stream.max(stream),

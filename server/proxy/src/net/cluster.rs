@@ -55,7 +55,8 @@ impl Cluster {
 
     fn request_body(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
         let message = self.namespace.request(path, message)?;
-        let (length, max) = (message.len(), self.pool.send_bytes_max);
+        let length = message.len();
+        let max = self.pool.send_bytes_max;
         if max < length {
             return Err(Status::resource_exhausted(format!(
                 "trying to send message larger than max ({length} vs. {max})"
@@ -170,7 +171,8 @@ impl Upstream for Cluster {
 
     fn renew(&self, caller: Caller, id: i64) -> Reply<'_, pb::LeaseKeepAliveResponse> {
         Box::pin(async move {
-            let (caller, request) = (&caller, &frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec()));
+            let caller = &caller;
+            let request = &frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec());
             let send = |member| async move {
                 let (requests, mut later) = mpsc::channel(1);
                 let body =

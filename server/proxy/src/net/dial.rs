@@ -19,14 +19,15 @@ pub(super) struct Endpoint {
 }
 
 pub(super) fn listen_url(address: &str, has_tls: bool) -> Result<Url, String> {
-    let (scheme, host) =
-        (if has_tls { "https" } else { "http" }, if address.starts_with(':') { "0.0.0.0" } else { "" });
+    let scheme = if has_tls { "https" } else { "http" };
+    let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
     Url::parse(&format!("{scheme}://{host}{address}")).map_err(|error| format!("--listen-addr: {error}; use HOST:PORT"))
 }
 
 /// As in etcd's client, `unix` and an address without a scheme use TLS if it is configured. The default port is 443.
 pub(super) fn parse_endpoint(text: &str, has_tls: bool) -> Result<Url, String> {
-    let (text, secure) = (text.trim(), if has_tls { "s" } else { "" });
+    let text = text.trim();
+    let secure = if has_tls { "s" } else { "" };
     let tcp = |scheme: &str, address: &str| {
         let address = address.split('/').next().unwrap_or_default();
         let host = if address.starts_with(':') { "localhost" } else { "" };
@@ -63,7 +64,8 @@ async fn discover(flags: &Flags, tls: &ClientTls) -> Result<Vec<Endpoint>, Strin
     if domain.is_empty() {
         return Ok(endpoints);
     }
-    let (conf, dash) = (resolv_conf::system(), if name.is_empty() { "" } else { "-" });
+    let conf = resolv_conf::system();
+    let dash = if name.is_empty() { "" } else { "-" };
     for (scheme, service) in [("https", "_etcd-client-ssl"), ("http", "_etcd-client")] {
         let records = lookup_srv_records(&format!("{service}{dash}{name}._tcp.{domain}"), &conf).await;
         for record in records.map_err(|error| errors.push(error)).unwrap_or_default() {

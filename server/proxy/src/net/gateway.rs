@@ -47,7 +47,8 @@ struct Gateway {
 }
 
 pub(super) async fn start(flags: &Flags) -> Result<(), String> {
-    let (connector, own) = (Connector::default(), dial::listen_url(flags.text("listen-addr"), false)?);
+    let connector = Connector::default();
+    let own = dial::listen_url(flags.text("listen-addr"), false)?;
     let own_addresses = connector.resolve(&own, DIAL_TIMEOUT).await.unwrap_or_default();
     let is_own = |address: &SocketAddr| {
         let covers =

@@ -213,13 +213,16 @@ impl Server {
 
     fn keep_alive(&self, caller: Caller, requests: Messages<pb::LeaseKeepAliveRequest>) -> Messages<Bytes> {
         let proxy = Arc::clone(&self.proxy);
-        let (shared, reserved) = (Arc::clone(&self.renewals), Arc::new(Semaphore::new(RESERVED_RENEWALS)));
+        let shared = Arc::clone(&self.renewals);
+        let reserved = Arc::new(Semaphore::new(RESERVED_RENEWALS));
         let admitted = requests.then(move |request| {
-            let (slot, reserved) = (Arc::clone(&shared).try_acquire_owned().ok(), Arc::clone(&reserved));
+            let slot = Arc::clone(&shared).try_acquire_owned().ok();
+            let reserved = Arc::clone(&reserved);
             async move { (request, if slot.is_some() { slot } else { reserved.acquire_owned().await.ok() }) }
         });
         let renewals = admitted.map(move |(request, slot)| {
-            let (proxy, caller) = (Arc::clone(&proxy), caller.clone());
+            let proxy = Arc::clone(&proxy);
+            let caller = caller.clone();
             async move {
                 let _slot = slot;
                 Ok(frame(&proxy.renew(caller, request?.id).await?.encode_to_vec()))

@@ -86,7 +86,8 @@ async fn start(flags: &Flags) -> Result<(), String> {
     if !flags.text("metrics-addr").is_empty() {
         let url = Url::parse(flags.text("metrics-addr"))
             .map_err(|error| format!("--metrics-addr: {error}; use http://HOST:PORT"))?;
-        let (port, server) = (Port::bind("metrics", &url, tls.as_ref(), &protocol).await?, Arc::clone(&server));
+        let port = Port::bind("metrics", &url, tls.as_ref(), &protocol).await?;
+        let server = Arc::clone(&server);
         let router = Router::new().fallback(async move |request: Request| monitor::handle(&server, request).await);
         tokio::spawn(port.serve_http(
             router,

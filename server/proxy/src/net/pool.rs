@@ -131,7 +131,8 @@ impl Pool {
     }
 
     async fn maintain(self: Arc<Self>, url: Arc<Url>, mut stopped: oneshot::Receiver<()>) {
-        let (mut last_error, mut delay) = (String::new(), RECONNECT_DELAY);
+        let mut last_error = String::new();
+        let mut delay = RECONNECT_DELAY;
         loop {
             let result = tokio::select! {
                 _ = &mut stopped => Ok(()),
@@ -194,7 +195,8 @@ impl Pool {
     }
 
     fn publish(&self, member: Member) {
-        let (endpoint, healthy) = (member.url.to_string(), member.is_healthy);
+        let endpoint = member.url.to_string();
+        let healthy = member.is_healthy;
         let update = |members: &mut Vec<Member>| {
             if let Some(listed) = members.iter_mut().find(|listed| Arc::ptr_eq(&listed.url, &member.url)) {
                 return std::mem::replace(&mut listed.is_healthy, healthy) != healthy;
@@ -210,7 +212,8 @@ impl Pool {
 
     /// Waits for a connected member.
     pub(super) async fn pick(&self, caller: &Caller) -> Result<Member, Status> {
-        let (mut members, turn) = (self.members.subscribe(), self.picks.fetch_add(1, Ordering::Relaxed));
+        let mut members = self.members.subscribe();
+        let turn = self.picks.fetch_add(1, Ordering::Relaxed);
         loop {
             {
                 let members = members.borrow_and_update();
@@ -227,7 +230,8 @@ impl Pool {
 
     /// Completes when requests no longer go to the member.
     pub(super) fn unusable(&self, member: &Member) -> impl Future<Output = Status> + use<> {
-        let (mut members, url) = (self.members.subscribe(), Arc::clone(&member.url));
+        let mut members = self.members.subscribe();
+        let url = Arc::clone(&member.url);
         async move {
             let _ = members.wait_for(|members| usable(members).all(|member| member.url != url)).await;
             Status::unavailable("grpc-proxy: the member became unhealthy; retry")

@@ -71,7 +71,8 @@ impl Registry {
     pub(super) fn new(flags: &Flags) -> Result<Self, String> {
         let (address, prefix) =
             (flags.text("advertise-client-url").to_owned(), flags.text("resolver-prefix").to_owned());
-        let (ttl, host_name) = (flags.integer("resolver-ttl"), dns_lookup::get_hostname().unwrap_or_default());
+        let ttl = flags.integer("resolver-ttl");
+        let host_name = dns_lookup::get_hostname().unwrap_or_default();
         match (prefix.is_empty(), ttl > 0) {
             (false, false) => Err(format!("invalid resolver-ttl {ttl}; --resolver-prefix needs a positive one")),
             (true, true) => Err("invalid resolver-prefix \"\"; --resolver-ttl needs one".to_owned()),
@@ -96,7 +97,8 @@ impl Registry {
     async fn register(&self, account: &Account) -> Result<Infallible, Status> {
         let grant = pb::LeaseGrantRequest { ttl: self.ttl, id: 0 };
         let lease: pb::LeaseGrantResponse = account.call("/etcdserverpb.Lease/LeaseGrant", grant).await?;
-        let (address, metadata) = (json!(self.address), json!(json!({ "name": self.host_name }).to_string()));
+        let address = json!(self.address);
+        let metadata = json!(json!({ "name": self.host_name }).to_string());
         let put = pb::PutRequest {
             key: format!("{}/{}", self.prefix, self.address).into(),
             value: format!(r#"{{"Op":0,"Addr":{address},"Metadata":{metadata}}}"#).into(),

@@ -26,7 +26,8 @@ fn key_files(flags: &Flags, certificate: &str, key: &str) -> Result<Option<KeyFi
 
 /// The settings of the proxy's listeners; `None` for plaintext.
 pub(super) fn listener(flags: &Flags) -> Result<(Option<PortTls>, Protocol), String> {
-    let (mut protocol, trusted_ca) = (versions(flags)?, flags.path("trusted-ca-file"));
+    let mut protocol = versions(flags)?;
+    let trusted_ca = flags.path("trusted-ca-file");
     let certificate = match key_files(flags, "cert-file", "key-file")? {
         Some(files) => Certificate::Files(files),
         None if trusted_ca.is_some() => return Err("--trusted-ca-file needs --cert-file and --key-file".to_owned()),
@@ -45,7 +46,8 @@ pub(super) fn listener(flags: &Flags) -> Result<(Option<PortTls>, Protocol), Str
     if !protocol.has_tls12 && !protocol.has_tls13 {
         return Err("--listen-cipher-suites has no supported suite; add an ECDHE suite with GCM".to_owned());
     }
-    let (requires_client_cert, crl_file) = (trusted_ca.is_some(), flags.path("client-crl-file"));
+    let requires_client_cert = trusted_ca.is_some();
+    let crl_file = flags.path("client-crl-file");
     Ok((Some(PortTls { certificate, trusted_ca, requires_client_cert, crl_file, ..PortTls::default() }), protocol))
 }
 

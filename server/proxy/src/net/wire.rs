@@ -114,13 +114,15 @@ impl Reader {
         while head.len() < PREFIX_BYTES {
             head = [head.clone(), self.remainder(PREFIX_BYTES - head.len()).await?].concat().into();
         }
-        let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
+        let is_compressed = head.get_u8() != 0;
+        let length = head.get_u32() as usize;
         self.budget.check(length)?;
         // Admission has decompressed gzip, and members compress only on request.
         if is_compressed {
             return Err(Status::internal("grpc: the message is compressed, but grpc-encoding is not gzip"));
         }
-        let (mut message, mut permit) = (Vec::new(), self.budget.charge(0)?);
+        let mut message = Vec::new();
+        let mut permit = self.budget.charge(0)?;
         while message.len() < length {
             let chunk = self.remainder(length - message.len()).await?;
             permit.merge(self.budget.charge(chunk.len())?);

@@ -75,7 +75,8 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
     {
         let (waiter, response) = oneshot::channel();
         if lock(&self.rounds).join(key.clone(), waiter, |waiter| !waiter.is_closed()) {
-            let (rounds, pause) = (Arc::clone(&self.rounds), self.pause);
+            let rounds = Arc::clone(&self.rounds);
+            let pause = self.pause;
             tokio::spawn(async move {
                 loop {
                     let Some(mut waiters) = lock(&rounds).next(&key) else { return };
@@ -147,7 +148,8 @@ impl Proxy {
     /// The member's.
     pub async fn range(self: &Arc<Self>, caller: Caller, request: pb::RangeRequest) -> Result<[Bytes; 2], Status> {
         assert!(request.serializable, "a probe does not make a read linearizable");
-        let (proxy, key) = (Arc::clone(self), (caller, request.encode_to_vec().into()));
+        let proxy = Arc::clone(self);
+        let key = (caller, request.encode_to_vec().into());
         self.ranges.call(key, move |key| Arc::clone(&proxy).read_through(key, request.clone())).await
     }
 
@@ -162,7 +164,8 @@ impl Proxy {
             return Ok([head(header), body]);
         }
         lock(&self.cache).misses += 1;
-        let (is_pinned, epoch) = (request.revision > 0, self.upstream.epoch());
+        let is_pinned = request.revision > 0;
+        let epoch = self.upstream.epoch();
         let mut response = self.upstream.range(key.0.clone(), request).await?;
         let header = response.header.take().unwrap_or_default();
         let body = Bytes::from(response.encode_to_vec());
@@ -185,9 +188,11 @@ impl Proxy {
     }
 
     async fn probe(&self, caller: Caller, request: pb::TxnRequest) -> Result<pb::ResponseHeader, Status> {
-        let (upstream, key) = (Arc::clone(&self.upstream), (caller, request.encode_to_vec().into()));
+        let upstream = Arc::clone(&self.upstream);
+        let key = (caller, request.encode_to_vec().into());
         let send = move |(caller, _)| {
-            let (upstream, request) = (Arc::clone(&upstream), request.clone());
+            let upstream = Arc::clone(&upstream);
+            let request = request.clone();
             async move { Ok(upstream.txn(caller, request).await?.header.unwrap_or_default()) }
         };
         self.probes.call(key, send).await

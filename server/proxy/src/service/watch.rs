@@ -74,7 +74,8 @@ impl Proxy {
 
     /// Steps the hub, and executes its effects.
     fn update<T>(self: &Arc<Self>, step: impl FnOnce(&mut Watches) -> T) -> T {
-        let (mut watches, mut wakers) = (lock(&self.watches), Vec::new());
+        let mut watches = lock(&self.watches);
+        let mut wakers = Vec::new();
         let result = step(&mut watches);
         let Watches { hub, clients, links } = &mut *watches;
         for effect in hub.effects.drain(..) {

@@ -66,7 +66,8 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
         caller: &Caller,
         action: Action<'_>,
     ) -> Result<Option<Reservation<'a, B>>, Status> {
-        let (request, mut is_up_to_date) = (operation_of(action), false);
+        let request = operation_of(action);
+        let mut is_up_to_date = false;
         if request.changes_quotas(true) {
             Authorizer::new(self.member).require_admin(caller.clone()).await?;
         }

@@ -43,7 +43,8 @@ impl<B: Backend> Agent<B> {
         let mut id = volume::pending_id(disk, paths).await.unwrap_or_else(draw_id);
         volume::save_pending_id(disk, paths, id).await?;
         let mut knows_cluster = volume::knows_cluster(disk, paths).await?;
-        let (mut roster, mut pause) = (Vec::new(), Duration::ZERO);
+        let mut roster = Vec::new();
+        let mut pause = Duration::ZERO;
         self.refresh_size().await;
         loop {
             let state =
@@ -85,7 +86,8 @@ impl<B: Backend> Agent<B> {
     }
 
     async fn next_step(&self, local: &Report, survey: &Survey) -> Admission {
-        let (mut admission, mut archive_error) = (decide(local, survey, ArchiveState::Unchecked), String::new());
+        let mut admission = decide(local, survey, ArchiveState::Unchecked);
+        let mut archive_error = String::new();
         if admission == Admission::CheckArchive {
             let result = tokio::time::timeout(ARCHIVE_TIMEOUT, self.environment.has_backup()).await;
             let archive = match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -146,7 +148,8 @@ impl<B: Backend> Agent<B> {
         };
         let mut initial_members: Vec<_> = roster.iter().zip(&self.config.slots).map(initial).collect();
         initial_members.sort_by_key(|member| member.id);
-        let (member, cluster) = (roster[self.config.slot], cluster_id(roster));
+        let member = roster[self.config.slot];
+        let cluster = cluster_id(roster);
         tracing::info!(%member, %cluster, size = roster.len(), "bootstrapping the cluster");
         Create { member, cluster, initial_members, existing_members: Vec::new() }
     }

@@ -31,7 +31,8 @@ impl<B: Backend> Agent<B> {
     pub async fn supervise(self: Arc<Self>, member: ServerContext<B>) -> Option<MemberId> {
         self.refresh_size().await;
         self.lock().phase = Phase::Running(member.clone());
-        let (mut leader, mut leaderless) = (Leader::new(&member, &self.config.slots, self.promotes_all), 0);
+        let mut leader = Leader::new(&member, &self.config.slots, self.promotes_all);
+        let mut leaderless = 0;
         let mut mismatched_rounds = 0;
         while !member.driver().is_closed() {
             sleep(ROUND_INTERVAL).await;
@@ -46,7 +47,8 @@ impl<B: Backend> Agent<B> {
                 mismatched_rounds = if mismatches.is_empty() { 0 } else { mismatched_rounds + 1 };
                 if mismatched_rounds == MISMATCH_WARNING_ROUNDS {
                     mismatched_rounds = 0;
-                    let (cause, hint) = (mismatches.join("; "), "use the same --auto-cluster settings on all members");
+                    let cause = mismatches.join("; ");
+                    let hint = "use the same --auto-cluster settings on all members";
                     tracing::warn!(cause, hint, "members' settings differ, which can block membership changes");
                 }
                 leader.step(survey).await;
@@ -54,7 +56,8 @@ impl<B: Backend> Agent<B> {
             leaderless = if member.driver().state().leader().is_some() { 0 } else { leaderless + 1 };
             if leaderless == REMOVAL_CHECK_ROUNDS {
                 leaderless = 0;
-                let (survey, cluster) = (self.survey(&member, size).await, member.identity().cluster);
+                let survey = self.survey(&member, size).await;
+                let cluster = member.identity().cluster;
                 if let Some(witness) = survey.removal_witness(cluster) {
                     return Some(witness);
                 }
@@ -118,7 +121,8 @@ impl<'a, B: Backend> Leader<'a, B> {
         let driver = self.member.driver();
         let leader = driver.state().leader().filter(|leader| *leader == self.member.identity().member)?;
         let persisted = driver.progress(leader).await.ok()??.leader_persisted;
-        let (membership, mut members) = (self.member.store().membership(), Vec::new());
+        let membership = self.member.store().membership();
+        let mut members = Vec::new();
         for other in membership.iter() {
             let is_promotable = other.is_learner && !other.name.is_empty();
             members.push(MemberStatus {
@@ -127,7 +131,9 @@ impl<'a, B: Backend> Leader<'a, B> {
                 matched: if is_promotable { driver.progress(other.id).await.ok()??.matched } else { None },
             });
         }
-        let (now, learners_max, promotes_all) = (self.started.elapsed(), membership.learners_max(), self.promotes_all);
+        let now = self.started.elapsed();
+        let learners_max = membership.learners_max();
+        let promotes_all = self.promotes_all;
         Some(Observation { now, leader, persisted, members, learners_max, promotes_all, survey: Survey::default() })
     }
 
@@ -147,7 +153,8 @@ impl<'a, B: Backend> Leader<'a, B> {
     }
 
     async fn execute(&self, action: Action) -> Result<(), String> {
-        let (driver, ticket) = (self.member.driver(), self.member.driver().ticket());
+        let driver = self.member.driver();
+        let ticket = self.member.driver().ticket();
         let payload = match action {
             Action::AddLearner { slot, id } => {
                 let peer_urls = vec![self.slots[slot].url.to_string()];

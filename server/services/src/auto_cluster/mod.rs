@@ -136,7 +136,8 @@ impl<B: Backend> Agent<B> {
             Phase::Waiting(id, state) => (*id, state.clone()),
             Phase::Running(member) => {
                 let applied = member.driver().state().applied().0;
-                let (membership, cluster) = (member.store().membership(), member.identity().cluster);
+                let membership = member.store().membership();
+                let cluster = member.identity().cluster;
                 let ids: Vec<MemberId> = membership.iter().map(|member| member.id).collect();
                 let is_initial = cluster_id(&ids).0 == cluster;
                 // Each bootstrap entry adds one member, and the entry after them adds none.

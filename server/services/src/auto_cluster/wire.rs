@@ -102,7 +102,9 @@ impl Codec {
     }
 
     pub(super) fn encode_report(&self, request: &[u8], report: &Report) -> Bytes {
-        let (slot, size, entry) = (report.slot as u32, report.size as u32, self.entries[report.slot].clone());
+        let slot = report.slot as u32;
+        let size = report.size as u32;
+        let entry = self.entries[report.slot].clone();
         let mut wire = WireReport { slot, entry, id: report.id.0, size, ..WireReport::default() };
         match &report.state {
             State::Empty { roster } => wire.roster = roster.iter().map(|id| id.0).collect(),

@@ -40,7 +40,8 @@ pub async fn advance<B: Backend>(member: &ServerContext<B>, raft: Raft) {
 
 /// The lowest ID among the connected voters, including this member, if they form a quorum.
 fn lowest_connected_voter<B: Backend>(member: &ServerContext<B>) -> Option<MemberId> {
-    let (local_id, voters) = (member.identity().member, voters(&member.store().membership()));
+    let local_id = member.identity().member;
+    let voters = voters(&member.store().membership());
     let is_connected = |id: &MemberId| *id == local_id || member.transport().active_since(*id).is_some();
     let connected = || voters.iter().copied().filter(is_connected);
     connected().min().filter(|_| voters.len() / 2 < connected().count())

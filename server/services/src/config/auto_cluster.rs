@@ -85,7 +85,8 @@ fn read(
     let Some(slot) = slots.iter().position(|slot| slot.name == name) else {
         return Err(format!("no member is named {name:?}; set --name to a listed name, such as {}", slots[0].name));
     };
-    let (url, advertise) = (&slots[slot].url, "initial-advertise-peer-urls");
+    let url = &slots[slot].url;
+    let advertise = "initial-advertise-peer-urls";
     if changed.contains(&advertise) && settings.urls(advertise) != std::slice::from_ref(url) {
         return Err(format!("--{advertise} differs from {url}; remove that flag"));
     }

@@ -62,7 +62,10 @@ fn jwt<'a>(
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Jwt, Invalid> {
-    let (mut method, mut ttl, mut public, mut private) = (String::new(), DEFAULT_TTL, Vec::new(), Vec::new());
+    let mut method = String::new();
+    let mut ttl = DEFAULT_TTL;
+    let mut public = Vec::new();
+    let mut private = Vec::new();
     let mut unknown = Vec::new();
     for option in options {
         let text = String::from_utf8_lossy(option);

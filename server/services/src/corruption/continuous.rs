@@ -28,7 +28,8 @@ const FALLBACK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Runs until the member stops. `hash_interval` is the time between two comparisons of the whole KV hash.
 pub async fn run<B: Backend>(member: ServerContext<B>, hash_interval: Duration) {
     let mut checker = Checker::new(member.clone(), Comparison::Data);
-    let (mut hashed_at, mut hash_delay) = (Instant::now(), hash_interval.min(FIRST_HASH_DELAY_MAX));
+    let mut hashed_at = Instant::now();
+    let mut hash_delay = hash_interval.min(FIRST_HASH_DELAY_MAX);
     // The range ends one interval ago, so that the followers have applied it.
     let mut range = (member.store().current(), member.store().current());
     while checker.sleep_unless_stopped(hash_interval.min(DIGEST_INTERVAL_MAX)).await {
@@ -59,7 +60,8 @@ struct Digests {
 }
 
 async fn compare_digests<B: Backend>(member: &ServerContext<B>, after: i64, last: i64) -> Digests {
-    let (after, mut result) = (after.max(member.store().compacted()).min(last), Digests::default());
+    let after = after.max(member.store().compacted()).min(last);
+    let mut result = Digests::default();
     let local = history_digest(member, after, last).await;
     let cluster = member.identity().cluster;
     for response in member.query_peers(|client, urls| client.history_digest(urls, cluster, after, last)).await {
@@ -78,7 +80,8 @@ pub async fn history_digest<B: Backend>(member: &ServerContext<B>, after: i64, l
     if after < 0 || store.current() < last {
         return None;
     }
-    let (mut next, mut digest) = ((after < last).then(|| Revision::new(after + 1, 0)), 0_u64);
+    let mut next = (after < last).then(|| Revision::new(after + 1, 0));
+    let mut digest = 0_u64;
     while let Some(first) = next {
         let chunk = store.changes(first, Revision::end_of(last), member.fanout().limits().stream_step());
         let chunk = chunk.map_err(|fault| member.fail(fault)).ok()?;

@@ -19,7 +19,8 @@ const READ_CHUNK: ChunkSize = ChunkSize { rows: 1_000, bytes: 1 << 20 };
 /// Finds where this member and `other` diverge. Returns `None` if they no longer differ or cannot be compared.
 pub(super) async fn find<B: Backend>(member: &ServerContext<B>, other: MemberId) -> Option<Divergence> {
     let floor = member.store().compacted().max(1);
-    let (mut good, mut bad) = (floor, member.store().current());
+    let mut good = floor;
+    let mut bad = member.store().current();
     if !differ_at(member, other, bad).await? {
         return None;
     }
@@ -46,13 +47,15 @@ async fn differ_at<B: Backend>(member: &ServerContext<B>, other: MemberId, revis
     let urls = member.store().membership().get(other)?.peer_urls.clone();
     let request = member.forward().hash_keys(urls, member.identity().cluster, revision);
     let (local, peer) = tokio::join!(hashes::local_hash(member, revision), request);
-    let (local, peer) = (local?, peer.ok()?);
+    let local = local?;
+    let peer = peer.ok()?;
     (local.compacted == peer.compact_revision).then_some(local.hash != peer.hash)
 }
 
 /// The lowest and highest key that a revision changed on this member.
 async fn keys_at<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<[Bytes; 2]> {
-    let (mut next, mut keys) = (Some(Revision::new(revision, 0)), None::<[Bytes; 2]>);
+    let mut next = Some(Revision::new(revision, 0));
+    let mut keys = None::<[Bytes; 2]>;
     while let Some(first) = next {
         let chunk = member.store().changes(first, Revision::end_of(revision), READ_CHUNK);
         let chunk = chunk.map_err(|fault| member.fail(fault)).ok()?;

@@ -123,7 +123,8 @@ impl<B: Backend> Checker<B> {
     }
 
     async fn check_data(&self) -> Option<Mismatch> {
-        let (member, store) = (&self.member, self.member.store());
+        let member = &self.member;
+        let store = self.member.store();
         // At a compaction's revision, members report that compaction's hash. Passing the revision explicitly makes this
         // member do the same.
         let local_hash = hashes::local_hash(member, store.current()).await?;
@@ -140,7 +141,8 @@ impl<B: Backend> Checker<B> {
 
     /// Checks the newest compactions first. One whose hash all members still have is enough.
     async fn check_compactions(&mut self) -> Option<Mismatch> {
-        let (hashes, verified_revision) = (self.member.store().compaction_hashes(), self.verified_revision);
+        let hashes = self.member.store().compaction_hashes();
+        let verified_revision = self.verified_revision;
         for local_hash in hashes.into_iter().rev().take_while(|hash| verified_revision < hash.revision) {
             let peer_hashes = hashes::peer_hashes(&self.member, local_hash.revision, HASH_TIMEOUT).await;
             let others: Vec<_> =
@@ -240,7 +242,8 @@ impl<B: Backend> Checker<B> {
 
     /// Finds where the data of `accused` diverges. This member can only compare itself with another member.
     async fn find_divergence(&self, mismatch: &Mismatch, suspect: MemberId) -> Option<Divergence> {
-        let (local_id, membership) = (self.member.identity().member, self.member.store().membership());
+        let local_id = self.member.identity().member;
+        let membership = self.member.store().membership();
         let is_corrupt = |id: &MemberId| mismatch.members.contains(id);
         let differs = |id: &MemberId| match mismatch.has_majority {
             false => *id != local_id,

@@ -11,7 +11,8 @@ use crate::context::ServerContext;
 /// # Errors
 /// It is not a member of this cluster.
 pub fn requester_urls<B: Backend>(member: &ServerContext<B>, request: FetchRequest) -> Result<Vec<String>, FetchError> {
-    let (membership, id) = (member.store().membership(), request.requester.member);
+    let membership = member.store().membership();
+    let id = request.requester.member;
     if request.requester.cluster != member.identity().cluster {
         return Err(unavailable("cluster ID mismatch"));
     }

@@ -195,7 +195,8 @@ impl EventWriter {
     ) -> Result<Option<WriteStatus>, Fault> {
         let Stage::Measuring(Measurement { ahead, events, bytes, sizes }) = &mut self.stage else { return Ok(None) };
         let head = self.response.encoded_len();
-        let (limit, step_end) = (self.fragment_bytes.unwrap_or(usize::MAX), bytes.saturating_add(reader.step.bytes));
+        let limit = self.fragment_bytes.unwrap_or(usize::MAX);
+        let step_end = bytes.saturating_add(reader.step.bytes);
         let (mut is_full, mut is_changed) = (false, false);
         let walk = ahead.step(reader, |change| {
             is_full = 0 < *events && limit <= head + *bytes;

@@ -241,8 +241,8 @@ impl<B: Backend> Fanout<B> {
             return Some(None);
         }
         let tick = self.ticks.first().map(|(due, _)| *due);
-        let (sync_due, catch_up_due) =
-            (has_new_revisions.then_some(self.steps.sync_due), needs_catch_up.then_some(self.steps.pacing.due));
+        let sync_due = has_new_revisions.then_some(self.steps.sync_due);
+        let catch_up_due = needs_catch_up.then_some(self.steps.pacing.due);
         let deadline = [tick, self.leader.due, sync_due, catch_up_due].into_iter().flatten().min();
         tokio::select! {
             biased;
@@ -396,7 +396,9 @@ impl<B: Backend> Fanout<B> {
         if require_leader && self.leader.due.is_none() {
             self.leader.due = Some(opened + self.settings.leader_check_interval);
         }
-        let (next_tick, last_notified, deferred) = (None, i64::MIN, VecDeque::new());
+        let next_tick = None;
+        let last_notified = i64::MIN;
+        let deferred = VecDeque::new();
         self.streams.insert(
             stream,
             StreamState { outbox, require_leader, opened, interval, next_tick, last_notified, deferred },
@@ -436,7 +438,8 @@ impl<B: Backend> Fanout<B> {
     /// Sends synced watchers all revisions up to `upto`, or as many whole revisions as fit into one batch. Returns the
     /// number of offers.
     fn advance_to(&mut self, upto: i64) -> usize {
-        let (offers, mut offer) = (Cell::new(0), offer(&self.streams, self.driver.memory()));
+        let offers = Cell::new(0);
+        let mut offer = offer(&self.streams, self.driver.memory());
         let mut offer = |delivery| {
             offers.set(offers.get() + 1);
             offer(delivery)
@@ -507,7 +510,8 @@ impl<B: Backend> Fanout<B> {
         if mutated!(ChunkUnbounded) {
             return ChunkSize { rows: usize::MAX, bytes: usize::MAX };
         }
-        let (chunk, memory) = (self.settings.limits.chunk, self.driver.memory());
+        let chunk = self.settings.limits.chunk;
+        let memory = self.driver.memory();
         let free = memory.limit(Consumer::WatchEvents).saturating_sub(memory.used(Consumer::WatchEvents));
         let is_low_on_memory = free < chunk.bytes.saturating_mul(self.watchers.slow());
         ChunkSize {

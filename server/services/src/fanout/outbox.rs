@@ -186,7 +186,9 @@ impl Outbox {
         charge: Charge,
         slots: Charge,
     ) -> Self {
-        let (queue, end, reader) = (VecDeque::new(), None, None);
+        let queue = VecDeque::new();
+        let end = None;
+        let reader = None;
         let state = State { queue, bytes: 0, slots, messages: 0, is_starved: false, end, is_closed: false, reader };
         Self { id, size, shared, state: Mutex::new(state), _charge: charge }
     }

@@ -62,7 +62,8 @@ impl<B: Backend> Fanout<B> {
             self.ticks.remove(&(due, stream));
             let Some(state) = self.streams.get_mut(&stream) else { continue };
             state.next_tick = None;
-            let (reports, revision) = (self.watchers.tick(stream), self.watchers.position());
+            let reports = self.watchers.tick(stream);
+            let revision = self.watchers.position();
             // If the outbox cannot take all of them, the next tick starts with the watchers that were skipped.
             let (early, late) = reports.split_at(reports.partition_point(|watcher| watcher.id <= state.last_notified));
             for watcher in late.iter().chain(early) {

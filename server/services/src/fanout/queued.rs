@@ -51,8 +51,10 @@ impl<'a> SharedCharges<'a> {
         }
         let mut charge = self.budget.open(Consumer::WatchEvents);
         if !charge.try_grow(events.cost_bytes(), Priority::Low) {
-            let (first, last) = (events[0].kv.modified, events[events.len() - 1].kv.modified);
-            let (first, last) = (Revision::new(first, 0), Revision::end_of(last));
+            let first = events[0].kv.modified;
+            let last = events[events.len() - 1].kv.modified;
+            let first = Revision::new(first, 0);
+            let last = Revision::end_of(last);
             return QueuedEvents::Stored(StoredEvents { first, last, count: events.len() });
         }
         let charged = Arc::new(ChargedEvents { events, _charge: charge });

@@ -190,7 +190,8 @@ impl<B: Backend> Kv for KvService<B> {
         let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(rejection_status)?;
         let (chunks, stream) = mpsc::channel(STREAM_CHUNKS_MAX);
         let member = self.member.clone();
-        let (mut response, shared_permit) = (Response::new(ReceiverStream::new(stream)), SharedPermit::default());
+        let mut response = Response::new(ReceiverStream::new(stream));
+        let shared_permit = SharedPermit::default();
         response.extensions_mut().insert(SharedPermit::clone(&shared_permit));
         task::spawn(async move {
             let mut reply_permit = member.reply_budget().permit();

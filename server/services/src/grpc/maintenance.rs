@@ -124,7 +124,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
         let caller = self.member.check_metadata_allow_learner(&request)?;
         let _permit = Authorizer::new(&self.member).permit(&caller, Action::Authenticated).await?;
-        let (store, state) = (self.member.store(), self.member.driver().state());
+        let store = self.member.store();
+        let state = self.member.driver().state();
         let size = store.size();
         let leader = state.leader();
         let disk_full = state.is_disk_full().then(|| status::DISK_FULL.to_owned());

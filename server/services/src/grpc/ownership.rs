@@ -179,7 +179,8 @@ impl<B: Backend> Owners<B> {
             return Ok(Some(Ownership { contender, acquire_header: enqueue_header, enqueue_header }));
         }
         loop {
-            let (sort_order, max_create_revision) = (SortOrder::Descend.into(), contender.create_revision - 1);
+            let sort_order = SortOrder::Descend.into();
+            let max_create_revision = contender.create_revision - 1;
             let older = pb::RangeRequest { sort_order, max_create_revision, ..oldest_key_request(&request.name) };
             let (older, revision) = self.first_key(caller, older).await?;
             let Some(older) = older else { break };

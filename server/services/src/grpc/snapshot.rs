@@ -58,7 +58,8 @@ fn to_status(error: CopyError) -> Status {
 /// Streams the snapshot until it is complete or the client stops reading.
 pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSender) {
     let mut hash = Sha256::new();
-    let (size, mut sent) = (snapshot.size_bytes(), 0);
+    let size = snapshot.size_bytes();
+    let mut sent = 0;
     while sent < size {
         let bytes = match snapshot.read(sent, READ_BYTES).await {
             Ok(bytes) if bytes.is_empty() => {

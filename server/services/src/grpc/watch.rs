@@ -50,7 +50,8 @@ impl<B: Backend> Watch for WatchService<B> {
         let accepts_frames = request.extensions().get::<AcceptsChunks>().is_some();
         let handle = self.member.fanout().open(wants_leader).await?;
         let outbox = Arc::clone(&handle.outbox);
-        let (member, shutdown_outbox) = (self.member.clone(), Arc::clone(&outbox));
+        let member = self.member.clone();
+        let shutdown_outbox = Arc::clone(&outbox);
         let reader_task = task::spawn(async move {
             let read_loop = async {
                 read_requests(member.clone(), caller, handle, request.into_inner()).await;

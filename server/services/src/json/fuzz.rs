@@ -22,7 +22,8 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 #[must_use]
 pub fn check_input(input: &[u8]) -> Vec<Result<String, String>> {
     let end = input.iter().position(|byte| *byte == b'\n').unwrap_or(input.len());
-    let (path, text) = (&input[..end], input.get(end + 1..).unwrap_or_default());
+    let path = &input[..end];
+    let text = input.get(end + 1..).unwrap_or_default();
     let method = METHODS.iter().find(|method| method.path.as_bytes() == path).unwrap_or(&METHODS[0]);
     let results = split_values(text, usize::MAX);
     assert_eq!(split_values(text, 1), results, "result differs when the input is fed byte by byte");
@@ -30,7 +31,8 @@ pub fn check_input(input: &[u8]) -> Vec<Result<String, String>> {
 }
 
 fn split_values(text: &[u8], size: usize) -> Vec<Result<Vec<u8>, String>> {
-    let (mut values, mut results) = (ValueSplitter::new(VALUE_BYTES_MAX), Vec::new());
+    let mut values = ValueSplitter::new(VALUE_BYTES_MAX);
+    let mut results = Vec::new();
     for chunk in text.chunks(size) {
         let mut chunk = Bytes::copy_from_slice(chunk);
         loop {

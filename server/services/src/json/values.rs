@@ -46,7 +46,8 @@ impl ValueSplitter {
             // Whitespace between values is not buffered, so it does not count towards the limit.
             bytes.advance(bytes.iter().take_while(|byte| is_space(**byte)).count());
         }
-        let (mut consumed, mut step) = (0, Step::Continue);
+        let mut consumed = 0;
+        let mut step = Step::Continue;
         while consumed < bytes.len() && step == Step::Continue {
             consumed += self.scanner.plain_prefix_len(&bytes[consumed..]);
             if let Some(byte) = bytes.get(consumed) {

@@ -20,7 +20,8 @@ use crate::request::caller::{Administrator, Caller};
 pub async fn run<B: Backend>(member: ServerContext<B>, config: ReclaimConfig, disk: impl Disk, directory: PathBuf) {
     let Some(interval) = config.poll_interval() else { return };
     let mut reclaimer = Reclaimer::new(config, u64::try_from(member.limits().quota_bytes).ok());
-    let (started, id) = (Instant::now(), member.identity().member);
+    let started = Instant::now();
+    let id = member.identity().member;
     let reclaim = async {
         loop {
             tokio::time::sleep(interval).await;
@@ -51,7 +52,8 @@ pub async fn run<B: Backend>(member: ServerContext<B>, config: ReclaimConfig, di
 }
 
 fn sample<B: Backend>(member: &ServerContext<B>) -> StoreSample {
-    let (store, size) = (member.store(), member.store().size());
+    let store = member.store();
+    let size = member.store().size();
     StoreSample {
         allocated: size.for_quota(),
         in_use: size.in_use,

@@ -112,7 +112,8 @@ impl Queue {
 
     /// Takes the oldest waiters that fit into one request. `None` ends the calling worker.
     pub(crate) fn take_batch(&mut self) -> Option<Vec<Waiter>> {
-        let (mut batch, mut count) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut count = 0;
         while let Some(waiter) = self.waiters.pop_front_if(|waiter| count + waiter.ids.len() <= BATCH_MAX) {
             if !waiter.responder.is_closed() {
                 count += waiter.ids.len();

@@ -167,7 +167,8 @@ pub trait HasLists: Default {
 impl HasLists for RangeResponse {
     fn into_chunks(self, lists: &mut EncodedLists) -> Chunks {
         let Self { header, kvs, more, count } = self;
-        let (head, tail) = (Self { header, ..Self::default() }, Self { more, count, ..Self::default() });
+        let head = Self { header, ..Self::default() };
+        let tail = Self { more, count, ..Self::default() };
         Chunks::encode(&head).concat(lists.take_list(ListKind::Range, &kvs)).concat(Chunks::encode(&tail))
     }
 }

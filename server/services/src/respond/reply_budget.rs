@@ -144,7 +144,8 @@ impl ReplyPermit<'_> {
         if limit < bytes {
             return Err(BudgetExhausted::TooLarge(limit));
         }
-        let (additional, is_small) = (bytes - charge.bytes(), bytes <= SMALL_BYTES_MAX);
+        let additional = bytes - charge.bytes();
+        let is_small = bytes <= SMALL_BYTES_MAX;
         let priority = if is_small { Priority::High } else { Priority::Low };
         let mut may_grow = is_small || growing.is_some() || budget.held_bytes() + additional <= limit / 4;
         if !may_grow {

@@ -54,7 +54,8 @@ impl<B: Backend> LocalWatcher<'_, B> {
     pub(crate) async fn next(&mut self) -> Result<Option<(i64, Vec<Change>)>, Status> {
         loop {
             if let (Some((revision, mut events)), Some(registration)) = (self.unread.take(), &self.registration) {
-                let (store, step) = (self.member.store(), self.member.fanout().limits().stream_step());
+                let store = self.member.store();
+                let step = self.member.fanout().limits().stream_step();
                 let reader = EventReader { store, span: &registration.span, filter: registration.filter, step };
                 let mut changes = Vec::new();
                 let walk = events.step(&reader, |change| {

@@ -93,7 +93,8 @@ fn observation_of(operation: &Operation, user: &str) -> Option<AuthObservation> 
     let is_local =
         super::linear::is_serializable(request) || matches!(request, KvRequest::HashKv(_) | KvRequest::Compact(_));
     let view = if is_local { AuthView::Local(*member_index) } else { AuthView::Linearizable };
-    let (user, needs) = (user.to_owned(), needs::for_request(request));
+    let user = user.to_owned();
+    let needs = needs::for_request(request);
     Some(AuthObservation { user, needs, view, time: (*sent, *sent + *latency), outcome: auth_outcome, token: None })
 }
 
@@ -112,7 +113,8 @@ impl AuthTimeline {
     fn from_log(context: &AuthContext<'_>) -> Result<Self, Violation> {
         let mut timeline =
             Self { states: vec![(0, AuthModel::default())], credential_changes: Vec::new(), authors: Vec::new() };
-        let (mut revision, mut auth_state) = (1, AuthModel::default());
+        let mut revision = 1;
+        let mut auth_state = AuthModel::default();
         for (entry, entry_result) in context.log.iter().zip(context.results) {
             let previous_revision = std::mem::replace(&mut revision, entry_result.revision);
             if entry.kind != EntryKind::Normal || entry.payload.is_empty() {

@@ -169,7 +169,8 @@ impl Content {
     }
 
     fn put(&mut self, offset: u64, bytes: &[u8]) {
-        let (size, start) = (self.current.len(), offset as usize);
+        let size = self.current.len();
+        let start = offset as usize;
         let overlap = start.min(size)..(start + bytes.len()).min(size);
         if self.after_failed_sync.is_none() {
             let before = self.current[overlap.clone()].to_vec();

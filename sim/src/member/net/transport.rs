@@ -112,7 +112,8 @@ impl Net {
         if size == 0 || !chance(&mut inner.rng, fault_chance) {
             return None;
         }
-        let (truncate, offset) = (chance(&mut inner.rng, 500), inner.rng.draw(0, size - 1));
+        let truncate = chance(&mut inner.rng, 500);
+        let offset = inner.rng.draw(0, size - 1);
         Some(if truncate { SnapshotFault::Truncated(offset) } else { SnapshotFault::Corrupted(offset % HEAD_BYTES) })
     }
 }
@@ -170,7 +171,8 @@ impl Transport for SimTransport {
     }
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {
-        let (net, slot) = (self.net.clone(), self.slot);
+        let net = self.net.clone();
+        let slot = self.slot;
         // The task runs on the sender's node, so it dies with the sender.
         drop(tokio::spawn(async move {
             let transfer = tokio::time::timeout(SNAPSHOT_TIMEOUT, net.transfer_snapshot(slot, to, &message, copy));

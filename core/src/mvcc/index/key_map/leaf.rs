@@ -224,7 +224,8 @@ impl<V> Leaf<V> {
 
     /// Builds a leaf from the keys at `indices`.
     fn slice(&self, indices: Range<usize>, values: Vec<V>) -> Self {
-        let (first, last) = (self.suffix(indices.start), self.suffix(indices.end - 1));
+        let first = self.suffix(indices.start);
+        let last = self.suffix(indices.end - 1);
         let extra_shared = common_prefix_len(first, last);
         let shared = self.shared + extra_shared;
         let suffix_bytes: usize = indices.clone().map(|at| self.suffix(at).len() - extra_shared).sum();

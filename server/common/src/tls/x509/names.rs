@@ -74,7 +74,8 @@ pub(super) fn is_domain(text: &str) -> bool {
 
 /// Splits an RFC 2821 mailbox into its unquoted local part and its lowercase domain.
 pub(super) fn mailbox(text: &str) -> Option<(String, String)> {
-    let (mut local, mut rest) = (String::new(), text.chars());
+    let mut local = String::new();
+    let mut rest = text.chars();
     if text.starts_with('"') {
         rest.next();
         loop {

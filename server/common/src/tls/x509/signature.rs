@@ -183,7 +183,8 @@ impl PublicKey {
     pub(super) fn parse((oid, parameters): (&[u8], &[u8]), key: Vec<u8>) -> Option<Self> {
         if oid.strip_prefix(PKCS1) == Some(&[1]) {
             let mut fields = Reader(&key).read(SEQUENCE).filter(|_| parameters == NULL)?;
-            let (modulus, exponent) = (fields.unsigned()?.to_vec(), fields.integer()?);
+            let modulus = fields.unsigned()?.to_vec();
+            let exponent = fields.integer()?;
             (!modulus.is_empty() && exponent > 0).then_some(Self::Rsa { modulus, exponent })
         } else if oid.strip_prefix(X962) == Some(&[2, 1]) {
             const UNCOMPRESSED: u8 = 4;

@@ -58,7 +58,8 @@ pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B
     }
     let help = "Current revision of the auth store.";
     out.gauge("etcd_debugging_auth_revision", help, store.auth().revision() as f64);
-    let (stats, debugging) = (store.stats(), "etcd_debugging_mvcc_");
+    let stats = store.stats();
+    let debugging = "etcd_debugging_mvcc_";
     out.counter("etcd_mvcc_put_total", "Total number of puts applied.", load(&stats.puts));
     out.counter("etcd_mvcc_delete_total", "Total number of range deletes applied.", load(&stats.deletes));
     out.counter("etcd_mvcc_range_total", "Total number of range reads.", load(&stats.ranges));
@@ -103,7 +104,8 @@ pub(super) fn add_promotions(out: &mut Families, counts: &ServiceCounters) {
 
 /// Request, apply and maintenance metrics.
 pub(super) fn add_requests<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
-    let (stats, counts) = (member.store().stats(), member.counters());
+    let stats = member.store().stats();
+    let counts = member.counters();
     let help = "Latency of applying a request.";
     let mut series = out.histograms("etcd_server_apply_duration_seconds", help);
     for (op, outcomes) in ops::NAMES.iter().zip(&stats.applies) {

@@ -345,7 +345,8 @@ impl Call {
             seconds.observe(duration);
         }
         if let (Some(tracer), Some(context)) = (&self.rpcs.tracer, self.sampled) {
-            let (time, timeline) = (self.started..self.started + duration, self.timeline.clone());
+            let time = self.started..self.started + duration;
+            let timeline = self.timeline.clone();
             tracer.record(TracedRequest { context, path, code: (code as i32).into(), time, timeline });
         }
         if kind != Unary || self.timeline.is_throttled() {
@@ -353,7 +354,8 @@ impl Call {
         }
         // Lock and Election calls block by design.
         if !path.starts_with("/v3") {
-            let (ended, timeline) = (self.started + duration, self.timeline.clone());
+            let ended = self.started + duration;
+            let timeline = self.timeline.clone();
             self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], duration, ended, timeline });
         }
         if duration > self.rpcs.slow_threshold {

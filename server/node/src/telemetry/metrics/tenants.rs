@@ -20,7 +20,8 @@ fn prefix_labels<B: Backend>(store: &Store<B>, tenants: &Tenants) -> Vec<String>
     if !store.is_auth_enabled() {
         return prefixes.map(|prefix| prefix.escape_ascii().to_string()).collect();
     }
-    let (view, mut counts) = (store.view(), BTreeMap::new());
+    let view = store.view();
+    let mut counts = BTreeMap::new();
     let id = |prefix: &bytes::Bytes| {
         let key = view.key_at(&[QUOTAS, prefix].concat(), Revision::end_of(view.current()));
         let created = key.map_or(0, |key| key.created);

@@ -90,7 +90,8 @@ async fn or_alert<T>(result: OrAlert<T>, socket: &mut (impl AsyncWrite + Unpin))
 
 /// Reads until rustls accepts or rejects a ClientHello. Also returns the bytes read.
 async fn read_hello(socket: impl AsyncRead + Unpin) -> io::Result<(OrAlert<Accepted>, Vec<u8>)> {
-    let (mut socket, mut acceptor) = (socket.take(HELLO_BYTES_MAX), Acceptor::default());
+    let mut socket = socket.take(HELLO_BYTES_MAX);
+    let mut acceptor = Acceptor::default();
     let mut received = Vec::new();
     loop {
         received.reserve(READ_BYTES);
@@ -108,7 +109,8 @@ async fn read_hello(socket: impl AsyncRead + Unpin) -> io::Result<(OrAlert<Accep
 
 /// Reads the records of one ClientHello, and returns them with the extension types exchanged.
 async fn read_exchanged(socket: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
-    let (mut socket, mut message) = (socket.take(HELLO_BYTES_MAX), Vec::new());
+    let mut socket = socket.take(HELLO_BYTES_MAX);
+    let mut message = Vec::new();
     while end_of_vector(&message, 1, 3).is_none() {
         let mut head = [0; 5];
         socket.read_exact(&mut head).await?;

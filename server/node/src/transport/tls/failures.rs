@@ -61,7 +61,8 @@ impl HandshakeFailures {
         if cause == "disconnected" {
             tracing::debug!(port = self.port, %from, %error, "rejected connection");
         } else if self.should_log(from.ip(), cause) {
-            let (port, detail) = (self.port, describe(error));
+            let port = self.port;
+            let detail = describe(error);
             let (error, hint) = go_message(error).map_or_else(|| (detail.clone(), None), |text| (text, Some(&detail)));
             tracing::warn!(port, %from, cause, error, hint, "rejected connection on {port} endpoint");
         }

@@ -118,7 +118,9 @@ impl PortTls {
         let server = match key_files(settings) {
             Some(own_files) => {
                 let paths = watched_paths(settings, Some(&own_files));
-                let (settings, protocol, loader) = (settings.clone(), protocol.clone(), VerifierLoader::default());
+                let settings = settings.clone();
+                let protocol = protocol.clone();
+                let loader = VerifierLoader::default();
                 Some(Reloadable::new(port, paths, move || {
                     load_server_config(&settings, &loader, &own_files, &protocol, alpn)
                 })?)
@@ -154,7 +156,9 @@ impl PortTls {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let (settings, protocol, loader) = (self.settings.clone(), self.protocol.clone(), VerifierLoader::default());
+        let settings = self.settings.clone();
+        let protocol = self.protocol.clone();
+        let loader = VerifierLoader::default();
         let client_files = settings.client_certificate.clone().or_else(|| key_files(&settings));
         let paths = watched_paths(&settings, client_files.as_ref());
         let loaded = Reloadable::new(self.failures.port, paths, move || {
@@ -208,7 +212,8 @@ impl PortTls {
     /// Returns the expiry times of the certificates in use, and whether a reload has failed so that older ones are
     /// still in use.
     pub(crate) async fn state(&self) -> (Vec<CertificateExpiry>, bool) {
-        let (mut expiries, mut is_outdated) = (Vec::new(), false);
+        let mut expiries = Vec::new();
+        let mut is_outdated = false;
         if let Some(server) = &self.server {
             let (loaded, is_stale) = server.current().await;
             expiries.extend(loaded.expiries.iter().cloned());

@@ -59,7 +59,8 @@ impl Hub {
 
     /// Attaches a watcher to a feed that neither skips its events nor makes it wait for older history.
     pub(super) fn attach(&mut self, id: WatcherId) {
-        let (topic, next) = (Arc::clone(&self.watcher(id).topic), self.watcher(id).next);
+        let topic = Arc::clone(&self.watcher(id).topic);
+        let next = self.watcher(id).next;
         let fits = |feed: &Feed| feed.next == next || feed.next < next && feed.is_synced;
         let existing = self.topics.get(&topic).into_iter().flatten().copied().find(|id| fits(&self.feeds[id]));
         let feed_id = existing.unwrap_or_else(|| self.open_feed(topic, next, None));
@@ -68,7 +69,8 @@ impl Hub {
 
     fn open_feed(&mut self, topic: Arc<Topic>, next: i64, class: Option<Class>) -> FeedId {
         self.sequence += 1;
-        let (feed_id, is_synced) = (FeedId(self.sequence), self.header.revision < next);
+        let feed_id = FeedId(self.sequence);
+        let is_synced = self.header.revision < next;
         let by_age = if self.header.revision - next < RECENT_REVISIONS { Class::Recent } else { Class::Historical };
         let link_id = self.link(feed_id, &topic.caller, class.unwrap_or(by_age));
         self.topics.entry(Arc::clone(&topic)).or_default().insert(feed_id);
@@ -198,11 +200,15 @@ impl Hub {
     fn distribute(&mut self, feed_id: FeedId, response: &pb::WatchResponse, reached: i64) {
         let watchers: Vec<WatcherId> = self.feeds[&feed_id].watchers.iter().copied().collect();
         let is_periodic = response.events.is_empty() && response.watch_id != NO_ID;
-        let (mut encodings, mut detached, mut receivers) = (BTreeMap::new(), Vec::new(), 0_u64);
+        let mut encodings = BTreeMap::new();
+        let mut detached = Vec::new();
+        let mut receivers = 0_u64;
         for ids in watchers.chunk_by(|a, b| a.0 == b.0) {
-            let (stream_id, total) = (ids[0].0, &mut self.queued_bytes);
+            let stream_id = ids[0].0;
+            let total = &mut self.queued_bytes;
             let stream = self.streams.get_mut(&stream_id).expect("an attached watcher has a stream");
-            let (was_empty, is_full) = (stream.outbox.is_empty(), self.limits.stream_bytes <= stream.outbox.bytes);
+            let was_empty = stream.outbox.is_empty();
+            let is_full = self.limits.stream_bytes <= stream.outbox.bytes;
             for &(_, id) in ids {
                 let watcher = stream.watchers.get_mut(&id).expect("the watcher exists");
                 let events =

@@ -170,7 +170,8 @@ impl Hub {
     /// Changes a link, if it is still open. Keeps the index of vacancies current, and wakes the link's sender.
     fn update_link<T>(&mut self, link_id: LinkId, change: impl FnOnce(&mut Link) -> T) -> Option<T> {
         let link = self.links.open.get_mut(&link_id)?;
-        let (result, key) = (change(link), (link.caller.clone(), link.class, link_id));
+        let result = change(link);
+        let key = (link.caller.clone(), link.class, link_id);
         if link.has_vacancy() {
             self.links.vacancies.insert(key);
         } else {
