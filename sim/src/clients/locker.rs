@@ -24,9 +24,6 @@ use crate::random::{chance, pick};
 use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
 
-/// The ID of the first lock client.
-pub const FIRST_ID: u64 = 500;
-
 /// A client that contends for the lock.
 pub struct Locker {
     id: u64,

@@ -9,11 +9,11 @@ use madsim::task::JoinHandle;
 use super::Client;
 use super::context::ClientContext;
 use super::lease::LeaseHolder;
-use super::locker::{self, Locker};
+use super::locker::Locker;
 use super::quota::QuotaClient;
 use super::snapshots::SnapshotClient;
 use super::watcher::Watcher;
-use crate::scenario::users::FIRST_LEASE_CLIENT;
+use crate::scenario::users::{FIRST_LEASE_CLIENT, FIRST_LOCK_CLIENT};
 
 /// The running clients.
 pub(crate) struct Clients {
@@ -62,7 +62,7 @@ impl Clients {
             workers.extend(users.start(context));
         }
         let locker = |index: u64| {
-            let id = locker::FIRST_ID + index;
+            let id = FIRST_LOCK_CLIENT + index;
             spawn_on_node(&format!("locker {id}"), 10, index + 1, Locker::new(id, context).run())
         };
         workers.extend((0..options.lock_clients).map(locker));

@@ -169,11 +169,11 @@ impl Cluster {
         }
     }
 
-    /// Whether a member's store still has to be repaired.
+    /// Whether a member's store still has to be repaired. A member that has left repairs nothing.
     fn is_corrupt(&self, world: &World) -> bool {
         let member = world.index().and_then(|slot| self.net.server_at(slot));
         member.is_some_and(|(member, _)| member.driver().state().store_health().is_corrupt())
-            || !world.machine().is_store_intact()
+            || world.should_run() && !world.machine().is_store_intact()
     }
 
     /// Whether a member is still running although it was removed.

@@ -21,7 +21,9 @@ pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Inst
         let slot = (first + offset) % members;
         StoreCorrupter::new(machines[slot as usize].clone(), rng_for(options.seed ^ slot << 56, "pages"))
     };
-    let mut victims: Vec<StoreCorrupter> = (0..(members - 1) / 2).map(corrupter).collect();
+    // Membership changes may leave as few as two voters, of which one must have a good copy.
+    let count = if options.cluster.membership_changes.change_millis == 0 { (members - 1) / 2 } else { 1 };
+    let mut victims: Vec<StoreCorrupter> = (0..count).map(corrupter).collect();
     while let Some(last) = victims.len().checked_sub(1) {
         let millis_max = if chance(&mut rng, 300) { BURST_MILLIS_MAX } else { 2 * options.cluster.store_fault_millis };
         let due = Instant::now() + Duration::from_millis(rng.draw(1, millis_max));

@@ -45,12 +45,15 @@ impl UserOptions {
 
     /// Returns the user that `client` authenticates as.
     ///
-    /// Every third workload client is root, so that there is always data to read. Lease holders and maintenance clients
+    /// Every third workload client is root, so that there is always data to read. Lease, lock and maintenance clients
     /// are also root.
     #[must_use]
     pub fn user_of_client(&self, client: u64) -> String {
-        let is_restricted =
-            if client < FIRST_LEASE_CLIENT { !client.is_multiple_of(3) } else { FIRST_RESTRICTED_CLIENT <= client };
+        let is_restricted = if client < FIRST_LEASE_CLIENT {
+            !client.is_multiple_of(3)
+        } else {
+            (FIRST_RESTRICTED_CLIENT..FIRST_LOCK_CLIENT).contains(&client)
+        };
         if is_restricted { Self::user_name(client % self.users) } else { ROOT.to_owned() }
     }
 }
@@ -63,3 +66,6 @@ pub const FIRST_LEASE_CLIENT: u64 = 100;
 
 /// The ID of the first restricted client.
 pub const FIRST_RESTRICTED_CLIENT: u64 = 400;
+
+/// The ID of the first lock client.
+pub const FIRST_LOCK_CLIENT: u64 = 500;
