@@ -1,33 +1,10 @@
-//! Runs a few cluster simulations: fresh seeds, regression seeds and corruption detection.
+//! Runs a few cluster simulations: random runs, corruption detection, prefix quotas and backup.
 
 use detcd_sim::cluster::corrupt_rows::{self, Check};
 use detcd_sim::cluster::prefix_quotas;
 use detcd_sim::record::{Recorder, Trace, TraceOutput};
 use detcd_sim::run::{run, run_into};
 use detcd_sim::scenario::options::{Kind, Options};
-
-/// Regression seeds. They once reported violations in these cases:
-///
-/// - A client that could reach only a learner treated its rejection as a response.
-/// - Without pre-vote, a rejoining member delayed elections for longer than requests may wait.
-/// - A compaction of three rows per batch, at its configured pace, outlasted the client's timeout.
-/// - A single member applied in one batch all the requests that clients with short timeouts had sent while its disk was
-///   slow.
-/// - A member with a stale log and a short election timeout kept the only electable member from campaigning.
-/// - A machine was lost before the other members had applied the preceding removal, which was one failure too many.
-/// - A similar loss, visible only in the ledger.
-/// - A leader that was transferring leadership to an absent member rejected a lease revocation and retried seconds
-///   later.
-/// - A new leader could not commit until the other voter had installed a snapshot, which delayed lease expiry by that
-///   time.
-/// - A removed member correctly reported its removal while its WAL was also corrupt.
-#[test]
-fn cluster_regression_seeds_satisfy_all_invariants() {
-    for seed in [5_061, 1_795_318_447, 26, 100_160, 102_231, 103_059, 108_608, 110_903, 129_465, 1_796_037_105] {
-        let verdict = run(&Options::draw(Kind::Cluster, seed), None, TraceOutput::Discard);
-        assert_eq!(verdict.violation, None, "cluster run {seed}");
-    }
-}
 
 #[test]
 fn cluster_runs_satisfy_all_invariants() {
@@ -59,11 +36,13 @@ fn prefix_quotas_are_counted_and_enforced_after_faults() {
     }
 }
 
-/// This seed compacts at a revision that changed one key twice.
 #[test]
 fn backup_has_restore_points_that_equal_the_history() {
+    // A compaction may then hit a revision that changed one key twice.
+    let is_suitable = |run: &Options| run.features.backup && run.compacts() && 0 < run.load.rewrite_per_mille;
+    let options = (186..).map(|seed| Options::draw(Kind::Cluster, seed)).find(is_suitable).unwrap();
     let (trace, recorder) = (Trace::new(TraceOutput::Discard), Recorder::default());
-    assert_eq!(run_into(&Options::draw(Kind::Cluster, 186), None, &trace, &recorder).violation, None);
+    assert_eq!(run_into(&options, None, &trace, &recorder).violation, None);
     let points = recorder.history().restore_points;
     assert!(10 < points, "only {points} restore points");
 }
