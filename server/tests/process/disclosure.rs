@@ -67,7 +67,8 @@ async fn secrets_in_the_backup_url_are_not_printed() {
     let (test_dir, s3) = (TestDir::new(directory.path()), listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
-            let _ = socket.readable().await;
+            // Readiness may be spurious, and a response before the request is a protocol error.
+            let _ = socket.peek(&mut [0]).await;
             let _ = socket.write_all(b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await;
             let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
         }
