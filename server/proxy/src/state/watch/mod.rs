@@ -191,6 +191,10 @@ impl Hub {
         let &pb::WatchCreateRequest { start_revision: start, progress_notify, fragment, .. } = request;
         let next = if start == 0 { header.revision + 1 } else { start };
         stream.watchers.insert(id, Watcher { topic, state: State::Detached, start, next, progress_notify, fragment });
+        if start == 0 {
+            // The client resumes this watcher at the revision of its create response.
+            stream.newest_sent = stream.newest_sent.max(header.revision);
+        }
         stream.creating = Some((id, header));
         self.attach((stream_id, id));
     }

@@ -76,12 +76,12 @@ impl Hub {
         }
     }
 
-    /// A client resumes after the notified revision. If a watcher has been sent a later event, a notification for the
-    /// whole stream would repeat that event, so each watcher gets its own.
+    /// A client resumes after the notified revision. If a watcher has been sent a later event, or starts later, a
+    /// notification for the whole stream would move it back, so each watcher gets its own.
     fn notify(&mut self, stream_id: StreamId, mut reached: Vec<(i64, i64)>) {
         let Some(lowest) = reached.iter().map(|(_, revision)| *revision).min() else { return };
         let stream = self.streams.get_mut(&stream_id).expect("the stream exists");
-        if stream.newest_sent <= lowest {
+        if stream.newest_sent <= lowest && reached.iter().all(|(id, _)| stream.watchers[id].start <= lowest) {
             reached = vec![(NO_ID, lowest)];
         }
         stream.newest_sent = reached.iter().map(|(_, revision)| *revision).fold(stream.newest_sent, i64::max);

@@ -176,3 +176,21 @@ fn long_histories_and_unsynced_links_are_kept_from_other_feeds() {
     watch(&mut hub, second, "new", 5_000);
     assert_eq!(hub.links.open.len(), 3);
 }
+
+#[test]
+fn progress_of_a_lagging_feed_does_not_move_another_watcher_before_its_start() {
+    for start_revision in [0, 20] {
+        let (mut hub, [stream, _], _) = pair(Limits::default(), [18, 18]);
+        hub.create(
+            stream,
+            &pb::WatchCreateRequest { key: "other".into(), start_revision, ..Default::default() },
+            at(19),
+        );
+        let (feed, _) = opened(&mut hub, 19).unwrap();
+        hub.receive(feed, &empty(at(20)));
+        responses(&mut hub, stream);
+        hub.request_progress(stream, at(18));
+        let notified = responses(&mut hub, stream).into_iter().map(|it| (it.watch_id, it.header.unwrap().revision));
+        assert_eq!(notified.collect::<Vec<_>>(), [(0, 18), (1, 20)], "start {start_revision}");
+    }
+}
