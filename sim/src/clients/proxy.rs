@@ -40,9 +40,11 @@ const CERTIFICATE: &str = "certificate:";
 pub(super) fn install(members: &mut [LocalClient], options: &Options) {
     let direct = members.to_vec();
     let mut rng = rng_for(options.seed, "proxy");
+    let stream_bytes = pick(&mut rng, &[2_000, 50_000, 4 << 20]);
     let limits = Limits {
-        stream_bytes: pick(&mut rng, &[2_000, 50_000, 4 << 20]),
-        queued_bytes: pick(&mut rng, &[1 << 20, 256 << 20]),
+        stream_bytes,
+        // As in production, one stream cannot fill the total.
+        queued_bytes: pick(&mut rng, &[1 << 20, 256 << 20]).max(4 * stream_bytes),
         fragment_bytes: options.watch.limits.fragment_bytes.unwrap_or(2 << 20),
         cache_bytes: pick(&mut rng, &[20_000, 64 << 20]),
         ..Limits::default()

@@ -178,7 +178,12 @@ impl Hub {
             let reached = response.events.last().map_or(header.revision, revision);
             feed.next = feed.next.max(reached + 1);
             feed.is_synced |= header.revision <= reached;
+            let queued_before = self.queued_bytes;
             self.distribute(feed_id, response, reached);
+            let added = self.queued_bytes.saturating_sub(queued_before);
+            if self.limits.queued_bytes / 2 < added {
+                self.overdraft_bytes = self.overdraft_bytes.max(added);
+            }
         }
         self.merge(feed_id);
     }

@@ -128,6 +128,8 @@ pub(crate) struct Hub {
     sequence: u64,
     watcher_bytes: usize,
     pub(crate) queued_bytes: usize,
+    /// Raises the limit by the size of one very large response. Otherwise its readers would be ended at every attempt.
+    overdraft_bytes: usize,
     /// The number of responses that members did not have to send.
     pub(crate) coalesced_responses: u64,
     pub(crate) effects: Vec<Effect>,
@@ -234,12 +236,16 @@ impl Hub {
     /// Ends stalled streams until the queued responses are within their limit. Called before each input, so that one
     /// response may exceed the limit.
     pub(crate) fn shed(&mut self) {
-        if self.queued_bytes <= self.limits.queued_bytes {
+        if self.queued_bytes <= self.limits.queued_bytes / 2 {
+            self.overdraft_bytes = 0;
+        }
+        let limit = self.limits.queued_bytes + self.overdraft_bytes;
+        if self.queued_bytes <= limit {
             return;
         }
         let stalled = self.streams.iter().filter(|(_, stream)| !stream.outbox.is_empty());
         let mut stalled: BTreeSet<_> = stalled.map(|(id, stream)| (stream.last_read, *id)).collect();
-        while self.limits.queued_bytes < self.queued_bytes
+        while limit < self.queued_bytes
             && let Some((_, id)) = stalled.pop_first()
         {
             self.end(id, Status::unavailable("grpc-proxy: the watch stream is read too slowly; resume its watchers"));

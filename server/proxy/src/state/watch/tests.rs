@@ -194,3 +194,13 @@ fn progress_of_a_lagging_feed_does_not_move_another_watcher_before_its_start() {
         assert_eq!(notified.collect::<Vec<_>>(), [(0, 18), (1, 20)], "start {start_revision}");
     }
 }
+
+#[test]
+fn response_above_the_total_limit_survives_later_input() {
+    let (mut hub, streams, feed) = pair(Limits { queued_bytes: 10_000, ..Limits::default() }, [1, 1]);
+    hub.receive(feed, &put(2));
+    hub.shed();
+    assert!(streams.iter().all(|stream| responses(&mut hub, *stream) == [put(2)]));
+    hub.shed();
+    assert_eq!(hub.overdraft_bytes, 0);
+}
