@@ -159,6 +159,10 @@ impl InboxReceiver {
             self.deferred.push_back(queued);
             return None;
         }
+        if let Incoming::Refused { member } = queued.incoming {
+            // A later append would make Raft follow the dead leader again. A live one resends it.
+            self.deferred.retain(|deferred| !matches!(deferred.incoming, Incoming::Message { from, message: Message::Append { .. } } if from == member));
+        }
         Some(queued.incoming)
     }
 }
@@ -310,5 +314,24 @@ mod tests {
         assert_eq!(blocked.await.unwrap(), Err(Closed));
         assert!(inbox.is_closed());
         inbox.closed().await;
+    }
+
+    #[test]
+    fn refusal_drops_the_deferred_appends_of_its_member() {
+        let (inbox, mut receiver) = inbox();
+        receiver.admit_entries(false);
+        let append = Message::Append {
+            term: Term(1),
+            previous: detcd_core::raft::LogPosition::ZERO,
+            entries: Vec::new(),
+            commit: Index::ZERO,
+        };
+        for from in [1, 2].map(MemberId) {
+            assert!(inbox.try_deliver(Incoming::Message { from, message: append.clone() }));
+        }
+        assert!(inbox.try_deliver(Incoming::Refused { member: MemberId(1) }));
+        assert!(matches!(receiver.try_recv(), Some(Incoming::Refused { .. })));
+        receiver.admit_entries(true);
+        assert!(matches!(receiver.try_recv(), Some(Incoming::Message { from: MemberId(2), .. })));
     }
 }
