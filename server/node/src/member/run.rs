@@ -1,4 +1,4 @@
-//! Runs a member: binds the ports, and gives each [`start`] a new runtime and a [`RealHost`].
+//! Runs a member: binds the ports, and gives each [`start`] a new runtime and a `RealHost`.
 //!
 //! Ports are bound before the data directory is touched. Clients are served only after the member has published its
 //! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
