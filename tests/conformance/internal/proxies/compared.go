@@ -77,9 +77,10 @@ func services(e *testEnv) {
 		for _, match := range regexp.MustCompile(`(?m)^ {6}--([a-z-]+)`).FindAllStringSubmatch(help, -1) {
 			flags[match[1]] = true
 		}
-		// Only detcd's proxy has a user of its own.
+		// Only detcd's proxy has a user of its own, and can permit pings on idle connections.
 		delete(flags, "user")
 		delete(flags, "password-file")
+		delete(flags, "grpc-keepalive-permit-without-stream")
 		e.note(flags, nil)
 	}
 }
