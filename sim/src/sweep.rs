@@ -35,12 +35,14 @@ const MAINTENANCE_DELAY: Duration = Duration::from_millis(60);
 /// Number of operations after the final power cut.
 const SECOND_PHASE_OPERATIONS: u64 = 6;
 
+const SEED: u64 = 7;
+
 /// A short run that exercises every kind of disk operation.
 #[must_use]
 pub fn scenario(separate_wal_dir: bool) -> Options {
     Options {
         kind: Kind::Server,
-        seed: 7,
+        seed: SEED,
         fault_seconds: 0,
         quiet_seconds: 0,
         member: MemberOptions {
@@ -86,7 +88,7 @@ pub fn scenario(separate_wal_dir: bool) -> Options {
         },
         cluster: ClusterOptions::SINGLE_MEMBER,
         lock_clients: 0,
-        features: Features::default(),
+        features: Features::preset(Kind::Server, SEED),
     }
 }
 

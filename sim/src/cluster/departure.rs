@@ -24,7 +24,7 @@ use crate::random::{pick, rng_for};
 use crate::record::leases::{Span, now};
 use crate::record::{History, Outcome, Recorder, Trace, TraceOutput};
 use crate::scenario::cluster::ClusterOptions;
-use crate::scenario::options::{Kind, Options, Weights};
+use crate::scenario::options::{Features, Kind, Options, Weights};
 use crate::supervise::{Members as _, client_context, run_on_thread, stop_and_check};
 
 /// Maximum latency of a disk call in milliseconds. Each member gets one of these. A sync takes up to four times as
@@ -60,6 +60,7 @@ pub enum Departure {
 fn scenario(seed: u64) -> Options {
     let mut options = crate::sweep::scenario(false);
     (options.kind, options.seed) = (Kind::Cluster, seed);
+    options.features = Features::preset(options.kind, options.seed);
     options.member.segment_bytes = SEGMENT_BYTES;
     options.load.weights = Weights { put: 1, range: 0, stream: 0, delete: 0, txn: 0, hash: 0, compact: 0 };
     (options.load.clients, options.load.rate, options.load.timeout_millis) = (CLIENTS, RATE, TIMEOUT_MILLIS);

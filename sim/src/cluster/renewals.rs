@@ -26,7 +26,7 @@ use crate::random::{pick, rng_for};
 use crate::record::leases::now;
 use crate::record::{Recorder, Trace, TraceOutput};
 use crate::scenario::cluster::{ClusterOptions, NetworkFaults};
-use crate::scenario::options::{Kind, Options, Weights};
+use crate::scenario::options::{Features, Kind, Options, Weights};
 use crate::supervise::{Members as _, client_context, run_on_thread, stop_and_check};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -103,6 +103,7 @@ impl Scenario {
     fn options(&self) -> Options {
         let mut options = crate::sweep::scenario(false);
         (options.kind, options.seed) = (Kind::Cluster, self.seed);
+        options.features = Features::preset(options.kind, options.seed);
         options.member.segment_bytes = 4 << 20;
         options.member.snapshot_entries = 100_000;
         options.member.batch.operations = 10_000;

@@ -76,7 +76,7 @@ pub struct Features {
 
 impl Features {
     /// The features of the kinds other than the swarm.
-    fn preset(kind: Kind, seed: u64) -> Self {
+    pub(crate) fn preset(kind: Kind, seed: u64) -> Self {
         Self {
             users: kind == Kind::Users,
             proxy: false,
