@@ -7,7 +7,7 @@ use crate::clock::Instant;
 use crate::failpoints::{self, Failpoint};
 use crate::fault::Fault;
 use crate::handle::ProposeError;
-use crate::stats::driver::increment;
+use crate::stats::add;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
@@ -45,7 +45,7 @@ impl<B: Backend> Driver<B> {
                 Effect::ReadReady { ticket, index } => {
                     let leader_term = self.raft.is_leader().then(|| self.raft.term());
                     if !self.pending.on_read_index(ticket, index, leader_term, now) {
-                        increment(&self.handle.counters().slow_reads);
+                        add(&self.handle.counters().slow_reads, 1);
                     }
                 }
                 Effect::Refused { ticket, why } => self.pending.reject(ticket, to_propose_error(why)),

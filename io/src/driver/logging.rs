@@ -5,7 +5,7 @@ use detcd_core::raft::{Cause, Change};
 
 use super::Driver;
 use crate::clock::Instant;
-use crate::stats::driver::increment;
+use crate::stats::add;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
@@ -15,7 +15,7 @@ impl<B: Backend> Driver<B> {
         let id = self.raft.id();
         let previous = std::mem::replace(&mut self.transitions.leader, leader);
         if let Some(leader) = leader {
-            increment(&self.handle.counters().leader_changes);
+            add(&self.handle.counters().leader_changes, 1);
             if leader == id {
                 tracing::info!("{id} became leader at term {term}");
             }
@@ -40,7 +40,7 @@ impl<B: Backend> Driver<B> {
     pub(super) fn check_heartbeat_delay(&mut self, to: MemberId, now: Instant) {
         if let Some(late) = self.timers.late_by(to, now) {
             tracing::warn!(%to, ?late, "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk");
-            increment(&self.handle.counters().late_heartbeats);
+            add(&self.handle.counters().late_heartbeats, 1);
         }
     }
 }

@@ -8,7 +8,7 @@ use super::Driver;
 use crate::clock::Instant;
 use crate::handle::{Progress, ProposeError, Request};
 use crate::limits;
-use crate::stats::driver::increment;
+use crate::stats::add;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
@@ -53,7 +53,7 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.pending.add_proposal(ticket, responder, now);
-                increment(&self.handle.counters().proposals);
+                add(&self.handle.counters().proposals, 1);
                 self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
             Request::Read { responder } => self.pending.add_read(responder, None, now),

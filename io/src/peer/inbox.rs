@@ -161,7 +161,10 @@ impl InboxReceiver {
         }
         if let Incoming::Refused { member } = queued.incoming {
             // A later append would make Raft follow the dead leader again. A live one resends it.
-            self.deferred.retain(|deferred| !matches!(deferred.incoming, Incoming::Message { from, message: Message::Append { .. } } if from == member));
+            self.deferred.retain(|deferred| match deferred.incoming {
+                Incoming::Message { from, message: Message::Append { .. } } => from != member,
+                _ => true,
+            });
         }
         Some(queued.incoming)
     }

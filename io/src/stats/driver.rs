@@ -1,6 +1,6 @@
 //! The driver's metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 /// The driver's counters, since process start.
 #[derive(Debug, Default)]
@@ -13,8 +13,4 @@ pub struct DriverCounters {
     pub late_heartbeats: AtomicU64,
     /// ReadIndex responses that arrived after their request was abandoned.
     pub slow_reads: AtomicU64,
-}
-
-pub(crate) fn increment(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
 }

@@ -241,7 +241,7 @@ proptest! {
                 }
                 Action::Freeze => frozen = Some((lmdb.freeze().unwrap(), dump_tables(&memory))),
                 Action::Defragment(chunk, batches) => {
-                    defragment(&lmdb, &memory,&mut main, &mut index,*chunk, batches);
+                    defragment(&lmdb, &memory, &mut main, &mut index, *chunk, batches);
                     prop_assert_eq!(dump_tables(&lmdb), dump_tables(&memory));
                     prop_assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 1, "copy not removed");
                 }
