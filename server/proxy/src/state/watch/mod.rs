@@ -109,7 +109,7 @@ struct Stream {
     has_detached: bool,
     /// The sequence number at which the outbox was last read or empty.
     last_read: u64,
-    /// The highest revision that any watcher has been sent.
+    /// The highest revision that any watcher has been sent, or was created at without a start revision.
     newest_sent: i64,
 }
 
