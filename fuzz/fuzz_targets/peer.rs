@@ -4,5 +4,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let _ = detcd_io::peer::fuzz::listen(input);
+    let _ = detcd_io::peer::fuzz::fuzz_decode(input);
 });
