@@ -51,8 +51,17 @@ struct Guard {
     /// The lock on a detcd data directory.
     _member: Option<RealFile>,
     /// The lock on an etcd database file.
-    _database: Option<File>,
+    _database: Option<FlockGuard>,
     _copy: Option<TempDir>,
+}
+
+/// Releases a file's `flock` on drop. Closing alone would not, while a new child process shares the descriptor.
+pub(super) struct FlockGuard(pub(super) File);
+
+impl Drop for FlockGuard {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
 }
 
 /// A callback that receives the key and value of each row.
@@ -130,7 +139,7 @@ impl Source {
         Ok(Self {
             path: path.to_owned(),
             format,
-            _guard: Guard { _member: member_lock, _database: Some(locked), _copy: None },
+            _guard: Guard { _member: member_lock, _database: Some(FlockGuard(locked)), _copy: None },
         })
     }
 

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use super::{Access, Disk, File, Kind, Lock, Stat};
@@ -33,6 +34,17 @@ pub struct RealFile {
     file: fs::File,
     skips_fsync: bool,
     direct: Mutex<Direct>,
+    is_locked: AtomicBool,
+}
+
+impl Drop for RealFile {
+    /// Closing is not enough to unlock: a child that any thread spawns shares the descriptor until its `exec`.
+    fn drop(&mut self) {
+        if *self.is_locked.get_mut() {
+            platform::unlock(&self.file);
+            let _ = self.file.unlock();
+        }
+    }
 }
 
 impl RealFile {
@@ -73,7 +85,12 @@ impl Disk for RealDisk {
                 options.write(true).create_new(true);
             }
         }
-        Ok(RealFile { file: options.open(path)?, skips_fsync: self.skips_fsync, direct: Mutex::default() })
+        Ok(RealFile {
+            file: options.open(path)?,
+            skips_fsync: self.skips_fsync,
+            direct: Mutex::default(),
+            is_locked: AtomicBool::new(false),
+        })
     }
 
     async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -171,14 +188,16 @@ impl File for RealFile {
     }
 
     async fn lock(&self) -> io::Result<Lock> {
-        if let Some(is_acquired) = platform::lock(&self.file)? {
-            return Ok(if is_acquired { Lock::Acquired } else { Lock::Contended });
-        }
-        match self.file.try_lock() {
-            Ok(()) => Ok(Lock::Acquired),
-            Err(fs::TryLockError::WouldBlock) => Ok(Lock::Contended),
-            Err(fs::TryLockError::Error(error)) => Err(error),
-        }
+        let is_acquired = match platform::lock(&self.file)? {
+            Some(is_acquired) => is_acquired,
+            None => match self.file.try_lock() {
+                Ok(()) => true,
+                Err(fs::TryLockError::WouldBlock) => false,
+                Err(fs::TryLockError::Error(error)) => return Err(error),
+            },
+        };
+        self.is_locked.fetch_or(is_acquired, Ordering::Relaxed);
+        Ok(if is_acquired { Lock::Acquired } else { Lock::Contended })
     }
 }
 
@@ -213,5 +232,25 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
             }
             Err(error)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn dropped_file_is_unlocked_while_a_child_shares_its_descriptor() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
+        let open = async || RealDisk::default().open(&path, Access::WriteOrCreate).await.unwrap();
+        let owner = open().await;
+        assert_eq!(owner.lock().await.unwrap(), Lock::Acquired);
+        let _inherited = owner.file.try_clone().unwrap();
+        for _ in 0..2 {
+            assert_eq!(open().await.lock().await.unwrap(), Lock::Contended, "only the owner unlocks");
+        }
+        drop(owner);
+        assert_eq!(open().await.lock().await.unwrap(), Lock::Acquired);
     }
 }

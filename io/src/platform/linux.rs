@@ -69,9 +69,18 @@ pub(crate) fn data_from(file: &fs::File, offset: u64) -> io::Result<Option<Range
 /// etcd uses open file description (OFD) locks, which do not conflict with `flock`. So that etcd and detcd exclude each
 /// other, detcd uses them too, and like etcd falls back to `flock` only if the file system lacks them.
 pub(crate) fn lock(file: &fs::File) -> io::Result<Option<bool>> {
-    let exclusive = i16::try_from(libc::F_WRLCK).map_err(io::Error::other)?;
+    set_lock(file, libc::F_WRLCK)
+}
+
+/// Releases an OFD lock. Errors are ignored, because closing the last descriptor also releases it.
+pub(crate) fn unlock(file: &fs::File) {
+    let _ = set_lock(file, libc::F_UNLCK);
+}
+
+fn set_lock(file: &fs::File, kind: libc::c_int) -> io::Result<Option<bool>> {
+    let kind = i16::try_from(kind).map_err(io::Error::other)?;
     let from_start = i16::try_from(libc::SEEK_SET).map_err(io::Error::other)?;
-    let whole_file = libc::flock { l_type: exclusive, l_whence: from_start, l_start: 0, l_len: 0, l_pid: 0 };
+    let whole_file = libc::flock { l_type: kind, l_whence: from_start, l_start: 0, l_len: 0, l_pid: 0 };
     match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file)) {
         Ok(_) => Ok(Some(true)),
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(Some(false)),

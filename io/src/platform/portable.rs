@@ -39,6 +39,8 @@ pub(crate) fn lock(_: &fs::File) -> io::Result<Option<bool>> {
     Ok(None)
 }
 
+pub(crate) fn unlock(_: &fs::File) {}
+
 pub fn start_writeback(_: &fs::File, _: u64) {}
 
 /// Plain `mlockall` would also lock the untouched part of the store's memory map.

@@ -31,7 +31,7 @@ use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
 use crate::offline::checksum::Checksum;
-use crate::offline::source::Source;
+use crate::offline::source::{FlockGuard, Source};
 use crate::offline::{ToolError, block_on, refused, remove_dir_if_exists, rename_durably};
 use crate::text::eprint_line;
 
@@ -122,7 +122,7 @@ impl Restore {
     }
 
     /// Creates and locks the data directory. Fails if it or the WAL directory holds anything that could be lost.
-    async fn lock_data_dir(&self, disk: &RealDisk) -> Result<File, ToolError> {
+    async fn lock_data_dir(&self, disk: &RealDisk) -> Result<FlockGuard, ToolError> {
         let MemberPaths { data_dir, wal_dir } = &self.paths;
         disk.create_dir_all(data_dir).await.map_err(Fault::disk("create", data_dir))?;
         let lock = File::open(data_dir).map_err(Fault::disk("open", data_dir))?;
@@ -130,6 +130,7 @@ impl Restore {
             TryLockError::WouldBlock => Fault::Locked { path: data_dir.clone() },
             TryLockError::Error(error) => Fault::disk("lock", data_dir)(error),
         })?;
+        let lock = FlockGuard(lock);
         volume::clear_if_pending(disk, &self.paths).await?;
         let names = disk.list(data_dir).await.map_err(Fault::disk("list", data_dir))?;
         let is_ignorable =
