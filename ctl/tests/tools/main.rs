@@ -5,11 +5,14 @@
 
 mod backup;
 mod client;
+mod export;
 mod fault;
 mod files;
+mod golden;
 mod http_proxy;
 mod member;
 mod paths;
 mod point_in_time;
 mod quota;
 mod reports;
+mod restore;

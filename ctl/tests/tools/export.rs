@@ -1,7 +1,4 @@
 //! Tests of `detcdutl export`: the contents of an export, and the cases in which it is refused.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +11,7 @@ use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::lmdb::Lmdb;
 
-use crate::common::{golden, rows};
+use crate::golden::{golden, rows};
 
 /// Builds a stopped member's directory from the rows and WAL of a golden etcd directory.
 fn member(root: &Path) -> MemberPaths {

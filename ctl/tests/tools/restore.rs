@@ -1,9 +1,6 @@
 //! Tests of `detcdutl snapshot restore`: what it preserves, rejects and leaves on disk.
 //!
 //! `make conformance` compares it with etcdutl and starts members on the result.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +8,7 @@ use std::process::Command;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::common::{golden, rows};
+use crate::golden::{golden, rows};
 
 /// Restores `backup` into the directory `d`. Returns the exit code and stderr.
 fn restore(root: &Path, backup: &[u8], flags: &str) -> (i32, String) {
