@@ -21,6 +21,8 @@ macro_rules! marks {
 marks! {
     HeldProposalForwarded,
     FastFailoverStarted,
+    StreamBatchLost,
+    StreamReadTimedOut,
     FullDiskTransfer,
     RemovalApplied,
     RemovalReportedByPeer,

@@ -1,8 +1,8 @@
 //! etcd's peer protocol, independent of sockets.
 //!
 //! The driver sends through a [`Transport`] and receives from an [`InboxReceiver`]. The binary's transport is HTTP
-//! (`server/src/peer`), and the simulator's is its own network. Both carry the bytes that this module encodes and
-//! decodes.
+//! (`server/node/src/peer`), and the simulator's is its own network. Both carry the bytes that this module encodes
+//! and decodes.
 //!
 //! Invariants:
 //!
@@ -19,6 +19,7 @@
 //! - [`mod@inbox`] and [`outbox`]: the queues
 //! - [`codec`]: message encoding, decoding and size checks
 //! - [`stream`] and [`msgappv2`]: framing
+//! - [`stream_writer`] and [`stream_reader`]: both ends of a stream, over the host's connection
 //! - [`snapshot_receiver`]: incoming snapshots
 
 pub mod body_budget;
@@ -35,6 +36,8 @@ pub mod snapshot_fuzz;
 pub mod snapshot_head;
 pub mod snapshot_receiver;
 pub mod stream;
+pub mod stream_reader;
+pub mod stream_writer;
 
 use std::path::PathBuf;
 

@@ -77,7 +77,7 @@ pub(crate) fn unlock(file: &fs::File) {
     let _ = set_lock(file, libc::F_UNLCK);
 }
 
-fn set_lock(file: &fs::File, kind: libc::c_int) -> io::Result<Option<bool>> {
+fn set_lock(file: &fs::File, kind: c_int) -> io::Result<Option<bool>> {
     let kind = i16::try_from(kind).map_err(io::Error::other)?;
     let from_start = i16::try_from(libc::SEEK_SET).map_err(io::Error::other)?;
     let whole_file = libc::flock { l_type: kind, l_whence: from_start, l_start: 0, l_len: 0, l_pid: 0 };

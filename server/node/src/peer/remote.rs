@@ -15,6 +15,7 @@ use detcd_io::clock::Instant;
 use detcd_io::copier::Format;
 use detcd_io::peer::outbox::Outbox;
 use detcd_io::peer::stream::Kind;
+use detcd_io::peer::stream_writer::{StreamWriter, StreamWriters};
 use detcd_io::peer::{Incoming, limits};
 use detcd_io::stats::add;
 use detcd_services::task;
@@ -22,7 +23,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use self::backoff::Backoff;
 use super::client::is_rejection;
-use super::stream_writer::{self, StreamBody, StreamWriter};
+use super::stream_writer::{self, StreamBody};
 use super::{Shared, pipeline, probe, stream_reader};
 use crate::telemetry::peer_counters::PeerTraffic;
 use crate::transport::dialer::Dialer;
@@ -33,8 +34,7 @@ pub(super) struct Remote {
     pub(super) shared: Arc<Shared>,
     pub(super) dialer: Dialer,
     route: Route,
-    appends: StreamWriter,
-    messages: StreamWriter,
+    writers: StreamWriters,
     pub(super) posts: Outbox,
     pub(super) snapshots: Snapshots,
     /// Signals a lost message that has not been reported to the engine yet.
@@ -108,8 +108,7 @@ impl Remote {
             shared: Arc::clone(shared),
             dialer: if is_unknown { &shared.unknown_peer_dialer } else { &shared.dialer }.clone(),
             route: Route { urls: Mutex::new(Urls { urls: parse_urls(urls), current: 0 }), backoff: Backoff::default() },
-            appends: StreamWriter::new(Kind::Appends, memory),
-            messages: StreamWriter::new(Kind::Messages, memory),
+            writers: StreamWriters::new(memory),
             posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::ByteLimits::of(memory).outbox, memory),
             snapshots: Snapshots { in_flight: Semaphore::new(1), format: Mutex::new(Format::Bbolt) },
             message_lost: Notify::new(),
@@ -140,10 +139,7 @@ impl Remote {
     }
 
     pub(super) const fn writer(&self, kind: Kind) -> &StreamWriter {
-        match kind {
-            Kind::Appends => &self.appends,
-            Kind::Messages => &self.messages,
-        }
+        self.writers.get(kind)
     }
 
     /// Closes the peer's connections after a final flush.
@@ -189,12 +185,9 @@ impl Remote {
 
     /// Queues a message on the first available path.
     pub(super) fn send(&self, message: Message) {
-        let result = if self.appends.is_open() && matches!(message, Message::Append { .. }) {
-            self.appends.push(message)
-        } else if self.messages.is_open() {
-            self.messages.push(message)
-        } else {
-            self.posts.push(message)
+        let result = match self.writers.route(&message) {
+            Some(kind) => self.writer(kind).push(message),
+            None => self.posts.push(message),
         };
         if result.is_err() {
             self.report_lost();
@@ -207,7 +200,7 @@ impl Remote {
         let (opened, body) = self.writer(kind).open();
         tracing::info!("remote-peer-id" = %self.id, stream = kind.path(), "established TCP streaming connection with remote peer");
         self.shared.streams.spawn(stream_writer::write(Arc::clone(self), kind, opened, self.stop.subscribe()));
-        body
+        StreamBody(body)
     }
 
     /// Records a lost message, to be reported to the engine.

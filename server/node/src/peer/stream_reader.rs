@@ -9,15 +9,16 @@ use std::sync::Arc;
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_common::log::repeats::LogLimiter;
+use detcd_core::raft::Message;
 use detcd_core::redial::{Outcome, Redial};
-use detcd_io::memory::Consumer;
 use detcd_io::peer::Incoming;
-use detcd_io::peer::stream::{Decoder, Kind};
+use detcd_io::peer::stream::Kind;
+use detcd_io::peer::stream_reader::{ByteStream, StreamReader};
 use detcd_io::stats::add;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming as Body;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::client::{Connection, full_body, read_body, status_error};
 use super::remote::Remote;
@@ -117,35 +118,31 @@ async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::R
     }
 }
 
-async fn read_messages(remote: &Remote, kind: Kind, mut body: Body) -> io::Result<()> {
-    let mut decoder = Decoder::new(kind, remote.id(), remote.local());
-    // A member has two streams, each with at most one frame in progress.
-    let mut charge = remote.shared.inbox.memory().open(Consumer::Peers);
-    loop {
-        charge.set(decoder.buffered_bytes());
-        let frame = match timeout(timeouts::read(), body.frame()).await {
-            Ok(Some(frame)) => frame.map_err(io::Error::other)?,
-            Ok(None) => return Ok(()),
-            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "stream read timed out")),
-        };
-        let Ok(bytes) = frame.into_data() else { continue };
-        decoder.feed(&bytes);
-        add(&remote.traffic.received_bytes, bytes.len() as u64);
-        let malformed = |error| {
-            add(&remote.traffic.received_failures, 1);
-            io::Error::new(io::ErrorKind::InvalidData, error)
-        };
-        while let Some(received) = decoder.read().map_err(malformed)? {
-            match received.accept_from(remote.id(), remote.local()) {
-                Ok(None) => remote.shared.counts.on_heartbeat(),
-                Ok(Some(message)) => {
-                    let incoming = Incoming::Message { from: remote.id(), message };
-                    if remote.shared.inbox.deliver(incoming).await.is_err() {
-                        return Ok(());
-                    }
-                }
-                Err(reason) => tracing::debug!("remote-peer-id" = %remote.id(), %reason, "dropped Raft message"),
-            }
+async fn read_messages(remote: &Remote, kind: Kind, body: Body) -> io::Result<()> {
+    let reader = StreamReader { kind, remote: remote.id(), local: remote.local(), timeout: timeouts::read() };
+    let result = reader.read(MeteredBody { body, remote }, &remote.shared.inbox).await;
+    if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+        add(&remote.traffic.received_failures, 1);
+    }
+    result
+}
+
+struct MeteredBody<'a> {
+    body: Body,
+    remote: &'a Remote,
+}
+
+impl ByteStream for MeteredBody<'_> {
+    async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+        let Some(frame) = self.body.frame().await else { return Ok(None) };
+        let bytes = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        add(&self.remote.traffic.received_bytes, bytes.len() as u64);
+        Ok(Some(bytes))
+    }
+
+    fn on_frame(&mut self, message: Option<&Message>) {
+        if message.is_none() {
+            self.remote.shared.counts.on_heartbeat();
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 pub(super) use detcd_core::redial::{DIAL_TIMEOUT as DIAL, REDIAL_INTERVAL as REDIAL};
+pub(super) use detcd_io::peer::stream_writer::FINAL_FLUSH;
 use detcd_services::config::PeerTimeouts;
 
 use crate::platform::scope;
@@ -21,8 +22,6 @@ pub(super) const RESPONSE: Duration = Duration::from_secs(5);
 pub(super) const HASH: Duration = Duration::from_secs(60);
 /// Timeout for this member to apply everything that was committed when a lease query arrived, as in etcd.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
-/// Timeout for flushing the messages queued for a peer that is being stopped.
-pub(super) const FINAL_FLUSH: Duration = Duration::from_secs(1);
 
 /// Timeout for any data to arrive on a stream, or for more of a body.
 pub(super) fn read() -> Duration {

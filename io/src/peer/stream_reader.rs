@@ -1,0 +1,68 @@
+//! Receives the Raft messages of one stream connection, and delivers them to the driver.
+//!
+//! While the inbox is full, the connection is not read, and the read timeout does not run.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::ids::MemberId;
+use detcd_core::raft::Message;
+use tokio::time::timeout;
+
+use super::stream::{Decoder, Kind};
+use super::{Inbox, Incoming};
+use crate::marks::Mark;
+use crate::memory::Consumer;
+
+/// The receiving end of a connection, which the host supplies.
+pub trait ByteStream {
+    /// The next bytes, split anywhere, or `None` at the end of the stream.
+    fn next_chunk(&mut self) -> impl Future<Output = io::Result<Option<Bytes>>> + Send;
+
+    /// Observes a decoded message, or `None` for a stream heartbeat.
+    fn on_frame(&mut self, message: Option<&Message>);
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct StreamReader {
+    pub kind: Kind,
+    pub remote: MemberId,
+    pub local: MemberId,
+    /// Timeout for any data to arrive.
+    pub timeout: Duration,
+}
+
+impl StreamReader {
+    /// Reads until the stream ends or the driver stops.
+    ///
+    /// # Errors
+    /// The connection's error, `TimedOut` after silence, or `InvalidData` for a malformed frame.
+    pub async fn read(self, mut stream: impl ByteStream, inbox: &Inbox) -> io::Result<()> {
+        let mut decoder = Decoder::new(self.kind, self.remote, self.local);
+        // A member has two streams, each with at most one frame in progress.
+        let mut charge = inbox.memory().open(Consumer::Peers);
+        loop {
+            charge.set(decoder.buffered_bytes());
+            let Ok(chunk) = timeout(self.timeout, stream.next_chunk()).await else {
+                Mark::StreamReadTimedOut.hit();
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "stream read timed out"));
+            };
+            let Some(bytes) = chunk? else { return Ok(()) };
+            decoder.feed(&bytes);
+            let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+            while let Some(received) = decoder.read().map_err(malformed)? {
+                match received.accept_from(self.remote, self.local) {
+                    Ok(None) => stream.on_frame(None),
+                    Ok(Some(message)) => {
+                        stream.on_frame(Some(&message));
+                        if inbox.deliver(Incoming::Message { from: self.remote, message }).await.is_err() {
+                            return Ok(());
+                        }
+                    }
+                    Err(reason) => tracing::debug!("remote-peer-id" = %self.remote, %reason, "dropped Raft message"),
+                }
+            }
+        }
+    }
+}
