@@ -23,7 +23,7 @@ pub fn check<'a>(
     healed: u64,
 ) -> Result<(MutexGuard<'a, History>, Rows), Violation> {
     let rows = Rows::read(&replay_state.history)?;
-    let retention = Duration::from_secs(options.member.retention_seconds);
+    let retention = Duration::from_secs(options.kept_history_seconds());
     if !retention.is_zero() {
         recorder.record_compactions(replay_state.compactions());
     }
@@ -32,6 +32,8 @@ pub fn check<'a>(
     let compactions =
         Compactions::from_history(&history).with_periodic(retention, replay_state.compactions(), &history);
     linear::check(&history, &rows, &compactions, members)?;
-    progress::check_auto_compaction(&compactions, &history, healed, options)?;
+    if options.member.retention_seconds > 0 {
+        progress::check_auto_compaction(&compactions, &history, healed, options)?;
+    }
     Ok((history, rows))
 }

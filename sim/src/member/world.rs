@@ -101,8 +101,7 @@ pub(crate) fn with_sim_settings(mut config: Config, options: &Options, index: us
         let reclaim = &mut config.store.reclaim;
         (reclaim.delay, reclaim.free_bytes_min, reclaim.free_percent_min) = (Some(Duration::from_secs(8)), 0, 0);
     }
-    // The oracles accept a compaction that no client requested only beyond the retention period.
-    config.store.reclaim.recovers_quota = options.member.quota_bytes > 0 && options.member.retention_seconds > 0;
+    config.store.reclaim.recovers_quota = options.recovers_quota();
     if options.cluster.store_fault_millis > 0 {
         config.store.scrub_interval = Some(SCRUB_INTERVAL);
     }

@@ -54,7 +54,7 @@ fn header_line(header: &Header<'_>, history: &History) -> String {
     let Header { run_spec, seed, options } = header;
     let auto_compactions = history.auto_compactions.iter().flatten().map(ToString::to_string);
     let auto_compactions = list(&auto_compactions.collect::<Vec<_>>());
-    let are_compactions_known = history.auto_compactions.is_some() || options.member.retention_seconds == 0;
+    let are_compactions_known = history.auto_compactions.is_some() || options.kept_history_seconds() == 0;
     let mutant = run_spec.mutant.as_ref().map_or("", |(_, name)| name.as_str());
     let object = Object::default()
         .with("format", &text("detcd-history"))

@@ -312,6 +312,21 @@ impl Options {
         options
     }
 
+    /// Whether members run quota recovery.
+    #[must_use]
+    pub const fn recovers_quota(&self) -> bool {
+        self.member.quota_bytes > 0 && (self.member.retention_seconds > 0 || self.features.auto_defragment)
+    }
+
+    /// The seconds of history that automatic compactions must keep. Zero if only clients compact.
+    #[must_use]
+    pub const fn kept_history_seconds(&self) -> u64 {
+        match self.member.retention_seconds {
+            0 if self.recovers_quota() => 5,
+            seconds => seconds,
+        }
+    }
+
     /// Returns the shares of the memory budget. Small shares leave watch events in the store and make large responses
     /// fail.
     #[must_use]

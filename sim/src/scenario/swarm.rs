@@ -21,8 +21,6 @@ const EXCLUSIONS: &[(&str, &str)] = &[
     ("crowd", "large-values"),
     // Each rewrite would delete half of the keys.
     ("crowd", "rewrites"),
-    // As in the `users` preset: the permission oracle is untested with a large keyspace.
-    ("users", "crowd"),
     // Latency beside a slow follower is bounded only if the other members always form a quorum.
     ("operations", "laggard"),
     (AUTO_MEMBERSHIP, "laggard"),
