@@ -1,6 +1,7 @@
 //! Manages the members of a simulated cluster: starts them, injects and heals faults, waits for convergence and stops
 //! them.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::check::{Invariant, Violation};
 use crate::clients::context::ClientContext;
 use crate::clients::read_gate::ReadGates;
 use crate::clients::start::spawn_on_node;
-use crate::machine::Machine;
+use crate::machine::{DATA_DIR, Machine};
 use crate::member::backup::SimBucket;
 use crate::member::deployment::Deployment;
 use crate::member::fault_schedule::FaultSchedule;
@@ -159,11 +160,14 @@ impl Cluster {
         leaders.iter().all(|leader| leader.is_some() && *leader == leaders[0])
     }
 
-    /// Kills members that joined, restarted before they learned of any peer, and were removed in the meantime. No
+    /// Kills members that joined, failed or crashed before they saved their initial peers, and were then removed. No
     /// member contacts them, and they have no peer to contact. In etcd they also wait forever.
     async fn kill_orphaned_members(&mut self) {
         for slot in 0..self.worlds.len() {
-            if self.is_removed_but_running(&self.worlds[slot]) && self.net.has_no_peers(slot) {
+            let world = &self.worlds[slot];
+            let has_saved_peers =
+                || world.machine().lock().image.node(&Path::new(DATA_DIR).join("member/initial-peers")).is_ok();
+            if self.is_removed_but_running(world) && self.net.has_no_peers(slot) && !has_saved_peers() {
                 self.worlds[slot].decommission().await;
             }
         }
