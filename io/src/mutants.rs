@@ -13,6 +13,8 @@ use std::cell::Cell;
 pub enum Mutant {
     /// The WAL writer reports writes before their fsync (similar to etcd issue 14370).
     ReportBeforeSync,
+    /// An append that follows a gap is encoded as a continuation of the stream.
+    StreamContinuesOverGap,
     /// A lookup does not verify the row's checksum.
     GetUnchecked,
     /// A scan does not verify checksums.

@@ -183,7 +183,8 @@ mod with {
     ];
 
     /// Mutants that need several members to show, plus single-member mutants that show differently in a cluster.
-    const CLUSTER_MUTANTS: [(Mutant, &str); 43] = [
+    const CLUSTER_MUTANTS: [(Mutant, &str); 44] = [
+        (Mutant::Io(io::Mutant::StreamContinuesOverGap), "an append that follows a gap is encoded as a continuation"),
         (Mutant::Core(core::Mutant::RefusedPeerNotRedialed), "a peer stream is given up after a refused redial"),
         (Mutant::Io(io::Mutant::GetUnchecked), "a lookup does not verify the row's checksum"),
         (Mutant::Io(io::Mutant::ScanUnchecked), "a scan does not verify checksums"),

@@ -19,6 +19,7 @@ use super::codec::{self, Decoded, Envelope, Malformed};
 use super::limits;
 use super::size_check::check_limit;
 use super::stream::take_length_prefixed;
+use crate::mutants::mutated;
 
 const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
@@ -47,6 +48,9 @@ impl Encoder {
             panic!("only appends are sent on this stream")
         };
         let last = entries.last().map_or(previous.index, |entry| entry.index);
+        if mutated!(StreamContinuesOverGap) {
+            self.position.index = previous.index;
+        }
         if self.position == (StreamPosition { term: previous.term, index: previous.index }) && previous.term == *term {
             out.put_u8(ENTRIES);
             out.put_u64(entries.len() as u64);

@@ -4,10 +4,13 @@
 //! sends to the addresses that it knows, and a message for a member that has left its address is dropped. A removed
 //! member learns of its removal from the peers that it still dials.
 //!
-//! Messages travel in wire format, and one task delivers all of them. Faults are chosen when a message is sent, and
-//! whether the receiver is present is decided on arrival. As with the real transport, the sender is notified of some
-//! losses, but not all. Each link is bounded and drops messages when it is full.
+//! Messages travel in wire format, on `streams` or as datagrams. A datagram stands for a POST while no stream is open.
+//! Some runs send only datagrams, which allows any order of arrival. One task delivers them. Faults are chosen when a
+//! datagram is sent, and whether the receiver is present is decided on arrival. The sender is notified of some losses,
+//! but not all. Each link is bounded and drops datagrams when it is full.
 
+mod connection;
+mod datagrams;
 mod dns;
 mod streams;
 mod transport;
@@ -24,17 +27,17 @@ use detcd_io::boot::options::parse_members;
 use detcd_io::clock::{DeadlineTimer, Instant};
 use detcd_io::copier::Format;
 use detcd_io::entropy::Entropy;
-use detcd_io::peer::codec::{self, Decoded};
-use detcd_io::peer::limits::STREAM_MESSAGES_MAX;
+use detcd_io::peer::codec;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
-use detcd_io::peer::{Directory, Inbox, Incoming, PeerStatus, Transport};
+use detcd_io::peer::{Directory, Inbox, PeerStatus, Transport};
 use detcd_member::host::PeerEndpoint;
 use detcd_services::context::ServerContext;
 use madsim::runtime::NodeHandle;
 use prost::Message as _;
 use tokio::sync::Notify;
 
-use self::streams::{ClosedPort, Remote, SILENCE_CHANCE, StreamWriter};
+use self::connection::SentMessage;
+use self::streams::{AcceptedStream, ClosedPort, Remote, SILENCE_CHANCE};
 use self::transport::SimTransport;
 use super::node_config::{initial_cluster, peer_url};
 use crate::check::consensus::ConsensusLedger;
@@ -50,10 +53,6 @@ use crate::scenario::cluster::{ClusterOptions, NetworkFaults};
 const TOKEN: &str = "etcd-cluster";
 /// Per-mille chance that the sender is notified of a lost message.
 const LOSS_REPORT_CHANCE: u64 = 300;
-/// Maximum extra delay of a stray message.
-const STRAY_MILLIS_MAX: u64 = 4_000;
-/// Maximum extra delay of a reordered message.
-const REORDER_MICROS_MAX: u64 = 30_000;
 /// Packets that are due within the same window are delivered together.
 const BATCH_WINDOW: Duration = Duration::from_millis(1);
 /// Longer than the read timeout of a stream.
@@ -72,6 +71,7 @@ pub struct Net {
 struct Inner {
     faults: NetworkFaults,
     snapshot_format: Option<Format>,
+    sends_datagrams: bool,
     rng: Entropy,
     sockets: Vec<Socket>,
     blocked_links: BTreeSet<(usize, usize)>,
@@ -95,7 +95,7 @@ struct Socket {
     id: MemberId,
     inbox: Option<Inbox>,
     closed_port: ClosedPort,
-    writers: Vec<StreamWriter>,
+    writers: Vec<AcceptedStream>,
     is_paused: bool,
     buffered: Vec<Packet>,
     receiver_handle: Option<SnapshotReceiverHandle>,
@@ -139,6 +139,7 @@ enum Payload {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum MessageOutcome {
     Sent,
+    Streamed,
     Lost,
     NoReceiver,
     Cut,
@@ -152,7 +153,7 @@ impl MessageOutcome {
     /// The label shown in the timeline.
     const fn label(self) -> &'static str {
         match self {
-            Self::Sent => "sent",
+            Self::Sent | Self::Streamed => "sent",
             Self::Lost => "lost",
             Self::NoReceiver => "no receiver",
             Self::Cut => "cut",
@@ -179,6 +180,7 @@ impl Net {
         let inner = Inner {
             faults: NetworkFaults::HEALTHY,
             snapshot_format: options.snapshot_format,
+            sends_datagrams: options.sends_datagrams,
             rng: rng_for(seed, "net"),
             sockets: (0..slot_count).map(|_| Socket::default()).collect(),
             blocked_links: BTreeSet::new(),
@@ -349,11 +351,12 @@ impl Net {
             return;
         }
         let Some(to) = inner.route(from.slot, to) else { return };
-        let bytes = Bytes::from(codec::to_proto(from.id, to.id, message).encode_to_vec());
-        let outcome = inner.draw_outcome((from.slot, to.slot));
+        let bytes = encode_message(from.id, to.id, message);
         inner.sequence += 1;
-        let crc = u64::from(crc32c::crc32c(&bytes));
-        let hash_inputs = [inner.sequence, from.slot as u64, to.slot as u64, outcome as u64, crc];
+        let crc = crc32c::crc32c(&bytes);
+        let streamed = inner.stream(from.slot, to.id, message, SentMessage { number: inner.sequence, crc });
+        let outcome = streamed.unwrap_or_else(|| inner.draw_outcome((from.slot, to.slot)));
+        let hash_inputs = [inner.sequence, from.slot as u64, to.slot as u64, outcome as u64, crc.into()];
         inner.trace.log_values(&hash_inputs, || {
             format!("{} -> {} {}: {outcome:?} {message}", from.slot, to.slot, hash_inputs[0])
         });
@@ -364,6 +367,7 @@ impl Net {
             text: message.to_string(),
         });
         match outcome {
+            MessageOutcome::Streamed => return,
             MessageOutcome::Sent => inner.dispatch(from, to, &bytes, message),
             MessageOutcome::Held | MessageOutcome::Arrived | MessageOutcome::Removed => {
                 unreachable!("this outcome is only decided on delivery")
@@ -434,24 +438,6 @@ impl Inner {
         Some(Endpoint { slot, id: to })
     }
 
-    fn draw_outcome(&mut self, link: (usize, usize)) -> MessageOutcome {
-        let is_cut = self.blocked_links.contains(&link);
-        let is_lost = self.draw_link_fault(link.0, link.1) || chance(&mut self.rng, self.faults.loss);
-        let has_receiver = self.sockets[link.1].inbox.as_ref().is_some_and(|inbox| !inbox.is_closed());
-        let is_full = STREAM_MESSAGES_MAX <= self.links[link.0][link.1].in_flight;
-        if is_cut {
-            MessageOutcome::Cut
-        } else if !has_receiver {
-            MessageOutcome::NoReceiver
-        } else if is_full {
-            MessageOutcome::Full
-        } else if is_lost {
-            MessageOutcome::Lost
-        } else {
-            MessageOutcome::Sent
-        }
-    }
-
     /// May stall or reset a connection. Returns whether it was reset, which loses the message that is being sent.
     fn draw_link_fault(&mut self, from: usize, to: usize) -> bool {
         if self.faults.messages_per_link_fault == 0 || self.rng.draw(1, self.faults.messages_per_link_fault) != 1 {
@@ -472,83 +458,25 @@ impl Inner {
         Duration::from_micros(self.rng.draw(min, max))
     }
 
-    /// Queues a message, and possibly a duplicate.
-    fn dispatch(&mut self, from: Endpoint, to: Endpoint, bytes: &Bytes, message: &Message) {
-        // A duplicated proposal would be applied twice. Neither our transport nor etcd's resends proposals.
-        let may_duplicate = !matches!(message, Message::Propose { .. });
-        let number = self.sequence;
-        let copies = 1 + u64::from(chance(&mut self.rng, self.faults.duplicate) && may_duplicate);
-        for copy in 0..copies {
-            let mut due = now() + self.draw_delay();
-            if chance(&mut self.rng, self.faults.stray) {
-                due += Duration::from_millis(self.rng.draw(1, STRAY_MILLIS_MAX));
-            } else if copy > 0 || chance(&mut self.rng, self.faults.reorder) {
-                due += Duration::from_micros(self.rng.draw(1, REORDER_MICROS_MAX));
-            } else {
-                let link = &mut self.links[from.slot][to.slot];
-                let transmission =
-                    (bytes.len() as u64 * 1_000_000).checked_div(self.faults.bytes_per_second).unwrap_or(0);
-                due = due.max(link.last_arrival).max(link.stalled_until) + Duration::from_micros(transmission);
-                link.last_arrival = due;
-            }
-            self.enqueue(Packet { from, to, payload: Payload::Bytes(bytes.clone()), number }, due);
-        }
+    /// When this many bytes arrive, if they follow those that are in flight.
+    fn arrival_in_order(&mut self, link: (usize, usize), bytes: usize) -> Duration {
+        let earliest = now() + self.draw_delay();
+        let link = &mut self.links[link.0][link.1];
+        let transmission = (bytes as u64 * 1_000_000).checked_div(self.faults.bytes_per_second).unwrap_or(0);
+        link.last_arrival =
+            earliest.max(link.last_arrival).max(link.stalled_until) + Duration::from_micros(transmission);
+        link.last_arrival
     }
 
-    fn enqueue(&mut self, packet: Packet, due: Duration) {
-        self.links[packet.from.slot][packet.to.slot].in_flight += 1;
-        self.sequence += 1;
-        self.queue.insert((due, self.sequence), packet);
-    }
-
-    fn deliver(&mut self, packet: Packet) {
-        let (from, to) = (packet.from, packet.to);
-        let link = (from.slot, to.slot);
-        let number = packet.number;
-        self.links[link.0][link.1].in_flight -= 1;
-        let is_cut = self.blocked_links.contains(&link);
-        let should_buffer = self.faults.buffers_while_paused;
-        let socket = &mut self.sockets[to.slot];
-        if socket.is_paused {
-            let has_capacity = socket.buffered.len() < STREAM_MESSAGES_MAX;
-            if should_buffer && has_capacity && !is_cut {
-                socket.buffered.push(packet);
-            }
-            return self.trace_delivery(link, number, MessageOutcome::Held);
-        }
-        let is_addressee = socket.id == to.id;
-        let Some(inbox) = socket.inbox.as_ref().filter(|_| !is_cut && is_addressee) else {
-            return self.trace_delivery(
-                link,
-                number,
-                if is_cut { MessageOutcome::Cut } else { MessageOutcome::NoReceiver },
-            );
-        };
-        let incoming = match packet.payload {
-            Payload::Unreachable(member) => Incoming::Unreachable { member },
-            Payload::SnapshotSent(to, is_received) => Incoming::SnapshotSent { to, is_received },
-            // Messages from a removed member are dropped. It learns of its removal when it requests a stream.
-            Payload::Bytes(_) if socket.has_removed(from.id) => {
-                return self.trace_delivery(link, number, MessageOutcome::Removed);
-            }
-            Payload::Bytes(bytes) => match decode_message(bytes, from.id, to.id) {
-                Ok(message) => Incoming::Message { from: from.id, message },
-                Err(error) => {
-                    let description = format!("member {} sent a bad message to {}: {error}", from.slot, to.slot);
-                    self.violation.get_or_insert_with(|| Violation::new(Invariant::Consensus, description));
-                    return;
-                }
-            },
-        };
-        // A full inbox drops the message. The real transport leaves it in the sender's bounded queue.
-        let is_accepted = inbox.try_deliver(incoming);
-        self.trace_delivery(link, number, if is_accepted { MessageOutcome::Arrived } else { MessageOutcome::Full });
+    fn on_bad_message(&mut self, link: (usize, usize), error: &str) {
+        let description = format!("member {} sent a bad message to {}: {error}", link.0, link.1);
+        self.violation.get_or_insert_with(|| Violation::new(Invariant::Consensus, description));
     }
 
     /// Adds a sent message to the timeline, and its outcome if it is dropped at the sender.
     fn add_to_timeline(&self, number: u64, outcome: MessageOutcome, sent: impl FnOnce() -> TraceEvent) {
         self.trace.record_event(sent);
-        if outcome != MessageOutcome::Sent {
+        if !matches!(outcome, MessageOutcome::Sent | MessageOutcome::Streamed) {
             self.trace.record_event(|| TraceEvent::Ended { number, delivery: outcome.label() });
         }
     }
@@ -574,9 +502,6 @@ pub fn initial_member_ids(members: usize) -> Vec<MemberId> {
     (0..members).map(|slot| id_at(slot).expect("every slot has an initial member").id).collect()
 }
 
-/// Decodes a Raft message and checks that it is valid on this link.
-fn decode_message(bytes: Bytes, remote: MemberId, local: MemberId) -> Result<Message, String> {
-    let received: Decoded = codec::decode(bytes).map_err(|error| error.to_string())?;
-    let message = received.accept_from(remote, local).map_err(|dropped| dropped.to_string())?;
-    message.ok_or_else(|| "no Raft message".to_owned())
+fn encode_message(from: MemberId, to: MemberId, message: &Message) -> Bytes {
+    codec::to_proto(from, to, message).encode_to_vec().into()
 }

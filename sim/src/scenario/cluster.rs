@@ -30,6 +30,8 @@ pub struct ClusterOptions {
     pub members: usize,
     /// Per-message faults during the fault injection phase.
     pub network_faults: NetworkFaults,
+    /// Whether all messages bypass the streams, so that any of them may be lost, duplicated or reordered.
+    pub sends_datagrams: bool,
     pub partitions: PartitionOptions,
     /// Mean interval between simultaneous crashes of most or all members. Zero disables them.
     pub blackout_millis: u64,
@@ -193,6 +195,7 @@ impl ClusterOptions {
     pub const SINGLE_MEMBER: Self = Self {
         members: 1,
         network_faults: NetworkFaults::HEALTHY,
+        sends_datagrams: false,
         partitions: PartitionOptions::NONE,
         blackout_millis: 0,
         pre_vote: true,
@@ -220,6 +223,7 @@ pub(crate) fn extend_to_cluster(options: &mut Options) {
     options.cluster = ClusterOptions {
         members: pick(&mut rng, &[3, 3, 3, 3, 3, 3, 5, 5, 1]),
         network_faults: NetworkFaults::draw(&mut rng),
+        sends_datagrams: chance(&mut rng_for(options.seed, "datagram"), 600),
         partitions: PartitionOptions::draw(&mut rng),
         blackout_millis: pick(&mut rng, &[0, 0, 0, 8_000]),
         pre_vote: chance(&mut rng, 800),

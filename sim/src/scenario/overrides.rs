@@ -10,10 +10,11 @@ use crate::scenario::cluster::{ClockFaults, MembershipChanges, NetworkFaults, Pa
 use crate::scenario::options::{Kind, Options, StepLimits};
 
 /// Overrides without a number, in the order that the shrinker tries them. Those that clutter a diagram most come first.
-pub const SWITCHES: [&str; 44] = [
+pub const SWITCHES: [&str; 45] = [
     "operations",
     "cuts",
     "weather",
+    "datagrams",
     "blackouts",
     "moves",
     "clocks",
@@ -151,6 +152,7 @@ pub(super) fn disable(options: &mut Options, name: &str) {
         "cuts" => cluster.partitions = PartitionOptions::NONE,
         "flaps" => cluster.partitions.flaps = 0,
         "swizzles" => cluster.partitions.swizzles = 0,
+        "datagrams" => cluster.sends_datagrams = false,
         "laggard" => cluster.has_slow_follower = false,
         "weather" => cluster.network_faults = NetworkFaults::HEALTHY,
         "blackouts" => cluster.blackout_millis = 0,

@@ -129,3 +129,17 @@ fn member_restarts_to_repair_its_store_from_a_peer() {
 fn removed_member_sets_its_data_aside() {
     reach(Kind::Auto, &[Mark::RemovedDataSetAside, Mark::JoinedAutomatically], |run| run.cluster.members == 5);
 }
+
+#[test]
+fn stalled_streams_time_out_and_are_redialed() {
+    reach(Kind::Cluster, &[Mark::StreamReadTimedOut, Mark::StreamBatchLost], |run| {
+        !run.cluster.sends_datagrams && 0 < run.cluster.network_faults.messages_per_link_fault
+    });
+}
+
+#[test]
+fn quota_recovery_keeps_recent_history() {
+    reach(Kind::Swarm, &[Mark::QuotaRecoveryCompacted], |run| {
+        run.recovers_quota() && run.member.retention_seconds == 0
+    });
+}

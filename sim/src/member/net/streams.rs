@@ -1,22 +1,29 @@
-//! The streams that each member keeps open to its peers, under the production [`Redial`] rules.
+//! The streams between members: the production writer, reader and [`Redial`] rules, over simulated connections.
 //!
-//! They decide which peers count as connected, when a fast failover starts, and when a member learns of its removal. A
-//! message does not need an open stream, because the real transport posts it otherwise.
+//! They carry Raft messages, and decide which peers count as connected, when a fast failover starts, and when a member
+//! learns of its removal.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
+use detcd_core::raft::Message;
 use detcd_core::redial::{DIAL_TIMEOUT, Outcome, Redial};
 use detcd_io::clock::Instant;
-use detcd_io::peer::stream::Kind;
+use detcd_io::peer::stream::{Encoder, Kind};
+use detcd_io::peer::stream_reader::StreamReader;
+use detcd_io::peer::stream_writer::StreamWriters;
 use detcd_io::peer::{Inbox, Incoming};
 use detcd_services::config::PeerTimeouts;
 use madsim::task::JoinHandle;
-use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::{Inner, Net, batch_deadline};
+use super::connection::{ReadHalf, SentMessage, SentMessages, WriteHalf, connect};
+use super::{Endpoint, Inner, MessageOutcome, Net, Payload, batch_deadline};
 use crate::random::chance;
 use crate::record::leases::now;
 
@@ -37,11 +44,22 @@ pub(super) struct Remote {
     pub(super) active_since: Option<Instant>,
     open_streams: usize,
     readers: [JoinHandle<()>; Kind::ALL.len()],
+    writers: Arc<StreamWriters>,
+    sent: [SentMessages; Kind::ALL.len()],
+    /// Passes the peer's stream requests to this member's node.
+    requests: mpsc::Sender<StreamRequest>,
 }
 
-/// The sending end of an open stream. Dropping it leaves the reader with silence.
-pub(super) struct StreamWriter {
-    reader: usize,
+struct StreamRequest {
+    kind: Kind,
+    connection: WriteHalf,
+    stop: oneshot::Receiver<()>,
+}
+
+/// A stream that a member has accepted. Dropping it stops the writer.
+pub(super) struct AcceptedStream {
+    reader: Endpoint,
+    stop_sender: oneshot::Sender<()>,
     /// Receives the time at which the reader sees the reset.
     reset: oneshot::Sender<Duration>,
 }
@@ -56,7 +74,7 @@ pub(super) enum ClosedPort {
 }
 
 enum DialResult {
-    Established { writer: usize, reset: oneshot::Receiver<Duration> },
+    Established { writer: usize, connection: ReadHalf, reset: oneshot::Receiver<Duration> },
     Removed,
     Refused,
     Failed,
@@ -68,25 +86,60 @@ impl Net {
     pub(super) fn set_peers(&self, slot: usize, peers: &BTreeMap<MemberId, usize>) {
         let mut inner = self.lock();
         let removed: Vec<_> = inner.sockets[slot].peers.extract_if(.., |id, _| !peers.contains_key(id)).collect();
-        for (_, remote) in removed {
+        for (id, remote) in removed {
             remote.readers.iter().for_each(JoinHandle::abort);
-            inner.reset_streams(slot, remote.slot);
+            inner.sockets[slot].writers.retain(|stream| stream.reader.id != id);
         }
         let socket = &mut inner.sockets[slot];
         let Some(inbox) = &socket.inbox else { return };
         for (&peer, &peer_slot) in peers {
-            let spawn = |_| tokio::spawn(self.clone().run_reader(slot, peer, inbox.clone()));
-            let start =
-                || Remote { slot: peer_slot, active_since: None, open_streams: 0, readers: Kind::ALL.map(spawn) };
+            let local = Endpoint { slot, id: socket.id };
+            let start = || self.start_remote(local, Endpoint { slot: peer_slot, id: peer }, inbox);
             socket.peers.entry(peer).or_insert_with(start).slot = peer_slot;
         }
     }
 
-    async fn run_reader(self, slot: usize, peer: MemberId, inbox: Inbox) {
+    fn start_remote(&self, local: Endpoint, peer: Endpoint, inbox: &Inbox) -> Remote {
+        let writers = Arc::new(StreamWriters::new(inbox.memory()));
+        let (requests, mut receiver) = mpsc::channel(Kind::ALL.len());
+        let net = self.clone();
+        let shared_writers = Arc::clone(&writers);
+        tokio::spawn(async move {
+            while let Some(request) = receiver.recv().await {
+                tokio::spawn(net.clone().run_writer(local, peer.id, Arc::clone(&shared_writers), request));
+            }
+        });
+        let readers =
+            Kind::ALL.map(|kind| tokio::spawn(self.clone().run_reader(local.slot, peer.id, kind, inbox.clone())));
+        Remote {
+            slot: peer.slot,
+            active_since: None,
+            open_streams: 0,
+            readers,
+            writers,
+            sent: Default::default(),
+            requests,
+        }
+    }
+
+    async fn run_writer(self, local: Endpoint, peer: MemberId, writers: Arc<StreamWriters>, request: StreamRequest) {
+        let StreamRequest { kind, connection, stop } = request;
+        let writer = writers.get(kind);
+        let (attachment, chunks) = writer.open();
+        tokio::spawn(connection.transmit(chunks));
+        let mut heartbeats = interval(READ_TIMEOUT / 3);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let encoder = Encoder::new(kind, local.id, peer);
+        if writer.write(attachment, encoder, heartbeats, &AtomicU64::new(0), stop).await.has_lost_messages {
+            self.notify_local(local.slot, Payload::Unreachable(peer));
+        }
+    }
+
+    async fn run_reader(self, slot: usize, peer: MemberId, kind: Kind, inbox: Inbox) {
         let mut redial = Redial::default();
         while !inbox.is_closed() {
             let started = Instant::now();
-            let outcome = self.dial_and_read(slot, peer, &inbox).await;
+            let outcome = self.dial_and_read(slot, peer, kind, &inbox).await;
             let next = redial.on_ended(outcome, started.elapsed(), self.active_since(slot, peer).is_some());
             if next.reports_refusal {
                 self.lock().trace.log(|| format!("{slot} is refused by {peer}"));
@@ -96,15 +149,23 @@ impl Net {
         }
     }
 
-    async fn dial_and_read(&self, slot: usize, peer: MemberId, inbox: &Inbox) -> Outcome {
+    async fn dial_and_read(&self, slot: usize, peer: MemberId, kind: Kind, inbox: &Inbox) -> Outcome {
         let latency = self.lock().draw_delay();
         sleep(latency).await;
-        let result = self.lock().dial(slot, peer);
+        let result = self.lock().dial(self, slot, peer, kind);
         sleep(if matches!(result, DialResult::NoResponse) { DIAL_TIMEOUT } else { latency }).await;
         match result {
-            DialResult::Established { writer, reset } => {
+            DialResult::Established { writer, connection, reset } => {
                 self.count_stream(slot, peer, 1);
-                self.read(writer, slot, reset).await;
+                let reader = StreamReader { kind, remote: peer, local: self.id_at(slot), timeout: READ_TIMEOUT };
+                let result = tokio::select! {
+                    biased;
+                    result = reader.read(connection, inbox) => result,
+                    () = wait_for_reset(reset) => Ok(()),
+                };
+                if let Some(error) = result.err().filter(|error| error.kind() == ErrorKind::InvalidData) {
+                    self.lock().on_bad_message((writer, slot), &error.to_string());
+                }
                 self.count_stream(slot, peer, -1);
                 Outcome::Lost
             }
@@ -114,19 +175,6 @@ impl Net {
             }
             DialResult::Refused => Outcome::Refused,
             DialResult::Failed | DialResult::NoResponse => Outcome::Failed,
-        }
-    }
-
-    /// Returns when the stream is reset, or its heartbeats have been missing for the read timeout.
-    async fn read(&self, writer: usize, reader: usize, mut reset: oneshot::Receiver<Duration>) {
-        let mut last_heartbeat = Instant::now();
-        while last_heartbeat.elapsed() < READ_TIMEOUT {
-            match timeout(READ_TIMEOUT / 3, &mut reset).await {
-                Ok(Ok(due)) => return sleep(due.saturating_sub(now())).await,
-                Ok(Err(_)) => return sleep(READ_TIMEOUT.saturating_sub(last_heartbeat.elapsed())).await,
-                Err(_) if self.lock().is_silent(writer, reader) => {}
-                Err(_) => last_heartbeat = Instant::now(),
-            }
         }
     }
 
@@ -171,8 +219,32 @@ impl Net {
     }
 }
 
+async fn wait_for_reset(reset: oneshot::Receiver<Duration>) {
+    match reset.await {
+        Ok(due) => sleep(due.saturating_sub(now())).await,
+        Err(_) => std::future::pending().await,
+    }
+}
+
 impl Inner {
-    fn dial(&mut self, reader: usize, peer: MemberId) -> DialResult {
+    /// Queues a message on a stream. Returns `None` if it has to travel as a datagram.
+    pub(super) fn stream(
+        &self,
+        from: usize,
+        to: MemberId,
+        message: &Message,
+        sent: SentMessage,
+    ) -> Option<MessageOutcome> {
+        let remote = self.sockets[from].peers.get(&to).filter(|_| !self.sends_datagrams)?;
+        let kind = remote.writers.route(message)?;
+        if remote.writers.get(kind).push(message.clone()).is_err() {
+            return Some(MessageOutcome::Full);
+        }
+        remote.sent[kind as usize].push(sent);
+        Some(MessageOutcome::Streamed)
+    }
+
+    fn dial(&mut self, net: &Net, reader: usize, peer: MemberId, kind: Kind) -> DialResult {
         let Some(writer) = self.route(reader, peer).map(|endpoint| endpoint.slot) else { return DialResult::Failed };
         if self.is_partition_refusing && self.blocked_links.contains(&(writer, reader)) {
             return DialResult::Refused;
@@ -192,13 +264,18 @@ impl Inner {
         if socket.has_removed(local) {
             return DialResult::Removed;
         }
-        if socket.id != peer || !socket.peers.contains_key(&local) {
+        let Some(remote) = socket.peers.get(&local).filter(|_| socket.id == peer) else { return DialResult::Failed };
+        let reader = Endpoint { slot: reader, id: local };
+        let sent = remote.sent[kind as usize].clone();
+        let (write_half, connection) = connect(net, Endpoint { slot: writer, id: peer }, reader, sent);
+        let (stop_sender, stop) = oneshot::channel();
+        if remote.requests.try_send(StreamRequest { kind, connection: write_half, stop }).is_err() {
             return DialResult::Failed;
         }
         let (sender, reset) = oneshot::channel();
-        socket.writers.retain(|stream| !stream.reset.is_closed());
-        socket.writers.push(StreamWriter { reader, reset: sender });
-        DialResult::Established { writer, reset }
+        socket.writers.retain(|stream| !stream.stop_sender.is_closed());
+        socket.writers.push(AcceptedStream { reader, stop_sender, reset: sender });
+        DialResult::Established { writer, connection, reset }
     }
 
     fn is_silent(&self, writer: usize, reader: usize) -> bool {
@@ -209,7 +286,8 @@ impl Inner {
 
     /// The reset follows the messages that are in flight.
     pub(super) fn reset_streams(&mut self, writer: usize, reader: usize) {
-        let streams: Vec<_> = self.sockets[writer].writers.extract_if(.., |stream| stream.reader == reader).collect();
+        let streams: Vec<_> =
+            self.sockets[writer].writers.extract_if(.., |stream| stream.reader.slot == reader).collect();
         for stream in streams {
             let mut due = now().max(self.links[writer][reader].last_arrival) + self.draw_delay();
             if chance(&mut self.rng, LATE_CHANCE) {
