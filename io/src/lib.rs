@@ -16,7 +16,7 @@
 //! - [`workers::leases`]: lease expiry
 //! - [`peer`]: the peer protocol
 //! - [`boot`]: member startup
-//! - [`store_health`] and [`repair`]: what happens to a corrupt store
+//! - [`repair`]: what happens to a corrupt store
 //! - [`stats`]: counters and histograms
 //! - [`failpoints`], [`marks`]: hooks for etcd's tests and the simulator, inert in a release
 
@@ -45,7 +45,6 @@ pub mod snap;
 pub mod snapshots;
 pub mod stats;
 pub mod store;
-pub mod store_health;
 pub mod wal;
 pub mod workers;
 

@@ -8,7 +8,7 @@ use detcd_core::raft::Raft;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
-use crate::store_health::StoreHealth;
+use crate::store::health::StoreHealth;
 use crate::wal::DiskSpace;
 
 /// The member's current state. Each value is atomic, but several values do not form a consistent snapshot.

@@ -9,6 +9,7 @@
 //! - The marker is removed last, so a crash at any point leads to another repair.
 //!
 //! Reading order: `peers` (where copies are), `fetch` (getting one), `install`, [`history`] (the rate limit).
+//! Detection belongs to the store, and ends in [`crate::store::health`]. A host supplies the [`StoreSource`].
 
 mod fetch;
 pub mod history;

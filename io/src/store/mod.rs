@@ -6,7 +6,7 @@
 //! Suggested reading order:
 //!
 //! - Storage: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`]
-//! - Integrity: [`checked`] (checksums), [`scrub`]
+//! - Integrity: [`checked`] (checksums), [`scrub`], [`health`] (corruption halts the member)
 //! - State: [`leases`], [`auth`], [`tokens`], [`tenants`]
 //! - Startup: [`load`], [`index_file`]
 //! - Maintenance: [`hash`], [`compaction`], [`online_copy`] (defragmentation)
@@ -25,6 +25,7 @@ pub mod database;
 pub mod export;
 pub mod export_stream;
 pub mod hash;
+pub mod health;
 pub mod history;
 pub mod index_file;
 mod install;

@@ -1,8 +1,7 @@
-//! Decides by majority which members are corrupt when hashes differ, and how often a member may repair its store.
+//! Decides by majority which members are corrupt when hashes differ.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use core::time::Duration;
 
 use crate::ids::MemberId;
 
@@ -50,27 +49,6 @@ pub fn decide(local: Observation, others: &[Observation], members: usize) -> Ver
     if majority.is_some() { Verdict::Corrupt(ids) } else { Verdict::NoMajority(ids) }
 }
 
-/// The rate limit of store repairs. Without it, a failing disk would go unnoticed and keep loading the other members.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct RepairLimit {
-    /// The most repairs within any `window`.
-    pub repairs: usize,
-    pub window: Duration,
-}
-
-impl RepairLimit {
-    pub const DEFAULT: Self = Self { repairs: 3, window: Duration::from_secs(3600) };
-
-    /// How long the next repair must wait, given the times of the earlier ones in order. Never more than the window,
-    /// even if the clock was set back.
-    #[must_use]
-    pub fn delay(self, earlier_millis: &[u64], now_millis: u64) -> Duration {
-        let oldest = earlier_millis.len().checked_sub(self.repairs).and_then(|position| earlier_millis.get(position));
-        let age = oldest.map_or(self.window, |oldest| Duration::from_millis(now_millis.saturating_sub(*oldest)));
-        self.window.saturating_sub(age)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use alloc::format;
@@ -96,14 +74,6 @@ mod tests {
             Verdict::Corrupt(members) => format!("wrong: {}", names(&members)),
             Verdict::NoMajority(members) => format!("unclear: {}", names(&members)),
         }
-    }
-
-    #[test]
-    fn repair_waits_until_the_oldest_one_in_the_limit_leaves_the_window() {
-        let limit = RepairLimit { repairs: 2, window: Duration::from_millis(100) };
-        let delay = |earlier: &[u64], now| limit.delay(earlier, now).as_millis();
-        assert_eq!([delay(&[], 0), delay(&[500], 510), delay(&[400, 500], 500)], [0; 3]);
-        assert_eq!([delay(&[10, 480, 500], 510), delay(&[900, 950], 0)], [70, 100]);
     }
 
     #[test]
