@@ -1,4 +1,4 @@
-//! The state of a running member. The driver writes it, and any task may read it at any time.
+//! The state of a running member. The driver writes most of it, and any task may read it at any time.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -25,6 +25,8 @@ pub struct MemberState {
     leading: LeaderState,
     disk: DiskState,
     store_health: StoreHealth,
+    /// Client proposals that await their result. The services count them, and a graceful shutdown waits for them.
+    pub proposals_pending: AtomicU64,
     /// Set while an `InstallGuard` exists.
     pub(crate) is_installing: AtomicBool,
 }

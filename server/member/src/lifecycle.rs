@@ -280,7 +280,7 @@ async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) 
     if is_graceful {
         // A client cannot retry a write whose outcome it does not know.
         let writes_finished = async {
-            while 0 < member.counters().proposals_pending.load(Ordering::Relaxed) {
+            while 0 < member.driver().state().proposals_pending.load(Ordering::Relaxed) {
                 tokio::time::sleep(PENDING_WRITES_POLL_INTERVAL).await;
             }
         };

@@ -12,6 +12,7 @@ use detcd_core::raft::Refusal;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::handle::{Applied, ProposeError, WhenFull};
+use detcd_io::member_state::MemberState;
 use detcd_io::stats::ops::Op;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
@@ -29,20 +30,21 @@ const FIRST_LEADER_POLL: Duration = Duration::from_millis(2);
 
 /// Counts a proposal as pending. On drop it counts as failed unless it was applied, which includes client cancellation.
 struct PendingProposal<'a> {
+    state: &'a MemberState,
     counters: &'a ServiceCounters,
     is_applied: bool,
 }
 
 impl<'a> PendingProposal<'a> {
-    fn new(counters: &'a ServiceCounters) -> Self {
-        counters.proposals_pending.fetch_add(1, Ordering::Relaxed);
-        Self { counters, is_applied: false }
+    fn new(state: &'a MemberState, counters: &'a ServiceCounters) -> Self {
+        state.proposals_pending.fetch_add(1, Ordering::Relaxed);
+        Self { state, counters, is_applied: false }
     }
 }
 
 impl Drop for PendingProposal<'_> {
     fn drop(&mut self) {
-        self.counters.proposals_pending.fetch_sub(1, Ordering::Relaxed);
+        self.state.proposals_pending.fetch_sub(1, Ordering::Relaxed);
         if !self.is_applied {
             self.counters.proposals_failed.fetch_add(1, Ordering::Relaxed);
         }
@@ -157,7 +159,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         proposal: impl Future<Output = Result<Applied, ProposeError>>,
         leaderless: &AtomicBool,
     ) -> Result<Applied, Status> {
-        let mut pending = PendingProposal::new(self.member.counters());
+        let mut pending = PendingProposal::new(self.member.driver().state(), self.member.counters());
         let started = Instant::now();
         let timeout_result = tokio::time::timeout(self.member.limits().timeout, proposal).await;
         let result = match timeout_result {

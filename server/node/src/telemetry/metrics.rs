@@ -350,7 +350,7 @@ impl Sampled {
         self.is_learner.set(i64::from(member.is_learner()));
         self.committed.set(number(state.committed().0));
         self.applied.set(number(state.applied().0));
-        self.pending.set(number(counts.proposals_pending.load(Ordering::Relaxed)));
+        self.pending.set(number(state.proposals_pending.load(Ordering::Relaxed)));
         advance_to(&self.leader_changes, member.driver().counters().leader_changes.load(Ordering::Relaxed));
         advance_to(&self.proposals_failed, counts.proposals_failed.load(Ordering::Relaxed));
         advance_to(&self.reads_failed, counts.reads_failed.load(Ordering::Relaxed));

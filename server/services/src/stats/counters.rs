@@ -13,7 +13,6 @@ use crate::stats::writers::Writers;
 #[derive(Debug)]
 pub struct ServiceCounters {
     pub proposals_failed: AtomicU64,
-    pub proposals_pending: AtomicU64,
     /// Failed linearizable reads.
     pub reads_failed: AtomicU64,
     /// The latency of proposed requests from proposal to reply, by [`ops::Op`].
@@ -36,7 +35,6 @@ impl Default for ServiceCounters {
         let counter = || AtomicU64::new(0);
         Self {
             proposals_failed: counter(),
-            proposals_pending: counter(),
             reads_failed: counter(),
             requests: ops::NAMES.iter().map(|_| OutcomeHistograms::new(stats::DISK)).collect(),
             ranges: OutcomeHistograms::new(stats::DISK),
