@@ -143,7 +143,8 @@ impl<R: Frozen, F: File> CopySource<R, F> {
         &mut self,
         offset: u64,
         bytes: usize,
-        (chunk, directory): (ChunkLimits, &Path),
+        chunk: ChunkLimits,
+        directory: &Path,
     ) -> Result<Bytes, CopyError> {
         match self {
             Self::File(file) => Ok(read(file, offset, bytes).await.map_err(Fault::disk("read", directory))?),
@@ -346,7 +347,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                     Some(CopyRequest::Read { id, offset, bytes, responder }) => {
                         // The reader cancelled the read and dropped the copy, so it expects no response.
                         let Some(source) = self.copies.open.get_mut(&id) else { continue };
-                        let result = source.read(offset, bytes, (self.chunk, &self.directory)).await;
+                        let result = source.read(offset, bytes, self.chunk, &self.directory).await;
                         let _ = responder.send(result.map_err(|error| self.report(error)));
                     }
                     None => return,

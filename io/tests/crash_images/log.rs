@@ -233,7 +233,7 @@ fn check_second_crash(
     let calls = recorder.finish();
     let mut extended = actual.clone();
     extended.entries.push(next);
-    let report = check_images_from(setup_calls, (&calls, 1), entropy, |root, number| {
+    let report = check_images_from(setup_calls, &calls, 1, entropy, |root, number| {
         let (_, reopened) = open(&root.join("wal"))?;
         let is_valid = match number {
             None => valid.contains(&reopened),
@@ -256,7 +256,7 @@ fn wal_survives_second_crash_during_recovery() {
         let trace = record_trace(seed, if effort.runs == 1 { 60 } else { 300 });
         let (mut entropy, mut second_entropy) = (Entropy::seeded(seed), Entropy::seeded(!seed));
         let (mut first_images, mut second_images) = (0, 0);
-        let report = check_images((&trace.calls, effort.power_losses), &mut entropy, |root, number| {
+        let report = check_images(&trace.calls, effort.power_losses, &mut entropy, |root, number| {
             first_images += 1;
             if first_images % SECOND_CRASH_INTERVAL == 0 {
                 second_images += check_second_crash(&trace, root, number, &mut second_entropy)?;
@@ -276,7 +276,7 @@ fn wal_recovers_a_prefix_with_all_synced_records() {
         let trace = record_trace(seed, if effort.runs == 1 { 60 } else { 300 });
         let mut entropy = Entropy::seeded(seed);
         let use_hint = Cell::new(false);
-        let report = check_images((&trace.calls, effort.power_losses), &mut entropy, |root, number| {
+        let report = check_images(&trace.calls, effort.power_losses, &mut entropy, |root, number| {
             use_hint.set(!use_hint.get());
             check(&trace, root, number, use_hint.get())
         });
@@ -301,7 +301,7 @@ fn missing_wal_fsyncs_are_detected() {
         let (records, synced) = (original.records.clone(), original.synced.clone());
         let trace = Trace { calls, records, synced };
         let report =
-            check_images((&trace.calls, 1), &mut Entropy::seeded(0), |root, number| check(&trace, root, number, true));
+            check_images(&trace.calls, 1, &mut Entropy::seeded(0), |root, number| check(&trace, root, number, true));
         assert!(report.failures.len() > 10, "{:?}", report.failures);
     }
 }

@@ -51,17 +51,19 @@ struct CrashReport {
 /// For each prefix of `calls`, checks one image as left by a kill and `power_losses` images as left by a power loss.
 /// The callback receives the image's root and the last acknowledgement number in the prefix.
 fn check_images(
-    (calls, power_losses): (&[Call], u64),
+    calls: &[Call],
+    power_losses: u64,
     entropy: &mut Entropy,
     check: impl FnMut(&Path, Option<usize>) -> Result<(), String>,
 ) -> CrashReport {
-    check_images_from(0, (calls, power_losses), entropy, check)
+    check_images_from(0, calls, power_losses, entropy, check)
 }
 
 /// Like `check_images`, but skips prefixes shorter than `first` calls.
 fn check_images_from(
     first: usize,
-    (calls, power_losses): (&[Call], u64),
+    calls: &[Call],
+    power_losses: u64,
     entropy: &mut Entropy,
     mut check: impl FnMut(&Path, Option<usize>) -> Result<(), String>,
 ) -> CrashReport {

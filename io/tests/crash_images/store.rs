@@ -226,7 +226,7 @@ fn check_second_crash(
     drop(lmdb);
     let calls = recorder.finish();
     let after = (state + 1).min(trace.states.len() - 1);
-    let report = check_images_from(setup_calls, (&calls, 1), entropy, |root, number| {
+    let report = check_images_from(setup_calls, &calls, 1, entropy, |root, number| {
         let oldest = if number == Some(1) { after } else { state };
         let (lmdb, recovered) = open(trace, root, oldest..=after)?;
         commit_next(trace, &lmdb, recovered)
@@ -242,7 +242,7 @@ const SECOND_CRASH_INTERVAL: usize = 23;
 fn crash_twice(trace: &Trace, seed: u64, power_losses: u64) -> (usize, usize, Vec<String>) {
     let (mut entropy, mut second_entropy) = (Entropy::seeded(seed), Entropy::seeded(!seed));
     let (mut first_images, mut second_images) = (0, 0);
-    let report = check_images((&trace.calls, power_losses), &mut entropy, |root, number| {
+    let report = check_images(&trace.calls, power_losses, &mut entropy, |root, number| {
         first_images += 1;
         if first_images % SECOND_CRASH_INTERVAL == 0 {
             second_images += check_second_crash(trace, root, number, &mut second_entropy)?;
@@ -271,7 +271,7 @@ fn store_recovers_all_acknowledged_batches() {
         let trace = record_trace(seed, if effort.runs == 1 { 12 } else { 60 });
         let mut entropy = Entropy::seeded(seed);
         let report =
-            check_images((&trace.calls, effort.power_losses), &mut entropy, |root, number| check(&trace, root, number));
+            check_images(&trace.calls, effort.power_losses, &mut entropy, |root, number| check(&trace, root, number));
         let (batches, calls) = (trace.batches.len() - 1, trace.calls.len());
         println!("store run {seed}: {batches} batches, {calls} calls, {} images", report.images);
         assert_eq!(report.failures, Vec::<String>::new());
@@ -286,6 +286,6 @@ fn store_recovers_all_acknowledged_batches() {
 fn missing_meta_page_syncs_are_detected() {
     let mut trace = record_trace(0, 12);
     trace.calls.retain(|call| !matches!(call, Call::SyncRange { .. }));
-    let report = check_images((&trace.calls, 1), &mut Entropy::seeded(0), |root, number| check(&trace, root, number));
+    let report = check_images(&trace.calls, 1, &mut Entropy::seeded(0), |root, number| check(&trace, root, number));
     assert!(report.failures.iter().any(|failure| failure.contains("expected a batch in")), "{:?}", report.failures);
 }

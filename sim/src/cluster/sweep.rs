@@ -70,7 +70,8 @@ pub fn scenario() -> Options {
 pub fn run_scenario(
     options: &Options,
     mutant: Option<Mutant>,
-    (target, point): (CrashTarget, Option<CrashPoint>),
+    target: CrashTarget,
+    point: Option<CrashPoint>,
     lines: TraceOutput,
 ) -> Result<ScenarioResult, Violation> {
     let options = options.clone();

@@ -94,11 +94,11 @@ fn member_survives_second_crash_at_every_call_of_recovery() {
 fn sweep_cluster(victim: CrashTarget, format: Format) {
     let mut options = between::scenario();
     options.cluster.snapshot_format = Some(format);
-    let result = between::run_scenario(&options, None, (victim, None), TraceOutput::Discard);
+    let result = between::run_scenario(&options, None, victim, None, TraceOutput::Discard);
     let calls = result.expect("the run passes without a crash").calls;
     assert!(calls.clone().count() >= CALLS_MIN, "only {calls:?}");
     let points = CrashPoint::around(calls);
-    sweep(&points, |point| between::run_scenario(&options, None, (victim, Some(point)), TraceOutput::Discard));
+    sweep(&points, |point| between::run_scenario(&options, None, victim, Some(point), TraceOutput::Discard));
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn cluster_scenario_receives_and_installs_snapshots() {
     for at in [CrashTrigger::SnapshotReceive, CrashTrigger::SnapshotInstall] {
         for victim in [CrashTarget::Receiver, CrashTarget::Joiner] {
             let point = CrashPoint { at, side: Side::After, crash: Crash::PowerCut };
-            let result = between::run_scenario(&between::scenario(), None, (victim, Some(point)), TraceOutput::Discard);
+            let result = between::run_scenario(&between::scenario(), None, victim, Some(point), TraceOutput::Discard);
             assert!(result.expect("the crash is survived").crashed, "{victim:?} never reached {at:?}");
         }
     }
