@@ -20,7 +20,7 @@ attacked() {
       ;;
     config) echo server/services/src/config ;;
     json) echo server/services/src/json ;;
-    peer) echo io/src/peer/{codec,msgappv2,fast_decode,size_check,stream}.rs io/src/codec/wire.rs ;;
+    peer) echo io/src/peer/{codec,msgappv2,size_check,stream}.rs io/src/codec/wire.rs ;;
     requests) echo server/node/src/{http,gateway,grpc} server/services/src/grpc ;;
     snap) echo io/src/snap.rs ;;
     snapshot) echo io/src/peer/{snapshot_head,snapshot_receiver}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;

@@ -3,7 +3,7 @@
 //! A payload that fails to decode is an [`EntryDecodeError`] and stops the member, because skipping a committed entry
 //! would make it diverge from the cluster.
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use detcd_core::auth::AuthInfo;
 use detcd_core::command::{
     AlarmAction, AlarmKind, AlarmRequest, AuthCommand, ClusterMemberAttrSetRequest, ClusterVersionSetRequest, Command,
@@ -16,7 +16,7 @@ use detcd_core::membership::{ConfChange, ConfChangeKind, Version};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::raftpb;
 use prost::Message as _;
-use prost::encoding::{WireType, decode_key, decode_varint, message};
+use prost::encoding::message;
 
 use super::request::{delete_range, put, range, txn};
 use super::{member, nested_txn, v2};
@@ -52,9 +52,6 @@ pub enum EntryDecodeError {
 /// # Errors
 /// [`EntryDecodeError`]: the member must stop.
 pub fn decode(payload: Bytes) -> Result<Request, EntryDecodeError> {
-    if let Some(request) = decode_fast(&payload) {
-        return Ok(request);
-    }
     let request = match pb::InternalRaftRequest::decode(payload.clone()) {
         Ok(request) => request,
         Err(error) => return decode_fallback(&payload).unwrap_or_else(|| Err(error.into())),
@@ -306,61 +303,9 @@ pub fn encode(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost
     out.freeze()
 }
 
-/// Fast path for a header plus one put, delete or txn, without the generated struct. `None`: use the full decoder.
-fn decode_fast(payload: &Bytes) -> Option<Request> {
-    let mut rest = payload.clone();
-    let (mut header, mut command) = (None, None);
-    while rest.has_remaining() {
-        let (number, wire) = decode_key(&mut rest).ok()?;
-        let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-        if wire != WireType::LengthDelimited || rest.remaining() < len {
-            return None;
-        }
-        let body = rest.split_to(len);
-        match number {
-            4 if command.is_none() => command = Some(Command::Put(put(pb::PutRequest::decode(body).ok()?))),
-            5 if command.is_none() => {
-                command = Some(Command::DeleteRange(delete_range(pb::DeleteRangeRequest::decode(body).ok()?)));
-            }
-            6 if command.is_none() => command = Some(Command::Txn(txn(pb::TxnRequest::decode(body).ok()?))),
-            HEADER if header.is_none() => header = Some(pb::RequestHeader::decode(body).ok()?),
-            _ => return None,
-        }
-    }
-    let header = header?;
-    let header = Header { id: Ticket(header.id), username: header.username, auth_revision: header.auth_revision };
-    Some(Request { header, command: command? })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn decode_with_prost(payload: &Bytes) -> Request {
-        let request = pb::InternalRaftRequest::decode(payload.clone()).expect("a valid payload");
-        let id = Ticket(request.header.as_ref().expect("a valid payload").id);
-        Request { header: Header { id, ..Header::default() }, command: command(request).expect("a valid payload") }
-    }
-
-    #[test]
-    fn fast_decode_matches_prost() {
-        let put = pb::PutRequest { key: "k".into(), value: "v".into(), lease: 3, prev_kv: true, ..Default::default() };
-        let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
-        let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
-        let txn = pb::TxnRequest { compare: vec![pb::Compare::default()], success: vec![op], failure: Vec::new() };
-        for payload in [
-            encode(Ticket(7), AuthInfo::default(), Field::Put, &put),
-            encode(Ticket(u64::MAX), AuthInfo::default(), Field::DeleteRange, &delete),
-            encode(Ticket(9), AuthInfo::default(), Field::Txn, &txn),
-        ] {
-            assert!(decode_fast(&payload).is_some());
-            assert_eq!(decode(payload.clone()).expect("a valid payload"), decode_with_prost(&payload));
-        }
-        let set = detcd_proto::membershippb::ClusterVersionSetRequest { ver: "3.7.0".into() };
-        let payload = encode(Ticket(1), AuthInfo::default(), Field::ClusterVersionSet, &set);
-        assert!(decode_fast(&payload).is_none());
-        assert_eq!(decode(payload.clone()).expect("a valid payload"), decode_with_prost(&payload));
-    }
 
     #[test]
     fn payload_without_header_or_command_is_rejected() {

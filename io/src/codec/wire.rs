@@ -1,7 +1,4 @@
-//! A minimal protobuf field reader for hot paths where the generated code is too slow. Encoders use `prost::encoding`.
-//!
-//! Callers accept only the encoding that members normally produce. They leave all other input, and error reporting, to
-//! the generated code.
+//! A minimal protobuf field reader, for inspecting a message without decoding it. Encoders use `prost::encoding`.
 
 /// The value of a field, by wire type.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

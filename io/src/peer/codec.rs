@@ -17,7 +17,7 @@ use detcd_proto::raftpb;
 use detcd_proto::raftpb::MessageType;
 use prost::Message as _;
 
-use super::{fast_decode, limits, size_check};
+use super::{limits, size_check};
 
 /// A message with its sender and recipient.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -243,9 +243,6 @@ pub fn decode(bytes: Bytes) -> Result<Decoded, Malformed> {
 /// # Errors
 /// The encoding is invalid or exceeds a limit.
 pub fn parse(bytes: Bytes) -> Result<raftpb::Message, Malformed> {
-    if let Some(message) = fast_decode::parse(&bytes) {
-        return Ok(message);
-    }
     size_check::check(&bytes)?;
     raftpb::Message::decode(bytes).map_err(|error| Malformed::Protobuf(error.to_string()))
 }

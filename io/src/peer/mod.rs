@@ -25,7 +25,6 @@
 pub mod body_budget;
 pub mod codec;
 pub mod directory;
-mod fast_decode;
 pub mod fuzz;
 pub mod inbox;
 pub mod limits;

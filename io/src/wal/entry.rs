@@ -9,14 +9,13 @@
 
 use bytes::{BufMut as _, Bytes};
 use prost::Message;
-use prost::encoding::{encode_varint, encoded_len_varint};
+use prost::encoding::encode_varint;
 
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition};
 use detcd_proto::{etcdserverpb, raftpb, walpb};
 
 use super::record::{Kind, encode};
-use crate::codec::wire;
 
 /// Identifies the owner of a WAL. Written at the start of every segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -140,13 +139,6 @@ pub fn decode_entry(data: Bytes) -> Result<Entry, String> {
 
 /// Decodes a hard state.
 pub fn decode_state(data: Bytes) -> Result<HardState, String> {
-    match decode_state_canonical(&data) {
-        Some([term, vote, commit]) => Ok(hard_state(term, vote, commit)),
-        None => decode_state_generic(data),
-    }
-}
-
-fn decode_state_generic(data: Bytes) -> Result<HardState, String> {
     let message = raftpb::HardState::decode(data.clone()).map_err(error_message)?;
     let (Some(term), Some(vote), Some(commit)) = (message.term, message.vote, message.commit) else {
         return Err("a hard state without a term, vote or commit".to_owned());
@@ -154,23 +146,7 @@ fn decode_state_generic(data: Bytes) -> Result<HardState, String> {
     if message.encoded_len() != data.len() {
         return Err("a hard state with bytes beyond term, vote and commit".to_owned());
     }
-    Ok(hard_state(term, vote, commit))
-}
-
-fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
-    HardState { term: Term(term), vote: Some(vote).filter(|id| *id != 0).map(MemberId), commit: Index(commit) }
-}
-
-/// Fast path: returns term, vote and commit if they are in the canonical encoding that all writers use.
-fn decode_state_canonical(data: &[u8]) -> Option<[u64; 3]> {
-    let mut rest = data;
-    let mut numbers = [0; 3];
-    for (number, tag) in numbers.iter_mut().zip([0x08, 0x10, 0x18]) {
-        rest = rest.strip_prefix(&[tag])?;
-        *number = wire::varint(&mut rest)?;
-    }
-    let canonical_len = numbers.iter().map(|number| 1 + encoded_len_varint(*number)).sum::<usize>();
-    (rest.is_empty() && data.len() == canonical_len).then_some(numbers)
+    Ok(HardState { term: Term(term), vote: Some(vote).filter(|id| *id != 0).map(MemberId), commit: Index(commit) })
 }
 
 pub fn decode_metadata(data: Bytes) -> Result<Metadata, String> {
@@ -269,24 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn state_fast_path_matches_prost() {
-        for (term, vote, commit) in [(0, 0, 0), (1, 127, 128), (u64::MAX, u64::MAX, u64::MAX), (300, 0, 1 << 40)] {
-            let written = encoded(|out, crc| put_state(out, crc, &hard_state(term, vote, commit)));
-            assert_eq!(decode_state_canonical(&written), Some([term, vote, commit]));
-            assert_eq!(decode_state_generic(written.clone()), Ok(hard_state(term, vote, commit)));
-            for (offset, byte) in
-                (0..written.len()).flat_map(|offset| [0, 1, 0x08, 0x10, 0x7f, 0x80, 0xff].map(|byte| (offset, byte)))
-            {
-                let mut bytes = written.to_vec();
-                bytes[offset] = byte;
-                for bytes in [&bytes[..], &bytes[..offset], &[&bytes[..], &[byte]].concat()] {
-                    if let Some([term, vote, commit]) = decode_state_canonical(bytes) {
-                        let decoded = decode_state_generic(Bytes::copy_from_slice(bytes));
-                        assert_eq!(decoded, Ok(hard_state(term, vote, commit)), "{bytes:?}");
-                    }
-                }
-            }
-        }
+    fn state_with_a_padded_varint_is_rejected() {
         assert!(decode_state(Bytes::from_static(&[0x08, 0x81, 0, 0x10, 0, 0x18, 0])).is_err(), "non-canonical varint");
     }
 

@@ -89,27 +89,12 @@ pub struct Record {
 impl Record {
     /// Parses the bytes between the frame header and the padding.
     pub fn parse(bytes: Bytes) -> Result<Self, prost::DecodeError> {
-        Self::parse_canonical(&bytes).map_or_else(|| Self::parse_generic(bytes), Ok)
-    }
-
-    fn parse_generic(bytes: Bytes) -> Result<Self, prost::DecodeError> {
         let record = walpb::Record::decode(bytes)?;
         Ok(Self {
             kind: Kind::from_number(record.r#type.unwrap_or_default()),
             crc: record.crc.unwrap_or_default(),
             data: record.data.unwrap_or_default(),
         })
-    }
-
-    /// Fast path: parses the record if it is in the canonical encoding that all writers use.
-    fn parse_canonical(bytes: &Bytes) -> Option<Self> {
-        let [TAG_TYPE, kind @ ..0x80, TAG_CRC, rest @ ..] = &bytes[..] else { return None };
-        let mut rest = rest;
-        let crc = u32::try_from(wire::varint(&mut rest)?).ok()?;
-        let [TAG_DATA, data @ ..] = rest else { return None };
-        let mut data = data;
-        let is_complete = wire::varint(&mut data)? == data.len() as u64;
-        is_complete.then(|| Self { kind: Kind::from_number(i64::from(*kind)), crc, data: bytes.slice_ref(data) })
     }
 }
 
@@ -289,32 +274,6 @@ mod tests {
         assert_eq!(plain, FrameHeader { record_bytes: 8, pad_bytes: 0 });
         let padded = FrameHeader::parse([9, 1, 0, 0, 0, 0, 0, 0x87]).unwrap();
         assert_eq!(padded, FrameHeader { record_bytes: 265, pad_bytes: 7 });
-    }
-
-    #[test]
-    fn record_fast_path_matches_prost() {
-        for (length, crc) in [(0, 0), (1, 127), (5, 128), (200, u32::MAX)] {
-            let data = Some(vec![0xa5; length].into());
-            let written = walpb::Record { r#type: Some(2), crc: Some(crc), data }.encode_to_vec();
-            let parsed = Record::parse_canonical(&written.clone().into()).expect("canonical encoding");
-            assert_eq!(Record::parse_generic(written.clone().into()), Ok(parsed));
-            // Any mutated input that the fast path accepts must decode the same way with prost.
-            for (offset, byte) in (0..written.len().min(16))
-                .flat_map(|offset| [0, 1, 7, 0x1a, 0x7f, 0x80, 0xff].map(|byte| (offset, byte)))
-            {
-                let mut bytes = written.clone();
-                bytes[offset] = byte;
-                for bytes in [Bytes::from(bytes.clone()), Bytes::from(bytes).slice(..offset)] {
-                    if let Some(record) = Record::parse_canonical(&bytes) {
-                        assert_eq!(Record::parse_generic(bytes.clone()), Ok(record), "{bytes:?}");
-                    }
-                }
-            }
-        }
-        for other in [&[0x08, 4, 0x10, 0][..], &[0x10, 9, 0x08, 2, 0x1a, 0], &[0x08, 2, 0x10, 9, 0x1a, 0, 0x20, 1]] {
-            assert_eq!(Record::parse_canonical(&Bytes::copy_from_slice(other)), None);
-            assert!(Record::parse(Bytes::copy_from_slice(other)).is_ok(), "falls back to prost");
-        }
     }
 
     #[test]
