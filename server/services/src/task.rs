@@ -8,6 +8,7 @@ use std::cell::OnceCell;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 type PanicHandler = Box<dyn Fn(&(dyn Any + Send))>;
@@ -22,8 +23,10 @@ pub fn set_panic_handler(handler: PanicHandler) {
 }
 
 /// Reports a panic of `future` to the thread's handler, and then continues to unwind.
-pub fn supervised<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    AssertUnwindSafe(future).catch_unwind().map(|result| result.unwrap_or_else(|payload| report(payload)))
+///
+/// The box lets all tasks share one copy of tokio's generic code, which shortens the build.
+pub fn supervised<'a, F: Future + Send + 'a>(future: F) -> BoxFuture<'a, F::Output> {
+    Box::pin(AssertUnwindSafe(future).catch_unwind().map(|result| result.unwrap_or_else(|payload| report(payload))))
 }
 
 /// Spawns a [`supervised`] task.

@@ -110,6 +110,8 @@ impl Workers {
 
 /// Starts a thread that belongs to the caller's member.
 pub(crate) fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    // Boxed, like the workers below, so that the generic code behind this call is compiled only once.
+    let body: Box<dyn FnOnce() + Send> = Box::new(body);
     thread::Builder::new().name(name.to_owned()).spawn(scope::inherit(body))
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn spawn_with_runtime(
     name: &str,
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let worker = scope::abortable(worker).map(drop);
+    let worker = scope::abortable(worker).map(drop).boxed();
     spawn_thread(name, || {
         let runtime = Builder::new_current_thread().enable_time().build();
         runtime.expect("a runtime without I/O needs no OS resources").block_on(worker);
@@ -132,7 +134,7 @@ pub(crate) fn spawn_with_io_runtime(
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(4).build()?;
-    let worker = scope::abortable(worker).map(drop);
+    let worker = scope::abortable(worker).map(drop).boxed();
     spawn_thread(name, || {
         runtime.block_on(worker);
         runtime.shutdown_background();
@@ -144,7 +146,7 @@ pub(crate) fn spawn_without_runtime(
     name: &str,
     worker: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let worker = scope::abortable(worker).map(drop);
+    let worker = scope::abortable(worker).map(drop).boxed();
     spawn_thread(name, || futures_executor::block_on(worker))
 }
 
