@@ -3,6 +3,8 @@
 //! tonic's path is designed for streams, and costs two buffers and several boxes per request.
 //!
 //! Invariant: nothing is rejected here. An unusual or invalid request goes to tonic unchanged.
+//!
+//! Gain: 17% less CPU in `put 1000`. See "Fast paths" in `docs/performance.md`.
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;

@@ -2,6 +2,8 @@
 //!
 //! A leader sends the same message to all followers at once, and they respond at once. With a task per stream, tokio
 //! would wake a second worker every time, which costs more than handling the messages.
+//!
+//! Gain: 13% less CPU in `cluster put one`. See "Fast paths" in `docs/performance.md`.
 
 use std::future::poll_fn;
 use std::task::Poll;

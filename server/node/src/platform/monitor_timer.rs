@@ -2,6 +2,8 @@
 //!
 //! A worker arms it when it unparks and disarms it when it parks, so it never fires in an idle member. If workers park
 //! and unpark frequently, the timer stays armed, because letting it fire is cheaper.
+//!
+//! Gain: a periodic timer cost a tenth of an idle member's CPU.
 
 use std::io;
 use std::sync::atomic::AtomicBool;

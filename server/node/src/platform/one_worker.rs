@@ -4,6 +4,8 @@
 //! load that costs more than the work itself. Here, a task that is woken while it is being polled is polled again
 //! immediately. While all workers are parked, an outside thread signals an eventfd instead, which wakes only the worker
 //! that is polling I/O.
+//!
+//! Gain: 8% less CPU in `cluster put one`. See "Fast paths" in `docs/performance.md`.
 
 use std::future::poll_fn;
 use std::io;

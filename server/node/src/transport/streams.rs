@@ -3,6 +3,8 @@
 //! hyper would spawn a task per stream. Here the streams are futures polled alongside their connection, so the output
 //! of several streams goes out in one write, and a request, its handler and its response need no cross-task wakeup.
 //! Each part has its own waker, so only the parts that were woken are polled.
+//!
+//! Gain: 31% less CPU in `range, linearizable 1000`. See "Fast paths" in `docs/performance.md`.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;

@@ -3,6 +3,8 @@
 //! h2 writes every frame over 256 bytes separately, and flushes before the next one. Here frames are buffered until the
 //! connection's poll ends or the buffer is full. Once HTTP has finished, no such poll drives the socket any more, so a
 //! flush sends immediately.
+//!
+//! Gain: 31% less CPU in `range, linearizable 1000`. See "Fast paths" in `docs/performance.md`.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
