@@ -44,6 +44,11 @@ PREVIOUS_BUILD = $(dir $(RELEASE))previous
 # The report of `make bench`.
 BENCH_REPORT = $(or $(OUT),target/bench.md)
 
+# Huge pages for rustc's allocator, jemalloc. detcd does not read this variable.
+ifeq ($(shell uname -s),Linux)
+export MALLOC_CONF ?= thp:always,metadata_thp:always
+endif
+
 # Each run is a short-lived thread that allocates heavily. Keeping its pages for the next run is 4 % faster.
 SIM_ALLOCATOR = MIMALLOC_PURGE_DELAY=-1
 # `campaign` runs fastest. `sim` builds in half the time and runs 1.5 times slower; `sim-quick`, a quarter and 10 times.
@@ -66,7 +71,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   backup-drill lease-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
-.PHONY: release release-test release-check deny portable-test test-quick
+.PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -105,7 +110,7 @@ release: ## Build portable tarballs, Debian packages and images (ARCHITECTURES, 
 ##@ Develop
 
 test: ## Run all tests that need only Rust and a C compiler
-	cargo test --workspace --exclude detcd-sim
+	RUSTC_WRAPPER="$${RUSTC_WRAPPER:-$(CURDIR)/tests/rustc.sh}" cargo test --workspace --exclude detcd-sim
 
 # Selecting one package would change the features of its dependencies, and so rebuild them.
 test-quick: ## Run one SUITE of tests without optimization (a test binary, or lib; ONLY: a name filter)
@@ -119,6 +124,10 @@ check: deny ## Check dependencies, formatting, clippy, rustdoc, the Raft API and
 	./core/tests/raft_api.sh
 	cargo test --workspace --exclude detcd-sim --test tidy
 
+check-extras: ## Type-check the fuzz targets, and detcd-embed without its default features
+	RUSTFLAGS="--cfg fuzzing" cargo check --locked --manifest-path fuzz/Cargo.toml
+	cargo clippy -p detcd-embed --no-default-features -- -D warnings
+
 deny: ## Check the licences, bans, duplicates and advisories of dependencies (needs cargo-deny)
 	./tests/deny.sh
 
@@ -127,7 +136,7 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
 	mypy --strict --cache-dir target/mypy deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py
-	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh
+	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh
 	actionlint
 
 fix: ## Format, and apply the fixes that clippy suggests
@@ -153,6 +162,9 @@ report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 
 mutants: ## Search for the injected bugs of a KIND, and update the scoreboard
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
+
+mutants-scripted: ## Check that the failover scenario detects its injected bug
+	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios refused_redial
 
 model: ## Model-check Raft and its mutants with Stateright
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model
