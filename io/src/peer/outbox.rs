@@ -18,6 +18,7 @@ pub struct Outbox {
     filled: Notify,
     messages_max: usize,
     bytes_max: usize,
+    append_bytes_max: usize,
     memory: MemoryBudget,
 }
 
@@ -36,7 +37,8 @@ impl Outbox {
     #[must_use]
     pub fn new(messages_max: usize, bytes_max: usize, memory: &MemoryBudget) -> Self {
         let queue = Mutex::new(Queue { messages: VecDeque::new(), charge: memory.open(Consumer::Peers) });
-        Self { queue, filled: Notify::new(), messages_max, bytes_max, memory: memory.clone() }
+        let append_bytes_max = bytes_max.min(limits::ByteLimits::of(memory).append_outbox);
+        Self { queue, filled: Notify::new(), messages_max, bytes_max, append_bytes_max, memory: memory.clone() }
     }
 
     /// Adds a message.
@@ -48,10 +50,13 @@ impl Outbox {
         let is_proposal = matches!(message, Message::Propose { .. });
         let messages_max =
             if is_proposal { self.messages_max.max(limits::STREAM_MESSAGES_MAX) } else { self.messages_max };
+        // While the append stream is down, appends must not fill the larger queue that is sized for proposals.
+        let is_append = matches!(message, Message::Append { .. });
+        let bytes_max = if is_append { self.append_bytes_max } else { self.bytes_max };
         let size = message_size(&message);
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = queue.charge.bytes();
-        if messages_max <= queue.messages.len() || self.bytes_max <= bytes {
+        if messages_max <= queue.messages.len() || bytes_max <= bytes {
             return Err(Full(message));
         }
         queue.messages.push_back(message);
@@ -89,6 +94,8 @@ impl Outbox {
 mod tests {
     use bytes::Bytes;
     use detcd_core::ids::{Index, Term};
+    use detcd_core::memory::Shares;
+    use detcd_core::raft::LogPosition;
 
     use super::*;
 
@@ -101,6 +108,21 @@ mod tests {
         let outbox = Outbox::new(1, usize::MAX, &MemoryBudget::default());
         let proposals = (0..).take_while(|_| outbox.push(Message::Propose { proposals: Vec::new() }).is_ok());
         assert_eq!(proposals.count(), limits::STREAM_MESSAGES_MAX);
+    }
+
+    #[test]
+    fn appends_get_the_append_limit_in_any_outbox() {
+        let memory = MemoryBudget::new(Shares::default().with(Consumer::Peers, 40_000));
+        let outbox = Outbox::new(usize::MAX, 40_000, &memory);
+        let append = Message::Append {
+            term: Term(1),
+            previous: LogPosition::ZERO,
+            entries: Default::default(),
+            commit: Index(0),
+        };
+        let queued = (0..).take_while(|_| outbox.push(append.clone()).is_ok()).count();
+        assert_eq!(queued, 10_000_usize.div_ceil(message_size(&append)));
+        assert_eq!(outbox.push(message(0)), Ok(()));
     }
 
     #[test]
