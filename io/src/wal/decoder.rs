@@ -141,6 +141,13 @@ impl<F: File> Decoder<F> {
             };
         };
         let Some(header) = FrameHeader::parse(bytes) else {
+            // One flipped bit zeroes a length that is a power of two. A torn write would have lost the whole sector.
+            self.source_mut().fill(SECTOR_BYTES as usize).await?;
+            let record = &self.source().buffer[FRAME_HEADER_BYTES as usize..];
+            if let Some(declared) = declared_len(record, self.offset + FRAME_HEADER_BYTES) {
+                let cause = format!("a frame of 0 bytes holds a record of {declared} bytes");
+                return Err(self.error_at_next_frame(DecodeErrorKind::Malformed(cause)).into());
+            }
             return Ok(None);
         };
         let mut is_canonical = header.is_canonical(bytes);

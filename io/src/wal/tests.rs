@@ -483,16 +483,23 @@ fn only_last_segment_can_have_torn_write() {
 }
 
 #[test]
-fn data_after_zeroed_header_is_backed_up_before_wiping() {
+fn zeroed_header_is_corrupt_unless_its_sector_was_lost() {
     let (disk, mut wal) = new_wal(4096);
     wal.append(&write(vec![entry(1, "a")], None));
     ready(wal.sync()).unwrap();
     let end = wal.end.offset as usize;
-    wal.append(&write(vec![entry(2, "b")], None));
+    wal.append(&write(vec![Entry { payload: Bytes::from(vec![7; 600]), ..entry(2, "") }], None));
     ready(wal.sync()).unwrap();
     drop(wal);
     let mut bytes = disk.bytes(&wal_path(FIRST_SEGMENT)).unwrap();
     bytes[end..end + 8].fill(0);
+    disk.put(&wal_path(FIRST_SEGMENT), bytes.clone());
+    let error = ready(Wal::open_repairing(disk.clone(), options(4096), LogPosition::ZERO, None)).err().unwrap();
+    assert!(matches!(error, WalError::Corrupt(DecodeError { offset, .. }) if offset == end as u64), "{error}");
+    assert_eq!(disk.bytes(&wal_path(FIRST_SEGMENT)).as_ref(), Some(&bytes));
+
+    // A torn write: the data in the next sector is backed up, and then wiped.
+    bytes[end..512].fill(0);
     disk.put(&wal_path(FIRST_SEGMENT), bytes.clone());
     assert_eq!(reopen(&disk, 4096, LogPosition::ZERO).unwrap().entries, [entry(1, "a")]);
     assert_eq!(disk.bytes(&wal_path(&format!("{FIRST_SEGMENT}.broken"))), Some(bytes));
