@@ -142,7 +142,8 @@ impl<F: File> Decoder<F> {
         };
         let Some(header) = FrameHeader::parse(bytes) else {
             // One flipped bit zeroes a length that is a power of two. A torn write would have lost the whole sector.
-            self.source_mut().fill(SECTOR_BYTES as usize).await?;
+            let rest_of_sector = SECTOR_BYTES - self.offset % SECTOR_BYTES;
+            self.source_mut().fill(rest_of_sector as usize).await?;
             let record = &self.source().buffer[FRAME_HEADER_BYTES as usize..];
             if let Some(declared) = declared_len(record, self.offset + FRAME_HEADER_BYTES) {
                 let cause = format!("a frame of 0 bytes holds a record of {declared} bytes");
