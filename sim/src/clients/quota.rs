@@ -10,7 +10,7 @@ use pb::alarm_request::AlarmAction;
 
 use super::context::ClientContext;
 use super::link::Link;
-use super::{NO_RESPONSE, REQUEST_TIMEOUT, error_outcome};
+use super::{NO_RESPONSE, REQUEST_TIMEOUT, SWEEP_TIMEOUT, error_outcome};
 use crate::random::{chance, rng_for};
 use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
@@ -84,7 +84,8 @@ impl QuotaClient {
             invoked,
             text: op.summary(),
         });
-        let outcome = match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+        let timeout = if matches!(op, KvRequest::Compact(_)) { SWEEP_TIMEOUT } else { REQUEST_TIMEOUT };
+        let outcome = match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => Outcome::Success(response),
             Ok(Err(status)) => error_outcome(&status),
             Err(_) => Outcome::Uncertain(NO_RESPONSE.to_owned()),
