@@ -377,7 +377,7 @@ impl Options {
     /// combined, because lists over a large keyspace are already long.
     fn draw_sizes(&mut self) {
         let mut rng = rng_for(self.seed, "crowds");
-        if !self.features.users && chance(&mut rng, LARGE_KEYSPACE_PER_MILLE) {
+        if (self.kind == Kind::Swarm || !self.features.users) && chance(&mut rng, LARGE_KEYSPACE_PER_MILLE) {
             LargeKeyspace::draw(self, &mut rng);
         } else {
             self.load.values.large_per_mille = pick(&mut rng_for(self.seed, "large\0"), &[0, 0, 0, 0, 0, 5]);
