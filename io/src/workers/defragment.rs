@@ -126,6 +126,8 @@ impl<B: Backend> Defragmenter<B> {
                 }
                 Failpoint::DefragBeforeRename.hit();
                 store.replace(copy).await?;
+                // The new file has no free pages. Without its reserve, the first write after the response would fail.
+                while !store.fill_reserve().await? && store.release().await == Release::More {}
                 self.release_due = Some(Instant::now());
                 let size = store.size().await?;
                 stats.defragment.observe(run.started.elapsed());

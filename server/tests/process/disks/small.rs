@@ -25,7 +25,7 @@ async fn small_volume_takes_more_writes_than_its_size_and_recovers_when_full() {
     let response = test_dir.request(test_dir.client_port, "POST /v3/maintenance/defragment", "", b"{}");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     test_dir.wait_for_metric("\netcd_disk_full 0\n").await;
-    assert_eq!(fill(&mut client, 1).await.0, 1);
+    assert_eq!(fill(&mut client, 1).await.0, 1, "{}", test_dir.log());
 }
 
 /// etcd leaves such files too.
