@@ -16,7 +16,7 @@
 //! Suggested reading order:
 //!
 //! - Format: record.rs (framing), entry.rs (payloads), segment.rs (files)
-//! - Recovery: decoder.rs, recover.rs, repair.rs
+//! - Recovery: decoder.rs, replay.rs, recover.rs, repair.rs
 //! - Operation: space.rs, writer.rs (the writer task), reader.rs (evicted entries)
 
 mod decoder;
@@ -28,6 +28,7 @@ mod reader;
 pub mod record;
 mod recover;
 mod repair;
+mod replay;
 mod replayed;
 mod segment;
 mod space;
@@ -45,10 +46,9 @@ pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};
 pub(crate) use recover::read_metadata;
-pub use recover::{
-    AppliedFloor, Opened, Recovered, read, read_newest, read_within, snapshot_records, snapshot_records_from,
-};
+pub use recover::{AppliedFloor, Opened, read, read_newest, read_within, snapshot_records, snapshot_records_from};
 pub use repair::{RepairOutcome, repair};
+pub use replay::Recovered;
 pub use segment::{DiskSpace, SEGMENT_BYTES, SegmentName, list_segments, purge, purge_one};
 pub use writer::{Batch, Report, Writer};
 

@@ -15,7 +15,7 @@ use detcd_core::raft::{Entry, EntryRange};
 use super::decoder::{Decoder, Source};
 use super::error::{DecodeErrorKind, WalError};
 use super::record::Kind;
-use super::recover::Recovered;
+use super::replay::Recovered;
 use super::segment::{SegmentName, select_segments};
 use crate::disk::{Access, Disk};
 use crate::fault::Fault;
