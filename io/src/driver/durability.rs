@@ -71,6 +71,8 @@ pub(super) struct Durability<B> {
     pub(super) retained: Option<Index>,
     settings: Settings,
     batching: Batching,
+    /// The applied index of the last batch. Entries that change no row advance it only on demand.
+    sealed: Index,
     space: Space,
     flushes: Flushes,
     snapshots: LogSnapshots,
@@ -164,6 +166,7 @@ impl<B: Backend> Durability<B> {
             trimmed: settings.snapshot_index,
             retained: None,
             batching: Batching::Idle,
+            sealed: durable.index,
             space: Space::default(),
             flushes: Flushes::default(),
             snapshots: LogSnapshots {
@@ -257,9 +260,10 @@ impl<B: Backend> Durability<B> {
 
     /// Notifies `responder` once everything applied so far is durable in the store.
     pub(super) fn flush(&mut self, responder: oneshot::Sender<()>) {
+        let is_sealed = self.store.applied().index <= self.sealed;
         match self.store.batch_status() {
-            (0, false) => drop(responder.send(())),
-            (0, true) => self.flushes.sealed.push(responder),
+            (0, false) if is_sealed => drop(responder.send(())),
+            (0, true) if is_sealed => self.flushes.sealed.push(responder),
             _ => self.flushes.open.push(responder),
         }
     }
@@ -276,6 +280,7 @@ impl<B: Backend> Durability<B> {
     /// The snapshot is installed and durable at `applied`, which is now the WAL's newest snapshot record.
     pub(super) fn on_installed(&mut self, applied: Index) {
         (self.batching, self.trimmed) = (Batching::Idle, applied);
+        self.sealed = applied;
         (self.snapshots.durable, self.snapshots.installed) = (self.store.applied(), applied);
         if let LogSnapshotState::Idle(last_snapshot) = &mut self.snapshots.state {
             *last_snapshot = applied;
@@ -393,7 +398,7 @@ impl<B: Backend> Durability<B> {
                 return self.submit_job(Job::Install(position));
             }
             Batching::Install(_) | Batching::Installing => return Ok(()),
-            Batching::Idle | Batching::Due(_) if operations == 0 => {
+            Batching::Idle | Batching::Due(_) if operations == 0 && self.flushes.open.is_empty() => {
                 self.batching = Batching::Idle;
                 return Ok(());
             }
@@ -414,6 +419,7 @@ impl<B: Backend> Durability<B> {
             assert!(pending.index <= raft.commit(), "only committed entries are applied");
             self.batching = Batching::Idle;
             let batch = self.store.seal();
+            self.sealed = batch.applied.index;
             self.snapshots.row_bytes += batch.row_bytes as u64;
             self.flushes.sealed = std::mem::take(&mut self.flushes.open);
             if mutated!(OverlayDroppedAtSeal) {
