@@ -118,6 +118,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Makes the entries of a directory durable.
     fn sync_dir(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// Whether syncs return without making anything durable.
+    fn skips_fsync(&self) -> bool {
+        false
+    }
 }
 
 /// An open file. Dropping it releases its lock.

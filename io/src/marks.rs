@@ -40,6 +40,7 @@ marks! {
     RestartedForRepair,
     RepairedFromWal,
     RepairedFromPeer,
+    WalRepaired,
     RemovedDataSetAside,
     JoinedAutomatically,
     LearnerRefusedRequest,

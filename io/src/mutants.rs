@@ -29,6 +29,8 @@ pub enum Mutant {
     NeverScrubbed,
     /// A repair leaves the Raft log as it is, even if it does not reach the new store.
     RepairKeepsShortLog,
+    /// A member with a corrupt WAL returns with any peer's store, without waiting for a new entry to commit.
+    WalRepairWithoutBarrier,
     /// An fsync error is ignored.
     SyncErrorIgnored,
     /// A failed fsync is retried, although the kernel has marked the pages clean.

@@ -183,7 +183,7 @@ mod with {
     ];
 
     /// Mutants that need several members to show, plus single-member mutants that show differently in a cluster.
-    const CLUSTER_MUTANTS: [(Mutant, &str); 44] = [
+    const CLUSTER_MUTANTS: [(Mutant, &str); 45] = [
         (Mutant::Io(io::Mutant::StreamContinuesOverGap), "an append that follows a gap is encoded as a continuation"),
         (Mutant::Core(core::Mutant::RefusedPeerNotRedialed), "a peer stream is given up after a refused redial"),
         (Mutant::Io(io::Mutant::GetUnchecked), "a lookup does not verify the row's checksum"),
@@ -193,6 +193,7 @@ mod with {
         (Mutant::Io(io::Mutant::StaleSummaryAccepted), "a store that has lost commits stays in use"),
         (Mutant::Io(io::Mutant::NeverScrubbed), "the scrub never runs"),
         (Mutant::Io(io::Mutant::RepairKeepsShortLog), "a repair leaves the store ahead of the WAL"),
+        (Mutant::Io(io::Mutant::WalRepairWithoutBarrier), "a corrupt WAL is replaced without a new committed entry"),
         (Mutant::Io(io::Mutant::HeldProposalSentTwice), "a proposal held during a transfer is forwarded twice"),
         (Mutant::Raft(raft::Mutant::VoteBeforeDurable), "a vote is sent before it is durable"),
         (Mutant::Raft(raft::Mutant::VoteTwice), "a second candidate gets a vote in the same term"),

@@ -1,7 +1,10 @@
-//! Decisions about corrupt data: which members have it (`verdict`), and when they may repair it (`repair_limit`).
+//! Decisions about corrupt data: which members have it (`verdict`), when they may repair it (`repair_limit`), and
+//! how they return after losing their WAL (`lost_log`).
 
+mod lost_log;
 mod repair_limit;
 mod verdict;
 
+pub use self::lost_log::{ABSTENTION, Barrier, PastVotes};
 pub use self::repair_limit::RepairLimit;
 pub use self::verdict::{Observation, Verdict, decide};

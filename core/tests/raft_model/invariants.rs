@@ -65,6 +65,11 @@ impl History {
         self.committed.iter().any(|(entry, _)| entry.kind == EntryKind::Normal && !entry.payload.is_empty())
     }
 
+    /// The index of the committed entry with this payload.
+    pub(crate) fn index_of(&self, payload: &[u8]) -> Option<Index> {
+        self.committed.iter().find(|(entry, _)| entry.payload == payload).map(|(entry, _)| entry.index)
+    }
+
     pub(crate) fn changes(&self) -> usize {
         self.committed.iter().filter(|(entry, _)| entry.kind == EntryKind::ConfChange).count()
     }

@@ -11,6 +11,10 @@ use super::world::{Bounds, Cluster, INVARIANTS_HOLD};
 /// Searches until an invariant is violated, and asserts that it is the expected one.
 fn assert_detected(mutant: Mutant, invariant: Invariant, mut cluster: Cluster) {
     cluster.config.mutant = Some(mutant);
+    assert_violated(mutant, invariant, cluster);
+}
+
+fn assert_violated(mutant: impl std::fmt::Debug, invariant: Invariant, cluster: Cluster) {
     let started = std::time::Instant::now();
     let checker = cluster.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
@@ -137,6 +141,13 @@ fn detects_snapshot_that_skips_configuration() {
 fn detects_snapshot_acknowledged_before_durable() {
     let bounds = Bounds { elections: 1, ..Bounds::default() };
     assert_detected(Mutant::SnapshotBeforeDurable, Invariant::AcknowledgedIsDurable, starts::behind(bounds));
+}
+
+#[test]
+fn detects_return_without_a_barrier_after_a_lost_log() {
+    let bounds = Bounds { elections: 1, proposals: 1, log_losses: 1, ..Bounds::default() };
+    let cluster = Cluster { skips_barrier: true, ..starts::with_leader(3, bounds).without_empty_appends() };
+    assert_violated("no barrier", Invariant::CommittedIsDurable, cluster);
 }
 
 /// Two removals that leave the first of three voters alone.

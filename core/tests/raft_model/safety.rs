@@ -5,7 +5,7 @@ use stateright::{Checker, Model};
 
 use super::starts;
 use super::world::{
-    Bounds, CHANGED, CLIENT_ENTRY, Cluster, INSTALLED, INVARIANTS_HOLD, LATER_LEADER, TRANSFERRED, id_of,
+    Bounds, CHANGED, CLIENT_ENTRY, Cluster, INSTALLED, INVARIANTS_HOLD, LATER_LEADER, REJOINED, TRANSFERRED, id_of,
 };
 
 /// Explores all states of a model. Each property in `reached` must hold in at least one of them.
@@ -50,6 +50,12 @@ fn section_5_4_1_committed_entries_survive_an_election() {
 fn section_5_4_2_older_terms_commit_with_current_term() {
     let bounds = Bounds { elections: 2, ..Bounds::default() };
     check_model(starts::figure_8(bounds).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER]);
+}
+
+#[test]
+fn member_that_lost_its_log_returns_safely_after_a_barrier() {
+    let bounds = Bounds { elections: 1, proposals: 1, log_losses: 1, ..Bounds::default() };
+    check_model(starts::with_leader(3, bounds).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER, REJOINED]);
 }
 
 #[test]

@@ -21,6 +21,7 @@ pub(crate) fn empty(members: usize, bounds: Bounds) -> Cluster {
         apply_mode: ApplyMode::Immediate,
         partition: None,
         plan: Vec::new(),
+        skips_barrier: false,
     }
 }
 
@@ -94,6 +95,7 @@ fn with_history(history: &[(u64, Option<usize>, &[u64])], bounds: Bounds) -> Clu
         apply_mode: ApplyMode::Immediate,
         partition: None,
         plan: Vec::new(),
+        skips_barrier: false,
     }
 }
 

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use detcd_core::ids::{MemberId, Ticket};
+use detcd_core::integrity::{Barrier, PastVotes};
 use detcd_core::raft::progress::{Progress, ProgressState, SnapshotState};
 use detcd_core::raft::role::{Leader, Role};
-use detcd_core::raft::{Change, Config, EntryKind, Input, Message, Raft, Restored, Timer};
+use detcd_core::raft::{Change, Config, EntryKind, Input, LogPosition, Message, Raft, Restored, Timer};
 use detcd_tests::disk::Disk;
 use stateright::{Model, Property};
 
@@ -28,6 +29,12 @@ pub(crate) const INSTALLED: &str = "a snapshot is installed";
 /// A transferee campaigned.
 pub(crate) const TRANSFERRED: &str = "a transferee leads";
 
+/// A member that lost its log has returned.
+pub(crate) const REJOINED: &str = "a member returned after losing its log";
+
+/// The payload of the entry that a member without a log waits for.
+const BARRIER: &[u8] = b"barrier";
+
 /// How often each action may occur. Other actions are bounded by the ones that cause them.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Bounds {
@@ -42,6 +49,8 @@ pub(crate) struct Bounds {
     pub(crate) transfers: u8,
     pub(crate) trims: u8,
     pub(crate) snapshot_losses: u8,
+    /// At most one.
+    pub(crate) log_losses: u8,
 }
 
 /// A model's initial state and bounds.
@@ -58,6 +67,8 @@ pub(crate) struct Cluster {
     pub(crate) partition: Option<(usize, usize)>,
     /// The membership changes to propose, in order.
     pub(crate) plan: Vec<Change>,
+    /// An injected bug: a member that lost its log returns with any peer's state.
+    pub(crate) skips_barrier: bool,
 }
 
 /// What happened before the first state.
@@ -115,6 +126,14 @@ pub(crate) struct World {
     pub(super) filter: MessageFilter,
     pub(super) apply_mode: ApplyMode,
     partition: Option<(usize, usize)>,
+    lost_log: Option<LostLog>,
+}
+
+/// A member that is down until it has a peer's state. Its messages stay in flight.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+struct LostLog {
+    at: usize,
+    is_barrier_proposed: bool,
 }
 
 /// Events that have occurred at least once.
@@ -122,6 +141,7 @@ pub(crate) struct World {
 pub(crate) struct Seen {
     pub(super) installed: bool,
     pub(super) transferred: bool,
+    rejoined: bool,
 }
 
 /// One transition of the model.
@@ -155,6 +175,12 @@ pub(crate) enum Action {
     LoseSnapshot(usize, MemberId),
     /// The state machine executes its pending task.
     RunTask(usize),
+    /// A member stops, and loses everything but the second copy of its term and vote.
+    LoseLog(usize),
+    /// A leader receives the barrier of that member.
+    ProposeBarrier(usize),
+    /// That member returns with the state of this peer.
+    RejoinFrom(usize),
 }
 
 impl Cluster {
@@ -200,6 +226,7 @@ impl Model for Cluster {
             filter: self.filter,
             apply_mode: if self.prelude == Prelude::LeaderElected { ApplyMode::Immediate } else { self.apply_mode },
             partition: None,
+            lost_log: None,
         };
         for (at, restored) in self.disks.iter().enumerate() {
             let config = Config { id: id_of(at), ..self.config.clone() };
@@ -222,89 +249,25 @@ impl Model for Cluster {
         if world.violated.is_some() {
             return;
         }
-        for packet in &world.network {
+        let is_up = |at: &usize| world.lost_log.is_none_or(|lost| lost.at != *at);
+        for packet in world.network.iter().filter(|packet| is_up(&index_of(packet.to))) {
             actions.push(Action::Deliver(packet.clone()));
             if 0 < world.remaining.duplicates {
                 actions.push(Action::Duplicate(packet.clone()));
             }
         }
-        for at in 0..world.members.len() {
+        for at in (0..world.members.len()).filter(is_up) {
             world.actions_of(at, actions);
         }
     }
 
     fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        match action {
-            Action::Deliver(packet) => {
-                world.network.remove(&packet);
-                world.deliver(&packet);
-            }
-            Action::Duplicate(packet) => {
-                world.remaining.duplicates -= 1;
-                world.deliver(&packet);
-            }
-            Action::Persist(at) => {
-                Arc::make_mut(&mut world.members[at]).disk.sync(1);
-                world.step(at, Input::Persisted { writes: 1 });
-            }
-            Action::Crash(at, survive) => {
-                world.remaining.crashes -= 1;
-                world.crash(self, at, survive);
-            }
-            Action::Elect(at) => {
-                world.remaining.elections -= 1;
-                world.step(at, Input::Expired(Timer::Election));
-            }
-            Action::Heartbeat(at) => {
-                world.remaining.heartbeats -= 1;
-                world.step(at, Input::Expired(Timer::Heartbeat));
-            }
-            Action::CheckQuorum(at) => {
-                world.remaining.quorum_checks -= 1;
-                world.step(at, Input::Expired(Timer::LeaderAlive));
-            }
-            Action::Propose(at) => {
-                let payload = Bytes::from(vec![world.remaining.proposals]);
-                world.remaining.proposals -= 1;
-                world.step(at, Input::Proposed { ticket: Ticket(0), kind: EntryKind::Normal, payload, only_in: None });
-            }
-            Action::Read(at) => {
-                world.remaining.reads -= 1;
-                // The ticket carries the index that the read must include.
-                let ticket = Ticket(world.history.committed());
-                world.step(at, Input::ReadAsked { ticket });
-            }
-            Action::Change(at) => {
-                let payload = payload_of(self.plan[self.plan.len() - usize::from(world.remaining.changes)]).into();
-                world.remaining.changes -= 1;
-                world.step(
-                    at,
-                    Input::Proposed { ticket: Ticket(0), kind: EntryKind::ConfChange, payload, only_in: None },
-                );
-            }
-            Action::Transfer(at, to) => {
-                world.remaining.transfers -= 1;
-                world.step(at, Input::TransferAsked { to });
-            }
-            Action::Trim(at) => {
-                world.remaining.trims -= 1;
-                let upto = world.members[at].raft.applied();
-                world.step(at, Input::Trimmed { upto });
-            }
-            Action::LoseSnapshot(at, to) => {
-                world.remaining.snapshot_losses -= 1;
-                world.step(at, Input::SnapshotSent { to, is_received: false });
-            }
-            Action::RunTask(at) => {
-                let task = Arc::make_mut(&mut world.members[at]).task.take();
-                world.run_task(at, task.expect("the member has a pending task"));
-            }
-        }
+        world.execute(self, action)?;
         world.prune_messages();
         // A candidate whose vote is still being written does nothing when its timer expires.
         let idle = world.members == last.members && world.network == last.network && world.violated.is_none();
-        (!idle).then_some(world)
+        (!idle || world.lost_log != last.lost_log).then_some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
@@ -313,6 +276,7 @@ impl Model for Cluster {
             Property::sometimes(LATER_LEADER, |_, world: &World| 1 < world.history.leaders()),
             Property::sometimes(CLIENT_ENTRY, |_, world: &World| world.history.has_client_entry()),
             Property::sometimes(CHANGED, |model: &Self, world: &World| world.history.changes() == model.plan.len()),
+            Property::sometimes(REJOINED, |_, world: &World| world.seen.rejoined),
             Property::sometimes(INSTALLED, |_, world: &World| world.seen.installed),
             Property::sometimes(TRANSFERRED, |_, world: &World| world.seen.transferred),
         ]
@@ -320,6 +284,80 @@ impl Model for Cluster {
 }
 
 impl World {
+    /// `None` if the action is not possible after all.
+    fn execute(&mut self, cluster: &Cluster, action: Action) -> Option<()> {
+        match action {
+            Action::Deliver(packet) => {
+                self.network.remove(&packet);
+                self.deliver(&packet);
+            }
+            Action::Duplicate(packet) => {
+                self.remaining.duplicates -= 1;
+                self.deliver(&packet);
+            }
+            Action::Persist(at) => {
+                Arc::make_mut(&mut self.members[at]).disk.sync(1);
+                self.step(at, Input::Persisted { writes: 1 });
+            }
+            Action::Crash(at, survive) => {
+                self.remaining.crashes -= 1;
+                self.crash(cluster, at, survive);
+            }
+            Action::Elect(at) => {
+                self.remaining.elections -= 1;
+                self.step(at, Input::Expired(Timer::Election));
+            }
+            Action::Heartbeat(at) => {
+                self.remaining.heartbeats -= 1;
+                self.step(at, Input::Expired(Timer::Heartbeat));
+            }
+            Action::CheckQuorum(at) => {
+                self.remaining.quorum_checks -= 1;
+                self.step(at, Input::Expired(Timer::LeaderAlive));
+            }
+            Action::Propose(at) => {
+                let payload = Bytes::from(vec![self.remaining.proposals]);
+                self.remaining.proposals -= 1;
+                self.propose(at, EntryKind::Normal, payload);
+            }
+            Action::Read(at) => {
+                self.remaining.reads -= 1;
+                // The ticket carries the index that the read must include.
+                let ticket = Ticket(self.history.committed());
+                self.step(at, Input::ReadAsked { ticket });
+            }
+            Action::Change(at) => {
+                let payload = payload_of(cluster.plan[cluster.plan.len() - usize::from(self.remaining.changes)]).into();
+                self.remaining.changes -= 1;
+                self.propose(at, EntryKind::ConfChange, payload);
+            }
+            Action::Transfer(at, to) => {
+                self.remaining.transfers -= 1;
+                self.step(at, Input::TransferAsked { to });
+            }
+            Action::Trim(at) => {
+                self.remaining.trims -= 1;
+                let upto = self.members[at].raft.applied();
+                self.step(at, Input::Trimmed { upto });
+            }
+            Action::LoseSnapshot(at, to) => {
+                self.remaining.snapshot_losses -= 1;
+                self.step(at, Input::SnapshotSent { to, is_received: false });
+            }
+            Action::RunTask(at) => {
+                let task = Arc::make_mut(&mut self.members[at]).task.take();
+                self.run_task(at, task.expect("the member has a pending task"));
+            }
+            Action::LoseLog(at) => self.lose_log(at),
+            Action::ProposeBarrier(at) => {
+                self.lost_log.as_mut()?.is_barrier_proposed = true;
+                self.propose(at, EntryKind::Normal, BARRIER.into());
+            }
+            Action::RejoinFrom(peer) => self.rejoin(cluster, peer)?,
+        }
+        Some(())
+    }
+
     fn actions_of(&self, at: usize, actions: &mut Vec<Action>) {
         let Member { raft, disk, task } = &*self.members[at];
         let unsynced = disk.unsynced();
@@ -334,6 +372,13 @@ impl World {
         }
         if 0 < self.remaining.crashes {
             actions.extend((0..=unsynced).map(|survive| Action::Crash(at, survive)));
+        }
+        if 0 < self.remaining.log_losses {
+            actions.push(Action::LoseLog(at));
+        }
+        if let Some(lost) = self.lost_log {
+            actions.push(Action::RejoinFrom(at));
+            actions.extend((raft.is_leader() && !lost.is_barrier_proposed).then_some(Action::ProposeBarrier(at)));
         }
         if let Role::Leader(leader) = raft.role() {
             self.follower_actions(at, leader, actions);
@@ -376,6 +421,31 @@ impl World {
         let raft = Raft::restore(config, restored).unwrap();
         self.members[at] = Arc::new(Member { raft, disk, task: None });
         self.start(at);
+    }
+
+    fn propose(&mut self, at: usize, kind: EntryKind, payload: Bytes) {
+        self.step(at, Input::Proposed { ticket: Ticket(0), kind, payload, only_in: None });
+    }
+
+    fn lose_log(&mut self, at: usize) {
+        self.remaining.log_losses -= 1;
+        self.lost_log = Some(LostLog { at, is_barrier_proposed: false });
+    }
+
+    /// `None` if the production rule does not admit the peer's state.
+    fn rejoin(&mut self, cluster: &Cluster, peer: usize) -> Option<()> {
+        let at = self.lost_log.take()?.at;
+        let peer = &self.members[peer].raft;
+        let base = LogPosition::new(peer.applied(), peer.log().term_at(peer.applied())?);
+        let applied = if cluster.skips_barrier { base.index } else { self.history.index_of(BARRIER)? };
+        let past = PastVotes::Copy(self.members[at].raft.ballot());
+        let hard_state = Barrier { applied, term: peer.term() }.admit(base, past)?;
+        let configuration = peer.configuration().clone();
+        let restored = Restored { hard_state, base, configuration, entries: Vec::new(), applied: base.index };
+        Arc::make_mut(&mut self.members[at]).disk = Disk::new(&restored);
+        self.seen.rejoined = true;
+        self.crash(cluster, at, 0);
+        Some(())
     }
 
     fn start(&mut self, at: usize) {

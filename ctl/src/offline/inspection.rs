@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use detcd_io::fault::Fault;
-use detcd_io::store::buckets::{APPLIED_INDEX, Bucket, RevisionKey};
+use detcd_io::store::buckets::{APPLIED_INDEX, APPLIED_TERM, Bucket, RevisionKey};
 use detcd_io::store::checked::Format;
 use detcd_io::store::checked::row::{StoredRow, describe};
 use detcd_io::store::checked::summary::{Summary, TableDigest};
@@ -28,6 +28,9 @@ pub(super) struct Inspection {
     pub(super) has_users: bool,
     /// The store's applied index, if it is known.
     pub(super) applied: Option<u64>,
+    pub(super) applied_term: u64,
+    /// The newest revision that has an intact row.
+    pub(super) revision: i64,
 }
 
 impl Inspection {
@@ -96,8 +99,14 @@ pub(super) fn inspect_table(
                 return Ok(());
             }
             Checked::Intact { key, value, checksum } => {
-                if (bucket, key) == (Bucket::Meta, APPLIED_INDEX) {
-                    inspection.applied = value.as_ref().try_into().ok().map(u64::from_be_bytes);
+                let number = value.as_ref().try_into().ok().map(u64::from_be_bytes);
+                match (bucket, key) {
+                    (Bucket::Meta, APPLIED_INDEX) => inspection.applied = number,
+                    (Bucket::Meta, APPLIED_TERM) => inspection.applied_term = number.unwrap_or(0),
+                    (Bucket::Key, _) if let Some((revision, _)) = RevisionKey::parse(key) => {
+                        inspection.revision = revision.main
+                    }
+                    _ => {}
                 }
                 inspection.rows += 1;
                 (key, checksum)

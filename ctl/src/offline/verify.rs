@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use detcd_core::ids::{Index, Term};
+use detcd_core::raft::LogPosition;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::marker;
 use detcd_io::disk::RealDisk;
@@ -13,7 +15,7 @@ use detcd_io::fault::Fault;
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::checked::Format;
 use detcd_io::store::lmdb::pages::PageFile;
-use detcd_io::wal;
+use detcd_io::wal::{self, DecodeErrorKind, WalError, Watermark};
 
 use super::inspection::{Inspection, inspect_table};
 use super::source::{Source, locate_lmdb};
@@ -71,7 +73,7 @@ impl Verify {
             _ if inspection.problem_count == 0 => Ok(()),
             (_, None) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display()))),
             (_, Some(_)) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display())).hint(
-                "a member with peers repairs its store when it starts; otherwise restore a backup, or add --salvage FILE",
+                "a member with peers repairs itself when it starts; otherwise restore a backup, or add --salvage FILE",
             )),
         }
     }
@@ -82,17 +84,65 @@ impl Verify {
         if !paths.wal_dir.exists() && self.wal_dir.is_none() {
             eprint_line("Note: there is no member/wal; pass --wal-dir to check the WAL too");
         } else {
-            match block_on(wal::snapshot_records(&disk, &paths.wal_dir)) {
-                Ok(records) => {
-                    records.last().inspect(|record| check_store_is_recent(&paths, record.position.index.0, inspection));
-                }
-                Err(error) => inspection.report(format!("WAL: {error}")),
-            }
+            block_on(verify_wal(&disk, &paths, inspection));
         }
         if let Err(Fault::StoreCorrupt { cause }) = block_on(marker::check(&disk, &paths)) {
             eprint_line(format!("Note: {cause}"));
         }
     }
+}
+
+async fn verify_wal(disk: &RealDisk, paths: &MemberPaths, inspection: &mut Inspection) {
+    match check_needed_segments(disk, paths, inspection).await {
+        Err(error) => {
+            inspection.report(format!("WAL: {error}"));
+            describe_salvage(disk, &paths.wal_dir, inspection)
+                .await
+                .inspect(|text| eprint_line(format!("Note: {text}")));
+        }
+        Ok(()) => {
+            if let Err(error) = wal::snapshot_records(disk, &paths.wal_dir).await {
+                inspection.report(format!("WAL: {error}; the member starts without this segment"));
+            }
+        }
+    }
+}
+
+async fn check_needed_segments(
+    disk: &RealDisk,
+    paths: &MemberPaths,
+    inspection: &mut Inspection,
+) -> Result<(), WalError> {
+    let dir = &paths.wal_dir;
+    marker::check_wal(disk, paths).await?;
+    let base = wal::newest_snapshot_record(disk, dir).await?.map_or(LogPosition::ZERO, |record| record.position);
+    check_store_is_recent(paths, base.index.0, inspection);
+    wal::verify_synced(disk, dir, base.index).await?;
+    let last = wal::read_within(disk, dir, base, 0).await?.last(base).index.0;
+    match inspection.applied.zip(Watermark::read(disk, dir).await) {
+        Some((applied, watermark)) if last.max(watermark.inherited.0) < applied => {
+            let cause = DecodeErrorKind::BehindStore { last, applied }.to_string();
+            Err(Fault::Inconsistent { path: dir.clone(), cause }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What `--force-new-cluster` keeps and loses of a corrupt WAL.
+async fn describe_salvage(disk: &RealDisk, dir: &Path, inspection: &Inspection) -> Option<String> {
+    let applied = LogPosition::new(Index(inspection.applied?), Term(inspection.applied_term));
+    let owner = wal::read_owner(disk, dir).await.ok()??;
+    let last = wal::read_intact(disk, dir, owner, applied, 0).await.ok()?.last(applied).index;
+    let loss = match Watermark::read(disk, dir).await.map(|watermark| watermark.last) {
+        Some(synced) if last < synced => {
+            format!("It loses entries {} to {synced}, each at most one revision", last.next())
+        }
+        Some(_) => "It loses no entry that is known to have been synced".to_owned(),
+        None => "It loses any entries after them".to_owned(),
+    };
+    let revision = inspection.revision.max(1);
+    let intact = last.distance_from(applied.index);
+    Some(format!("--force-new-cluster keeps all revisions up to {revision}, and the next {intact} entries. {loss}."))
 }
 
 /// A store from before the WAL's newest snapshot record has valid checksums, but the member cannot use it.

@@ -100,6 +100,21 @@ fn verify_lists_corruption_and_salvage_saves_the_rest() {
 }
 
 #[test]
+fn verify_shows_what_a_corrupt_wal_would_lose() {
+    let mut member = Member::new();
+    member.run("detcdctl put stored 1");
+    member.stop();
+    member.run("cp d/member/lmdb/data.mdb old.mdb");
+    member.start("--data-dir d");
+    member.run("detcdctl put damaged 1; detcdctl put later 1");
+    member.stop();
+    member.run("cp old.mdb d/member/lmdb/data.mdb; LC_ALL=C sed -i s/damaged/Damaged/ d/member/wal/*.wal");
+    let report = member.run("detcdutl verify d 2>&1 || echo exit $?");
+    let loss = "keeps all revisions up to 2, and the next 2 entries. It loses entries 8 to 9";
+    assert!(report.contains(loss) && report.ends_with("exit 1\n"), "{report}");
+}
+
+#[test]
 fn verify_reports_a_stale_or_missing_store() {
     let mut member = Member::new();
     member.stop();

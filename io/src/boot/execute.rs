@@ -3,7 +3,7 @@
 //! The order of the steps makes startup crash-safe. A new WAL, complete with its bootstrap entries, appears in one
 //! rename, and the store is created after it.
 //!
-//! A restart loads the store first, because its applied index shows how far a sole voter's WAL must reach. It then
+//! A restart loads the store first, because its applied index shows how far the WAL must reach. It then
 //! repairs a torn WAL tail at most once, reads from the newest snapshot record, and replays the entries that the store
 //! lacks.
 
@@ -37,7 +37,7 @@ use crate::store::backend::Backend;
 use crate::store::batch::Applied;
 use crate::store::index_file::SavedIndex;
 use crate::store::leases::LeaseSettings;
-use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Recovered, Wal, WalError};
+use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Recovered, Wal, WalError, Watermark};
 
 /// The configuration of one startup.
 #[derive(Clone, Debug)]
@@ -110,6 +110,16 @@ impl BootError {
         matches!(self, Self::StoreLost(_) | Self::Fault(Fault::StoreCorrupt { .. }))
     }
 
+    /// Whether the WAL's contents, not a failed system call, keep the member from starting.
+    #[must_use]
+    pub const fn needs_new_wal(&self) -> bool {
+        match self {
+            Self::Wal(WalError::Fault(_) | WalError::Exists { .. }) => false,
+            Self::Wal(_) | Self::Malformed(_) => true,
+            Self::Refused(_) | Self::Fault(_) | Self::StoreLost(_) => false,
+        }
+    }
+
     /// The label value for `etcd_bootstrap_errors_total`.
     #[must_use]
     pub fn reason(&self) -> &'static str {
@@ -131,8 +141,10 @@ impl BootError {
                 "there is no peer to fetch a store from: restore a backup with detcdutl snapshot restore --from-data-dir, which also replays this WAL".to_owned()
             }
             Self::Fault(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
-            Self::Wal(WalError::Corrupt(_)) => CORRUPTION_HINT.to_owned(),
-            Self::Wal(_) | Self::Malformed(_) => String::new(),
+            Self::Wal(WalError::Exists { .. }) => String::new(),
+            Self::Wal(_) | Self::Malformed(_) => {
+                format!("{CORRUPTION_HINT}, or start once with --force-new-cluster to keep what is intact (detcdutl verify shows what that loses)")
+            }
         }
     }
 }
@@ -176,28 +188,8 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
 ) -> Result<Booted<D, B>, BootError> {
     let (lock, StartPlan { plan, warnings }) = lock_and_plan(disk, boot_config).await?;
     let wal_options = boot_config.wal_options();
-    let wal_parent =
-        wal_options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
-    sync_ancestors(disk, &boot_config.paths.member()).await?;
-    sync_ancestors(disk, wal_parent).await?;
-    if !matches!(plan, Plan::Restart(Restart { store: Presence::Present }) | Plan::Import(Import::Reimport)) {
-        // It belongs to another store, which its fingerprint shows too. A reimport may keep the store.
-        let _ = disk.remove_file(&boot_config.paths.key_index()).await;
-    }
-    match &plan {
-        // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
-        Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
-        Plan::Import(import_kind) => import(disk, boot_config, *import_kind, &open).await?,
-        Plan::Restart(_) if on_corruption == OnCorruption::Fail => marker::check(disk, &boot_config.paths).await?,
-        Plan::Restart(_) => {}
-    }
+    prepare_files(disk, boot_config, &plan, &open, on_corruption).await?;
     let existing_members = if let Plan::Create(create) = &plan { create.existing_members.clone() } else { Vec::new() };
-    if let Plan::Restart(Restart { store: Presence::Absent }) = &plan {
-        check_wal_is_complete(disk, boot_config, &wal_options).await?;
-    }
-    create_dir_durably(disk, &boot_config.paths.snap()).await?;
-    create_dir_durably(disk, &boot_config.paths.store()).await?;
     let newest_snap_file = snap::newest_position(disk, &boot_config.paths.snap()).await?.unwrap_or(LogPosition::ZERO);
     let directory = boot_config.paths.store();
     let backend = open(directory.clone()).await?;
@@ -209,7 +201,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
         disk.clone(),
         wal_options,
         newest_snap_file,
-        applied_floor(&store),
+        applied_floor(&store, Watermark::read(disk, &boot_config.paths.wal_dir).await),
         replay_bytes_max(boot_config),
     )
     .await?;
@@ -228,6 +220,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
     let config = Config { id: metadata.member, ..boot_config.raft.clone() };
     let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
+    wal.start_watermark(applied).await?;
     super::rollback::clean_up(disk, &boot_config.paths).await;
     if !is_read_only && (on_corruption == OnCorruption::TolerateValues || !matches!(plan, Plan::Restart(_))) {
         // The marker was about another store.
@@ -235,6 +228,42 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     }
     let snapshot_index = base.index;
     Ok(Booted { raft, store, wal, metadata, snapshot_index, warnings, existing_members, is_read_only, lock })
+}
+
+/// Creates or imports what the plan calls for, so that the WAL and the store can be opened.
+async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
+    disk: &D,
+    boot_config: &BootConfig,
+    plan: &Plan,
+    open: &impl Fn(PathBuf) -> F,
+    on_corruption: OnCorruption,
+) -> Result<(), BootError> {
+    let wal_options = boot_config.wal_options();
+    let wal_parent =
+        wal_options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+    disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
+    sync_ancestors(disk, &boot_config.paths.member()).await?;
+    sync_ancestors(disk, wal_parent).await?;
+    if !matches!(plan, Plan::Restart(Restart { store: Presence::Present }) | Plan::Import(Import::Reimport)) {
+        // It belongs to another store, which its fingerprint shows too. A reimport may keep the store.
+        let _ = disk.remove_file(&boot_config.paths.key_index()).await;
+    }
+    if matches!(plan, Plan::Restart(_)) {
+        marker::check_wal(disk, &boot_config.paths).await?;
+    }
+    match plan {
+        // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
+        Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
+        Plan::Import(import_kind) => import(disk, boot_config, *import_kind, open).await?,
+        Plan::Restart(_) if on_corruption == OnCorruption::Fail => marker::check(disk, &boot_config.paths).await?,
+        Plan::Restart(_) => {}
+    }
+    if let Plan::Restart(Restart { store: Presence::Absent }) = plan {
+        check_wal_is_complete(disk, boot_config, &wal_options).await?;
+    }
+    create_dir_durably(disk, &boot_config.paths.snap()).await?;
+    create_dir_durably(disk, &boot_config.paths.store()).await?;
+    Ok(())
 }
 
 /// Also returns whether the store has corrupt values.
@@ -266,11 +295,15 @@ pub(crate) const fn replay_bytes_max(boot_config: &BootConfig) -> u64 {
     boot_config.segment_bytes / 16
 }
 
-/// The index that the WAL must reach if it belongs to the only voter.
-fn applied_floor<B: Backend>(store: &Store<B>) -> Option<AppliedFloor> {
+/// The index that the WAL must reach. `None` if etcd may have applied entries that only its peers had synced.
+fn applied_floor<B: Backend>(store: &Store<B>, watermark: Option<Watermark>) -> Option<AppliedFloor> {
+    let applied = store.applied().index;
+    if let Some(watermark) = watermark.filter(|watermark| watermark.inherited < applied) {
+        return Some(AppliedFloor { member: watermark.metadata.member, applied });
+    }
     let membership = store.membership();
     let mut voters = membership.iter().filter(|member| !member.is_learner);
-    let floor = voters.next().map(|voter| AppliedFloor { member: voter.id, applied: store.applied().index });
+    let floor = voters.next().map(|voter| AppliedFloor { member: voter.id, applied });
     floor.filter(|_| voters.next().is_none())
 }
 
@@ -291,8 +324,8 @@ async fn check_wal_is_complete<D: Disk>(
     boot_config: &BootConfig,
     wal_options: &Options,
 ) -> Result<(), BootError> {
-    let snapshots = wal::snapshot_records(disk, &wal_options.dir).await?;
-    match snapshots.last().map_or(Index::ZERO, |record| record.position.index) {
+    match wal::newest_snapshot_record(disk, &wal_options.dir).await?.map_or(Index::ZERO, |record| record.position.index)
+    {
         Index::ZERO => Ok(()),
         base => {
             let cause = format!("the store is missing, and the WAL begins only after entry {base}");

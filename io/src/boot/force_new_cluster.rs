@@ -8,6 +8,8 @@
 //! before Raft starts. A start interrupted before that changes nothing, and a second forced start finds no members left
 //! to remove.
 
+use std::path::Path;
+
 use detcd_core::apply::{self, Step};
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::membership::{ConfChange, ConfChangeKind, Membership};
@@ -28,16 +30,28 @@ pub(super) async fn force<D: Disk, B: Backend>(
     base: LogPosition,
     store: &Store<B>,
 ) -> Result<(), Fault> {
+    let membership = Membership::clone(&store.membership());
+    let write = force_log(wal.dir(), recovered, base, store.applied().index, membership)?;
+    wal.append(&write);
+    wal.sync().await
+}
+
+/// Changes `recovered`, and returns the same change as a write. `membership` is that of the store at `applied`.
+pub(crate) fn force_log(
+    dir: &Path,
+    recovered: &mut Recovered,
+    base: LogPosition,
+    applied: Index,
+    membership: Membership,
+) -> Result<Write, Fault> {
     let local_id = recovered.metadata.member;
-    let applied = store.applied().index;
     check_log_reaches_applied(recovered.last(base).index, applied)
-        .map_err(|cause| Fault::Inconsistent { path: wal.dir().to_owned(), cause })?;
+        .map_err(|cause| Fault::Inconsistent { path: dir.to_owned(), cause })?;
     let known_commit = recovered.hard_state.commit.max(applied);
     let conf_changes = recovered.changes();
-    let (kept_count, membership) =
-        select_kept_changes(&conf_changes, local_id, known_commit, applied, Membership::clone(&store.membership()))?;
+    let (kept_count, membership) = select_kept_changes(&conf_changes, local_id, known_commit, applied, membership)?;
     if membership.get(local_id).is_none() {
-        return Err(Fault::Inconsistent { path: wal.dir().to_owned(), cause: not_a_member_message(local_id) });
+        return Err(Fault::Inconsistent { path: dir.to_owned(), cause: not_a_member_message(local_id) });
     }
     if let Some(removal) = conf_changes.get(kept_count) {
         recovered.entries.retain(|entry| entry.index < removal.index);
@@ -53,16 +67,9 @@ pub(super) async fn force<D: Disk, B: Backend>(
     tracing::info!(
         member = %local_id, removed = members.members().count() - 1, known = known_commit.0, commit = commit.0, "forcing restart member"
     );
-    wal.append(&Write {
-        snapshot: None,
-        entries: new_entries.clone(),
-        hard_state: Some(hard_state),
-        sync: Sync::Required,
-    });
-    wal.sync().await?;
-    recovered.entries.extend(new_entries);
+    recovered.entries.extend(new_entries.clone());
     recovered.hard_state = hard_state;
-    Ok(())
+    Ok(Write { snapshot: None, entries: new_entries, hard_state: Some(hard_state), sync: Sync::Required })
 }
 
 /// Rejects a log that ends before the store's applied index. It has lost entries, and new entries would reuse their

@@ -69,6 +69,7 @@ where
     }
     let source = preflight::open_source(disk, paths).await?;
     preflight::check(disk, config, &source).await?;
+    wal::Watermark::remove(disk, &paths.wal_dir).await?;
     let staged = paths.staged_store();
     discard(disk, &staged).await?;
     let stats = match stage(disk, config, &source, open).await {

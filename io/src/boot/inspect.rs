@@ -78,6 +78,12 @@ impl MemberPaths {
         self.member().join("corrupt")
     }
 
+    /// Exists while a corrupt WAL is being replaced.
+    #[must_use]
+    pub fn wal_corruption_marker(&self) -> PathBuf {
+        self.member().join("wal-corrupt")
+    }
+
     /// The saved key index, which exists from a clean shutdown until the next start.
     #[must_use]
     pub fn key_index(&self) -> PathBuf {

@@ -1,12 +1,14 @@
-//! The file `member/corrupt`, with which a member remembers across restarts that its store is corrupt.
+//! The files `member/corrupt` and `member/wal-corrupt`, with which a member remembers corruption across restarts.
 //!
-//! Only the file's existence matters. Its text is the cause, for the operator.
+//! Only a file's existence matters. Its text is the cause, for the operator.
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use super::inspect::MemberPaths;
 use crate::disk::{Access, Disk, File as _, exists, read_all};
 use crate::fault::Fault;
+use crate::wal::WalError;
 
 const CAUSE_BYTES_MAX: u64 = 4096;
 
@@ -39,7 +41,27 @@ pub async fn check<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> 
 }
 
 pub(crate) async fn remove<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
-    let (path, member) = (paths.corruption_marker(), paths.member());
+    remove_file(disk, paths, paths.corruption_marker()).await
+}
+
+pub(crate) async fn write_wal<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+    let path = paths.wal_corruption_marker();
+    disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
+    disk.sync_dir(&paths.member()).await.map_err(Fault::disk("sync", &paths.member()))
+}
+
+pub async fn check_wal<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), WalError> {
+    let marker = paths.wal_corruption_marker();
+    let is_marked = exists(disk, &marker).await.map_err(Fault::disk("look for", &marker))?;
+    if is_marked { Err(WalError::Marked { marker }) } else { Ok(()) }
+}
+
+pub(crate) async fn remove_wal<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+    remove_file(disk, paths, paths.wal_corruption_marker()).await
+}
+
+async fn remove_file<D: Disk>(disk: &D, paths: &MemberPaths, path: PathBuf) -> Result<(), Fault> {
+    let member = paths.member();
     if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
         disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
         disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))?;

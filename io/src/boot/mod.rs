@@ -22,7 +22,7 @@
 
 pub mod data_dir;
 pub mod execute;
-mod force_new_cluster;
+pub(crate) mod force_new_cluster;
 pub mod fuzz;
 pub mod identity;
 pub(crate) mod import;

@@ -62,6 +62,10 @@ impl RealFile {
 impl Disk for RealDisk {
     type File = RealFile;
 
+    fn skips_fsync(&self) -> bool {
+        self.skips_fsync
+    }
+
     async fn available_bytes(&self, path: &Path) -> Option<u64> {
         free_bytes(&fs::File::open(path).ok()?).map(|free| *free.start())
     }

@@ -2,12 +2,15 @@
 //!
 //! The peer verifies every row and digest while it sends. It ends the stream properly only if all of them match.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::membership::Membership;
 use detcd_core::raft::snapshot::Snapshot;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::install;
@@ -40,6 +43,24 @@ pub enum FetchError {
     Unavailable(String),
 }
 
+/// What a member with a corrupt WAL asks a peer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum StateRequest {
+    Current,
+    /// The state after the peer has proposed and applied a new entry.
+    AfterBarrier,
+}
+
+/// A peer's response to a [`StateRequest`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct PeerState {
+    pub id: u64,
+    pub term: u64,
+    pub applied: u64,
+    /// The peer URLs of all voters, by ID.
+    pub voters: BTreeMap<u64, Vec<String>>,
+}
+
 /// The network, as a repair uses it.
 pub trait StoreSource: Sync {
     /// Requests the row stream of the member at `url`. The channel closes early if the peer fails or stalls.
@@ -49,8 +70,16 @@ pub trait StoreSource: Sync {
         request: FetchRequest,
     ) -> impl Future<Output = Result<mpsc::Receiver<Bytes>, FetchError>> + Send;
 
+    /// Requests the Raft state of the member at `url`.
+    fn state(
+        &self,
+        url: &str,
+        requester: Metadata,
+        request: StateRequest,
+    ) -> impl Future<Output = Result<PeerState, FetchError>> + Send;
+
     /// Called when the member is about to wait for a repair.
-    fn on_repair_started(&self) {}
+    fn on_repair_started(&self, cause: &BootError);
 }
 
 /// A complete, durable store in [`MemberPaths::repaired_store`].
@@ -61,7 +90,56 @@ pub(super) struct FetchedStore {
     pub(super) has_reserve: bool,
 }
 
-/// Makes one attempt. The inner error is the reason to try again.
+/// Why an attempt with one peer failed.
+pub(super) enum AttemptError {
+    Retry(String),
+    Fatal(BootError),
+}
+
+impl From<FetchError> for AttemptError {
+    fn from(error: FetchError) -> Self {
+        match error {
+            FetchError::Removed => Self::Fatal(StartRefusal::Removed.into()),
+            FetchError::Unavailable(cause) => Self::Retry(cause),
+        }
+    }
+}
+
+impl From<Fault> for AttemptError {
+    fn from(fault: Fault) -> Self {
+        Self::Fatal(fault.into())
+    }
+}
+
+/// Tries each peer once. The inner error has every peer's reason.
+pub(super) async fn try_peers<'a, T, F: Future<Output = Result<T, AttemptError>>>(
+    urls: &'a [String],
+    attempt: impl Fn(&'a str) -> F,
+) -> Result<Result<(&'a str, T), String>, BootError> {
+    let mut failures = Vec::new();
+    for url in urls {
+        match attempt(url).await {
+            Ok(value) => return Ok(Ok((url, value))),
+            Err(AttemptError::Retry(cause)) => failures.push(format!("{url}: {cause}")),
+            Err(AttemptError::Fatal(error)) => return Err(error),
+        }
+    }
+    Ok(Err(failures.join("; ")))
+}
+
+/// The delay between two rounds of requests to the peers.
+pub(super) struct Backoff(Duration);
+
+impl Backoff {
+    pub(super) const FIRST: Self = Self(Duration::from_millis(100));
+    const DELAY_MAX: Duration = Duration::from_secs(5);
+
+    pub(super) async fn wait(&mut self) {
+        tokio::time::sleep(self.0).await;
+        self.0 = (self.0 * 2).min(Self::DELAY_MAX);
+    }
+}
+
 pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     disk: &D,
     paths: &MemberPaths,
@@ -69,12 +147,8 @@ pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Faul
     source: &impl StoreSource,
     url: &str,
     request: FetchRequest,
-) -> Result<Result<FetchedStore, String>, BootError> {
-    let chunks = match source.fetch(url, request).await {
-        Ok(chunks) => chunks,
-        Err(FetchError::Removed) => return Err(StartRefusal::Removed.into()),
-        Err(FetchError::Unavailable(cause)) => return Ok(Err(cause)),
-    };
+) -> Result<FetchedStore, AttemptError> {
+    let chunks = source.fetch(url, request).await?;
     let directory = paths.repaired_store();
     let result = async {
         install::remove_dir(disk, &directory).await?;
@@ -82,7 +156,7 @@ pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Faul
         receive(open(directory.clone()).await?, chunks).await
     };
     let fault = match result.await {
-        Ok(copy) if request.applied_min <= copy.snapshot.mark.index => return Ok(Ok(copy)),
+        Ok(copy) if request.applied_min <= copy.snapshot.mark.index => return Ok(copy),
         Ok(copy) => Fault::Store { action: "use", cause: format!("it ends at entry {}", copy.snapshot.mark.index) },
         Err(fault) => fault,
     };
@@ -91,7 +165,7 @@ pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Faul
         tracing::warn!("the disk is too full for two stores; deleting the corrupt one");
         install::set_aside(disk, paths, false).await?;
     }
-    Ok(Err(fault.to_string()))
+    Err(AttemptError::Retry(fault.to_string()))
 }
 
 async fn receive<B: Backend>(store: B, mut chunks: mpsc::Receiver<Bytes>) -> Result<FetchedStore, Fault> {

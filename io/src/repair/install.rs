@@ -3,7 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use detcd_core::raft::{HardState, Sync, Write};
+use detcd_core::membership::Membership;
+use detcd_core::raft::{HardState, LogPosition, Snapshot, Sync, Write};
 
 use super::Log;
 use super::fetch::FetchedStore;
@@ -14,7 +15,7 @@ use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 use crate::snap;
-use crate::wal::{self, Opened, Wal};
+use crate::wal::{self, Opened, SnapshotRecord, Wal};
 
 /// The steps are those of a received snapshot, so a start after a crash completes or undoes them.
 pub(super) async fn install<D: Disk>(
@@ -25,11 +26,7 @@ pub(super) async fn install<D: Disk>(
 ) -> Result<(), BootError> {
     let paths = &config.paths;
     let position = copy.snapshot.mark;
-    let fetched = paths.repaired_store().join("data.mdb");
-    let member = paths.member();
-    disk.rename(&fetched, &received::file(paths, position)).await.map_err(Fault::disk("rename", &fetched))?;
-    disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))?;
-    remove_dir(disk, &paths.repaired_store()).await?;
+    stage(disk, paths, position).await?;
     set_aside(disk, paths, copy.has_reserve).await?;
     let mut log_has_position = log.recovered.term_at(log.base, position.index) == Some(position.term);
     if mutated!(RepairKeepsShortLog) {
@@ -41,6 +38,29 @@ pub(super) async fn install<D: Disk>(
     Ok(received::install(disk, paths, position).await?)
 }
 
+/// Turns the fetched store into a received snapshot.
+pub(super) async fn stage<D: Disk>(disk: &D, paths: &MemberPaths, position: LogPosition) -> Result<(), Fault> {
+    let fetched = paths.repaired_store().join("data.mdb");
+    let member = paths.member();
+    disk.rename(&fetched, &received::file(paths, position)).await.map_err(Fault::disk("rename", &fetched))?;
+    disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))?;
+    remove_dir(disk, &paths.repaired_store()).await
+}
+
+/// Returns the matching record for the WAL.
+pub(super) async fn save_snap_file<D: Disk>(
+    disk: &D,
+    paths: &MemberPaths,
+    snapshot: &Snapshot,
+    membership: &Membership,
+) -> Result<SnapshotRecord, Fault> {
+    let position = snapshot.mark;
+    let conf_state = wal::entry::conf_state(&snapshot.configuration);
+    let file = snap::Snapshot { position, conf_state, data: snap::membership::json(membership).into() };
+    snap::save(disk, &paths.snap(), &file).await?;
+    Ok(SnapshotRecord { position, conf_state: Some(file.conf_state) })
+}
+
 /// Makes the log continue from the new store. The log ends before the store's position or conflicts with it, so the
 /// store covers each of its entries that can ever be committed.
 async fn record_snapshot<D: Disk>(
@@ -50,9 +70,7 @@ async fn record_snapshot<D: Disk>(
     FetchedStore { snapshot, membership, .. }: &FetchedStore,
 ) -> Result<(), BootError> {
     let position = snapshot.mark;
-    let conf_state = wal::entry::conf_state(&snapshot.configuration);
-    let file = snap::Snapshot { position, conf_state, data: snap::membership::json(membership).into() };
-    snap::save(disk, &config.paths.snap(), &file).await?;
+    save_snap_file(disk, &config.paths, snapshot, membership).await?;
     let Opened { mut wal, recovered, .. } =
         Wal::open_newest_within(disk.clone(), config.wal_options(), log.base, None, replay_bytes_max(config)).await?;
     let HardState { term, vote, .. } = recovered.hard_state;

@@ -1,4 +1,4 @@
-//! Replaces a corrupt store before the member starts.
+//! Replaces a corrupt store or WAL before the member starts.
 //!
 //! A member that finds corruption writes a marker, stops, and starts again through [`boot_with_repair`]. It takes no
 //! part in Raft until it has a verified store, so it cannot campaign, vote with a wrong membership or send a snapshot.
@@ -8,22 +8,24 @@
 //! - The member keeps its ID, term and vote, and every log entry that may yet be committed.
 //! - The marker is removed last, so a crash at any point leads to another repair.
 //!
-//! Reading order: `peers` (where copies are), `fetch` (getting one), `install`, [`history`] (the rate limit).
+//! Reading order: `peers` (where copies are), `fetch` (getting one), `install`, [`history`] (the rate limit),
+//! `lost_wal`.
 //! Detection belongs to the store, and ends in [`crate::store::health`]. A host supplies the [`StoreSource`].
 
 mod fetch;
 pub mod history;
 mod install;
+mod lost_wal;
 mod peers;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use detcd_core::ids::Index;
 use detcd_core::integrity::RepairLimit;
 use detcd_core::raft::LogPosition;
 
-pub use self::fetch::{FetchError, FetchRequest, StoreSource};
+use self::fetch::{Backoff, try_peers};
+pub use self::fetch::{FetchError, FetchRequest, PeerState, StateRequest, StoreSource};
 use self::history::RepairHistory;
 use crate::boot::execute::{BootConfig, BootError, Booted, boot, boot_read_only, lock_and_plan, replay_bytes_max};
 use crate::boot::marker;
@@ -35,9 +37,7 @@ use crate::marks::Mark;
 use crate::store::backend::Backend;
 use crate::wal::{self, Recovered};
 
-/// The delay between two rounds of requests to the peers doubles within these bounds.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const HARDWARE_HINT: &str = "unless you asked for this repair, check this machine's disk and memory";
 
 /// What a repair needs besides the boot configuration.
 pub struct RepairConfig<S> {
@@ -47,11 +47,11 @@ pub struct RepairConfig<S> {
     pub found: Option<Fault>,
 }
 
-/// Like [`boot`], but repairs a corrupt store first, and waits as long as it takes for a peer with a good copy. A
-/// member without peers starts read-only if that is safe.
+/// Like [`boot`], but repairs a corrupt store or WAL first, and waits as long as it takes for a peer with a good copy.
+/// A member without peers starts read-only if that is safe.
 ///
 /// # Errors
-/// As [`boot`]. For a corrupt store, only if the member has no peers.
+/// As [`boot`]. For corruption, only if the member has no peers.
 pub async fn boot_with_repair<D, B, F, O>(
     disk: &D,
     config: &BootConfig,
@@ -64,17 +64,64 @@ where
     F: Future<Output = Result<B, Fault>>,
     O: Fn(PathBuf) -> F,
 {
+    let mut found = repair_config.found.take().map(BootError::from);
+    let repair = Repair { disk, config, open: &open, source: &repair_config.source, limit: repair_config.limit };
+    let mut is_wal_replaced = false;
     loop {
-        let error = match repair_config.found.take() {
-            Some(fault) => fault.into(),
+        let error = match found.take() {
+            Some(error) => error,
             None => match boot(disk, config, &open).await {
-                Err(error) if error.needs_new_store() => error,
+                Err(error) if error.needs_new_store() || error.needs_new_wal() => error,
                 result => return result,
             },
         };
         let (lock, start) = lock_and_plan(disk, config).await?;
         if !matches!(start.plan, Plan::Restart(_)) {
             return Err(error);
+        }
+        if error.needs_new_wal() {
+            // If a WAL that was just written cannot be read, another would only fill the disk.
+            if std::mem::replace(&mut is_wal_replaced, true) {
+                return Err(error);
+            }
+            Box::pin(repair.replace_wal(error)).await?;
+            continue;
+        }
+        let is_lost = matches!(error, BootError::StoreLost(_));
+        match repair.replace_store(&error).await {
+            Ok(StoreRepair::Done) => {}
+            Ok(StoreRepair::NoOtherCopy) if is_lost => return Err(error),
+            Ok(StoreRepair::NoOtherCopy) => {
+                drop(lock);
+                return boot_read_only(disk, config, &open).await;
+            }
+            Err(error) if error.needs_new_wal() => found = Some(error),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// What the steps of a repair share. They run under the data directory lock.
+struct Repair<'a, D, O, S> {
+    disk: &'a D,
+    config: &'a BootConfig,
+    open: &'a O,
+    source: &'a S,
+    limit: RepairLimit,
+}
+
+enum StoreRepair {
+    Done,
+    NoOtherCopy,
+}
+
+impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -> F, S: StoreSource>
+    Repair<'_, D, O, S>
+{
+    async fn replace_store(&self, error: &BootError) -> Result<StoreRepair, BootError> {
+        let Self { disk, config, .. } = *self;
+        if let BootError::Fault(fault) = error {
+            marker::write(disk, &config.paths, fault).await;
         }
         let log = Log::read(disk, config).await?;
         let urls = match config.options.recovery {
@@ -83,29 +130,48 @@ where
             _ => peers::urls(disk, config, &log).await?,
         };
         let is_log_complete = log.base.index == Index::ZERO;
-        if let BootError::Fault(fault) = &error {
-            marker::write(disk, &config.paths, fault).await;
-        }
         if urls.is_none() && !is_log_complete {
-            drop(lock);
-            let is_lost = matches!(error, BootError::StoreLost(_));
-            return if is_lost { Err(error) } else { boot_read_only(disk, config, &open).await };
+            return Ok(StoreRepair::NoOtherCopy);
         }
-        let hint = "unless you asked for this repair, check this machine's disk and memory";
-        tracing::error!(%error, hint, "repairing the store");
-        repair_config.source.on_repair_started();
-        let history = RepairHistory::read(disk, &config.paths).await;
-        history.wait_for_limit(repair_config.limit).await;
+        tracing::error!(%error, hint = HARDWARE_HINT, "repairing the store");
+        let history = self.begin(error).await;
         match urls.filter(|_| !is_log_complete) {
-            Some(urls) => replace_from_peer(disk, config, &open, &repair_config.source, &log, &urls).await?,
+            Some(urls) => self.replace_store_from_peer(&log, &urls).await?,
             None => {
                 install::set_aside(disk, &config.paths, true).await?;
                 Mark::RepairedFromWal.hit();
                 tracing::info!("rebuilding the store from the WAL");
             }
         }
-        history.record(disk, &config.paths, repair_config.limit).await;
+        history.record(disk, &config.paths, self.limit).await;
         marker::remove(disk, &config.paths).await?;
+        Ok(StoreRepair::Done)
+    }
+
+    /// Waits until the rate limit allows another repair.
+    async fn begin(&self, cause: &BootError) -> RepairHistory {
+        self.source.on_repair_started(cause);
+        let history = RepairHistory::read(self.disk, &self.config.paths).await;
+        history.wait_for_limit(self.limit).await;
+        history
+    }
+
+    async fn replace_store_from_peer(&self, log: &Log, urls: &[String]) -> Result<(), BootError> {
+        let Self { disk, config, open, source, .. } = *self;
+        let request = FetchRequest { requester: log.recovered.metadata, applied_min: log.base.index };
+        let mut backoff = Backoff::FIRST;
+        let (from, copy) = loop {
+            let hint = "a peer must be running, with an intact store that has checksums; see the data corruption guide";
+            match try_peers(urls, |url| fetch::fetch(disk, &config.paths, open, source, url, request)).await? {
+                Ok(fetched) => break fetched,
+                Err(errors) => tracing::warn!(errors, hint, "no peer has provided a verified store; retrying"),
+            }
+            backoff.wait().await;
+        };
+        install::install(disk, config, log, &copy).await?;
+        Mark::RepairedFromPeer.hit();
+        tracing::info!(from, index = copy.snapshot.mark.index.0, "repaired the store");
+        Ok(())
     }
 }
 
@@ -120,40 +186,12 @@ struct Log {
 impl Log {
     async fn read<D: Disk>(disk: &D, config: &BootConfig) -> Result<Self, BootError> {
         let dir = &config.paths.wal_dir;
-        let record = wal::snapshot_records(disk, dir).await?.pop();
+        let record = wal::newest_snapshot_record(disk, dir).await?;
         let base = record.as_ref().map_or(LogPosition::ZERO, |record| record.position);
         let conf_state = record.and_then(|record| record.conf_state).unwrap_or_default();
         let recovered = wal::read_within(disk, dir, base, replay_bytes_max(config)).await?;
+        // A WAL that has lost its tail must not pass for a complete one.
+        wal::verify_synced(disk, dir, base.index).await?;
         Ok(Self { base, members: [conf_state.voters, conf_state.learners].concat(), recovered })
-    }
-}
-
-async fn replace_from_peer<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
-    disk: &D,
-    config: &BootConfig,
-    open: &impl Fn(PathBuf) -> F,
-    source: &impl StoreSource,
-    log: &Log,
-    urls: &[String],
-) -> Result<(), BootError> {
-    let request = FetchRequest { requester: log.recovered.metadata, applied_min: log.base.index };
-    let mut delay = RETRY_DELAY_MIN;
-    loop {
-        let mut failures = Vec::new();
-        for url in urls {
-            match fetch::fetch(disk, &config.paths, open, source, url, request).await? {
-                Ok(copy) => {
-                    install::install(disk, config, log, &copy).await?;
-                    Mark::RepairedFromPeer.hit();
-                    tracing::info!(from = url, index = copy.snapshot.mark.index.0, "repaired the store");
-                    return Ok(());
-                }
-                Err(cause) => failures.push(format!("{url}: {cause}")),
-            }
-        }
-        let hint = "a peer must be running, with an intact store that has checksums; see the data corruption guide";
-        tracing::warn!(errors = failures.join("; "), hint, "no peer has provided a verified store; retrying");
-        tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
     }
 }

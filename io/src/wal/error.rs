@@ -65,6 +65,9 @@ pub enum DecodeErrorKind {
         /// The store's applied index.
         applied: u64,
     },
+    /// The readable WAL ends before its watermark, so this is data loss and not a torn write.
+    #[error("records are lost, although the log was synced up to entry {synced}")]
+    BehindWatermark { synced: u64 },
 }
 
 impl DecodeErrorKind {
@@ -97,6 +100,9 @@ pub enum WalError {
     /// A WAL already exists where one was to be created.
     #[error("wal: {} exists already", .dir.display())]
     Exists { dir: PathBuf },
+    /// A repair has started to replace the WAL, or the operator has asked for one.
+    #[error("the WAL is marked as corrupt: {} exists", .marker.display())]
+    Marked { marker: PathBuf },
     /// No segment can contain the start index.
     #[error("wal: file not found: no file in {} holds index {index}", .dir.display())]
     FileNotFound { dir: PathBuf, index: u64 },
@@ -133,6 +139,7 @@ impl From<WalError> for Fault {
             }
             WalError::Exists { dir }
             | WalError::FileNotFound { dir, .. }
+            | WalError::Marked { marker: dir }
             | WalError::Sequence { dir, .. }
             | WalError::SnapshotNotFound { dir, .. }
             | WalError::NoMetadata { dir } => Self::Inconsistent { path: dir, cause },

@@ -16,9 +16,10 @@
 //! Suggested reading order:
 //!
 //! - Format: record.rs (framing), entry.rs (payloads), segment.rs (files)
-//! - Recovery: decoder.rs, replay.rs, recover.rs, repair.rs
+//! - Recovery: decoder.rs, replay.rs, recover.rs, repair.rs (torn writes), watermark.rs, damaged.rs
 //! - Operation: space.rs, writer.rs (the writer task), reader.rs (evicted entries)
 
+mod damaged;
 mod decoder;
 pub mod entry;
 mod error;
@@ -32,6 +33,7 @@ mod replay;
 mod replayed;
 mod segment;
 mod space;
+mod watermark;
 mod writer;
 
 use std::collections::VecDeque;
@@ -42,14 +44,19 @@ use std::sync::Arc;
 use detcd_core::ids::Index;
 use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
+pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, verify_synced};
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};
 pub(crate) use recover::read_metadata;
-pub use recover::{AppliedFloor, Opened, read, read_newest, read_within, snapshot_records, snapshot_records_from};
+pub use recover::{
+    AppliedFloor, Opened, newest_snapshot_record, read, read_newest, read_within, snapshot_records,
+    snapshot_records_from,
+};
 pub use repair::{RepairOutcome, repair};
 pub use replay::Recovered;
 pub use segment::{DiskSpace, SEGMENT_BYTES, SegmentName, list_segments, purge, purge_one};
+pub use watermark::{WATERMARK_FILE, Watermark};
 pub use writer::{Batch, Report, Writer};
 
 use crate::clock::Instant;
@@ -102,6 +109,8 @@ pub struct Wal<D: Disk> {
     snapshot_index: Index,
     /// Whether an I/O call failed or was cancelled midway.
     failed: bool,
+    /// The open watermark file, and its contents.
+    watermark: Option<(D::File, Watermark)>,
     stats: Arc<WalStats>,
 }
 
@@ -179,6 +188,7 @@ impl<D: Disk> Wal<D> {
             last_index,
             snapshot_index: last_index,
             failed: false,
+            watermark: None,
             stats,
         }
     }
@@ -360,6 +370,7 @@ impl<D: Disk> Wal<D> {
         }
         result.map_err(Fault::disk("sync", &tail.path))?;
         self.stats.sync.observe(started.elapsed());
+        self.advance_watermark().await?;
         self.failed = false;
         self.end.needs_sync = false;
         Ok(())
@@ -434,6 +445,7 @@ async fn create_in_directory<D: Disk>(
     let file = write_segment(disk, &staged, options.segment_bytes, records).await?;
     // The staged file is locked now, so no other process can create a WAL between this check and the rename.
     check_no_segment(disk, dir).await?;
+    Watermark::remove(disk, dir).await?;
     disk.rename(&staged, &dir.join(name.to_string())).await.map_err(Fault::disk("rename", &staged))?;
     disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
     Ok(file)

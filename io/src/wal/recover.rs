@@ -18,11 +18,14 @@ use super::record::{FRAME_HEADER_BYTES, Kind};
 use super::repair::{back_up_segment, repair};
 use super::replay::{Recovered, Replay, or_malformed};
 use super::segment::{Segment, SegmentName, is_zero_from, list_segments, select_segments};
-use super::{AppendPosition, Options, Wal, parent};
+use super::{AppendPosition, Options, Wal, Watermark, parent};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::marks::Mark;
 use crate::mutants::mutated;
+
+/// How many segments are searched for a snapshot record before the whole WAL is.
+const RECENT_SEGMENTS: usize = 4;
 
 /// A WAL opened at its newest snapshot record.
 pub struct Opened<D: Disk> {
@@ -34,12 +37,11 @@ pub struct Opened<D: Disk> {
     pub snapshot: LogPosition,
 }
 
-/// A lower bound on the last index in the WAL of a sole voter: every entry that its store has applied was written to
-/// its WAL first. A WAL that ends earlier is corrupt, even if its tail looks like a torn write, and is never truncated
-/// or zeroed.
+/// A lower bound on the last index in a WAL. detcd, and any sole voter, syncs an entry before it applies it. A WAL that
+/// ends earlier is corrupt, even if its tail looks like a torn write, and is never truncated or zeroed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct AppliedFloor {
-    /// The sole voter. The bound applies only to a WAL that this member owns.
+    /// The bound applies only to a WAL that this member owns.
     pub member: MemberId,
     /// The store's applied index.
     pub applied: Index,
@@ -60,7 +62,11 @@ impl AppliedFloor {
 
 /// Reads the member and cluster IDs without replaying the WAL. `None` if the start of the WAL is unreadable.
 pub(crate) async fn read_metadata(disk: &impl Disk, dir: &Path) -> Option<Metadata> {
-    let path = dir.join(list_segments(disk, dir).await.ok()?.first()?.to_string());
+    segment_metadata(disk, dir, *list_segments(disk, dir).await.ok()?.first()?).await
+}
+
+pub(super) async fn segment_metadata(disk: &impl Disk, dir: &Path, name: SegmentName) -> Option<Metadata> {
+    let path = dir.join(name.to_string());
     let file = disk.open(&path, Access::Read).await.ok()?;
     let mut decoder = Decoder::resume(Source::new(Arc::new(file), path).await.ok()?, 0, 0);
     loop {
@@ -92,6 +98,19 @@ pub async fn snapshot_records_from<D: Disk>(
     snapshot_records_in(disk, dir, names.get(first..).unwrap_or_default()).await
 }
 
+/// The last of the [`snapshot_records`]. Corruption in segments that a replay from there does not read is ignored.
+pub async fn newest_snapshot_record<D: Disk>(disk: &D, dir: &Path) -> Result<Option<SnapshotRecord>, WalError> {
+    let names = list_segments(disk, dir).await?;
+    // Most replays start in one of the last segments. Each attempt reads to the end, so the others are read only once.
+    for first in (1..names.len()).rev().take(RECENT_SEGMENTS) {
+        let newest = snapshot_records_in(disk, dir, &names[first..]).await?.pop();
+        if let Some(newest) = newest.filter(|record| names[first].index <= record.position.index) {
+            return Ok(Some(newest));
+        }
+    }
+    Ok(snapshot_records_in(disk, dir, &names).await?.pop())
+}
+
 async fn snapshot_records_in<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -100,7 +119,7 @@ async fn snapshot_records_in<D: Disk>(
     if names.is_empty() {
         return Err(WalError::FileNotFound { dir: dir.to_owned(), index: 0 });
     }
-    let mut decoder = Decoder::new(sources(&open_segments(disk, dir, names, Mode::Read).await?).await?);
+    let mut decoder = open_decoder(disk, dir, names).await?;
     let mut snapshots = Vec::new();
     let mut commit = Index::ZERO;
     loop {
@@ -157,7 +176,7 @@ async fn read_from<D: Disk>(
 ) -> Result<(Recovered, Option<LogPosition>), WalError> {
     let names = list_segments(disk, dir).await?;
     let selected = select_segments(dir, &names, start.index)?;
-    let mut decoder = Decoder::new(sources(&open_segments(disk, dir, selected, Mode::Read).await?).await?);
+    let mut decoder = open_decoder(disk, dir, selected).await?;
     let mut replay = Replay::new(start, resident_bytes_max);
     match replay.run(&mut decoder).await {
         Err(error) if !error.is_repairable() => return Err(error),
@@ -184,12 +203,12 @@ impl<D: Disk> Wal<D> {
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
         let (wal, recovered, _) = Self::lock_and_replay(disk, options, start, resident_bytes_max).await?;
-        wal.check_floor(&recovered, start, floor)?;
+        wal.check_floor(&recovered, start, floor).await?;
         wal.clear_tail().await?;
         Ok((wal, recovered))
     }
 
-    fn check_floor(
+    async fn check_floor(
         &self,
         recovered: &Recovered,
         start: LogPosition,
@@ -199,13 +218,14 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
         let end = (&*self.tail().path, self.end.offset);
-        floor.map_or(Ok(()), |floor| floor.check(recovered, start, end))
+        floor.map_or(Ok(()), |floor| floor.check(recovered, start, end))?;
+        self.check_watermark().await
     }
 
     /// Opens a WAL at its newest snapshot record.
     ///
     /// If the hint `expected` is that record, the WAL is read once, starting at the segment that may contain it.
-    /// Otherwise the whole WAL is scanned for the newest record, then replayed from there and repaired if it ends in a
+    /// Otherwise the WAL is scanned for the newest record, then replayed from there and repaired if it ends in a
     /// torn write. A WAL that does not reach `floor` is an error and is left unmodified.
     pub async fn open_newest(
         disk: D,
@@ -230,12 +250,12 @@ impl<D: Disk> Wal<D> {
             Self::lock_and_replay(disk.clone(), options.clone(), expected, resident_bytes_max).await
             && newest == Some(expected)
         {
-            wal.check_floor(&recovered, expected, floor)?;
+            wal.check_floor(&recovered, expected, floor).await?;
             wal.clear_tail().await?;
             return Ok(Opened { wal, recovered, snapshot: expected });
         }
         let newest =
-            snapshot_records(&disk, &options.dir).await?.last().map_or(LogPosition::ZERO, |snapshot| snapshot.position);
+            newest_snapshot_record(&disk, &options.dir).await?.map_or(LogPosition::ZERO, |snapshot| snapshot.position);
         let (wal, recovered) = Self::open_repairing_within(disk, options, newest, floor, resident_bytes_max).await?;
         Ok(Opened { wal, recovered, snapshot: newest })
     }
@@ -281,23 +301,14 @@ impl<D: Disk> Wal<D> {
         disk: D,
         options: Options,
         start: LogPosition,
-        mut floor: Option<AppliedFloor>,
+        floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
-        if mutated!(RottenEndCut) {
-            floor = None;
-        }
         match Self::open_with_floor(disk.clone(), options.clone(), start, floor, resident_bytes_max).await {
             Err(WalError::Corrupt(error)) if error.kind.is_repairable() => {
+                check_unsynced(&disk, &options.dir, start, floor, &error).await?;
                 Mark::WalTailTorn.hit();
                 tracing::warn!(%error, "the WAL ends in an unfinished write");
-                if let Some(floor) = floor {
-                    floor.check(
-                        &read_within(&disk, &options.dir, start, 0).await?,
-                        start,
-                        (&error.file, error.offset),
-                    )?;
-                }
                 repair(&disk, &options.dir).await?;
                 Self::open_with_floor(disk, options, start, floor, resident_bytes_max).await
             }
@@ -351,6 +362,32 @@ async fn sync_directories<D: Disk>(disk: &D, dir: &Path) -> Result<(), Fault> {
         disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
     }
     Ok(())
+}
+
+/// Checks that the apparent torn write at `error` was never synced.
+async fn check_unsynced<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    start: LogPosition,
+    floor: Option<AppliedFloor>,
+    error: &DecodeError,
+) -> Result<(), WalError> {
+    if mutated!(RottenEndCut) {
+        return Ok(());
+    }
+    let recovered = read_within(disk, dir, start, 0).await?;
+    floor.map_or(Ok(()), |floor| floor.check(&recovered, start, (&error.file, error.offset)))?;
+    let watermark = Watermark::read(disk, dir).await.filter(|watermark| watermark.metadata == recovered.metadata);
+    watermark.map_or(Ok(()), |watermark| watermark.check_end(&error.file, error.offset))
+}
+
+/// Opens segments for reading, without locking them.
+pub(super) async fn open_decoder<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    names: &[SegmentName],
+) -> Result<Decoder<D::File>, Fault> {
+    Ok(Decoder::new(sources(&open_segments(disk, dir, names, Mode::Read).await?).await?))
 }
 
 #[derive(Clone, Copy, Eq, PartialEq)]

@@ -143,6 +143,16 @@ impl Replay {
         committed.max_by_key(|position| position.index).copied()
     }
 
+    /// Like [`Self::finish`], for a replay that may have failed, and whose start need not be a snapshot record. Entries
+    /// are kept only if they are known to follow the start.
+    pub(super) fn salvage(mut self, metadata: Metadata) -> Recovered {
+        if !self.is_start_found && self.last_skipped != Some(self.start) {
+            self.entries.clear();
+        }
+        let (evicted, entries) = self.entries.finish();
+        Recovered { metadata, hard_state: self.hard_state, evicted, entries }
+    }
+
     /// Returns the recovered state and the index after which the next segment is named.
     pub(super) fn finish(self, dir: &Path) -> Result<(Recovered, Index), WalError> {
         let Some(metadata) = self.metadata else {

@@ -137,7 +137,7 @@ fn error_class(error: &WalError) -> &'static str {
             DecodeErrorKind::MetadataConflict => "metadata-conflict",
             DecodeErrorKind::SnapshotMismatch => "snapshot-mismatch",
             DecodeErrorKind::Gap { .. } => "out-of-range",
-            DecodeErrorKind::BehindStore { .. } => "ours alone",
+            DecodeErrorKind::BehindStore { .. } | DecodeErrorKind::BehindWatermark { .. } => "ours alone",
             DecodeErrorKind::UnknownType(_) | DecodeErrorKind::Malformed(_) | DecodeErrorKind::Oversize { .. } => {
                 "other"
             }
@@ -145,7 +145,9 @@ fn error_class(error: &WalError) -> &'static str {
         WalError::FileNotFound { .. } => "no-file",
         WalError::Sequence { .. } => "sequence",
         WalError::SnapshotNotFound { .. } => "snapshot-not-found",
-        WalError::Fault(_) | WalError::Exists { .. } | WalError::NoMetadata { .. } => "ours alone",
+        WalError::Fault(_) | WalError::Exists { .. } | WalError::Marked { .. } | WalError::NoMetadata { .. } => {
+            "ours alone"
+        }
     }
 }
 

@@ -30,6 +30,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::integrity::ABSTENTION;
 use detcd_core::raft::role::Role;
 use detcd_core::raft::{Configuration, Entry, LogPosition, Message, Raft};
 use detcd_io::driver::EngineObserver;
@@ -413,7 +414,7 @@ impl Inner {
     /// Checks that a persisted vote never changes within its term.
     fn check_vote(&mut self, raft: &Raft) -> Result<(), String> {
         let ballot = raft.ballot();
-        let Some(vote) = ballot.vote else { return Ok(()) };
+        let Some(vote) = ballot.vote.filter(|vote| *vote != ABSTENTION) else { return Ok(()) };
         match *self.votes.entry((raft.id(), ballot.term)).or_insert(vote) {
             previous if previous == vote => Ok(()),
             previous => Err(format!("votes for {vote} in term {}, and has voted for {previous}", ballot.term)),

@@ -100,7 +100,7 @@ pub(super) fn poll_once<T>(future: impl Future<Output = T>) -> T {
 pub fn check_wal_covers_store(machine: &Machine, dir: &Path) -> Result<(), Violation> {
     let applied = applied_index(machine);
     let violation = |message: String| Err(Violation::new(Invariant::Replay, message));
-    if applied == 0 {
+    if applied == 0 || machine.lock().is_replacing_wal() {
         return Ok(());
     }
     match read_wal(machine, dir, Segments::Needed) {

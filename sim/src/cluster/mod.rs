@@ -23,6 +23,7 @@
 pub mod corrupt_rows;
 pub mod departure;
 pub(crate) mod leader_mover;
+pub mod lost_wal;
 pub mod members;
 pub(crate) mod operator;
 mod orchestrator;

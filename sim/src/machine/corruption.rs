@@ -1,34 +1,26 @@
 //! Injects silent WAL corruption: bit flips, misdirected writes, acknowledged syncs that never happened, and bad reads.
 //!
-//! The WAL is corrupted while the member is down. At the next start, either the member refuses to start with an error
-//! that names the WAL, or the corrupt bytes are never read or have no meaning. The original bytes are then restored, as
-//! if from a mirror, so that the run can continue. To the member, this looks like one bad read.
+//! The WAL is corrupted while the member is down. At the next start, the member replaces its WAL with the help of its
+//! peers, or refuses to start with an error that names the WAL, or the corrupt bytes are never read or have no meaning.
+//! When the process ends, the original bytes are restored, as if from a mirror, so that a run without a quorum of
+//! intact members can continue. To the member, this looks like one bad read.
 //!
-//! No WAL can detect every corruption, so [`CorruptionScope`] limits where it is injected:
-//!
-//! - Single voter: anywhere up to the store's applied index. Whatever is lost there, the WAL ends too early.
-//! - Member of a larger cluster, whose store may be ahead of its WAL: inside an entry record, where the checksum covers
-//!   it, unless the record would pass for a torn write. Also in the frame header, if it shares a sector with the
-//!   record.
+//! Only records that were provably synced are corrupted. The loss of any other is a torn write.
 
 use std::path::{Path, PathBuf};
 
 use detcd_io::entropy::Entropy;
 use detcd_io::store::buckets;
+use detcd_io::wal::{SegmentName, WATERMARK_FILE, Watermark};
 use detcd_proto::{raftpb, walpb};
 use prost::Message as _;
 
 use crate::machine::disk::image::{Inode, Node};
 use crate::machine::store::meta_u64;
-use crate::machine::{Machine, MachineState};
+use crate::machine::{DATA_DIR, Machine, MachineState};
 use crate::random::{chance, pick};
 
 const FRAME_HEADER_BYTES: usize = 8;
-const SECTOR_BYTES: usize = 512;
-/// A record's leading tag and type bytes, which the checksum does not cover.
-const UNCHECKSUMMED_BYTES: usize = 2;
-/// A record encodes its own length within this many leading bytes.
-const LENGTH_PREFIX_BYTES_MAX: usize = 16;
 const ENTRY_RECORD_TYPE: i64 = 2;
 
 /// The corrupted byte ranges, with their original contents.
@@ -54,17 +46,17 @@ struct Frame {
 
 struct WalFile {
     path: PathBuf,
+    seq: u64,
     inode: Inode,
     bytes: Vec<u8>,
 }
 
-/// Limits corruption to what the member can detect.
+/// What can show the member that a record was synced.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CorruptionScope {
-    /// A member that has always been the only one.
-    SingleMember,
-    /// A member of a multi-member cluster.
-    MultiMember,
+    WatermarkOrStore,
+    /// The store may be corrupt too.
+    Watermark,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -77,44 +69,61 @@ enum CorruptionKind {
 }
 
 impl Machine {
+    /// Zeroes the WAL in `dir` from entry `first_lost` on, so that it seems to end there. The member must be down.
+    pub fn lose_wal_tail(&self, dir: &Path, first_lost: u64) {
+        let mut inner = self.lock();
+        let mut corruption = Corruption::default();
+        for WalFile { inode, bytes, .. } in wal_files(&inner, dir) {
+            if let Some(frame) = parse_frames(0, &bytes).iter().find(|frame| Some(first_lost) <= frame.entry) {
+                let original = bytes[frame.start..].to_vec();
+                inner.image.content(inode).overwrite_durably(frame.start as u64, &vec![0; original.len()]);
+                corruption.0.push(CorruptRange { inode, offset: frame.start, original });
+            }
+        }
+        inner.image.corruption = Some(corruption);
+    }
+
+    /// Destroys the second copy of the term and vote.
+    pub fn lose_watermark(&self, dir: &Path) {
+        let image = &mut self.lock().image;
+        let Ok(Node::File(inode)) = image.node(&dir.join(WATERMARK_FILE)) else { panic!("there is no watermark") };
+        image.content(inode).overwrite_durably(0, b"garbage");
+    }
+
     /// Corrupts the WAL in `dir`. The member must be down.
     pub fn corrupt_wal(&self, dir: &Path, scope: CorruptionScope, rng: &mut Entropy) {
         let mut inner = self.lock();
         let files = wal_files(&inner, dir);
         let frames: Vec<Frame> =
             files.iter().enumerate().flat_map(|(file, log)| parse_frames(file, &log.bytes)).collect();
+        let Some(watermark) = read_watermark(&inner, dir) else { return };
         let applied = meta_u64(inner.tables(), buckets::APPLIED_INDEX);
-        // Stop at the last copy of the applied entry: a WAL truncated after it is indistinguishable from one that never
-        // held the rest.
-        let Some(last) = frames.iter().rposition(|frame| frame.entry == Some(applied)) else { return };
+        let trusts_store = scope == CorruptionScope::WatermarkOrStore && watermark.inherited.0 < applied;
+        let is_synced = |frame: &Frame| (files[frame.file].seq, frame.end as u64) <= (watermark.seq, watermark.offset);
+        let last_applied = frames.iter().position(|frame| trusts_store && frame.entry == Some(applied));
+        let Some(last) = frames.iter().rposition(is_synced).max(last_applied) else { return };
         let frames = &frames[..=last];
         let recent = frames.len().saturating_sub(RECENT_RECORDS);
         // Favor the last record: it is special, because no later record can reveal its corruption.
         let first = pick(rng, &[0, 0, recent, last]);
         let frame = frames[rng.draw(first as u64, last as u64) as usize];
-        let kind = match scope {
-            CorruptionScope::SingleMember => pick(
-                rng,
-                &[
-                    CorruptionKind::BitFlip,
-                    CorruptionKind::BitFlip,
-                    CorruptionKind::MisdirectedWrite,
-                    CorruptionKind::LostWrites,
-                ],
-            ),
-            CorruptionScope::MultiMember => CorruptionKind::BitFlip,
-        };
+        let kind = pick(
+            rng,
+            &[
+                CorruptionKind::BitFlip,
+                CorruptionKind::BitFlip,
+                CorruptionKind::MisdirectedWrite,
+                CorruptionKind::LostWrites,
+            ],
+        );
         let patches = match kind {
-            CorruptionKind::BitFlip => {
-                flip_bit(frame, &files[frame.file].bytes, scope, frame.file + 1 == files.len(), rng)
-            }
+            CorruptionKind::BitFlip => vec![flip_bit(frame, &files[frame.file].bytes, rng)],
             CorruptionKind::MisdirectedWrite => misdirect_write(frame, frames, &files[frame.file].bytes, rng),
-            CorruptionKind::LostWrites if frame.file + 1 == files.len() => {
+            CorruptionKind::LostWrites => {
                 vec![(frame.start, vec![0; files[frame.file].bytes.len() - frame.start])]
             }
-            CorruptionKind::LostWrites => Vec::new(),
         };
-        let WalFile { path, inode, bytes } = &files[frame.file];
+        let WalFile { path, inode, bytes, .. } = &files[frame.file];
         let mut corruption = Corruption::default();
         for (offset, corrupt_bytes) in patches {
             let original = bytes[offset..offset + corrupt_bytes.len()].to_vec();
@@ -130,6 +139,12 @@ impl Machine {
 const RECENT_RECORDS: usize = 12;
 
 impl MachineState {
+    /// Whether a repair has started to replace the WAL. The member trusts none of its files until that is finished.
+    #[must_use]
+    pub fn is_replacing_wal(&self) -> bool {
+        self.image.node(&Path::new(DATA_DIR).join("member/wal-corrupt")).is_ok()
+    }
+
     /// Restores the original bytes. Returns whether anything was corrupted.
     pub fn undo_corruption(&mut self) -> bool {
         let Some(Corruption(ranges)) = self.image.corruption.take() else { return false };
@@ -145,10 +160,16 @@ impl MachineState {
     }
 }
 
+fn read_watermark(inner: &MachineState, dir: &Path) -> Option<Watermark> {
+    Watermark::decode(&inner.image.files_in(dir, |path| path.ends_with(WATERMARK_FILE)).into_iter().next()?.1)
+}
+
 fn wal_files(inner: &MachineState, dir: &Path) -> Vec<WalFile> {
     let files = inner.image.files_in(dir, |path| path.extension().is_some_and(|extension| extension == "wal"));
     let with_inode = files.into_iter().filter_map(|(path, bytes)| match inner.image.node(&path) {
-        Ok(Node::File(inode)) => Some(WalFile { path, inode, bytes }),
+        Ok(Node::File(inode)) => {
+            Some(WalFile { seq: SegmentName::parse(path.file_name()?.to_str()?)?.seq, path, inode, bytes })
+        }
         _ => None,
     });
     with_inode.collect()
@@ -175,36 +196,15 @@ fn parse_frames(file: usize, bytes: &[u8]) -> Vec<Frame> {
     frames
 }
 
-/// Flips one bit of the record. Returns `(offset, bytes)` patches, or none if the record is out of scope.
-fn flip_bit(
-    frame: Frame,
-    bytes: &[u8],
-    scope: CorruptionScope,
-    is_last_file: bool,
-    rng: &mut Entropy,
-) -> Vec<(usize, Vec<u8>)> {
+/// Flips one bit of the frame. Returns an `(offset, bytes)` patch.
+fn flip_bit(frame: Frame, bytes: &[u8], rng: &mut Entropy) -> (usize, Vec<u8>) {
     let body = frame.start + FRAME_HEADER_BYTES;
-    let from = match scope {
-        CorruptionScope::SingleMember if chance(rng, 300) => frame.start,
-        CorruptionScope::SingleMember => body,
-        CorruptionScope::MultiMember
-            if frame.entry.is_none() || is_last_file && has_empty_sector(bytes, body, frame.end) =>
-        {
-            return Vec::new();
-        }
-        // The record also encodes its length within this sector, and the disk wrote both atomically.
-        CorruptionScope::MultiMember
-            if (1..=SECTOR_BYTES - LENGTH_PREFIX_BYTES_MAX).contains(&(body % SECTOR_BYTES)) && chance(rng, 300) =>
-        {
-            frame.start
-        }
-        CorruptionScope::MultiMember => body + UNCHECKSUMMED_BYTES,
-    };
+    let from = if chance(rng, 300) { frame.start } else { body };
     let until = if from == frame.start { body } else { frame.end };
     // In a header, pick the top byte as often as all other bytes together: it holds everything except the length.
     let from = if from == frame.start && chance(rng, 500) { body - 1 } else { from };
     let offset = rng.draw(from as u64, until as u64 - 1) as usize;
-    vec![(offset, vec![bytes[offset] ^ 1 << rng.draw(0, 7)])]
+    (offset, vec![bytes[offset] ^ 1 << rng.draw(0, 7)])
 }
 
 /// Returns patches that zero the record and, if it fits, write it over another one.
@@ -220,17 +220,4 @@ fn misdirect_write(frame: Frame, frames: &[Frame], bytes: &[u8], rng: &mut Entro
         }
     }
     patches
-}
-
-/// Whether the record's part of any sector is all zeros, as after a torn write.
-fn has_empty_sector(bytes: &[u8], start: usize, end: usize) -> bool {
-    let mut offset = start;
-    while offset < end {
-        let next = ((offset / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
-        if bytes[offset..next].iter().all(|byte| *byte == 0) {
-            return true;
-        }
-        offset = next;
-    }
-    false
 }

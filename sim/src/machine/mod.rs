@@ -475,6 +475,10 @@ impl Incarnation {
         self.machine.lock()
     }
 
+    pub fn kill(&self) {
+        self.machine.crash(Crash::Kill);
+    }
+
     /// Whether this incarnation is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {

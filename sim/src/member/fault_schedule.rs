@@ -140,8 +140,11 @@ impl FaultSchedule {
     /// May corrupt the WAL while the member is down.
     fn maybe_corrupt_wal(&mut self, world: &World) {
         if chance(&mut self.corruption_rng, self.faults.wal_corruption_per_mille) {
-            let scope =
-                if world.index().is_some() { CorruptionScope::MultiMember } else { CorruptionScope::SingleMember };
+            let scope = if world.options.cluster.store_fault_millis == 0 {
+                CorruptionScope::WatermarkOrStore
+            } else {
+                CorruptionScope::Watermark
+            };
             self.machine.corrupt_wal(world.wal_dir(), scope, &mut self.corruption_rng);
         }
     }

@@ -65,6 +65,13 @@ impl NodeConfig {
         ip(self.slot)
     }
 
+    /// Whether a quorum of the newest committed configuration has booted.
+    pub(crate) fn is_quorum_running(&self) -> bool {
+        let voters = self.ledger.configurations().pop().unwrap_or_default().1.voters;
+        let running = (0..self.net.slot_count()).filter_map(|slot| self.net.server_at(slot));
+        voters.len() < 2 * running.filter(|(member, _)| voters.contains(&member.identity().member)).count()
+    }
+
     /// The command-line flags for starting as an initial member.
     #[must_use]
     pub fn bootstrap_args(&self) -> Vec<String> {

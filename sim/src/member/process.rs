@@ -198,6 +198,9 @@ fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, Vec
     (router, services.iter().map(Arc::downgrade).collect())
 }
 
+/// How long a member with a corrupt WAL is left to wait without a quorum.
+const QUORUM_WAIT: Duration = Duration::from_secs(5);
+
 /// The Raft log's share of the memory budget, drawn at each start. The small ones make apply and followers read from
 /// the WAL.
 const RAFT_LOG_SHARES: [Option<usize>; 4] = [None, None, Some(4 << 10), Some(32 << 10)];
@@ -270,6 +273,15 @@ impl Host for Process {
     async fn during(&self, stage: BootStage<'_>) -> Infallible {
         if matches!(stage, BootStage::Loading(boot) if boot.options.assigned.is_some()) {
             self.incarnation.lock_machine().image.forget_removed_files();
+        }
+        // Without a quorum of intact members, no WAL can be repaired. The end of the process restores its bytes.
+        while let Some(node_config) = &self.setup.node_config
+            && self.incarnation.lock_machine().image.corruption.is_some()
+        {
+            tokio::time::sleep(QUORUM_WAIT).await;
+            if !node_config.is_quorum_running() {
+                self.incarnation.kill();
+            }
         }
         std::future::pending().await
     }

@@ -492,9 +492,10 @@ impl World {
         if was_corrupted && (fault.is_store_corrupt() || fault.is_no_space() && self.state == State::Starting) {
             return None;
         }
+        let is_replacing_wal = self.machine.lock().is_replacing_wal();
         if fault.is_no_space()
             && self.state == State::Starting
-            && self.machine.lock().image.list(self.wal_dir()).is_err()
+            && (is_replacing_wal || self.machine.lock().image.list(self.wal_dir()).is_err())
         {
             return None;
         }

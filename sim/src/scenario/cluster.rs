@@ -311,8 +311,6 @@ fn draw_store_faults(options: &mut Options) {
     let is_eligible = cluster.members >= 3 && cluster.membership_changes == MembershipChanges::NONE;
     if is_eligible && options.kind == Kind::Cluster && chance(&mut rng, 350) {
         cluster.store_fault_millis = pick(&mut rng, &[1_500, 4_000, 10_000]);
-        // A repair writes to the WAL, so corruption there could not be undone.
-        options.faults.wal_corruption_per_mille = 0;
     }
 }
 

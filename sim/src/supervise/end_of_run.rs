@@ -30,8 +30,10 @@ pub(crate) fn check_run(
 ) -> Result<(), Violation> {
     let ClientContext { options, recorder, watches, .. } = context;
     let ledger = worlds[0].ledger();
-    let active: Vec<&World> =
-        worlds.iter().filter(|world| world.should_run() || has_wal(world.machine(), world.wal_dir())).collect();
+    // A member that was removed in the middle of a repair never finishes it.
+    let has_data =
+        |world: &World| has_wal(world.machine(), world.wal_dir()) && !world.machine().lock().is_replacing_wal();
+    let active: Vec<&World> = worlds.iter().filter(|world| world.should_run() || has_data(world)).collect();
     let bucket = worlds[0].shared.node_config.as_ref().and_then(|node_config| node_config.bucket.as_ref());
     let mut restores = Restores::read(bucket.map(SimBucket::states).unwrap_or_default())?;
     recorder.lock().restore_points = restores.count();

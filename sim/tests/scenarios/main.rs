@@ -11,6 +11,7 @@ mod oracles;
 mod proxy;
 mod regressions;
 mod renewals;
+mod repair;
 mod report;
 mod runs;
 mod sweep;

@@ -10,8 +10,10 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
-use detcd_io::repair::{FetchError, FetchRequest, StoreSource};
+use detcd_io::boot::execute::BootError;
+use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest, StoreSource};
 use detcd_io::store::lmdb::Lmdb;
+use detcd_io::wal::Metadata;
 use detcd_services::auto_cluster::Agent;
 use detcd_services::task;
 use futures_util::future::join_all;
@@ -49,9 +51,17 @@ impl StoreSource for PeerSource<'_> {
         repair::fetch(self.dialer, &self.token, url, request).await
     }
 
-    fn on_repair_started(&self) {
+    async fn state(&self, url: &str, requester: Metadata, request: StateRequest) -> Result<PeerState, FetchError> {
+        repair::state(self.dialer, &self.token, url, requester, request).await
+    }
+
+    fn on_repair_started(&self, cause: &BootError) {
         self.starting.repairing(self.token.clone());
-        self.manager.enter(Stage::Starting("repairing the store"));
+        self.manager.enter(Stage::Starting(if cause.needs_new_wal() {
+            "repairing the WAL"
+        } else {
+            "repairing the store"
+        }));
         self.started.notify_one();
     }
 }
@@ -95,6 +105,6 @@ fn respond(request: &Request<Incoming>, waiting: &Waiting) -> Response<Body> {
         (_, Waiting::Admission(agent)) => unavailable(&format!("[-]membership failed: {}", agent.status())),
         ("/metrics", &Waiting::Repair(repairs)) => text(StatusCode::OK, store_health::render_while_repairing(repairs)),
         ("/health", _) => unavailable(r#"{"health":"false","reason":"STORE CORRUPT"}"#),
-        _ => unavailable("[-]data_corruption failed: the store is corrupt and is being repaired"),
+        _ => unavailable("[-]data_corruption failed: the WAL or the store is corrupt and is being repaired"),
     }
 }

@@ -59,6 +59,7 @@ impl<'a> RollbackGuard<'a> {
             }
             DataDir::Member(MemberDir { etcd_store: Absent, store: Present, .. }) => {
                 marker::check(&disk, paths).await?;
+                marker::check_wal(&disk, paths).await?;
                 export_for_etcd(&disk, &Lmdb::open_on(disk, &paths.store())?, data, limits.quota_bytes).await;
             }
             _ => {}

@@ -1,4 +1,4 @@
-//! Transfers a store to a member that is repairing its own: both ends of `GET /members/store`.
+//! Serves a member that is repairing its store or WAL: both ends of `/members/store` and `/members/raft-state`.
 //!
 //! A snapshot goes only to a member's registered peer URL, but this response goes to any caller. So the sender first
 //! calls that URL to confirm a random token, and reaching a peer port without mTLS is not enough to read the store.
@@ -10,13 +10,13 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::HeaderName;
-use axum::http::{HeaderMap, Request, Response, StatusCode};
+use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
 use axum::routing::get;
 use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_io::boot::url::Url;
 use detcd_io::copier::StoreCopy;
-use detcd_io::repair::{FetchError, FetchRequest};
+use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
 use detcd_io::store::backend::Backend;
 use detcd_io::wal::Metadata;
 use detcd_services::context::ServerContext;
@@ -33,6 +33,8 @@ use crate::http::text;
 use crate::transport::dialer::Dialer;
 
 const STORE_PATH: &str = "/members/store";
+/// A POST commits a barrier first.
+const STATE_PATH: &str = "/members/raft-state";
 /// A repairing member responds with 204 to this path followed by its token.
 const CONFIRM_PATH: &str = "/members/repair/";
 const TOKEN: HeaderName = HeaderName::from_static("x-detcd-repair-token");
@@ -63,30 +65,57 @@ pub(crate) async fn fetch(
     dialer: &Dialer,
     token: &RepairToken,
     url: &str,
-    FetchRequest { requester, applied_min }: FetchRequest,
+    request: FetchRequest,
 ) -> Result<mpsc::Receiver<Bytes>, FetchError> {
-    let exchange = async {
-        let mut connection = Connection::open(dialer, &Url::parse(url).map_err(io::Error::other)?).await?;
-        let request = Request::get(STORE_PATH)
-            .header(headers::CLUSTER, headers::id_value(requester.cluster))
-            .header(headers::FROM, headers::id_value(requester.member.0))
-            .header(APPLIED_MIN, applied_min.0)
-            .header(TOKEN, &token.0);
-        let request = request.body(full_body(Bytes::new())).map_err(io::Error::other)?;
-        io::Result::Ok((connection.send(request, RESPONSE_TIMEOUT).await?, connection))
-    };
-    let (response, connection) = exchange.await.map_err(|error| FetchError::Unavailable(error.to_string()))?;
-    let cause = match response.status() {
-        StatusCode::OK => {
-            let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
-            task::spawn(forward_body(connection, response.into_body(), sender));
-            return Ok(chunks);
-        }
-        StatusCode::GONE => return Err(FetchError::Removed),
-        StatusCode::NOT_FOUND => "it runs etcd or an earlier detcd, whose store has no checksums".to_owned(),
-        _ => String::from_utf8_lossy(read_body(response).await.unwrap_or_default().trim_ascii()).into_owned(),
-    };
-    Err(FetchError::Unavailable(cause))
+    let (response, connection) = send(dialer, token, url, Method::GET, STORE_PATH, request).await?;
+    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+    task::spawn(forward_body(connection, response.into_body(), sender));
+    Ok(chunks)
+}
+
+/// Requests the Raft state of the member at `url`.
+pub(crate) async fn state(
+    dialer: &Dialer,
+    token: &RepairToken,
+    url: &str,
+    requester: Metadata,
+    request: StateRequest,
+) -> Result<PeerState, FetchError> {
+    let method = if request == StateRequest::AfterBarrier { Method::POST } else { Method::GET };
+    let request = FetchRequest { requester, applied_min: Index::ZERO };
+    let (response, _connection) = send(dialer, token, url, method, STATE_PATH, request).await?;
+    serde_json::from_slice(&read_body(response).await.map_err(unavailable)?).map_err(unavailable)
+}
+
+/// Returns a successful response, whose body can be read for as long as the connection exists.
+async fn send(
+    dialer: &Dialer,
+    token: &RepairToken,
+    url: &str,
+    method: Method,
+    path: &str,
+    FetchRequest { requester, applied_min }: FetchRequest,
+) -> Result<(Response<Incoming>, Connection), FetchError> {
+    let mut connection = Connection::open(dialer, &Url::parse(url).map_err(unavailable)?).await.map_err(unavailable)?;
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(headers::CLUSTER, headers::id_value(requester.cluster))
+        .header(headers::FROM, headers::id_value(requester.member.0))
+        .header(APPLIED_MIN, applied_min.0)
+        .header(TOKEN, &token.0);
+    let request = request.body(full_body(Bytes::new())).map_err(unavailable)?;
+    let response = connection.send(request, RESPONSE_TIMEOUT).await.map_err(unavailable)?;
+    match response.status() {
+        StatusCode::OK => Ok((response, connection)),
+        StatusCode::GONE => Err(FetchError::Removed),
+        StatusCode::NOT_FOUND => Err(unavailable("it runs etcd or an earlier detcd, which cannot serve this repair")),
+        _ => Err(unavailable(String::from_utf8_lossy(read_body(response).await.unwrap_or_default().trim_ascii()))),
+    }
+}
+
+fn unavailable(cause: impl std::fmt::Display) -> FetchError {
+    FetchError::Unavailable(cause.to_string())
 }
 
 /// An error or a stall closes the channel, which the receiver sees as a truncated stream.
@@ -101,25 +130,54 @@ async fn forward_body(_connection: Connection, mut body: Incoming, chunks: mpsc:
 }
 
 pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer) -> Router {
-    Router::new().route(STORE_PATH, get(send_store::<B>)).with_state((member, dialer))
+    Router::new()
+        .route(STORE_PATH, get(send_store::<B>))
+        .route(STATE_PATH, get(send_state::<B>).post(send_state::<B>))
+        .with_state((member, dialer))
 }
 
 async fn send_store<B: Backend>(
     State((member, dialer)): State<(ServerContext<B>, Dialer)>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    let Some((request, token)) = parse_request(&headers) else {
+    let open = async |request| {
+        let copy = repair_source::open(&member, request).await?;
+        Ok(Body::from_stream(futures_util::stream::try_unfold(copy, next_chunk)))
+    };
+    respond_if_confirmed(&member, &dialer, &headers, open).await
+}
+
+async fn send_state<B: Backend>(
+    State((member, dialer)): State<(ServerContext<B>, Dialer)>,
+    method: Method,
+    headers: HeaderMap,
+) -> Response<Body> {
+    let request = if method == Method::POST { StateRequest::AfterBarrier } else { StateRequest::Current };
+    let read = async |_| {
+        let state = repair_source::state(&member, request).await?;
+        serde_json::to_vec(&state).map(Body::from).map_err(unavailable)
+    };
+    respond_if_confirmed(&member, &dialer, &headers, read).await
+}
+
+async fn respond_if_confirmed<B: Backend, F: Future<Output = Result<Body, FetchError>>>(
+    member: &ServerContext<B>,
+    dialer: &Dialer,
+    headers: &HeaderMap,
+    respond: impl FnOnce(FetchRequest) -> F,
+) -> Response<Body> {
+    let Some((request, token)) = parse_request(headers) else {
         return text(StatusCode::BAD_REQUEST, "invalid store request\n".to_owned());
     };
-    let open = async {
-        if !is_confirmed(&dialer, &repair_source::requester_urls(&member, request)?, token).await {
+    let body = async {
+        if !is_confirmed(dialer, &repair_source::requester_urls(member, request.requester)?, token).await {
             let id = request.requester.member;
             return Err(FetchError::Unavailable(format!("member {id} does not confirm the request at its peer URLs")));
         }
-        repair_source::open(&member, request).await
+        respond(request).await
     };
-    match open.await {
-        Ok(copy) => Response::new(Body::from_stream(futures_util::stream::try_unfold(copy, next_chunk))),
+    match body.await {
+        Ok(body) => Response::new(body),
         Err(FetchError::Removed) => text(StatusCode::GONE, "removed member\n".to_owned()),
         Err(FetchError::Unavailable(cause)) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")),
     }

@@ -82,7 +82,7 @@ async fn handle_request(State(mut stage): State<watch::Receiver<Stage>>, request
         },
         Ok(Stage::Repairing(token)) if token.is_confirmed_by(request.uri().path()) => empty(StatusCode::NO_CONTENT),
         Ok(Stage::Repairing(_)) => {
-            text(StatusCode::SERVICE_UNAVAILABLE, "its store is corrupt and is being repaired\n".to_owned())
+            text(StatusCode::SERVICE_UNAVAILABLE, "its WAL or its store is corrupt and is being repaired\n".to_owned())
         }
         // An error rather than an empty list, so that an etcd peer tries the next member.
         Ok(_) => text(StatusCode::SERVICE_UNAVAILABLE, "this member is starting for the first time\n".to_owned()),

@@ -1,19 +1,24 @@
-//! Provides this member's store to a peer that is repairing its own. See [`detcd_io::repair`].
+//! Provides this member's store and Raft state to a peer that is repairing itself. See [`detcd_io::repair`].
 
+use detcd_io::codec::entry::Field;
 use detcd_io::copier::StoreCopy;
-use detcd_io::repair::{FetchError, FetchRequest};
+use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
 use detcd_io::store::backend::Backend;
+use detcd_io::wal::Metadata;
+use detcd_proto::etcdserverpb as pb;
 
 use crate::context::ServerContext;
+use crate::proposals::Proposer;
+use crate::request::caller::Caller;
 
 /// The registered peer URLs of the requester.
 ///
 /// # Errors
 /// It is not a member of this cluster.
-pub fn requester_urls<B: Backend>(member: &ServerContext<B>, request: FetchRequest) -> Result<Vec<String>, FetchError> {
+pub fn requester_urls<B: Backend>(member: &ServerContext<B>, requester: Metadata) -> Result<Vec<String>, FetchError> {
     let membership = member.store().membership();
-    let id = request.requester.member;
-    if request.requester.cluster != member.identity().cluster {
+    let id = requester.member;
+    if requester.cluster != member.identity().cluster {
         return Err(unavailable("cluster ID mismatch"));
     }
     if membership.is_removed(id) {
@@ -21,6 +26,21 @@ pub fn requester_urls<B: Backend>(member: &ServerContext<B>, request: FetchReque
     }
     let requester = membership.get(id).ok_or_else(|| unavailable("it does not know this member yet"))?;
     Ok(requester.peer_urls.clone())
+}
+
+/// # Errors
+/// The barrier was not committed in time.
+pub async fn state<B: Backend>(member: &ServerContext<B>, request: StateRequest) -> Result<PeerState, FetchError> {
+    if request == StateRequest::AfterBarrier {
+        // Listing the alarms goes through the Raft log, changes nothing, and works with any leader and any alarm.
+        let result = Proposer::new(member).propose(&Caller::MEMBER, Field::Alarm, &pb::AlarmRequest::default()).await;
+        result.map_err(|status| unavailable(&format!("it cannot commit an entry: {}", status.message())))?;
+    }
+    let applied = member.store().applied().index.0;
+    let membership = member.store().membership();
+    let voters = membership.iter().filter(|peer| !peer.is_learner).map(|peer| (peer.id.0, peer.peer_urls.clone()));
+    let term = member.driver().state().term().0;
+    Ok(PeerState { id: member.identity().member.0, term, applied, voters: voters.collect() })
 }
 
 /// Starts a row stream that verifies the store as it is read.

@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use detcd_proto::etcdserverpb as pb;
-
 use super::load::Load;
 use super::{Cluster, TIMEOUT};
 
@@ -28,7 +26,7 @@ async fn kill_follower(cluster: &mut Cluster, load: &Load) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn torn_wal_is_repaired_and_corrupt_wal_is_rejected() {
+async fn torn_wal_is_truncated_and_corrupt_wal_is_replaced() {
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster, 0);
 
@@ -45,13 +43,6 @@ async fn torn_wal_is_repaired_and_corrupt_wal_is_rejected() {
     load.wait_for_writes(20).await;
 
     let lost = kill_follower(&mut cluster, &load).await;
-    let id = {
-        let via = cluster.leader_except(Some(lost)).await;
-        let list =
-            cluster.nodes[via].cluster().member_list(pb::MemberListRequest::default()).await.unwrap().into_inner();
-        let url = cluster.nodes[lost].test_dir.peer_url();
-        list.members.iter().find(|member| member.peer_ur_ls.contains(&url)).unwrap().id
-    };
     // Corrupt a key byte in the middle of the segment, which a checksum covers.
     let (file, used) = wal_tail(&cluster.nodes[lost].test_dir.data_dir());
     let bytes = std::fs::read(&file).unwrap();
@@ -59,18 +50,8 @@ async fn torn_wal_is_repaired_and_corrupt_wal_is_rejected() {
     let offset = half + bytes[half..].windows(4).position(|bytes| bytes == b"key-").unwrap();
     let wal = std::fs::File::options().write(true).open(&file).unwrap();
     wal.write_all_at(b"K", offset as u64).unwrap();
-    cluster.nodes[lost].spawn();
-    assert_eq!(cluster.nodes[lost].wait_for_exit().code(), Some(1));
-    let log = cluster.nodes[lost].test_dir.log();
-    let last = log.lines().last().unwrap();
-    assert!(last.contains("failed to read WAL, cannot be repaired") && last.contains(".wal"), "{last}");
-    load.wait_for_writes(20).await;
-
-    let via = cluster.leader_except(Some(lost)).await;
-    cluster.remove(via, id).await;
-    std::fs::remove_dir_all(cluster.nodes[lost].test_dir.data_dir()).unwrap();
-    cluster.join(via, lost, false).await;
-    cluster.nodes[lost].wait_until_serving().await;
+    cluster.nodes[lost].start().await;
+    cluster.nodes[lost].test_dir.wait_for_log("repaired the WAL").await;
     load.wait_for_writes(20).await;
     load.check(&cluster).await;
 }

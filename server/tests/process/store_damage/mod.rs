@@ -1,4 +1,4 @@
-//! Damages real LMDB files, of stopped and of running members. No client and no backup may see wrong data.
+//! Damages real LMDB and WAL files, of stopped and of running members. No client and no backup may see wrong data.
 //!
 //! `make store-damage` runs the long random campaign; the default is a small sample.
 
@@ -6,6 +6,7 @@ mod campaign;
 mod cluster;
 mod dataset;
 mod single;
+mod wal;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

@@ -1,0 +1,184 @@
+//! Replaces a corrupt WAL: with a peer's snapshot, or with what is intact if the operator forces a new cluster.
+//!
+//! The member takes no part in Raft meanwhile, so it counts toward no quorum. [`Barrier`] has the rule for its return.
+//!
+//! Invariant: `member/wal-corrupt` is durable before the WAL or the store changes, and is removed last. Until a quorum
+//! has responded, nothing is written, so a WAL that was only misread needs only a restart.
+
+use std::path::PathBuf;
+
+use detcd_core::ids::{Index, Term};
+use detcd_core::integrity::{Barrier, PastVotes};
+use detcd_core::membership::Membership;
+use detcd_core::raft::{HardState, LogPosition, Snapshot};
+
+use super::fetch::{AttemptError, Backoff, FetchedStore, fetch, try_peers};
+use super::{FetchRequest, HARDWARE_HINT, PeerState, Repair, StateRequest, StoreSource, install, peers};
+use crate::boot::execute::BootError;
+use crate::boot::force_new_cluster::force_log;
+use crate::boot::options::Recovery;
+use crate::boot::{marker, received};
+use crate::disk::{Disk, exists};
+use crate::fault::Fault;
+use crate::marks::Mark;
+use crate::mutants::mutated;
+use crate::snap;
+use crate::store::backend::Backend;
+use crate::store::load::load_membership;
+use crate::store::snapshot_metadata::read_metadata;
+use crate::wal::{self, Keep, Metadata, Watermark};
+
+const WAITING_HINT: &str = "the other members must form a quorum without this one. If they are lost for good, start \
+    the best survivor with --force-new-cluster. If none of them runs this release of detcd, run detcdctl member remove \
+    and detcdctl member add, and start this member with an empty data directory";
+
+impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -> F, S: StoreSource>
+    Repair<'_, D, O, S>
+{
+    /// Fails with `error` if the WAL cannot be replaced.
+    pub(super) async fn replace_wal(&self, error: BootError) -> Result<(), BootError> {
+        let Self { disk, config, .. } = *self;
+        let Some(owner) = wal::read_owner(disk, &config.paths.wal_dir).await? else { return Err(error) };
+        if config.options.recovery == Recovery::ForceNewCluster {
+            return self.salvage_wal(owner, error).await;
+        }
+        let urls = self.find_peers(owner).await?;
+        if urls.is_empty() {
+            return Err(error);
+        }
+        tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
+        let history = self.begin(&error).await;
+        let mut backoff = Backoff::FIRST;
+        let (from, (copy, hard_state)) = loop {
+            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner)).await? {
+                Ok(fetched) => break fetched,
+                Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),
+            }
+            backoff.wait().await;
+        };
+        let paths = &config.paths;
+        let base = install::save_snap_file(disk, paths, &copy.snapshot, &copy.membership).await?;
+        wal::replace(disk, &config.wal_options(), owner, &base, &[], hard_state, Keep::Damaged).await?;
+        if marker::check(disk, paths).await.is_err() {
+            install::set_aside(disk, paths, copy.has_reserve).await?;
+        }
+        install::stage(disk, paths, base.position).await?;
+        received::install(disk, paths, base.position).await?;
+        history.record(disk, paths, self.limit).await;
+        marker::remove(disk, paths).await?;
+        marker::remove_wal(disk, paths).await?;
+        Mark::WalRepaired.hit();
+        tracing::info!(from, index = base.position.index.0, term = hard_state.term.0, "repaired the WAL");
+        Ok(())
+    }
+
+    /// The position and members of the local store, unless it is missing or corrupt.
+    async fn read_store(&self) -> Result<Option<(Snapshot, Membership)>, Fault> {
+        let directory = self.config.paths.store();
+        let file = directory.join("data.mdb");
+        if !exists(self.disk, &file).await.map_err(Fault::disk("look for", &file))? {
+            return Ok(None);
+        }
+        match (self.open)(directory).await.and_then(|store| {
+            let snapshot = read_metadata(&store.freeze()?)?;
+            Ok((snapshot, load_membership(&store)?))
+        }) {
+            Err(fault) if fault.is_store_corrupt() => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// The peer URLs to ask. Empty if this is the only member.
+    async fn find_peers(&self, owner: Metadata) -> Result<Vec<String>, Fault> {
+        let Self { disk, config, .. } = *self;
+        let snapshot_members = peers::snapshot_members(disk, config).await?;
+        let snapshot = snap::newest_position(disk, &config.paths.snap()).await?.unwrap_or(LogPosition::ZERO);
+        let (position, members) = match self.read_store().await? {
+            Some((store, members)) if snapshot.index <= store.mark.index => {
+                (store.mark, members.iter().map(|member| (member.id, member.peer_urls.clone())).collect())
+            }
+            _ => (snapshot, snapshot_members),
+        };
+        // The bootstrap entries, which have term 1, add the members one by one.
+        let is_complete = Term(1) < position.term && members.contains_key(&owner.member);
+        let others = match wal::read_intact(disk, &config.paths.wal_dir, owner, position, 0).await {
+            Ok(intact) => peers::others_after(members, &intact),
+            // The operator may have asked for this repair because of an unreadable sector.
+            Err(_) => members.into_iter().filter(|(id, _)| *id != owner.member).collect(),
+        };
+        Ok(if is_complete && others.is_empty() { Vec::new() } else { peers::with_initial_cluster(config, others) })
+    }
+
+    async fn fetch_after_barrier(&self, url: &str, owner: Metadata) -> Result<(FetchedStore, HardState), AttemptError> {
+        let Self { disk, config, open, source, .. } = *self;
+        let mut request = StateRequest::AfterBarrier;
+        if mutated!(WalRepairWithoutBarrier) {
+            request = StateRequest::Current;
+        }
+        let state = source.state(url, owner, request).await?;
+        let barrier = Barrier { applied: Index(state.applied), term: Term(state.term) };
+        let past = match Watermark::read(disk, &config.paths.wal_dir).await {
+            Some(watermark) => PastVotes::Copy(watermark.ballot),
+            None => PastVotes::AtMost(self.highest_term(owner, &state).await?),
+        };
+        // On a full disk, the fetch deletes the store, whose applied index may be the only proof of the damage.
+        marker::write_wal(disk, &config.paths).await?;
+        let request = FetchRequest { requester: owner, applied_min: barrier.applied };
+        let copy = fetch(disk, &config.paths, open, source, url, request).await?;
+        let hard_state = barrier.admit(copy.snapshot.mark, past).expect("the fetch checks the applied index");
+        Ok((copy, hard_state))
+    }
+
+    /// Asks every other voter that `peer` knows.
+    async fn highest_term(&self, owner: Metadata, peer: &PeerState) -> Result<Term, AttemptError> {
+        let mut highest = peer.term;
+        for (&id, urls) in &peer.voters {
+            if id == owner.member.0 {
+                continue;
+            }
+            let mut term = None;
+            for url in urls {
+                let state = self.source.state(url, owner, StateRequest::Current).await;
+                term = term.or_else(|| state.ok().filter(|state| state.id == id).map(|state| state.term));
+            }
+            let cause =
+                || format!("this member has lost its vote and needs every voter's term, but {id:x} reports none");
+            highest = highest.max(term.ok_or_else(|| AttemptError::Retry(cause()))?);
+        }
+        Ok(Term(highest))
+    }
+
+    /// Continues from the store and the intact entries after it. Later entries are lost.
+    async fn salvage_wal(&self, owner: Metadata, error: BootError) -> Result<(), BootError> {
+        let Self { disk, config, .. } = *self;
+        let paths = &config.paths;
+        let Some((snapshot, membership)) = self.read_store().await? else { return Err(error) };
+        let mut intact = wal::read_intact(disk, &paths.wal_dir, owner, snapshot.mark, u64::MAX).await?;
+        let last = intact.last(snapshot.mark);
+        if last == LogPosition::ZERO {
+            return Err(error);
+        }
+        let watermark = Watermark::read(disk, &paths.wal_dir).await;
+        // In a new term, new entries differ from the lost ones with the same index.
+        let term = watermark.map_or(intact.hard_state.term, |watermark| watermark.ballot.term).max(last.term).next();
+        intact.hard_state = HardState { term, vote: None, commit: intact.hard_state.commit.min(last.index) };
+        // The new WAL removes the other members at once. A start without the flag must not rejoin them.
+        force_log(&paths.wal_dir, &mut intact, snapshot.mark, snapshot.mark.index, membership.clone())?;
+        marker::write_wal(disk, paths).await?;
+        let base = install::save_snap_file(disk, paths, &snapshot, &membership).await?;
+        wal::replace(disk, &config.wal_options(), owner, &base, &intact.entries, intact.hard_state, Keep::All).await?;
+        let synced = watermark.map(|watermark| watermark.last.0);
+        tracing::warn!(
+            error = describe(&error),
+            last_intact = last.index.0,
+            synced,
+            "salvaged the WAL; later entries are lost"
+        );
+        Ok(marker::remove_wal(disk, paths).await?)
+    }
+}
+
+/// The text of a [`BootError::Wal`] is etcd's, which says that there is no repair.
+fn describe(error: &BootError) -> String {
+    if let BootError::Wal(cause) = error { cause.to_string() } else { error.to_string() }
+}

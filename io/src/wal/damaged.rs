@@ -1,0 +1,149 @@
+//! Finds damage in a WAL, reads what is left of it, and replaces it. `crate::repair` decides when that is safe.
+
+use std::path::Path;
+
+use detcd_core::ids::Index;
+use detcd_core::raft::{Entry, HardState, LogPosition};
+
+use super::decoder::Decoder;
+use super::recover::{open_decoder, segment_metadata};
+use super::replay::Replay;
+use super::segment::{remove_if_exists, select_segments, spare_path};
+use super::{
+    Metadata, Options, Recovered, SegmentName, SnapshotRecord, WalError, Watermark, entry, list_segments, record,
+    write_segment,
+};
+use crate::disk::{Disk, File, unused_broken_path};
+use crate::fault::Fault;
+
+/// Bytes of records that a [`Verifier`] reads per step.
+const STEP_BYTES: usize = 256 << 10;
+
+/// Reads a WAL up to its watermark, in steps. The member may be appending to it meanwhile.
+pub struct Verifier<F> {
+    decoder: Decoder<F>,
+    watermark: Watermark,
+}
+
+impl<F: File> Verifier<F> {
+    /// Starts where a replay from `start` would. `None` if there is no watermark.
+    pub async fn open(disk: &impl Disk<File = F>, dir: &Path, start: Index) -> Result<Option<Self>, WalError> {
+        let Some(watermark) = Watermark::read(disk, dir).await else { return Ok(None) };
+        let names = list_segments(disk, dir).await?;
+        Ok(Some(Self { decoder: open_decoder(disk, dir, select_segments(dir, &names, start)?).await?, watermark }))
+    }
+
+    /// Returns whether more records remain.
+    pub async fn advance(&mut self) -> Result<bool, WalError> {
+        let mut bytes = 0;
+        while let Err(lost) = self.watermark.check_end(self.decoder.path(), self.decoder.offset()) {
+            if STEP_BYTES <= bytes {
+                return Ok(true);
+            }
+            match self.decoder.next().await {
+                Ok(Some(record)) => bytes += record.data.len(),
+                Err(error) if !error.is_repairable() => return Err(error),
+                Ok(None) | Err(_) => return Err(lost),
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Runs a [`Verifier`] to its end.
+pub async fn verify_synced(disk: &impl Disk, dir: &Path, start: Index) -> Result<(), WalError> {
+    if let Some(mut verifier) = Verifier::open(disk, dir, start).await? {
+        while verifier.advance().await? {}
+    }
+    Ok(())
+}
+
+/// The member and cluster IDs. `None` if no file has them, or if files of different members were mixed.
+pub async fn read_owner(disk: &impl Disk, dir: &Path) -> Result<Option<Metadata>, Fault> {
+    let mut owners = Vec::from_iter(Watermark::read(disk, dir).await.map(|watermark| watermark.metadata));
+    for name in list_segments(disk, dir).await? {
+        owners.extend(segment_metadata(disk, dir, name).await);
+    }
+    owners.dedup();
+    Ok(owners.pop().filter(|_| owners.is_empty()))
+}
+
+/// Reads the entries that follow `applied`, up to the first damage. The newest `resident_bytes_max` stay in memory.
+///
+/// # Errors
+/// A read failed. That may pass, so it does not count as damage.
+pub async fn read_intact(
+    disk: &impl Disk,
+    dir: &Path,
+    owner: Metadata,
+    applied: LogPosition,
+    resident_bytes_max: u64,
+) -> Result<Recovered, Fault> {
+    let names = list_segments(disk, dir).await?;
+    let mut replay = Replay::new(applied, resident_bytes_max);
+    if let Some(first) = names.iter().rposition(|name| name.index <= applied.index)
+        && let Err(WalError::Fault(fault)) = replay.run(&mut open_decoder(disk, dir, &names[first..]).await?).await
+    {
+        return Err(fault);
+    }
+    Ok(replay.salvage(owner))
+}
+
+/// The segments that [`replace`] keeps as `.broken` files.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Keep {
+    All,
+    /// The last one, and those that cannot be read to their end. The others would be purged anyway.
+    Damaged,
+}
+
+/// Replaces all segments with one that starts at `base`.
+///
+/// This is not atomic, so the caller must repeat it after a crash. There is always a segment, so that the directory is
+/// never taken for that of a new member.
+pub async fn replace<D: Disk>(
+    disk: &D,
+    options: &Options,
+    owner: Metadata,
+    base: &SnapshotRecord,
+    entries: &[Entry],
+    hard_state: HardState,
+    keep: Keep,
+) -> Result<(), Fault> {
+    let dir = &options.dir;
+    let old_names = list_segments(disk, dir).await?;
+    let synced_seq = Watermark::read(disk, dir).await.map(|watermark| watermark.seq);
+    let seq = old_names.last().map(|name| name.seq).max(synced_seq).map_or(0, |seq| seq.saturating_add(1));
+    let mut records = Vec::new();
+    let mut crc = 0;
+    record::encode_crc(&mut records, crc);
+    entry::put_metadata(&mut records, &mut crc, owner);
+    entry::put_snapshot(&mut records, &mut crc, base);
+    entries.iter().for_each(|intact| entry::put_entry(&mut records, &mut crc, intact));
+    entry::put_state(&mut records, &mut crc, &hard_state);
+    // The new segment takes the disk space of the spare one.
+    remove_if_exists(disk, &spare_path(dir, 1)).await?;
+    let staged = spare_path(dir, 0);
+    write_segment(disk, &staged, options.segment_bytes, &records).await?;
+    let path = dir.join(SegmentName { seq, index: base.position.index }.to_string());
+    disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged))?;
+    disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
+    for name in &old_names {
+        let path = dir.join(name.to_string());
+        if keep == Keep::Damaged && Some(name) != old_names.last() && is_intact(disk, dir, *name).await {
+            remove_if_exists(disk, &path).await?;
+        } else {
+            let kept = unused_broken_path(disk, &path).await.map_err(Fault::disk("find a backup name for", &path))?;
+            disk.rename(&path, &kept).await.map_err(Fault::disk("rename", &path))?;
+            tracing::warn!(path = %kept.display(), "set a segment of the corrupt WAL aside");
+        }
+    }
+    disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))
+}
+
+/// Whether valid records fill a segment that is no longer written.
+async fn is_intact(disk: &impl Disk, dir: &Path, name: SegmentName) -> bool {
+    let Ok(mut decoder) = open_decoder(disk, dir, &[name]).await else { return false };
+    while let Ok(Some(_)) = decoder.next().await {}
+    disk.stat(decoder.path()).await.is_ok_and(|stat| stat.size_bytes == decoder.offset())
+}

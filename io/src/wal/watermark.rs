@@ -1,0 +1,164 @@
+//! The watermark: a side file that says how much of the WAL was synced, with a second copy of the term and vote.
+//!
+//! Invariant: it is written only after the fsync that it describes has returned. A WAL that ends before it has lost
+//! synced records, however much its tail resembles a torn write. The file itself is synced only when the term or vote
+//! changes, so after a power loss its position may lag. A missing or invalid file proves nothing.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use bytes::Buf as _;
+use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::raft::TermAndVote;
+
+use super::{DecodeError, DecodeErrorKind, Metadata, SegmentName, Wal, WalError};
+use crate::disk::{Access, Disk, File as _, read_all};
+use crate::fault::Fault;
+
+/// etcd and earlier releases warn about any other suffix in the WAL directory.
+pub const WATERMARK_FILE: &str = "watermark.tmp";
+/// Eight numbers and a checksum. That is less than a sector, so a write is atomic.
+const FILE_BYTES: usize = 8 * 8 + 4;
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Watermark {
+    pub metadata: Metadata,
+    pub ballot: TermAndVote,
+    /// The sequence number of the segment in which the synced records end.
+    pub seq: u64,
+    pub offset: u64,
+    /// The index of the last synced entry.
+    pub last: Index,
+    /// The store's applied index when this file was created. Up to there, etcd may have applied entries that it had not
+    /// synced. detcd never does.
+    pub inherited: Index,
+}
+
+impl Watermark {
+    pub async fn read(disk: &impl Disk, dir: &Path) -> Option<Self> {
+        Self::decode(&read_all(disk, &dir.join(WATERMARK_FILE), FILE_BYTES as u64).await.ok()?)
+    }
+
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mut fields, crc) = bytes.split_last_chunk().filter(|_| bytes.len() == FILE_BYTES)?;
+        (crc32c::crc32c(fields) == u32::from_be_bytes(*crc)).then(|| Self {
+            metadata: Metadata { member: MemberId(fields.get_u64()), cluster: fields.get_u64() },
+            ballot: TermAndVote {
+                term: Term(fields.get_u64()),
+                vote: Some(fields.get_u64()).filter(|id| *id != 0).map(MemberId),
+            },
+            seq: fields.get_u64(),
+            offset: fields.get_u64(),
+            last: Index(fields.get_u64()),
+            inherited: Index(fields.get_u64()),
+        })
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let Self { metadata, ballot, seq, offset, last, inherited } = self;
+        let vote = ballot.vote.map_or(0, |id| id.0);
+        let fields = [metadata.member.0, metadata.cluster, ballot.term.0, vote, seq, offset, last.0, inherited.0];
+        let fields = fields.map(u64::to_be_bytes);
+        [fields.as_flattened(), &crc32c::crc32c(fields.as_flattened()).to_be_bytes()].concat()
+    }
+
+    /// Removes the file of a WAL that another program has written, or that no longer exists.
+    pub(crate) async fn remove(disk: &impl Disk, dir: &Path) -> Result<(), Fault> {
+        let path = dir.join(WATERMARK_FILE);
+        match disk.remove_file(&path).await {
+            Ok(()) => disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(Fault::disk("remove", &path)(error)),
+        }
+    }
+
+    /// Checks that a WAL whose readable records end at this offset has lost none that was synced.
+    pub(super) fn check_end(self, file: &Path, offset: u64) -> Result<(), WalError> {
+        let name = file.file_name().and_then(|name| SegmentName::parse(name.to_str()?));
+        let is_short = name.is_some_and(|name| (name.seq, offset) < (self.seq, self.offset));
+        if is_short { Err(self.error_at(file, offset)) } else { Ok(()) }
+    }
+
+    fn error_at(self, file: &Path, offset: u64) -> WalError {
+        let kind = DecodeErrorKind::BehindWatermark { synced: self.last.0 };
+        DecodeError { kind, file: file.to_owned(), offset }.into()
+    }
+}
+
+impl<D: Disk> Wal<D> {
+    /// Checks a WAL that has just been replayed.
+    pub(super) async fn check_watermark(&self) -> Result<(), WalError> {
+        let Some(synced) = self.read_watermark().await else { return Ok(()) };
+        let found = self.current_watermark(synced.inherited);
+        synced.check_end(&self.tail().path, found.offset)?;
+        // No checksum covers a record's type, so a record can be intact and still be misread.
+        let is_misread = (found.seq, found.offset) == (synced.seq, synced.offset)
+            && (found.ballot != synced.ballot || found.last < synced.last);
+        if is_misread { Err(synced.error_at(&self.tail().path, found.offset)) } else { Ok(()) }
+    }
+
+    /// Keeps the watermark current from now on. The WAL must be synced. `applied` is the store's applied index.
+    pub async fn start_watermark(&mut self, applied: Index) -> Result<(), Fault> {
+        if self.disk.skips_fsync() {
+            return Watermark::remove(&self.disk, self.dir()).await;
+        }
+        let previous = self.read_watermark().await;
+        let watermark = self.current_watermark(previous.map_or(applied, |previous| previous.inherited));
+        let path = self.dir().join(WATERMARK_FILE);
+        let create = async {
+            let file = self.disk.open(&path, Access::WriteOrCreate).await?;
+            file.write_all_at(&watermark.encode(), 0).await?;
+            file.set_size(FILE_BYTES as u64).await.map(|()| file)
+        };
+        let file = match create.await.map_err(Fault::disk("write", &path)) {
+            Ok(file) => file,
+            Err(fault) => return self.on_watermark_failed(fault).await,
+        };
+        file.sync_all().await.map_err(Fault::disk("sync", &path))?;
+        if previous.is_none() {
+            self.disk.sync_dir(self.dir()).await.map_err(Fault::disk("sync", self.dir()))?;
+        }
+        self.watermark = Some((file, watermark));
+        Ok(())
+    }
+
+    /// Called after each fsync, before its writes are reported as durable.
+    pub(super) async fn advance_watermark(&mut self) -> Result<(), Fault> {
+        let Some((file, previous)) = self.watermark.take() else { return Ok(()) };
+        let watermark = self.current_watermark(previous.inherited);
+        let fault = |op, source| Fault::Disk { path: self.dir().join(WATERMARK_FILE), op, source };
+        if let Err(error) = file.write_all_at(&watermark.encode(), 0).await {
+            return self.on_watermark_failed(fault("write", error)).await;
+        }
+        if watermark.ballot != previous.ballot {
+            file.sync_data().await.map_err(|error| fault("sync", error))?;
+        }
+        self.watermark = Some((file, watermark));
+        Ok(())
+    }
+
+    /// A full disk must not stop the member, and a stale copy of the vote must not remain.
+    async fn on_watermark_failed(&self, fault: Fault) -> Result<(), Fault> {
+        if !fault.is_no_space() {
+            return Err(fault);
+        }
+        tracing::warn!(%fault, "failed to write the WAL watermark; running without it until the next start");
+        Watermark::remove(&self.disk, self.dir()).await
+    }
+
+    async fn read_watermark(&self) -> Option<Watermark> {
+        Watermark::read(&self.disk, self.dir()).await.filter(|watermark| watermark.metadata == self.metadata)
+    }
+
+    fn current_watermark(&self, inherited: Index) -> Watermark {
+        Watermark {
+            metadata: self.metadata,
+            ballot: TermAndVote { term: self.state.term, vote: self.state.vote },
+            seq: self.tail().name.seq,
+            offset: self.end.offset,
+            last: self.last_index,
+            inherited,
+        }
+    }
+}

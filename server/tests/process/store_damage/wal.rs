@@ -1,0 +1,154 @@
+//! Damage to the WAL. `WAL_DAMAGES=200` runs a longer campaign.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use detcd_io::entropy::Entropy;
+use detcd_io::wal::{WATERMARK_FILE, Watermark};
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+
+use crate::cluster::{Cluster, Node};
+
+/// The store lags, so that only the WAL has the newest writes.
+const LAZY_STORE: [&str; 1] = ["--backend-batch-interval=1h"];
+
+fn wal_files(node: &Node, suffix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(node.test_dir.data_dir().join("member/wal")).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path()).filter(|path| path.to_str().unwrap().ends_with(suffix));
+    paths.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+}
+
+/// The last segment, and its synced bytes.
+fn tail(node: &Node) -> (File, Vec<u8>) {
+    let watermark = Watermark::decode(&fs::read(&wal_files(node, WATERMARK_FILE)[0]).unwrap()).unwrap();
+    let file = File::options().read(true).write(true).open(wal_files(node, ".wal").pop().unwrap()).unwrap();
+    let mut bytes = vec![0; watermark.offset as usize];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    (file, bytes)
+}
+
+fn flip_bit_of(node: &Node, key: &str) {
+    let (file, bytes) = tail(node);
+    let offset = bytes.windows(key.len()).position(|window| window == key.as_bytes()).unwrap();
+    file.write_all_at(&[bytes[offset] ^ 1], offset as u64).unwrap();
+}
+
+/// A record with a sector of zeros looks like a torn write when its checksum fails.
+async fn put_zeros(node: &Node, keys: &[&str]) {
+    for key in keys {
+        node.put(key, &"\0".repeat(2000)).await;
+    }
+}
+
+async fn count(node: &Node) -> i64 {
+    let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), count_only: true, ..Default::default() };
+    node.kv().range(all).await.unwrap().into_inner().count
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_that_lost_acknowledged_writes_forms_no_quorum_with_a_stale_member() {
+    let mut cluster = Cluster::start_with_flags(3, &LAZY_STORE).await;
+    let leader = cluster.leader().await;
+    let (damaged, stale) = ((leader + 1) % 3, (leader + 2) % 3);
+    let id = cluster.nodes[damaged].id().await;
+    cluster.nodes[stale].kill();
+    put_zeros(&cluster.nodes[leader], &["key-1", "key-2", "key-3"]).await;
+    cluster.nodes[damaged].kill();
+    cluster.nodes[leader].kill();
+    flip_bit_of(&cluster.nodes[damaged], "key-1");
+    cluster.nodes[damaged].spawn();
+    cluster.nodes[stale].spawn();
+    let test_dir = &cluster.nodes[damaged].test_dir;
+    test_dir.wait_for_log("--force-new-cluster").await;
+    assert!(test_dir.get(test_dir.client_port, "/readyz").starts_with("HTTP/1.1 503"));
+
+    cluster.nodes[leader].spawn();
+    cluster.nodes[damaged].test_dir.wait_for_log("repaired the WAL").await;
+    for node in &mut cluster.nodes {
+        node.wait_until_serving().await;
+        assert_eq!(count(node).await, 3);
+    }
+    assert_eq!(cluster.nodes[damaged].id().await, id);
+    assert_eq!(wal_files(&cluster.nodes[damaged], ".broken").len(), 1);
+}
+
+/// A power loss can leave the watermark behind the store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn applied_index_proves_that_a_record_was_synced() {
+    let mut cluster = Cluster::start(3).await;
+    let node = &mut cluster.nodes[0];
+    let watermark = wal_files(node, WATERMARK_FILE).remove(0);
+    node.kill();
+    let stale = fs::read(&watermark).unwrap();
+    node.start().await;
+    put_zeros(node, &["key-1"]).await;
+    node.signal(Signal::SIGTERM);
+    node.wait_for_exit();
+    flip_bit_of(node, "key-1");
+    fs::write(&watermark, stale).unwrap();
+    node.start().await;
+    node.test_dir.wait_for_log("but the store has applied entry").await;
+    node.test_dir.wait_for_log("repaired the WAL").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_survivor_starts_with_the_intact_entries_only_when_forced() {
+    for members in [1, 3] {
+        let mut cluster = Cluster::start_with_flags(members, &LAZY_STORE).await;
+        put_zeros(&cluster.nodes[0], &["key-1", "key-2", "key-3", "key-4"]).await;
+        cluster.nodes.iter_mut().for_each(Node::kill);
+        let node = &mut cluster.nodes[0];
+        flip_bit_of(node, "key-3");
+        if members == 1 {
+            node.spawn();
+            assert_eq!(node.wait_for_exit().code(), Some(1));
+            assert!(node.test_dir.log().contains("--force-new-cluster"));
+        }
+        node.test_dir.force_new_cluster();
+        for expected in [2, 3] {
+            node.start().await;
+            assert_eq!(count(node).await, expected);
+            node.put("key-5", "new").await;
+            node.kill();
+        }
+        assert_eq!(wal_files(node, ".broken").len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_wal_damage_loses_no_write() {
+    let rounds = std::env::var("WAL_DAMAGES").map_or(5, |rounds| rounds.parse().unwrap());
+    let mut cluster = Cluster::start_with_flags(5, &["--snapshot-count=30"]).await;
+    for round in 0..rounds {
+        let mut rng = Entropy::seeded(round);
+        let damaged = rng.draw(0, 4) as usize;
+        let down = (damaged + rng.draw(1, 4) as usize) % 5;
+        put_zeros(&cluster.nodes[damaged], &[&format!("key-{round}")]).await;
+        if round % 2 == 0 {
+            cluster.nodes[down].kill();
+        }
+        let node = &mut cluster.nodes[damaged];
+        node.kill();
+        let (file, bytes) = tail(node);
+        let offset = rng.draw(0, bytes.len() as u64 - 1);
+        match round % 5 {
+            0 => file.write_all_at(&[bytes[offset as usize] ^ 1 << rng.draw(0, 7)], offset),
+            1 => file.write_all_at(&[0; 512], offset / 512 * 512),
+            2 => file.set_len(offset),
+            3 => file.write_all_at(&vec![0; bytes.len()], offset),
+            _ => file.write_all_at(&vec![0xa5; bytes.len()], 0),
+        }
+        .unwrap();
+        // Lifts the limit of three repairs per hour.
+        let _ = fs::remove_file(node.test_dir.data_dir().join("member/repairs.json"));
+        node.start().await;
+        wal_files(node, ".broken").iter().for_each(|path| fs::remove_file(path).unwrap());
+        if round % 2 == 0 {
+            cluster.nodes[down].start().await;
+        }
+        cluster.wait_for_convergence().await;
+        assert_eq!(count(&cluster.nodes[damaged]).await, round as i64 + 1, "round {round}");
+    }
+}

@@ -1,0 +1,31 @@
+//! Scripted repairs.
+
+use detcd_sim::cluster::lost_wal::{lose_acknowledged_writes, lose_vote};
+use detcd_sim::machine::CrashPoint;
+
+#[test]
+fn lost_writes_are_restored_after_a_crash_at_any_point_of_the_wal_repair() {
+    let stride = std::env::var("SWEEP_STRIDE").map_or(1, |stride| stride.parse().expect("SWEEP_STRIDE is a number"));
+    let calls = lose_acknowledged_writes(None, None).unwrap().calls;
+    for point in CrashPoint::around(calls).into_iter().step_by(stride) {
+        assert_eq!(lose_acknowledged_writes(None, Some(point)).map(|result| result.crashed), Ok(true), "{point:?}");
+    }
+}
+
+#[cfg(mutants)]
+#[test]
+fn wal_repair_without_a_barrier_is_detected() {
+    let mutant = detcd_sim::mutants::Mutant::Io(detcd_io::mutants::Mutant::WalRepairWithoutBarrier);
+    let violation = lose_acknowledged_writes(Some(mutant), None).unwrap_err();
+    assert_eq!(violation.invariant, detcd_sim::check::Invariant::Consensus, "{violation:?}");
+}
+
+#[test]
+fn copy_of_the_vote_lets_a_member_return_while_its_candidate_is_away() {
+    assert_eq!(lose_vote(true), Ok(()));
+}
+
+#[test]
+fn member_without_a_copy_of_its_vote_waits_for_every_voter() {
+    assert_eq!(lose_vote(false), Ok(()));
+}
