@@ -187,6 +187,11 @@ impl<B: Backend> Durability<B> {
         self.outgoing.writes.push(write);
     }
 
+    /// Starts a new WAL segment and then a snapshot in it, unless a forced snapshot is still waiting for an entry.
+    pub(super) fn snapshot_in_new_segment(&mut self) {
+        self.outgoing.cuts |= self.snapshots.force_at.is_none();
+    }
+
     /// Whether the WAL writer is keeping up, so that new requests may be accepted.
     pub(super) fn accepts_proposals(&self) -> bool {
         !self.has_urgent_writes()
@@ -195,8 +200,9 @@ impl<B: Backend> Durability<B> {
     /// Whether the queued writes justify waking the WAL writer. A commit index update alone does not: a crash may lose
     /// it anyway, so it waits for the next write that needs an fsync.
     fn has_urgent_writes(&self) -> bool {
-        let wal::Batch { writes, snapshot } = &self.outgoing;
-        snapshot.is_some()
+        let wal::Batch { writes, snapshot, cuts } = &self.outgoing;
+        *cuts
+            || snapshot.is_some()
             || limits::LAZY_WRITES_MAX <= writes.len()
             || writes.iter().any(|write| write.sync == Sync::Required)
     }
@@ -308,6 +314,7 @@ impl<B: Backend> Durability<B> {
                     snapshot_index: self.retained.map_or(index, |retained| retained.min(index)),
                 })?;
             }
+            Some(wal::Report::Cut { index }) => self.snapshots.force_at = self.snapshots.force_at.max(Some(index)),
             Some(wal::Report::Space(wal)) => self.set_space(wal, self.space.store),
             Some(wal::Report::Failed(fault)) => return Err(fault),
             None => return Err(Fault::TaskExited("the WAL writer")),
@@ -359,7 +366,7 @@ impl<B: Backend> Durability<B> {
                     self.outgoing.snapshot = Some(record);
                 }
             }
-            Some(Completion::Installed) => unreachable!("handled by the driver loop"),
+            Some(Completion::Installed | Completion::WalDamaged) => unreachable!("handled by the driver loop"),
             Some(Completion::Failed(fault)) => return Err(fault),
             None => return Err(Fault::TaskExited("the committer")),
         }
@@ -392,13 +399,14 @@ impl<B: Backend> Durability<B> {
     fn seal_if_due(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
         let (operations, committing) = self.store.batch_status();
         let pending = self.store.applied();
+        let is_forced = self.snapshots.force_at.is_some_and(|from| self.sealed < from && from <= pending.index);
         let due = match self.batching {
             Batching::Install(position) if !committing => {
                 self.batching = Batching::Installing;
                 return self.submit_job(Job::Install(position));
             }
             Batching::Install(_) | Batching::Installing => return Ok(()),
-            Batching::Idle | Batching::Due(_) if operations == 0 && self.flushes.open.is_empty() => {
+            Batching::Idle | Batching::Due(_) if operations == 0 && self.flushes.open.is_empty() && !is_forced => {
                 self.batching = Batching::Idle;
                 return Ok(());
             }
@@ -530,7 +538,7 @@ impl<B: Backend> Durability<B> {
                         Completion::Snapshotted { .. }
                         | Completion::NoSpaceForSnapshot { .. }
                         | Completion::Space(_) | Completion::ReserveLent(_)
-                        | Completion::Installed,
+                        | Completion::Installed | Completion::WalDamaged,
                     ) => {}
                 },
                 () = &mut timeout => return Ok(()),

@@ -243,6 +243,7 @@ impl<B: Backend> Driver<B> {
                 Wake::Urgent(request) => urgent = Some(request),
                 Wake::Report(report) => self.on_report(report)?,
                 Wake::Completion(Some(Completion::Installed)) => self.on_installed()?,
+                Wake::Completion(Some(Completion::WalDamaged)) => self.on_wal_damaged(),
                 Wake::Completion(completion) => {
                     let result = self.durability.on_completion(completion);
                     self.halt_on_corruption(result)?;

@@ -1,11 +1,14 @@
 //! Turns the services' requests into Raft inputs.
 
+use detcd_core::auth::AuthInfo;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::role::Role;
-use detcd_core::raft::{Input, Timer};
+use detcd_core::raft::{EntryKind, Input, Timer};
+use detcd_proto::etcdserverpb::AlarmRequest;
 
 use super::Driver;
 use crate::clock::Instant;
+use crate::codec::entry::{Field, encode};
 use crate::handle::{Progress, ProposeError, Request};
 use crate::limits;
 use crate::stats::add;
@@ -62,6 +65,17 @@ impl<B: Backend> Driver<B> {
             Request::Transfer { to } => self.step(Input::transfer_leader(to)),
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
             Request::Flush { responder } => self.durability.flush(responder),
+        }
+    }
+
+    /// A snapshot past the damage needs an entry in the new segment, and the cluster may be idle.
+    pub(super) fn on_wal_damaged(&mut self) {
+        self.durability.snapshot_in_new_segment();
+        let ticket = self.handle.ticket();
+        // Listing the alarms changes nothing.
+        let payload = encode(ticket, AuthInfo::default(), Field::Alarm, &AlarmRequest::default());
+        if self.has_space_for(EntryKind::Normal, &payload) {
+            self.propose(Input::Proposed { ticket, kind: EntryKind::Normal, payload, only_in: None });
         }
     }
 

@@ -288,6 +288,15 @@ impl<D: Disk> Wal<D> {
         self.cut().await
     }
 
+    /// Starts the next segment now, and returns its first index. `None` if the disk is full.
+    async fn cut_early(&mut self) -> Result<Option<Index>, Fault> {
+        let seq = self.tail().name.seq;
+        if self.prepare().await? == DiskSpace::Enough {
+            self.cut().await?;
+        }
+        Ok(Some(self.tail().name).filter(|name| seq < name.seq).map(|name| name.index))
+    }
+
     /// Preallocates the next segment, if there is disk space.
     pub async fn prepare(&mut self) -> Result<DiskSpace, Fault> {
         self.check_not_failed()?;

@@ -38,6 +38,8 @@ pub struct Batch {
     pub writes: Vec<Write>,
     /// A snapshot record to append after the writes. The store must be durable at or beyond its index.
     pub snapshot: Option<SnapshotRecord>,
+    /// Whether to start a new segment first.
+    pub cuts: bool,
 }
 
 /// A report from the writer to the driver.
@@ -47,6 +49,8 @@ pub enum Report {
     Persisted { writes: u32 },
     /// A snapshot record is durable, and the segments before it are released.
     SnapshotSaved { index: Index },
+    /// A requested segment has started. A replay from this index on reads no earlier one.
+    Cut { index: Index },
     /// The disk space left for the WAL has changed.
     Space(DiskSpace),
     /// The WAL failed. This is the last report.
@@ -120,6 +124,12 @@ impl<D: Disk> Writer<D> {
         let mut next = Some(first);
         let mut is_retry = false;
         while let Some(batch) = next {
+            if batch.cuts
+                && let Some(index) = self.wal.cut_early().await?
+            {
+                // If the receiver is gone, so is the sender of batches.
+                let _ = self.report(Report::Cut { index }).await;
+            }
             if batch.writes.is_empty() && batch.snapshot.is_none() {
                 is_retry = true;
             } else {

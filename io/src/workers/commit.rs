@@ -29,6 +29,7 @@ use crate::store::buckets::{self, Bucket};
 use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::{self, Defragmenter};
 use crate::workers::scrub::Scrubber;
+use crate::workers::wal_scrub::WalScrubber;
 
 /// Delay between commit attempts on a full disk.
 const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -75,6 +76,8 @@ pub enum Completion {
     Snapshotted { index: Index },
     /// The store received from the leader is installed.
     Installed,
+    /// A restart could not read the WAL.
+    WalDamaged,
     /// A fatal local error occurred. This is the last report.
     Failed(Fault),
 }
@@ -97,6 +100,7 @@ pub struct Committer<B, D: Disk> {
     completions: mpsc::Sender<Completion>,
     defragmenter: Defragmenter<B>,
     scrubber: Scrubber,
+    wal_scrubber: WalScrubber<D::File>,
     stats: Arc<CommitStats>,
     /// The snapshot index of a pending purge. WAL segments and `.snap` files not needed from there on are removed.
     purging: Option<Index>,
@@ -142,6 +146,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             completions,
             defragmenter,
             scrubber: Scrubber::DISABLED,
+            wal_scrubber: WalScrubber::new(None),
             stats,
             purging: None,
             shrinking: None,
@@ -152,7 +157,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 
     #[must_use]
     pub fn with_scrubber(self, scrubber: Scrubber) -> Self {
-        Self { scrubber, ..self }
+        Self { wal_scrubber: WalScrubber::new(scrubber.interval), scrubber, ..self }
     }
 
     #[must_use]
@@ -181,6 +186,9 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                     continue;
                 }
                 () = self.scrubber.due() => self.scrubber.advance(self.store.backend(), &self.stats.scrub).map(|()| None),
+                () = self.wal_scrubber.due() => {
+                    Ok(self.wal_scrubber.advance(&self.disk, &self.config.paths).await.then_some(Completion::WalDamaged))
+                }
             };
             let completion = match result {
                 Ok(Some(completion)) => completion,

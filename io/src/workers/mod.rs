@@ -10,3 +10,4 @@ pub mod read_entries;
 pub mod replay;
 pub mod scrub;
 pub mod send_snapshot;
+mod wal_scrub;

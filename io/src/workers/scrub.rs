@@ -15,15 +15,19 @@ use crate::store::online_copy::ChunkLimits;
 use crate::store::scrub::{Adjustment, Scrub};
 
 /// The first pass starts early: a start may have read few rows, and a member may restart more often than the interval.
-const FIRST_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
+pub(super) const FIRST_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 /// The pause after a chunk is this many times as long as the chunk took, so the scrub works 5 % of the time.
 const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
+pub(super) fn pause_after(work: Duration) -> Duration {
+    (work * PAUSE_FACTOR).max(PAUSE_MIN)
+}
+
 #[derive(Debug)]
 pub struct Scrubber {
     /// From the start of one pass to the start of the next. `None` disables the scrub.
-    interval: Option<Duration>,
+    pub(super) interval: Option<Duration>,
     chunk: ChunkLimits,
     /// When to verify the next chunk.
     due: Option<Instant>,
@@ -60,7 +64,7 @@ impl Scrubber {
         let progress = scrub.advance(store, self.chunk)?;
         stats.progress_ppm.store((progress.unwrap_or(1.0) * 1e6) as u64, Ordering::Relaxed);
         if progress.is_some() {
-            self.due = Some(Instant::now() + (chunk_started.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN));
+            self.due = Some(Instant::now() + pause_after(chunk_started.elapsed()));
             return Ok(());
         }
         tracing::info!(took = ?started.elapsed(), "scrubbed the store; all checksums match");

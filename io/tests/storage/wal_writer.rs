@@ -28,7 +28,7 @@ fn batch(indexes: std::ops::RangeInclusive<u64>) -> Batch {
         let hard_state = HardState { term: Term(1), vote: None, commit: Index(index) };
         Write { snapshot: None, entries: vec![entry], hard_state: Some(hard_state), sync: Sync::Required }
     };
-    Batch { writes: indexes.map(write).collect(), snapshot: None }
+    Batch { writes: indexes.map(write).collect(), snapshot: None, cuts: false }
 }
 
 /// Queues all batches, runs the writer to completion, and returns its reports as text.
@@ -45,6 +45,7 @@ fn run(wal: Wal<MemoryDisk>, batches: Vec<Batch>) -> Vec<String> {
         reports.push(match report {
             Report::Persisted { writes } => format!("persisted {writes}"),
             Report::SnapshotSaved { index } => format!("marked {index}"),
+            Report::Cut { index } => format!("cut {index}"),
             Report::Space(DiskSpace::Low) => "no space".to_owned(),
             Report::Space(DiskSpace::Exhausted) => "exhausted".to_owned(),
             Report::Space(DiskSpace::Enough) => "room".to_owned(),

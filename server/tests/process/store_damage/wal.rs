@@ -152,3 +152,28 @@ async fn random_wal_damage_loses_no_write() {
         assert_eq!(count(&cluster.nodes[damaged]).await, round as i64 + 1, "round {round}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_snapshots_past_wal_damage_so_that_a_restart_loses_nothing() {
+    for members in [1, 3] {
+        let mut cluster = Cluster::start_with_flags(members, &["--store-scrub-interval=200ms"]).await;
+        put_zeros(&cluster.nodes[0], &["key-1", "key-2", "key-3", "key-4"]).await;
+        cluster.wait_for_convergence().await;
+        cluster.nodes.iter().for_each(|node| flip_bit_of(node, "key-1"));
+        for node in &cluster.nodes {
+            node.test_dir.wait_for_log("found corruption in the WAL").await;
+            node.test_dir.wait_for_log("is intact again").await;
+        }
+        for node in &mut cluster.nodes {
+            node.kill();
+            // A torn write makes the start search the WAL for its newest snapshot record.
+            let (file, bytes) = tail(node);
+            file.set_len(bytes.len() as u64 + 3).unwrap();
+        }
+        cluster.nodes.iter_mut().for_each(Node::spawn);
+        for node in &mut cluster.nodes {
+            node.wait_until_serving().await;
+            assert_eq!(count(node).await, 4);
+        }
+    }
+}
