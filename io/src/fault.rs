@@ -72,6 +72,9 @@ pub enum Fault {
 /// The operator hint for corruption.
 pub(crate) const CORRUPTION_HINT: &str = "no data was modified; if other members are running, remove this one and add it again with an empty data directory, otherwise restore a snapshot";
 
+/// Part of the cause of each [`Fault::StoreCorrupt`] that is a failed read. It is text, so that the marker keeps it.
+pub const UNREADABLE_PAGE: &str = "unreadable page";
+
 /// An environmental problem that blocks access to intact files. Each has its own remedy.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum OsErrorKind {
@@ -162,6 +165,14 @@ impl Fault {
     #[must_use]
     pub const fn is_store_corrupt(&self) -> bool {
         matches!(self, Self::StoreCorrupt { .. })
+    }
+
+    /// Whether a file could not be read. That may pass, and is no proof of corruption.
+    pub(crate) fn is_read_error(&self) -> bool {
+        match self {
+            Self::StoreCorrupt { cause } => cause.contains(UNREADABLE_PAGE),
+            _ => matches!(self, Self::Disk { op: "open" | "read" | "stat", .. }),
+        }
     }
 
     /// Returns a `map_err` adapter for an entry whose payload fails to decode.

@@ -1,6 +1,6 @@
 //! The files `member/corrupt` and `member/wal-corrupt`, with which a member remembers corruption across restarts.
 //!
-//! Only a file's existence matters. Its text is the cause, for the operator.
+//! The text of `member/corrupt` is the cause. An operator's marker has none.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -18,11 +18,16 @@ pub async fn write<D: Disk>(disk: &D, paths: &MemberPaths, fault: &Fault) {
     let write = async {
         let file = disk.open(&paths.corruption_marker(), Access::CreateNew).await?;
         disk.sync_dir(&paths.member()).await?;
-        file.write_all_at(format!("{cause}\n").as_bytes(), 0).await
+        file.write_all_at(format!("{cause}\n").as_bytes(), 0).await?;
+        file.sync_all().await
     };
     match write.await {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => {
             tracing::warn!(%error, path = %paths.corruption_marker().display(), "failed to write the corruption marker");
+            if fault.is_read_error() {
+                // Without its text, it would pass for an operator's marker.
+                let _ = disk.remove_file(&paths.corruption_marker()).await;
+            }
         }
         Ok(()) | Err(_) => {}
     }

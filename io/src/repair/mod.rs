@@ -31,10 +31,12 @@ use crate::boot::execute::{BootConfig, BootError, Booted, boot, boot_read_only, 
 use crate::boot::marker;
 use crate::boot::options::Recovery;
 use crate::boot::plan::Plan;
-use crate::disk::Disk;
+use crate::disk::{Disk, exists};
 use crate::fault::Fault;
 use crate::marks::Mark;
 use crate::store::backend::Backend;
+use crate::store::online_copy::ChunkLimits;
+use crate::store::scrub::Scrub;
 use crate::wal::{self, Recovered};
 
 const HARDWARE_HINT: &str = "unless you asked for this repair, check this machine's disk and memory";
@@ -110,6 +112,14 @@ struct Repair<'a, D, O, S> {
     limit: RepairLimit,
 }
 
+/// The result of reading a whole store.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Verdict {
+    Intact,
+    Unreadable,
+    Corrupt,
+}
+
 enum StoreRepair {
     Done,
     NoOtherCopy,
@@ -122,6 +132,11 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         let Self { disk, config, .. } = *self;
         if let BootError::Fault(fault) = error {
             marker::write(disk, &config.paths, fault).await;
+        }
+        let is_suspect = matches!(error, BootError::Fault(fault) if fault.is_read_error());
+        let mut verdict = if is_suspect { self.verify_store().await? } else { Verdict::Corrupt };
+        if verdict == Verdict::Intact {
+            return Ok(StoreRepair::Done);
         }
         let log = Log::read(disk, config).await?;
         let urls = match config.options.recovery {
@@ -136,7 +151,19 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         tracing::error!(%error, hint = HARDWARE_HINT, "repairing the store");
         let history = self.begin(error).await;
         match urls.filter(|_| !is_log_complete) {
-            Some(urls) => self.replace_store_from_peer(&log, &urls).await?,
+            Some(urls) => {
+                let mut backoff = Backoff::FIRST;
+                while !self.replace_store_from_peer(&log, &urls).await? {
+                    backoff.wait().await;
+                    // Shared storage fails on all members at once, and then no peer can help.
+                    if verdict == Verdict::Unreadable {
+                        verdict = self.verify_store().await?;
+                    }
+                    if verdict == Verdict::Intact {
+                        return Ok(StoreRepair::Done);
+                    }
+                }
+            }
             None => {
                 install::set_aside(disk, &config.paths, true).await?;
                 Mark::RepairedFromWal.hit();
@@ -148,6 +175,32 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Ok(StoreRepair::Done)
     }
 
+    /// Reads every row, and removes the marker if all are intact.
+    async fn verify_store(&self) -> Result<Verdict, Fault> {
+        let paths = &self.config.paths;
+        let file = paths.store().join("data.mdb");
+        // An interrupted repair has set it aside.
+        if !exists(self.disk, &file).await.map_err(Fault::disk("look for", &file))? {
+            return Ok(Verdict::Corrupt);
+        }
+        let verify = async {
+            let store = (self.open)(paths.store()).await?;
+            let mut scrub = Scrub::default();
+            while scrub.advance(&store, ChunkLimits::DEFAULT)?.is_some() {
+                self.disk.yield_now().await;
+            }
+            Ok::<_, Fault>(())
+        };
+        match verify.await {
+            Ok(()) => {
+                tracing::warn!(hint = "check the kernel log (dmesg)", "the store is intact after a read error");
+                marker::remove(self.disk, paths).await.map(|()| Verdict::Intact)
+            }
+            Err(fault) if fault.is_read_error() => Ok(Verdict::Unreadable),
+            Err(_) => Ok(Verdict::Corrupt),
+        }
+    }
+
     /// Waits until the rate limit allows another repair.
     async fn begin(&self, cause: &BootError) -> RepairHistory {
         self.source.on_repair_started(cause);
@@ -156,22 +209,24 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         history
     }
 
-    async fn replace_store_from_peer(&self, log: &Log, urls: &[String]) -> Result<(), BootError> {
+    /// Asks each peer once. Returns whether one has provided a store.
+    async fn replace_store_from_peer(&self, log: &Log, urls: &[String]) -> Result<bool, BootError> {
         let Self { disk, config, open, source, .. } = *self;
         let request = FetchRequest { requester: log.recovered.metadata, applied_min: log.base.index };
-        let mut backoff = Backoff::FIRST;
-        let (from, copy) = loop {
-            let hint = "a peer must be running, with an intact store that has checksums; see the data corruption guide";
-            match try_peers(urls, |url| fetch::fetch(disk, &config.paths, open, source, url, request)).await? {
-                Ok(fetched) => break fetched,
-                Err(errors) => tracing::warn!(errors, hint, "no peer has provided a verified store; retrying"),
+        let attempt = |url| fetch::fetch(disk, &config.paths, open, source, url, request);
+        let (from, copy) = match try_peers(urls, attempt).await? {
+            Ok(fetched) => fetched,
+            Err(errors) => {
+                let hint =
+                    "a peer must be running, with an intact store that has checksums; see the data corruption guide";
+                tracing::warn!(errors, hint, "no peer has provided a verified store; retrying");
+                return Ok(false);
             }
-            backoff.wait().await;
         };
         install::install(disk, config, log, &copy).await?;
         Mark::RepairedFromPeer.hit();
         tracing::info!(from, index = copy.snapshot.mark.index.0, "repaired the store");
-        Ok(())
+        Ok(true)
     }
 }
 

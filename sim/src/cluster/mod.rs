@@ -29,6 +29,7 @@ pub(crate) mod operator;
 mod orchestrator;
 pub mod partitions;
 pub mod prefix_quotas;
+pub mod read_errors;
 pub mod renewals;
 mod store_faults;
 pub mod sweep;

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use detcd_io::disk::{Access, Disk as _};
-use detcd_io::fault::Fault;
+use detcd_io::fault::{Fault, UNREADABLE_PAGE};
 use detcd_io::store::backend::{Backend, CommitOutcome, Frozen, RawRow, ScanRange, Size, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::{self, Bucket};
@@ -43,9 +43,15 @@ pub struct Stores {
     pub checked: BTreeMap<Inode, MapTables>,
     /// Whether a fault has been injected.
     pub was_corrupted: bool,
+    /// Whether reads fail, although the stored bytes are intact.
+    pub is_unreadable: bool,
 }
 
 impl Stores {
+    fn read(&mut self, inode: Inode) -> Result<&mut MapTables, Fault> {
+        if self.is_unreadable { Err(Fault::store_corrupt(UNREADABLE_PAGE)) } else { Ok(self.checked(inode)) }
+    }
+
     fn checked(&mut self, inode: Inode) -> &mut MapTables {
         self.checked.entry(inode).or_default()
     }
@@ -178,7 +184,7 @@ impl Backend for SimBackend {
     type Frozen = SimFrozen;
 
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        checked::get(self.process.lock_machine().stores.checked(self.inode()), bucket, key)
+        checked::get(self.process.lock_machine().stores.read(self.inode())?, bucket, key)
     }
 
     fn scan(&self, slice: ScanRange<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault> {
@@ -189,7 +195,7 @@ impl Backend for SimBackend {
             rows += 1;
             visit(key, value)
         };
-        checked::scan(inner.stores.checked(self.inode()), slice, &mut visit)?;
+        checked::scan(inner.stores.read(self.inode())?, slice, &mut visit)?;
         if is_history {
             inner.counts.max_rows_per_read = inner.counts.max_rows_per_read.max(rows);
         }

@@ -1,7 +1,8 @@
 //! Scripted repairs.
 
 use detcd_sim::cluster::lost_wal::{lose_acknowledged_writes, lose_vote};
-use detcd_sim::machine::CrashPoint;
+use detcd_sim::cluster::read_errors;
+use detcd_sim::machine::{Crash, CrashPoint};
 
 #[test]
 fn lost_writes_are_restored_after_a_crash_at_any_point_of_the_wal_repair() {
@@ -28,4 +29,11 @@ fn copy_of_the_vote_lets_a_member_return_while_its_candidate_is_away() {
 #[test]
 fn member_without_a_copy_of_its_vote_waits_for_every_voter() {
     assert_eq!(lose_vote(false), Ok(()));
+}
+
+#[test]
+fn cluster_returns_after_a_burst_of_read_errors_on_all_members() {
+    for crash in [None, Some(Crash::PowerCut)] {
+        assert_eq!(read_errors::run_scenario(crash), Ok(()), "{crash:?}");
+    }
 }

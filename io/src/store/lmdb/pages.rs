@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use super::tables::{SUMMARY_KEY, table_name};
-use crate::fault::Fault;
+use crate::fault::{Fault, UNREADABLE_PAGE};
 use crate::store::buckets::Bucket;
 use crate::store::checked::summary::Summary;
 use crate::store::checked::{Format, fragment, row};
@@ -256,7 +256,7 @@ impl PageFile {
         }
         let mut buffer = vec![0; bytes];
         let result = self.file.read_exact_at(&mut buffer, page * u64::from(self.meta.page_bytes));
-        result.map(|()| buffer).map_err(|error| format!("cannot read page {page}: {error}"))
+        result.map(|()| buffer).map_err(|error| format!("{UNREADABLE_PAGE} {page}: {error}"))
     }
 
     fn claim(&mut self, first: u64, count: u64) -> Result<(), String> {

@@ -10,12 +10,15 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use detcd_io::store::lmdb::is_accessing_store;
+use nix::errno::Errno;
 use nix::libc::{self, c_int, siginfo_t};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 
 /// LMDB's assertions abort.
 const SIGNALS: [Signal; 3] = [Signal::SIGBUS, Signal::SIGSEGV, Signal::SIGABRT];
-const CAUSE: &[u8] = b"the storage engine crashed on a corrupt or unreadable page\n";
+const CAUSE: &[u8] = b"the storage engine crashed on a corrupt page\n";
+/// Contains [`detcd_io::fault::UNREADABLE_PAGE`], so the next start keeps the store if it verifies.
+const SIGBUS_CAUSE: &[u8] = b"the storage engine crashed on a corrupt or unreadable page\n";
 /// Written to standard error, because the server log cannot be used in a signal handler.
 const LOG_LINE: &[u8] = b"{\"level\":\"fatal\",\"msg\":\"the store is corrupt: the storage engine crashed on a corrupt or unreadable page\",\"hint\":\"restart the member, which repairs the store if it has peers; check the kernel log (dmesg)\"}\n";
 
@@ -48,8 +51,12 @@ extern "C" fn on_signal(number: c_int, info: *mut siginfo_t, _: *mut c_void) {
         if let Some(marker) = MARKER.get().filter(|_| is_own && is_accessing_store() && !std::thread::panicking()) {
             let file = libc::open(marker.as_ptr(), libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL, 0o600);
             if 0 <= file {
-                libc::write(file, CAUSE.as_ptr().cast(), CAUSE.len());
-                libc::fsync(file);
+                let cause = if number == libc::SIGBUS { SIGBUS_CAUSE } else { CAUSE };
+                let has_failed = libc::write(file, cause.as_ptr().cast(), cause.len()) < 0 || libc::fsync(file) < 0;
+                if has_failed && Errno::last() == Errno::EIO {
+                    // Without its text, it would pass for an operator's marker.
+                    libc::unlink(marker.as_ptr());
+                }
             }
             libc::write(libc::STDERR_FILENO, LOG_LINE.as_ptr().cast(), LOG_LINE.len());
             libc::_exit(1);

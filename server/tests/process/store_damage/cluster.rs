@@ -4,7 +4,7 @@ use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use tonic::{Code, Status};
 
-use super::{SHORT_WAL, replace_in_store};
+use super::{SHORT_WAL, replace_in_store, store_file};
 use crate::cluster::{Cluster, Node};
 
 /// Starts three members whose stores all hold the value.
@@ -112,4 +112,25 @@ async fn store_is_not_sent_to_a_caller_that_only_claims_to_be_a_member() {
     let test_dir = &cluster.nodes[0].test_dir;
     let response = test_dir.request(test_dir.peer_port, "GET /members/store", &headers, b"");
     assert!(response.starts_with("HTTP/1.1 503") && response.contains("does not confirm"), "{response}");
+}
+
+/// A page of a mapped file that is cut off raises the same signal as one that the disk cannot read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn passing_read_error_on_all_members_needs_only_a_restart() {
+    let mut cluster = start(&["--store-scrub-interval=100ms"]).await;
+    cluster.nodes.iter().for_each(Node::pause);
+    for node in &mut cluster.nodes {
+        let path = store_file(&node.test_dir);
+        let contents = std::fs::read(&path).unwrap();
+        std::fs::write(&path, "").unwrap();
+        node.signal(Signal::SIGCONT);
+        node.wait_for_exit();
+        assert!(node.test_dir.data_dir().join("member/corrupt").exists());
+        std::fs::write(&path, contents).unwrap();
+    }
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    for node in &mut cluster.nodes {
+        node.wait_until_serving().await;
+        assert_eq!(balance(node).await.unwrap(), "balance=1000");
+    }
 }
