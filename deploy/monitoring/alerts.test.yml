@@ -286,7 +286,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: detcd, instance: a, severity: warning}
             exp_annotations:
-              summary: a has replaced a corrupt store within the last hour.
+              summary: a has repaired corrupt data within the last hour.
               cause: Its disk or memory corrupted data.
               next_step: Check the kernel log and the disk's health, and replace the hardware if it happens again.
       - {alertname: DetcdStoreRepaired, eval_time: 70m}

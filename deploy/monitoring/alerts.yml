@@ -139,10 +139,10 @@ groups:
           next_step: Read the member's log, which names the cause.
 
       - alert: DetcdStoreRepaired
-        expr: increase(etcd_store_repairs_total{job=~".*etcd.*"}[1h]) > 0
+        expr: increase(etcd_store_repairs_total{job=~".*etcd.*"}[1h]) > 0 or increase(etcd_store_restored_values_total{job=~".*etcd.*"}[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has replaced a corrupt store within the last hour."
+          summary: "{{ $labels.instance }} has repaired corrupt data within the last hour."
           cause: Its disk or memory corrupted data.
           next_step: Check the kernel log and the disk's health, and replace the hardware if it happens again.
 

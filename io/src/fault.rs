@@ -47,7 +47,11 @@ pub enum Fault {
     Poisoned { path: PathBuf },
     /// The store's contents are not what was written. The member repairs this if it can (see `repair`).
     #[error("the store is corrupt: {cause}")]
-    StoreCorrupt { cause: String },
+    StoreCorrupt {
+        cause: String,
+        /// Set if the failed read found no other damage.
+        value: Option<Box<CorruptValue>>,
+    },
     /// The storage engine failed.
     #[error("cannot {action} the store: {cause}")]
     Store {
@@ -67,6 +71,14 @@ pub enum Fault {
     /// This version cannot apply a committed command. Skipping it would silently corrupt the store.
     #[error("a committed command is not supported yet: {0}")]
     Unsupported(&'static str),
+}
+
+/// A row of table `key` whose value is corrupt, while the fields for the key index are intact.
+#[derive(Debug)]
+pub struct CorruptValue {
+    pub key: bytes::Bytes,
+    /// The stored checksum, which a good copy of the row matches.
+    pub checksum: u64,
 }
 
 /// The operator hint for corruption.
@@ -159,7 +171,12 @@ impl Fault {
     }
 
     pub fn store_corrupt(cause: impl Into<String>) -> Self {
-        Self::StoreCorrupt { cause: cause.into() }
+        Self::StoreCorrupt { cause: cause.into(), value: None }
+    }
+
+    #[must_use]
+    pub fn corrupt_value(&self) -> Option<&CorruptValue> {
+        if let Self::StoreCorrupt { value, .. } = self { value.as_deref() } else { None }
     }
 
     #[must_use]
@@ -170,7 +187,7 @@ impl Fault {
     /// Whether a file could not be read. That may pass, and is no proof of corruption.
     pub(crate) fn is_read_error(&self) -> bool {
         match self {
-            Self::StoreCorrupt { cause } => cause.contains(UNREADABLE_PAGE),
+            Self::StoreCorrupt { cause, .. } => cause.contains(UNREADABLE_PAGE),
             _ => matches!(self, Self::Disk { op: "open" | "read" | "stat", .. }),
         }
     }

@@ -36,14 +36,18 @@ pub enum Request {
         responder: oneshot::Sender<Result<Applied, ProposeError>>,
     },
     /// Commit all applied changes to the store now, and respond once they are durable.
-    Flush { responder: oneshot::Sender<()> },
+    Flush {
+        responder: oneshot::Sender<()>,
+    },
     /// Try to transfer leadership to a member. The outcome is visible in the state.
     Transfer {
         /// The transferee.
         to: MemberId,
     },
     /// Shorten the current election timeout, unless there is a leader.
-    AdvanceElection { ticks: u32 },
+    AdvanceElection {
+        ticks: u32,
+    },
     /// Report a member's replication progress, as the leader sees it.
     Progress {
         member: MemberId,
@@ -51,10 +55,26 @@ pub enum Request {
         responder: oneshot::Sender<Option<Progress>>,
     },
     /// Respond once everything that is committed now has been applied locally (ReadIndex, Raft thesis section 6.4).
-    Read { responder: oneshot::Sender<Result<ReadTimes, ProposeError>> },
+    Read {
+        responder: oneshot::Sender<Result<ReadTimes, ProposeError>>,
+    },
     /// Respond once a quorum has confirmed that this member leads in `term`, in a ReadIndex round that starts later
     /// than this request. It waits neither for apply nor for a disk.
-    ConfirmLeadership { term: Term, responder: oneshot::Sender<Result<ReadTimes, ProposeError>> },
+    ConfirmLeadership {
+        term: Term,
+        responder: oneshot::Sender<Result<ReadTimes, ProposeError>>,
+    },
+    Restore(Restore),
+}
+
+/// Replaces the corrupt value of a row in table `key`, and resumes an apply that waits for it.
+#[derive(Debug)]
+pub struct Restore {
+    pub key: Bytes,
+    /// `None` if the row no longer needs one.
+    pub value: Option<Bytes>,
+    /// Receives whether the corrupt row is gone.
+    pub responder: oneshot::Sender<bool>,
 }
 
 /// A member's replication progress.
@@ -292,6 +312,12 @@ impl DriverHandle {
         let (responder, response) = oneshot::channel();
         self.send_request(Request::Flush { responder }, WhenFull::Wait).await?;
         response.await.map_err(|_| ProposeError::Stopped)
+    }
+
+    /// See [`Restore`]. Only one call may be in flight. It is urgent, because other requests may be waiting for apply.
+    pub async fn restore_value(&self, key: Bytes, value: Option<Bytes>) -> bool {
+        let (responder, response) = oneshot::channel();
+        self.try_send_urgent(Request::Restore(Restore { key, value, responder })) && response.await == Ok(true)
     }
 
     /// Signals long-lived requests to end. The driver still serves other requests.

@@ -41,6 +41,7 @@ marks! {
     RepairedFromWal,
     RepairedFromPeer,
     WalRepaired,
+    ValueRestored,
     RemovedDataSetAside,
     JoinedAutomatically,
     LearnerRefusedRequest,

@@ -96,7 +96,8 @@ impl Watchers {
     }
 
     /// The unsynced watchers whose cursors are from `from` to `upto`.
-    pub(super) fn unsynced_within(&self, from: i64, upto: i64) -> Vec<WatcherId> {
+    #[must_use]
+    pub fn unsynced_within(&self, from: i64, upto: i64) -> Vec<WatcherId> {
         self.unsynced.range((from, FIRST)..=(upto, LAST)).map(|(_, id)| *id).collect()
     }
 

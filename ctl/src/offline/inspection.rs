@@ -128,7 +128,7 @@ pub(super) fn inspect_table(
     if let Some(cause) = gap {
         inspection.report(describe_gap(bucket, &previous, b"", &cause));
     }
-    if let Some(Err(Fault::StoreCorrupt { cause })) =
+    if let Some(Err(Fault::StoreCorrupt { cause, .. })) =
         summary.map(|summary| digest.verify(bucket, summary.digests[bucket.position()]))
     {
         has_losses = true;

@@ -86,7 +86,7 @@ impl Verify {
         } else {
             block_on(verify_wal(&disk, &paths, inspection));
         }
-        if let Err(Fault::StoreCorrupt { cause }) = block_on(marker::check(&disk, &paths)) {
+        if let Err(Fault::StoreCorrupt { cause, .. }) = block_on(marker::check(&disk, &paths)) {
             eprint_line(format!("Note: {cause}"));
         }
     }

@@ -10,6 +10,7 @@
 use std::future::Future;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::membership::{ConfChangeKind, Member};
 use detcd_core::raft::{
@@ -35,8 +36,10 @@ use crate::snap;
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::batch::Applied;
+use crate::store::health::CORRUPT_VALUES_MAX;
 use crate::store::index_file::SavedIndex;
 use crate::store::leases::LeaseSettings;
+use crate::store::load::load_membership;
 use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Recovered, Wal, WalError, Watermark};
 
 /// The configuration of one startup.
@@ -77,8 +80,10 @@ pub struct Booted<D: Disk, B> {
     pub warnings: Vec<StartWarning>,
     /// When joining a cluster, its existing members, used for the first peer connections.
     pub existing_members: Vec<Member>,
-    /// Whether the store has corrupt values, so that the member may serve only reads.
+    /// Whether the store has corrupt values and no peer, so that the member may serve only reads.
     pub is_read_only: bool,
+    /// The keys of the rows that were found to have a corrupt value.
+    pub corrupt_values: Vec<Bytes>,
     /// The data directory lock, which must be held for as long as the member runs.
     pub lock: DataDirLock<D::File>,
 }
@@ -194,7 +199,16 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     let directory = boot_config.paths.store();
     let backend = open(directory.clone()).await?;
     sync_store_directory(disk, &directory).await?;
-    let (store, is_read_only) = load_store(disk, boot_config, backend, on_corruption).await?;
+    let (store, corrupt_values) = load_store(disk, boot_config, backend, on_corruption).await?;
+    let is_read_only = on_corruption == OnCorruption::TolerateValues && !corrupt_values.is_empty();
+    if is_read_only {
+        let hint = Fault::store_corrupt("").hint();
+        tracing::error!(
+            rows = corrupt_values.len(),
+            hint,
+            "the store has corrupt values and no other copy; serving only reads"
+        );
+    }
     #[cfg(mutants)]
     store.inject_startup_bugs()?;
     let Opened { mut wal, mut recovered, snapshot: base } = Wal::open_newest_within(
@@ -227,7 +241,18 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
         marker::remove(disk, &boot_config.paths).await?;
     }
     let snapshot_index = base.index;
-    Ok(Booted { raft, store, wal, metadata, snapshot_index, warnings, existing_members, is_read_only, lock })
+    Ok(Booted {
+        raft,
+        store,
+        wal,
+        metadata,
+        snapshot_index,
+        warnings,
+        existing_members,
+        is_read_only,
+        corrupt_values,
+        lock,
+    })
 }
 
 /// Creates or imports what the plan calls for, so that the WAL and the store can be opened.
@@ -266,18 +291,29 @@ async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>
     Ok(())
 }
 
-/// Also returns whether the store has corrupt values.
+/// Also returns the keys of the rows with a corrupt value.
 async fn load_store<D: Disk, B: Backend>(
     disk: &D,
     config: &BootConfig,
     backend: B,
     on_corruption: OnCorruption,
-) -> Result<(Store<B>, bool), Fault> {
+) -> Result<(Store<B>, Vec<Bytes>), Fault> {
     if on_corruption == OnCorruption::TolerateValues {
         return Store::load_tolerantly(backend, config.leases).await;
     }
     let saved_index = SavedIndex::read(disk, &config.paths.key_index()).await;
-    Ok((Store::load_batched(config.index_batch_rows_max, backend, config.leases, saved_index).await?, false))
+    let fault = match Store::load_batched(config.index_batch_rows_max, backend.clone(), config.leases, saved_index)
+        .await
+    {
+        Err(fault) if fault.corrupt_value().is_some() && config.options.recovery != Recovery::ForceNewCluster => fault,
+        result => return Ok((result?, Vec::new())),
+    };
+    if load_membership(&backend)?.iter().len() < 2 {
+        return Err(fault);
+    }
+    // The member restores these values while it runs, because its peers may need its other rows.
+    let (store, keys) = Store::load_tolerantly(backend, config.leases).await?;
+    if keys.len() < CORRUPT_VALUES_MAX { Ok((store, keys)) } else { Err(fault) }
 }
 
 /// The storage engine syncs its files but not their directory entries. If those were lost, a WAL snapshot record would

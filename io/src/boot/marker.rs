@@ -14,7 +14,7 @@ const CAUSE_BYTES_MAX: u64 = 4096;
 
 /// Writes the marker unless it exists. If that fails, the corruption is found again when the row is next read.
 pub async fn write<D: Disk>(disk: &D, paths: &MemberPaths, fault: &Fault) {
-    let Fault::StoreCorrupt { cause } = fault else { return };
+    let Fault::StoreCorrupt { cause, .. } = fault else { return };
     let write = async {
         let file = disk.open(&paths.corruption_marker(), Access::CreateNew).await?;
         disk.sync_dir(&paths.member()).await?;

@@ -19,7 +19,7 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 impl<B: Backend> Driver<B> {
     pub(super) fn has_entries_to_apply(&self) -> bool {
-        !self.applier.is_idle() && self.durability.can_apply() && !self.is_halted()
+        !self.applier.is_idle() && !self.applier.is_paused() && self.durability.can_apply() && !self.is_halted()
     }
 
     /// Runs one apply step, responds to its proposers, and releases the reads that it unblocks. Returns when the step
@@ -27,7 +27,10 @@ impl<B: Backend> Driver<B> {
     pub(super) fn apply(&mut self) -> Result<Option<Instant>, Fault> {
         let mut finished_at = None;
         if self.has_entries_to_apply() {
-            self.applier.work(self.durability.apply_budget(), &mut self.apply_report)?;
+            match self.applier.work(self.durability.apply_budget(), &mut self.apply_report) {
+                Err(fault) if self.applier.is_paused() && self.handle.state().store_health().try_restore(&fault) => {}
+                result => result?,
+            }
             self.propagate_membership_changes();
             let upto = self.applier.applied();
             if self.applier.is_idle() && self.raft.applied() < upto {

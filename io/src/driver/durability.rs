@@ -366,7 +366,12 @@ impl<B: Backend> Durability<B> {
                     self.outgoing.snapshot = Some(record);
                 }
             }
-            Some(Completion::Installed | Completion::WalDamaged) => unreachable!("handled by the driver loop"),
+            Some(
+                Completion::Installed
+                | Completion::WalDamaged
+                | Completion::ValueCorrupt(_)
+                | Completion::ValueRestored,
+            ) => unreachable!("handled by the driver loop"),
             Some(Completion::Failed(fault)) => return Err(fault),
             None => return Err(Fault::TaskExited("the committer")),
         }
@@ -538,7 +543,8 @@ impl<B: Backend> Durability<B> {
                         Completion::Snapshotted { .. }
                         | Completion::NoSpaceForSnapshot { .. }
                         | Completion::Space(_) | Completion::ReserveLent(_)
-                        | Completion::Installed | Completion::WalDamaged,
+                        | Completion::Installed | Completion::WalDamaged
+                        | Completion::ValueCorrupt(_) | Completion::ValueRestored,
                     ) => {}
                 },
                 () = &mut timeout => return Ok(()),

@@ -31,7 +31,7 @@ impl<B: Backend> Driver<B> {
             Request::Read { responder } | Request::ConfirmLeadership { responder, .. } => {
                 let _ = responder.send(Err(ProposeError::Stopped));
             }
-            Request::Flush { .. } => {}
+            Request::Flush { .. } | Request::Restore(_) => {}
             request => return Some(request),
         }
         None

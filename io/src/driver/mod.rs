@@ -242,12 +242,7 @@ impl<B: Backend> Driver<B> {
                 Wake::EntriesRead(result) => self.on_entries_read(result)?,
                 Wake::Urgent(request) => urgent = Some(request),
                 Wake::Report(report) => self.on_report(report)?,
-                Wake::Completion(Some(Completion::Installed)) => self.on_installed()?,
-                Wake::Completion(Some(Completion::WalDamaged)) => self.on_wal_damaged(),
-                Wake::Completion(completion) => {
-                    let result = self.durability.on_completion(completion);
-                    self.halt_on_corruption(result)?;
-                }
+                Wake::Completion(completion) => self.on_completion(completion)?,
             }
             let mut now = Instant::now();
             if self.removal_deadline().is_some_and(|due| due <= now) {
@@ -284,6 +279,20 @@ impl<B: Backend> Driver<B> {
             self.on_report(Some(report))?;
         }
         self.queues.log.try_read_result().map_or(Ok(()), |result| self.on_entries_read(Some(result)))
+    }
+
+    fn on_completion(&mut self, completion: Option<Completion>) -> Result<(), Fault> {
+        match completion {
+            Some(Completion::Installed) => self.on_installed()?,
+            Some(Completion::WalDamaged) => self.on_wal_damaged(),
+            Some(Completion::ValueCorrupt(fault)) => self.handle.state().store_health().on_read_error(&fault),
+            Some(Completion::ValueRestored) => self.applier.resume(),
+            completion => {
+                let result = self.durability.on_completion(completion);
+                self.halt_on_corruption(result)?;
+            }
+        }
+        Ok(())
     }
 
     fn on_report(&mut self, report: Option<wal::Report>) -> Result<(), Fault> {

@@ -13,6 +13,7 @@ use crate::handle::{Progress, ProposeError, Request};
 use crate::limits;
 use crate::stats::add;
 use crate::store::backend::Backend;
+use crate::workers::commit::Job;
 
 impl<B: Backend> Driver<B> {
     /// Processes a bounded number of queued requests. Urgent ones come first, and are accepted even while the WAL
@@ -64,6 +65,7 @@ impl<B: Backend> Driver<B> {
             Request::Progress { member, responder } => drop(responder.send(self.progress(member))),
             Request::Transfer { to } => self.step(Input::transfer_leader(to)),
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
+            Request::Restore(restore) => drop(self.durability.workers.jobs.try_send(Job::Restore(restore))),
             Request::Flush { responder } => self.durability.flush(responder),
         }
     }

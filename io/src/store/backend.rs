@@ -152,6 +152,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
         self.scan(ScanRange::all(Bucket::Key), &mut |key, value| visit(key, value, RowHealth::Intact))
     }
 
+    /// Checks the structure around the rows of bucket `key` with this prefix. A corrupt value may be only the visible
+    /// part of a corrupt page, and replacing or deleting it would then free pages that are in use.
+    fn check_history_pages(&self, _prefix: &[u8]) -> Result<(), Fault> {
+        Ok(())
+    }
+
     /// The digests of the tables as of the last committed batch, if the store has any.
     fn digests(&self) -> Result<Option<Digests>, Fault> {
         Ok(None)

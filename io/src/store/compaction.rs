@@ -232,7 +232,12 @@ impl<B: Backend> Store<B> {
     /// The rows that an interrupted sweep has not removed. An index that was loaded from a checkpoint has the others
     /// too.
     pub(crate) fn remaining_rows(&self, row_keys: &[RevisionKey]) -> Result<Vec<RevisionKey>, Fault> {
-        let find = |key: &RevisionKey| Ok(self.backend().get(Bucket::Key, key.as_slice())?.map(|_| *key));
+        let find = |key: &RevisionKey| match self.backend().get(Bucket::Key, key.as_slice()) {
+            Err(fault) if fault.corrupt_value().is_some() => {
+                self.backend().check_history_pages(key.as_slice()).map(|()| Some(*key))
+            }
+            result => Ok(result?.map(|_| *key)),
+        };
         row_keys.iter().map(find).filter_map(Result::transpose).collect()
     }
 

@@ -213,6 +213,12 @@ impl Backend for Lmdb {
         self.generation().release_reserve()
     }
 
+    fn check_history_pages(&self, prefix: &[u8]) -> Result<(), Fault> {
+        // No commit reuses a page while this transaction is open.
+        let _transaction = self.freeze()?;
+        pages::PageFile::open(&self.shared.directory.join("data.mdb"))?.check_history(prefix)
+    }
+
     fn open_transactions(&self) -> usize {
         // Each transaction holds a reference, as do the store itself and this call.
         Arc::strong_count(&self.generation()).saturating_sub(2)

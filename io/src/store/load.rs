@@ -25,6 +25,7 @@ use super::backend::{Backend, RowHealth, ScanRange, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use super::compaction::Compactions;
+use super::health::CORRUPT_VALUES_MAX;
 use super::index_file::{SavedIndex, finished_compaction};
 use super::leases::{self, LeaseSettings, LessorState};
 use super::overlay::Overlay;
@@ -43,8 +44,8 @@ const LOGGED_KEYS_MAX: usize = 100;
 struct IndexScan {
     rows_max: usize,
     between_batches: fn(),
-    /// Counts the rows with a corrupt value. With `None`, the first one is an error.
-    corrupt_values: Option<usize>,
+    /// Collects the rows with a corrupt value. With `None`, the first one is an error.
+    corrupt_values: Option<Vec<Bytes>>,
 }
 
 impl IndexScan {
@@ -66,16 +67,15 @@ impl<B: Backend> Store<B> {
         Self::load_with(&mut scan, backend, lease_settings, None).await
     }
 
-    /// Like [`Self::load`], but indexes rows with a corrupt value, whose reads then fail. Returns whether it found any.
-    pub(crate) async fn load_tolerantly(backend: B, lease_settings: LeaseSettings) -> Result<(Self, bool), Fault> {
-        let mut scan = IndexScan { corrupt_values: Some(0), ..IndexScan::DEFAULT };
+    /// Like [`Self::load`], but indexes rows with a corrupt value, whose reads then fail. Returns the keys of the first
+    /// [`CORRUPT_VALUES_MAX`] such rows.
+    pub(crate) async fn load_tolerantly(
+        backend: B,
+        lease_settings: LeaseSettings,
+    ) -> Result<(Self, Vec<Bytes>), Fault> {
+        let mut scan = IndexScan { corrupt_values: Some(Vec::new()), ..IndexScan::DEFAULT };
         let store = Self::load_with(&mut scan, backend, lease_settings, None).await?;
-        let rows = scan.corrupt_values.unwrap_or_default();
-        if 0 < rows {
-            let hint = Fault::store_corrupt("").hint();
-            tracing::error!(rows, hint, "the store has corrupt values and no other copy; serving only reads");
-        }
-        Ok((store, 0 < rows))
+        Ok((store, scan.corrupt_values.unwrap_or_default()))
     }
 
     /// Like [`Self::load`], but indexes `rows_max` rows per batch. Resumes from `saved_index` if it matches this store.
@@ -277,10 +277,12 @@ fn load_index<B: Backend>(
     };
     match &mut scan.corrupt_values {
         None => backend.scan(ScanRange { bucket: Bucket::Key, start, end: Bound::Unbounded }, &mut visit)?,
-        Some(count) => backend.scan_history_tolerantly(&mut |key, value, health| {
-            *count += usize::from(health == RowHealth::CorruptValue);
-            if health == RowHealth::CorruptValue && *count <= LOGGED_KEYS_MAX {
-                log_corrupt_value(key, value);
+        Some(keys) => backend.scan_history_tolerantly(&mut |key, value, health| {
+            if health == RowHealth::CorruptValue && keys.len() < CORRUPT_VALUES_MAX {
+                keys.push(Bytes::copy_from_slice(key));
+                if keys.len() <= LOGGED_KEYS_MAX {
+                    log_corrupt_value(key, value);
+                }
             }
             visit(key, value)
         })?,

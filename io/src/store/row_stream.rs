@@ -16,7 +16,7 @@ use crate::fault::Fault;
 /// Size of a length or checksum field.
 const U32_BYTES: usize = 4;
 /// Maximum frame size: one chunk plus the largest row that a 64 MiB Raft message can carry.
-pub(crate) const FRAME_BYTES_MAX: usize = 65 << 20;
+pub const FRAME_BYTES_MAX: usize = 65 << 20;
 /// Maximum rows per frame, far above the chunk limit. A small row takes many times its encoded size once decoded.
 const FRAME_ROWS_MAX: usize = 1 << 16;
 

@@ -32,12 +32,15 @@ impl Scrub {
     pub fn advance(&mut self, store: &impl Backend, limits: ChunkLimits) -> Result<Option<f64>, Fault> {
         let (Some(bucket), Some(digests)) = (self.cursor.table(), store.digests()?) else { return Ok(None) };
         let (mut rows, mut bytes) = (0, 0);
+        // A chunk that fails may be read again.
+        let mut digest = self.digest;
         let visit = |key: &[u8], value: &[u8]| {
-            self.digest.add(checksum(bucket, key, value));
+            digest.add(checksum(bucket, key, value));
             (rows, bytes) = (rows + 1, bytes + key.len() + value.len());
             limits.visit_after(rows, bytes)
         };
         self.cursor.advance(|slice, visit| store.scan(slice, visit), visit)?;
+        self.digest = digest;
         self.rows_read += rows as u64;
         if !self.cursor.is_within_table() {
             std::mem::take(&mut self.digest).verify(bucket, digests[bucket.position()])?;
@@ -56,7 +59,10 @@ impl Scrub {
         let removals = batch.compacted_rows.iter().map(|key| (Bucket::Key, key.as_slice(), None));
         for (bucket, key, value) in removals.chain(batch.table_changes()) {
             if self.cursor.table() == Some(bucket) && self.cursor.has_passed(bucket, key) {
-                store.get(bucket, key)?.inspect(|replaced| digest.remove(checksum(bucket, key, replaced)));
+                match store.get(bucket, key) {
+                    Ok(row) => row.into_iter().for_each(|replaced| digest.remove(checksum(bucket, key, &replaced))),
+                    Err(fault) => digest.remove(fault.corrupt_value().map(|corrupt| corrupt.checksum).ok_or(fault)?),
+                }
                 value.inspect(|value| digest.add(checksum(bucket, key, value)));
             }
         }

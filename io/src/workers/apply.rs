@@ -52,14 +52,15 @@ pub struct Applier<B> {
     queue: VecDeque<Entry>,
     current: Option<InProgress>,
     applied: Index,
+    is_paused: bool,
     #[cfg(mutants)]
     member_id: detcd_core::ids::MemberId,
 }
 
 /// A partly applied command.
 struct InProgress {
-    index: Index,
-    term: Term,
+    /// For another attempt, after a corrupt value is restored.
+    entry: Entry,
     ticket: Ticket,
     run: ApplyRun,
     /// The outcome of a large command, while its changes are added to the key index.
@@ -92,6 +93,7 @@ impl<B: Backend> Applier<B> {
             queue: VecDeque::new(),
             current: None,
             applied,
+            is_paused: false,
             #[cfg(mutants)]
             member_id: detcd_core::ids::MemberId(0),
         }
@@ -109,6 +111,16 @@ impl<B: Backend> Applier<B> {
         self.applied = self.store.applied().index;
     }
 
+    /// Whether a read of the store has failed. The command can be tried again after [`Self::resume`].
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub const fn resume(&mut self) {
+        self.is_paused = false;
+    }
+
     /// Whether no entry is queued or in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
@@ -118,8 +130,11 @@ impl<B: Backend> Applier<B> {
     /// Queues committed entries. Entries that the store already contains are skipped, because a restart replays from
     /// the start of the Raft log.
     pub fn push(&mut self, entries: Vec<Entry>) {
-        let after =
-            self.queue.back().map(|last| last.index).or_else(|| self.current.as_ref().map(|current| current.index));
+        let after = self
+            .queue
+            .back()
+            .map(|last| last.index)
+            .or_else(|| self.current.as_ref().map(|current| current.entry.index));
         let after = after.unwrap_or(self.applied);
         if let Some(first) = entries.first() {
             assert!(first.index <= after.next(), "gap in committed entries");
@@ -133,11 +148,11 @@ impl<B: Backend> Applier<B> {
     /// A fatal local error occurred, or an entry cannot be applied.
     pub fn work(&mut self, budget: ApplyBudget, report: &mut ApplyReport) -> Result<(), Fault> {
         let revision_before = self.store.current();
-        self.apply_entries(budget, report)?;
+        let result = self.apply_entries(budget, report);
         if revision_before != self.store.current() {
             self.store.notify_watchers();
         }
-        Ok(())
+        result
     }
 
     fn apply_entries(&mut self, budget: ApplyBudget, report: &mut ApplyReport) -> Result<(), Fault> {
@@ -153,7 +168,10 @@ impl<B: Backend> Applier<B> {
             let view = self.store.view();
             let step = match current.indexing.take() {
                 Some(outcome) => Step::Done(*outcome),
-                None => current.run.advance(&view, budget.keys)?,
+                None => current.run.advance(&view, budget.keys).inspect_err(|_| {
+                    self.queue.push_front(current.entry.clone());
+                    self.is_paused = true;
+                })?,
             };
             match step {
                 Step::More => {
@@ -167,7 +185,15 @@ impl<B: Backend> Applier<B> {
                     return Ok(());
                 }
                 Step::Done(outcome) => {
-                    let changes = view.tenant_changes(&outcome)?;
+                    let changes = match view.tenant_changes(&outcome) {
+                        Ok(changes) => changes,
+                        Err(fault) => {
+                            // The outcome is kept, because part of it may be in the key index.
+                            self.is_paused = true;
+                            self.current = Some(InProgress { indexing: Some(Box::new(outcome)), ..current });
+                            return Err(fault);
+                        }
+                    };
                     self.finish(&current, outcome, view.pin(), report);
                     if let Some(changes) = changes {
                         self.store.apply_tenant_changes(changes);
@@ -190,7 +216,7 @@ impl<B: Backend> Applier<B> {
             }
             EntryKind::Normal => {
                 Failpoint::BeforeApplyOneEntryNormal.hit();
-                let request = match decode(entry.payload) {
+                let request = match decode(entry.payload.clone()) {
                     Err(EntryDecodeError::V2Request { path }) => {
                         tracing::info!(path, "dropping a request for the removed v2 store");
                         self.apply_noop(index, term);
@@ -206,7 +232,7 @@ impl<B: Backend> Applier<B> {
             }
             EntryKind::ConfChange => {
                 Failpoint::BeforeApplyOneConfChange.hit();
-                let change = decode_conf_change(entry.payload).map_err(undecodable)?;
+                let change = decode_conf_change(entry.payload.clone()).map_err(undecodable)?;
                 let follow_up = FollowUp::Change(raft_change(&change));
                 (change.id, ApplyRun::begin_conf_change(change), follow_up)
             }
@@ -214,7 +240,7 @@ impl<B: Backend> Applier<B> {
                 return Err(Fault::Unsupported("a joint membership change, which etcd never logs"));
             }
         };
-        Ok(Some(InProgress { index, term, ticket, run, indexing: None, follow_up }))
+        Ok(Some(InProgress { entry, ticket, run, indexing: None, follow_up }))
     }
 
     /// Advances the applied index past an entry that has no command.
@@ -231,13 +257,15 @@ impl<B: Backend> Applier<B> {
                 self.store.stats().on_applied(*op, *ranges, &outcome, started.elapsed());
             }
             // A rejected change has no effect, but Raft must learn that it is no longer pending.
-            FollowUp::Change(change) => report.changes.push((current.index, change.filter(|_| outcome.reply.is_ok()))),
+            FollowUp::Change(change) => {
+                report.changes.push((current.entry.index, change.filter(|_| outcome.reply.is_ok())))
+            }
         }
         let pin = outcome.reply.as_ref().is_ok_and(Reply::references_rows).then_some(pin);
-        self.store.apply_writes(outcome.writes, &outcome.events, current.index, current.term);
-        self.applied = current.index;
+        self.store.apply_writes(outcome.writes, &outcome.events, current.entry.index, current.entry.term);
+        self.applied = current.entry.index;
         let revision = self.store.current();
-        let InProgress { index, term, ticket, .. } = *current;
+        let InProgress { entry: Entry { index, term, .. }, ticket, .. } = *current;
         report.responses.push((ticket, Applied { reply: outcome.reply, revision, index, term, pin, times: None }));
     }
 }

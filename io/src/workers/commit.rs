@@ -20,12 +20,14 @@ use crate::disk::Disk;
 use crate::disk::shrink::ShrinkingFile;
 use crate::failpoints::{self, Failpoint};
 use crate::fault::Fault;
+use crate::handle::Restore;
 use crate::snap::{self, Snapshot};
 use crate::stats::CommitStats;
 use crate::store::Store;
-use crate::store::backend::{Backend, CommitOutcome, Size};
+use crate::store::backend::{Backend, CommitOutcome, RawRow, Size};
 use crate::store::batch::{Applied, Batch};
 use crate::store::buckets::{self, Bucket};
+use crate::store::checked::row::checksum;
 use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::{self, Defragmenter};
 use crate::workers::scrub::Scrubber;
@@ -52,6 +54,7 @@ pub enum Job {
     },
     /// Switch to the store received from the leader. Its snapshot record must be durable in the WAL.
     Install(LogPosition),
+    Restore(Restore),
 }
 
 /// A report from the committer to the driver.
@@ -78,6 +81,10 @@ pub enum Completion {
     Installed,
     /// A restart could not read the WAL.
     WalDamaged,
+    /// The scrub or a defragmentation has found a corrupt value.
+    ValueCorrupt(Fault),
+    /// A [`Job::Restore`] has ended.
+    ValueRestored,
     /// A fatal local error occurred. This is the last report.
     Failed(Fault),
 }
@@ -178,14 +185,16 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                     None => return,
                 },
                 () = sleep_until_deadline(self.space.retry_at) => self.retry().await,
-                () = self.defragmenter.due() => self.defragment().await,
+                () = self.defragmenter.due() => self.defragment().await.or_else(report_corrupt_value),
                 () = std::future::ready(()), if self.purging.is_some() => self.purge().await,
                 () = sleep_until_deadline(self.snap_purge_at) => self.purge_snaps().await,
                 () = sleep_until_deadline(self.shrinking.as_ref().map(|(due, _)| *due)) => {
                     self.shrink().await;
                     continue;
                 }
-                () = self.scrubber.due() => self.scrubber.advance(self.store.backend(), &self.stats.scrub).map(|()| None),
+                () = self.scrubber.due() => {
+                    self.scrubber.advance(self.store.backend(), &self.stats.scrub).map_or_else(report_corrupt_value, |()| Ok(None))
+                }
                 () = self.wal_scrubber.due() => {
                     Ok(self.wal_scrubber.advance(&self.disk, &self.config.paths).await.then_some(Completion::WalDamaged))
                 }
@@ -271,8 +280,26 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                 self.purging = self.purging.max(Some(snapshot_index));
                 Ok(None)
             }
+            Job::Restore(restore) => self.restore(restore).await.map(|()| Some(Completion::ValueRestored)),
             Job::Install(position) => self.install(position).await.map(|()| Some(Completion::Installed)),
         }
+    }
+
+    /// The row keeps its checksum, so no digest, scrub or copy of the store needs to know.
+    async fn restore(&self, Restore { key, value, responder }: Restore) -> Result<(), Fault> {
+        let backend = self.store.backend();
+        let is_done = match backend.get(Bucket::Key, &key) {
+            // A compaction or a snapshot came first.
+            Ok(_) => true,
+            Err(fault) => {
+                let Some(corrupt) = fault.corrupt_value() else { return Err(fault) };
+                backend.check_history_pages(&key)?;
+                value.as_ref().is_some_and(|value| checksum(Bucket::Key, &key, value) == corrupt.checksum)
+                    && backend.load(&[RawRow { bucket: Bucket::Key, key, value }]).await? == CommitOutcome::Done
+            }
+        };
+        let _ = responder.send(is_done);
+        Ok(())
     }
 
     async fn install(&mut self, position: LogPosition) -> Result<(), Fault> {
@@ -344,6 +371,10 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
     }
+}
+
+fn report_corrupt_value(fault: Fault) -> Result<Option<Completion>, Fault> {
+    if fault.corrupt_value().is_some() { Ok(Some(Completion::ValueCorrupt(fault))) } else { Err(fault) }
 }
 
 /// Logs a failure to shrink a file incrementally. Its space is then freed when the file is closed.

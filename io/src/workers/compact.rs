@@ -109,7 +109,8 @@ impl<B: Backend> Compactor<B> {
             if policy.is_invalidated_by(self.store.compacted()) || policy.is_due() && checkpoint_at <= Instant::now() {
                 let flush = || async { Ok(self.driver.flush().await?) };
                 if !self.driver.state().store_health().is_corrupt()
-                    && let Err(reason) = self.store.checkpoint_index(disk, index_path, flush).await
+                    && let Err(reason) =
+                        self.unless_value_is_corrupt(self.store.checkpoint_index(disk, index_path, flush).await)
                 {
                     return reason;
                 }
@@ -129,15 +130,29 @@ impl<B: Backend> Compactor<B> {
         }
     }
 
+    /// Skips optional work that has found a corrupt value.
+    fn unless_value_is_corrupt<T>(&self, result: Result<T, Interrupted>) -> Result<Option<T>, Interrupted> {
+        match result {
+            Err(Interrupted::Faulted(fault)) if self.driver.state().store_health().try_restore(&fault) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
     async fn sweep(&self, due: SweepTask) -> Result<(), Interrupted> {
         let started = Instant::now();
         while self.store.has_earlier_readers() && Instant::now() < started + READERS_TIMEOUT {
             tokio::time::sleep(READERS_POLL_INTERVAL).await;
         }
         let hash = match due.hashed_from {
-            Some(previous) => Some(self.hash(due.revision, previous).await?),
+            // The peers may have removed a corrupt row already, so the sweep cannot wait for it.
+            Some(previous) => {
+                self.unless_value_is_corrupt(self.hash(due.revision, previous).await.map_err(Interrupted::from))?
+            }
             None => None,
         };
+        if due.hashed_from.is_some() && hash.is_none() {
+            self.store.backend().check_history_pages(b"")?;
+        }
         let revision = due.revision;
         let is_resumed = self.store.swept() == due.revision;
         self.store.begin_sweep(revision);

@@ -11,6 +11,7 @@ use crate::mutants::mutated;
 use crate::stats::ScrubStats;
 use crate::store::backend::Backend;
 use crate::store::batch::Batch;
+use crate::store::health::REREAD_DELAY;
 use crate::store::online_copy::ChunkLimits;
 use crate::store::scrub::{Adjustment, Scrub};
 
@@ -61,6 +62,8 @@ impl Scrubber {
             return Ok(());
         }
         let (scrub, started) = self.running.get_or_insert_with(|| (Scrub::default(), chunk_started));
+        // If the chunk has a corrupt value, a peer restores it meanwhile.
+        self.due = Some(chunk_started + REREAD_DELAY);
         let progress = scrub.advance(store, self.chunk)?;
         stats.progress_ppm.store((progress.unwrap_or(1.0) * 1e6) as u64, Ordering::Relaxed);
         if progress.is_some() {

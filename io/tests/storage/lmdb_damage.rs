@@ -83,7 +83,7 @@ fn truncated_file_is_rejected_before_mapping() {
     for length in lengths.rev() {
         file.set_len(length as u64).unwrap();
         match meta::check(&path).and_then(|_| PageFile::open(&path)?.check_length()) {
-            Err(Fault::StoreCorrupt { cause }) => assert!(cause.starts_with(path.to_str().unwrap()), "{cause}"),
+            Err(Fault::StoreCorrupt { cause, .. }) => assert!(cause.starts_with(path.to_str().unwrap()), "{cause}"),
             other => panic!("a file of {length} bytes out of {} was accepted: {other:?}", bytes.len()),
         }
     }

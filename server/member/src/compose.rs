@@ -43,7 +43,7 @@ const FRAGMENT_OVERHEAD_BYTES: usize = 512 * 1024;
 /// The minimum number of WAL segments retained, regardless of the configuration.
 const WALS_MIN: usize = 2;
 /// The capacity of the committer's queue. At most one job of each kind is pending.
-const JOBS_MAX: usize = 4;
+const JOBS_MAX: usize = 5;
 
 /// The components of a member, connected but not yet running.
 pub struct Assembled<D: Disk, B: Backend> {
@@ -148,9 +148,7 @@ pub fn assemble<D: Disk, B: Backend>(
         entropy,
         stop: stopped,
     });
-    if booted.is_read_only {
-        handle.state().store_health().set_read_only();
-    }
+    handle.state().store_health().on_booted(booted.is_read_only, booted.corrupt_values);
     let compactor =
         Compactor::new(booted.store.clone(), handle.clone(), config.store.compaction_pace, fault_sender.clone());
     let store = booted.store.clone();

@@ -30,6 +30,7 @@ use detcd_services::corruption::alarm::raise_alarm;
 use detcd_services::corruption::continuous;
 use detcd_services::corruption::initial::{self, Inconsistent};
 use detcd_services::corruption::periodic::{self, Comparison};
+use detcd_services::corruption::restore_values;
 use detcd_services::lease::Leases;
 use detcd_services::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
 use detcd_services::root_user;
@@ -120,6 +121,7 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     let driver = host.run_driver(driver.run());
     task::spawn(snapshot_sender.run());
     task::spawn(fanout.run());
+    task::spawn(restore_values::run(parts.member.clone()));
     // Exits by itself once the driver has stopped.
     task::spawn(lessor.run());
     let engine = Engine { driver, faults: parts.faults, stop: parts.stop };
@@ -223,7 +225,7 @@ async fn serve<B: Backend, H: Runtime<B>>(
                 break Err(Failure::Fault(fault));
             }
             Some(fault) = engine.faults.recv() => match fault {
-                Fault::StoreCorrupt { .. } => health.on_read_error(&fault),
+                Fault::StoreCorrupt { .. } => health.on_fatal_read_error(&fault),
                 fault => break Err(Failure::Fault(fault)),
             },
             signal = host.signal() => break Ok(ExitReason::Signal(signal)),

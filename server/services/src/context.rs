@@ -367,10 +367,13 @@ impl<B: Backend> ServerContext<B> {
     }
 
     /// Reports a fatal local error, which stops the member. Returns the "server stopped" status, on which clients retry
-    /// elsewhere. A read-only member has no peers and expects corrupt values, so only this request fails there.
+    /// elsewhere. A corrupt value fails only this request.
     pub fn fail(&self, fault: Fault) -> Status {
         let health = self.inner.driver.state().store_health();
-        health.on_read_error(&fault);
+        if health.try_restore(&fault) {
+            return Refused::Stopped.into();
+        }
+        health.on_fatal_read_error(&fault);
         if health.is_read_only() && fault.is_store_corrupt() {
             return status::status(status::rejected(Rejected::Corrupt));
         }

@@ -21,6 +21,7 @@
 //! - [`renewals`]: thousands of renewed leases on slow disks and links
 
 pub mod corrupt_rows;
+pub mod corrupt_values;
 pub mod departure;
 pub(crate) mod leader_mover;
 pub mod lost_wal;

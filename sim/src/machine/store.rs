@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use detcd_io::disk::{Access, Disk as _};
 use detcd_io::fault::{Fault, UNREADABLE_PAGE};
-use detcd_io::store::backend::{Backend, CommitOutcome, Frozen, RawRow, ScanRange, Size, Visit};
+use detcd_io::store::backend::{Backend, CommitOutcome, Frozen, HealthVisitor, RawRow, ScanRange, Size, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::{self, Bucket};
 use detcd_io::store::checked;
@@ -200,6 +200,10 @@ impl Backend for SimBackend {
             inner.counts.max_rows_per_read = inner.counts.max_rows_per_read.max(rows);
         }
         Ok(())
+    }
+
+    fn scan_history_tolerantly(&self, visit: &mut HealthVisitor<'_>) -> Result<(), Fault> {
+        checked::scan_history_tolerantly(self.process.lock_machine().stores.read(self.inode())?, visit)
     }
 
     fn digests(&self) -> Result<Option<Digests>, Fault> {

@@ -5,9 +5,10 @@ use std::path::Path;
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
 use detcd_io::store::backend::{ScanRange, Visit};
-use detcd_io::store::buckets::Bucket;
+use detcd_io::store::buckets::{Bucket, RevisionKey};
 use detcd_io::store::checked;
 use detcd_io::store::checked::map::MapTables;
+use detcd_io::store::checked::row::StoredRow;
 
 use super::disk::image::{Inode, Node};
 use super::store::Tables;
@@ -99,6 +100,23 @@ fn store_inode(state: &MachineState) -> Option<Inode> {
 }
 
 impl Machine {
+    /// Flips a bit in the value of every history row whose revision leaves this remainder, up to `rows_max` rows.
+    pub fn corrupt_values(&self, remainder: i64, divisor: i64, rows_max: usize) {
+        let state = &mut *self.lock();
+        let inode = store_inode(state).expect("the member has a store");
+        let table =
+            &mut state.stores.checked.get_mut(&inode).expect("the store has rows").tables[Bucket::Key.position()];
+        let damaged = table.iter_mut().rev().filter_map(|(key, stored)| {
+            RevisionKey::parse(key).filter(|(revision, _)| revision.main % divisor == remainder)?;
+            let mut bytes = stored.to_vec();
+            *bytes.last_mut()? ^= 1;
+            StoredRow::parse(&bytes)?.intact_head(key)?;
+            Some((stored, bytes))
+        });
+        damaged.take(rows_max).for_each(|(stored, bytes)| *stored = bytes.into());
+        state.stores.was_corrupted = true;
+    }
+
     /// Whether reading the whole store would return exactly what was written.
     #[must_use]
     pub fn is_store_intact(&self) -> bool {

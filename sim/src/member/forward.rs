@@ -4,15 +4,18 @@
 use std::future::Future;
 use std::time::Duration;
 
+use bytes::Bytes;
 use detcd_core::backup::status::SharedStatus;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
+use detcd_io::wal::Metadata;
 use detcd_proto::etcdserverpb as pb;
 use detcd_services::auth::Authorizer;
 use detcd_services::cluster::membership::Members;
 use detcd_services::cluster::publish::CLUSTER_VERSION;
 use detcd_services::context::ServerContext;
 use detcd_services::corruption::continuous::history_digest;
+use detcd_services::corruption::repair_source;
 use detcd_services::grpc::maintenance::MaintenanceService;
 use detcd_services::lease::Leases;
 use detcd_services::peers::forward::{
@@ -119,6 +122,13 @@ impl MemberClient for SimForward {
             }
         });
         Box::pin(async { response.await? })
+    }
+
+    fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>> {
+        self.call(&urls, move |member| async move {
+            let row = repair_source::requester_urls(&member, requester).and_then(|_| repair_source::row(&member, &key));
+            row.map_err(|error| Status::unavailable(format!("{error:?}")))
+        })
     }
 
     fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions> {

@@ -1,7 +1,7 @@
 //! Scripted repairs.
 
 use detcd_sim::cluster::lost_wal::{lose_acknowledged_writes, lose_vote};
-use detcd_sim::cluster::read_errors;
+use detcd_sim::cluster::{corrupt_values, read_errors};
 use detcd_sim::machine::{Crash, CrashPoint};
 
 #[test]
@@ -36,4 +36,10 @@ fn cluster_returns_after_a_burst_of_read_errors_on_all_members() {
     for crash in [None, Some(Crash::PowerCut)] {
         assert_eq!(read_errors::run_scenario(crash), Ok(()), "{crash:?}");
     }
+}
+
+#[test]
+fn different_corrupt_values_on_all_members_are_restored() {
+    let run = |seed: &u64| corrupt_values::run_scenario(*seed).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
+    assert!(90 <= (1..=100).filter(run).count());
 }

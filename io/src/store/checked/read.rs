@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::row::{self, Link, StoredRow};
 use super::summary::{Digests, Summary, TableDigest};
 use super::{Format, RawTables, fragment};
-use crate::fault::Fault;
+use crate::fault::{CorruptValue, Fault};
 use crate::mutants::mutated;
 use crate::store::backend::{HealthVisitor, RowHealth, ScanRange, Visit};
 use crate::store::buckets::Bucket;
@@ -62,7 +62,7 @@ pub fn get(tables: &impl RawTables, bucket: Bucket, key: &[u8]) -> Result<Option
     if row.is_intact(bucket, key) {
         Ok(Some(row.value.into_owned().into()))
     } else {
-        Err(checksum_mismatch(bucket, key))
+        Err(checksum_mismatch(bucket, key, &row))
     }
 }
 
@@ -142,7 +142,7 @@ fn health(bucket: Bucket, key: &[u8], row: &StoredRow<'_>, is_tolerant: bool) ->
     } else if is_tolerant && row.intact_head(key).is_some() {
         Ok(RowHealth::CorruptValue)
     } else {
-        Err(checksum_mismatch(bucket, key))
+        Err(checksum_mismatch(bucket, key, row))
     }
 }
 
@@ -184,6 +184,8 @@ pub(super) fn invalid_header(bucket: Bucket, key: &[u8]) -> Fault {
     row::corrupt(bucket, key, "invalid header")
 }
 
-fn checksum_mismatch(bucket: Bucket, key: &[u8]) -> Fault {
-    row::corrupt(bucket, key, "checksum mismatch")
+fn checksum_mismatch(bucket: Bucket, key: &[u8], row: &StoredRow<'_>) -> Fault {
+    let is_value = bucket == Bucket::Key && row.intact_head(key).is_some();
+    let value = is_value.then(|| Box::new(CorruptValue { key: Bytes::copy_from_slice(key), checksum: row.checksum }));
+    Fault::StoreCorrupt { cause: format!("{}: checksum mismatch", row::describe(bucket, key)), value }
 }

@@ -68,6 +68,11 @@ pub(super) fn link_to(key: &[u8]) -> Link {
     link
 }
 
+/// The link in the first part of a row.
+pub(super) fn link_of(stored: &[u8]) -> Option<Link> {
+    stored.get(ENCODING_OFFSET + 1..)?.first_chunk().copied()
+}
+
 fn identity(key: &[u8], head: &RowHead<'_>) -> [u8; 4] {
     let seed = XxHash3_64::oneshot(head.key) ^ head.created.cast_unsigned() ^ head.version.cast_unsigned().swap_bytes();
     let [identity @ .., _, _, _, _] = XxHash3_64::oneshot_with_seed(seed, key).to_be_bytes();

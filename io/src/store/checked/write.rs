@@ -61,15 +61,20 @@ impl<'a, T: RawTablesMut> Writer<'a, T> {
 
     fn change(&mut self, bucket: Bucket, key: &[u8], value: Option<&[u8]>) -> Result<(), Fault> {
         let Some(value) = value else { return self.delete(bucket, key).map(drop) };
+        let mut link = Link::default();
         if let Some(summary) = self.summary.as_mut().filter(|_| bucket == Bucket::Key) {
             if *summary.newest < *key {
                 return self.append_history(key, value);
             }
-            // Only a tool that edits history gets here.
-            summary.unlinked.clone_from(&summary.newest);
+            match self.tables.get(bucket, key)?.and_then(row::link_of) {
+                // A restored value keeps its place in the chain.
+                Some(existing) => link = existing,
+                // Only a tool that edits history gets here.
+                None => summary.unlinked.clone_from(&summary.newest),
+            }
         }
         self.subtract(bucket, key)?;
-        self.write(bucket, key, Link::default(), value, T::put)
+        self.write(bucket, key, link, value, T::put)
     }
 
     fn append_history(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {

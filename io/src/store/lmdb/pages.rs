@@ -48,6 +48,8 @@ pub struct PageFile {
     is_used: Vec<u64>,
     /// The contents of LMDB's main database.
     catalog: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// A walk skips the leaves that cannot have a key with this prefix.
+    prefix: Vec<u8>,
 }
 
 impl PageFile {
@@ -60,7 +62,8 @@ impl PageFile {
         let length = file.metadata().map_err(Fault::disk("stat", path))?.len();
         let pages = (length / u64::from(meta.page_bytes)).min(meta.last_page + 1);
         let is_used = vec![0; pages.div_ceil(64) as usize];
-        let mut this = Self { file, path: path.to_owned(), meta, pages, is_used, catalog: BTreeMap::new() };
+        let mut this =
+            Self { file, path: path.to_owned(), meta, pages, is_used, catalog: BTreeMap::new(), prefix: Vec::new() };
         let mut catalog = BTreeMap::new();
         let path = path.display();
         this.walk_tree(meta.main, true, &mut |found| match found {
@@ -126,16 +129,22 @@ impl PageFile {
     /// # Errors
     /// The first unreadable page.
     pub fn check_tables(&mut self) -> Result<(), Fault> {
+        Bucket::ALL.into_iter().try_for_each(|bucket| self.check_table(bucket))
+    }
+
+    /// Checks the pages that hold the rows of table `key` with this prefix.
+    pub(super) fn check_history(self, prefix: &[u8]) -> Result<(), Fault> {
+        Self { prefix: prefix.to_vec(), ..self }.check_table(Bucket::Key)
+    }
+
+    fn check_table(&mut self, bucket: Bucket) -> Result<(), Fault> {
         let path = self.path.clone();
-        for bucket in Bucket::ALL {
-            self.walk(bucket, &mut |found| match found {
-                Found::Row { .. } => Ok(()),
-                Found::Unreadable(cause) => {
-                    Err(Fault::store_corrupt(format!("{}: table {}: {cause}", path.display(), bucket.name())))
-                }
-            })?;
-        }
-        Ok(())
+        self.walk(bucket, &mut |found| match found {
+            Found::Row { .. } => Ok(()),
+            Found::Unreadable(cause) => {
+                Err(Fault::store_corrupt(format!("{}: table {}: {cause}", path.display(), bucket.name())))
+            }
+        })
     }
 
     /// # Errors
@@ -219,6 +228,12 @@ impl PageFile {
                 start: if position == 0 { start } else { node.key },
                 end: nodes.get(position + 1).map(|next| next.key).or(end),
             });
+            let is_outside = |KeyBounds { start, end }: KeyBounds<'_>| {
+                end.is_some_and(|end| *end <= *self.prefix) || *self.prefix < *start && !start.starts_with(&self.prefix)
+            };
+            if bounds.is_some_and(is_outside) {
+                continue;
+            }
             self.walk_page(u64::from(node.size) | u64::from(node.flags) << 32, height - 1, bounds, visit)?;
         }
         Ok(())

@@ -147,7 +147,10 @@ impl<'a> Host for RealHost<'a> {
         let dialer = self.ports.dialer.clone();
         let network = Network::new(directory, inbox, snapshots, members, &urls, dialer.clone(), Arc::default());
         self.network = Some(network.clone());
-        context::Network { transport: Arc::new(network), forward: Arc::new(HttpMemberClient::new(dialer)) }
+        context::Network {
+            transport: Arc::new(network),
+            forward: Arc::new(HttpMemberClient::new(dialer, self.repair_token.clone())),
+        }
     }
 
     async fn attach(self, parts: &mut Assembled<RealDisk, Lmdb>) -> std::io::Result<Process<'a>> {
@@ -164,7 +167,7 @@ impl<'a> Host for RealHost<'a> {
             tracer: self.tracer,
         };
         let metrics = Metrics::new(&parts.member, &counters.journal(), sources, config);
-        let router = listeners::peer_router(parts.member.clone(), network.clone(), dialer);
+        let router = listeners::peer_router(parts.member.clone(), network.clone(), dialer, &self.repair_token);
         if config.features.initial_corrupt_check {
             starting.serve_hashes(router.clone());
         }

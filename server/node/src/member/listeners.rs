@@ -36,6 +36,7 @@ use crate::grpc::services::GrpcServices;
 use crate::http;
 use crate::http::access::Access;
 use crate::member::failure::Failure;
+use crate::peer::repair::RepairToken;
 use crate::peer::{self, Network};
 use crate::platform::descriptors;
 use crate::telemetry::metrics::Metrics;
@@ -275,8 +276,14 @@ const fn connection_config(protocols: Protocols, config: &Config) -> connections
 }
 
 /// The routes that a running member serves to its peers.
-pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>, network: Network, dialer: Dialer) -> Router {
-    let member_api = peer::members_api::router(member.clone()).merge(peer::repair::router(member.clone(), dialer));
+pub(crate) fn peer_router<B: Backend>(
+    member: ServerContext<B>,
+    network: Network,
+    dialer: Dialer,
+    token: &RepairToken,
+) -> Router {
+    let member_api =
+        peer::members_api::router(member.clone()).merge(peer::repair::router(member.clone(), dialer, token));
     http::peer_router(member).merge(peer::router(network)).merge(member_api)
 }
 

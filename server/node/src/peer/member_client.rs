@@ -16,6 +16,7 @@ use detcd_core::ids::LeaseId;
 use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
+use detcd_io::wal::Metadata;
 use detcd_proto::{etcdserverpb as pb, leasepb};
 use detcd_services::peers::forward::{
     ForwardError, ForwardFuture, LeaseInfo, MemberClient, PeerDigest, PeerHash, Versions,
@@ -29,6 +30,7 @@ use super::members_api::{
     BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, RENEW_BATCH_PATH, RenewBatchRequest,
     RenewBatchResponse,
 };
+use super::repair::{self, RepairToken};
 use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
@@ -42,6 +44,7 @@ const MEMBERS_MAX: usize = 64;
 pub(crate) struct HttpMemberClient {
     idle: Arc<Mutex<BTreeMap<String, Vec<Connection>>>>,
     dialer: Dialer,
+    repair_token: RepairToken,
 }
 
 /// A request that can be sent more than once.
@@ -92,8 +95,8 @@ impl PeerRequest {
 }
 
 impl HttpMemberClient {
-    pub(crate) fn new(dialer: Dialer) -> Self {
-        Self { idle: Arc::default(), dialer }
+    pub(crate) fn new(dialer: Dialer, repair_token: RepairToken) -> Self {
+        Self { idle: Arc::default(), dialer, repair_token }
     }
 
     /// Tries the URLs in order, and returns the first response.
@@ -262,6 +265,18 @@ impl MemberClient for HttpMemberClient {
         Box::pin(async move {
             let (status, _) = client.send(&urls, &PeerRequest::new(CHECKPOINTS_PATH, Payload::Empty)).await?;
             Ok(status == StatusCode::NO_CONTENT)
+        })
+    }
+
+    fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>> {
+        let Self { dialer, repair_token, .. } = self.clone();
+        Box::pin(async move {
+            for url in &urls {
+                if let Ok(row) = repair::row(&dialer, &repair_token, url, requester, &key).await {
+                    return Ok(row);
+                }
+            }
+            Err(ForwardError::Retry)
         })
     }
 

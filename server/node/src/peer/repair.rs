@@ -1,4 +1,4 @@
-//! Serves a member that is repairing its store or WAL: both ends of `/members/store` and `/members/raft-state`.
+//! Serves a member that repairs itself: both ends of `/members/store`, `/members/row` and `/members/raft-state`.
 //!
 //! A snapshot goes only to a member's registered peer URL, but this response goes to any caller. So the sender first
 //! calls that URL to confirm a random token, and reaching a peer port without mTLS is not enough to read the store.
@@ -10,19 +10,22 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::HeaderName;
-use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
+use axum::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use axum::routing::get;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_io::boot::url::Url;
 use detcd_io::copier::StoreCopy;
 use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
 use detcd_io::store::backend::Backend;
+use detcd_io::store::row_stream::FRAME_BYTES_MAX;
 use detcd_io::wal::Metadata;
 use detcd_services::context::ServerContext;
 use detcd_services::corruption::repair_source;
 use detcd_services::task;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -33,6 +36,9 @@ use crate::http::text;
 use crate::transport::dialer::Dialer;
 
 const STORE_PATH: &str = "/members/store";
+/// The query is the row's key in base64url. The response is empty if there is no such row.
+const ROW_PATH: &str = "/members/row";
+const UNSUPPORTED: &str = "it runs etcd or an earlier detcd, which cannot serve this repair";
 /// A POST commits a barrier first.
 const STATE_PATH: &str = "/members/raft-state";
 /// A repairing member responds with 204 to this path followed by its token.
@@ -87,6 +93,24 @@ pub(crate) async fn state(
     serde_json::from_slice(&read_body(response).await.map_err(unavailable)?).map_err(unavailable)
 }
 
+/// Requests one row of table `key`. `None` if the member at `url` lacks it or cannot send single rows.
+pub(super) async fn row(
+    dialer: &Dialer,
+    token: &RepairToken,
+    url: &str,
+    requester: Metadata,
+    key: &[u8],
+) -> Result<Option<Bytes>, FetchError> {
+    let path = format!("{ROW_PATH}?{}", URL_SAFE_NO_PAD.encode(key));
+    let request = FetchRequest { requester, applied_min: Index::ZERO };
+    let (response, _connection) = match send(dialer, token, url, Method::GET, &path, request).await {
+        Err(FetchError::Unavailable(cause)) if cause == UNSUPPORTED => return Ok(None),
+        result => result?,
+    };
+    let body = timeout(RESPONSE_TIMEOUT, Limited::new(response.into_body(), FRAME_BYTES_MAX).collect()).await;
+    Ok(Some(body.map_err(unavailable)?.map_err(unavailable)?.to_bytes()).filter(|row| !row.is_empty()))
+}
+
 /// Returns a successful response, whose body can be read for as long as the connection exists.
 async fn send(
     dialer: &Dialer,
@@ -109,7 +133,7 @@ async fn send(
     match response.status() {
         StatusCode::OK => Ok((response, connection)),
         StatusCode::GONE => Err(FetchError::Removed),
-        StatusCode::NOT_FOUND => Err(unavailable("it runs etcd or an earlier detcd, which cannot serve this repair")),
+        StatusCode::NOT_FOUND => Err(unavailable(UNSUPPORTED)),
         _ => Err(unavailable(String::from_utf8_lossy(read_body(response).await.unwrap_or_default().trim_ascii()))),
     }
 }
@@ -129,8 +153,10 @@ async fn forward_body(_connection: Connection, mut body: Incoming, chunks: mpsc:
     }
 }
 
-pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer) -> Router {
+pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer, token: &RepairToken) -> Router {
     Router::new()
+        .route(&format!("{CONFIRM_PATH}{}", token.0), get(async || StatusCode::NO_CONTENT))
+        .route(ROW_PATH, get(send_row::<B>))
         .route(STORE_PATH, get(send_store::<B>))
         .route(STATE_PATH, get(send_state::<B>).post(send_state::<B>))
         .with_state((member, dialer))
@@ -156,6 +182,18 @@ async fn send_state<B: Backend>(
     let read = async |_| {
         let state = repair_source::state(&member, request).await?;
         serde_json::to_vec(&state).map(Body::from).map_err(unavailable)
+    };
+    respond_if_confirmed(&member, &dialer, &headers, read).await
+}
+
+async fn send_row<B: Backend>(
+    State((member, dialer)): State<(ServerContext<B>, Dialer)>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Response<Body> {
+    let read = async |_| {
+        let key = URL_SAFE_NO_PAD.decode(uri.query().unwrap_or_default()).map_err(unavailable)?;
+        Ok(Body::from(repair_source::row(&member, &key)?.unwrap_or_default()))
     };
     respond_if_confirmed(&member, &dialer, &headers, read).await
 }

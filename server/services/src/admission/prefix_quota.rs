@@ -13,10 +13,12 @@ use detcd_core::quota::demand::{Lookup, Operation};
 use detcd_core::quota::tenant::{Demand, Exceeded, Resource, TENANTS_MAX, Usage};
 use detcd_io::clock::Instant;
 use detcd_io::codec::quota;
+use detcd_io::fault::Fault;
 use detcd_io::handle::ProposeError;
 use detcd_io::stats::slow::excerpt;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
+use detcd_io::store::health::REREAD_DELAY;
 use tonic::Status;
 
 use crate::auth::Authorizer;
@@ -169,7 +171,17 @@ pub async fn count_usage<B: Backend>(member: ServerContext<B>) {
     tokio::select! {
         biased;
         () = member.driver().stopped() => {}
-        fault = member.store().count_tenants() => drop(member.fail(fault)),
+        fault = count_until_fatal(&member) => drop(member.fail(fault)),
+    }
+}
+
+async fn count_until_fatal<B: Backend>(member: &ServerContext<B>) -> Fault {
+    loop {
+        let fault = member.store().count_tenants().await;
+        if !member.driver().state().store_health().try_restore(&fault) {
+            return fault;
+        }
+        tokio::time::sleep(REREAD_DELAY).await;
     }
 }
 

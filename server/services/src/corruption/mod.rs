@@ -19,3 +19,4 @@ pub mod hashes;
 pub mod initial;
 pub mod periodic;
 pub mod repair_source;
+pub mod restore_values;

@@ -1,9 +1,11 @@
 //! Provides this member's store and Raft state to a peer that is repairing itself. See [`detcd_io::repair`].
 
+use bytes::Bytes;
 use detcd_io::codec::entry::Field;
 use detcd_io::copier::StoreCopy;
 use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
 use detcd_io::store::backend::Backend;
+use detcd_io::store::buckets::{Bucket, RevisionKey};
 use detcd_io::wal::Metadata;
 use detcd_proto::etcdserverpb as pb;
 
@@ -41,6 +43,17 @@ pub async fn state<B: Backend>(member: &ServerContext<B>, request: StateRequest)
     let voters = membership.iter().filter(|peer| !peer.is_learner).map(|peer| (peer.id.0, peer.peer_urls.clone()));
     let term = member.driver().state().term().0;
     Ok(PeerState { id: member.identity().member.0, term, applied, voters: voters.collect() })
+}
+
+/// A verified row of table `key`, whatever the state of the other rows. `None` if it is compacted or not yet committed.
+///
+/// # Errors
+/// This member has not applied the row yet, or its copy is corrupt too.
+pub fn row<B: Backend>(member: &ServerContext<B>, key: &[u8]) -> Result<Option<Bytes>, FetchError> {
+    if RevisionKey::parse(key).is_none_or(|(revision, _)| member.store().current() < revision.main) {
+        return Err(unavailable("it has not applied this revision"));
+    }
+    member.store().backend().get(Bucket::Key, key).map_err(|fault| unavailable(member.fail(fault).message()))
 }
 
 /// Starts a row stream that verifies the store as it is read.

@@ -24,8 +24,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use detcd_common::status::Refused;
+use detcd_common::status::{self, Refused};
 use detcd_core::ids::Revision;
+use detcd_core::reply::Rejected;
 use detcd_core::watch::{Create, Delivery, LargeRevision, SendResult, StreamId, WatcherId, Watchers};
 use detcd_io::clock::{DeadlineTimer, Instant};
 use detcd_io::entropy::Entropy;
@@ -36,6 +37,8 @@ use detcd_io::memory::{Consumer, MemoryBudget, Shares};
 use detcd_io::mutants::mutated;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
+use detcd_io::store::buckets::RevisionKey;
+use detcd_io::store::health::REREAD_DELAY;
 use detcd_io::store::history::{ChunkSize, HistoryRead, Step};
 use detcd_io::store::recent_revisions::RevisionsSince;
 use tokio::sync::mpsc;
@@ -272,12 +275,13 @@ impl<B: Backend> Fanout<B> {
         let unsynced = self.watchers.slow();
         // A scan is not paced, because all of the member's watchers may be waiting behind it.
         if let Some((scan, next)) = self.steps.scanning.take() {
-            self.scan(scan, next)?;
+            self.scan(scan, next).or_else(|fault| self.on_read_error(fault))?;
         } else if self.steps.pacing.is_due(now) {
             let started = Instant::now();
-            self.catch_up()?;
+            let result = self.catch_up();
             now = Instant::now();
             self.steps.pacing.schedule_next(started, now, self.store.current());
+            result.or_else(|fault| self.on_read_error(fault))?;
         }
         if self.watchers.slow() < unsynced {
             self.report_progress_after_catch_up();
@@ -286,6 +290,24 @@ impl<B: Backend> Fanout<B> {
         self.check_leader(now);
         self.shared.wake_readers();
         self.update_metrics();
+        Ok(())
+    }
+
+    /// Watchers that must pass a corrupt value wait until it is restored. If it cannot be, only their streams end.
+    fn on_read_error(&mut self, fault: Fault) -> Result<(), Fault> {
+        let health = self.driver.state().store_health();
+        if health.try_restore(&fault) {
+            self.steps.pacing.due = Instant::now() + REREAD_DELAY;
+            return Ok(());
+        }
+        let value = fault.corrupt_value().filter(|_| health.is_read_only());
+        let Some((revision, _)) = value.and_then(|value| RevisionKey::parse(&value.key)) else { return Err(fault) };
+        for WatcherId { stream, .. } in self.watchers.unsynced_within(i64::MIN, revision.main) {
+            self.streams
+                .get(&stream)
+                .inspect(|state| state.outbox.end(status::status(status::rejected(Rejected::Corrupt))));
+            self.close(stream);
+        }
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use detcd_core::backup::status::SharedStatus;
 use detcd_core::ids::LeaseId;
 use detcd_core::membership;
+use detcd_io::wal::Metadata;
 
 use crate::peers::promotions::NotPromotable;
 use crate::peers::renewals::{Lane, Ttls};
@@ -78,6 +79,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
 
+    /// Gets a row of table `key`. `None` if the peer lacks it, or is etcd or an earlier detcd.
+    fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>>;
+
     /// Gets a peer's version.
     fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions>;
 
@@ -122,6 +126,10 @@ impl MemberClient for NoMembers {
     }
 
     fn promote(&self, _: Vec<String>, _: u64, _: Option<String>) -> ForwardFuture<Vec<membership::Member>> {
+        unreachable_peer()
+    }
+
+    fn row(&self, _: Vec<String>, _: Metadata, _: Bytes) -> ForwardFuture<Option<Bytes>> {
         unreachable_peer()
     }
 

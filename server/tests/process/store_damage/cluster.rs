@@ -1,4 +1,4 @@
-//! A corrupt value in the store of a cluster member.
+//! A corrupt key in the store of a cluster member.
 
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
@@ -42,13 +42,13 @@ async fn leader_transfers_leadership_and_repairs_itself() {
     let leader = cluster.leader().await;
     let node = &mut cluster.nodes[leader];
     let id = node.id().await;
-    replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
+    replace_in_store(&node.test_dir, "account", "Account");
     assert_eq!(balance(node).await.unwrap_err().code(), Code::Unavailable);
     assert_repaired(node, 1).await;
     assert_eq!(node.id().await, id);
     assert!(node.test_dir.log().contains("leadership transfer finished"), "{}", node.test_dir.log());
     let kept = std::fs::read(node.test_dir.data_dir().join("member/corrupt.mdb")).unwrap();
-    assert!(kept.windows(12).any(|window| window == b"balance=9000"));
+    assert!(kept.windows(7).any(|window| window == b"Account"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,7 +56,7 @@ async fn scrub_finds_corruption_that_no_client_reads() {
     let mut cluster = start(&["--store-scrub-interval=300ms"]).await;
     let node = &mut cluster.nodes[1];
     node.test_dir.wait_for_metric("\netcd_store_scrub_progress_ratio 1\n").await;
-    replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
+    replace_in_store(&node.test_dir, "account", "Account");
     assert_repaired(node, 1).await;
 }
 
@@ -68,7 +68,7 @@ async fn corrupt_members_wait_for_the_only_good_one() {
     cluster.nodes[2].signal(Signal::SIGTERM);
     cluster.nodes[2].wait_for_exit();
     for node in &mut cluster.nodes[..2] {
-        replace_in_store(&node.test_dir, "balance=1000", "balance=9000");
+        replace_in_store(&node.test_dir, "account", "Account");
         node.spawn();
     }
     for Node { test_dir, .. } in &cluster.nodes[..2] {
@@ -110,8 +110,10 @@ async fn store_is_not_sent_to_a_caller_that_only_claims_to_be_a_member() {
         header.cluster_id, header.member_id
     );
     let test_dir = &cluster.nodes[0].test_dir;
-    let response = test_dir.request(test_dir.peer_port, "GET /members/store", &headers, b"");
-    assert!(response.starts_with("HTTP/1.1 503") && response.contains("does not confirm"), "{response}");
+    for line in ["GET /members/store", "GET /members/row?AAAAAAAAAAJfAAAAAAAAAAA", "POST /members/raft-state"] {
+        let response = test_dir.request(test_dir.peer_port, line, &headers, b"");
+        assert!(response.starts_with("HTTP/1.1 503") && response.contains("does not confirm"), "{response}");
+    }
 }
 
 /// A page of a mapped file that is cut off raises the same signal as one that the disk cannot read.

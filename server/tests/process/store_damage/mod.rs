@@ -6,6 +6,7 @@ mod campaign;
 mod cluster;
 mod dataset;
 mod single;
+mod values;
 mod wal;
 
 use std::fs::File;

@@ -24,6 +24,7 @@ var DetcdOnly = []string{
 	"etcd_disk_full",
 	"etcd_store_corrupt",
 	"etcd_store_repairs_total",
+	"etcd_store_restored_values_total",
 	"etcd_store_compression_saved_bytes",
 	"etcd_store_format_version",
 	"etcd_store_scrub_progress_ratio",

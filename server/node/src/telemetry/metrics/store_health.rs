@@ -11,7 +11,10 @@ use prometheus::TextEncoder;
 use super::families::Families;
 
 pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>, scrub: &ScrubStats, repairs: u64) {
-    add_corruption(out, member.driver().state().store_health().is_corrupt(), repairs);
+    let health = member.driver().state().store_health();
+    add_corruption(out, health.is_corrupt() || 0 < health.unrestored_values.load(Ordering::Relaxed), repairs);
+    let help = "Number of corrupt values that this member has restored from its peers since startup.";
+    out.counter("etcd_store_restored_values_total", help, health.restored_values.load(Ordering::Relaxed));
     let help = "Version of the store's format. Version 1 has no checksums.";
     let backend = member.store().backend();
     out.gauge("etcd_store_format_version", help, if backend.needs_migration() { 1.0 } else { VERSION.into() });
@@ -29,7 +32,7 @@ pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>, scr
 fn add_corruption(out: &mut Families, is_corrupt: bool, repairs: u64) {
     let help = "1 while this member's store is known to be corrupt, 0 otherwise.";
     out.gauge("etcd_store_corrupt", help, f64::from(u8::from(is_corrupt)));
-    let help = "Number of times that this member has replaced a corrupt store. Kept across restarts.";
+    let help = "Number of times that this member has replaced a corrupt store or WAL. Kept across restarts.";
     out.counter("etcd_store_repairs_total", help, repairs);
 }
 

@@ -1,0 +1,113 @@
+//! Restores corrupt values from peers, while the member keeps serving and voting.
+//!
+//! A row of table `key` never changes, so any peer's copy will do if it matches the checksum that this member stored.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::integrity::RestoreAttempts;
+use detcd_io::clock::Instant;
+use detcd_io::fault::Fault;
+use detcd_io::marks::Mark;
+use detcd_io::store::backend::Backend;
+use detcd_io::store::buckets::Bucket;
+use detcd_io::store::checked::row::{checksum, describe};
+use detcd_io::store::health::CORRUPT_VALUES_MAX;
+use detcd_io::wal::Metadata;
+use futures_util::future::select_all;
+
+use crate::context::ServerContext;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs until the member stops, or halts it so that its whole store is replaced.
+pub async fn run<B: Backend>(member: ServerContext<B>) {
+    tokio::select! {
+        biased;
+        () = member.driver().stopped() => {}
+        fault = restore_until_fatal(&member) => {
+            member.driver().state().store_health().on_fatal_read_error(&fault);
+            drop(member.fail(fault));
+        }
+    }
+}
+
+async fn restore_until_fatal<B: Backend>(member: &ServerContext<B>) -> Fault {
+    let health = member.driver().state().store_health();
+    let started = Instant::now();
+    let mut pending = BTreeMap::new();
+    loop {
+        if pending.is_empty() {
+            health.value_reported().await;
+        } else {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        for key in health.take_corrupt_values() {
+            pending.entry(key).or_insert_with_key(|key| {
+                let hint = "check this machine's disk and memory";
+                tracing::error!(
+                    row = describe(Bucket::Key, key),
+                    hint,
+                    "found a corrupt value; asking the peers for it"
+                );
+                RestoreAttempts::default()
+            });
+        }
+        if CORRUPT_VALUES_MAX < pending.len() {
+            return Fault::store_corrupt(format!("{} values are corrupt", pending.len()));
+        }
+        for (key, mut attempts) in std::mem::take(&mut pending) {
+            match restore(member, &key, &mut attempts, started).await {
+                Ok(true) => {}
+                Ok(false) => drop(pending.insert(key, attempts)),
+                Err(fault) => return fault,
+            }
+        }
+        health.unrestored_values.store(pending.len() as u64, Ordering::Relaxed);
+    }
+}
+
+/// Makes one attempt. Returns whether the corrupt row is gone.
+async fn restore<B: Backend>(
+    member: &ServerContext<B>,
+    key: &Bytes,
+    attempts: &mut RestoreAttempts,
+    started: Instant,
+) -> Result<bool, Fault> {
+    let Err(fault) = member.store().backend().get(Bucket::Key, key) else {
+        return Ok(member.driver().restore_value(key.clone(), None).await);
+    };
+    let Some(corrupt) = fault.corrupt_value() else { return Err(fault) };
+    let requester = Metadata { member: member.identity().member, cluster: member.identity().cluster };
+    let membership = member.store().membership();
+    let others = membership.iter().filter(|peer| peer.id != requester.member);
+    let mut requests: Vec<_> =
+        others.map(|peer| member.forward().row(peer.peer_urls.clone(), requester, key.clone())).collect();
+    let peers = requests.len();
+    let mut lacking = 0;
+    // The first good copy counts, so a peer that is down delays nothing.
+    while !requests.is_empty() {
+        let (response, _, rest) = select_all(requests).await;
+        requests = rest;
+        match response {
+            Ok(Some(value)) if checksum(Bucket::Key, key, &value) == corrupt.checksum => {
+                return Ok(write(member, key, value).await);
+            }
+            Ok(_) => lacking += 1,
+            Err(_) => {}
+        }
+    }
+    if attempts.on_failed(started.elapsed(), peers, lacking) { Err(fault) } else { Ok(false) }
+}
+
+async fn write<B: Backend>(member: &ServerContext<B>, key: &Bytes, value: Bytes) -> bool {
+    let is_written = member.driver().restore_value(key.clone(), Some(value)).await;
+    if is_written {
+        Mark::ValueRestored.hit();
+        member.driver().state().store_health().restored_values.fetch_add(1, Ordering::Relaxed);
+        tracing::info!(row = describe(Bucket::Key, key), "restored a value from a peer");
+    }
+    is_written
+}
