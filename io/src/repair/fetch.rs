@@ -10,6 +10,7 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::membership::Membership;
 use detcd_core::raft::snapshot::Snapshot;
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -26,6 +27,8 @@ use crate::store::row_stream::{Frame, RowDecoder};
 use crate::store::snapshot_metadata::read_metadata;
 use crate::wal::Metadata;
 use crate::workers::install_snapshot::rows::load_stream;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct FetchRequest {
@@ -111,6 +114,14 @@ impl From<Fault> for AttemptError {
     }
 }
 
+/// Puts the peers that respond at all before those that hang, each of which costs a long timeout.
+pub(super) async fn responsive_first<'a, F: Future>(urls: &'a [String], probe: impl Fn(&'a str) -> F) -> Vec<String> {
+    let probes: Vec<_> = urls.iter().map(|url| tokio::time::timeout(PROBE_TIMEOUT, probe(url))).collect();
+    let mut results: Vec<_> = join_all(probes).await.into_iter().zip(urls).collect();
+    results.sort_by_key(|(result, _)| result.is_err());
+    results.into_iter().map(|(_, url)| url.clone()).collect()
+}
+
 /// Tries each peer once. The inner error has every peer's reason.
 pub(super) async fn try_peers<'a, T, F: Future<Output = Result<T, AttemptError>>>(
     urls: &'a [String],
@@ -190,5 +201,20 @@ async fn has_good_copy(source: &impl StoreSource, url: &str, request: FetchReque
             },
             Err(_) => return false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn peer_that_hangs_is_asked_last() {
+        let probe = async |url| {
+            if url == "a" {
+                std::future::pending().await
+            }
+        };
+        assert_eq!(responsive_first(&["a", "b", "c"].map(str::to_owned), probe).await, ["b", "c", "a"]);
     }
 }

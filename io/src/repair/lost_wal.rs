@@ -12,7 +12,7 @@ use detcd_core::integrity::{Barrier, PastVotes};
 use detcd_core::membership::Membership;
 use detcd_core::raft::{HardState, LogPosition, Snapshot};
 
-use super::fetch::{AttemptError, Backoff, FetchedStore, fetch, try_peers};
+use super::fetch::{AttemptError, Backoff, FetchedStore, fetch, responsive_first, try_peers};
 use super::{FetchRequest, HARDWARE_HINT, PeerState, Repair, StateRequest, StoreSource, install, peers};
 use crate::boot::execute::BootError;
 use crate::boot::force_new_cluster::force_log;
@@ -42,7 +42,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         if config.options.recovery == Recovery::ForceNewCluster {
             return self.salvage_wal(owner, error).await;
         }
-        let urls = self.find_peers(owner).await?;
+        let mut urls = self.find_peers(owner).await?;
         if urls.is_empty() {
             return Err(error);
         }
@@ -50,6 +50,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         let history = self.begin(&error).await;
         let mut backoff = Backoff::FIRST;
         let (from, (copy, hard_state)) = loop {
+            urls = responsive_first(&urls, |url| self.source.state(url, owner, StateRequest::Current)).await;
             match try_peers(&urls, |url| self.fetch_after_barrier(url, owner)).await? {
                 Ok(fetched) => break fetched,
                 Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),

@@ -24,7 +24,7 @@ use detcd_core::ids::Index;
 use detcd_core::integrity::RepairLimit;
 use detcd_core::raft::LogPosition;
 
-use self::fetch::{Backoff, try_peers};
+use self::fetch::{Backoff, responsive_first, try_peers};
 pub use self::fetch::{FetchError, FetchRequest, PeerState, StateRequest, StoreSource};
 use self::history::RepairHistory;
 use crate::boot::execute::{BootConfig, BootError, Booted, boot, boot_read_only, lock_and_plan, replay_bytes_max};
@@ -213,6 +213,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
     async fn replace_store_from_peer(&self, log: &Log, urls: &[String]) -> Result<bool, BootError> {
         let Self { disk, config, open, source, .. } = *self;
         let request = FetchRequest { requester: log.recovered.metadata, applied_min: log.base.index };
+        let urls = &responsive_first(urls, |url| source.state(url, request.requester, StateRequest::Current)).await;
         let attempt = |url| fetch::fetch(disk, &config.paths, open, source, url, request);
         let (from, copy) = match try_peers(urls, attempt).await? {
             Ok(fetched) => fetched,
