@@ -6,8 +6,11 @@
 //! Members defragment one at a time: a member announces its intent, then queries its peers, and backs off if any has
 //! announced too. Of two members that can reach each other, at least one sees the other's announcement.
 
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
 use core::time::Duration;
+
+use crate::ids::MemberId;
 
 /// The default of [`ReclaimConfig::free_bytes_min`].
 pub const FREE_BYTES_MIN: u64 = 32 << 20;
@@ -27,6 +30,8 @@ const HISTORY_IN_ALARM: Duration = Duration::from_secs(5);
 /// The minimum time between two defragmentations for the quota.
 const COOLDOWN: Duration = Duration::from_secs(15 * 60);
 const COOLDOWN_WHEN_FULL: Duration = Duration::from_secs(10);
+/// How long a peer must be away before the leader treats its alarm as its own.
+const ABSENCE_MIN: Duration = Duration::from_secs(5);
 
 /// The settings of automatic defragmentation and quota recovery.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -58,7 +63,7 @@ pub struct StoreSample {
     pub in_use: u64,
     pub revision: i64,
     pub compacted: i64,
-    /// Whether this member's own NOSPACE alarm is active.
+    /// Whether a NOSPACE alarm is active that is this member's own, or that it has adopted.
     pub has_alarm: bool,
 }
 
@@ -81,7 +86,7 @@ pub enum ReclaimAction {
     Compact(i64),
     /// Defragment, and call [`Reclaimer::on_attempted`] or [`Reclaimer::on_peer_busy`].
     Defragment,
-    /// Disarm this member's NOSPACE alarm.
+    /// Disarm this member's own and adopted NOSPACE alarms.
     Disarm,
 }
 
@@ -96,13 +101,29 @@ pub struct Reclaimer {
     backoff_polls: usize,
     /// The revision at each poll, back to the newest one that is older than `HISTORY`.
     revisions: VecDeque<(Duration, i64)>,
+    absent_since: BTreeMap<MemberId, Duration>,
 }
 
 impl Reclaimer {
     #[must_use]
     pub fn new(config: ReclaimConfig, quota: Option<u64>) -> Self {
         let quota = quota.filter(|_| config.recovers_quota);
-        Self { config, quota, sparse_since: None, attempted_at: None, backoff_polls: 0, revisions: VecDeque::new() }
+        Self {
+            config,
+            quota,
+            sparse_since: None,
+            attempted_at: None,
+            backoff_polls: 0,
+            revisions: VecDeque::new(),
+            absent_since: BTreeMap::new(),
+        }
+    }
+
+    /// Records which members have an alarm and are away. Returns those whose alarms this member adopts, because they
+    /// would block all writes. A member that returns with a full store raises its alarm again.
+    pub fn adopt_alarms(&mut self, now: Duration, absent: impl Iterator<Item = MemberId>) -> Vec<MemberId> {
+        self.absent_since = absent.map(|id| (id, self.absent_since.get(&id).copied().unwrap_or(now))).collect();
+        self.absent_since.iter().filter(|(_, since)| **since + ABSENCE_MIN <= now).map(|(id, _)| *id).collect()
     }
 
     /// Records a sample and returns the next step.

@@ -300,7 +300,7 @@ pub const FLAGS: &[Flag] = &[
     supported("memory-mlock", Bool, "false", Tuning, "lock the pages that the process has touched into RAM with mlockall, so that they are never swapped out; needs an unlimited RLIMIT_MEMLOCK"),
     supported("bootstrap-defrag-threshold-megabytes", Uint, "0", Tuning, "defragment the database after startup if that reclaims at least this many MiB; 0 disables this"),
     supported("auto-defrag-delay", Duration, "15m0s", Tuning, "defragment online, one member at a time, once half of the store and at least 32MiB have stayed free for this long; 0 disables this"),
-    supported("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm this member's NOSPACE alarm"),
+    supported("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm the NOSPACE alarm"),
     supported("max-learners", Int, "1", Tuning, "maximum number of learners in the cluster; must be the same on all members"),
     supported("snapshot-catchup-entries", Uint64, "5000", Tuning, "number of applied Raft entries kept in memory so that slow followers can catch up; 0 means 5000"),
     supported("auto-cluster", Text, "", Clustering, "bootstrap, join, replace and remove members automatically; lists all possible members in order, as NAME=PEER_URL,... or as one NAME=PEER_URL in which {n} stands for 0 to 8"),

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use detcd_core::command::AlarmKind;
+use detcd_core::ids::MemberId;
 use detcd_core::quota::reclaim::{ReclaimAction, ReclaimConfig, Reclaimer, StoreSample};
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
@@ -27,10 +28,19 @@ pub async fn run<B: Backend>(member: ServerContext<B>, config: ReclaimConfig, di
             tokio::time::sleep(interval).await;
             // The size is stale while a compaction, perhaps another member's, is deleting rows.
             member.store().compactions_done().await;
-            let sample = sample(&member);
+            let owners: Vec<_> =
+                member.store().alarms().of_kind(AlarmKind::NoSpace).map(|alarm| alarm.member).collect();
+            let absent = owners.iter().copied().filter(|owner| is_absent(&member, *owner));
+            let mut alarms = reclaimer.adopt_alarms(started.elapsed(), absent);
+            alarms.extend(owners.contains(&id).then_some(id));
+            let sample = sample(&member, !alarms.is_empty());
             match reclaimer.poll(started.elapsed(), sample) {
                 Some(ReclaimAction::Compact(revision)) => compact(&member, revision).await,
-                Some(ReclaimAction::Disarm) => disarm(&member).await,
+                Some(ReclaimAction::Disarm) => {
+                    for owner in alarms {
+                        disarm(&member, owner).await;
+                    }
+                }
                 Some(ReclaimAction::Defragment) if !member.maintenance().is_defragmenting() => {
                     let _announcement = member.maintenance().announce_defragment();
                     if is_any_peer_defragmenting(&member).await {
@@ -51,7 +61,14 @@ pub async fn run<B: Backend>(member: ServerContext<B>, config: ReclaimConfig, di
     }
 }
 
-fn sample<B: Backend>(member: &ServerContext<B>) -> StoreSample {
+/// Whether this member leads, and `peer` is disconnected or removed.
+fn is_absent<B: Backend>(member: &ServerContext<B>, peer: MemberId) -> bool {
+    let membership = member.store().membership();
+    let is_peer = peer != member.identity().member && (membership.get(peer).is_some() || membership.is_removed(peer));
+    member.driver().state().is_leader() && is_peer && member.transport().active_since(peer).is_none()
+}
+
+fn sample<B: Backend>(member: &ServerContext<B>, has_alarm: bool) -> StoreSample {
     let store = member.store();
     let size = member.store().size();
     StoreSample {
@@ -59,7 +76,7 @@ fn sample<B: Backend>(member: &ServerContext<B>) -> StoreSample {
         in_use: size.in_use,
         revision: store.current(),
         compacted: store.compacted(),
-        has_alarm: store.alarms().of_kind(AlarmKind::NoSpace).any(|alarm| alarm.member == member.identity().member),
+        has_alarm,
     }
 }
 
@@ -92,13 +109,13 @@ async fn compact<B: Backend>(member: &ServerContext<B>, revision: i64) {
     }
 }
 
-async fn disarm<B: Backend>(member: &ServerContext<B>) {
+async fn disarm<B: Backend>(member: &ServerContext<B>, owner: MemberId) {
     let request = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Deactivate.into(),
-        member_id: member.identity().member.0,
+        member_id: owner.0,
         alarm: pb::AlarmType::Nospace.into(),
     };
-    tracing::info!("store is below its quota; disarming the NOSPACE alarm");
+    tracing::info!(%owner, "store is below its quota; disarming the NOSPACE alarm");
     if let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, Field::Alarm, &request).await {
         tracing::warn!(%status, "failed to disarm the NOSPACE alarm");
     }

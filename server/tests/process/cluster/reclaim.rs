@@ -52,3 +52,17 @@ async fn quota_recovery_clears_the_nospace_alarm() {
     let range = pb::RangeRequest { key: put.key, ..Default::default() };
     assert_eq!(cluster.nodes[0].kv().range(range).await.unwrap().into_inner().kvs[0].value, put.value);
 }
+
+#[tokio::test]
+async fn quota_recovery_clears_the_alarm_of_a_dead_member() {
+    let mut cluster = Cluster::start_with_flags(3, &["--quota-auto-recover"]).await;
+    let dead = cluster.follower().await;
+    let member_id = cluster.nodes[dead].id().await;
+    cluster.nodes[dead].kill();
+    let node = &cluster.nodes[(dead + 1) % 3];
+    let action = pb::alarm_request::AlarmAction::Activate.into();
+    let request = pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Nospace.into() };
+    assert_eq!(node.maintenance().alarm(request).await.unwrap().into_inner().alarms.len(), 1);
+    wait_for_status(node, |status| status.errors.is_empty()).await;
+    node.put("after", "the alarm").await;
+}
