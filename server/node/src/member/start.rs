@@ -29,6 +29,7 @@ use crate::peer::auto_cluster::{self, RealEnvironment};
 use crate::peer::discovery::fetch_running_cluster;
 use crate::peer::starting::Starting;
 use crate::platform::descriptors;
+use crate::platform::store_crash;
 use crate::transport::connection_limit::{ConnectionSlots, Listener};
 use crate::transport::dialer::Dialer;
 use crate::transport::resolver::Resolver;
@@ -86,10 +87,13 @@ pub(super) fn entropy() -> Result<Entropy, Failure> {
     Ok(Entropy::from_bytes(seed))
 }
 
-/// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped.
+/// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped. So are those of any
+/// store in a program without the crash handler, which would write no marker and crash again at each start.
 pub(super) fn open_store(disk: RealDisk, data: &Data, directory: &Path) -> Result<Lmdb, Fault> {
     let file = directory.join("data.mdb");
-    if data.paths.corruption_marker().exists() && file.exists() {
+    // A crash during the first start can leave an empty file.
+    let is_unguarded = !store_crash::is_installed() && file.metadata().is_ok_and(|metadata| 0 < metadata.len());
+    if is_unguarded || data.paths.corruption_marker().exists() && file.exists() {
         let mut pages = PageFile::open(&file)?;
         pages.check_tables().and_then(|()| pages.check_free_list())?;
     }

@@ -26,6 +26,10 @@ static MARKER: OnceLock<CString> = OnceLock::new();
 /// The actions that were replaced, in the order of [`SIGNALS`]. Rust's own handlers report stack overflows.
 static PREVIOUS: OnceLock<Vec<SigAction>> = OnceLock::new();
 
+pub(crate) fn is_installed() -> bool {
+    MARKER.get().is_some()
+}
+
 /// Installs the handlers. Only the first call in a process has an effect.
 ///
 /// # Errors

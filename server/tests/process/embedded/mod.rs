@@ -85,3 +85,26 @@ async fn panic_in_a_background_task_stops_only_its_member() {
     put(other.member(0), "b").await.unwrap();
     assert_eq!(keys(&Server::start(&config(&directory)).unwrap()).await, ["a"]);
 }
+
+#[tokio::test]
+async fn zeroed_leaf_page_is_repaired_without_crashing_the_host() {
+    use std::os::unix::fs::FileExt as _;
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(&config(&directory)).unwrap();
+    server.ready().await.unwrap();
+    for number in 0..60 {
+        put(&server, &format!("key-{number:.<300}")).await.unwrap();
+    }
+    server.shutdown().await.unwrap();
+    let path = directory.path().join("data/member/lmdb/data.mdb");
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    for (page, number) in std::fs::read(&path).unwrap().chunks(4096).zip(0..256) {
+        if page.windows(6).any(|window| window == b"key-30") {
+            file.write_all_at(&[0; 4096], number * 4096).unwrap();
+        }
+    }
+    let server = Server::start(&config(&directory)).unwrap();
+    server.ready().await.unwrap();
+    assert_eq!(keys(&server).await.len(), 60);
+    assert!(directory.path().join("data/member/corrupt.mdb").exists());
+}
