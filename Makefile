@@ -125,7 +125,7 @@ check: deny ## Check dependencies, formatting, clippy, rustdoc, the Raft API and
 	cargo test --workspace --exclude detcd-sim --test tidy
 
 check-extras: ## Type-check the fuzz targets, and detcd-embed without its default features
-	RUSTFLAGS="--cfg fuzzing" cargo check --locked --manifest-path fuzz/Cargo.toml
+	RUSTFLAGS="--cfg fuzzing" cargo check --locked --manifest-path fuzz/Cargo.toml --target-dir target/fuzz-check
 	cargo clippy -p detcd-embed --no-default-features -- -D warnings
 
 deny: ## Check the licences, bans, duplicates and advisories of dependencies (needs cargo-deny)

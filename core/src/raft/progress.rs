@@ -18,11 +18,11 @@ pub struct Progress {
     pub next: Index,
     /// How entries are sent.
     pub flow: ProgressState,
-    /// Whether the follower has responded since the last quorum check.
+    /// Whether the follower has responded since the last quorum check. See [`Self::recent_active`].
     pub heard: bool,
-    /// The highest commit index sent to the follower.
+    /// The highest commit index sent to the follower. See [`Self::sent_commit`].
     pub told: Index,
-    /// The highest read token that the follower has acknowledged.
+    /// The highest read token that the follower has acknowledged. See [`Self::acknowledged_read`].
     pub proved: u64,
 }
 

@@ -93,7 +93,7 @@ impl Overrides {
                 }
                 _ => {
                     return Err(format!(
-                        "unknown override {entry:?}: expected one of {} proxy, or one of these with a number: {}",
+                        "unknown override {entry:?}: expected one of {} proxy, or one of these with a number: {}=",
                         SWITCHES.join(" "),
                         NUMERIC_OVERRIDES.join("= ")
                     ));
