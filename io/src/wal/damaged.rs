@@ -133,9 +133,7 @@ pub async fn replace<D: Disk>(
         if keep == Keep::Damaged && Some(name) != old_names.last() && is_intact(disk, dir, *name).await {
             remove_if_exists(disk, &path).await?;
         } else {
-            let kept = unused_broken_path(disk, &path).await.map_err(Fault::disk("find a backup name for", &path))?;
-            disk.rename(&path, &kept).await.map_err(Fault::disk("rename", &path))?;
-            tracing::warn!(path = %kept.display(), "set a segment of the corrupt WAL aside");
+            set_aside(disk, &path).await?;
         }
     }
     disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))
@@ -146,4 +144,23 @@ async fn is_intact(disk: &impl Disk, dir: &Path, name: SegmentName) -> bool {
     let Ok(mut decoder) = open_decoder(disk, dir, &[name]).await else { return false };
     while let Ok(Some(_)) = decoder.next().await {}
     disk.stat(decoder.path()).await.is_ok_and(|stat| stat.size_bytes == decoder.offset())
+}
+
+/// Sets aside the segments up to `damaged`, unless a replay from `start` reads them. etcd and the tools read every
+/// segment, and accept no gap between two.
+pub async fn set_aside_up_to(disk: &impl Disk, dir: &Path, damaged: SegmentName, start: Index) -> Result<(), Fault> {
+    let names = list_segments(disk, dir).await?;
+    let needed = names.iter().rposition(|name| name.index <= start).unwrap_or(0);
+    for name in names[..needed].iter().filter(|name| name.seq <= damaged.seq) {
+        set_aside(disk, &dir.join(name.to_string())).await?;
+        disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
+    }
+    Ok(())
+}
+
+async fn set_aside(disk: &impl Disk, path: &Path) -> Result<(), Fault> {
+    let kept = unused_broken_path(disk, path).await.map_err(Fault::disk("find a backup name for", path))?;
+    disk.rename(path, &kept).await.map_err(Fault::disk("rename", path))?;
+    tracing::warn!(path = %kept.display(), "set a segment of the corrupt WAL aside");
+    Ok(())
 }

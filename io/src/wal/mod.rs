@@ -44,7 +44,7 @@ use std::sync::Arc;
 use detcd_core::ids::Index;
 use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
-pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, verify_synced};
+pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, set_aside_up_to, verify_synced};
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};

@@ -163,7 +163,7 @@ pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, expected: LogPosition) -
     {
         return Ok(recovered);
     }
-    let newest = snapshot_records(disk, dir).await?.last().map_or(LogPosition::ZERO, |snapshot| snapshot.position);
+    let newest = newest_snapshot_record(disk, dir).await?.map_or(LogPosition::ZERO, |snapshot| snapshot.position);
     read(disk, dir, newest).await
 }
 

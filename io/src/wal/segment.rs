@@ -30,6 +30,10 @@ pub struct SegmentName {
 }
 
 impl SegmentName {
+    pub(crate) fn of_path(path: &Path) -> Option<Self> {
+        Self::parse(path.file_name()?.to_str()?)
+    }
+
     /// Parses a file name. Returns `None` if it is not a segment name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {

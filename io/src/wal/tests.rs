@@ -214,7 +214,7 @@ fn open_newest(disk: &MemoryDisk, hint: LogPosition) -> Result<(Recovered, LogPo
 }
 
 #[test]
-fn older_segments_are_read_only_if_snapshot_hint_is_wrong() {
+fn wrong_snapshot_hint_and_damage_in_an_unneeded_segment_are_harmless() {
     let (disk, mut wal) = new_wal(512);
     let last = fill(&mut wal, 4);
     let (first, newest) = (wal.segments[0].path.clone(), snapshot_at(last));
@@ -234,7 +234,7 @@ fn older_segments_are_read_only_if_snapshot_hint_is_wrong() {
     bytes[40] ^= 1;
     disk.put(&first, bytes);
     assert_eq!(open_newest(&disk, newest.position).unwrap().1, newest.position);
-    assert!(matches!(open_newest(&disk, position(last - 1, 1)), Err(WalError::Corrupt(error)) if error.file == first));
+    assert_eq!(open_newest(&disk, position(last - 1, 1)).unwrap().1, newest.position);
 }
 
 #[test]

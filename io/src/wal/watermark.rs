@@ -75,7 +75,7 @@ impl Watermark {
 
     /// Checks that a WAL whose readable records end at this offset has lost none that was synced.
     pub(super) fn check_end(self, file: &Path, offset: u64) -> Result<(), WalError> {
-        let name = file.file_name().and_then(|name| SegmentName::parse(name.to_str()?));
+        let name = SegmentName::of_path(file);
         let is_short = name.is_some_and(|name| (name.seq, offset) < (self.seq, self.offset));
         if is_short { Err(self.error_at(file, offset)) } else { Ok(()) }
     }

@@ -196,7 +196,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                     self.scrubber.advance(self.store.backend(), &self.stats.scrub).map_or_else(report_corrupt_value, |()| Ok(None))
                 }
                 () = self.wal_scrubber.due() => {
-                    Ok(self.wal_scrubber.advance(&self.disk, &self.config.paths).await.then_some(Completion::WalDamaged))
+                    let result = self.wal_scrubber.advance(&self.disk, &self.config.paths).await;
+                    result.map(|is_damaged| is_damaged.then_some(Completion::WalDamaged))
                 }
             };
             let completion = match result {

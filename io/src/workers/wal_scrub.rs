@@ -13,7 +13,7 @@ use crate::clock::{Instant, sleep_until_deadline};
 use crate::disk::{Disk, File};
 use crate::fault::{Fault, OsErrorKind};
 use crate::snap;
-use crate::wal::{Verifier, WalError};
+use crate::wal::{self, SegmentName, Verifier, WalError};
 
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -24,13 +24,15 @@ pub(super) struct WalScrubber<F> {
     start: Index,
     running: Option<Verifier<F>>,
     is_damaged: bool,
+    /// The segment with invalid records. A failed read sets none aside.
+    corrupt_segment: Option<SegmentName>,
 }
 
 impl<F: File> WalScrubber<F> {
     /// `None` disables the scrub.
     pub(super) fn new(interval: Option<Duration>) -> Self {
         let due = interval.map(|interval| Instant::now() + interval.min(FIRST_DELAY_MAX));
-        Self { interval, due, start: Index::ZERO, running: None, is_damaged: false }
+        Self { interval, due, start: Index::ZERO, running: None, is_damaged: false, corrupt_segment: None }
     }
 
     /// Waits until a step is due. Cancel safe.
@@ -39,7 +41,7 @@ impl<F: File> WalScrubber<F> {
     }
 
     /// Verifies one chunk. Returns whether the WAL is damaged.
-    pub(super) async fn advance(&mut self, disk: &impl Disk<File = F>, paths: &MemberPaths) -> bool {
+    pub(super) async fn advance(&mut self, disk: &impl Disk<File = F>, paths: &MemberPaths) -> Result<bool, Fault> {
         let started = Instant::now();
         let result = self.verify(disk, paths).await;
         let delay = match result {
@@ -48,9 +50,15 @@ impl<F: File> WalScrubber<F> {
             Err(_) => self.interval.min(Some(RETRY_DELAY_MAX)),
         };
         self.due = delay.and_then(|delay| Instant::now().checked_add(delay));
-        match result {
+        Ok(match result {
             Ok(continues) => {
                 if !continues && std::mem::take(&mut self.is_damaged) {
+                    if let Some(segment) = self.corrupt_segment.take() {
+                        match wal::set_aside_up_to(disk, &paths.wal_dir, segment, self.start).await {
+                            Err(fault) if fault.is_no_space() => {}
+                            result => result?,
+                        }
+                    }
                     tracing::info!("the WAL that a restart needs is intact again");
                 }
                 false
@@ -62,9 +70,12 @@ impl<F: File> WalScrubber<F> {
                 let hint = "do not restart this member until it logs that the WAL is intact; check its disk";
                 tracing::error!(%error, hint, "found corruption in the WAL; writing a snapshot past it");
                 self.is_damaged = true;
+                if let WalError::Corrupt(error) = error {
+                    self.corrupt_segment = SegmentName::of_path(&error.file);
+                }
                 true
             }
-        }
+        })
     }
 
     /// Returns whether the pass continues.

@@ -45,7 +45,7 @@ fn wal_is_created_atomically_inside_an_existing_directory() {
     let calls = disk.take_calls();
     assert_eq!(calls[..5], ["create", "empty", "allocate", "write", "sync"].map(|call| format!("{call} m/wal/0.tmp")));
     let rename = "rename m/wal/0.tmp to m/wal/0000000000000000-0000000000000000.wal";
-    assert_eq!(calls[5..], [rename, "sync m/wal", "sync m"]);
+    assert_eq!(calls[5..], ["remove m/wal/watermark.tmp", rename, "sync m/wal", "sync m"]);
 }
 
 #[test]

@@ -163,6 +163,10 @@ async fn scrub_snapshots_past_wal_damage_so_that_a_restart_loses_nothing() {
         for node in &cluster.nodes {
             node.test_dir.wait_for_log("found corruption in the WAL").await;
             node.test_dir.wait_for_log("is intact again").await;
+            // etcd and the tools read every segment.
+            let dir = node.test_dir.data_dir().join("member/wal");
+            detcd_io::wal::snapshot_records(&detcd_io::disk::RealDisk::default(), &dir).await.unwrap();
+            assert_eq!(wal_files(node, ".broken").len(), 1);
         }
         for node in &mut cluster.nodes {
             node.kill();
