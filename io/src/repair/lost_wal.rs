@@ -48,10 +48,11 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
         tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
         let history = self.begin(&error).await;
+        let applied = self.read_store().await?.map_or(Index::ZERO, |(store, _)| store.mark.index);
         let mut backoff = Backoff::FIRST;
         let (from, (copy, hard_state)) = loop {
             urls = responsive_first(&urls, |url| self.source.state(url, owner, StateRequest::Current)).await;
-            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner)).await? {
+            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner, applied)).await? {
                 Ok(fetched) => break fetched,
                 Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),
             }
@@ -60,9 +61,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         let paths = &config.paths;
         let base = install::save_snap_file(disk, paths, &copy.snapshot, &copy.membership).await?;
         wal::replace(disk, &config.wal_options(), owner, &base, &[], hard_state, Keep::Damaged).await?;
-        if marker::check(disk, paths).await.is_err() {
-            install::set_aside(disk, paths, copy.has_reserve).await?;
-        }
+        install::set_aside(disk, paths, copy.has_reserve).await?;
         install::stage(disk, paths, base.position).await?;
         received::install(disk, paths, base.position).await?;
         history.record(disk, paths, self.limit).await;
@@ -110,8 +109,21 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Ok(if is_complete && others.is_empty() { Vec::new() } else { peers::with_initial_cluster(config, others) })
     }
 
-    async fn fetch_after_barrier(&self, url: &str, owner: Metadata) -> Result<(FetchedStore, HardState), AttemptError> {
+    /// `applied` is the applied index of the local store.
+    async fn fetch_after_barrier(
+        &self,
+        url: &str,
+        owner: Metadata,
+        applied: Index,
+    ) -> Result<(FetchedStore, HardState), AttemptError> {
         let Self { disk, config, open, source, .. } = *self;
+        // Checked first, because each barrier would bring a cluster with another history one entry closer.
+        let peer_applied = source.state(url, owner, StateRequest::Current).await?.applied;
+        if peer_applied < applied.0 {
+            return Err(AttemptError::Retry(format!(
+                "it has applied {peer_applied} entries, and this member {applied}; was it wiped or restored?"
+            )));
+        }
         let mut request = StateRequest::AfterBarrier;
         if mutated!(WalRepairWithoutBarrier) {
             request = StateRequest::Current;

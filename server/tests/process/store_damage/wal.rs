@@ -181,3 +181,25 @@ async fn scrub_snapshots_past_wal_damage_so_that_a_restart_loses_nothing() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_does_not_replace_a_store_that_is_ahead_of_wiped_peers() {
+    let mut cluster = Cluster::start(3).await;
+    put_zeros(&cluster.nodes[0], &["key-1"; 20]).await;
+    cluster.nodes[0].signal(Signal::SIGTERM);
+    cluster.nodes[0].wait_for_exit();
+    flip_bit_of(&cluster.nodes[0], "key-1");
+    for node in &mut cluster.nodes[1..] {
+        node.kill();
+        fs::remove_dir_all(node.test_dir.data_dir()).unwrap();
+    }
+    cluster.nodes[1..].iter_mut().for_each(Node::spawn);
+    cluster.nodes[1].wait_until_serving().await;
+    let node = &mut cluster.nodes[0];
+    node.spawn();
+    node.test_dir.wait_for_log("was it wiped or restored?").await;
+    node.kill();
+    node.test_dir.force_new_cluster();
+    node.start().await;
+    assert_eq!(count(node).await, 1);
+}
