@@ -34,7 +34,7 @@ use crate::member::run::{Counters, Shared, Threads};
 use crate::member::start::{Ports, check_mode, log_notices, open_store};
 use crate::member::{revision_times, snap_note, start_lines};
 use crate::peer::member_client::HttpMemberClient;
-use crate::peer::repair::RepairToken;
+use crate::peer::repair_tokens::RepairTokens;
 use crate::peer::{Membership, Network};
 use crate::platform::one_worker::{EventFdWaker, on_one_worker};
 use crate::platform::priority;
@@ -60,16 +60,16 @@ pub(super) struct RealHost<'a> {
     resources: Resources<'a>,
     ports: Ports,
     tracer: Option<Arc<Tracer>>,
-    repair_token: RepairToken,
+    repair_tokens: RepairTokens,
     repair_started: Notify,
     running: Option<RunningGuard<'a>>,
     network: Option<Network>,
 }
 
 impl<'a> RealHost<'a> {
-    pub(super) fn new(resources: Resources<'a>, ports: Ports, tracer: Option<Arc<Tracer>>) -> std::io::Result<Self> {
-        let repair_token = RepairToken::random()?;
-        Ok(Self { resources, ports, tracer, repair_token, repair_started: Notify::new(), running: None, network: None })
+    pub(super) fn new(resources: Resources<'a>, ports: Ports, tracer: Option<Arc<Tracer>>) -> Self {
+        let repair_tokens = RepairTokens::default();
+        Self { resources, ports, tracer, repair_tokens, repair_started: Notify::new(), running: None, network: None }
     }
 
     fn report_status(&self, status: &'static str) {
@@ -96,7 +96,7 @@ impl<'a> Host for RealHost<'a> {
             dialer: &self.ports.dialer,
             starting: &self.ports.starting,
             manager: &self.resources.shared.environment.manager,
-            token: self.repair_token.clone(),
+            tokens: self.repair_tokens.clone(),
             started: &self.repair_started,
         }
     }
@@ -149,7 +149,7 @@ impl<'a> Host for RealHost<'a> {
         self.network = Some(network.clone());
         context::Network {
             transport: Arc::new(network),
-            forward: Arc::new(HttpMemberClient::new(dialer, self.repair_token.clone())),
+            forward: Arc::new(HttpMemberClient::new(dialer, self.repair_tokens.clone())),
         }
     }
 
@@ -167,7 +167,7 @@ impl<'a> Host for RealHost<'a> {
             tracer: self.tracer,
         };
         let metrics = Metrics::new(&parts.member, &counters.journal(), sources, config);
-        let router = listeners::peer_router(parts.member.clone(), network.clone(), dialer, &self.repair_token);
+        let router = listeners::peer_router(parts.member.clone(), network.clone(), dialer, &self.repair_tokens);
         if config.features.initial_corrupt_check {
             starting.serve_hashes(router.clone());
         }

@@ -36,7 +36,7 @@ use crate::grpc::services::GrpcServices;
 use crate::http;
 use crate::http::access::Access;
 use crate::member::failure::Failure;
-use crate::peer::repair::RepairToken;
+use crate::peer::repair_tokens::RepairTokens;
 use crate::peer::{self, Network};
 use crate::platform::descriptors;
 use crate::telemetry::metrics::Metrics;
@@ -280,10 +280,10 @@ pub(crate) fn peer_router<B: Backend>(
     member: ServerContext<B>,
     network: Network,
     dialer: Dialer,
-    token: &RepairToken,
+    tokens: &RepairTokens,
 ) -> Router {
     let member_api =
-        peer::members_api::router(member.clone()).merge(peer::repair::router(member.clone(), dialer, token));
+        peer::members_api::router(member.clone()).merge(peer::repair::router(member.clone(), dialer, tokens));
     http::peer_router(member).merge(peer::router(network)).merge(member_api)
 }
 

@@ -25,7 +25,8 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::http::text;
 use crate::member::listeners::ClientListener;
-use crate::peer::repair::{self, RepairToken};
+use crate::peer::repair;
+use crate::peer::repair_tokens::RepairTokens;
 use crate::peer::starting::Starting;
 use crate::platform::systemd::{ServiceManager, Stage};
 use crate::telemetry::metrics::store_health;
@@ -41,22 +42,22 @@ pub(super) struct PeerSource<'a> {
     pub(super) dialer: &'a Dialer,
     pub(super) starting: &'a Starting,
     pub(super) manager: &'a ServiceManager,
-    pub(super) token: RepairToken,
+    pub(super) tokens: RepairTokens,
     /// Notified when a repair starts.
     pub(super) started: &'a Notify,
 }
 
 impl StoreSource for PeerSource<'_> {
     async fn fetch(&self, url: &str, request: FetchRequest) -> Result<mpsc::Receiver<Bytes>, FetchError> {
-        repair::fetch(self.dialer, &self.token, url, request).await
+        repair::fetch(self.dialer, &self.tokens, url, request).await
     }
 
     async fn state(&self, url: &str, requester: Metadata, request: StateRequest) -> Result<PeerState, FetchError> {
-        repair::state(self.dialer, &self.token, url, requester, request).await
+        repair::state(self.dialer, &self.tokens, url, requester, request).await
     }
 
     fn on_repair_started(&self, cause: &BootError) {
-        self.starting.repairing(self.token.clone());
+        self.starting.repairing(self.tokens.clone());
         self.manager.enter(Stage::Starting(if cause.needs_new_wal() {
             "repairing the WAL"
         } else {

@@ -206,8 +206,7 @@ async fn boot_and_run(
         entropy: entropy()?,
         wall_millis: wall_millis(),
     };
-    let host = RealHost::new(Resources { config, shared, counters, threads, started }, ports, tracer)
-        .map_err(Failure::Process)?;
+    let host = RealHost::new(Resources { config, shared, counters, threads, started }, ports, tracer);
     let stopped = start::run(config, host, start).await.inspect_err(|failure| {
         if let lifecycle::Failure::Boot(error) = failure {
             counters.update(|journal| journal.on_bootstrap_error(error.reason()));

@@ -30,7 +30,8 @@ use super::members_api::{
     BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, RENEW_BATCH_PATH, RenewBatchRequest,
     RenewBatchResponse,
 };
-use super::repair::{self, RepairToken};
+use super::repair;
+use super::repair_tokens::RepairTokens;
 use super::{headers, timeouts};
 use crate::transport::dialer::Dialer;
 
@@ -44,7 +45,7 @@ const MEMBERS_MAX: usize = 64;
 pub(crate) struct HttpMemberClient {
     idle: Arc<Mutex<BTreeMap<String, Vec<Connection>>>>,
     dialer: Dialer,
-    repair_token: RepairToken,
+    repair_tokens: RepairTokens,
 }
 
 /// A request that can be sent more than once.
@@ -95,8 +96,8 @@ impl PeerRequest {
 }
 
 impl HttpMemberClient {
-    pub(crate) fn new(dialer: Dialer, repair_token: RepairToken) -> Self {
-        Self { idle: Arc::default(), dialer, repair_token }
+    pub(crate) fn new(dialer: Dialer, repair_tokens: RepairTokens) -> Self {
+        Self { idle: Arc::default(), dialer, repair_tokens }
     }
 
     /// Tries the URLs in order, and returns the first response.
@@ -269,10 +270,10 @@ impl MemberClient for HttpMemberClient {
     }
 
     fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>> {
-        let Self { dialer, repair_token, .. } = self.clone();
+        let Self { dialer, repair_tokens, .. } = self.clone();
         Box::pin(async move {
             for url in &urls {
-                if let Ok(row) = repair::row(&dialer, &repair_token, url, requester, &key).await {
+                if let Ok(row) = repair::row(&dialer, &repair_tokens, url, requester, &key).await {
                     return Ok(row);
                 }
             }

@@ -34,6 +34,7 @@ mod probe;
 mod receive;
 mod remote;
 pub(crate) mod repair;
+pub(crate) mod repair_tokens;
 mod routes;
 pub(crate) mod serve;
 pub(crate) mod starting;

@@ -10,7 +10,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::HeaderName;
-use axum::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use axum::http::request::{Builder, Parts};
+use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -31,6 +32,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::client::{BUFFER_BYTES, Connection, full_body, read_body};
+use super::repair_tokens::{CONFIRM_PATH, RECEIVED, RECEIVER, RepairTokens};
 use super::{headers, timeouts};
 use crate::http::text;
 use crate::transport::dialer::Dialer;
@@ -41,8 +43,6 @@ const ROW_PATH: &str = "/members/row";
 const UNSUPPORTED: &str = "it runs etcd or an earlier detcd, which cannot serve this repair";
 /// A POST commits a barrier first.
 const STATE_PATH: &str = "/members/raft-state";
-/// A repairing member responds with 204 to this path followed by its token.
-const CONFIRM_PATH: &str = "/members/repair/";
 const TOKEN: HeaderName = HeaderName::from_static("x-detcd-repair-token");
 const APPLIED_MIN: HeaderName = HeaderName::from_static("x-detcd-applied-min");
 /// The sender confirms the token, commits its store and may wait for other copies before it responds.
@@ -50,30 +50,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Chunks buffered between the network and the store.
 const CHUNKS_MAX: usize = 16;
 
-/// The secret of one repairing process.
-#[derive(Clone, Debug)]
-pub(crate) struct RepairToken(String);
-
-impl RepairToken {
-    pub(crate) fn random() -> io::Result<Self> {
-        let mut bytes = [0; 16];
-        getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-        Ok(Self(format!("{:032x}", u128::from_ne_bytes(bytes))))
-    }
-
-    pub(super) fn is_confirmed_by(&self, path: &str) -> bool {
-        path.strip_prefix(CONFIRM_PATH) == Some(&self.0)
-    }
-}
-
 /// Requests the store of the member at `url`.
 pub(crate) async fn fetch(
     dialer: &Dialer,
-    token: &RepairToken,
+    tokens: &RepairTokens,
     url: &str,
     request: FetchRequest,
 ) -> Result<mpsc::Receiver<Bytes>, FetchError> {
-    let (response, connection) = send(dialer, token, url, Method::GET, STORE_PATH, request).await?;
+    let (response, connection) = send(dialer, tokens, url, Method::GET, STORE_PATH, request).await?;
     let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
     task::spawn(forward_body(connection, response.into_body(), sender));
     Ok(chunks)
@@ -82,28 +66,28 @@ pub(crate) async fn fetch(
 /// Requests the Raft state of the member at `url`.
 pub(crate) async fn state(
     dialer: &Dialer,
-    token: &RepairToken,
+    tokens: &RepairTokens,
     url: &str,
     requester: Metadata,
     request: StateRequest,
 ) -> Result<PeerState, FetchError> {
     let method = if request == StateRequest::AfterBarrier { Method::POST } else { Method::GET };
     let request = FetchRequest { requester, applied_min: Index::ZERO };
-    let (response, _connection) = send(dialer, token, url, method, STATE_PATH, request).await?;
+    let (response, _connection) = send(dialer, tokens, url, method, STATE_PATH, request).await?;
     serde_json::from_slice(&read_body(response).await.map_err(unavailable)?).map_err(unavailable)
 }
 
 /// Requests one row of table `key`. `None` if the member at `url` lacks it or cannot send single rows.
 pub(super) async fn row(
     dialer: &Dialer,
-    token: &RepairToken,
+    tokens: &RepairTokens,
     url: &str,
     requester: Metadata,
     key: &[u8],
 ) -> Result<Option<Bytes>, FetchError> {
     let path = format!("{ROW_PATH}?{}", URL_SAFE_NO_PAD.encode(key));
     let request = FetchRequest { requester, applied_min: Index::ZERO };
-    let (response, _connection) = match send(dialer, token, url, Method::GET, &path, request).await {
+    let (response, _connection) = match send(dialer, tokens, url, Method::GET, &path, request).await {
         Err(FetchError::Unavailable(cause)) if cause == UNSUPPORTED => return Ok(None),
         result => result?,
     };
@@ -114,20 +98,22 @@ pub(super) async fn row(
 /// Returns a successful response, whose body can be read for as long as the connection exists.
 async fn send(
     dialer: &Dialer,
-    token: &RepairToken,
+    tokens: &RepairTokens,
     url: &str,
     method: Method,
     path: &str,
     FetchRequest { requester, applied_min }: FetchRequest,
 ) -> Result<(Response<Incoming>, Connection), FetchError> {
-    let mut connection = Connection::open(dialer, &Url::parse(url).map_err(unavailable)?).await.map_err(unavailable)?;
+    let url = Url::parse(url).map_err(unavailable)?;
+    let mut connection = Connection::open(dialer, &url).await.map_err(unavailable)?;
+    let token = tokens.issue(url, format!("{method} {path}")).map_err(unavailable)?;
     let request = Request::builder()
         .method(method)
         .uri(path)
         .header(headers::CLUSTER, headers::id_value(requester.cluster))
         .header(headers::FROM, headers::id_value(requester.member.0))
         .header(APPLIED_MIN, applied_min.0)
-        .header(TOKEN, &token.0);
+        .header(TOKEN, &token.text);
     let request = request.body(full_body(Bytes::new())).map_err(unavailable)?;
     let response = connection.send(request, RESPONSE_TIMEOUT).await.map_err(unavailable)?;
     match response.status() {
@@ -153,9 +139,14 @@ async fn forward_body(_connection: Connection, mut body: Incoming, chunks: mpsc:
     }
 }
 
-pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer, token: &RepairToken) -> Router {
+pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer, tokens: &RepairTokens) -> Router {
+    let tokens = tokens.clone();
+    let confirm = move |head: Parts| {
+        let is_valid = tokens.confirms(head.uri.path(), &head.headers);
+        std::future::ready(if is_valid { StatusCode::NO_CONTENT } else { StatusCode::NOT_FOUND })
+    };
     Router::new()
-        .route(&format!("{CONFIRM_PATH}{}", token.0), get(async || StatusCode::NO_CONTENT))
+        .route(&format!("{CONFIRM_PATH}{{token}}"), get(confirm))
         .route(ROW_PATH, get(send_row::<B>))
         .route(STORE_PATH, get(send_store::<B>))
         .route(STATE_PATH, get(send_state::<B>).post(send_state::<B>))
@@ -164,51 +155,56 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>, dialer: Dialer, token
 
 async fn send_store<B: Backend>(
     State((member, dialer)): State<(ServerContext<B>, Dialer)>,
-    headers: HeaderMap,
+    head: Parts,
 ) -> Response<Body> {
     let open = async |request| {
         let copy = repair_source::open(&member, request).await?;
         Ok(Body::from_stream(futures_util::stream::try_unfold(copy, next_chunk)))
     };
-    respond_if_confirmed(&member, &dialer, &headers, open).await
+    respond_if_confirmed(&member, &dialer, &head, open).await
 }
 
 async fn send_state<B: Backend>(
     State((member, dialer)): State<(ServerContext<B>, Dialer)>,
-    method: Method,
-    headers: HeaderMap,
+    head: Parts,
 ) -> Response<Body> {
-    let request = if method == Method::POST { StateRequest::AfterBarrier } else { StateRequest::Current };
+    let request = if head.method == Method::POST { StateRequest::AfterBarrier } else { StateRequest::Current };
     let read = async |_| {
         let state = repair_source::state(&member, request).await?;
         serde_json::to_vec(&state).map(Body::from).map_err(unavailable)
     };
-    respond_if_confirmed(&member, &dialer, &headers, read).await
+    respond_if_confirmed(&member, &dialer, &head, read).await
 }
 
 async fn send_row<B: Backend>(
     State((member, dialer)): State<(ServerContext<B>, Dialer)>,
-    uri: Uri,
-    headers: HeaderMap,
+    head: Parts,
 ) -> Response<Body> {
     let read = async |_| {
-        let key = URL_SAFE_NO_PAD.decode(uri.query().unwrap_or_default()).map_err(unavailable)?;
+        let key = URL_SAFE_NO_PAD.decode(head.uri.query().unwrap_or_default()).map_err(unavailable)?;
         Ok(Body::from(repair_source::row(&member, &key)?.unwrap_or_default()))
     };
-    respond_if_confirmed(&member, &dialer, &headers, read).await
+    respond_if_confirmed(&member, &dialer, &head, read).await
 }
 
 async fn respond_if_confirmed<B: Backend, F: Future<Output = Result<Body, FetchError>>>(
     member: &ServerContext<B>,
     dialer: &Dialer,
-    headers: &HeaderMap,
+    head: &Parts,
     respond: impl FnOnce(FetchRequest) -> F,
 ) -> Response<Body> {
-    let Some((request, token)) = parse_request(headers) else {
+    let Some((request, token)) = parse_request(&head.headers) else {
         return text(StatusCode::BAD_REQUEST, "invalid store request\n".to_owned());
     };
     let body = async {
-        if !is_confirmed(dialer, &repair_source::requester_urls(member, request.requester)?, token).await {
+        let membership = member.store().membership();
+        let own_urls = membership.get(member.identity().member).map(|own| own.peer_urls.join(",")).unwrap_or_default();
+        let confirmation = || {
+            Request::get(format!("{CONFIRM_PATH}{token}"))
+                .header(RECEIVED, format!("{} {}", head.method, head.uri))
+                .header(RECEIVER, &own_urls)
+        };
+        if !is_confirmed(dialer, &repair_source::requester_urls(member, request.requester)?, confirmation).await {
             let id = request.requester.member;
             return Err(FetchError::Unavailable(format!("member {id} does not confirm the request at its peer URLs")));
         }
@@ -229,10 +225,10 @@ fn parse_request(map: &HeaderMap) -> Option<(FetchRequest, &str)> {
     Some((FetchRequest { requester, applied_min }, token))
 }
 
-async fn is_confirmed(dialer: &Dialer, urls: &[String], token: &str) -> bool {
+async fn is_confirmed(dialer: &Dialer, urls: &[String], confirmation: impl Fn() -> Builder) -> bool {
     for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
         let status = async {
-            let request = Request::get(format!("{CONFIRM_PATH}{token}")).body(full_body(Bytes::new())).ok()?;
+            let request = confirmation().body(full_body(Bytes::new())).ok()?;
             let mut connection = Connection::open(dialer, &url).await.ok()?;
             Some(connection.send(request, timeouts::RESPONSE).await.ok()?.status())
         };

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tower_service::Service as _;
 
 use super::members_api::HASH_KV_PATH;
-use super::repair::RepairToken;
+use super::repair_tokens::RepairTokens;
 use super::routes::{abort_connection, empty};
 use crate::http::text;
 
@@ -25,7 +25,7 @@ enum Stage {
     /// The member has never run.
     New,
     /// Waiting for a peer's store. Requests are rejected, because that peer may be waiting for this member's.
-    Repairing(RepairToken),
+    Repairing(RepairTokens),
     /// Running the initial corruption check. Peers may be running theirs at the same time, so hash requests are served.
     CheckingCorruption(Router),
     /// All requests are served.
@@ -49,9 +49,9 @@ impl Starting {
         self.stage.send_replace(Stage::New);
     }
 
-    /// Records that the member is repairing its store, and confirms requests for a store that carry `token`.
-    pub(crate) fn repairing(&self, token: RepairToken) {
-        self.stage.send_replace(Stage::Repairing(token));
+    /// Records that the member is repairing its store, and confirms its requests.
+    pub(crate) fn repairing(&self, tokens: RepairTokens) {
+        self.stage.send_replace(Stage::Repairing(tokens));
     }
 
     /// Starts serving hash requests. The member has loaded its data and is waiting for its peers' hashes.
@@ -80,7 +80,9 @@ async fn handle_request(State(mut stage): State<watch::Receiver<Stage>>, request
             Ok(response) => response,
             Err(never) => match never {},
         },
-        Ok(Stage::Repairing(token)) if token.is_confirmed_by(request.uri().path()) => empty(StatusCode::NO_CONTENT),
+        Ok(Stage::Repairing(tokens)) if tokens.confirms(request.uri().path(), request.headers()) => {
+            empty(StatusCode::NO_CONTENT)
+        }
         Ok(Stage::Repairing(_)) => {
             text(StatusCode::SERVICE_UNAVAILABLE, "its WAL or its store is corrupt and is being repaired\n".to_owned())
         }
