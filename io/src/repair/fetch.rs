@@ -42,6 +42,8 @@ pub struct FetchRequest {
 pub enum FetchError {
     /// The requester was removed from the cluster.
     Removed,
+    /// The peer is etcd or an earlier detcd.
+    Unsupported,
     /// Another peer, or a later attempt, may succeed.
     Unavailable(String),
 }
@@ -103,6 +105,9 @@ impl From<FetchError> for AttemptError {
     fn from(error: FetchError) -> Self {
         match error {
             FetchError::Removed => Self::Fatal(StartRefusal::Removed.into()),
+            FetchError::Unsupported => {
+                Self::Retry("it runs etcd or an earlier detcd, which cannot serve this repair".to_owned())
+            }
             FetchError::Unavailable(cause) => Self::Retry(cause),
         }
     }

@@ -40,7 +40,6 @@ use crate::transport::dialer::Dialer;
 const STORE_PATH: &str = "/members/store";
 /// The query is the row's key in base64url. The response is empty if there is no such row.
 const ROW_PATH: &str = "/members/row";
-const UNSUPPORTED: &str = "it runs etcd or an earlier detcd, which cannot serve this repair";
 /// A POST commits a barrier first.
 const STATE_PATH: &str = "/members/raft-state";
 const TOKEN: HeaderName = HeaderName::from_static("x-detcd-repair-token");
@@ -77,7 +76,7 @@ pub(crate) async fn state(
     serde_json::from_slice(&read_body(response).await.map_err(unavailable)?).map_err(unavailable)
 }
 
-/// Requests one row of table `key`. `None` if the member at `url` lacks it or cannot send single rows.
+/// Requests one row of table `key`. `None` if the member at `url` lacks it or can send only whole stores.
 pub(super) async fn row(
     dialer: &Dialer,
     tokens: &RepairTokens,
@@ -88,11 +87,18 @@ pub(super) async fn row(
     let path = format!("{ROW_PATH}?{}", URL_SAFE_NO_PAD.encode(key));
     let request = FetchRequest { requester, applied_min: Index::ZERO };
     let (response, _connection) = match send(dialer, tokens, url, Method::GET, &path, request).await {
-        Err(FetchError::Unavailable(cause)) if cause == UNSUPPORTED => return Ok(None),
+        Err(FetchError::Unsupported) if serves_stores(dialer, url).await == Some(true) => return Ok(None),
         result => result?,
     };
     let body = timeout(RESPONSE_TIMEOUT, Limited::new(response.into_body(), FRAME_BYTES_MAX).collect()).await;
     Ok(Some(body.map_err(unavailable)?.map_err(unavailable)?.to_bytes()).filter(|row| !row.is_empty()))
+}
+
+/// An earlier detcd rejects a request without headers as invalid, whereas etcd does not know the path.
+async fn serves_stores(dialer: &Dialer, url: &str) -> Option<bool> {
+    let mut connection = Connection::open(dialer, &Url::parse(url).ok()?).await.ok()?;
+    let request = Request::get(STORE_PATH).body(full_body(Bytes::new())).ok()?;
+    Some(connection.send(request, timeouts::RESPONSE).await.ok()?.status() == StatusCode::BAD_REQUEST)
 }
 
 /// Returns a successful response, whose body can be read for as long as the connection exists.
@@ -119,7 +125,7 @@ async fn send(
     match response.status() {
         StatusCode::OK => Ok((response, connection)),
         StatusCode::GONE => Err(FetchError::Removed),
-        StatusCode::NOT_FOUND => Err(unavailable(UNSUPPORTED)),
+        StatusCode::NOT_FOUND => Err(FetchError::Unsupported),
         _ => Err(unavailable(String::from_utf8_lossy(read_body(response).await.unwrap_or_default().trim_ascii()))),
     }
 }
@@ -212,6 +218,7 @@ async fn respond_if_confirmed<B: Backend, F: Future<Output = Result<Body, FetchE
     };
     match body.await {
         Ok(body) => Response::new(body),
+        Err(FetchError::Unsupported) => text(StatusCode::NOT_FOUND, String::new()),
         Err(FetchError::Removed) => text(StatusCode::GONE, "removed member\n".to_owned()),
         Err(FetchError::Unavailable(cause)) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")),
     }
@@ -243,4 +250,29 @@ async fn next_chunk(copy: StoreCopy) -> io::Result<Option<(Bytes, StoreCopy)>> {
     // A row stream ignores the offset.
     let chunk = copy.read(0, BUFFER_BYTES).await.map_err(io::Error::other)?;
     Ok((!chunk.is_empty()).then_some((chunk, copy)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_peer_that_can_send_its_store_counts_as_lacking_a_row() {
+        for (store_status, expected) in [(400, Ok(None)), (404, Err(FetchError::Unsupported))] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}", listener.local_addr().unwrap());
+            tokio::spawn(async move {
+                for status in [404, store_status] {
+                    let (mut socket, _) = listener.accept().await.unwrap();
+                    assert!(0 < socket.read(&mut [0; 4096]).await.unwrap());
+                    let response = format!("HTTP/1.1 {status} -\r\nContent-Length: 0\r\n\r\n");
+                    socket.write_all(response.as_bytes()).await.unwrap();
+                }
+            });
+            let requester = Metadata { member: detcd_core::ids::MemberId(1), cluster: 2 };
+            assert_eq!(row(&Dialer::default(), &RepairTokens::default(), &url, requester, b"k").await, expected);
+        }
+    }
 }

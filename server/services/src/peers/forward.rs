@@ -79,7 +79,7 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
 
-    /// Gets a row of table `key`. `None` if the peer lacks it, or is etcd or an earlier detcd.
+    /// Gets a row of table `key`. `None` if the peer lacks it, or can send only whole stores.
     fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>>;
 
     /// Gets a peer's version.
