@@ -2,24 +2,30 @@
 //!
 //! That takes the member out of the quorum, so it needs a reason to expect success: a peer that responds, but keeps
 //! lacking the value. Peers that are down, or whose copy is corrupt too, could not provide a store either.
+//! A member whose apply keeps waiting for the value serves no write anyway, and may be able to replay its WAL.
 
 use core::time::Duration;
 
 /// A peer lacks a new row until it commits its next batch.
 const LACKING_TIMEOUT: Duration = Duration::from_secs(3);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The failed attempts to restore one value. Times are measured from any fixed point.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreAttempts {
     lacking_since: Option<Duration>,
+    blocked_since: Option<Duration>,
 }
 
 impl RestoreAttempts {
     /// Records that none of `peers` provided the value, and that `lacking` of them have none or another. Returns
     /// whether to give up.
-    pub fn on_failed(&mut self, now: Duration, peers: usize, lacking: usize) -> bool {
+    pub fn on_failed(&mut self, now: Duration, peers: usize, lacking: usize, blocks_apply: bool) -> bool {
+        self.blocked_since = blocks_apply.then_some(self.blocked_since.unwrap_or(now));
         self.lacking_since = (0 < lacking).then_some(self.lacking_since.unwrap_or(now));
-        peers == 0 || self.lacking_since.is_some_and(|since| since + LACKING_TIMEOUT <= now)
+        peers == 0
+            || self.blocked_since.is_some_and(|since| since + BLOCKED_TIMEOUT <= now)
+            || self.lacking_since.is_some_and(|since| since + LACKING_TIMEOUT <= now)
     }
 }
 
@@ -31,8 +37,9 @@ mod tests {
     fn only_a_peer_that_keeps_lacking_the_value_ends_the_attempts() {
         let mut attempts = RestoreAttempts::default();
         let rounds = [(0, 1), (60, 0), (600, 0), (601, 1), (603, 2), (604, 1)];
-        let verdicts = rounds.map(|(second, lacking)| attempts.on_failed(Duration::from_secs(second), 2, lacking));
+        let verdicts =
+            rounds.map(|(second, lacking)| attempts.on_failed(Duration::from_secs(second), 2, lacking, false));
         assert_eq!(verdicts, [false, false, false, false, false, true]);
-        assert!(RestoreAttempts::default().on_failed(Duration::ZERO, 0, 0));
+        assert!(RestoreAttempts::default().on_failed(Duration::ZERO, 0, 0, false));
     }
 }

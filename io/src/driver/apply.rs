@@ -1,5 +1,6 @@
 //! Applies committed entries, and acts on the results: responses, membership changes and log trimming.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use detcd_core::ids::Index;
@@ -31,6 +32,7 @@ impl<B: Backend> Driver<B> {
                 Err(fault) if self.applier.is_paused() && self.handle.state().store_health().try_restore(&fault) => {}
                 result => result?,
             }
+            self.handle.state().store_health().is_apply_blocked.store(self.applier.is_paused(), Ordering::Relaxed);
             self.propagate_membership_changes();
             let upto = self.applier.applied();
             if self.applier.is_idle() && self.raft.applied() < upto {

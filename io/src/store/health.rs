@@ -28,6 +28,8 @@ pub struct StoreHealth {
     reported: Notify,
     /// How many values are waiting for a peer's copy.
     pub unrestored_values: AtomicU64,
+    /// Whether apply is waiting for one of them.
+    pub is_apply_blocked: AtomicBool,
     pub restored_values: AtomicU64,
 }
 

@@ -99,7 +99,8 @@ async fn restore<B: Backend>(
             Err(_) => {}
         }
     }
-    if attempts.on_failed(started.elapsed(), peers, lacking) { Err(fault) } else { Ok(false) }
+    let blocks_apply = member.driver().state().store_health().is_apply_blocked.load(Ordering::Relaxed);
+    if attempts.on_failed(started.elapsed(), peers, lacking, blocks_apply) { Err(fault) } else { Ok(false) }
 }
 
 async fn write<B: Backend>(member: &ServerContext<B>, key: &Bytes, value: Bytes) -> bool {

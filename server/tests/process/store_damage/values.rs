@@ -11,9 +11,17 @@ use crate::cluster::{Cluster, Node};
 
 const RESTORED_ONE: &str = "\netcd_store_restored_values_total 1\n";
 
-/// Writes `value-0` to `value-2` to one key, at revisions 2 to 4.
 async fn start(members: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_with_flags(members, &[&SHORT_WAL, flags].concat()).await;
+    write_history(&cluster).await;
+    for node in &cluster.nodes {
+        node.test_dir.wait_for_log("saved snapshot to disk").await;
+    }
+    cluster
+}
+
+/// Writes `value-0` to `value-2` to one key, at revisions 2 to 4.
+async fn write_history(cluster: &Cluster) {
     for number in 0..3 {
         cluster.nodes[0].put("key", &format!("value-{number}")).await;
     }
@@ -23,9 +31,7 @@ async fn start(members: usize, flags: &[&str]) -> Cluster {
             node.put("other", &detcd_tests::incompressible(1000)).await;
         }
         node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
-        node.test_dir.wait_for_log("saved snapshot to disk").await;
     }
-    cluster
 }
 
 fn damage(node: &Node, number: usize) {
@@ -135,4 +141,17 @@ async fn corrupt_value_on_an_unsound_page_replaces_the_store() {
     node.test_dir.wait_for_log("repaired the store").await;
     let log = node.test_dir.log();
     assert!(log.contains("found a corrupt value") && !log.contains("restored a value"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn value_that_blocks_apply_everywhere_is_rebuilt_from_the_wal() {
+    let mut cluster = Cluster::start(3).await;
+    write_history(&cluster).await;
+    cluster.nodes.iter().for_each(|node| damage(node, 2));
+    let put = pb::PutRequest { key: "key".into(), ignore_value: true, ..Default::default() };
+    cluster.nodes[0].kv().put(put).await.unwrap_err();
+    for node in &mut cluster.nodes {
+        node.wait_until_serving().await;
+        assert_eq!(history(&node.channel, "key", 4, 2).await.unwrap(), ["value-2"; 2]);
+    }
 }
