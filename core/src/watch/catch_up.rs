@@ -41,6 +41,13 @@ impl Watchers {
         next.map(|(next, _)| *next)
     }
 
+    /// Skips the turn of a chunk that cannot be read now. Returns whether watchers at a later revision are next.
+    pub fn skip_chunk(&mut self) -> bool {
+        let Some(from) = self.next_catch_up_revision() else { return false };
+        self.last_chunk_end = from;
+        Some(from) < self.next_catch_up_revision()
+    }
+
     /// Cancels the unsynced watchers that need revisions below `compacted`. A watcher whose stream is full is notified
     /// later.
     pub fn on_compacted(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {

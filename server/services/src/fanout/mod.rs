@@ -297,7 +297,9 @@ impl<B: Backend> Fanout<B> {
     fn on_read_error(&mut self, fault: Fault) -> Result<(), Fault> {
         let health = self.driver.state().store_health();
         if health.try_restore(&fault) {
-            self.steps.pacing.due = Instant::now() + REREAD_DELAY;
+            if !self.watchers.skip_chunk() {
+                self.steps.pacing.due = Instant::now() + REREAD_DELAY;
+            }
             return Ok(());
         }
         let value = fault.corrupt_value().filter(|_| health.is_read_only());

@@ -98,8 +98,21 @@ async fn apply_waits_for_a_corrupt_value_while_another_member_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn value_that_is_corrupt_everywhere_stops_nothing_and_can_be_compacted() {
-    let cluster = start(3, &[]).await;
+    let mut cluster = start(3, &[]).await;
     cluster.nodes.iter().for_each(|node| damage(node, 0));
+    // The restart empties the cache of recent revisions.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start().await;
+    let channel = &cluster.nodes[0].channel;
+    let later = async {
+        for _ in 0..3 {
+            history(channel, "other", 5, 10).await.unwrap();
+        }
+    };
+    tokio::select! {
+        result = history(channel, "key", 2, 1) => panic!("the watch passed a corrupt value: {result:?}"),
+        result = tokio::time::timeout(std::time::Duration::from_secs(60), later) => result.unwrap(),
+    }
     let old = pb::RangeRequest { key: "key".into(), revision: 2, ..Default::default() };
     assert_eq!(cluster.nodes[0].kv().range(old).await.unwrap_err().code(), Code::Unavailable);
     for node in &cluster.nodes {
