@@ -63,6 +63,8 @@ pub struct Stat {
     pub size_bytes: u64,
     /// Permission bits.
     pub mode: u32,
+    /// Survives a rename, and differs for a copy. Zero if the disk cannot tell.
+    pub identity: u64,
 }
 
 /// The result of an attempt to lock a file.

@@ -192,9 +192,9 @@ impl Disk for MemoryDisk {
 
     async fn stat(&self, path: &Path) -> io::Result<Stat> {
         Ok(match locked(&self.tree).node(path)? {
-            Node::Directory => Stat { kind: Kind::Directory, size_bytes: 0, mode: 0o700 },
+            Node::Directory => Stat { kind: Kind::Directory, size_bytes: 0, mode: 0o700, identity: 0 },
             Node::File(content) => {
-                Stat { kind: Kind::File, size_bytes: locked(content).bytes.len() as u64, mode: 0o600 }
+                Stat { kind: Kind::File, size_bytes: locked(content).bytes.len() as u64, mode: 0o600, identity: 0 }
             }
         })
     }

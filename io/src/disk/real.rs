@@ -126,7 +126,10 @@ impl Disk for RealDisk {
             kind if kind.is_dir() => Kind::Directory,
             _ => Kind::Other,
         };
-        Ok(Stat { kind, size_bytes: metadata.len(), mode: metadata.mode() & 0o7777 })
+        // Inode numbers are reused.
+        let created = metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+        let identity = metadata.ino() ^ created.unwrap_or_default().as_nanos() as u64;
+        Ok(Stat { kind, identity, size_bytes: metadata.len(), mode: metadata.mode() & 0o7777 })
     }
 
     async fn resolve(&self, path: &Path) -> io::Result<PathBuf> {

@@ -44,7 +44,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
         let mut urls = self.find_peers(owner).await?;
         if urls.is_empty() {
-            return Err(error);
+            return self.accept_live_copy(error).await;
         }
         tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
         let history = self.begin(&error).await;
@@ -70,6 +70,19 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Mark::WalRepaired.hit();
         tracing::info!(from, index = base.position.index.0, term = hard_state.term.0, "repaired the WAL");
         Ok(())
+    }
+
+    /// A single member starts from a copy that tar or rsync made while it was running, as etcd does.
+    async fn accept_live_copy(&self, error: BootError) -> Result<(), BootError> {
+        let dir = &self.config.paths.wal_dir;
+        match &error {
+            BootError::Wal(cause) if Watermark::is_copied_late(self.disk, dir, cause).await => {
+                let hint = "for consistent backups, use detcdctl snapshot save";
+                tracing::warn!(error = %cause, hint, "this directory is a copy, and lacks the writes made while it was copied");
+                Ok(Watermark::remove(self.disk, dir).await?)
+            }
+            _ => Err(error),
+        }
     }
 
     /// The position and members of the local store, unless it is missing or corrupt.

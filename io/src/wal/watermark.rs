@@ -11,14 +11,16 @@ use bytes::Buf as _;
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::TermAndVote;
 
+use super::record::{FRAME_HEADER_BYTES, FrameHeader};
+use super::segment::is_zero_from;
 use super::{DecodeError, DecodeErrorKind, Metadata, SegmentName, Wal, WalError};
 use crate::disk::{Access, Disk, File as _, read_all};
 use crate::fault::Fault;
 
 /// etcd and earlier releases warn about any other suffix in the WAL directory.
 pub const WATERMARK_FILE: &str = "watermark.tmp";
-/// Eight numbers and a checksum. That is less than a sector, so a write is atomic.
-const FILE_BYTES: usize = 8 * 8 + 4;
+/// Nine numbers and a checksum. That is less than a sector, so a write is atomic.
+const FILE_BYTES: usize = 9 * 8 + 4;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Watermark {
@@ -32,6 +34,8 @@ pub struct Watermark {
     /// The store's applied index when this file was created. Up to there, etcd may have applied entries that it had not
     /// synced. detcd never does.
     pub inherited: Index,
+    /// The [`crate::disk::Stat::identity`] of this file.
+    pub identity: u64,
 }
 
 impl Watermark {
@@ -52,13 +56,15 @@ impl Watermark {
             offset: fields.get_u64(),
             last: Index(fields.get_u64()),
             inherited: Index(fields.get_u64()),
+            identity: fields.get_u64(),
         })
     }
 
     fn encode(self) -> Vec<u8> {
-        let Self { metadata, ballot, seq, offset, last, inherited } = self;
+        let Self { metadata, ballot, seq, offset, last, inherited, identity } = self;
         let vote = ballot.vote.map_or(0, |id| id.0);
-        let fields = [metadata.member.0, metadata.cluster, ballot.term.0, vote, seq, offset, last.0, inherited.0];
+        let fields =
+            [metadata.member.0, metadata.cluster, ballot.term.0, vote, seq, offset, last.0, inherited.0, identity];
         let fields = fields.map(u64::to_be_bytes);
         [fields.as_flattened(), &crc32c::crc32c(fields.as_flattened()).to_be_bytes()].concat()
     }
@@ -71,6 +77,25 @@ impl Watermark {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(Fault::disk("remove", &path)(error)),
         }
+    }
+
+    /// Whether `error` is explained by a copy of a running member, which read this file later than the segment: the
+    /// file is not the original, and nothing follows the first missing record.
+    pub(crate) async fn is_copied_late(disk: &impl Disk, dir: &Path, error: &WalError) -> bool {
+        let WalError::Corrupt(DecodeError { kind: DecodeErrorKind::BehindWatermark { .. }, file, offset }) = error
+        else {
+            return false;
+        };
+        let Some(watermark) = Self::read(disk, dir).await else { return false };
+        let check = async {
+            let segment = disk.open(file, Access::Read).await?;
+            let mut header = [0; 8];
+            segment.read_at(&mut header, *offset).await?;
+            let end = offset + FRAME_HEADER_BYTES + FrameHeader::parse(header).map_or(0, FrameHeader::body_bytes);
+            let is_copy = disk.stat(&dir.join(WATERMARK_FILE)).await?.identity != watermark.identity;
+            is_zero_from(&segment, end).await.map(|is_zero| is_copy && is_zero)
+        };
+        watermark.check_end(file, *offset).is_err() && check.await.unwrap_or(false)
     }
 
     /// Checks that a WAL whose readable records end at this offset has lost none that was synced.
@@ -104,10 +129,11 @@ impl<D: Disk> Wal<D> {
             return Watermark::remove(&self.disk, self.dir()).await;
         }
         let previous = self.read_watermark().await;
-        let watermark = self.current_watermark(previous.map_or(applied, |previous| previous.inherited));
+        let mut watermark = self.current_watermark(previous.map_or(applied, |previous| previous.inherited));
         let path = self.dir().join(WATERMARK_FILE);
         let create = async {
             let file = self.disk.open(&path, Access::WriteOrCreate).await?;
+            watermark.identity = self.disk.stat(&path).await?.identity;
             file.write_all_at(&watermark.encode(), 0).await?;
             file.set_size(FILE_BYTES as u64).await.map(|()| file)
         };
@@ -126,7 +152,7 @@ impl<D: Disk> Wal<D> {
     /// Called after each fsync, before its writes are reported as durable.
     pub(super) async fn advance_watermark(&mut self) -> Result<(), Fault> {
         let Some((file, previous)) = self.watermark.take() else { return Ok(()) };
-        let watermark = self.current_watermark(previous.inherited);
+        let watermark = Watermark { identity: previous.identity, ..self.current_watermark(previous.inherited) };
         let fault = |op, source| Fault::Disk { path: self.dir().join(WATERMARK_FILE), op, source };
         if let Err(error) = file.write_all_at(&watermark.encode(), 0).await {
             return self.on_watermark_failed(fault("write", error)).await;
@@ -159,6 +185,7 @@ impl<D: Disk> Wal<D> {
             offset: self.end.offset,
             last: self.last_index,
             inherited,
+            identity: 0,
         }
     }
 }

@@ -117,10 +117,10 @@ impl Disk for SimDisk {
             || describe_call("stat", path),
             |inner| {
                 Ok(match inner.image.node(path)? {
-                    Node::Directory(_) => Stat { kind: Kind::Directory, size_bytes: 0, mode: 0o700 },
+                    Node::Directory(_) => Stat { kind: Kind::Directory, size_bytes: 0, mode: 0o700, identity: 0 },
                     Node::File(inode) => {
                         let size_bytes = inner.image.content(inode).bytes().len() as u64;
-                        Stat { kind: Kind::File, size_bytes, mode: 0o600 }
+                        Stat { kind: Kind::File, size_bytes, mode: 0o600, identity: 0 }
                     }
                 })
             },
