@@ -178,11 +178,15 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
     async fn salvage_wal(&self, owner: Metadata, error: BootError) -> Result<(), BootError> {
         let Self { disk, config, .. } = *self;
         let paths = &config.paths;
-        let Some((snapshot, membership)) = self.read_store().await? else { return Err(error) };
+        let unsalvageable = || {
+            let cause = format!("{}; there is no usable store either: restore a backup", describe(&error));
+            BootError::from(Fault::Inconsistent { path: paths.member(), cause })
+        };
+        let Some((snapshot, membership)) = self.read_store().await? else { return Err(unsalvageable()) };
         let mut intact = wal::read_intact(disk, &paths.wal_dir, owner, snapshot.mark, u64::MAX).await?;
         let last = intact.last(snapshot.mark);
         if last == LogPosition::ZERO {
-            return Err(error);
+            return Err(unsalvageable());
         }
         let watermark = Watermark::read(disk, &paths.wal_dir).await;
         // In a new term, new entries differ from the lost ones with the same index.

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::raft::{Entry, HardState, LogPosition};
 
 use super::decoder::Decoder;
+use super::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
 use super::recover::{open_decoder, segment_metadata};
 use super::replay::Replay;
 use super::segment::{remove_if_exists, select_segments, spare_path};
@@ -13,7 +15,7 @@ use super::{
     Metadata, Options, Recovered, SegmentName, SnapshotRecord, WalError, Watermark, entry, list_segments, record,
     write_segment,
 };
-use crate::disk::{Disk, File, unused_broken_path};
+use crate::disk::{Disk, File, read_all, unused_broken_path};
 use crate::fault::Fault;
 
 /// Bytes of records that a [`Verifier`] reads per step.
@@ -68,7 +70,8 @@ pub async fn read_owner(disk: &impl Disk, dir: &Path) -> Result<Option<Metadata>
     Ok(owners.pop().filter(|_| owners.is_empty()))
 }
 
-/// Reads the entries that follow `applied`, up to the first damage. The newest `resident_bytes_max` stay in memory.
+/// Reads the entries that follow `applied`, up to the first damage among them. One damaged area before them is
+/// skipped. The newest `resident_bytes_max` stay in memory.
 ///
 /// # Errors
 /// A read failed. That may pass, so it does not count as damage.
@@ -81,12 +84,46 @@ pub async fn read_intact(
 ) -> Result<Recovered, Fault> {
     let names = list_segments(disk, dir).await?;
     let mut replay = Replay::new(applied, resident_bytes_max);
-    if let Some(first) = names.iter().rposition(|name| name.index <= applied.index)
-        && let Err(WalError::Fault(fault)) = replay.run(&mut open_decoder(disk, dir, &names[first..]).await?).await
-    {
+    let Some(first) = names.iter().rposition(|name| name.index <= applied.index) else {
+        return Ok(replay.salvage(owner));
+    };
+    let mut decoder = open_decoder(disk, dir, &names[first..]).await?;
+    if let Err(WalError::Fault(fault)) = replay.run(&mut decoder).await {
         return Err(fault);
     }
-    Ok(replay.salvage(owner))
+    let before = replay.salvage(owner);
+    let is_short = |watermark: &Watermark| watermark.check_end(decoder.path(), decoder.offset()).is_err();
+    let Some(watermark) = Watermark::read(disk, dir).await.filter(is_short) else { return Ok(before) };
+
+    let segment = read_all(disk, decoder.path(), u64::MAX).await.map_err(Fault::disk("read", decoder.path()))?;
+    let Some((offset, crc)) = find_chain(&segment.into(), decoder.offset() as usize) else { return Ok(before) };
+    let damaged = names.partition_point(|name| Some(*name) < SegmentName::of_path(decoder.path()));
+    let mut decoder = open_decoder(disk, dir, &names[damaged..]).await?.starting_at(offset as u64, crc);
+    let mut replay = Replay::new(applied, resident_bytes_max);
+    replay.assume_start();
+    // A value can imitate records, but their checksums do not lead on to the watermark.
+    let is_complete = match replay.run(&mut decoder).await {
+        Err(WalError::Fault(fault)) => return Err(fault),
+        Err(error) if !error.is_repairable() => false,
+        _ => watermark.check_end(decoder.path(), decoder.offset()).is_ok(),
+    };
+    let after = replay.salvage(owner);
+    Ok(if is_complete && before.last(applied).index < after.last(applied).index { after } else { before })
+}
+
+/// The offset of the first record after `from` that continues its predecessor's stored checksum, and that checksum.
+fn find_chain(segment: &Bytes, from: usize) -> Option<(usize, u32)> {
+    let record_at = |offset: usize| {
+        let header = FrameHeader::parse(*segment.get(offset..)?.first_chunk()?)?;
+        let body = offset + FRAME_HEADER_BYTES as usize;
+        let end = body.checked_add(usize::try_from(header.body_bytes()).ok()?).filter(|end| *end <= segment.len())?;
+        Some((Record::parse(segment.slice(body..body + header.record_bytes as usize)).ok()?, end))
+    };
+    (from..segment.len()).step_by(FRAME_HEADER_BYTES as usize).find_map(|offset| {
+        let (previous, end) = record_at(offset)?;
+        let (next, _) = record_at(end)?;
+        (crc32c::crc32c_append(previous.crc, &next.data) == next.crc).then_some((end, previous.crc))
+    })
 }
 
 /// The segments that [`replace`] keeps as `.broken` files.

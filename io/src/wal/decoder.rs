@@ -84,6 +84,12 @@ impl<F: File> Decoder<F> {
         self.offset
     }
 
+    /// Starts at `offset` of the first segment, with this running checksum. Nothing may have been read yet.
+    pub(crate) fn starting_at(mut self, offset: u64, crc: u32) -> Self {
+        self.source_mut().read_offset = offset;
+        Self { crc, offset, record_offset: offset, ..self }
+    }
+
     /// The running checksum.
     pub(crate) const fn crc(&self) -> u32 {
         self.crc

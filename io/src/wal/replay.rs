@@ -77,6 +77,11 @@ impl Replay {
         }
     }
 
+    /// For a replay that begins after records which cannot be read, and may have held the start.
+    pub(super) const fn assume_start(&mut self) {
+        self.is_start_found = true;
+    }
+
     pub(super) async fn run<F: File>(&mut self, decoder: &mut Decoder<F>) -> Result<(), WalError> {
         while let Some(record) = decoder.next().await? {
             self.on_record(decoder, record)?;

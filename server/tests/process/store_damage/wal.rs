@@ -222,3 +222,19 @@ async fn single_member_accepts_a_short_wal_only_in_a_copy() {
     node.start().await;
     assert_eq!(count(node).await, 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn salvage_skips_damage_in_entries_that_the_store_has() {
+    let mut cluster = Cluster::start_with_flags(1, &LAZY_STORE).await;
+    let node = &mut cluster.nodes[0];
+    put_zeros(node, &["key-1"]).await;
+    node.signal(Signal::SIGTERM);
+    node.wait_for_exit();
+    node.start().await;
+    put_zeros(node, &["key-2", "key-3"]).await;
+    node.kill();
+    flip_bit_of(node, "key-1");
+    node.test_dir.force_new_cluster();
+    node.start().await;
+    assert_eq!(count(node).await, 3);
+}
