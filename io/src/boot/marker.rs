@@ -49,7 +49,7 @@ pub(crate) async fn remove<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(),
     remove_file(disk, paths, paths.corruption_marker()).await
 }
 
-pub(crate) async fn write_wal<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+pub async fn write_wal<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
     let path = paths.wal_corruption_marker();
     disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
     disk.sync_dir(&paths.member()).await.map_err(Fault::disk("sync", &paths.member()))

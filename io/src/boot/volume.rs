@@ -103,11 +103,14 @@ pub async fn retire(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> 
     disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))
 }
 
-/// Deletes a removed member's data, but only if its WAL shows that it belongs to `cluster`.
+/// Deletes a removed member's data, but only if its WAL shows that it belongs to `cluster`, and is not corrupt.
 async fn delete_retired(disk: &impl Disk, paths: &MemberPaths, cluster: u64) -> Result<(), Fault> {
     let path = retired(paths);
     finish_deletion(disk, paths).await?;
-    if read_metadata(disk, &path.join("wal")).await.is_some_and(|old| old.cluster == cluster) {
+    let marker = path.join("wal-corrupt");
+    if !exists(disk, &marker).await.map_err(Fault::disk("look for", &marker))?
+        && read_metadata(disk, &path.join("wal")).await.is_some_and(|old| old.cluster == cluster)
+    {
         disk.rename(&path, &paths.data_dir.join(DELETING)).await.map_err(Fault::disk("rename", &path))?;
         disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))?;
         finish_deletion(disk, paths).await?;

@@ -11,9 +11,10 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::integrity::{Barrier, PastVotes};
 use detcd_core::membership::Membership;
 use detcd_core::raft::{HardState, LogPosition, Snapshot};
+use futures_util::future::join_all;
 
 use super::fetch::{AttemptError, Backoff, FetchedStore, fetch, responsive_first, try_peers};
-use super::{FetchRequest, HARDWARE_HINT, PeerState, Repair, StateRequest, StoreSource, install, peers};
+use super::{FetchError, FetchRequest, HARDWARE_HINT, PeerState, Repair, StateRequest, StoreSource, install, peers};
 use crate::boot::execute::BootError;
 use crate::boot::force_new_cluster::force_log;
 use crate::boot::options::Recovery;
@@ -29,14 +30,14 @@ use crate::store::snapshot_metadata::read_metadata;
 use crate::wal::{self, Keep, Metadata, Watermark};
 
 const WAITING_HINT: &str = "the other members must form a quorum without this one. If they are lost for good, start \
-    the best survivor with --force-new-cluster. If none of them runs this release of detcd, run detcdctl member remove \
-    and detcdctl member add, and start this member with an empty data directory";
+    the best survivor with --force-new-cluster and without --auto-cluster. If they run etcd or an earlier detcd, run \
+    detcdctl member remove and detcdctl member add, and start this member with an empty data directory";
 
 impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -> F, S: StoreSource>
     Repair<'_, D, O, S>
 {
     /// Fails with `error` if the WAL cannot be replaced.
-    pub(super) async fn replace_wal(&self, error: BootError) -> Result<(), BootError> {
+    pub(super) async fn replace_wal(&self, error: BootError, can_rejoin: bool) -> Result<(), BootError> {
         let Self { disk, config, .. } = *self;
         let Some(owner) = wal::read_owner(disk, &config.paths.wal_dir).await? else { return Err(error) };
         if config.options.recovery == Recovery::ForceNewCluster {
@@ -54,6 +55,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
             urls = responsive_first(&urls, |url| self.source.state(url, owner, StateRequest::Current)).await;
             match try_peers(&urls, |url| self.fetch_after_barrier(url, owner, applied)).await? {
                 Ok(fetched) => break fetched,
+                Err(_) if can_rejoin && self.are_peers_too_old(&urls, owner).await => return Err(error),
                 Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),
             }
             backoff.wait().await;
@@ -70,6 +72,12 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Mark::WalRepaired.hit();
         tracing::info!(from, index = base.position.index.0, term = hard_state.term.0, "repaired the WAL");
         Ok(())
+    }
+
+    async fn are_peers_too_old(&self, urls: &[String], owner: Metadata) -> bool {
+        let requests: Vec<_> = urls.iter().map(|url| self.source.state(url, owner, StateRequest::Current)).collect();
+        let states = join_all(requests).await;
+        states.iter().all(Result::is_err) && states.iter().any(|state| matches!(state, Err(FetchError::Unsupported)))
     }
 
     /// A single member starts from a copy that tar or rsync made while it was running, as etcd does.

@@ -45,6 +45,8 @@ const HARDWARE_HINT: &str = "unless you asked for this repair, check this machin
 pub struct RepairConfig<S> {
     pub source: S,
     pub limit: RepairLimit,
+    /// Whether the caller can join under a new ID, so that waiting for peers to be upgraded is pointless.
+    pub can_rejoin: bool,
     /// Corruption that this process has already found. A full disk may have kept it from writing the marker.
     pub found: Option<Fault>,
 }
@@ -86,7 +88,7 @@ where
             if std::mem::replace(&mut is_wal_replaced, true) {
                 return Err(error);
             }
-            Box::pin(repair.replace_wal(error)).await?;
+            Box::pin(repair.replace_wal(error, repair_config.can_rejoin)).await?;
             continue;
         }
         let is_lost = matches!(error, BootError::StoreLost(_));

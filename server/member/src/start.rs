@@ -10,7 +10,7 @@ use detcd_core::raft;
 use detcd_io::boot::execute::{BootConfig, BootError, Booted};
 use detcd_io::boot::machine::Machine;
 use detcd_io::boot::refusal::StartRefusal;
-use detcd_io::boot::volume;
+use detcd_io::boot::{marker, volume};
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
@@ -115,13 +115,31 @@ async fn boot<H: Host>(host: &H, start: &mut Start<H::Backend>) -> Result<Booted
             never = host.during(BootStage::Admission) => match never {},
         }
     }
-    let repair =
-        RepairConfig { source: host.store_source(), limit: start.repair_limit, found: start.corruption.take() };
-    let mut booted = tokio::select! {
+    let repair = RepairConfig {
+        source: host.store_source(),
+        limit: start.repair_limit,
+        can_rejoin: start.agent.is_some(),
+        found: start.corruption.take(),
+    };
+    let result = tokio::select! {
         biased;
         // Polled first, because the boot may never yield.
         never = host.during(BootStage::Loading(&start.boot)) => match never {},
-        result = boot_with_repair(&disk, &start.boot, |directory| host.open_store(directory), repair) => result?,
+        result = boot_with_repair(&disk, &start.boot, |directory| host.open_store(directory), repair) => result,
+    };
+    let mut booted = match result {
+        Ok(booted) => booted,
+        Err(error) => {
+            if let Some(agent) = &start.agent
+                && error.needs_new_wal()
+                && agent.others_have_quorum().await
+            {
+                tracing::error!(%error, "cannot repair the WAL; setting the data aside to join under a new ID");
+                marker::write_wal(&disk, &start.boot.paths).await?;
+                return Err(StartRefusal::Removed.into());
+            }
+            return Err(error);
+        }
     };
     host.on_booted(&booted);
     if start.agent.is_some() {

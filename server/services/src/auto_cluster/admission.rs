@@ -23,6 +23,9 @@ use crate::config::auto_cluster::Slot;
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time between rounds while only an operator can end the wait.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+/// A leader that has just lost its quorum steps down within these rounds.
+const QUORUM_CONFIRMATIONS: usize = 3;
+const QUORUM_ROUNDS_MAX: usize = 6;
 
 impl<B: Backend> Agent<B> {
     /// Returns when the member may boot. If it has no data, this assigns its identity in `boot_config`.
@@ -73,6 +76,24 @@ impl<B: Backend> Agent<B> {
                 Admission::Wait(_) | Admission::CheckArchive => {}
             }
         }
+    }
+
+    /// Whether the other members have a quorum without this one: one of them keeps reporting that it leads.
+    pub async fn others_have_quorum(&self) -> bool {
+        let local =
+            Report { slot: self.config.slot, id: MemberId(0), size: self.refresh_size().await, state: State::Retired };
+        let mut confirmations = 0;
+        for _ in 0..QUORUM_ROUNDS_MAX {
+            let survey = self.find_cluster(&local).await;
+            let has_leader =
+                survey.reports().any(|report| report.view().is_some_and(|view| view.leader == Some(report.id)));
+            confirmations = if has_leader { confirmations + 1 } else { 0 };
+            if confirmations == QUORUM_CONFIRMATIONS {
+                return true;
+            }
+            tokio::time::sleep(IDLE_INTERVAL).await;
+        }
+        false
     }
 
     async fn find_cluster(&self, local: &Report) -> Survey {

@@ -227,3 +227,23 @@ async fn leader_warns_about_members_whose_settings_block_a_change() {
     cluster.nodes[0].test_dir.wait_for_log("m1 has the desired size 3 instead of 2").await;
     cluster.nodes[0].test_dir.wait_for_log("no report from m2: invalid signature").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_with_an_unreadable_wal_takes_a_new_id_only_if_the_others_have_a_quorum() {
+    let mut cluster = prepare(3, 3);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    let ids = wait_for_size(&mut cluster, 3).await;
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    let data_dir = cluster.nodes[2].test_dir.data_dir();
+    for file in fs::read_dir(data_dir.join("member/wal")).unwrap() {
+        fs::write(file.unwrap().path(), [0xa5; 4096]).unwrap();
+    }
+    cluster.nodes[2].spawn();
+    assert_eq!(cluster.nodes[2].wait_for_exit().code(), Some(1));
+    assert!(!data_dir.join("member.removed").exists());
+
+    cluster.nodes[1].start().await;
+    cluster.nodes[2].start().await;
+    assert!(!ids.contains(&cluster.nodes[2].id().await));
+    assert!(data_dir.join("member.removed/wal").exists());
+}
