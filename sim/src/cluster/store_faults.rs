@@ -1,11 +1,14 @@
 //! Corrupts the stores of a minority of members throughout the fault phase, during whatever else they are doing.
 
+use std::path::Path;
 use std::time::Duration;
 
+use detcd_io::snap;
 use madsim::time::Instant;
 
-use crate::machine::Machine;
+use crate::check::replay::applied_index;
 use crate::machine::store_corruption::StoreCorrupter;
+use crate::machine::{DATA_DIR, Machine};
 use crate::random::{chance, rng_for};
 use crate::scenario::options::Options;
 
@@ -19,11 +22,14 @@ pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Inst
     let first = rng.draw(0, members - 1);
     let corrupter = |offset| {
         let slot = (first + offset) % members;
-        StoreCorrupter::new(machines[slot as usize].clone(), rng_for(options.seed ^ slot << 56, "pages"))
+        (
+            slot as usize,
+            StoreCorrupter::new(machines[slot as usize].clone(), rng_for(options.seed ^ slot << 56, "pages")),
+        )
     };
     // Membership changes may leave as few as two voters, of which one must have a good copy.
     let count = if options.cluster.membership_changes.change_millis == 0 { (members - 1) / 2 } else { 1 };
-    let mut victims: Vec<StoreCorrupter> = (0..count).map(corrupter).collect();
+    let mut victims: Vec<_> = (0..count).map(corrupter).collect();
     while let Some(last) = victims.len().checked_sub(1) {
         let millis_max = if chance(&mut rng, 300) { BURST_MILLIS_MAX } else { 2 * options.cluster.store_fault_millis };
         let due = Instant::now() + Duration::from_millis(rng.draw(1, millis_max));
@@ -31,6 +37,18 @@ pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Inst
             return;
         }
         tokio::time::sleep_until(due).await;
-        victims[rng.draw(0, last as u64) as usize].inject();
+        let (slot, victim) = &mut victims[rng.draw(0, last as u64) as usize];
+        // With automatic membership, the only other copy may have been lost with its volume.
+        if !options.features.auto_membership || has_other_copy(&machines, *slot, None) {
+            victim.inject();
+        }
     }
+}
+
+/// Whether a machine other than `lost` has a store from which the WAL of `slot` can continue.
+pub(super) fn has_other_copy(machines: &[Machine], slot: usize, lost: Option<usize>) -> bool {
+    let files = machines[slot].lock().image.files_in(&Path::new(DATA_DIR).join("member/snap"), |_| true);
+    let snapshots = files.into_values().filter_map(|bytes| snap::decode(bytes).ok());
+    let base = snapshots.map(|snapshot| snapshot.position.index.0).max().unwrap_or(0);
+    (0..machines.len()).any(|other| other != slot && Some(other) != lost && base <= applied_index(&machines[other]))
 }
