@@ -14,8 +14,9 @@ use detcd_core::mvcc::checkpoint::{Checkpoint, CheckpointPolicy};
 use detcd_core::mvcc::index::IndexUnpacker;
 
 use super::Store;
-use super::backend::{Backend, ScanRange, Visit};
+use super::backend::{Backend, Frozen, ScanRange, Visit};
 use super::buckets::{self, Bucket, RevisionKey};
+use super::checked::row::checksum;
 use super::crc::Crc32c;
 use super::load::read_revision;
 use crate::clock::Instant;
@@ -53,12 +54,18 @@ pub struct SavedIndex {
     /// When loading started.
     pub(super) started: Instant,
     fingerprint: u32,
+    /// The sum of the checksums of the rows up to the checkpoint. `None` if the file lacks it.
+    pub(super) rows_sum: Option<u64>,
+    /// Whether the file was saved beside this very store directory.
+    pub(super) is_local: bool,
 }
 
 impl SavedIndex {
     /// Loads the file. `None` if it is missing or invalid.
     pub async fn read<D: Disk>(disk: &D, path: &Path) -> Option<Self> {
-        let load = async { Self::from_chunks(ChunkFile::open(disk, path, Access::Read).await?).await };
+        let load = async {
+            Self::from_chunks(ChunkFile::open(disk, path, Access::Read).await?, store_identity(disk, path).await).await
+        };
         match load.await {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 tracing::warn!(%error, path = %path.display(), "failed to load the saved key index; scanning all rows");
@@ -68,11 +75,13 @@ impl SavedIndex {
         }
     }
 
-    async fn from_chunks<F: File>(mut chunks: ChunkFile<F>) -> io::Result<Self> {
+    async fn from_chunks<F: File>(mut chunks: ChunkFile<F>, identity: u64) -> io::Result<Self> {
         let started = Instant::now();
         let size = chunks.file.size().await?;
         let (HEAD, mut head) = chunks.read(size).await? else { return Err(invalid_file()) };
         let (revision, swept, fingerprint) = (head.try_get_i64()?, head.try_get_i64()?, head.try_get_u32()?);
+        let is_local = head.try_get_u64() == Ok(identity);
+        let rows_sum = head.try_get_u64().ok();
         let (mut keys, mut attached) = (IndexUnpacker::default(), Vec::new());
         loop {
             match chunks.read(size).await? {
@@ -89,7 +98,17 @@ impl SavedIndex {
                     let index = keys.finish();
                     let checkpoint = Checkpoint { revision, bytes: size };
                     let revision_at_end = end.try_get_i64()?;
-                    return Ok(Self { index, attached, checkpoint, swept, revision_at_end, started, fingerprint });
+                    return Ok(Self {
+                        index,
+                        attached,
+                        checkpoint,
+                        swept,
+                        revision_at_end,
+                        started,
+                        fingerprint,
+                        rows_sum,
+                        is_local,
+                    });
                 }
                 _ => return Err(invalid_file()),
             }
@@ -145,6 +164,10 @@ impl<B: Backend> Store<B> {
         flush().await?;
         let mut head = [revision.to_be_bytes(), swept.to_be_bytes()].concat();
         head.put_u32(fingerprint(self.backend(), revision)?);
+        head.put_u64(store_identity(disk, path).await);
+        if let Some(sum) = rows_sum(&self.backend().freeze()?, revision)? {
+            head.put_u64(sum);
+        }
         let staged = path.with_extension("tmp");
         let mut result = self.write_index(disk, &staged, revision, head).await;
         if let Ok(bytes) = result {
@@ -225,6 +248,23 @@ fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<u32, Fault> {
         })?;
     }
     Ok(crc.crc())
+}
+
+/// The directory outlives a defragmentation, unlike the store's file.
+async fn store_identity(disk: &impl Disk, index_path: &Path) -> u64 {
+    disk.stat(&index_path.with_file_name("lmdb")).await.map_or(0, |stat| stat.identity)
+}
+
+/// Sums the checksums of the rows up to `revision`, by reading only the later ones. `None` without checksums.
+fn rows_sum(store: &impl Frozen, revision: i64) -> Result<Option<u64>, Fault> {
+    let Some(mut digest) = store.digests()?.map(|digests| digests[Bucket::Key.position()]) else { return Ok(None) };
+    let last = RevisionKey::put(Revision::end_of(revision));
+    let later = ScanRange { bucket: Bucket::Key, start: Bound::Excluded(last.as_slice()), end: Bound::Unbounded };
+    store.scan(later, &mut |key, value| {
+        digest.remove(checksum(Bucket::Key, key, value));
+        Visit::Continue
+    })?;
+    Ok(Some(digest.sum))
 }
 
 fn invalid_file() -> io::Error {

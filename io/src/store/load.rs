@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 use super::backend::{Backend, RowHealth, ScanRange, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
+use super::checked::row::checksum;
 use super::compaction::Compactions;
 use super::health::CORRUPT_VALUES_MAX;
 use super::index_file::{SavedIndex, finished_compaction};
@@ -106,7 +107,7 @@ impl<B: Backend> Store<B> {
         let scheduled = read_revision(&backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
         let finished = finished_compaction(&backend)?;
         let resumed = saved_index.map(|saved| resume_index(scan, &backend, saved, scheduled, finished)).transpose()?;
-        let (Indexed { index, leases, last_revision, checkpoints }, index_from) = match resumed.flatten() {
+        let (Indexed { index, leases, last_revision, checkpoints, .. }, index_from) = match resumed.flatten() {
             Some(indexed) => (indexed, "file"),
             None => (load_index(scan, &backend, KeyIndex::default(), load_leases(&backend)?, None)?, "rows"),
         };
@@ -221,6 +222,8 @@ struct Indexed {
     leases: LeaseTable,
     last_revision: i64,
     checkpoints: CheckpointPolicy,
+    /// The sum of the checksums of the rows after a checkpoint.
+    later_sum: u64,
 }
 
 /// Brings a saved index up to date. `None` if it does not fit the store.
@@ -247,7 +250,12 @@ fn resume_index<B: Backend>(
     // An interrupted sweep has removed an unknown number of rows.
     let digests = backend.digests()?.filter(|_| scheduled <= finished);
     let has_all_rows = digests.is_none_or(|digests| digests[Bucket::Key.position()].rows == indexed.index.rows());
-    Ok((has_all_rows && saved.revision_at_end <= indexed.last_revision).then_some(indexed))
+    let is_own = match saved.rows_sum.zip(digests).filter(|_| saved.swept == finished) {
+        Some((sum, digests)) => sum.wrapping_add(indexed.later_sum) == digests[Bucket::Key.position()].sum,
+        // The checksums of compacted rows are gone.
+        None => saved.is_local,
+    };
+    Ok((is_own && has_all_rows && saved.revision_at_end <= indexed.last_revision).then_some(indexed))
 }
 
 /// Adds the rows after `checkpoint` to the key index in one pass, attaching keys to their leases.
@@ -261,12 +269,16 @@ fn load_index<B: Backend>(
     let mut loader = IndexLoader::with_batch_size(scan.rows_max).extending(index).with_yield(scan.between_batches);
     let mut last_revision = checkpoint.map_or(0, |checkpoint| checkpoint.revision);
     let mut failure = None;
+    let mut later_sum = 0_u64;
     let mut checkpoints = CheckpointPolicy::new(scan.rows_max, checkpoint);
     let after = RevisionKey::put(Revision::end_of(last_revision));
     let start = if checkpoint.is_some() { Bound::Excluded(after.as_slice()) } else { Bound::Unbounded };
     let mut visit = |key: &[u8], value: &[u8]| match load_row(&mut loader, &mut leases, key, value) {
         Ok(main) => {
             last_revision = main;
+            if checkpoint.is_some() {
+                later_sum = later_sum.wrapping_add(checksum(Bucket::Key, key, value));
+            }
             checkpoints.on_rows(1, value.len());
             Visit::Continue
         }
@@ -291,7 +303,7 @@ fn load_index<B: Backend>(
         return Err(fault);
     }
     let index = loader.finish().map_err(|error| corrupt("table key of data.mdb", describe_misplaced_row(error)))?;
-    Ok(Indexed { index, leases, last_revision, checkpoints })
+    Ok(Indexed { index, leases, last_revision, checkpoints, later_sum })
 }
 
 fn log_corrupt_value(key: &[u8], value: &[u8]) {

@@ -77,3 +77,36 @@ async fn marker_is_removed_if_the_store_turns_out_to_be_intact() {
     put(&mut kv, "other", "x").await.unwrap();
     assert!(!marker.exists());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_index_of_a_similar_store_is_ignored() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let path = test_dir.data_dir().join("member/key-index");
+    let put = |key: &'static str, bytes| pb::PutRequest {
+        key: key.into(),
+        value: vec![0; bytes].into(),
+        ..Default::default()
+    };
+    let mut files = Vec::new();
+    for first in ["a", "b"] {
+        let _ = std::fs::remove_dir_all(test_dir.data_dir());
+        let (mut member, mut client) = test_dir.start().await;
+        client.put(put(first, 1)).await.unwrap();
+        for _ in 0..70 {
+            client.put(put("same", 1 << 20)).await.unwrap();
+        }
+        member.signal(Signal::SIGTERM);
+        member.wait();
+        files.push(std::fs::read(&path).unwrap());
+    }
+    for (file, is_used) in files.iter().zip([false, true]) {
+        std::fs::write(&path, file).unwrap();
+        let (_member, mut client) = test_dir.start().await;
+        assert_eq!(
+            client.range(pb::RangeRequest { key: "b".into(), ..Default::default() }).await.unwrap().get_ref().count,
+            1
+        );
+        assert_eq!(test_dir.log().contains(r#""index_from":"file""#), is_used);
+    }
+}
