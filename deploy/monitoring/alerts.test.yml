@@ -270,6 +270,22 @@ tests:
               next_step: Find the inconsistent member in the leader's log, repair it, then run `detcdctl alarm disarm`.
       - {alertname: DetcdMembersDiffer, eval_time: 4m}
 
+  - name: members have different leases, users or roles
+    interval: 1m
+    input_series:
+      - series: etcd_server_metadata_mismatches{job="detcd", instance="a"}
+        values: 0x10 1x10
+    alert_rule_test:
+      - {alertname: DetcdMetadataDiffers, eval_time: 9m}
+      - alertname: DetcdMetadataDiffers
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: warning}
+            exp_annotations:
+              summary: a has other leases, users or roles than a follower.
+              cause: Members have diverged.
+              next_step: Find the follower in the leader's log, and repair the member that is wrong.
+
   - name: a quick repair warns for an hour, and one that waits is critical
     interval: 1m
     input_series:

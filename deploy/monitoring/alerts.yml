@@ -138,6 +138,14 @@ groups:
           cause: No peer has an intact store, or the member has reached its limit of repairs per hour.
           next_step: Read the member's log, which names the cause.
 
+      - alert: DetcdMetadataDiffers
+        expr: etcd_server_metadata_mismatches{job=~".*etcd.*"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has other leases, users or roles than a follower."
+          cause: Members have diverged.
+          next_step: Find the follower in the leader's log, and repair the member that is wrong.
+
       - alert: DetcdStoreRepaired
         expr: increase(etcd_store_repairs_total{job=~".*etcd.*"}[1h]) > 0 or increase(etcd_store_restored_values_total{job=~".*etcd.*"}[1h]) > 0
         labels: {severity: warning}

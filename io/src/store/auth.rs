@@ -77,7 +77,7 @@ pub(super) fn load<B: Backend>(backend: &B) -> Result<AuthStore, Fault> {
     failure.map_or(Ok(store), |cause| Err(Fault::store_corrupt(cause)))
 }
 
-fn encode_user(user: &User) -> Bytes {
+pub(super) fn encode_user(user: &User) -> Bytes {
     let row = authpb::User {
         name: Bytes::copy_from_slice(user.name.as_bytes()),
         password: user.password.clone(),
@@ -93,7 +93,7 @@ fn decode_user(value: &[u8]) -> Result<User, String> {
     Ok(User { name: utf8_name(&row.name)?, password: row.password, roles: row.roles, no_password })
 }
 
-fn encode_role(role: &Role) -> Bytes {
+pub(super) fn encode_role(role: &Role) -> Bytes {
     let permission = |permission: &Permission| authpb::Permission {
         perm_type: permission.kind.number(),
         key: permission.key.clone(),

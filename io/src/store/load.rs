@@ -115,6 +115,7 @@ impl<B: Backend> Store<B> {
         overlay.open().applied = load_applied(&backend)?;
         let state = State {
             indexed_ahead: 0,
+            recorded_digest: None,
             index,
             checkpoints,
             overlay,

@@ -34,6 +34,7 @@ pub mod lmdb;
 pub mod load;
 pub mod memory;
 pub mod meta;
+pub mod metadata_digest;
 pub mod online_copy;
 pub mod overlay;
 pub mod recent_revisions;
@@ -115,6 +116,7 @@ struct State {
     checkpoints: CheckpointPolicy,
     /// Number of writes of the current entry that are already indexed; see [`Store::index_ahead`].
     indexed_ahead: usize,
+    recorded_digest: Option<(Index, metadata_digest::MetadataDigest)>,
     overlay: Overlay,
     recent: RecentRevisions,
     membership: Arc<Membership>,

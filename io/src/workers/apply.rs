@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use detcd_core::apply::{ApplyRun, Outcome, Step};
+use detcd_core::command::Command;
 use detcd_core::ids::{Index, Term, Ticket};
 use detcd_core::membership::{ConfChange, ConfChangeKind};
 use detcd_core::raft::{Change, Entry, EntryKind};
@@ -21,6 +22,7 @@ use crate::stats::ops::Op;
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::compaction::Pin;
+use crate::store::metadata_digest::RECORDING_MEMBER;
 
 /// Limits on the work done in one step.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -226,6 +228,9 @@ impl<B: Backend> Applier<B> {
                 };
                 #[cfg(mutants)]
                 let request = self.drop_ranges_of_remote_requests(request);
+                if matches!(&request.command, Command::Alarm(alarm) if alarm.member == RECORDING_MEMBER) {
+                    self.store.record_metadata_digest(index);
+                }
                 let (op, ranges) = Op::of(&request.command);
                 let metrics = RequestMetrics { op, ranges, started: Instant::now() };
                 (request.header.id, ApplyRun::begin(request), FollowUp::Request(metrics))

@@ -27,10 +27,10 @@ use detcd_services::cluster::{election, publish};
 use detcd_services::config::{Config, Data, Features};
 use detcd_services::context::ServerContext;
 use detcd_services::corruption::alarm::raise_alarm;
-use detcd_services::corruption::continuous;
 use detcd_services::corruption::initial::{self, Inconsistent};
 use detcd_services::corruption::periodic::{self, Comparison};
 use detcd_services::corruption::restore_values;
+use detcd_services::corruption::{continuous, metadata};
 use detcd_services::lease::Leases;
 use detcd_services::maintenance::{auto_compact, migrate, reclaim, startup_defragment};
 use detcd_services::root_user;
@@ -316,6 +316,9 @@ fn spawn_background_tasks<B: Backend>(member: &ServerContext<B>, disk: &impl Dis
     }
     if let (Some(interval), None) = (config.store.scrub_interval, corrupt_check_interval) {
         task::spawn(continuous::run(member.clone(), interval));
+    }
+    if let Some(interval) = corrupt_check_interval.or(config.store.scrub_interval) {
+        task::spawn(metadata::run(member.clone(), interval));
     }
     if config.features.promotes_learners && config.urls.auto_cluster.is_none() {
         task::spawn(auto_cluster::promote_learners(member.clone()));

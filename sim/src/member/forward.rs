@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::backup::status::SharedStatus;
-use detcd_core::ids::{LeaseId, MemberId};
+use detcd_core::ids::{Index, LeaseId, MemberId};
 use detcd_core::membership;
+use detcd_io::store::metadata_digest::MetadataDigest;
 use detcd_io::wal::Metadata;
 use detcd_proto::etcdserverpb as pb;
 use detcd_services::auth::Authorizer;
@@ -141,6 +142,10 @@ impl MemberClient for SimForward {
             let revision = response.header.map_or(0, |header| header.revision);
             Ok(PeerHash { hash: response.hash, compact_revision: response.compact_revision, revision })
         })
+    }
+
+    fn metadata_digest(&self, urls: Vec<String>, _cluster: u64, index: Index) -> ForwardFuture<Option<MetadataDigest>> {
+        self.call(&urls, move |member| async move { Ok(member.store().metadata_digest_at(index)) })
     }
 
     fn history_digest(&self, urls: Vec<String>, _cluster: u64, after: i64, last: i64) -> ForwardFuture<PeerDigest> {

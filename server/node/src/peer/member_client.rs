@@ -12,10 +12,11 @@ use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
 use detcd_core::backup::status::SharedStatus;
-use detcd_core::ids::LeaseId;
+use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
+use detcd_io::store::metadata_digest::MetadataDigest;
 use detcd_io::wal::Metadata;
 use detcd_proto::{etcdserverpb as pb, leasepb};
 use detcd_services::peers::forward::{
@@ -27,8 +28,8 @@ use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
 use super::members_api::{
-    BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, RENEW_BATCH_PATH, RenewBatchRequest,
-    RenewBatchResponse,
+    BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, METADATA_DIGEST_PATH,
+    RENEW_BATCH_PATH, RenewBatchRequest, RenewBatchResponse,
 };
 use super::repair;
 use super::repair_tokens::RepairTokens;
@@ -322,6 +323,16 @@ impl MemberClient for HttpMemberClient {
             let request = PeerRequest::new(HASH_KV_PATH, Payload::Json(body.into(), headers::id_value(cluster)));
             let (status, body) = client.send(&urls, &PeerRequest { timeout: timeouts::HASH, ..request }).await?;
             parse_hash(status, &body)
+        })
+    }
+
+    fn metadata_digest(&self, urls: Vec<String>, cluster: u64, index: Index) -> ForwardFuture<Option<MetadataDigest>> {
+        let client = self.clone();
+        let path = format!("{METADATA_DIGEST_PATH}/{}", index.0);
+        Box::pin(async move {
+            let request = PeerRequest::new(path, Payload::Json(Bytes::new(), headers::id_value(cluster)));
+            let (status, body) = client.send(&urls, &request).await?;
+            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK))
         })
     }
 

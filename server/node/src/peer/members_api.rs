@@ -10,7 +10,7 @@ use axum::routing::{any, get};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
 use detcd_core::backup::status::SharedStatus;
-use detcd_core::ids::{LeaseId, MemberId};
+use detcd_core::ids::{Index, LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_io::codec::member::encode;
 use detcd_io::store::backend::Backend;
@@ -65,6 +65,7 @@ pub(super) const HASH_KV_PATH: &str = "/members/hashkv";
 
 /// detcd extension: followed by `/<after>/<last>`, serves the digest of these revisions.
 pub(super) const DIGEST_PATH: &str = "/members/digest";
+pub(super) const METADATA_DIGEST_PATH: &str = "/members/metadata-digest";
 
 /// detcd extension: whether this member has announced or is running a defragmentation.
 pub(super) const DEFRAGMENTING_PATH: &str = "/members/defragmenting";
@@ -86,6 +87,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
         .route("/members", any(members::<B>))
         .route(HASH_KV_PATH, any(hash::<B>))
         .route(&format!("{DIGEST_PATH}/{{after}}/{{last}}"), get(digest::<B>))
+        .route(&format!("{METADATA_DIGEST_PATH}/{{index}}"), get(metadata_digest::<B>))
         .route("/members/promote/", any(promote::<B>))
         .route("/members/promote/{*id}", any(promote::<B>))
         .route("/downgrade/enabled", any(downgrade_enabled::<B>))
@@ -224,6 +226,17 @@ async fn digest<B: Backend>(
         Some(digest) => ok_response("text/plain", format!("{digest:x}")),
         None => text(StatusCode::BAD_REQUEST, "these revisions are compacted or in the future\n".to_owned()),
     }
+}
+
+async fn metadata_digest<B: Backend>(
+    State(MembersApi(member)): State<MembersApi<B>>,
+    Path(index): Path<u64>,
+    headers: HeaderMap,
+) -> Response<Body> {
+    if is_cluster_id_mismatch(&member, &headers) {
+        return text(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n".to_owned());
+    }
+    ok_response("application/json", serde_json::json!(member.store().metadata_digest_at(Index(index))).to_string())
 }
 
 fn is_cluster_id_mismatch<B: Backend>(member: &ServerContext<B>, headers: &HeaderMap) -> bool {

@@ -220,7 +220,7 @@ impl Metrics {
         member_stats::add_requests(&mut out, member);
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
-        corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
+        corruption::add(&mut out, member.counters(), member.store().is_auth_enabled());
         backup::add(&mut out, *member.backup_status().borrow());
         store_health::add(&mut out, member, &self.inner.sources.disk.commits.scrub, self.inner.sources.repairs);
         tenants::add(&mut out, member.store());

@@ -20,7 +20,7 @@ use super::periodic::{Checker, Comparison, Reaction};
 use crate::context::ServerContext;
 use crate::peers::forward::PeerDigest;
 
-const DIGEST_INTERVAL_MAX: Duration = Duration::from_secs(60);
+pub(super) const DIGEST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const FIRST_HASH_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 /// How often the KV hash is compared with members that do not serve digests.
 const FALLBACK_INTERVAL: Duration = Duration::from_secs(3600);

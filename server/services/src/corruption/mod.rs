@@ -9,6 +9,7 @@
 //! - [`initial`]: the check before a member starts
 //! - [`periodic`]: the leader's periodic checks
 //! - [`continuous`]: the leader's default check
+//! - [`metadata`]: the check of leases, users and roles
 //! - [`divergence`]: finds the first divergent revision
 //! - [`repair_source`]: sends the store to a peer whose own fails its checksums
 
@@ -17,6 +18,7 @@ pub mod continuous;
 pub mod divergence;
 pub mod hashes;
 pub mod initial;
+pub mod metadata;
 pub mod periodic;
 pub mod repair_source;
 pub mod restore_values;

@@ -8,8 +8,9 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use detcd_core::backup::status::SharedStatus;
-use detcd_core::ids::LeaseId;
+use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership;
+use detcd_io::store::metadata_digest::MetadataDigest;
 use detcd_io::wal::Metadata;
 
 use crate::peers::promotions::NotPromotable;
@@ -82,6 +83,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Gets a row of table `key`. `None` if the peer lacks it, or can send only whole stores.
     fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>>;
 
+    /// `None` if the peer has no digest for `index`, or is etcd or an earlier detcd.
+    fn metadata_digest(&self, urls: Vec<String>, cluster: u64, index: Index) -> ForwardFuture<Option<MetadataDigest>>;
+
     /// Gets a peer's version.
     fn versions(&self, urls: Vec<String>) -> ForwardFuture<Versions>;
 
@@ -130,6 +134,10 @@ impl MemberClient for NoMembers {
     }
 
     fn row(&self, _: Vec<String>, _: Metadata, _: Bytes) -> ForwardFuture<Option<Bytes>> {
+        unreachable_peer()
+    }
+
+    fn metadata_digest(&self, _: Vec<String>, _: u64, _: Index) -> ForwardFuture<Option<MetadataDigest>> {
         unreachable_peer()
     }
 

@@ -28,6 +28,8 @@ pub struct ServiceCounters {
     pub refusals: Refusals,
     /// The findings of the corruption checks.
     pub corruption: Findings,
+    /// How many members' leases, users or roles differ from this leader's.
+    pub metadata_mismatches: AtomicU64,
 }
 
 impl Default for ServiceCounters {
@@ -48,6 +50,7 @@ impl Default for ServiceCounters {
             promotions: Promotions::default(),
             refusals: Refusals::default(),
             corruption: Findings::default(),
+            metadata_mismatches: counter(),
         }
     }
 }

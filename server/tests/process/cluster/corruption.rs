@@ -174,3 +174,36 @@ async fn default_comparison_raises_the_alarm_without_accusing_or_repairing_a_mem
     };
     assert!(digest((index + 1) % 3) == digest((index + 2) % 3) && digest(index) != digest(leader), "{}", digest(index));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_lease_or_role_is_reported_without_an_alarm() {
+    let mut cluster = Cluster::start_with_flags(3, &["--store-scrub-interval=100ms"]).await;
+    let channel = cluster.nodes[0].channel.clone();
+    pb::auth_client::AuthClient::new(channel.clone())
+        .role_add(pb::AuthRoleAddRequest { name: "r".into() })
+        .await
+        .unwrap();
+    for id in 1..300 {
+        pb::lease_client::LeaseClient::new(channel.clone())
+            .lease_grant(pb::LeaseGrantRequest { id, ttl: 3600 })
+            .await
+            .unwrap();
+    }
+    assert!(!cluster.logs().contains("roles differ"));
+    for (bucket, key, fields) in [
+        (Bucket::Lease, &1_i64.to_be_bytes()[..], r#""leases_differ":true,"auth_differs":false"#),
+        (Bucket::AuthRoles, b"r", r#""auth_differs":true"#),
+    ] {
+        let (index, ..) = write_and_stop_follower(&mut cluster).await;
+        let store = Lmdb::open(&cluster.nodes[index].test_dir.data_dir().join("member/lmdb")).unwrap();
+        store.load(&[RawRow { bucket, key: key.to_vec().into(), value: None }]).await.unwrap();
+        drop(store);
+        cluster.nodes[index].start().await;
+        let leader = &cluster.nodes[cluster.leader().await].test_dir;
+        leader.wait_for_log(fields).await;
+        if bucket == Bucket::Lease {
+            leader.wait_for_metric("\netcd_server_metadata_mismatches 1\n").await;
+        }
+        assert_eq!(alarms(&cluster, index).await, []);
+    }
+}

@@ -22,6 +22,7 @@ var DetcdOnly = []string{
 	"etcd_server_memory_refusals_total",
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_disk_full",
+	"etcd_server_metadata_mismatches",
 	"etcd_store_corrupt",
 	"etcd_store_repairs_total",
 	"etcd_store_restored_values_total",
