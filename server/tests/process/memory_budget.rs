@@ -231,3 +231,22 @@ async fn incomplete_http_headers_are_charged_and_rejected_over_budget() {
     assert!((1..100).contains(&served), "{served} were served");
     assert!(peak_bytes(&member) < before + 48 * MIB, "{before} bytes, then {}", peak_bytes(&member));
 }
+
+#[tokio::test]
+async fn half_sent_json_uploads_give_way_to_a_large_put() {
+    let directory = tempfile::tempdir().unwrap();
+    let (test_dir, _member, mut client) = start(&directory).await;
+    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 200000\r\n\r\n{\"value\":\"";
+    let upload = |_| {
+        let mut socket = TcpStream::connect(("127.0.0.1", test_dir.client_port)).unwrap();
+        let _ = socket.write_all((head.to_owned() + &"A".repeat(30_000)).as_bytes());
+        socket
+    };
+    let _sockets: Vec<_> = (0..200).map(upload).collect();
+    // A rejection shows that the share is full.
+    let no_refusal = "memory_refusals_total{consumer=\"requests\"} 0\n";
+    for _ in (0..1000).take_while(|_| test_dir.get(test_dir.client_port, "/metrics").contains(no_refusal)) {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    fill(&mut client, "large", 1, MIB).await;
+}

@@ -11,7 +11,9 @@ use tonic::Status;
 
 /// How long a request may stall, and how long the first bytes may take.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The minimum average upload rate after that.
+/// An upload that takes longer gives way if other requests need its memory. They wait for several such intervals.
+const CONTENTION_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum average upload rate after [`STALL_TIMEOUT`].
 const BYTES_PER_SECOND_MIN: u64 = 4 << 10;
 /// The memory of a request without its message: its stream, its headers and its future.
 pub(crate) const REQUEST_BYTES: usize = 2 << 10;
@@ -42,7 +44,13 @@ impl UploadTimer {
 /// An incomplete message of the JSON gateway, which is charged as it arrives.
 pub(crate) struct Upload {
     memory: MemoryBudget,
-    current: Option<(UploadTimer, Charge)>,
+    current: Option<Incomplete>,
+}
+
+struct Incomplete {
+    timer: UploadTimer,
+    charge: Charge,
+    contention_check: Pin<Box<Sleep>>,
 }
 
 impl Upload {
@@ -52,12 +60,23 @@ impl Upload {
 
     /// Poll this while waiting for more of the message. Ready when the request must be rejected.
     pub(crate) fn poll_refusal(&mut self, received: usize, context: &mut Context<'_>) -> Poll<Status> {
-        let (timer, charge) =
-            self.current.get_or_insert_with(|| (UploadTimer::start(), self.memory.open(Consumer::Requests)));
+        let Incomplete { timer, charge, contention_check } = self.current.get_or_insert_with(|| Incomplete {
+            timer: UploadTimer::start(),
+            charge: self.memory.open(Consumer::Requests),
+            contention_check: Box::pin(tokio::time::sleep(CONTENTION_INTERVAL)),
+        });
         // The buffer doubles when it grows.
         let target_bytes = (REQUEST_BYTES + 2 * received).min(charge.limit(Priority::Low) / 2);
         if !charge.try_grow(target_bytes.saturating_sub(charge.bytes()), Priority::Low) {
             return Poll::Ready(overload::over_budget(&self.memory, Consumer::Requests));
+        }
+        while contention_check.as_mut().poll(context).is_ready() {
+            let others = self.memory.used(Consumer::Requests).saturating_sub(charge.bytes());
+            if charge.limit(Priority::Low) / 2 < others {
+                self.current = None;
+                return Poll::Ready(overload::over_budget(&self.memory, Consumer::Requests));
+            }
+            contention_check.as_mut().reset(Instant::now() + CONTENTION_INTERVAL);
         }
         timer.poll(received, context)
     }
