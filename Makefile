@@ -71,7 +71,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   backup-drill lease-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
-.PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted
+.PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -240,6 +240,9 @@ full-disk-test: ## Fill loop-mounted disks at FILLS random moments (FILE_SYSTEM;
 
 memory-drill: build ## Stress the memory budget (ONLY; SCALE multiplies sizes and skips etcd)
 	cd tests/conformance && go run ./cmd/drill memory -detcd $(RELEASE)/detcd $(if $(SCALE),-scale $(SCALE) -with-etcd=false) $(if $(ONLY),-only $(ONLY))
+
+memory-limit-test: ## Fill members in real cgroups of MIB under the directory CGROUP (KEY_BYTES)
+	MEMORY_CGROUP=$(or $(CGROUP),$(error set CGROUP)) MEMORY_LIMIT_MIB=$(or $(MIB),128) cargo test --workspace --exclude detcd-sim --test process memory_limit::
 
 proxy-drill: build ## Measure grpc-proxy beside etcd's, or run KUBE_APISERVER through it
 	cd tests/conformance && go run ./cmd/drill proxy -detcd $(RELEASE)/detcd $(if $(KUBE_APISERVER),-kube-apiserver $(abspath $(KUBE_APISERVER)))

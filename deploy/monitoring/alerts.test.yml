@@ -286,6 +286,24 @@ tests:
               cause: Members have diverged.
               next_step: Find the follower in the leader's log, and repair the member that is wrong.
 
+  - name: a member uses over 60% of its memory limit
+    interval: 1m
+    input_series:
+      - series: etcd_server_memory_anonymous_bytes{job="detcd", instance="a"}
+        values: 59x10 61x10
+      - series: etcd_server_memory_limit_bytes{job="detcd", instance="a"}
+        values: 100x22
+    alert_rule_test:
+      - {alertname: DetcdMemoryNearLimit, eval_time: 9m}
+      - alertname: DetcdMemoryNearLimit
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: warning}
+            exp_annotations:
+              summary: a uses over 60% of its memory limit, and refuses new keys at 70%.
+              cause: Keys, history, leases or connections have grown.
+              next_step: Compact, delete keys, or raise the memory limit of all members.
+
   - name: a quick repair warns for an hour, and one that waits is critical
     interval: 1m
     input_series:

@@ -146,6 +146,15 @@ groups:
           cause: Members have diverged.
           next_step: Find the follower in the leader's log, and repair the member that is wrong.
 
+      - alert: DetcdMemoryNearLimit
+        expr: etcd_server_memory_anonymous_bytes{job=~".*etcd.*"} / etcd_server_memory_limit_bytes > 0.6
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses over 60% of its memory limit, and refuses new keys at 70%."
+          cause: Keys, history, leases or connections have grown.
+          next_step: Compact, delete keys, or raise the memory limit of all members.
+
       - alert: DetcdStoreRepaired
         expr: increase(etcd_store_repairs_total{job=~".*etcd.*"}[1h]) > 0 or increase(etcd_store_restored_values_total{job=~".*etcd.*"}[1h]) > 0
         labels: {severity: warning}

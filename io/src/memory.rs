@@ -2,6 +2,8 @@
 //!
 //! A [`Charge`] lives as long as the memory that it accounts for. The shares are [`detcd_core::memory::Shares`].
 
+pub mod process;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};

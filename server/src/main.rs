@@ -26,6 +26,7 @@ use detcd_member::lifecycle::ExitReason;
 use detcd_node::member::failure::Failure;
 use detcd_node::member::run::Environment;
 use detcd_node::platform::allocator::tune_process;
+use detcd_node::platform::memory_monitor;
 use detcd_node::platform::signals::ShutdownSignal;
 use detcd_node::platform::systemd::ServiceManager;
 use detcd_services::config::{self, Config, Logging, Request};
@@ -121,6 +122,9 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
 }
 
 fn run(config: &Config, shutdown: &ShutdownSignal, info: ProcessInfo) -> Result<ExitReason<i32>, Line> {
+    if let Some(limit) = config.limits.memory_limit {
+        memory_monitor::install(limit, allocator::purge);
+    }
     let started = tune_process(allocator::purge).and_then(|()| ServiceManager::from_env()).and_then(|manager| {
         let environment = Environment {
             shutdown: shutdown.clone(),

@@ -165,6 +165,11 @@ impl LessorState {
 
 impl<B: Backend> Store<B> {
     #[must_use]
+    pub fn lease_key_count(&self, lease: LeaseId) -> usize {
+        self.read().leases.key_count(lease)
+    }
+
+    #[must_use]
     pub fn lease_settings(&self) -> &LeaseSettings {
         &self.shared.lessor.settings
     }

@@ -35,11 +35,15 @@ use crate::clock::Instant;
 use crate::codec::{downgrade, member};
 use crate::coop;
 use crate::fault::Fault;
+use crate::memory::process;
 use crate::stats::StoreStats;
 use crate::stats::slow::excerpt;
 
 /// The most corrupt values that are logged one by one.
 const LOGGED_KEYS_MAX: usize = 100;
+
+/// The loader buffers rows in this fraction of the memory limit, so that a member which has filled its memory restarts.
+const BATCH_MEMORY_DIVISOR: usize = 32;
 
 /// How to build the key index.
 struct IndexScan {
@@ -267,7 +271,10 @@ fn load_index<B: Backend>(
     mut leases: LeaseTable,
     checkpoint: Option<Checkpoint>,
 ) -> Result<Indexed, Fault> {
-    let mut loader = IndexLoader::with_batch_size(scan.rows_max).extending(index).with_yield(scan.between_batches);
+    let mut loader = IndexLoader::with_batch_size(scan.rows_max)
+        .with_bytes_max(process::usage().limit / BATCH_MEMORY_DIVISOR)
+        .extending(index)
+        .with_yield(scan.between_batches);
     let mut last_revision = checkpoint.map_or(0, |checkpoint| checkpoint.revision);
     let mut failure = None;
     let mut later_sum = 0_u64;

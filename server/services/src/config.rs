@@ -186,6 +186,8 @@ pub struct Limits {
     pub quota_bytes: i64,
     /// The memory budget, by consumer.
     pub memory: Shares,
+    /// The memory available to the process, in bytes, if it is known.
+    pub memory_limit: Option<usize>,
     pub keepalive: Keepalive,
     pub http_access: HttpAccess,
     /// Whether the gRPC JSON gateway is enabled.

@@ -25,6 +25,7 @@ mod locks;
 mod maintenance;
 mod member;
 mod memory_budget;
+mod memory_limit;
 mod monitoring;
 mod network;
 mod overload;

@@ -19,6 +19,8 @@ pub(crate) struct TestDir {
     pub directory: PathBuf,
     pub client_port: u16,
     pub peer_port: u16,
+    /// A shell script that runs before each start, in the same process.
+    pub prelude: Option<String>,
     name: String,
     /// `--initial-cluster`, unless this is a single-member cluster.
     cluster: Option<String>,
@@ -54,6 +56,7 @@ impl TestDir {
     pub(crate) fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_owned(),
+            prelude: None,
             client_port: free_port(),
             peer_port: free_port(),
             name: "a".to_owned(),
@@ -66,7 +69,15 @@ impl TestDir {
     pub(crate) fn cluster_member(directory: &Path, name: &str, client_port: u16, peer_port: u16) -> Self {
         std::fs::create_dir_all(directory).unwrap();
         let directory = directory.to_owned();
-        Self { directory, client_port, peer_port, name: name.to_owned(), cluster: None, args: Vec::new() }
+        Self {
+            directory,
+            prelude: None,
+            client_port,
+            peer_port,
+            name: name.to_owned(),
+            cluster: None,
+            args: Vec::new(),
+        }
     }
 
     pub(crate) fn peer_url(&self) -> String {
@@ -166,7 +177,7 @@ impl TestDir {
 
     /// Starts the member without waiting for it to be ready.
     pub(crate) fn spawn(&self) -> Member {
-        Member::run(self.command())
+        Member::run(self.prelude.as_ref().map_or_else(|| self.command(), |script| self.command_after_shell(script)))
     }
 
     /// Starts the member and waits until it serves requests.

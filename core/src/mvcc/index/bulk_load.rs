@@ -30,6 +30,7 @@ pub struct IndexLoader {
     /// The keys of `rows`, concatenated.
     keys: Vec<u8>,
     rows_max: usize,
+    bytes_max: usize,
     on_yield: fn(),
 }
 
@@ -65,7 +66,20 @@ impl IndexLoader {
     #[must_use]
     pub fn with_batch_size(rows_max: usize) -> Self {
         assert!(0 < rows_max && rows_max <= Self::ROWS_MAX, "the batch size must be positive and at most ROWS_MAX");
-        Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max, on_yield: || () }
+        Self {
+            index: KeyIndex::default(),
+            rows: Vec::new(),
+            keys: Vec::new(),
+            rows_max,
+            bytes_max: usize::MAX,
+            on_yield: || (),
+        }
+    }
+
+    /// Limits the temporary memory of a batch, at the cost of more merges.
+    #[must_use]
+    pub fn with_bytes_max(self, bytes_max: usize) -> Self {
+        Self { bytes_max, ..self }
     }
 
     /// Adds the rows to `index`, which has all earlier ones.
@@ -91,6 +105,7 @@ impl IndexLoader {
         };
         let change = Change::new(at, kind).ok_or(MisplacedRow { at, reason: BadRow::BadRevision })?;
         if self.rows.len() == self.rows_max.max(self.index.indexed() / BATCH_DIVISOR)
+            || self.bytes_max < self.keys.len() + self.rows.len() * size_of::<(BufferedRow, SortEntry)>()
             || KEY_BYTES_MAX < self.keys.len() + key.len()
         {
             self.flush()?;

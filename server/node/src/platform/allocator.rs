@@ -36,6 +36,8 @@ fn spawn_purge_thread(purge: fn()) -> io::Result<()> {
         loop {
             tokio::time::sleep(PURGE_INTERVAL).await;
             purge();
+            // A follower without clients must warn too.
+            let _ = detcd_io::memory::process::usage();
         }
     };
     spawn_with_runtime("detcd-memory", work).map(drop)

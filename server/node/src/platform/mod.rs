@@ -3,6 +3,7 @@
 pub mod allocator;
 pub(crate) mod descriptors;
 pub mod memory_lock;
+pub mod memory_monitor;
 mod monitor_timer;
 pub(crate) mod one_worker;
 pub(crate) mod priority;

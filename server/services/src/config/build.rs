@@ -54,7 +54,8 @@ pub fn build(
     let start_options = build_start_options(settings, advertise_peer.clone());
     let data = data(settings, lines)?;
     let tls = tls::build(settings, &data.paths.data_dir);
-    let memory = memory::build(settings, &open, lines)?;
+    let memory_limit = memory::limit(settings, &open)?;
+    let memory = memory::build(settings, memory_limit, lines)?;
     Ok(Config {
         start_options,
         data,
@@ -85,6 +86,7 @@ pub fn build(
                 bytes => bytes,
             },
             memory,
+            memory_limit,
             keepalive: keepalive(settings),
             http_access: HttpAccess {
                 origins: settings.texts("cors").to_vec(),

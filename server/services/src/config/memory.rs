@@ -1,4 +1,4 @@
-//! Resolves `--memory-budget`, which defaults to half of the memory available to the process.
+//! Resolves `--memory-limit`, and `--memory-budget`, which defaults to half of it.
 //!
 //! The other half is for the key index, allocator overhead and the store's page cache.
 
@@ -12,18 +12,30 @@ use detcd_core::memory::{BUDGET_BYTES_MIN, Shares};
 use super::validate::Invalid;
 use crate::flags::settings::Settings;
 
-/// Divides the budget among its consumers. `open` reads a file.
-pub(super) fn build(
+/// The memory available to the process. `open` reads a file.
+pub(super) fn limit(
     settings: &Settings,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
-    lines: &mut Vec<Line>,
-) -> Result<Shares, Invalid> {
-    let text = settings.text("memory-budget");
-    let configured = if text.is_empty() { Some(0) } else { size::parse(text) };
-    let configured = configured.and_then(|bytes| usize::try_from(bytes).ok());
-    let configured = configured.filter(|bytes| *bytes == 0 || BUDGET_BYTES_MIN <= *bytes);
-    let configured = configured.ok_or_else(|| Invalid::MemoryBudget(text.to_owned()))?;
-    let available = available_memory(|path| String::from_utf8(open(path).ok()?).ok());
+) -> Result<Option<usize>, Invalid> {
+    Ok(match parse(settings, "memory-limit")? {
+        0 => available_memory(|path| String::from_utf8(open(path).ok()?).ok()),
+        bytes => Some(bytes),
+    })
+}
+
+/// Zero selects the default.
+fn parse(settings: &Settings, flag: &'static str) -> Result<usize, Invalid> {
+    let text = settings.text(flag);
+    let bytes = if text.is_empty() { Some(0) } else { size::parse(text) };
+    let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok());
+    bytes
+        .filter(|bytes| *bytes == 0 || BUDGET_BYTES_MIN <= *bytes)
+        .ok_or_else(|| Invalid::MemorySize(flag, text.to_owned()))
+}
+
+/// Divides the budget among its consumers.
+pub(super) fn build(settings: &Settings, available: Option<usize>, lines: &mut Vec<Line>) -> Result<Shares, Invalid> {
+    let configured = parse(settings, "memory-budget")?;
     if configured == 0 {
         return Ok(available.map_or_else(Shares::default, |bytes| Shares::of((bytes / 2).max(BUDGET_BYTES_MIN))));
     }
@@ -100,7 +112,7 @@ mod tests {
         assert_eq!(budget("16Gi", &[MEMINFO]), Ok(16_384));
         assert_eq!(budget("1.073741824e+09", &[MEMINFO]), Ok(1024));
         for invalid in ["256", "-1", "much"] {
-            assert!(budget(invalid, &[]).unwrap_err().contains("MemoryBudget"), "{invalid}");
+            assert!(budget(invalid, &[]).unwrap_err().contains("MemorySize"), "{invalid}");
         }
     }
 }

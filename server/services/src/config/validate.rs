@@ -90,8 +90,8 @@ pub enum Invalid {
         heartbeat: u64,
     },
     /// The memory budget is not a valid size, or is too small.
-    #[error("--memory-budget {0:?} must be a size of at least 64MiB, such as 512MiB or 4GiB, or 0 for the default")]
-    MemoryBudget(String),
+    #[error("--{0} {1:?} must be a size of at least 64MiB, such as 512MiB or 4GiB, or 0 for the default")]
+    MemorySize(&'static str, String),
     #[error("--{0} must be at least 100ms; include a unit, as in 30s or 6h")]
     BackupInterval(&'static str),
     #[error("--auto-cluster: {0}")]

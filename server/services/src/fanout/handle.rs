@@ -14,6 +14,7 @@ use tonic::Status;
 use super::Limits;
 use super::outbox::{Credit, FanoutShared, Outbox, WatchMetrics};
 use crate::request::caller::{Administrator, CheckedWatch};
+use crate::request::memory_limit;
 use crate::request::overload;
 
 /// The memory of an idle stream: its tasks, its HTTP/2 state and its outbox.
@@ -101,6 +102,7 @@ impl FanoutHandle {
     }
 
     pub(crate) async fn open(&self, require_leader: bool) -> Result<WatchStreamHandle, Status> {
+        memory_limit::check_growth()?;
         let charge = self.memory.try_charge(Consumer::Watchers, STREAM_BYTES);
         let charge = charge.ok_or_else(|| overload::over_budget(&self.memory, Consumer::Watchers))?;
         let slots = self.memory.open(Consumer::WatchEvents);

@@ -47,6 +47,7 @@ use self::handle::{FanoutHandle, FanoutRequest, StreamCommand};
 use self::outbox::{Credit, FanoutShared, Message, Outbox, OutboxSize, Registration, WatchRefusal};
 use self::pacing::CatchUpPacing;
 use self::queued::SharedCharges;
+use crate::request::memory_limit;
 
 /// Consecutive failed leader checks after which streams that require a leader are closed. Same as etcd.
 const LEADERLESS_MAX: u32 = 3;
@@ -386,7 +387,8 @@ impl<B: Backend> Fanout<B> {
         let compacted = self.store.compacted();
         let revision = self.store.current();
         let key_bytes = create.as_ref().map_or(0, |create| create.key.len() + create.range_end.len());
-        let Some(charge) = self.driver.memory().try_charge(Consumer::Watchers, WATCHER_BYTES + key_bytes) else {
+        let charge = self.driver.memory().try_charge(Consumer::Watchers, WATCHER_BYTES + key_bytes);
+        let Some(charge) = charge.filter(|_| memory_limit::check_growth().is_ok()) else {
             return outbox.respond(Message::OverBudget { revision }, credit);
         };
         let created = create.and_then(|create| {

@@ -294,7 +294,8 @@ pub const FLAGS: &[Flag] = &[
     no_effect("downgrade-check-time", Duration, "5s", Tuning, "a downgrade completes when no 3.7 member is left, so only an older member can detect that"),
     supported("warning-apply-duration", Duration, "100ms", Tuning, "log a warning if applying a request or executing a read takes longer than this"),
     supported("warning-unary-request-duration", Duration, "300ms", Tuning, "log a warning if a unary request takes longer than this; 0 means 300ms"),
-    supported("memory-budget", Text, "", Tuning, "memory limit for requests, responses, watches, peer messages, uncommitted writes and the Raft log, such as 4GiB; at least 64MiB; if unset or 0, half of the cgroup limit or of the machine's memory, whichever is lower"),
+    supported("memory-budget", Text, "", Tuning, "memory limit for requests, responses, watches, peer messages, uncommitted writes and the Raft log, such as 4GiB; at least 64MiB; if unset or 0, half of --memory-limit"),
+    supported("memory-limit", Text, "", Tuning, "memory available to the process, such as 8GiB; near it, new keys, leases, watchers and connections are refused; if unset or 0, the cgroup limit or the machine's memory, whichever is lower"),
     supported("store-scrub-interval", Duration, "24h0m0s", Tuning, "time between background passes that verify every checksum in the store, and between full comparisons of the members' data; 0 disables the passes and all default comparisons"),
     supported("strict", Bool, "false", Other, "fail startup instead of warning about an expired certificate, --max-request-bytes above its cap, a negative backend batch setting, a feature gate without effect, or incomplete discovery credentials"),
     supported("memory-mlock", Bool, "false", Tuning, "lock the pages that the process has touched into RAM with mlockall, so that they are never swapped out; needs an unlimited RLIMIT_MEMLOCK"),
@@ -347,7 +348,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (146, 124));
+        assert_eq!((names.len(), keys.len()), (147, 125));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

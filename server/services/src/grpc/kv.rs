@@ -30,6 +30,7 @@ use crate::context::{ServerContext, respond};
 use crate::proposals::Proposer;
 use crate::reply::{Ranges, ReplyBuilder, range_response};
 use crate::request::caller::Caller;
+use crate::request::memory_limit;
 use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::key_value;
@@ -59,6 +60,11 @@ impl<B: Backend> KvService<B> {
         command: &Command,
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
+        if let Err(refusal) = memory_limit::check_write(self.member.store(), command) {
+            // The refusal reveals which keys exist. Boxed, so that it does not enlarge the future of every write.
+            let _permit = Box::pin(Authorizer::new(&self.member).permit(caller, Action::Apply(command))).await?;
+            return Err(refusal);
+        }
         let _reservation = PrefixQuotas::new(&self.member).admit(caller, Action::Apply(command)).await?;
         let applied = Proposer::new(&self.member).propose(caller, field, message).await?;
         caller.enter(Phase::Store);

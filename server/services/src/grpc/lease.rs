@@ -20,6 +20,7 @@ use crate::lease::{Leases, keep_alive};
 use crate::peers::forward::LeaseInfo;
 use crate::proposals::Proposer;
 use crate::request::caller::Caller;
+use crate::request::memory_limit;
 use crate::task;
 
 /// The number of responses that may be queued on a keep-alive stream. Beyond that, its pipeline fills up.
@@ -60,6 +61,7 @@ impl<B: Backend> LeaseService<B> {
         mut request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Status> {
         BackendQuota::new(&self.member).check_quota(Cost::LEASE).await?;
+        memory_limit::check_growth()?;
         if request.id == 0 {
             request.id = self.generate_lease_id();
         }

@@ -1,7 +1,8 @@
-//! What a request carries besides its message: caller, certificate, headers and timeline.
+//! What a request carries besides its message: caller, certificate, headers and timeline. Also load shedding.
 
 pub mod caller;
 pub mod certificate;
 pub mod header;
+pub(crate) mod memory_limit;
 pub mod overload;
 pub mod timeline;

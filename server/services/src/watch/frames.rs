@@ -23,7 +23,8 @@ use crate::fanout::queued::EventReader;
 /// The ID in a response that concerns no single watcher.
 const NO_ID: i64 = -1;
 
-const OVER_BUDGET: &str = "etcdserver: too many watchers; close some, or raise the member's --memory-budget";
+const OVER_BUDGET: &str =
+    "etcdserver: too many watchers; close some, or raise the member's --memory-budget and memory limit";
 const TOO_LARGE: &str = "etcdserver: a revision exceeds the 2 GiB limit of a watch response; watch with fragment=true";
 const INTERRUPTED: &str = "etcdserver: a compaction interrupted a watch response; resume the watch";
 

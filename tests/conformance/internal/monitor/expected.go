@@ -23,6 +23,8 @@ var DetcdOnly = []string{
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_disk_full",
 	"etcd_server_metadata_mismatches",
+	"etcd_server_memory_anonymous_bytes",
+	"etcd_server_memory_limit_bytes",
 	"etcd_store_corrupt",
 	"etcd_store_repairs_total",
 	"etcd_store_restored_values_total",

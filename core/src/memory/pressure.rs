@@ -1,0 +1,168 @@
+//! What a member refuses as its process nears the real memory limit.
+//!
+//! The budget bounds what is in flight. Keys, leases and connections stay, so the measured memory bounds them. A member
+//! decides before it proposes, so apply stays deterministic. That protects the other members if their limits are equal.
+
+use crate::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
+use crate::ids::LeaseId;
+use crate::quota::tenant::QUOTAS;
+
+/// Kubernetes writes this key before each compaction.
+const COMPACTION_KEY: &[u8] = b"compact_rev_key";
+/// A tombstone in the key index, and its row and event until the store commits.
+const DELETE_BYTES_PER_KEY: usize = 250;
+/// A delete of up to this cost always passes, so that there is a way out.
+const SMALL_DELETE_BYTES: usize = 1 << 20;
+
+/// Levels of memory usage, in percent of the limit.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Level {
+    Warning = 60,
+    /// Connections come first, so that idle ones never block writes.
+    NoNewConnections = 65,
+    /// No new keys, leases or watchers.
+    NoGrowth = 70,
+    /// Overwrites are refused too, and a snapshot's key index is not built beside the current one.
+    NoHistory = 78,
+    /// Writes through other members still arrive, so connections are closed.
+    Shedding = 82,
+    /// A large delete must stay below this.
+    Ceiling = 90,
+}
+
+/// The anonymous memory of a process, and its limit, in bytes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Usage {
+    pub used: usize,
+    pub limit: usize,
+}
+
+/// The local state that the cost of a write depends on.
+pub trait Keyspace {
+    fn has_key(&self, key: &[u8]) -> bool;
+    fn keys_of_lease(&self, lease: LeaseId) -> usize;
+    /// The number of keys that the request would delete, and their typical length.
+    fn measure(&self, delete: &DeleteRangeRequest) -> (usize, usize);
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Refusal {
+    Growth,
+    /// Only this many keys can be deleted at once.
+    LargeDelete {
+        keys_max: usize,
+    },
+    /// An expiry cannot be refused, so a lease takes no more keys than can be deleted at once.
+    LargeLease,
+}
+
+impl Usage {
+    pub const UNLIMITED: Self = Self { used: 0, limit: usize::MAX };
+
+    const fn room_below(self, level: Level) -> usize {
+        (self.limit / 100 * level as usize).saturating_sub(self.used)
+    }
+
+    #[must_use]
+    pub const fn has_reached(self, level: Level) -> bool {
+        self.room_below(level) == 0
+    }
+
+    /// Decides on a KV write. Both branches of a transaction must pass.
+    ///
+    /// # Errors
+    /// The write could exhaust the memory.
+    pub fn admit(self, command: &Command, keyspace: &impl Keyspace) -> Result<(), Refusal> {
+        let room = self.room_below(Level::Ceiling).max(SMALL_DELETE_BYTES);
+        match command {
+            Command::Put(put) => self.admit_put(put, keyspace, room),
+            Command::DeleteRange(delete) => admit_delete(delete, keyspace, room),
+            Command::Txn(txn) => self.admit_txn(txn, keyspace, room),
+            _ => Ok(room),
+        }
+        .map(drop)
+    }
+
+    /// Returns what is left of `room`, the bytes available to deletes.
+    fn admit_txn(self, txn: &TxnRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
+        let admit = |room, op: &Op| match op {
+            Op::Put(put) => self.admit_put(put, keyspace, room),
+            Op::DeleteRange(delete) => admit_delete(delete, keyspace, room),
+            Op::Txn(txn) => self.admit_txn(txn, keyspace, room),
+            Op::Range(_) | Op::Empty => Ok(room),
+        };
+        Ok(txn.success.iter().try_fold(room, admit)?.min(txn.failure.iter().try_fold(room, admit)?))
+    }
+
+    fn admit_put(self, put: &PutRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
+        let is_exempt = || put.key == COMPACTION_KEY || put.key.starts_with(QUOTAS);
+        let is_new = || !keyspace.has_key(&put.key);
+        if self.has_reached(Level::NoGrowth) && (self.has_reached(Level::NoHistory) || is_new()) && !is_exempt() {
+            return Err(Refusal::Growth);
+        }
+        if put.lease.0 != 0 && room / delete_cost(put.key.len()) < keyspace.keys_of_lease(put.lease) && is_new() {
+            return Err(Refusal::LargeLease);
+        }
+        Ok(room)
+    }
+}
+
+fn admit_delete(delete: &DeleteRangeRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
+    if delete.range_end.is_empty() {
+        return Ok(room);
+    }
+    let (keys, key_bytes) = keyspace.measure(delete);
+    let cost = delete_cost(key_bytes);
+    room.checked_sub(keys.saturating_mul(cost)).ok_or(Refusal::LargeDelete { keys_max: room / cost })
+}
+
+const fn delete_cost(key_bytes: usize) -> usize {
+    DELETE_BYTES_PER_KEY + 2 * key_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+
+    /// Has the key `old`. Deleting any range costs 10 MB, and any lease about 25 MB.
+    struct Fixture;
+
+    impl Keyspace for Fixture {
+        fn has_key(&self, key: &[u8]) -> bool {
+            key == b"old"
+        }
+        fn keys_of_lease(&self, _: LeaseId) -> usize {
+            100_000
+        }
+        fn measure(&self, _: &DeleteRangeRequest) -> (usize, usize) {
+            (10_000, 375)
+        }
+    }
+
+    #[test]
+    fn each_write_is_refused_from_its_level_on() {
+        let put = |key: &'static str, lease| {
+            Op::Put(PutRequest { key: key.into(), lease: LeaseId(lease), ..Default::default() })
+        };
+        let delete =
+            |end: &'static str| Op::DeleteRange(DeleteRangeRequest { range_end: end.into(), ..Default::default() });
+        for (ops, refused_from) in [
+            (vec![put("new", 0)], Some(70)),
+            (vec![put("new", 1)], Some(65)),
+            (vec![put("old", 1)], Some(78)),
+            (vec![delete("z")], Some(81)),
+            (vec![delete("z"), delete("z")], Some(71)),
+            (vec![delete(""), put("compact_rev_key", 0), put("/_detcd/quota/a", 0)], None),
+        ] {
+            let command = Command::Txn(TxnRequest { failure: ops, ..Default::default() });
+            let usage = |percent: usize| Usage { used: percent * 1_000_000, limit: 100_000_000 };
+            assert_eq!(
+                (0..110).find(|percent| usage(*percent).admit(&command, &Fixture).is_err()),
+                refused_from,
+                "{command:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Growth up to the memory limit. With `MEMORY_CGROUP` set, each member runs in a real cgroup under that directory.
+//! Otherwise it is only told a limit. `MEMORY_LIMIT_MIB` and `KEY_BYTES` set the sizes.
+
+use std::fs;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use detcd_proto::etcdserverpb as pb;
+use pb::request_op::Request;
+use tonic::{Code, Status};
+
+use crate::cluster::{Cluster, Node};
+
+const BATCH: usize = 128;
+
+fn limit() -> usize {
+    std::env::var("MEMORY_LIMIT_MIB").map_or(64, |mib| mib.parse().unwrap()) << 20
+}
+
+/// Removed on drop, so it must outlive its members.
+struct Cgroup(PathBuf);
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+}
+
+async fn start(members: usize, flags: &[&str]) -> (Vec<Cgroup>, Cluster) {
+    let mut cluster =
+        Cluster::start_with_flags(members, &[&["--quota-backend-bytes=8000000000"], flags].concat()).await;
+    let mut cgroups = Vec::new();
+    for node in &mut cluster.nodes {
+        node.kill();
+        if let Some(parent) = std::env::var_os("MEMORY_CGROUP") {
+            let path = PathBuf::from(parent).join(format!("detcd-test-{}", node.test_dir.client_port));
+            fs::create_dir(&path).unwrap();
+            let file = ["memory.max", "memory.limit_in_bytes"].into_iter().find(|name| path.join(name).exists());
+            fs::write(path.join(file.expect("no memory controller")), limit().to_string()).unwrap();
+            node.test_dir.prelude = Some(format!("echo $$ > '{}/cgroup.procs' || exit", path.display()));
+            cgroups.push(Cgroup(path));
+        } else {
+            node.test_dir.add_args(&[&format!("--memory-limit={}", limit())]);
+        }
+        node.start().await;
+    }
+    (cgroups, cluster)
+}
+
+/// Neighbors share no more than the number.
+fn key(number: usize) -> Bytes {
+    let bytes = std::env::var("KEY_BYTES").map_or(500, |bytes| bytes.parse().unwrap());
+    format!("k{number:09}{}", "x".repeat(bytes - 10)).into()
+}
+
+async fn put(node: &Node, keys: impl Iterator<Item = Bytes>, lease: i64) -> Result<i64, Status> {
+    let op =
+        |key| pb::RequestOp { request: Some(Request::RequestPut(pb::PutRequest { key, lease, ..Default::default() })) };
+    let txn = pb::TxnRequest { success: keys.map(op).collect(), ..Default::default() };
+    Ok(node.kv().txn(txn).await?.into_inner().header.unwrap().revision)
+}
+
+fn is_refused<T>(result: Result<T, Status>) -> bool {
+    let Err(status) = result else { return false };
+    assert!(status.code() == Code::ResourceExhausted && status.message().contains("not enough memory"), "{status}");
+    true
+}
+
+/// Adds keys until they are refused, and returns their number.
+async fn fill(node: &Node) -> usize {
+    let (keys, refusal) = fill_until_refused(node, 0).await;
+    assert!(is_refused(Err::<(), _>(refusal)));
+    keys
+}
+
+async fn fill_until_refused(node: &Node, lease: i64) -> (usize, Status) {
+    for first in (0..limit() / key(0).len()).step_by(BATCH) {
+        if let Err(status) = put(node, (first..first + BATCH).map(key), lease).await {
+            return (first, status);
+        }
+    }
+    panic!("the keys exceed the limit");
+}
+
+async fn delete(node: &Node, from: usize, to: usize) -> Result<(), Status> {
+    node.kv()
+        .delete_range(pb::DeleteRangeRequest { key: key(from), range_end: key(to), prev_kv: false })
+        .await
+        .map(drop)
+}
+
+async fn grant(node: &Node, id: i64) -> Result<(), Status> {
+    pb::lease_client::LeaseClient::new(node.channel.clone())
+        .lease_grant(pb::LeaseGrantRequest { id, ttl: 3600 })
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_member_restarts_and_can_be_emptied() {
+    let (_cgroups, mut cluster) = start(1, &[]).await;
+    let node = &mut cluster.nodes[0];
+    let keys = fill(node).await;
+    node.test_dir.wait_for_log("memory usage is near the limit").await;
+    assert!(is_refused(delete(node, 0, keys).await));
+    node.kill();
+    let _ = fs::remove_file(node.test_dir.data_dir().join("member/key-index"));
+    node.start().await;
+    let url = format!("http://127.0.0.1:{}", node.test_dir.client_port);
+    let mut without_timeout = pb::kv_client::KvClient::connect(url).await.unwrap();
+    let mut deleted = 0;
+    while deleted < keys {
+        let mut step = keys - deleted;
+        while is_refused(delete(node, deleted, deleted + step).await) {
+            step = step * 9 / 10;
+        }
+        deleted += step;
+        let revision = put(node, std::iter::once("compact_rev_key".into()), 0).await.unwrap();
+        without_timeout.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    }
+    node.put("new", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_lease_can_be_revoked() {
+    let (_cgroups, cluster) = start(1, &[]).await;
+    let node = &cluster.nodes[0];
+    grant(node, 1).await.unwrap();
+    let (_, refusal) = fill_until_refused(node, 1).await;
+    assert!(refusal.message().contains("fewer keys to one lease"), "{refusal}");
+    pb::lease_client::LeaseClient::new(node.channel.clone())
+        .lease_revoke(pb::LeaseRevokeRequest { id: 1 })
+        .await
+        .unwrap();
+    node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_leases_and_watchers_stop_growing() {
+    let (_cgroups, cluster) = start(1, &[]).await;
+    let node = &cluster.nodes[0];
+    let keys = fill(node).await;
+    let mut batches = (0..keys).step_by(BATCH).cycle().take(limit() / 16 / BATCH);
+    while !is_refused(put(node, (batches.next().unwrap()..).take(BATCH).map(key), 0).await) {}
+    assert!(is_refused(grant(node, 1).await));
+    assert!(is_refused(
+        pb::watch_client::WatchClient::new(node.channel.clone()).watch(futures_util::stream::pending()).await
+    ));
+    delete(node, 0, 100).await.unwrap();
+}
