@@ -65,6 +65,9 @@ pub enum Fault {
          lost, or its data directory is an older copy; remove the member and add it again with an empty data directory"
     )]
     LogLost { leader: MemberId },
+    /// A snapshot has replaced the store on disk. The member restarts in the same process to load it.
+    #[error("there is not enough memory for two key indexes")]
+    NeedsReload,
     /// A task of the member exited while it was still needed.
     #[error("{0} exited unexpectedly")]
     TaskExited(&'static str),
@@ -166,7 +169,11 @@ impl Fault {
             Self::Store { .. } => {
                 "restart the member to resume from its last consistent state; if that fails, remove it and add it again, or restore a snapshot"
             }
-            Self::Inconsistent { .. } | Self::Poisoned { .. } | Self::LogLost { .. } | Self::TaskExited(_) => "",
+            Self::Inconsistent { .. }
+            | Self::Poisoned { .. }
+            | Self::LogLost { .. }
+            | Self::NeedsReload
+            | Self::TaskExited(_) => "",
         }
     }
 

@@ -66,6 +66,7 @@ impl<B: Backend> Store<B> {
     /// Takes over the contents of `next`, whose file has already replaced the store's. No apply or commit may run
     /// concurrently.
     pub(crate) async fn install(&self, next: Self) {
+        assert!(!next.is_partial(), "a partial store lacks keys");
         let installation = &self.shared.installation;
         installation.set_in_progress(true);
         let _guard = installation.exclusive.lock().await;

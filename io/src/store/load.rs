@@ -35,7 +35,7 @@ use crate::clock::Instant;
 use crate::codec::{downgrade, member};
 use crate::coop;
 use crate::fault::Fault;
-use crate::memory::process;
+use crate::memory::process::{self, Level};
 use crate::stats::StoreStats;
 use crate::stats::slow::excerpt;
 
@@ -51,10 +51,24 @@ struct IndexScan {
     between_batches: fn(),
     /// Collects the rows with a corrupt value. With `None`, the first one is an error.
     corrupt_values: Option<Vec<Bytes>>,
+    /// Whether to give up the index and the leases if memory runs short.
+    may_skip: bool,
+    has_skipped: bool,
 }
 
 impl IndexScan {
-    const DEFAULT: Self = Self { rows_max: IndexLoader::ROWS_MAX, between_batches: || (), corrupt_values: None };
+    const DEFAULT: Self = Self {
+        rows_max: IndexLoader::ROWS_MAX,
+        between_batches: || (),
+        corrupt_values: None,
+        may_skip: false,
+        has_skipped: false,
+    };
+
+    fn skips_now(&mut self) -> bool {
+        self.has_skipped = self.has_skipped || self.may_skip && process::usage().has_reached(Level::NoHistory);
+        self.has_skipped
+    }
 }
 
 impl<B: Backend> Store<B> {
@@ -67,9 +81,15 @@ impl<B: Backend> Store<B> {
     }
 
     /// Like [`Self::load`], but periodically yields the CPU to other threads. Used while the member is serving.
+    /// If memory runs short, the result is [partial](Self::is_partial).
     pub(crate) async fn load_yielding(backend: B, lease_settings: LeaseSettings) -> Result<Self, Fault> {
-        let mut scan = IndexScan { between_batches: coop::yield_cpu, ..IndexScan::DEFAULT };
+        let mut scan = IndexScan { between_batches: coop::yield_cpu, may_skip: true, ..IndexScan::DEFAULT };
         Self::load_with(&mut scan, backend, lease_settings, None).await
+    }
+
+    /// Whether the rows were only validated. Such a store lacks its keys and leases, and must never serve.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.shared.is_partial
     }
 
     /// Like [`Self::load`], but indexes rows with a corrupt value, whose reads then fail. Returns the keys of the first
@@ -113,7 +133,10 @@ impl<B: Backend> Store<B> {
         let resumed = saved_index.map(|saved| resume_index(scan, &backend, saved, scheduled, finished)).transpose()?;
         let (Indexed { index, leases, last_revision, checkpoints, .. }, index_from) = match resumed.flatten() {
             Some(indexed) => (indexed, "file"),
-            None => (load_index(scan, &backend, KeyIndex::default(), load_leases(&backend)?, None)?, "rows"),
+            None => {
+                let leases = load_leases(scan, &backend)?;
+                (load_index(scan, &backend, KeyIndex::default(), leases, None)?, "rows")
+            }
         };
         let mut overlay = Overlay::default();
         overlay.open().applied = load_applied(&backend)?;
@@ -139,6 +162,7 @@ impl<B: Backend> Store<B> {
         let store = Self {
             shared: Arc::new(Shared {
                 backend,
+                is_partial: scan.has_skipped,
                 state: RwLock::new(state),
                 compactor_work: Notify::new(),
                 lessor: LessorState::new(lease_settings),
@@ -205,12 +229,14 @@ fn scan_bucket<B: Backend>(
     backend.scan(ScanRange::all(bucket), visit)
 }
 
-fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
+fn load_leases<B: Backend>(scan: &mut IndexScan, backend: &B) -> Result<LeaseTable, Fault> {
     let mut leases = LeaseTable::default();
     let mut failure = None;
     scan_bucket(backend, Bucket::Lease, &mut |key, value| match leases::decode_lease(key, value) {
         Ok(row) => {
-            leases.on_write(&Write::Lease(row));
+            if !scan.skips_now() {
+                leases.on_write(&Write::Lease(row));
+            }
             Visit::Continue
         }
         Err(cause) => {
@@ -243,7 +269,7 @@ fn resume_index<B: Backend>(
         return Ok(None);
     }
     let mut index = saved.index;
-    let mut leases = load_leases(backend)?;
+    let mut leases = load_leases(scan, backend)?;
     let mut from = None;
     saved.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
     if saved.swept < finished {
@@ -281,7 +307,15 @@ fn load_index<B: Backend>(
     let mut checkpoints = CheckpointPolicy::new(scan.rows_max, checkpoint);
     let after = RevisionKey::put(Revision::end_of(last_revision));
     let start = if checkpoint.is_some() { Bound::Excluded(after.as_slice()) } else { Bound::Unbounded };
-    let mut visit = |key: &[u8], value: &[u8]| match load_row(&mut loader, &mut leases, key, value) {
+    let mut corrupt_values = scan.corrupt_values.take();
+    let mut add_row = |key: &[u8], value: &[u8]| {
+        if scan.skips_now() {
+            loader = IndexLoader::default();
+            leases = LeaseTable::default();
+        }
+        load_row(&mut loader, &mut leases, key, value)
+    };
+    let mut visit = |key: &[u8], value: &[u8]| match add_row(key, value) {
         Ok(main) => {
             last_revision = main;
             if checkpoint.is_some() {
@@ -295,7 +329,7 @@ fn load_index<B: Backend>(
             Visit::Stop
         }
     };
-    match &mut scan.corrupt_values {
+    match &mut corrupt_values {
         None => backend.scan(ScanRange { bucket: Bucket::Key, start, end: Bound::Unbounded }, &mut visit)?,
         Some(keys) => backend.scan_history_tolerantly(&mut |key, value, health| {
             if health == RowHealth::CorruptValue && keys.len() < CORRUPT_VALUES_MAX {
@@ -310,6 +344,7 @@ fn load_index<B: Backend>(
     if let Some(fault) = failure {
         return Err(fault);
     }
+    scan.corrupt_values = corrupt_values;
     let index = loader.finish().map_err(|error| corrupt("table key of data.mdb", describe_misplaced_row(error)))?;
     Ok(Indexed { index, leases, last_revision, checkpoints, later_sum })
 }

@@ -98,6 +98,7 @@ impl<B> Clone for Store<B> {
 struct Shared<B> {
     backend: B,
     state: RwLock<State>,
+    is_partial: bool,
     /// Notified when a compaction is applied, and when a checkpoint of the index is due.
     compactor_work: Notify,
     lessor: LessorState,

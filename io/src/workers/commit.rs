@@ -313,6 +313,9 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         received::install(&self.disk, &self.config.paths, position).await?;
         tracing::info!("applySnapshot: opened snapshot backend");
         Failpoint::ApplyAfterOpenSnapshot.hit();
+        if next.is_partial() {
+            return Err(Fault::NeedsReload);
+        }
         self.store.install(next).await;
         Ok(())
     }

@@ -37,8 +37,12 @@ pub async fn after_stop<S>(
             Next::Restart { corruption: None }
         }
         (Stopped::Exited(reason), _) => Next::Exit(reason),
-        (Stopped::Interrupted(signal), _) | (Stopped::ForRepair(_), Some(signal)) => {
+        (Stopped::Interrupted(signal), _) | (Stopped::ForRepair(_) | Stopped::ForReload, Some(signal)) => {
             Next::Exit(ExitReason::Signal(signal))
+        }
+        (Stopped::ForReload, None) => {
+            tracing::warn!(cause = %Fault::NeedsReload, "restarting the member to load a snapshot");
+            Next::Restart { corruption: None }
         }
         (Stopped::ForRepair(fault), None) => {
             Mark::RestartedForRepair.hit();

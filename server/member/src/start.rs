@@ -54,6 +54,8 @@ pub enum Stopped<S> {
     Interrupted(S),
     /// The member found corruption in its store.
     ForRepair(Fault),
+    /// The member has received a snapshot whose key index does not fit beside the old one.
+    ForReload,
 }
 
 #[must_use]
@@ -102,6 +104,7 @@ pub async fn run<H: Host>(
     match Box::pin(assemble_and_run(config, host, start, booted)).await {
         // A read-only member has already found that it cannot repair its store.
         Err(Failure::Fault(fault)) if fault.is_store_corrupt() && !is_read_only => Ok(Stopped::ForRepair(fault)),
+        Err(Failure::Fault(Fault::NeedsReload)) => Ok(Stopped::ForReload),
         result => result.map(Stopped::Exited),
     }
 }

@@ -148,3 +148,23 @@ async fn history_leases_and_watchers_stop_growing() {
     ));
     delete(node, 0, 100).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_follower_catches_up_from_a_snapshot() {
+    let (_cgroups, mut cluster) = start(3, &["--snapshot-count=100", "--snapshot-catchup-entries=10"]).await;
+    let leader = cluster.leader().await;
+    let lagging = (leader + 1) % 3;
+    fill(&cluster.nodes[leader]).await;
+    cluster.nodes[lagging].kill();
+    for number in 0..1000 {
+        delete(&cluster.nodes[leader], number, number + 1).await.unwrap();
+    }
+    // A running leader could send the entries from its WAL.
+    for other in [leader, (leader + 2) % 3] {
+        cluster.nodes[other].kill();
+        cluster.nodes[other].start().await;
+    }
+    cluster.nodes[lagging].start().await;
+    cluster.nodes[lagging].test_dir.wait_for_log("restarting the member to load a snapshot").await;
+    cluster.wait_for_convergence().await;
+}

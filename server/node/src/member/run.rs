@@ -140,6 +140,7 @@ pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>,
     let rollback = RollbackGuard::new(config, &shared.environment.shutdown);
     let mut corruption = None;
     loop {
+        (shared.environment.purge_memory)();
         let stopped = run_once(config, shared, corruption)
             .inspect_err(|failure| rollback.iter().for_each(|rollback| rollback.on_failure(failure)))?;
         if matches!(stopped, Stopped::Interrupted(_)) {
