@@ -3,6 +3,7 @@
 //! Each consumer has a share of its own, so no client can starve Raft, apply, keep-alives or probes. Responses get
 //! whatever the others leave, because a Kubernetes list is the largest thing that a member must hold at once.
 
+pub mod connections;
 pub mod pressure;
 
 const MIB: usize = 1 << 20;

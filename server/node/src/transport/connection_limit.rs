@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use detcd_io::stats::add;
-use detcd_services::task::supervised;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
+use crate::transport::connection_set::ConnectionSet;
 use crate::transport::sockets::{Accepted, Acceptor};
 use crate::transport::tls::PortTls;
 
@@ -86,23 +86,27 @@ impl Listener {
         self,
         shutdown: impl Future<Output = ()>,
         handler: impl Fn(Accepted, ConnectionSlot) -> F,
-    ) -> JoinSet<()>
+    ) -> JoinSet<u64>
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut connections = JoinSet::new();
+        let mut connections = ConnectionSet::new();
         let mut shutdown = pin!(shutdown);
         // Kept across iterations, because it may hold a connection that is waiting for a slot.
         let mut next = pin!(self.accept());
         loop {
-            tokio::select! {
+            let has_closed = tokio::select! {
                 biased;
-                () = &mut shutdown => return connections,
-                Some(_) = connections.join_next() => {}
+                () = &mut shutdown => return connections.tasks,
+                has_closed = connections.maintain() => has_closed,
                 (socket, slot) = &mut next => {
-                    connections.spawn(supervised(handler(socket, slot)));
                     next.set(self.accept());
+                    connections.spawn(handler(socket, slot))
                 }
+            };
+            if has_closed && self.slots.should_warn() {
+                let hint = "close idle connections, or raise the memory limit";
+                tracing::warn!(port = self.slots.port, hint, "closing connections for lack of memory");
             }
         }
     }
