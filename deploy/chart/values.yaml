@@ -141,10 +141,10 @@ extraArgs: []
 
 # The remaining values apply to the members and the backup jobs.
 
-# Half of the memory limit is the member's memory budget.
+# Half of the memory limit is the member's memory budget. 4Gi holds 100,000 watchers.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
-  limits: {memory: 2Gi}
+  limits: {memory: 4Gi}
 nodeAffinity: {}
 nodeSelector: {}
 tolerations: []

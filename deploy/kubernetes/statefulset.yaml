@@ -83,7 +83,7 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            limits: {cpu: 2000m, memory: 2Gi}
+            limits: {cpu: 2000m, memory: 4Gi}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
