@@ -2,7 +2,7 @@
 //!
 //! The host ends all tasks of one start before the next, so that nothing keeps the old store open.
 
-use detcd_io::boot::volume;
+use detcd_io::boot::{marker, volume};
 use detcd_io::disk::Disk;
 use detcd_io::fault::Fault;
 use detcd_io::marks::Mark;
@@ -37,8 +37,15 @@ pub async fn after_stop<S>(
             Next::Restart { corruption: None }
         }
         (Stopped::Exited(reason), _) => Next::Exit(reason),
-        (Stopped::Interrupted(signal), _) | (Stopped::ForRepair(_) | Stopped::ForReload, Some(signal)) => {
+        (Stopped::Interrupted(signal), _)
+        | (Stopped::ForRepair(_) | Stopped::ForReload | Stopped::ForRejoin, Some(signal)) => {
             Next::Exit(ExitReason::Signal(signal))
+        }
+        (Stopped::ForRejoin, None) => {
+            // Keeps the data from being deleted after the join.
+            marker::write_wal(disk, &config.data.paths).await?;
+            volume::retire(disk, &config.data.paths).await?;
+            Next::Restart { corruption: None }
         }
         (Stopped::ForReload, None) => {
             tracing::warn!(cause = %Fault::NeedsReload, "restarting the member to load a snapshot");

@@ -10,7 +10,7 @@ use detcd_core::raft;
 use detcd_io::boot::execute::{BootConfig, BootError, Booted};
 use detcd_io::boot::machine::Machine;
 use detcd_io::boot::refusal::StartRefusal;
-use detcd_io::boot::{marker, volume};
+use detcd_io::boot::volume;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
@@ -56,6 +56,8 @@ pub enum Stopped<S> {
     ForRepair(Fault),
     /// The member has received a snapshot whose key index does not fit beside the old one.
     ForReload,
+    /// The WAL cannot be repaired, and the others have a quorum that can admit the member under a new ID.
+    ForRejoin,
 }
 
 #[must_use]
@@ -96,6 +98,19 @@ pub async fn run<H: Host>(
     if start.agent.is_some() && matches!(booted, Err(BootError::Refused(StartRefusal::Removed))) {
         return Ok(Stopped::Exited(ExitReason::Removed));
     }
+    if let (Some(agent), Err(error)) = (&start.agent, &booted)
+        && error.needs_new_wal()
+    {
+        tracing::error!(%error, "cannot repair the WAL; joining under a new ID if the others have a leader");
+        let can_rejoin = tokio::select! {
+            biased;
+            signal = host.interrupted() => return Ok(Stopped::Interrupted(signal)),
+            has_quorum = agent.others_have_quorum() => has_quorum,
+        };
+        if can_rejoin {
+            return Ok(Stopped::ForRejoin);
+        }
+    }
     let booted = booted.map_err(Failure::Boot)?;
     if let Some(signal) = host.handle_signals() {
         return Ok(Stopped::Interrupted(signal));
@@ -124,25 +139,11 @@ async fn boot<H: Host>(host: &H, start: &mut Start<H::Backend>) -> Result<Booted
         can_rejoin: start.agent.is_some(),
         found: start.corruption.take(),
     };
-    let result = tokio::select! {
+    let mut booted = tokio::select! {
         biased;
         // Polled first, because the boot may never yield.
         never = host.during(BootStage::Loading(&start.boot)) => match never {},
-        result = boot_with_repair(&disk, &start.boot, |directory| host.open_store(directory), repair) => result,
-    };
-    let mut booted = match result {
-        Ok(booted) => booted,
-        Err(error) => {
-            if let Some(agent) = &start.agent
-                && error.needs_new_wal()
-                && agent.others_have_quorum().await
-            {
-                tracing::error!(%error, "cannot repair the WAL; setting the data aside to join under a new ID");
-                marker::write_wal(&disk, &start.boot.paths).await?;
-                return Err(StartRefusal::Removed.into());
-            }
-            return Err(error);
-        }
+        result = boot_with_repair(&disk, &start.boot, |directory| host.open_store(directory), repair) => result?,
     };
     host.on_booted(&booted);
     if start.agent.is_some() {

@@ -18,6 +18,8 @@ pub(crate) struct AutoClusterOracle {
     pub(crate) cluster: Option<u64>,
     /// The IDs of lost volumes.
     pub(crate) lost: BTreeSet<MemberId>,
+    /// The IDs that members decided to give up. A crash can undo that decision.
+    pub(crate) abandoned: BTreeSet<MemberId>,
     /// The slot of each member that has started, and the number of committed configurations at its first start.
     pub(crate) started: BTreeMap<MemberId, (usize, usize)>,
     pub(crate) smallest_size: usize,
@@ -40,6 +42,13 @@ impl AutoClusterOracle {
         self.started.entry(member).or_insert((slot, configurations));
     }
 
+    pub(crate) fn on_abandoned(&mut self, member: MemberId, has_corrupt_wal: bool) {
+        if !has_corrupt_wal {
+            self.fail(format!("{member} gave up its ID although its WAL is intact"));
+        }
+        self.abandoned.insert(member);
+    }
+
     /// Checks the history of committed configurations.
     pub(crate) fn check_changes(&mut self, history: &[(Index, Configuration)]) {
         for (position, ((_, before), (index, after))) in history.iter().zip(history.iter().skip(1)).enumerate() {
@@ -49,7 +58,10 @@ impl AutoClusterOracle {
                 }
             }
             for id in before.voters.difference(&after.voters) {
-                if !self.lost.contains(id) && self.started.get(id).is_some_and(|(slot, _)| *slot < self.smallest_size) {
+                if !self.lost.contains(id)
+                    && !self.abandoned.contains(id)
+                    && self.started.get(id).is_some_and(|(slot, _)| *slot < self.smallest_size)
+                {
                     self.fail(format!("entry {index} removed {id}, which has its volume and is not surplus"));
                 }
             }

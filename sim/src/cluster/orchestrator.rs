@@ -185,7 +185,7 @@ impl Orchestrator {
         if !self.knows_cluster((0..size).filter(|other| *other != slot)) {
             return false;
         }
-        let lost: BTreeSet<_> = state.oracle.lost.iter().copied().chain(ids).collect();
+        let lost: BTreeSet<_> = state.oracle.lost.union(&state.oracle.abandoned).copied().chain(ids).collect();
         let has_applied =
             |id: &MemberId| self.ledger.slot_of(*id).is_some_and(|slot| index.0 <= applied_index(&self.machines[slot]));
         let in_use = if current.voters.difference(&lost).all(has_applied) { 1 } else { 2 };

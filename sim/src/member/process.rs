@@ -77,6 +77,8 @@ pub(crate) enum MemberEvent {
     Removed,
     /// The member starts again at once: to repair its store, or else after its removal.
     Restarting { corruption: Option<Fault> },
+    /// The member has set its corrupt WAL aside, and starts again to join under a new ID.
+    Rejoining,
 }
 
 /// State shared by all incarnations of a member.
@@ -226,6 +228,8 @@ pub(crate) async fn run_incarnation(
         entropy: Entropy::seeded(seed),
         wall_millis,
     };
+    let node_config = node_config.cloned();
+    let was_replacing_wal = incarnation.lock_machine().is_replacing_wal();
     let host =
         Process { incarnation: incarnation.clone(), setup, node, shutdown_signal: None, event_sender, clients: None };
     let disk = host.disk();
@@ -239,9 +243,18 @@ pub(crate) async fn run_incarnation(
         Err(Failure::Inconsistent(reason)) => return MemberEvent::Inconsistent(reason),
         Err(Failure::Process(error)) => panic!("unexpected process error without real threads or sockets: {error}"),
     };
+    let rejoins = matches!(stopped, start::Stopped::ForRejoin);
+    if rejoins
+        && let Some(node_config) = node_config
+        && let Some(deployment) = &node_config.deployment
+    {
+        let id = node_config.net.id_at(node_config.slot);
+        deployment.lock().oracle.on_abandoned(id, has_corrupt_wal || was_replacing_wal);
+    }
     match after_stop(&config, &disk, stopped, incarnation.remove_signal_handler().then_some(())).await {
         Ok(Next::Exit(ExitReason::Signal(()))) => MemberEvent::Stopped,
         Ok(Next::Exit(ExitReason::Removed)) => MemberEvent::Removed,
+        Ok(Next::Restart { .. }) if rejoins => MemberEvent::Rejoining,
         Ok(Next::Restart { corruption }) => MemberEvent::Restarting { corruption },
         Err(fault) => MemberEvent::Faulted(fault),
     }

@@ -413,6 +413,10 @@ impl World {
                 return;
             }
             MemberEvent::Stopped => None,
+            MemberEvent::Rejoining => {
+                self.on_exited(None);
+                return self.start_after(None);
+            }
             MemberEvent::Restarting { corruption } => {
                 let violation = match &corruption {
                     Some(fault) => self.check_fault(fault),

@@ -25,7 +25,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A leader that has just lost its quorum steps down within these rounds.
 const QUORUM_CONFIRMATIONS: usize = 3;
-const QUORUM_ROUNDS_MAX: usize = 6;
+const LEADERLESS_ROUNDS_MAX: usize = 6;
 
 impl<B: Backend> Agent<B> {
     /// Returns when the member may boot. If it has no data, this assigns its identity in `boot_config`.
@@ -83,11 +83,13 @@ impl<B: Backend> Agent<B> {
         let local =
             Report { slot: self.config.slot, id: MemberId(0), size: self.refresh_size().await, state: State::Retired };
         let mut confirmations = 0;
-        for _ in 0..QUORUM_ROUNDS_MAX {
+        let mut leaderless = 0;
+        while leaderless < LEADERLESS_ROUNDS_MAX {
             let survey = self.find_cluster(&local).await;
             let has_leader =
                 survey.reports().any(|report| report.view().is_some_and(|view| view.leader == Some(report.id)));
             confirmations = if has_leader { confirmations + 1 } else { 0 };
+            leaderless += usize::from(!has_leader);
             if confirmations == QUORUM_CONFIRMATIONS {
                 return true;
             }
