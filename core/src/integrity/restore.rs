@@ -1,6 +1,6 @@
 //! Decides when a member stops asking for a corrupt value, and replaces its whole store instead.
 //!
-//! That takes the member out of the quorum, so it needs a reason to expect success: a peer that responds, but keeps
+//! That takes the member out of the quorum, so it needs a reason to expect success: peers that respond, but keep
 //! lacking the value. Peers that are down, or whose copy is corrupt too, could not provide a store either.
 //! A member whose apply keeps waiting for the value serves no write anyway, and may be able to replay its WAL.
 
@@ -22,7 +22,9 @@ impl RestoreAttempts {
     /// whether to give up.
     pub fn on_failed(&mut self, now: Duration, peers: usize, lacking: usize, blocks_apply: bool) -> bool {
         self.blocked_since = blocks_apply.then_some(self.blocked_since.unwrap_or(now));
-        self.lacking_since = (0 < lacking).then_some(self.lacking_since.unwrap_or(now));
+        // The peers that respond must have a quorum without this member, if that is possible at all.
+        let can_leave = lacking == peers || peers + 1 < 2 * lacking;
+        self.lacking_since = can_leave.then_some(self.lacking_since.unwrap_or(now));
         peers == 0
             || self.blocked_since.is_some_and(|since| since + BLOCKED_TIMEOUT <= now)
             || self.lacking_since.is_some_and(|since| since + LACKING_TIMEOUT <= now)
@@ -34,9 +36,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_peer_that_keeps_lacking_the_value_ends_the_attempts() {
+    fn only_a_quorum_that_keeps_lacking_the_value_ends_the_attempts() {
         let mut attempts = RestoreAttempts::default();
-        let rounds = [(0, 1), (60, 0), (600, 0), (601, 1), (603, 2), (604, 1)];
+        let rounds = [(0, 2), (60, 1), (600, 1), (601, 2), (603, 2), (604, 2)];
         let verdicts =
             rounds.map(|(second, lacking)| attempts.on_failed(Duration::from_secs(second), 2, lacking, false));
         assert_eq!(verdicts, [false, false, false, false, false, true]);
