@@ -27,7 +27,7 @@ use crate::snap;
 use crate::store::backend::Backend;
 use crate::store::load::load_membership;
 use crate::store::snapshot_metadata::read_metadata;
-use crate::wal::{self, Keep, Metadata, Watermark};
+use crate::wal::{self, DecodeErrorKind, Keep, Metadata, WalError, Watermark};
 
 const WAITING_HINT: &str = "the other members must form a quorum without this one. If they are lost for good, start \
     the best survivor with --force-new-cluster and without --auto-cluster. If they run etcd or an earlier detcd, run \
@@ -45,7 +45,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
         let mut urls = self.find_peers(owner).await?;
         if urls.is_empty() {
-            return self.accept_live_copy(error).await;
+            return self.accept_short_wal(owner, error).await;
         }
         tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
         let history = self.begin(&error).await;
@@ -80,17 +80,24 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         states.iter().all(Result::is_err) && states.iter().any(|state| matches!(state, Err(FetchError::Unsupported)))
     }
 
-    /// A single member starts from a copy that tar or rsync made while it was running, as etcd does.
-    async fn accept_live_copy(&self, error: BootError) -> Result<(), BootError> {
-        let dir = &self.config.paths.wal_dir;
-        match &error {
-            BootError::Wal(cause) if Watermark::is_copied_late(self.disk, dir, cause).await => {
-                let hint = "for consistent backups, use detcdctl snapshot save";
-                tracing::warn!(error = %cause, hint, "this directory is a copy, and lacks the writes made while it was copied");
-                Ok(Watermark::remove(self.disk, dir).await?)
-            }
-            _ => Err(error),
+    /// A single member starts, as etcd does, on a WAL that ends early without damage: tar or rsync copied it while the
+    /// member ran, or etcd crashed with its store ahead.
+    async fn accept_short_wal(&self, owner: Metadata, error: BootError) -> Result<(), BootError> {
+        let Self { disk, config, .. } = *self;
+        let dir = &config.paths.wal_dir;
+        let BootError::Wal(WalError::Corrupt(cause)) = &error else { return Err(error) };
+        let is_explained = match Watermark::read(disk, dir).await {
+            Some(watermark) => watermark.is_copy(disk, dir).await,
+            None => disk.stat(&config.paths.etcd_store().with_extension("imported")).await.is_ok(),
+        };
+        let is_behind_store = matches!(cause.kind, DecodeErrorKind::BehindStore { .. });
+        let is_short = is_behind_store || matches!(cause.kind, DecodeErrorKind::BehindWatermark { .. });
+        if !is_short || !is_explained || !wal::is_at_end(disk, cause).await {
+            return Err(error);
         }
+        let hint = "the newest writes may be missing; for consistent backups, use detcdctl snapshot save";
+        tracing::warn!(error = %cause, hint, "the WAL ends early, as in a live copy or after a crash of etcd");
+        if is_behind_store { self.salvage_wal(owner, error).await } else { Ok(Watermark::remove(disk, dir).await?) }
     }
 
     /// The position and members of the local store, unless it is missing or corrupt.

@@ -10,12 +10,12 @@ use super::decoder::Decoder;
 use super::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
 use super::recover::{open_decoder, segment_metadata};
 use super::replay::Replay;
-use super::segment::{remove_if_exists, select_segments, spare_path};
+use super::segment::{is_zero_from, remove_if_exists, select_segments, spare_path};
 use super::{
-    Metadata, Options, Recovered, SegmentName, SnapshotRecord, WalError, Watermark, entry, list_segments, record,
-    write_segment,
+    DecodeError, Metadata, Options, Recovered, SegmentName, SnapshotRecord, WalError, Watermark, entry, list_segments,
+    record, write_segment,
 };
-use crate::disk::{Disk, File, read_all, unused_broken_path};
+use crate::disk::{Access, Disk, File, read_all, unused_broken_path};
 use crate::fault::Fault;
 
 /// Bytes of records that a [`Verifier`] reads per step.
@@ -200,4 +200,16 @@ async fn set_aside(disk: &impl Disk, path: &Path) -> Result<(), Fault> {
     disk.rename(path, &kept).await.map_err(Fault::disk("rename", path))?;
     tracing::warn!(path = %kept.display(), "set a segment of the corrupt WAL aside");
     Ok(())
+}
+
+/// Whether only zeros follow the record at which `error` occurred, as in a WAL that merely ends early.
+pub(crate) async fn is_at_end(disk: &impl Disk, error: &DecodeError) -> bool {
+    let check = async {
+        let segment = disk.open(&error.file, Access::Read).await?;
+        let mut header = [0; 8];
+        segment.read_at(&mut header, error.offset).await?;
+        let body_bytes = FrameHeader::parse(header).map_or(0, FrameHeader::body_bytes);
+        is_zero_from(&segment, error.offset + FRAME_HEADER_BYTES + body_bytes).await
+    };
+    check.await.unwrap_or(false)
 }

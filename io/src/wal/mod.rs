@@ -44,6 +44,7 @@ use std::sync::Arc;
 use detcd_core::ids::Index;
 use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
+pub(crate) use damaged::is_at_end;
 pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, set_aside_up_to, verify_synced};
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};

@@ -11,8 +11,6 @@ use bytes::Buf as _;
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::TermAndVote;
 
-use super::record::{FRAME_HEADER_BYTES, FrameHeader};
-use super::segment::is_zero_from;
 use super::{DecodeError, DecodeErrorKind, Metadata, SegmentName, Wal, WalError};
 use crate::disk::{Access, Disk, File as _, read_all};
 use crate::fault::Fault;
@@ -79,23 +77,9 @@ impl Watermark {
         }
     }
 
-    /// Whether `error` is explained by a copy of a running member, which read this file later than the segment: the
-    /// file is not the original, and nothing follows the first missing record.
-    pub(crate) async fn is_copied_late(disk: &impl Disk, dir: &Path, error: &WalError) -> bool {
-        let WalError::Corrupt(DecodeError { kind: DecodeErrorKind::BehindWatermark { .. }, file, offset }) = error
-        else {
-            return false;
-        };
-        let Some(watermark) = Self::read(disk, dir).await else { return false };
-        let check = async {
-            let segment = disk.open(file, Access::Read).await?;
-            let mut header = [0; 8];
-            segment.read_at(&mut header, *offset).await?;
-            let end = offset + FRAME_HEADER_BYTES + FrameHeader::parse(header).map_or(0, FrameHeader::body_bytes);
-            let is_copy = disk.stat(&dir.join(WATERMARK_FILE)).await?.identity != watermark.identity;
-            is_zero_from(&segment, end).await.map(|is_zero| is_copy && is_zero)
-        };
-        watermark.check_end(file, *offset).is_err() && check.await.unwrap_or(false)
+    /// Whether the file is not the one that the member wrote.
+    pub(crate) async fn is_copy(self, disk: &impl Disk, dir: &Path) -> bool {
+        disk.stat(&dir.join(WATERMARK_FILE)).await.is_ok_and(|stat| stat.identity != self.identity)
     }
 
     /// Checks that a WAL whose readable records end at this offset has lost none that was synced.

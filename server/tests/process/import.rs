@@ -89,3 +89,18 @@ async fn import_is_logged_once_and_upgrades_3_6_cluster() {
         assert!(lines[0].contains(field), "{field} in {}", lines[0]);
     }
 }
+
+#[tokio::test]
+async fn store_that_is_ahead_of_etcds_wal_is_imported_whole() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = from_etcd_golden("young", directory.path());
+    let segment = test_dir.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let bytes = fs::read(&segment).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    fs::write(segment, &bytes[..end * 3 / 4]).unwrap();
+    for _ in 0..2 {
+        let (_member, _client) = test_dir.start().await;
+        assert_eq!(hash(&test_dir).await, expected("young"));
+    }
+    assert!(test_dir.log().contains("the WAL ends early"));
+}

@@ -206,21 +206,24 @@ async fn repair_does_not_replace_a_store_that_is_ahead_of_wiped_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_member_accepts_a_short_wal_only_in_a_copy() {
-    let mut cluster = Cluster::start_with_flags(1, &LAZY_STORE).await;
-    let node = &mut cluster.nodes[0];
-    put_zeros(node, &["key-1"]).await;
-    let (file, copied) = tail(node);
-    put_zeros(node, &["key-2"]).await;
-    node.kill();
-    file.set_len(copied.len() as u64).unwrap();
-    node.spawn();
-    assert_eq!(node.wait_for_exit().code(), Some(1));
+    for (signal, keys) in [(Signal::SIGKILL, 1), (Signal::SIGTERM, 2)] {
+        let mut cluster = Cluster::start_with_flags(1, &LAZY_STORE).await;
+        let node = &mut cluster.nodes[0];
+        put_zeros(node, &["key-1"]).await;
+        let (file, copied) = tail(node);
+        put_zeros(node, &["key-2"]).await;
+        node.signal(signal);
+        node.wait_for_exit();
+        file.set_len(copied.len() as u64).unwrap();
+        node.spawn();
+        assert_eq!(node.wait_for_exit().code(), Some(1));
 
-    let watermark = wal_files(node, WATERMARK_FILE).remove(0);
-    fs::copy(&watermark, watermark.with_extension("copy")).unwrap();
-    fs::rename(watermark.with_extension("copy"), watermark).unwrap();
-    node.start().await;
-    assert_eq!(count(node).await, 1);
+        let watermark = wal_files(node, WATERMARK_FILE).remove(0);
+        fs::copy(&watermark, watermark.with_extension("copy")).unwrap();
+        fs::rename(watermark.with_extension("copy"), watermark).unwrap();
+        node.start().await;
+        assert_eq!(count(node).await, keys);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
