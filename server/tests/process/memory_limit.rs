@@ -2,10 +2,12 @@
 //! Otherwise it is only told a limit. `MEMORY_LIMIT_MIB` and `KEY_BYTES` set the sizes.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use pb::request_op::Request;
 use tonic::{Code, Status};
 
@@ -171,17 +173,17 @@ async fn full_follower_catches_up_from_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_lock_out_neither_operators_nor_writes_through_a_peer() {
-    use nix::sys::resource::{Resource, getrlimit, setrlimit};
-    use std::io::{Read as _, Write as _};
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     let (_cgroups, mut cluster) = start(2, &[]).await;
-    let connect = |_| {
-        let mut socket = std::net::TcpStream::connect(("127.0.0.1", cluster.nodes[0].test_dir.client_port)).unwrap();
+    let connect = |_| std::net::TcpStream::connect(("127.0.0.1", cluster.nodes[0].test_dir.client_port)).unwrap();
+    let speak = |mut socket: std::net::TcpStream| {
         let _ = socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
         socket.read_exact(&mut [0]).ok().map(|()| socket)
     };
-    let _idle: Vec<_> = (0..(limit() / 20_000).min(files as usize / 2)).filter_map(connect).collect();
+    let silent: Vec<_> = (0..(limit() / 20_000).min(files as usize / 2)).map(connect).collect();
+    let idle: Vec<_> = silent.into_iter().filter_map(speak).collect();
+    assert!(idle.len() * 40_000 < limit(), "{} silent connections were kept", idle.len());
     // This opens a new connection.
     cluster.nodes[0].wait_until_serving().await;
     fill(&cluster.nodes[1]).await;

@@ -11,6 +11,7 @@ use axum::http::header::DATE;
 use axum::http::{HeaderValue, Request, Response, Version};
 use detcd_io::limits::BUSY_CONNECTION_STREAMS;
 use detcd_io::memory::MemoryBudget;
+use detcd_io::memory::process::Reservation;
 use detcd_services::config::Keepalive;
 use detcd_services::request::certificate::ClientCertificate;
 use detcd_services::request::overload::BusyConnection;
@@ -47,6 +48,8 @@ const PENDING_RESET_STREAMS_MAX: usize = 4_096;
 /// streams full of the smallest (five-byte) messages stay below that, as do forty full of typical ones, so stream flow
 /// control applies first.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
+/// What a silent connection allocates for TLS and HTTP/2 as soon as it speaks. Thousands may do so at once.
+const BUFFERS_BYTES: usize = 32 << 10;
 
 /// The protocols served on an address.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -125,7 +128,9 @@ pub(crate) async fn serve(
 ) {
     let handlers = Handlers { http: handlers.http.with_state(()), ..handlers };
     let shutdown = until_closed(closed.clone());
-    let handler = |socket, slot| serve_connection(socket, slot, handlers.clone(), config, closed.clone());
+    let handler = |socket, slot| {
+        serve_connection(socket, slot, Reservation::new(BUFFERS_BYTES), handlers.clone(), config, closed.clone())
+    };
     let mut connections = listener.serve(shutdown, handler).await;
     while connections.join_next().await.is_some() {}
 }
@@ -139,6 +144,7 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
 async fn serve_connection(
     accepted: Accepted,
     _slot: ConnectionSlot,
+    buffers: Reservation,
     handlers: Handlers,
     config: ConnectionConfig,
     closed: watch::Receiver<bool>,
@@ -176,7 +182,7 @@ async fn serve_connection(
     let takeover = Takeover::default();
     let (request_takeover, stream_counter) = (takeover.clone(), output.clone());
     let header_meter = Arc::<HeadMeter>::default();
-    let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone());
+    let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone(), buffers);
     let service = service_fn(move |request: Request<Incoming>| {
         let is_http1 = request.version() < Version::HTTP_2;
         let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });

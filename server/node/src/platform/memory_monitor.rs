@@ -34,36 +34,36 @@ pub fn install(limit: usize, purge: fn()) {
     let now = Instant::now();
     let next = Mutex::new(Deadlines { sample: now, purge: now, warning: now });
     let monitor = Monitor { status, limit, purge, used: AtomicUsize::new(0), next };
-    process::install(move || monitor.usage());
+    process::install(move |reserved| monitor.usage(reserved));
 }
 
 impl Monitor {
-    fn usage(&self) -> Usage {
+    fn usage(&self, reserved: usize) -> Usage {
         if let Ok(mut next) = self.next.try_lock()
             && is_due(&mut next.sample, SAMPLE_INTERVAL)
         {
-            let mut usage = self.measure();
+            let mut usage = self.measure(reserved);
             // Freed memory must not cause a refusal.
             if usage.has_reached(Level::Warning) && is_due(&mut next.purge, PURGE_INTERVAL) {
                 (self.purge)();
-                usage = self.measure();
+                usage = self.measure(reserved);
             }
             if usage.has_reached(Level::Warning) && is_due(&mut next.warning, WARNING_INTERVAL) {
                 let hint = "new connections, keys, leases and watchers are refused next; compact, delete keys, or raise the limit";
                 tracing::warn!(used = usage.used, limit = usage.limit, hint, "memory usage is near the limit");
             }
-            self.used.store(usage.used, Relaxed);
+            self.used.store(usage.used - reserved, Relaxed);
         }
-        Usage { used: self.used.load(Relaxed), limit: self.limit }
+        Usage { used: self.used.load(Relaxed) + reserved, limit: self.limit }
     }
 
-    fn measure(&self) -> Usage {
+    fn measure(&self, reserved: usize) -> Usage {
         let mut buffer = [0; 4096];
         let length = self.status.read_at(&mut buffer, 0).unwrap_or(0);
         let text = String::from_utf8_lossy(&buffer[..length]);
         let kib =
             text.split_once("RssAnon:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse::<usize>().ok());
-        Usage { used: kib.unwrap_or(0) << 10, limit: self.limit }
+        Usage { used: (kib.unwrap_or(0) << 10) + reserved, limit: self.limit }
     }
 }
 

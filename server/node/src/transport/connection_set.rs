@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use detcd_core::memory::connections::Connections;
-use detcd_io::memory::process;
+use detcd_io::memory::process::{self, Reservation};
 use detcd_services::task::supervised;
+use futures_util::FutureExt as _;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 /// Long enough for the last round's memory to be returned.
 const SHED_INTERVAL: Duration = Duration::from_millis(250);
+/// The kernel memory of an idle socket, which a cgroup counts.
+const SOCKET_BYTES: usize = 4 << 10;
 
 pub(super) struct ConnectionSet {
     /// Each returns its ID.
@@ -41,8 +44,14 @@ impl ConnectionSet {
         let id = self.last_id;
         let closed = self.policy.on_accepted(id, process::usage(), self.started.elapsed());
         if closed != Some(id) {
-            self.handles
-                .insert(id, self.tasks.spawn(supervised(futures_util::FutureExt::map(connection, move |()| id))));
+            let kernel_memory = Reservation::new(SOCKET_BYTES);
+            self.handles.insert(
+                id,
+                self.tasks.spawn(supervised(connection.map(move |()| {
+                    drop(kernel_memory);
+                    id
+                }))),
+            );
         }
         self.close(closed.as_slice())
     }

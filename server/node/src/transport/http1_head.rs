@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use axum::body::Body;
 use detcd_io::memory::MemoryBudget;
+use detcd_io::memory::process::Reservation;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -57,14 +58,16 @@ pub(crate) struct MeteredHeads<S> {
     upload: Upload,
     /// `None` until the first bytes have identified the protocol.
     is_http2: Option<bool>,
+    /// For the buffers that are allocated once the protocol is known.
+    buffers: Option<Reservation>,
 }
 
 /// No HTTP/1 method starts like this.
 const HTTP2_PREFIX: &[u8] = b"PRI ";
 
 impl<S> MeteredHeads<S> {
-    pub(crate) const fn new(socket: S, meter: Arc<HeadMeter>, memory: MemoryBudget) -> Self {
-        Self { socket, meter, upload: Upload::new(memory), is_http2: None }
+    pub(crate) const fn new(socket: S, meter: Arc<HeadMeter>, memory: MemoryBudget, buffers: Reservation) -> Self {
+        Self { socket, meter, upload: Upload::new(memory), is_http2: None, buffers: Some(buffers) }
     }
 
     fn count(&mut self, bytes: &[u8]) -> usize {
@@ -92,6 +95,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredHeads<S> {
             return read;
         }
         let received = self.count(&buffer.filled()[filled..]);
+        if self.is_http2.is_some() {
+            self.buffers = None;
+        }
         if received <= FREE_BYTES {
             self.upload.finish();
         } else if let Poll::Ready(status) = self.upload.poll_refusal(received, context) {

@@ -8,8 +8,11 @@ use super::families::Families;
 
 pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
     let usage = process::usage();
-    out.gauges("etcd_server_memory_anonymous_bytes", "Anonymous memory of the process; 0 if it is not measured.")
-        .gauge(&[], usage.used as f64);
+    out.gauges(
+        "etcd_server_memory_anonymous_bytes",
+        "Anonymous memory of the process, with estimates for its sockets; 0 if it is not measured.",
+    )
+    .gauge(&[], usage.used as f64);
     out.gauges("etcd_server_memory_limit_bytes", "The memory available to the process.").gauge(&[], usage.limit as f64);
     let budget = member.sample_memory();
     let mut gauges = |name, help, bytes: fn(&MemoryBudget, Consumer) -> usize| {
