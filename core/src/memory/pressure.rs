@@ -11,7 +11,8 @@ use crate::quota::tenant::QUOTAS;
 const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 /// A tombstone in the key index, and its row and event until the store commits.
 const DELETE_BYTES_PER_KEY: usize = 250;
-/// A delete of up to this cost always passes, so that there is a way out.
+const TOMBSTONE_BYTES: usize = 100;
+/// Deletes of up to this cost pass at any usage, so that there is a way out.
 const SMALL_DELETE_BYTES: usize = 1 << 20;
 
 /// Levels of memory usage, in percent of the limit.
@@ -27,7 +28,7 @@ pub enum Level {
     /// Writes through other members still arrive, so connections are closed.
     Shedding = 82,
     /// A large delete must stay below this.
-    Ceiling = 90,
+    Ceiling = 88,
 }
 
 /// The anonymous memory of a process, and its limit, in bytes.
@@ -40,6 +41,9 @@ pub struct Usage {
 /// The local state that the cost of a write depends on.
 pub trait Keyspace {
     fn has_key(&self, key: &[u8]) -> bool;
+    fn members(&self) -> usize;
+    /// Deleted keys that are not compacted yet.
+    fn tombstones(&self) -> usize;
     fn keys_of_lease(&self, lease: LeaseId) -> usize;
     /// The number of keys that the request would delete, and their typical length.
     fn measure(&self, delete: &DeleteRangeRequest) -> (usize, usize);
@@ -54,6 +58,8 @@ pub enum Refusal {
     },
     /// An expiry cannot be refused, so a lease takes no more keys than can be deleted at once.
     LargeLease,
+    /// Deletes only add tombstones until a compaction.
+    NeedsCompaction,
 }
 
 impl Usage {
@@ -68,52 +74,70 @@ impl Usage {
         self.room_below(level) == 0
     }
 
-    /// Decides on a KV write. Both branches of a transaction must pass.
+    /// Decides on a KV write, and returns the cost of its range deletes. `in_flight` is that of the admitted writes
+    /// which are not applied yet. Both branches of a transaction must pass.
     ///
     /// # Errors
     /// The write could exhaust the memory.
-    pub fn admit(self, command: &Command, keyspace: &impl Keyspace) -> Result<(), Refusal> {
-        let room = self.room_below(Level::Ceiling).max(SMALL_DELETE_BYTES);
+    pub fn admit(self, command: &Command, keyspace: &impl Keyspace, in_flight: usize) -> Result<usize, Refusal> {
+        // Every member may be admitting a delete right now.
+        let room = || {
+            (self.room_below(Level::Ceiling) / keyspace.members().max(1))
+                .max(SMALL_DELETE_BYTES)
+                .saturating_sub(in_flight)
+        };
+        let cost = |admit: &dyn Fn(usize) -> Result<usize, Refusal>| {
+            let room = room();
+            admit(room).map(|left| room - left)
+        };
         match command {
-            Command::Put(put) => self.admit_put(put, keyspace, room),
-            Command::DeleteRange(delete) => admit_delete(delete, keyspace, room),
-            Command::Txn(txn) => self.admit_txn(txn, keyspace, room),
-            _ => Ok(room),
+            Command::Put(put) => self.admit_put(put, keyspace).map(|()| 0),
+            Command::DeleteRange(delete) => cost(&|room| self.admit_delete(delete, keyspace, room)),
+            Command::Txn(txn) => cost(&|room| self.admit_txn(txn, keyspace, room)),
+            _ => Ok(0),
         }
-        .map(drop)
     }
 
     /// Returns what is left of `room`, the bytes available to deletes.
     fn admit_txn(self, txn: &TxnRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
         let admit = |room, op: &Op| match op {
-            Op::Put(put) => self.admit_put(put, keyspace, room),
-            Op::DeleteRange(delete) => admit_delete(delete, keyspace, room),
+            Op::Put(put) => self.admit_put(put, keyspace).map(|()| room),
+            Op::DeleteRange(delete) => self.admit_delete(delete, keyspace, room),
             Op::Txn(txn) => self.admit_txn(txn, keyspace, room),
             Op::Range(_) | Op::Empty => Ok(room),
         };
         Ok(txn.success.iter().try_fold(room, admit)?.min(txn.failure.iter().try_fold(room, admit)?))
     }
 
-    fn admit_put(self, put: &PutRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
+    fn admit_put(self, put: &PutRequest, keyspace: &impl Keyspace) -> Result<(), Refusal> {
         let is_exempt = || put.key == COMPACTION_KEY || put.key.starts_with(QUOTAS);
         let is_new = || !keyspace.has_key(&put.key);
         if self.has_reached(Level::NoGrowth) && (self.has_reached(Level::NoHistory) || is_new()) && !is_exempt() {
             return Err(Refusal::Growth);
         }
+        let room = self.room_below(Level::Ceiling);
         if put.lease.0 != 0 && room / delete_cost(put.key.len()) < keyspace.keys_of_lease(put.lease) && is_new() {
             return Err(Refusal::LargeLease);
         }
-        Ok(room)
+        Ok(())
     }
-}
 
-fn admit_delete(delete: &DeleteRangeRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
-    if delete.range_end.is_empty() {
-        return Ok(room);
+    fn admit_delete(
+        self,
+        delete: &DeleteRangeRequest,
+        keyspace: &impl Keyspace,
+        room: usize,
+    ) -> Result<usize, Refusal> {
+        if self.has_reached(Level::Ceiling) && self.limit / 100 < keyspace.tombstones() * TOMBSTONE_BYTES {
+            return Err(Refusal::NeedsCompaction);
+        }
+        if delete.range_end.is_empty() {
+            return Ok(room);
+        }
+        let (keys, key_bytes) = keyspace.measure(delete);
+        let cost = delete_cost(key_bytes);
+        room.checked_sub(keys.saturating_mul(cost)).ok_or(Refusal::LargeDelete { keys_max: room / cost })
     }
-    let (keys, key_bytes) = keyspace.measure(delete);
-    let cost = delete_cost(key_bytes);
-    room.checked_sub(keys.saturating_mul(cost)).ok_or(Refusal::LargeDelete { keys_max: room / cost })
 }
 
 const fn delete_cost(key_bytes: usize) -> usize {
@@ -133,6 +157,12 @@ mod tests {
         fn has_key(&self, key: &[u8]) -> bool {
             key == b"old"
         }
+        fn members(&self) -> usize {
+            2
+        }
+        fn tombstones(&self) -> usize {
+            50_000
+        }
         fn keys_of_lease(&self, _: LeaseId) -> usize {
             100_000
         }
@@ -150,16 +180,17 @@ mod tests {
             |end: &'static str| Op::DeleteRange(DeleteRangeRequest { range_end: end.into(), ..Default::default() });
         for (ops, refused_from) in [
             (vec![put("new", 0)], Some(70)),
-            (vec![put("new", 1)], Some(65)),
+            (vec![put("new", 1)], Some(63)),
             (vec![put("old", 1)], Some(78)),
-            (vec![delete("z")], Some(81)),
-            (vec![delete("z"), delete("z")], Some(71)),
-            (vec![delete(""), put("compact_rev_key", 0), put("/_detcd/quota/a", 0)], None),
+            (vec![delete("z")], Some(69)),
+            (vec![delete("z"), delete("z")], Some(49)),
+            (vec![delete("")], Some(88)),
+            (vec![put("compact_rev_key", 0), put("/_detcd/quota/a", 0)], None),
         ] {
             let command = Command::Txn(TxnRequest { failure: ops, ..Default::default() });
             let usage = |percent: usize| Usage { used: percent * 1_000_000, limit: 100_000_000 };
             assert_eq!(
-                (0..110).find(|percent| usage(*percent).admit(&command, &Fixture).is_err()),
+                (0..110).find(|percent| usage(*percent).admit(&command, &Fixture, 0).is_err()),
                 refused_from,
                 "{command:?}"
             );

@@ -218,6 +218,13 @@ impl<B: Backend> Store<B> {
         self.read().index.live()
     }
 
+    /// Keys that stay in the index only until a compaction.
+    #[must_use]
+    pub fn deleted_keys(&self) -> usize {
+        let index = &self.read().index;
+        index.indexed() - index.live()
+    }
+
     /// Returns a view of the current state for one command or one read.
     #[must_use]
     pub fn view(&self) -> ReadView<B> {

@@ -105,6 +105,8 @@ async fn full_member_restarts_and_can_be_emptied() {
     let keys = fill(node).await;
     node.test_dir.wait_for_log("memory usage is near the limit").await;
     assert!(is_refused(delete(node, 0, keys).await));
+    let tenths = (0..10).map(|tenth| delete(node, keys / 10 * tenth, keys / 10 * (tenth + 1)));
+    assert!(futures_util::future::join_all(tenths).await.into_iter().any(is_refused));
     node.kill();
     let _ = fs::remove_file(node.test_dir.data_dir().join("member/key-index"));
     node.start().await;
@@ -113,7 +115,7 @@ async fn full_member_restarts_and_can_be_emptied() {
     let mut deleted = 0;
     while deleted < keys {
         let mut step = keys - deleted;
-        while is_refused(delete(node, deleted, deleted + step).await) {
+        while 0 < step && is_refused(delete(node, deleted, deleted + step).await) {
             step = step * 9 / 10;
         }
         deleted += step;

@@ -60,11 +60,14 @@ impl<B: Backend> KvService<B> {
         command: &Command,
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
-        if let Err(refusal) = memory_limit::check_write(self.member.store(), command) {
-            // The refusal reveals which keys exist. Boxed, so that it does not enlarge the future of every write.
-            let _permit = Box::pin(Authorizer::new(&self.member).permit(caller, Action::Apply(command))).await?;
-            return Err(refusal);
-        }
+        let _admitted = match memory_limit::admit_write(self.member.store(), command).await {
+            Ok(admitted) => admitted,
+            Err(refusal) => {
+                // The refusal reveals which keys exist. Boxed, so that it does not enlarge the future of every write.
+                let _permit = Box::pin(Authorizer::new(&self.member).permit(caller, Action::Apply(command))).await?;
+                return Err(refusal);
+            }
+        };
         let _reservation = PrefixQuotas::new(&self.member).admit(caller, Action::Apply(command)).await?;
         let applied = Proposer::new(&self.member).propose(caller, field, message).await?;
         caller.enter(Phase::Store);
