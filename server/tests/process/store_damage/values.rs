@@ -30,8 +30,23 @@ async fn write_history(cluster: &Cluster) {
         for _ in 0..10 {
             node.put("other", &detcd_tests::incompressible(1000)).await;
         }
+        let last = format!("last-of-{}", node.test_dir.client_port);
+        node.put("last", &last).await;
+        wait_for_commit(node, last.as_bytes()).await;
         node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
     }
+}
+
+/// Waits until the store file has these bytes, and returns their offset.
+async fn wait_for_commit(node: &Node, bytes: &[u8]) -> u64 {
+    for _ in 0..600 {
+        let file = std::fs::read(store_file(&node.test_dir)).unwrap();
+        if let Some(offset) = file.windows(bytes.len()).position(|window| window == bytes) {
+            return offset as u64;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    panic!("the write was never committed");
 }
 
 fn damage(node: &Node, number: usize) {
@@ -144,11 +159,11 @@ async fn corrupt_value_on_an_unsound_page_replaces_the_store() {
     let node = &cluster.nodes[0];
     let value = detcd_tests::incompressible(20_000);
     node.put("large", &value).await;
-    node.maintenance().hash(pb::HashRequest {}).await.unwrap();
+    let middle = &value.as_bytes()[10_000..10_016];
+    wait_for_commit(node, middle).await;
     node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
     let path = store_file(&node.test_dir);
-    let offset = std::fs::read(&path).unwrap().windows(16).position(|bytes| *bytes == value.as_bytes()[10_000..10_016]);
-    let page = offset.unwrap() as u64 / 4096 * 4096;
+    let page = wait_for_commit(node, middle).await / 4096 * 4096;
     std::fs::File::options().write(true).open(path).unwrap().write_all_at(&[0; 4096], page).unwrap();
     node.maintenance().hash(pb::HashRequest {}).await.unwrap_err();
     node.test_dir.wait_for_log("repaired the store").await;
