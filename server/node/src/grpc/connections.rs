@@ -141,6 +141,30 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
     let _ = closed.wait_for(|closed| *closed).await;
 }
 
+fn connection_builder(
+    new_streams: StartedStreams,
+    config: ConnectionConfig,
+    is_tls: bool,
+) -> auto::Builder<StartedStreams> {
+    let mut builder = auto::Builder::new(new_streams);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(config.streams_max)
+        .max_pending_accept_reset_streams(PENDING_RESET_STREAMS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(Some(config.keepalive.interval))
+        .keep_alive_timeout(config.keepalive.timeout);
+    match config.protocols {
+        Protocols::Grpc => builder.http2_only(),
+        Protocols::Http if !is_tls => builder.http1_only(),
+        Protocols::Both | Protocols::Http => builder,
+    }
+}
+
 async fn serve_connection(
     accepted: Accepted,
     _slot: ConnectionSlot,
@@ -162,23 +186,7 @@ async fn serve_connection(
     let certificate = common_name.map(|name| ClientCertificate { common_name: name.into() });
     let new_streams = StartedStreams::default();
     let output = BufferedSocket::new(socket, config.keepalive.client_interval, config.keepalive.permits_idle_pings);
-    let mut builder = auto::Builder::new(new_streams.clone());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .max_concurrent_streams(config.streams_max)
-        .max_pending_accept_reset_streams(PENDING_RESET_STREAMS_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .keep_alive_interval(Some(config.keepalive.interval))
-        .keep_alive_timeout(config.keepalive.timeout);
-    let builder = match config.protocols {
-        Protocols::Grpc => builder.http2_only(),
-        Protocols::Http if !is_tls => builder.http1_only(),
-        Protocols::Both | Protocols::Http => builder,
-    };
+    let builder = connection_builder(new_streams.clone(), config, is_tls);
     let takeover = Takeover::default();
     let (request_takeover, stream_counter) = (takeover.clone(), output.clone());
     let header_meter = Arc::<HeadMeter>::default();
