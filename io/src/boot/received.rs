@@ -54,7 +54,10 @@ pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<()
                 term = position.term.0,
                 "installed a snapshot received from the leader"
             );
-        } else {
+        } else if newest.is_some_and(|newest| position.index < newest.index)
+            || wal::verify_synced(disk, &paths.wal_dir, position.index).await.is_ok()
+        {
+            // A WAL that has lost its tail may have lost this store's record.
             disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
         }
     }
@@ -144,6 +147,16 @@ mod tests {
         recover(&disk, &paths).await.unwrap();
         assert!(!exists(&disk, &file(&paths, position)).await.unwrap());
         assert_eq!(disk.bytes(&paths.store().join("data.mdb")).unwrap(), b"the leader's"[..]);
+    }
+
+    #[tokio::test]
+    async fn received_store_is_kept_if_the_wal_has_lost_its_record() {
+        let (disk, paths, position) = member(10).await;
+        let (mut wal, _) = Wal::open(disk.clone(), Options::new(paths.wal_dir.clone()), position).await.unwrap();
+        wal.start_watermark(Index::ZERO).await.unwrap();
+        disk.put(&paths.wal_dir.join("0000000000000000-0000000000000000.wal"), vec![0; 4096]);
+        recover(&disk, &paths).await.unwrap();
+        assert!(exists(&disk, &file(&paths, position)).await.unwrap());
     }
 
     #[tokio::test]
