@@ -133,6 +133,10 @@ impl<B: Backend> Checker<B> {
         // barrier.
         read_barrier(member, &Caller::MEMBER).await.ok()?;
         let (current, compacted) = (store.current(), store.compacted());
+        // Without live keys, a compaction's hash differs from that of a member which has yet to apply the compaction.
+        if compacted == local_hash.revision && store.live_keys() == 0 {
+            return None;
+        }
         let is_ahead = |peer: &PeerHash| current < peer.revision || compacted < peer.compact_revision;
         let others: Vec<_> =
             peer_hashes.iter().map(|(id, peer)| hashes::peer_observation(*id, peer, is_ahead(peer))).collect();
