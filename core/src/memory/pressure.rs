@@ -12,7 +12,7 @@ const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 /// A tombstone in the key index, and its row and event until the store commits.
 const DELETE_BYTES_PER_KEY: usize = 250;
 const TOMBSTONE_BYTES: usize = 100;
-/// Deletes of up to this cost pass at any usage, so that there is a way out.
+/// The minimum headroom for range deletes, so that a full member can be emptied.
 const SMALL_DELETE_BYTES: usize = 1 << 20;
 
 /// Levels of memory usage, in percent of the limit.
@@ -65,13 +65,13 @@ pub enum Refusal {
 impl Usage {
     pub const UNLIMITED: Self = Self { used: 0, limit: usize::MAX };
 
-    const fn room_below(self, level: Level) -> usize {
+    const fn headroom_below(self, level: Level) -> usize {
         (self.limit / 100 * level as usize).saturating_sub(self.used)
     }
 
     #[must_use]
     pub const fn has_reached(self, level: Level) -> bool {
-        self.room_below(level) == 0
+        self.headroom_below(level) == 0
     }
 
     /// Decides on a KV write, and returns the cost of its range deletes. `in_flight` is that of the admitted writes
@@ -81,32 +81,32 @@ impl Usage {
     /// The write could exhaust the memory.
     pub fn admit(self, command: &Command, keyspace: &impl Keyspace, in_flight: usize) -> Result<usize, Refusal> {
         // Every member may be admitting a delete right now.
-        let room = || {
-            (self.room_below(Level::Ceiling) / keyspace.members().max(1))
+        let headroom = || {
+            (self.headroom_below(Level::Ceiling) / keyspace.members().max(1))
                 .max(SMALL_DELETE_BYTES)
                 .saturating_sub(in_flight)
         };
         let cost = |admit: &dyn Fn(usize) -> Result<usize, Refusal>| {
-            let room = room();
-            admit(room).map(|left| room - left)
+            let headroom = headroom();
+            admit(headroom).map(|left| headroom - left)
         };
         match command {
             Command::Put(put) => self.admit_put(put, keyspace).map(|()| 0),
-            Command::DeleteRange(delete) => cost(&|room| self.admit_delete(delete, keyspace, room)),
-            Command::Txn(txn) => cost(&|room| self.admit_txn(txn, keyspace, room)),
+            Command::DeleteRange(delete) => cost(&|headroom| self.admit_delete(delete, keyspace, headroom)),
+            Command::Txn(txn) => cost(&|headroom| self.admit_txn(txn, keyspace, headroom)),
             _ => Ok(0),
         }
     }
 
-    /// Returns what is left of `room`, the bytes available to deletes.
-    fn admit_txn(self, txn: &TxnRequest, keyspace: &impl Keyspace, room: usize) -> Result<usize, Refusal> {
-        let admit = |room, op: &Op| match op {
-            Op::Put(put) => self.admit_put(put, keyspace).map(|()| room),
-            Op::DeleteRange(delete) => self.admit_delete(delete, keyspace, room),
-            Op::Txn(txn) => self.admit_txn(txn, keyspace, room),
-            Op::Range(_) | Op::Empty => Ok(room),
+    /// Returns what is left of `headroom`, the bytes available to deletes.
+    fn admit_txn(self, txn: &TxnRequest, keyspace: &impl Keyspace, headroom: usize) -> Result<usize, Refusal> {
+        let admit = |headroom, op: &Op| match op {
+            Op::Put(put) => self.admit_put(put, keyspace).map(|()| headroom),
+            Op::DeleteRange(delete) => self.admit_delete(delete, keyspace, headroom),
+            Op::Txn(txn) => self.admit_txn(txn, keyspace, headroom),
+            Op::Range(_) | Op::Empty => Ok(headroom),
         };
-        Ok(txn.success.iter().try_fold(room, admit)?.min(txn.failure.iter().try_fold(room, admit)?))
+        Ok(txn.success.iter().try_fold(headroom, admit)?.min(txn.failure.iter().try_fold(headroom, admit)?))
     }
 
     fn admit_put(self, put: &PutRequest, keyspace: &impl Keyspace) -> Result<(), Refusal> {
@@ -115,8 +115,8 @@ impl Usage {
         if self.has_reached(Level::NoGrowth) && (self.has_reached(Level::NoHistory) || is_new()) && !is_exempt() {
             return Err(Refusal::Growth);
         }
-        let room = self.room_below(Level::Ceiling);
-        if put.lease.0 != 0 && room / delete_cost(put.key.len()) < keyspace.keys_of_lease(put.lease) && is_new() {
+        let headroom = self.headroom_below(Level::Ceiling);
+        if put.lease.0 != 0 && headroom / delete_cost(put.key.len()) < keyspace.keys_of_lease(put.lease) && is_new() {
             return Err(Refusal::LargeLease);
         }
         Ok(())
@@ -126,17 +126,17 @@ impl Usage {
         self,
         delete: &DeleteRangeRequest,
         keyspace: &impl Keyspace,
-        room: usize,
+        headroom: usize,
     ) -> Result<usize, Refusal> {
         if self.has_reached(Level::Ceiling) && self.limit / 100 < keyspace.tombstones() * TOMBSTONE_BYTES {
             return Err(Refusal::NeedsCompaction);
         }
         if delete.range_end.is_empty() {
-            return Ok(room);
+            return Ok(headroom);
         }
         let (keys, key_bytes) = keyspace.measure(delete);
         let cost = delete_cost(key_bytes);
-        room.checked_sub(keys.saturating_mul(cost)).ok_or(Refusal::LargeDelete { keys_max: room / cost })
+        headroom.checked_sub(keys.saturating_mul(cost)).ok_or(Refusal::LargeDelete { keys_max: headroom / cost })
     }
 }
 

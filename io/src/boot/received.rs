@@ -57,7 +57,7 @@ pub(crate) async fn recover<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<()
         } else if newest.is_some_and(|newest| position.index < newest.index)
             || wal::verify_synced(disk, &paths.wal_dir, position.index).await.is_ok()
         {
-            // A WAL that has lost its tail may have lost this store's record.
+            // Only an intact WAL proves that a newer store has no snapshot record.
             disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
         }
     }

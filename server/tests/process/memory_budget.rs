@@ -233,7 +233,7 @@ async fn incomplete_http_headers_are_charged_and_rejected_over_budget() {
 }
 
 #[tokio::test]
-async fn half_sent_json_uploads_give_way_to_a_large_put() {
+async fn half_sent_json_uploads_do_not_block_a_large_put() {
     let directory = tempfile::tempdir().unwrap();
     let (test_dir, _member, mut client) = start(&directory).await;
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 200000\r\n\r\n{\"value\":\"";

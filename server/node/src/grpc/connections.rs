@@ -48,7 +48,7 @@ const PENDING_RESET_STREAMS_MAX: usize = 4_096;
 /// streams full of the smallest (five-byte) messages stay below that, as do forty full of typical ones, so stream flow
 /// control applies first.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
-/// What a silent connection allocates for TLS and HTTP/2 as soon as it speaks. Thousands may do so at once.
+/// The TLS and HTTP/2 buffers that a connection allocates on its first bytes. Thousands may do so at once.
 const BUFFERS_BYTES: usize = 32 << 10;
 
 /// The protocols served on an address.

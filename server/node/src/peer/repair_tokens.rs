@@ -1,7 +1,8 @@
 //! The tokens with which a member proves that a repair request is its own.
 //!
 //! A request may reach a stranger at a stale peer URL. So a token is valid only for that request, only while it is in
-//! flight, and only at the member that has that URL.
+//! flight, and only at the member that has that URL. An earlier release does not name itself in its confirmation,
+//! so it accepts the token of any store request in flight.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

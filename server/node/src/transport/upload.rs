@@ -11,7 +11,7 @@ use tonic::Status;
 
 /// How long a request may stall, and how long the first bytes may take.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// An upload that takes longer gives way if other requests need its memory. They wait for several such intervals.
+/// A slower upload is rejected if other requests need its memory. They wait for several such intervals.
 const CONTENTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum average upload rate after [`STALL_TIMEOUT`].
 const BYTES_PER_SECOND_MIN: u64 = 4 << 10;
