@@ -405,8 +405,9 @@ impl DriverHandle {
     }
 }
 
-/// Generates request IDs as etcd does: two bytes of the member ID, then a counter seeded from the wall clock, so that a
-/// member's IDs do not repeat across restarts.
+/// Generates request IDs in etcd's layout: two bytes of the member ID, then a counter.
+///
+/// A proposal from before a restart can still commit. If its ID repeated, a new request would get its response.
 #[derive(Debug)]
 pub struct RequestIds {
     prefix: u64,
@@ -417,10 +418,10 @@ const COUNTER_BITS: u32 = 48;
 const COUNTER_MASK: u64 = (1 << COUNTER_BITS) - 1;
 
 impl RequestIds {
-    /// Creates a generator for `member`, seeded with the wall-clock time at startup.
+    /// Creates a generator for `member`, whose counter starts at 256 times the low 40 bits of `seed`.
     #[must_use]
-    pub fn new(member: MemberId, wall_millis: u64) -> Self {
-        let seed = (wall_millis & ((1 << 40) - 1)) << 8;
+    pub fn new(member: MemberId, seed: u64) -> Self {
+        let seed = (seed & ((1 << 40) - 1)) << 8;
         Self { prefix: (member.0 & 0xffff) << COUNTER_BITS, counter: AtomicU64::new(seed) }
     }
 

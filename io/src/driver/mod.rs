@@ -186,7 +186,9 @@ impl<B: Backend> Driver<B> {
         let (sender, requests) = mpsc::channel(limits::QUEUED_REQUESTS_MAX);
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_REQUESTS_MAX);
         let state = Arc::new(MemberState::default());
-        let request_ids = RequestIds::new(settings.member, settings.wall_millis);
+        // The clock alone would repeat after it was set back.
+        let seed = settings.wall_millis ^ entropy.fork(3).draw(0, u64::MAX);
+        let request_ids = RequestIds::new(settings.member, seed);
         let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&state), request_ids, settings.memory.clone());
         let applied = store.applied();
         state.set_applied(applied.index, applied.term);

@@ -189,3 +189,14 @@ async fn full_queue_rejects_only_busy_connections() {
         put.await.unwrap().unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn two_starts_at_the_same_wall_time_use_different_request_ids() {
+    let storage = Storage::new();
+    let first = storage.assemble().await;
+    let id = first.member.driver().ticket();
+    first.driver.abort();
+    drop(first);
+    settle().await;
+    assert!(1_000_000 < storage.assemble().await.member.driver().ticket().0.abs_diff(id.0));
+}

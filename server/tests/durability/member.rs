@@ -144,8 +144,13 @@ impl Storage {
         let booted = boot(&self.disk, &start, open).await.unwrap();
         let peers = Peers::alone(booted.metadata.cluster, booted.metadata.member);
         let memory = MemoryBudget::new(config.limits.memory);
-        let environment =
-            Dependencies { entropy: Entropy::seeded(1), wall_millis: 0, peers, forward: Arc::new(NoMembers), memory };
+        let environment = Dependencies {
+            entropy: Entropy::seeded(self.disk.memory.syncs()),
+            wall_millis: 0,
+            peers,
+            forward: Arc::new(NoMembers),
+            memory,
+        };
         let Assembled { driver, writer, committer, snapshot_workers, member, stop, data_dir_lock, .. } =
             assemble(booted, &config, environment);
         let (release, start_receiver) = oneshot::channel();
