@@ -30,6 +30,8 @@ pub struct HashRule {
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum LiveKeys {
     None,
+    /// See [`HashStart::for_compaction`].
+    OnlyTombstone,
     Some,
 }
 
@@ -46,8 +48,7 @@ pub struct HashStart {
     revision: i64,
     compacted: i64,
     after: Option<bytes::Bytes>,
-    /// Set if the result is known without a search.
-    live_keys: Option<LiveKeys>,
+    keeps_tombstone: bool,
 }
 
 impl HashStart {
@@ -61,7 +62,7 @@ impl HashStart {
             return Err(Rejected::FutureRevision);
         }
         let revision = if requested == 0 { current } else { requested };
-        Ok(Self { revision, compacted, after: None, live_keys: None })
+        Ok(Self { revision, compacted, after: None, keeps_tombstone: false })
     }
 
     /// Prepares the hash that a compaction at `revision` computes before it removes rows. `previous` is the previous
@@ -69,15 +70,11 @@ impl HashStart {
     /// key.
     #[must_use]
     pub const fn for_compaction(revision: i64, previous: i64, has_tombstone: bool) -> Self {
-        let live_keys = if has_tombstone { Some(LiveKeys::Some) } else { None };
-        Self { revision, compacted: previous, after: None, live_keys }
+        Self { revision, compacted: previous, after: None, keeps_tombstone: has_tombstone }
     }
 
     /// Visits up to `budget` index entries. Returns `None` if it must be advanced again.
     pub fn advance(&mut self, view: &impl View, budget: usize) -> Option<HashRule> {
-        if let Some(live_keys) = self.live_keys {
-            return Some(HashRule { revision: self.revision, compacted: self.compacted, live_keys });
-        }
         let range = KeyRange::all();
         let at = Revision::end_of(self.revision);
         let after = self.after.as_deref();
@@ -87,7 +84,11 @@ impl HashStart {
             self.after = chunk.resume;
             return None;
         }
-        let live_keys = if is_found { LiveKeys::Some } else { LiveKeys::None };
+        let live_keys = match (is_found, self.keeps_tombstone) {
+            (true, _) => LiveKeys::Some,
+            (false, true) => LiveKeys::OnlyTombstone,
+            (false, false) => LiveKeys::None,
+        };
         Some(HashRule { revision: self.revision, compacted: self.compacted, live_keys })
     }
 
@@ -111,6 +112,12 @@ impl HashRule {
     #[must_use]
     pub const fn compacted(&self) -> i64 {
         self.compacted
+    }
+
+    /// Whether any key is live at the hashed revision.
+    #[must_use]
+    pub fn has_live_keys(&self) -> bool {
+        self.live_keys == LiveKeys::Some
     }
 
     /// Whether a row is included, if that can be decided without its key.
@@ -150,6 +157,6 @@ impl HashRule {
     }
 
     fn newest_at(&self) -> Revision {
-        Revision::end_of(if self.live_keys == LiveKeys::Some { self.revision } else { self.compacted })
+        Revision::end_of(if self.live_keys == LiveKeys::None { self.compacted } else { self.revision })
     }
 }

@@ -31,7 +31,7 @@ impl HashKv {
     pub(super) fn run(self, timeout: Duration, printer: Printer) -> Outcome {
         let source = Source::open(&self.file, timeout)?;
         checksum::warn_if_corrupt(&source.path);
-        let KeysHash { hash, revision, compacted } = match &source.format {
+        let KeysHash { hash, revision, compacted, .. } = match &source.format {
             Format::Lmdb(store) => self.hash(store.clone())?,
             Format::Bbolt(_) | Format::Archive(_) => {
                 let scratch = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;

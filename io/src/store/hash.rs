@@ -28,6 +28,16 @@ pub struct KeysHash {
     pub revision: i64,
     /// The revision of the last compaction, or -1.
     pub compacted: i64,
+    has_live_keys: bool,
+}
+
+impl KeysHash {
+    /// Whether equal stores report equal hashes, if the cluster has compacted up to `compacted`. Without live keys, a
+    /// compaction's hash differs from that of a member which has yet to apply the compaction.
+    #[must_use]
+    pub const fn is_comparable(&self, compacted: i64) -> bool {
+        self.has_live_keys || compacted < self.revision
+    }
 }
 
 /// A hash of the key history in progress.
@@ -136,6 +146,7 @@ impl<B: Backend> HashKeys<B> {
             hash: self.sum.crc(),
             revision: rule.revision(),
             compacted: rule.compacted(),
+            has_live_keys: rule.has_live_keys(),
         }))
     }
 

@@ -804,3 +804,17 @@ fn hash_fails_if_a_row_from_before_the_compaction_is_lost() {
     ready(backend.load(&[backend::RawRow { bucket: Bucket::Key, key, value: None }])).unwrap();
     assert!(hash().unwrap_err().is_store_corrupt());
 }
+
+#[test]
+fn hashes_that_a_compaction_changes_are_not_comparable() {
+    for second_key in [0, 1] {
+        let mut harness =
+            harness_after(&[Action::Put(0, 0), Action::Put(second_key, 1), Action::Compact(0), Action::Delete(0, 1)]);
+        harness.sweep(1);
+        let before = compute_hash(&harness.store, 4, 1, || ());
+        let after = finish_hash(HashKeys::of_compaction(&harness.store, 4, 3).unwrap(), 1);
+        let is_equal = before.hash == after.hash;
+        assert_eq!([is_equal, before.is_comparable(4), after.is_comparable(4)], [second_key == 1; 3]);
+        assert!(before.is_comparable(3));
+    }
+}

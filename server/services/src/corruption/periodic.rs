@@ -133,8 +133,7 @@ impl<B: Backend> Checker<B> {
         // barrier.
         read_barrier(member, &Caller::MEMBER).await.ok()?;
         let (current, compacted) = (store.current(), store.compacted());
-        // Without live keys, a compaction's hash differs from that of a member which has yet to apply the compaction.
-        if compacted == local_hash.revision && store.live_keys() == 0 {
+        if !local_hash.is_comparable(compacted) {
             return None;
         }
         let is_ahead = |peer: &PeerHash| current < peer.revision || compacted < peer.compact_revision;
@@ -145,7 +144,8 @@ impl<B: Backend> Checker<B> {
 
     /// Checks the newest compactions first. One whose hash all members still have is enough.
     async fn check_compactions(&mut self) -> Option<Mismatch> {
-        let hashes = self.member.store().compaction_hashes();
+        let mut hashes = self.member.store().compaction_hashes();
+        hashes.retain(|hash| hash.is_comparable(hash.revision));
         let verified_revision = self.verified_revision;
         for local_hash in hashes.into_iter().rev().take_while(|hash| verified_revision < hash.revision) {
             let peer_hashes = hashes::peer_hashes(&self.member, local_hash.revision, HASH_TIMEOUT).await;
