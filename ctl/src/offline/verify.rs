@@ -119,7 +119,7 @@ async fn check_needed_segments(
     check_store_is_recent(paths, base.index.0, inspection);
     wal::verify_synced(disk, dir, base.index).await?;
     let last = wal::read_within(disk, dir, base, 0).await?.last(base).index.0;
-    match inspection.applied.zip(Watermark::read(disk, dir).await) {
+    match inspection.applied.zip(Watermark::read(disk, dir).await?) {
         Some((applied, watermark)) if last.max(watermark.inherited.0) < applied => {
             let cause = DecodeErrorKind::BehindStore { last, applied }.to_string();
             Err(Fault::Inconsistent { path: dir.clone(), cause }.into())
@@ -133,7 +133,7 @@ async fn describe_salvage(disk: &RealDisk, dir: &Path, inspection: &Inspection) 
     let applied = LogPosition::new(Index(inspection.applied?), Term(inspection.applied_term));
     let owner = wal::read_owner(disk, dir).await.ok()??;
     let last = wal::read_intact(disk, dir, owner, applied, 0).await.ok()?.last(applied).index;
-    let loss = match Watermark::read(disk, dir).await.map(|watermark| watermark.last) {
+    let loss = match Watermark::read(disk, dir).await.ok()?.map(|watermark| watermark.last) {
         Some(synced) if last < synced => {
             format!("It loses entries {} to {synced}, each at most one revision", last.next())
         }

@@ -215,7 +215,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
         disk.clone(),
         wal_options,
         newest_snap_file,
-        applied_floor(&store, Watermark::read(disk, &boot_config.paths.wal_dir).await),
+        applied_floor(&store, Watermark::read(disk, &boot_config.paths.wal_dir).await?),
         replay_bytes_max(boot_config),
     )
     .await?;

@@ -86,7 +86,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         let Self { disk, config, .. } = *self;
         let dir = &config.paths.wal_dir;
         let BootError::Wal(WalError::Corrupt(cause)) = &error else { return Err(error) };
-        let is_explained = match Watermark::read(disk, dir).await {
+        let is_explained = match Watermark::read(disk, dir).await? {
             Some(watermark) => watermark.is_copy(disk, dir).await,
             None => disk.stat(&config.paths.etcd_store().with_extension("imported")).await.is_ok(),
         };
@@ -158,7 +158,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
         let state = source.state(url, owner, request).await?;
         let barrier = Barrier { applied: Index(state.applied), term: Term(state.term) };
-        let past = match Watermark::read(disk, &config.paths.wal_dir).await {
+        let past = match Watermark::read(disk, &config.paths.wal_dir).await? {
             Some(watermark) => PastVotes::Copy(watermark.ballot),
             None => PastVotes::AtMost(self.highest_term(owner, &state).await?),
         };
@@ -203,7 +203,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         if last == LogPosition::ZERO {
             return Err(unsalvageable());
         }
-        let watermark = Watermark::read(disk, &paths.wal_dir).await;
+        let watermark = Watermark::read(disk, &paths.wal_dir).await?;
         // In a new term, new entries differ from the lost ones with the same index.
         let term = watermark.map_or(intact.hard_state.term, |watermark| watermark.ballot.term).max(last.term).next();
         intact.hard_state = HardState { term, vote: None, commit: intact.hard_state.commit.min(last.index) };

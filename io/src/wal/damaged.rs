@@ -30,7 +30,7 @@ pub struct Verifier<F> {
 impl<F: File> Verifier<F> {
     /// Starts where a replay from `start` would. `None` if there is no watermark.
     pub async fn open(disk: &impl Disk<File = F>, dir: &Path, start: Index) -> Result<Option<Self>, WalError> {
-        let Some(watermark) = Watermark::read(disk, dir).await else { return Ok(None) };
+        let Some(watermark) = Watermark::read(disk, dir).await? else { return Ok(None) };
         let names = list_segments(disk, dir).await?;
         Ok(Some(Self { decoder: open_decoder(disk, dir, select_segments(dir, &names, start)?).await?, watermark }))
     }
@@ -62,7 +62,7 @@ pub async fn verify_synced(disk: &impl Disk, dir: &Path, start: Index) -> Result
 
 /// The member and cluster IDs. `None` if no file has them, or if files of different members were mixed.
 pub async fn read_owner(disk: &impl Disk, dir: &Path) -> Result<Option<Metadata>, Fault> {
-    let mut owners = Vec::from_iter(Watermark::read(disk, dir).await.map(|watermark| watermark.metadata));
+    let mut owners = Vec::from_iter(Watermark::read(disk, dir).await?.map(|watermark| watermark.metadata));
     for name in list_segments(disk, dir).await? {
         owners.extend(segment_metadata(disk, dir, name).await);
     }
@@ -93,7 +93,7 @@ pub async fn read_intact(
     }
     let before = replay.salvage(owner);
     let is_short = |watermark: &Watermark| watermark.check_end(decoder.path(), decoder.offset()).is_err();
-    let Some(watermark) = Watermark::read(disk, dir).await.filter(is_short) else { return Ok(before) };
+    let Some(watermark) = Watermark::read(disk, dir).await?.filter(is_short) else { return Ok(before) };
 
     let segment = read_all(disk, decoder.path(), u64::MAX).await.map_err(Fault::disk("read", decoder.path()))?;
     let Some((offset, crc)) = find_chain(&segment.into(), decoder.offset() as usize) else { return Ok(before) };
@@ -149,7 +149,7 @@ pub async fn replace<D: Disk>(
 ) -> Result<(), Fault> {
     let dir = &options.dir;
     let old_names = list_segments(disk, dir).await?;
-    let synced_seq = Watermark::read(disk, dir).await.map(|watermark| watermark.seq);
+    let synced_seq = Watermark::read(disk, dir).await?.map(|watermark| watermark.seq);
     let seq = old_names.last().map(|name| name.seq).max(synced_seq).map_or(0, |seq| seq.saturating_add(1));
     let mut records = Vec::new();
     let mut crc = 0;

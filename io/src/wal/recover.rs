@@ -377,7 +377,7 @@ async fn check_unsynced<D: Disk>(
     }
     let recovered = read_within(disk, dir, start, 0).await?;
     floor.map_or(Ok(()), |floor| floor.check(&recovered, start, (&error.file, error.offset)))?;
-    let watermark = Watermark::read(disk, dir).await.filter(|watermark| watermark.metadata == recovered.metadata);
+    let watermark = Watermark::read(disk, dir).await?.filter(|watermark| watermark.metadata == recovered.metadata);
     watermark.map_or(Ok(()), |watermark| watermark.check_end(&error.file, error.offset))
 }
 

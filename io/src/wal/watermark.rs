@@ -37,8 +37,15 @@ pub struct Watermark {
 }
 
 impl Watermark {
-    pub async fn read(disk: &impl Disk, dir: &Path) -> Option<Self> {
-        Self::decode(&read_all(disk, &dir.join(WATERMARK_FILE), FILE_BYTES as u64).await.ok()?)
+    /// # Errors
+    /// The read failed. Without the file, synced records could pass for a torn write.
+    pub async fn read(disk: &impl Disk, dir: &Path) -> Result<Option<Self>, Fault> {
+        let path = dir.join(WATERMARK_FILE);
+        match read_all(disk, &path, FILE_BYTES as u64).await {
+            Ok(bytes) => Ok(Self::decode(&bytes)),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::FileTooLarge) => Ok(None),
+            Err(error) => Err(Fault::disk("read", &path)(error)),
+        }
     }
 
     #[must_use]
@@ -98,7 +105,7 @@ impl Watermark {
 impl<D: Disk> Wal<D> {
     /// Checks a WAL that has just been replayed.
     pub(super) async fn check_watermark(&self) -> Result<(), WalError> {
-        let Some(synced) = self.read_watermark().await else { return Ok(()) };
+        let Some(synced) = self.read_watermark().await? else { return Ok(()) };
         let found = self.current_watermark(synced.inherited);
         synced.check_end(&self.tail().path, found.offset)?;
         // No checksum covers a record's type, so a record can be intact and still be misread.
@@ -112,7 +119,7 @@ impl<D: Disk> Wal<D> {
         if self.disk.skips_fsync() {
             return Watermark::remove(&self.disk, self.dir()).await;
         }
-        let previous = self.read_watermark().await;
+        let previous = self.read_watermark().await?;
         let mut watermark = self.current_watermark(previous.map_or(applied, |previous| previous.inherited));
         let path = self.dir().join(WATERMARK_FILE);
         let create = async {
@@ -157,8 +164,8 @@ impl<D: Disk> Wal<D> {
         Watermark::remove(&self.disk, self.dir()).await
     }
 
-    async fn read_watermark(&self) -> Option<Watermark> {
-        Watermark::read(&self.disk, self.dir()).await.filter(|watermark| watermark.metadata == self.metadata)
+    async fn read_watermark(&self) -> Result<Option<Watermark>, Fault> {
+        Ok(Watermark::read(&self.disk, self.dir()).await?.filter(|watermark| watermark.metadata == self.metadata))
     }
 
     fn current_watermark(&self, inherited: Index) -> Watermark {

@@ -241,3 +241,20 @@ async fn salvage_skips_damage_in_entries_that_the_store_has() {
     node.start().await;
     assert_eq!(count(node).await, 3);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_read_of_the_watermark_truncates_nothing() {
+    let mut cluster = Cluster::start_with_flags(1, &LAZY_STORE).await;
+    let node = &mut cluster.nodes[0];
+    put_zeros(node, &["key-1", "key-2"]).await;
+    node.kill();
+    flip_bit_of(node, "key-1");
+    let segment = wal_files(node, ".wal").remove(0);
+    let before = fs::read(&segment).unwrap();
+    let watermark = wal_files(node, WATERMARK_FILE).remove(0);
+    fs::remove_file(&watermark).unwrap();
+    std::os::unix::fs::symlink(&watermark, &watermark).unwrap();
+    node.spawn();
+    assert!(!node.wait_for_exit().success());
+    assert!(fs::read(&segment).unwrap() == before);
+}
