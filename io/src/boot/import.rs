@@ -259,13 +259,23 @@ async fn finish<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), BootError>
     Ok(sync(disk, &paths.store()).await?)
 }
 
+/// The applied index of the newest database that was imported, if it was kept.
+pub(crate) async fn last_imported<D: Disk>(disk: &D, paths: &MemberPaths) -> Option<Index> {
+    let database = paths.etcd_store();
+    let unused = backup_path(disk, &database).await.ok()?;
+    let newest = (0..).map(|number| imported_path(&database, number)).take_while(|path| *path != unused).last()?;
+    Some(Source::open(disk, newest).await.ok()?.applied().index)
+}
+
+fn imported_path(database: &Path, number: u64) -> PathBuf {
+    database.with_extension(if number == 0 { "imported".to_owned() } else { format!("{number}.imported") })
+}
+
 /// Returns `db.imported`, or a numbered variant if that name is taken.
 async fn backup_path<D: Disk>(disk: &D, database: &Path) -> Result<PathBuf, Fault> {
     let mut number = 0_u64;
     loop {
-        let mut name = database.as_os_str().to_owned();
-        name.push(if number == 0 { ".imported".to_owned() } else { format!(".{number}.imported") });
-        let candidate = PathBuf::from(name);
+        let candidate = imported_path(database, number);
         if !exists(disk, &candidate).await.map_err(Fault::disk("look for", &candidate))? {
             return Ok(candidate);
         }

@@ -18,7 +18,7 @@ use super::{FetchError, FetchRequest, HARDWARE_HINT, PeerState, Repair, StateReq
 use crate::boot::execute::BootError;
 use crate::boot::force_new_cluster::force_log;
 use crate::boot::options::Recovery;
-use crate::boot::{marker, received};
+use crate::boot::{import, marker, received};
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
 use crate::marks::Mark;
@@ -86,13 +86,17 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         let Self { disk, config, .. } = *self;
         let dir = &config.paths.wal_dir;
         let BootError::Wal(WalError::Corrupt(cause)) = &error else { return Err(error) };
-        let is_explained = match Watermark::read(disk, dir).await? {
-            Some(watermark) => watermark.is_copy(disk, dir).await,
-            None => disk.stat(&config.paths.etcd_store().with_extension("imported")).await.is_ok(),
+        let is_explained = match (&cause.kind, Watermark::read(disk, dir).await?) {
+            (DecodeErrorKind::BehindStore { applied, .. }, None) => {
+                import::last_imported(disk, &config.paths).await == Some(Index(*applied))
+            }
+            (DecodeErrorKind::BehindStore { .. } | DecodeErrorKind::BehindWatermark { .. }, Some(watermark)) => {
+                watermark.is_copy(disk, dir).await && !watermark.is_misread(cause)
+            }
+            _ => false,
         };
         let is_behind_store = matches!(cause.kind, DecodeErrorKind::BehindStore { .. });
-        let is_short = is_behind_store || matches!(cause.kind, DecodeErrorKind::BehindWatermark { .. });
-        if !is_short || !is_explained || !wal::is_at_end(disk, cause).await {
+        if !is_explained || !wal::is_at_end(disk, cause).await {
             return Err(error);
         }
         let hint = "the newest writes may be missing; for consistent backups, use detcdctl snapshot save";

@@ -89,6 +89,12 @@ impl Watermark {
         disk.stat(&dir.join(WATERMARK_FILE)).await.is_ok_and(|stat| stat.identity != self.identity)
     }
 
+    /// Whether `error` is about a WAL that has all of its synced bytes.
+    pub(crate) fn is_misread(self, error: &DecodeError) -> bool {
+        matches!(error.kind, DecodeErrorKind::BehindWatermark { .. })
+            && self.check_end(&error.file, error.offset).is_ok()
+    }
+
     /// Checks that a WAL whose readable records end at this offset has lost none that was synced.
     pub(super) fn check_end(self, file: &Path, offset: u64) -> Result<(), WalError> {
         let name = SegmentName::of_path(file);

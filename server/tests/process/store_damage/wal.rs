@@ -29,6 +29,12 @@ fn tail(node: &Node) -> (File, Vec<u8>) {
     (file, bytes)
 }
 
+fn replace_watermark_with_copy(node: &Node) {
+    let watermark = wal_files(node, WATERMARK_FILE).remove(0);
+    fs::copy(&watermark, watermark.with_extension("copy")).unwrap();
+    fs::rename(watermark.with_extension("copy"), watermark).unwrap();
+}
+
 fn flip_bit_of(node: &Node, key: &str) {
     let (file, bytes) = tail(node);
     let offset = bytes.windows(key.len()).position(|window| window == key.as_bytes()).unwrap();
@@ -218,9 +224,7 @@ async fn single_member_accepts_a_short_wal_only_in_a_copy() {
         node.spawn();
         assert_eq!(node.wait_for_exit().code(), Some(1));
 
-        let watermark = wal_files(node, WATERMARK_FILE).remove(0);
-        fs::copy(&watermark, watermark.with_extension("copy")).unwrap();
-        fs::rename(watermark.with_extension("copy"), watermark).unwrap();
+        replace_watermark_with_copy(node);
         node.start().await;
         assert_eq!(count(node).await, keys);
     }
@@ -257,4 +261,38 @@ async fn failed_read_of_the_watermark_truncates_nothing() {
     node.spawn();
     assert!(!node.wait_for_exit().success());
     assert!(fs::read(&segment).unwrap() == before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn earlier_import_does_not_excuse_a_short_wal() {
+    let mut cluster = Cluster::start(1).await;
+    let node = &mut cluster.nodes[0];
+    let (file, copied) = tail(node);
+    put_zeros(node, &["key-1"]).await;
+    node.signal(Signal::SIGTERM);
+    node.wait_for_exit();
+    file.set_len(copied.len() as u64).unwrap();
+    fs::remove_file(&wal_files(node, WATERMARK_FILE)[0]).unwrap();
+    let imported = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/etcd/killed/member/snap/db");
+    fs::copy(imported, node.test_dir.data_dir().join("member/snap/db.imported")).unwrap();
+    node.spawn();
+    node.test_dir.wait_for_log("--force-new-cluster").await;
+    assert_eq!(node.wait_for_exit().code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_does_not_excuse_an_entry_that_is_misread_as_a_hard_state() {
+    let mut cluster = Cluster::start_with_flags(1, &LAZY_STORE).await;
+    let node = &mut cluster.nodes[0];
+    node.test_dir.wait_for_metric("etcd_cluster_version{").await;
+    put_zeros(node, &["key-1"]).await;
+    node.kill();
+    let (file, bytes) = tail(node);
+    // A record starts with its type, which no checksum covers, and the tag of its CRC.
+    let entry = bytes.chunks(8).rposition(|word| word.starts_with(&[8, 2, 16])).unwrap();
+    file.write_all_at(&[3], entry as u64 * 8 + 1).unwrap();
+    replace_watermark_with_copy(node);
+    node.spawn();
+    assert!(!node.wait_for_exit().success());
+    assert!(!node.test_dir.log().contains("the WAL ends early"));
 }
