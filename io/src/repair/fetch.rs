@@ -62,6 +62,8 @@ pub struct PeerState {
     pub id: u64,
     pub term: u64,
     pub applied: u64,
+    /// At least that of the applied entry. An earlier release does not report it.
+    pub revision: Option<i64>,
     /// The peer URLs of all voters, by ID.
     pub voters: BTreeMap<u64, Vec<String>>,
 }

@@ -25,7 +25,7 @@ use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::snap;
 use crate::store::backend::Backend;
-use crate::store::load::load_membership;
+use crate::store::load::{has_revision_after, load_membership};
 use crate::store::snapshot_metadata::read_metadata;
 use crate::wal::{self, DecodeErrorKind, Keep, Metadata, WalError, Watermark};
 
@@ -49,11 +49,10 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
         tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
         let history = self.begin(&error).await;
-        let applied = self.read_store().await?.map_or(Index::ZERO, |(store, _)| store.mark.index);
         let mut backoff = Backoff::FIRST;
         let (from, (copy, hard_state)) = loop {
             urls = responsive_first(&urls, |url| self.source.state(url, owner, StateRequest::Current)).await;
-            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner, applied)).await? {
+            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner)).await? {
                 Ok(fetched) => break fetched,
                 Err(_) if can_rejoin && self.are_peers_too_old(&urls, owner).await => return Err(error),
                 Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),
@@ -106,15 +105,16 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
 
     /// The position and members of the local store, unless it is missing or corrupt.
     async fn read_store(&self) -> Result<Option<(Snapshot, Membership)>, Fault> {
+        self.with_store(|store| Ok((read_metadata(&store.freeze()?)?, load_membership(store)?))).await
+    }
+
+    async fn with_store<T>(&self, read: impl FnOnce(&B) -> Result<T, Fault>) -> Result<Option<T>, Fault> {
         let directory = self.config.paths.store();
         let file = directory.join("data.mdb");
         if !exists(self.disk, &file).await.map_err(Fault::disk("look for", &file))? {
             return Ok(None);
         }
-        match (self.open)(directory).await.and_then(|store| {
-            let snapshot = read_metadata(&store.freeze()?)?;
-            Ok((snapshot, load_membership(&store)?))
-        }) {
+        match (self.open)(directory).await.and_then(|store| read(&store)) {
             Err(fault) if fault.is_store_corrupt() => Ok(None),
             result => result.map(Some),
         }
@@ -141,21 +141,25 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Ok(if is_complete && others.is_empty() { Vec::new() } else { peers::with_initial_cluster(config, others) })
     }
 
-    /// `applied` is the applied index of the local store.
-    async fn fetch_after_barrier(
-        &self,
-        url: &str,
-        owner: Metadata,
-        applied: Index,
-    ) -> Result<(FetchedStore, HardState), AttemptError> {
+    /// Peers that were wiped or restored have this cluster's IDs, but another history.
+    async fn check_not_behind(&self, peer: &PeerState) -> Result<(), AttemptError> {
+        let is_ahead = |store: &B| {
+            let local = read_metadata(&store.freeze()?)?.mark;
+            Ok(peer.applied < local.index.0
+                || peer.term < local.term.0
+                || peer.revision.map_or(Ok(false), |revision| has_revision_after(store, revision))?)
+        };
+        if self.with_store(is_ahead).await? == Some(true) {
+            let cause = "its index, term or revision is behind this member's store; was it wiped or restored?";
+            return Err(AttemptError::Retry(cause.to_owned()));
+        }
+        Ok(())
+    }
+
+    async fn fetch_after_barrier(&self, url: &str, owner: Metadata) -> Result<(FetchedStore, HardState), AttemptError> {
         let Self { disk, config, open, source, .. } = *self;
         // Checked first, because each barrier would bring a cluster with another history one entry closer.
-        let peer_applied = source.state(url, owner, StateRequest::Current).await?.applied;
-        if peer_applied < applied.0 {
-            return Err(AttemptError::Retry(format!(
-                "it has applied {peer_applied} entries, and this member {applied}; was it wiped or restored?"
-            )));
-        }
+        self.check_not_behind(&source.state(url, owner, StateRequest::Current).await?).await?;
         let mut request = StateRequest::AfterBarrier;
         if mutated!(WalRepairWithoutBarrier) {
             request = StateRequest::Current;

@@ -401,6 +401,17 @@ pub(super) fn read_revision<B: Backend>(backend: &B, key: &[u8]) -> Result<Optio
     Ok(Some(parsed.0.main))
 }
 
+pub(crate) fn has_revision_after<B: Backend>(backend: &B, revision: i64) -> Result<bool, Fault> {
+    let mut is_found = Some(revision) < read_revision(backend, buckets::SCHEDULED_COMPACTION)?;
+    let next = RevisionKey::put(Revision::new(revision.saturating_add(1).max(0), 0));
+    let later = ScanRange { bucket: Bucket::Key, start: Bound::Included(next.as_slice()), end: Bound::Unbounded };
+    backend.scan(later, &mut |_, _| {
+        is_found = true;
+        Visit::Stop
+    })?;
+    Ok(is_found)
+}
+
 fn read_version<B: Backend>(backend: &B, bucket: Bucket, key: &[u8]) -> Result<Option<Version>, Fault> {
     let Some(bytes) = backend.get(bucket, key)? else { return Ok(None) };
     let text = std::str::from_utf8(&bytes).ok();

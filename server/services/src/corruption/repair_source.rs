@@ -39,10 +39,11 @@ pub async fn state<B: Backend>(member: &ServerContext<B>, request: StateRequest)
         result.map_err(|status| unavailable(&format!("it cannot commit an entry: {}", status.message())))?;
     }
     let applied = member.store().applied().index.0;
+    let revision = Some(member.store().current());
     let membership = member.store().membership();
     let voters = membership.iter().filter(|peer| !peer.is_learner).map(|peer| (peer.id.0, peer.peer_urls.clone()));
     let term = member.driver().state().term().0;
-    Ok(PeerState { id: member.identity().member.0, term, applied, voters: voters.collect() })
+    Ok(PeerState { id: member.identity().member.0, term, applied, revision, voters: voters.collect() })
 }
 
 /// A verified row of table `key`, whatever the state of the other rows. `None` if it is compacted or not yet committed.

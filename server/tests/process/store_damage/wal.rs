@@ -201,6 +201,10 @@ async fn repair_does_not_replace_a_store_that_is_ahead_of_wiped_peers() {
     }
     cluster.nodes[1..].iter_mut().for_each(Node::spawn);
     cluster.nodes[1].wait_until_serving().await;
+    // More entries, but fewer revisions.
+    for _ in 0..40 {
+        cluster.nodes[1].maintenance().alarm(pb::AlarmRequest::default()).await.unwrap();
+    }
     let node = &mut cluster.nodes[0];
     node.spawn();
     node.test_dir.wait_for_log("was it wiped or restored?").await;
