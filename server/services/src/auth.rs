@@ -119,6 +119,13 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         Ok(Permit { revision })
     }
 
+    /// Like [`Self::permit`], but does not log a denial.
+    pub(crate) async fn is_permitted(&self, caller: &Caller, action: Action<'_>) -> bool {
+        let store = self.member.store();
+        !store.is_auth_enabled()
+            || self.identify(caller).await.is_ok_and(|info| permit::check(&store.view(), &info, action).is_ok())
+    }
+
     /// Requires admin permission.
     ///
     /// # Errors

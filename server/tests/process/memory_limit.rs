@@ -4,10 +4,12 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
 use pb::request_op::Request;
 use tonic::{Code, Status};
 
@@ -191,4 +193,22 @@ async fn idle_connections_lock_out_neither_operators_nor_writes_through_a_peer()
     fill(&cluster.nodes[1]).await;
     cluster.nodes[0].test_dir.wait_for_log("closing connections for lack of memory").await;
     cluster.wait_for_convergence().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn canceled_deletes_count_until_they_are_applied() {
+    let (_cgroups, cluster) = start(2, &["--election-timeout=3000"]).await;
+    let leader = cluster.leader().await;
+    let (node, follower) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
+    let keys = fill(node).await;
+    follower.signal(Signal::SIGSTOP);
+    for part in 0..50 {
+        let delete = delete(node, keys / 50 * part, keys / 50 * (part + 1));
+        let _ = tokio::time::timeout(Duration::from_millis(30), delete).await;
+    }
+    follower.signal(Signal::SIGCONT);
+    cluster.wait_for_convergence().await;
+    let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), count_only: true, ..Default::default() };
+    let left = node.kv().range(all).await.unwrap().into_inner().count;
+    assert!(keys / 2 < left as usize, "{left} of {keys} keys are left");
 }

@@ -1,4 +1,5 @@
-//! Admits or rejects a request before it is proposed: the backend quota and prefix quotas.
+//! Admits or rejects a request before it is proposed: the backend quota, prefix quotas and the memory limit.
 
 pub mod backend_quota;
 pub mod prefix_quota;
+pub(crate) mod write_memory;

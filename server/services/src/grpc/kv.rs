@@ -25,12 +25,12 @@ use tonic::{Request, Response, Status};
 use super::stream_chunk::ChunkSize;
 use crate::admission::backend_quota::{BackendQuota, Cost};
 use crate::admission::prefix_quota::PrefixQuotas;
+use crate::admission::write_memory;
 use crate::auth::{Authorizer, Permit};
 use crate::context::{ServerContext, respond};
 use crate::proposals::Proposer;
 use crate::reply::{Ranges, ReplyBuilder, range_response};
 use crate::request::caller::Caller;
-use crate::request::memory_limit;
 use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::key_value;
@@ -60,16 +60,10 @@ impl<B: Backend> KvService<B> {
         command: &Command,
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
-        let _admitted = match memory_limit::admit_write(self.member.store(), command).await {
-            Ok(admitted) => admitted,
-            Err(refusal) => {
-                // The refusal reveals which keys exist. Boxed, so that it does not enlarge the future of every write.
-                let _permit = Box::pin(Authorizer::new(&self.member).permit(caller, Action::Apply(command))).await?;
-                return Err(refusal);
-            }
-        };
         let _reservation = PrefixQuotas::new(&self.member).admit(caller, Action::Apply(command)).await?;
+        let admitted = write_memory::admit_write(&self.member, caller, command).await?;
         let applied = Proposer::new(&self.member).propose(caller, field, message).await?;
+        admitted.on_applied();
         caller.enter(Phase::Store);
         Ok((applied.reply.map_err(rejection_status)?, applied.pin))
     }
