@@ -212,3 +212,18 @@ async fn canceled_deletes_count_until_they_are_applied() {
     let left = node.kv().range(all).await.unwrap().into_inner().count;
     assert!(keys / 2 < left as usize, "{left} of {keys} keys are left");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_waits_for_a_repair_limits_its_connections() {
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
+    let mut cluster = Cluster::start_with_flags(2, &["--memory-limit=64MiB"]).await;
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    fs::write(node.test_dir.data_dir().join("member/wal-corrupt"), "").unwrap();
+    node.spawn();
+    node.test_dir.wait_for_log("repairing the WAL").await;
+    let connect = |_| std::net::TcpStream::connect(("127.0.0.1", node.test_dir.client_port)).unwrap();
+    let _idle: Vec<_> = (0..3000).map(connect).collect();
+    node.test_dir.wait_for_log("closing connections for lack of memory").await;
+}

@@ -11,11 +11,12 @@ use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use detcd_io::boot::execute::BootError;
+use detcd_io::memory::process::Reservation;
 use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest, StoreSource};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::Metadata;
 use detcd_services::auto_cluster::Agent;
-use detcd_services::task;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -36,6 +37,8 @@ use crate::transport::sockets::Accepted;
 
 /// A probe's connection is closed after this time, whatever it does.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// What a connection may allocate for its request.
+const CONNECTION_BYTES: usize = 32 << 10;
 
 /// Fetches stores over the peer transport.
 pub(super) struct PeerSource<'a> {
@@ -78,21 +81,23 @@ pub(super) enum Waiting {
 /// Responds to probes until it is cancelled.
 pub(super) async fn serve_probes(clients: &[ClientListener], monitors: &[Listener], waiting: Waiting) -> Infallible {
     let listeners = clients.iter().map(|(_, listener)| (listener, true));
-    let accept_loops =
-        listeners.chain(monitors.iter().map(|listener| (listener, false))).map(async |(listener, is_client_port)| {
-            loop {
-                let connection = serve_connection(listener.accept().await, is_client_port, waiting.clone());
-                task::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
-            }
-        });
-    let _: Vec<Infallible> = join_all(accept_loops).await;
+    let waiting = &waiting;
+    let mut accept_loops = Vec::new();
+    for (listener, is_client_port) in listeners.chain(monitors.iter().map(|listener| (listener, false))) {
+        accept_loops.push(listener.serve_meanwhile(move |accepted, slot| {
+            let connection = serve_connection((accepted, slot), is_client_port, waiting.clone());
+            tokio::time::timeout(CONNECTION_TIMEOUT, connection).map(drop)
+        }));
+    }
+    join_all(accept_loops).await;
     std::future::pending().await
 }
 
 async fn serve_connection((accepted, _slot): (Accepted, ConnectionSlot), is_client_port: bool, waiting: Waiting) {
+    let _buffers = Reservation::new(CONNECTION_BYTES);
     let Some(socket) = accepted.open().await else { return };
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().keep_alive(false);
+    builder.http1().keep_alive(false).max_buf_size(CONNECTION_BYTES / 2);
     let builder = if is_client_port { builder.http1_only() } else { builder };
     let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(respond(&request, &waiting))));
     let _ = builder.serve_connection(TokioIo::new(socket), service).await;

@@ -91,13 +91,37 @@ impl Listener {
         F: Future<Output = ()> + Send + 'static,
     {
         let mut connections = ConnectionSet::new();
+        self.accept_into(&mut connections, shutdown, handler).await;
+        connections.tasks
+    }
+
+    /// Serves until it is canceled. The socket then keeps listening, and the open connections run to their end.
+    pub(crate) async fn serve_meanwhile<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        handler: impl Fn(Accepted, ConnectionSlot) -> F,
+    ) {
+        struct DetachOnDrop(ConnectionSet);
+        impl Drop for DetachOnDrop {
+            fn drop(&mut self) {
+                self.0.tasks.detach_all();
+            }
+        }
+        self.accept_into(&mut DetachOnDrop(ConnectionSet::new()).0, std::future::pending(), handler).await;
+    }
+
+    async fn accept_into<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        connections: &mut ConnectionSet,
+        shutdown: impl Future<Output = ()>,
+        handler: impl Fn(Accepted, ConnectionSlot) -> F,
+    ) {
         let mut shutdown = pin!(shutdown);
         // Kept across iterations, because it may hold a connection that is waiting for a slot.
         let mut next = pin!(self.accept());
         loop {
             let has_closed = tokio::select! {
                 biased;
-                () = &mut shutdown => return connections.tasks,
+                () = &mut shutdown => return,
                 has_closed = connections.maintain() => has_closed,
                 (socket, slot) = &mut next => {
                     next.set(self.accept());
