@@ -8,5 +8,5 @@ mod verdict;
 
 pub use self::lost_log::{ABSTENTION, Barrier, PastVotes};
 pub use self::repair_limit::RepairLimit;
-pub use self::restore::RestoreAttempts;
+pub use self::restore::{RestoreAttempts, Tally};
 pub use self::verdict::{Observation, Verdict, decide};

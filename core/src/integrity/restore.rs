@@ -17,13 +17,21 @@ pub struct RestoreAttempts {
     blocked_since: Option<Duration>,
 }
 
+/// The peers of one role that were asked for a value.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tally {
+    pub asked: usize,
+    /// Those that responded with no value or another one.
+    pub lacking: usize,
+}
+
 impl RestoreAttempts {
-    /// Records that none of `peers` provided the value, and that `lacking` of them have none or another. Returns
-    /// whether to give up.
-    pub fn on_failed(&mut self, now: Duration, peers: usize, lacking: usize, blocks_apply: bool) -> bool {
+    /// Records that no peer provided the value. Returns whether to give up.
+    pub fn on_failed(&mut self, now: Duration, voters: Tally, learners: Tally, blocks_apply: bool) -> bool {
+        let peers = voters.asked + learners.asked;
         self.blocked_since = blocks_apply.then_some(self.blocked_since.unwrap_or(now));
         // The peers that respond must have a quorum without this member, if that is possible at all.
-        let can_leave = lacking == peers || peers + 1 < 2 * lacking;
+        let can_leave = voters.lacking + learners.lacking == peers || voters.asked + 1 < 2 * voters.lacking;
         self.lacking_since = can_leave.then_some(self.lacking_since.unwrap_or(now));
         peers == 0
             || self.blocked_since.is_some_and(|since| since + BLOCKED_TIMEOUT <= now)
@@ -39,9 +47,20 @@ mod tests {
     fn only_a_quorum_that_keeps_lacking_the_value_ends_the_attempts() {
         let mut attempts = RestoreAttempts::default();
         let rounds = [(0, 2), (60, 1), (600, 1), (601, 2), (603, 2), (604, 2)];
-        let verdicts =
-            rounds.map(|(second, lacking)| attempts.on_failed(Duration::from_secs(second), 2, lacking, false));
+        let verdicts = rounds.map(|(second, lacking)| {
+            attempts.on_failed(Duration::from_secs(second), Tally { asked: 2, lacking }, Tally::default(), false)
+        });
         assert_eq!(verdicts, [false, false, false, false, false, true]);
-        assert!(RestoreAttempts::default().on_failed(Duration::ZERO, 0, 0, false));
+        assert!(RestoreAttempts::default().on_failed(Duration::ZERO, Tally::default(), Tally::default(), false));
+    }
+
+    #[test]
+    fn learners_do_not_count_toward_the_quorum() {
+        for (voters, learners, expected) in [(1, 2, false), (2, 0, true)] {
+            let [voters, learners] = [voters, learners].map(|lacking| Tally { asked: 2, lacking });
+            let mut attempts = RestoreAttempts::default();
+            attempts.on_failed(Duration::ZERO, voters, learners, false);
+            assert_eq!(attempts.on_failed(LACKING_TIMEOUT, voters, learners, false), expected);
+        }
     }
 }

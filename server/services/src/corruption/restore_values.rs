@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::integrity::RestoreAttempts;
+use detcd_core::integrity::{RestoreAttempts, Tally};
 use detcd_io::clock::Instant;
 use detcd_io::fault::Fault;
 use detcd_io::marks::Mark;
@@ -16,6 +16,7 @@ use detcd_io::store::buckets::Bucket;
 use detcd_io::store::checked::row::{checksum, describe};
 use detcd_io::store::health::CORRUPT_VALUES_MAX;
 use detcd_io::wal::Metadata;
+use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 
 use crate::context::ServerContext;
@@ -82,25 +83,30 @@ async fn restore<B: Backend>(
     let Some(corrupt) = fault.corrupt_value() else { return Err(fault) };
     let requester = Metadata { member: member.identity().member, cluster: member.identity().cluster };
     let membership = member.store().membership();
-    let others = membership.iter().filter(|peer| peer.id != requester.member);
-    let mut requests: Vec<_> =
-        others.map(|peer| member.forward().row(peer.peer_urls.clone(), requester, key.clone())).collect();
-    let peers = requests.len();
-    let mut lacking = 0;
+    let (mut voters, mut learners) = (Tally::default(), Tally::default());
+    let mut requests = Vec::new();
+    for peer in membership.iter().filter(|peer| peer.id != requester.member) {
+        let is_learner = peer.is_learner;
+        let tally = if is_learner { &mut learners } else { &mut voters };
+        tally.asked += 1;
+        let request = member.forward().row(peer.peer_urls.clone(), requester, key.clone());
+        requests.push(request.map(move |response| (response, is_learner)));
+    }
     // The first good copy counts, so a peer that is down delays nothing.
     while !requests.is_empty() {
-        let (response, _, rest) = select_all(requests).await;
+        let ((response, is_learner), _, rest) = select_all(requests).await;
         requests = rest;
         match response {
             Ok(Some(value)) if checksum(Bucket::Key, key, &value) == corrupt.checksum => {
                 return Ok(write(member, key, value).await);
             }
-            Ok(_) => lacking += 1,
+            Ok(_) if is_learner => learners.lacking += 1,
+            Ok(_) => voters.lacking += 1,
             Err(_) => {}
         }
     }
     let blocks_apply = member.driver().state().store_health().is_apply_blocked.load(Ordering::Relaxed);
-    if attempts.on_failed(started.elapsed(), peers, lacking, blocks_apply) { Err(fault) } else { Ok(false) }
+    if attempts.on_failed(started.elapsed(), voters, learners, blocks_apply) { Err(fault) } else { Ok(false) }
 }
 
 async fn write<B: Backend>(member: &ServerContext<B>, key: &Bytes, value: Bytes) -> bool {
