@@ -17,11 +17,14 @@ use detcd_io::store::checked::row::{checksum, describe};
 use detcd_io::store::health::CORRUPT_VALUES_MAX;
 use detcd_io::wal::Metadata;
 use futures_util::FutureExt as _;
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
+use tokio::sync::Mutex;
 
 use crate::context::ServerContext;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Each request takes several round trips, and each response holds a value outside the memory budget.
+const CONCURRENT_MAX: usize = 4;
 
 /// Runs until the member stops, or halts it so that its whole store is replaced.
 pub async fn run<B: Backend>(member: ServerContext<B>) {
@@ -38,6 +41,8 @@ pub async fn run<B: Backend>(member: ServerContext<B>) {
 async fn restore_until_fatal<B: Backend>(member: &ServerContext<B>) -> Fault {
     let health = member.driver().state().store_health();
     let started = Instant::now();
+    // The committer's queue has space for one restore.
+    let committer = Mutex::new(());
     let mut pending = BTreeMap::new();
     loop {
         if pending.is_empty() {
@@ -59,11 +64,16 @@ async fn restore_until_fatal<B: Backend>(member: &ServerContext<B>) -> Fault {
         if CORRUPT_VALUES_MAX < pending.len() {
             return Fault::store_corrupt(format!("{} values are corrupt", pending.len()));
         }
-        for (key, mut attempts) in std::mem::take(&mut pending) {
-            match restore(member, &key, &mut attempts, started).await {
-                Ok(true) => {}
-                Ok(false) => drop(pending.insert(key, attempts)),
-                Err(fault) => return fault,
+        let mut round = Vec::from_iter(std::mem::take(&mut pending));
+        for chunk in round.chunks_mut(CONCURRENT_MAX) {
+            let restores: Vec<_> =
+                chunk.iter_mut().map(|(key, attempts)| restore(member, key, attempts, started, &committer)).collect();
+            for (result, (key, attempts)) in join_all(restores).await.into_iter().zip(chunk) {
+                match result {
+                    Ok(true) => {}
+                    Ok(false) => drop(pending.insert(key.clone(), *attempts)),
+                    Err(fault) => return fault,
+                }
             }
         }
         health.unrestored_values.store(pending.len() as u64, Ordering::Relaxed);
@@ -76,8 +86,10 @@ async fn restore<B: Backend>(
     key: &Bytes,
     attempts: &mut RestoreAttempts,
     started: Instant,
+    committer: &Mutex<()>,
 ) -> Result<bool, Fault> {
     let Err(fault) = member.store().backend().get(Bucket::Key, key) else {
+        let _guard = committer.lock().await;
         return Ok(member.driver().restore_value(key.clone(), None).await);
     };
     let Some(corrupt) = fault.corrupt_value() else { return Err(fault) };
@@ -98,6 +110,7 @@ async fn restore<B: Backend>(
         requests = rest;
         match response {
             Ok(Some(value)) if checksum(Bucket::Key, key, &value) == corrupt.checksum => {
+                let _guard = committer.lock().await;
                 return Ok(write(member, key, value).await);
             }
             Ok(_) if is_learner => learners.lacking += 1,
