@@ -200,3 +200,12 @@ async fn two_starts_at_the_same_wall_time_use_different_request_ids() {
     settle().await;
     assert!(1_000_000 < storage.assemble().await.member.driver().ticket().0.abs_diff(id.0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn alarm_list_of_a_client_records_no_metadata_digest() {
+    let node = Storage::new().start().await;
+    let request = pb::AlarmRequest { member_id: u64::MAX, ..Default::default() };
+    MaintenanceService::new(node.member.clone()).alarm(Request::new(request)).await.unwrap();
+    let store = node.member.store();
+    assert_eq!(store.metadata_digest_at(store.applied().index), None);
+}

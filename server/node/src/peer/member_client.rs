@@ -332,7 +332,10 @@ impl MemberClient for HttpMemberClient {
         Box::pin(async move {
             let request = PeerRequest::new(path, Payload::Json(Bytes::new(), headers::id_value(cluster)));
             let (status, body) = client.send(&urls, &request).await?;
-            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK))
+            serde_json::from_slice(&body)
+                .ok()
+                .filter(|_| status == StatusCode::OK)
+                .ok_or(ForwardError::HashUnavailable("no digest"))
         })
     }
 

@@ -236,7 +236,13 @@ async fn metadata_digest<B: Backend>(
     if is_cluster_id_mismatch(&member, &headers) {
         return text(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n".to_owned());
     }
-    ok_response("application/json", serde_json::json!(member.store().metadata_digest_at(Index(index))).to_string())
+    let applied = member.store().applied().index;
+    let digest = member.store().metadata_digest_at(Index(index));
+    if digest.is_none() && index <= applied.0 {
+        // After a restart or a snapshot, the leader would wait in vain.
+        return text(StatusCode::NOT_FOUND, "no digest was recorded\n".to_owned());
+    }
+    ok_response("application/json", serde_json::json!(digest).to_string())
 }
 
 fn is_cluster_id_mismatch<B: Backend>(member: &ServerContext<B>, headers: &HeaderMap) -> bool {

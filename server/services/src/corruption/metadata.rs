@@ -17,6 +17,8 @@ use crate::request::caller::Caller;
 
 /// Time for the followers to apply the entry.
 const APPLY_DELAY: Duration = Duration::from_secs(1);
+/// How many such delays a slow follower gets.
+const POLLS_MAX: usize = 30;
 
 /// Runs until the member stops.
 pub async fn run<B: Backend>(member: ServerContext<B>, interval: Duration) {
@@ -46,8 +48,7 @@ async fn compare<B: Backend>(member: &ServerContext<B>) -> Option<usize> {
     let request = pb::AlarmRequest { member_id: RECORDING_MEMBER.0, ..Default::default() };
     let index = Proposer::new(member).propose(&Caller::MEMBER, Field::Alarm, &request).await.ok()?.index;
     let local = store.metadata_digest_at(index)?;
-    tokio::time::sleep(APPLY_DELAY).await;
-    let peers = differing_peers(member, index, local).await;
+    let peers = poll_until_applied(|| differing_peers(member, index, local)).await?;
     for (peer, digest) in &peers {
         let leases_differ = digest.leases != local.leases;
         let auth_differs = digest.auth != local.auth;
@@ -57,11 +58,27 @@ async fn compare<B: Backend>(member: &ServerContext<B>) -> Option<usize> {
     Some(peers.len())
 }
 
+/// `None` if no peer is known to differ, but one has not recorded its digest in time.
+async fn poll_until_applied<F: Future<Output = Vec<(MemberId, Option<MetadataDigest>)>>>(
+    mut poll: impl FnMut() -> F,
+) -> Option<Vec<(MemberId, MetadataDigest)>> {
+    for _ in 0..POLLS_MAX {
+        tokio::time::sleep(APPLY_DELAY).await;
+        let peers = poll().await;
+        let differing: Vec<_> = peers.iter().filter_map(|(id, digest)| Some((*id, (*digest)?))).collect();
+        if peers.is_empty() || !differing.is_empty() {
+            return Some(differing);
+        }
+    }
+    None
+}
+
+/// Includes the peers that have no digest for `index` yet.
 async fn differing_peers<B: Backend>(
     member: &ServerContext<B>,
     index: Index,
     local: MetadataDigest,
-) -> Vec<(MemberId, MetadataDigest)> {
+) -> Vec<(MemberId, Option<MetadataDigest>)> {
     let membership = member.store().membership();
     let peers: Vec<_> = membership.iter().filter(|peer| peer.id != member.identity().member).collect();
     let cluster = member.identity().cluster;
@@ -69,6 +86,21 @@ async fn differing_peers<B: Backend>(
         peers.iter().map(|peer| member.forward().metadata_digest(peer.peer_urls.clone(), cluster, index)).collect();
     let responses = join_all(requests).await.into_iter().zip(peers);
     responses
-        .filter_map(|(response, peer)| Some((peer.id, response.ok()?.filter(|digest| *digest != local)?)))
+        .filter_map(|(response, peer)| Some((peer.id, response.ok().filter(|digest| *digest != Some(local))?)))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_follower_does_not_count_as_equal() {
+        let (id, digest) = (MemberId(1), MetadataDigest { leases: 1, auth: 2 });
+        let mut responses = [None, None, Some(digest)].into_iter();
+        assert_eq!(poll_until_applied(|| ready(vec![(id, responses.next().unwrap())])).await, Some(vec![(id, digest)]));
+        assert_eq!(poll_until_applied(|| ready(vec![(id, None)])).await, None);
+    }
 }

@@ -15,6 +15,7 @@ use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::HashAll;
+use detcd_io::store::metadata_digest::RECORDING_MEMBER;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use tokio::sync::mpsc;
@@ -170,8 +171,12 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         let is_get = AlarmAction::from_number(request.action) == AlarmAction::Get;
+        // A list ignores the member, but this one would make apply scan all leases.
+        if is_get && request.member_id == RECORDING_MEMBER.0 {
+            request.member_id = 0;
+        }
         let action = if is_get { Action::Authenticated } else { Action::Administer };
         let _permit = Authorizer::new(&self.member).permit(&caller, action).await?;
         // etcd proposes an unknown action and then panics.

@@ -83,7 +83,7 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Gets a row of table `key`. `None` if the peer lacks it, or can send only whole stores.
     fn row(&self, urls: Vec<String>, requester: Metadata, key: Bytes) -> ForwardFuture<Option<Bytes>>;
 
-    /// `None` if the peer has no digest for `index`, or is etcd or an earlier detcd.
+    /// A peer's digest at `index`. `None` if it has not applied that entry yet, and an error if it will never have one.
     fn metadata_digest(&self, urls: Vec<String>, cluster: u64, index: Index) -> ForwardFuture<Option<MetadataDigest>>;
 
     /// Gets a peer's version.
