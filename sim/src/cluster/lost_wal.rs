@@ -13,6 +13,7 @@ use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Invariant, Violation};
 use crate::clients::Client;
 use crate::clients::context::ClientContext;
+use crate::machine::corruption::CorruptionScope;
 use crate::machine::{Crash, CrashPoint};
 use crate::mutants::Mutant;
 use crate::record::{Recorder, Trace, TraceOutput};
@@ -24,6 +25,7 @@ use crate::sweep::crash_seed;
 const OPERATIONS: u64 = 15;
 /// Long enough for several elections.
 const WAIT: Duration = Duration::from_secs(8);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A follower loses writes that only it and the leader have, and then reaches only the member that lacks them. `point`
 /// crashes it during its repair.
@@ -99,6 +101,35 @@ pub fn lose_vote(has_copy: bool) -> Result<(), Violation> {
         assert!(voted_in <= state(victim).term() && marks::reached().contains(&Mark::WalRepaired));
         net.heal_partition();
         finish(cluster, &context).await
+    })?
+}
+
+/// Damages a random record in any segment on each of five members in turn, half of the time while another member is cut
+/// off. Returns the number of damages.
+///
+/// # Errors
+/// An invariant was violated.
+pub fn damage_each_member(seed: u64) -> Result<u64, Violation> {
+    let mut options = Options { seed, ..scenario() };
+    options.cluster.members = 5;
+    run_on_thread(seed, move || async move {
+        let (mut cluster, context, _) = start(&options, None).await?;
+        let mut rng = Entropy::seeded(seed);
+        let mut damages = 0;
+        for victim in 0..5 {
+            if rng.draw(0, 1) == 0 {
+                isolate(&cluster, (victim + rng.draw(1, 4) as usize) % 5);
+            }
+            cluster.supervise(POLL_INTERVAL, Client::new(3 + victim as u64, &context).run_operations(4)).await?;
+            let world = &mut cluster.worlds[victim];
+            world.crash(if rng.draw(0, 1) == 0 { Crash::Kill } else { Crash::PowerCut }).await;
+            damages +=
+                u64::from(world.machine().corrupt_wal(world.wal_dir(), CorruptionScope::WatermarkOrStore, &mut rng));
+            let too_late = |_| Violation::new(Invariant::Recovery, "the WAL was not repaired in time".to_owned());
+            tokio::time::timeout(RETURN_TIMEOUT, world.recover()).await.map_err(too_late)??;
+            cluster.net.heal_partition();
+        }
+        finish(cluster, &context).await.map(|()| damages)
     })?
 }
 

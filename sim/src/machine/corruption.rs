@@ -90,18 +90,18 @@ impl Machine {
         image.content(inode).overwrite_durably(0, b"garbage");
     }
 
-    /// Corrupts the WAL in `dir`. The member must be down.
-    pub fn corrupt_wal(&self, dir: &Path, scope: CorruptionScope, rng: &mut Entropy) {
+    /// Corrupts the WAL in `dir`. The member must be down. Returns whether anything was overwritten.
+    pub fn corrupt_wal(&self, dir: &Path, scope: CorruptionScope, rng: &mut Entropy) -> bool {
         let mut inner = self.lock();
         let files = wal_files(&inner, dir);
         let frames: Vec<Frame> =
             files.iter().enumerate().flat_map(|(file, log)| parse_frames(file, &log.bytes)).collect();
-        let Some(watermark) = read_watermark(&inner, dir) else { return };
+        let Some(watermark) = read_watermark(&inner, dir) else { return false };
         let applied = meta_u64(inner.tables(), buckets::APPLIED_INDEX);
         let trusts_store = scope == CorruptionScope::WatermarkOrStore && watermark.inherited.0 < applied;
         let is_synced = |frame: &Frame| (files[frame.file].seq, frame.end as u64) <= (watermark.seq, watermark.offset);
         let last_applied = frames.iter().position(|frame| trusts_store && frame.entry == Some(applied));
-        let Some(last) = frames.iter().rposition(is_synced).max(last_applied) else { return };
+        let Some(last) = frames.iter().rposition(is_synced).max(last_applied) else { return false };
         let frames = &frames[..=last];
         let recent = frames.len().saturating_sub(RECENT_RECORDS);
         // Favor the last record: it is special, because no later record can reveal its corruption.
@@ -132,6 +132,7 @@ impl Machine {
             inner.image.content(*inode).overwrite_durably(offset as u64, &corrupt_bytes);
         }
         inner.image.corruption = Some(corruption).filter(|corruption| !corruption.0.is_empty());
+        inner.image.corruption.is_some()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Scripted repairs.
 
-use detcd_sim::cluster::lost_wal::{lose_acknowledged_writes, lose_vote};
+use detcd_sim::cluster::lost_wal::{damage_each_member, lose_acknowledged_writes, lose_vote};
 use detcd_sim::cluster::{corrupt_values, read_errors};
 use detcd_sim::machine::{Crash, CrashPoint};
 
@@ -42,4 +42,12 @@ fn cluster_returns_after_a_burst_of_read_errors_on_all_members() {
 fn different_corrupt_values_on_all_members_are_restored() {
     let run = |seed: &u64| corrupt_values::run_scenario(*seed).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
     assert!(90 <= (1..=100).filter(run).count());
+}
+
+/// `WAL_DAMAGES=2000` runs a longer campaign.
+#[test]
+fn random_wal_damage_loses_no_write() {
+    let goal = std::env::var("WAL_DAMAGES").map_or(50, |count| count.parse().expect("WAL_DAMAGES is a number"));
+    let run = |seed| damage_each_member(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
+    assert!(goal <= (1..=goal / 4).map(run).sum::<u64>());
 }

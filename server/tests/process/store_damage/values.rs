@@ -86,7 +86,11 @@ async fn different_corrupt_values_on_all_members_heal() {
         if finder == "start" {
             cluster.nodes.iter_mut().for_each(Node::kill);
         }
-        cluster.nodes.iter().enumerate().for_each(|(number, node)| damage(node, (number + round / 3) % 3));
+        cluster
+            .nodes
+            .iter()
+            .enumerate()
+            .for_each(|(number, node)| damage(node, (number * (1 + round / 9 % 2) + round / 3) % 3));
         cluster.nodes.iter_mut().filter(|node| !node.is_running()).for_each(Node::spawn);
         for node in &mut cluster.nodes {
             node.wait_until_serving().await;

@@ -29,6 +29,22 @@ fn tail(node: &Node) -> (File, Vec<u8>) {
     (file, bytes)
 }
 
+/// A random segment before the last one. A restart most likely needs the newest of them, so that is favored.
+fn older_segment(node: &Node, rng: &mut Entropy) -> (File, Vec<u8>) {
+    let paths = wal_files(node, ".wal");
+    let newest = paths.len() as u64 - 2;
+    let path = &paths[rng.draw(0, 2 * newest).min(newest) as usize];
+    (File::options().write(true).open(path).unwrap(), fs::read(path).unwrap())
+}
+
+async fn fill_segment(node: &Node) {
+    let last = wal_files(node, ".wal").pop();
+    while wal_files(node, ".wal").pop() == last {
+        let revision = node.put("filler", &"x".repeat(1_400_000)).await;
+        node.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    }
+}
+
 fn replace_watermark_with_copy(node: &Node) {
     let watermark = wal_files(node, WATERMARK_FILE).remove(0);
     fs::copy(&watermark, watermark.with_extension("copy")).unwrap();
@@ -131,13 +147,17 @@ async fn random_wal_damage_loses_no_write() {
         let mut rng = Entropy::seeded(round);
         let damaged = rng.draw(0, 4) as usize;
         let down = (damaged + rng.draw(1, 4) as usize) % 5;
+        let is_in_older_segment = round % 3 == 2;
+        if is_in_older_segment {
+            fill_segment(&cluster.nodes[damaged]).await;
+        }
         put_zeros(&cluster.nodes[damaged], &[&format!("key-{round}")]).await;
         if round % 2 == 0 {
             cluster.nodes[down].kill();
         }
         let node = &mut cluster.nodes[damaged];
         node.kill();
-        let (file, bytes) = tail(node);
+        let (file, bytes) = if is_in_older_segment { older_segment(node, &mut rng) } else { tail(node) };
         let offset = rng.draw(0, bytes.len() as u64 - 1);
         match round % 5 {
             0 => file.write_all_at(&[bytes[offset as usize] ^ 1 << rng.draw(0, 7)], offset),
