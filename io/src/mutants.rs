@@ -31,6 +31,8 @@ pub enum Mutant {
     RepairKeepsShortLog,
     /// A member with a corrupt WAL returns with any peer's store, without waiting for a new entry to commit.
     WalRepairWithoutBarrier,
+    /// The data of a removed member is deleted.
+    SetAsideDataDeleted,
     /// An fsync error is ignored.
     SyncErrorIgnored,
     /// A failed fsync is retried, although the kernel has marked the pages clean.

@@ -3,7 +3,8 @@
 //! Invariant: `member/pending-id` is durable before its ID is reported, and is durably gone before Raft runs under that
 //! ID. A restart therefore keeps an unused ID, and losing the WAL never brings back a used one.
 
-use std::path::{Path, PathBuf};
+use std::ffi::OsStr;
+use std::path::PathBuf;
 
 use detcd_core::ids::MemberId;
 
@@ -11,7 +12,7 @@ use super::inspect::{MemberPaths, lock_data_dir, sync_ancestors};
 use crate::disk::{Disk, exists, read_all, write_atomically};
 use crate::fault::Fault;
 use crate::marks::Mark;
-use crate::wal::read_metadata;
+use crate::mutants::mutated;
 
 const PENDING_ID: &str = "pending-id";
 const PENDING_ID_BYTES: u64 = 17;
@@ -19,8 +20,6 @@ const PENDING_ID_BYTES: u64 = 17;
 const CLUSTER_SEEN: &str = "cluster-seen";
 /// The name of `member` after the member's removal.
 pub(super) const RETIRED: &str = "member.removed";
-/// Its name during deletion. An interrupted deletion must not look like data with a corrupt WAL, which is kept.
-const DELETING: &str = "member.removed.tmp";
 
 fn retired(paths: &MemberPaths) -> PathBuf {
     paths.data_dir.join(RETIRED)
@@ -38,15 +37,11 @@ pub async fn save_pending_id(disk: &impl Disk, paths: &MemberPaths, id: MemberId
     write_atomically(disk, &paths.member(), PENDING_ID, format!("{:016x}\n", id.0).as_bytes()).await
 }
 
-/// Deletes the pending ID and the data of a removed predecessor. Called between boot and the start of Raft.
-pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths, cluster: u64) -> Result<(), Fault> {
+/// Deletes the pending ID. Called between boot and the start of Raft.
+pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
     let member = paths.member();
     let path = paths.member().join(PENDING_ID);
     if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
-        delete_retired(disk, paths, cluster).await?;
-        if is_retired(disk, paths).await? {
-            warn_about_kept_data(&retired(paths));
-        }
         disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
     }
     disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))
@@ -87,11 +82,10 @@ async fn is_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault
 }
 
 /// Sets the data of a removed and stopped member aside in one rename, so that the volume can join under a new ID.
+///
+/// It is never deleted: a forced cluster has the same ID and reuses log indexes, so it may lack this data.
 pub async fn retire(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
     let _lock = lock_data_dir(disk, paths).await.map_err(|_| Fault::Locked { path: paths.lock() })?;
-    if let Some(metadata) = read_metadata(disk, &paths.wal_dir).await {
-        delete_retired(disk, paths, metadata.cluster).await?;
-    }
     if is_retired(disk, paths).await? {
         rotate_retired(disk, paths).await?;
     }
@@ -99,32 +93,23 @@ pub async fn retire(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> 
     let target = retired(paths);
     disk.rename(&member, &target).await.map_err(Fault::disk("rename", &member))?;
     Mark::RemovedDataSetAside.hit();
-    tracing::info!(path = %target.display(), "set the data of the removed member aside");
+    if mutated!(SetAsideDataDeleted) {
+        let _ = disk.remove_dir_all(&target).await;
+    }
+    let hint = "it may have writes that the cluster lacks; detcdutl reads it, and only you delete it";
+    tracing::warn!(path = %target.display(), hint, "set the data of the removed member aside");
     disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))
 }
 
-/// Deletes a removed member's data, but only if its WAL shows that it belongs to `cluster`, and is not corrupt.
-async fn delete_retired(disk: &impl Disk, paths: &MemberPaths, cluster: u64) -> Result<(), Fault> {
-    let path = retired(paths);
-    finish_deletion(disk, paths).await?;
-    let marker = path.join("wal-corrupt");
-    if !exists(disk, &marker).await.map_err(Fault::disk("look for", &marker))?
-        && read_metadata(disk, &path.join("wal")).await.is_some_and(|old| old.cluster == cluster)
-    {
-        disk.rename(&path, &paths.data_dir.join(DELETING)).await.map_err(Fault::disk("rename", &path))?;
-        disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))?;
-        finish_deletion(disk, paths).await?;
-    }
-    Ok(())
+/// The number of directories that [`retire`] has left on this volume.
+pub async fn retired_count(disk: &impl Disk, paths: &MemberPaths) -> usize {
+    disk.list(&paths.data_dir).await.unwrap_or_default().iter().filter(|name| is_set_aside(name)).count()
 }
 
-async fn finish_deletion(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
-    let path = paths.data_dir.join(DELETING);
-    if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
-        disk.remove_dir_all(&path).await.map_err(Fault::disk("remove", &path))?;
-        disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))?;
-    }
-    Ok(())
+/// Whether [`retire`] uses this name in a data directory.
+#[must_use]
+pub fn is_set_aside(name: &OsStr) -> bool {
+    name.as_encoded_bytes().starts_with(RETIRED.as_bytes())
 }
 
 /// Renames `member.removed` to the first unused `member.removed.N`.
@@ -133,14 +118,9 @@ async fn rotate_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fau
     for target in (1_u64..).map(|number| paths.data_dir.join(format!("{RETIRED}.{number}"))) {
         if !exists(disk, &target).await.map_err(Fault::disk("look for", &target))? {
             disk.rename(&path, &target).await.map_err(Fault::disk("rename", &path))?;
-            warn_about_kept_data(&target);
+            tracing::info!(path = %target.display(), "renamed the data that was set aside earlier");
             break;
         }
     }
     disk.sync_dir(&paths.data_dir).await.map_err(Fault::disk("sync", &paths.data_dir))
-}
-
-fn warn_about_kept_data(path: &Path) {
-    let hint = "it may be the last copy of that cluster's data; move it away, or delete it";
-    tracing::warn!(path = %path.display(), hint, "kept data that may belong to another cluster");
 }

@@ -49,7 +49,6 @@ pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, set_aside_up
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};
-pub(crate) use recover::read_metadata;
 pub use recover::{
     AppliedFloor, Opened, newest_snapshot_record, read, read_newest, read_within, snapshot_records,
     snapshot_records_from,

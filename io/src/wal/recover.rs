@@ -60,11 +60,6 @@ impl AppliedFloor {
     }
 }
 
-/// Reads the member and cluster IDs without replaying the WAL. `None` if the start of the WAL is unreadable.
-pub(crate) async fn read_metadata(disk: &impl Disk, dir: &Path) -> Option<Metadata> {
-    segment_metadata(disk, dir, *list_segments(disk, dir).await.ok()?.first()?).await
-}
-
 pub(super) async fn segment_metadata(disk: &impl Disk, dir: &Path, name: SegmentName) -> Option<Metadata> {
     let path = dir.join(name.to_string());
     let file = disk.open(&path, Access::Read).await.ok()?;

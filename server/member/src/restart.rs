@@ -2,7 +2,7 @@
 //!
 //! The host ends all tasks of one start before the next, so that nothing keeps the old store open.
 
-use detcd_io::boot::{marker, volume};
+use detcd_io::boot::volume;
 use detcd_io::disk::Disk;
 use detcd_io::fault::Fault;
 use detcd_io::marks::Mark;
@@ -42,8 +42,6 @@ pub async fn after_stop<S>(
             Next::Exit(ExitReason::Signal(signal))
         }
         (Stopped::ForRejoin, None) => {
-            // Keeps the data from being deleted after the join.
-            marker::write_wal(disk, &config.data.paths).await?;
             volume::retire(disk, &config.data.paths).await?;
             Next::Restart { corruption: None }
         }

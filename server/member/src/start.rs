@@ -147,7 +147,7 @@ async fn boot<H: Host>(host: &H, start: &mut Start<H::Backend>) -> Result<Booted
     };
     host.on_booted(&booted);
     if start.agent.is_some() {
-        volume::on_booted(&disk, &start.boot.paths, booted.metadata.cluster).await?;
+        volume::on_booted(&disk, &start.boot.paths).await?;
     }
     initial_peers::save_or_restore(&mut booted, &start.boot.paths).await;
     Ok(booted)

@@ -74,7 +74,7 @@ async fn cluster_scales_with_leftover_volumes_and_replaces_a_wiped_member_under_
     cluster.nodes[4].spawn();
     let second = wait_for_size(&mut cluster, 5).await;
     assert_eq!(second.iter().filter(|id| first.contains(id)).count(), 2);
-    assert!(!cluster.nodes[3].test_dir.data_dir().join("member.removed").exists());
+    assert!(cluster.nodes[3].test_dir.data_dir().join("member.removed").exists());
     load.wait_for_writes(20).await;
     load.check(&cluster).await;
 }
@@ -192,21 +192,7 @@ async fn joining_another_cluster_keeps_the_data_of_the_removed_member() {
     write(&cluster, "size", "2");
     wait_for_size(&mut cluster, 2).await;
     assert!(data_dir.join("member.removed.2/first").exists());
-    assert!(!data_dir.join("member.removed").exists());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joining_keeps_removed_data_without_a_wal_and_resumes_an_interrupted_deletion() {
-    let mut cluster = prepare(2, 1);
-    cluster.nodes[0].start().await;
-    let data_dir = cluster.nodes[1].test_dir.data_dir();
-    for name in ["member.removed/lmdb", "member.removed.tmp/lmdb"] {
-        fs::create_dir_all(data_dir.join(name)).unwrap();
-    }
-    write(&cluster, "size", "2");
-    cluster.nodes[1].start().await;
-    assert!(data_dir.join("member.removed/lmdb").exists());
-    assert!(!data_dir.join("member.removed.tmp").exists());
+    assert!(data_dir.join("member.removed").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
