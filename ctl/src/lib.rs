@@ -15,6 +15,7 @@ mod archive;
 mod client;
 mod command_line;
 pub mod commands;
+mod data_dir;
 mod failure;
 mod new_file;
 pub mod offline;

@@ -14,7 +14,7 @@ pub(crate) struct RevisionTimes(Vec<RevisionTime>);
 
 impl RevisionTimes {
     pub(crate) fn read(data_dir: &Path) -> Result<Self, Fault> {
-        let mut times = revision_times::read(&data_dir.join("member"))
+        let mut times = revision_times::read(&crate::data_dir::member_paths(data_dir.to_owned(), None).member())
             .map_err(Fault::disk("read the revision times of", data_dir))?;
         // A member that replays its WAL after a crash records some revisions twice.
         times.dedup_by(|later, earlier| later.revision <= earlier.revision);

@@ -11,6 +11,7 @@ use super::restore::arguments::RestoreArguments;
 use super::source::Source;
 use super::{backup, block_on, defrag, export, hashkv, history, migrate, status, top, verify};
 use crate::command_line::{CommonCommand, duration, lenient, move_flags_last, parse_failure};
+use crate::data_dir::member_paths;
 use crate::failure::{self, Exit, Outcome};
 use crate::output::{Printer, print_line};
 
@@ -126,7 +127,7 @@ fn run() -> Outcome {
             Err(Exit::BAD_ARGUMENTS.with_message("specify either --output-dir or --in-place"))
         }
         Command::Export { data_dir, wal_dir, output_dir: Some(output_dir), quota_backend_bytes, .. } => {
-            let exported = block_on(export::export(&MemberPaths::new(data_dir.clone(), wal_dir), &output_dir))?;
+            let exported = block_on(export::export(&member_paths(data_dir.clone(), wal_dir), &output_dir))?;
             export::warn_if_over_quota(&output_dir, quota_backend_bytes);
             print_line(format!(
                 "exported {} to {}: {} rows (hash {:x}) up to entry {}, {} log files, {} .snap files",

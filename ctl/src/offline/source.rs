@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 
 use super::archive_source::ArchiveSource;
 use super::block_on;
+use crate::data_dir::member_paths;
 use crate::text::eprint_line;
 
 pub(super) const LMDB_FILE: &str = "data.mdb";
@@ -101,7 +102,7 @@ impl Source {
 
     /// Opens the store of a data directory with an exclusive lock, so that it may be modified.
     pub(super) fn open_data_dir(data_dir: &Path, timeout: Duration) -> Result<Self, Fault> {
-        let paths = MemberPaths::new(data_dir.to_owned(), None);
+        let paths = member_paths(data_dir.to_owned(), None);
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
         let path = paths.store().join(LMDB_FILE);
         let member_lock = lock_member(&paths, timeout)?;
@@ -256,7 +257,7 @@ pub(super) fn locate_lmdb(path: &Path, timeout: Duration) -> Result<Option<Locke
             path.extension().is_some_and(|extension| extension == "mdb") || read_prefix(path)?.ends_with(&LMDB_MAGIC);
         return Ok(is_lmdb.then(|| LockedStore { file: path.to_owned(), _member: None }));
     };
-    let paths = MemberPaths::new(data_dir.to_owned(), None);
+    let paths = member_paths(data_dir.to_owned(), None);
     let file = paths.store().join(LMDB_FILE);
     let member = lock_member(&paths, timeout)?;
     if path.is_dir() && file.exists() && has_used_database(&paths) {

@@ -20,6 +20,7 @@ use detcd_io::wal::{self, DecodeErrorKind, WalError, Watermark};
 use super::inspection::{Inspection, inspect_table};
 use super::source::{Source, locate_lmdb};
 use super::{block_on, checksum, salvage};
+use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
 use crate::output::Printer;
 use crate::output::json::{self, Object};
@@ -80,7 +81,7 @@ impl Verify {
 
     fn verify_data_dir(&self, inspection: &mut Inspection) {
         let disk = RealDisk::default();
-        let paths = MemberPaths::new(self.file.clone(), self.wal_dir.clone());
+        let paths = member_paths(self.file.clone(), self.wal_dir.clone());
         if !paths.wal_dir.exists() && self.wal_dir.is_none() {
             eprint_line("Note: there is no member/wal; pass --wal-dir to check the WAL too");
         } else {
@@ -194,7 +195,7 @@ fn verify_bbolt(path: &Path, timeout: Duration, inspection: &mut Inspection) -> 
         }
     }
     // etcd may have rebuilt its database from the WAL, next to a store that was never exported.
-    let database = MemberPaths::new(path.to_owned(), None).etcd_store();
+    let database = member_paths(path.to_owned(), None).etcd_store();
     let source = Source::open(if database.exists() { &database } else { path }, timeout)?;
     for name in source.bucket_names()? {
         source.scan(&name, &mut |key, value| {

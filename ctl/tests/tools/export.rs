@@ -120,7 +120,7 @@ fn invalid_exports_are_refused_and_write_nothing() {
     fs::create_dir_all(behind.snap()).unwrap();
     fs::write(behind.lock(), b"").unwrap();
     block_on(Lmdb::open(&behind.store()).unwrap().load(&[applied])).unwrap();
-    let behind = MemberPaths { wal_dir: paths.wal_dir.clone(), ..behind };
+    let behind = MemberPaths::new(behind.data_dir, Some(paths.wal_dir.clone()));
     assert!(export_error(&behind, &output).contains("ends at entry 0, before the WAL's newest snapshot at 1"));
 
     assert_eq!(fs::read_dir(&output).unwrap().count(), 0);

@@ -20,6 +20,8 @@ pub struct MemberPaths {
     pub data_dir: PathBuf,
     /// `--wal-dir`, or its default inside the data directory.
     pub wal_dir: PathBuf,
+    /// Whether `data_dir` itself holds the member's files.
+    is_set_aside: bool,
 }
 
 /// Holds the exclusive lock on the data directory until it is dropped.
@@ -33,13 +35,19 @@ impl MemberPaths {
     #[must_use]
     pub fn new(data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let wal_dir = wal_dir.unwrap_or_else(|| data_dir.join("member").join("wal"));
-        Self { data_dir, wal_dir }
+        Self { data_dir, wal_dir, is_set_aside: false }
+    }
+
+    /// For reading a `member` directory under any name, such as `member.removed`.
+    #[must_use]
+    pub fn set_aside(directory: PathBuf, wal_dir: Option<PathBuf>) -> Self {
+        Self { wal_dir: wal_dir.unwrap_or_else(|| directory.join("wal")), data_dir: directory, is_set_aside: true }
     }
 
     /// The directory that holds all of the member's files, except a separate WAL.
     #[must_use]
     pub fn member(&self) -> PathBuf {
-        self.data_dir.join("member")
+        if self.is_set_aside { self.data_dir.clone() } else { self.data_dir.join("member") }
     }
 
     /// detcd's LMDB store.

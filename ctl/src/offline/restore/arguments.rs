@@ -14,6 +14,7 @@ use detcd_io::boot::url;
 
 use super::Restore;
 use crate::command_line::number;
+use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
 use crate::offline::source::Source;
 use crate::offline::{ToolError, checksum, refused};
@@ -103,7 +104,7 @@ impl RestorePoint {
             }
             (Some(time), Some(member)) => Some(revision_at(time, member)?),
         };
-        let replay_wal = self.from_wal_dir.clone().or_else(|| Some(MemberPaths::new(member?.to_owned(), None).wal_dir));
+        let replay_wal = self.from_wal_dir.clone().or_else(|| Some(member_paths(member?.to_owned(), None).wal_dir));
         if let Some(replay_wal) = replay_wal.as_ref().filter(|replay_wal| matches!(replay_wal.try_exists(), Ok(false)))
         {
             let failure = Exit::ERROR.with_message(format!("there is no WAL in {}", replay_wal.display()));

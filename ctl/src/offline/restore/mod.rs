@@ -123,7 +123,7 @@ impl Restore {
 
     /// Creates and locks the data directory. Fails if it or the WAL directory holds anything that could be lost.
     async fn lock_data_dir(&self, disk: &RealDisk) -> Result<FlockGuard, ToolError> {
-        let MemberPaths { data_dir, wal_dir } = &self.paths;
+        let MemberPaths { data_dir, wal_dir, .. } = &self.paths;
         disk.create_dir_all(data_dir).await.map_err(Fault::disk("create", data_dir))?;
         let lock = File::open(data_dir).map_err(Fault::disk("open", data_dir))?;
         lock.try_lock().map_err(|error| match error {
@@ -135,7 +135,7 @@ impl Restore {
         let names = disk.list(data_dir).await.map_err(Fault::disk("list", data_dir))?;
         let is_ignorable =
             |name: &Path| name == "lost+found" || name.extension().is_some_and(|extension| extension == STAGED);
-        if !names.iter().all(|name| is_ignorable(name.as_ref())) {
+        if !names.iter().all(|name| is_ignorable(name.as_ref()) || volume::is_set_aside(name)) {
             return Err(refused(data_dir, "data-dir not empty: move it away, or choose another one".to_owned()));
         }
         let is_empty = disk.list(wal_dir).await.is_ok_and(|names| names.iter().all(|name| is_ignorable(name.as_ref())));
