@@ -127,6 +127,8 @@ pub enum Mutant {
     BootstrapDespiteBackup,
     /// Slot 0 bootstraps before the others have confirmed its roster.
     RosterUnconfirmed,
+    /// An empty member remembers only a cluster that has a leader.
+    LeaderlessClusterForgotten,
     /// A member that lost its volume rejoins under its old ID.
     WipedMemberKeepsId,
     /// A report counts for the polled slot, whichever member sent it.

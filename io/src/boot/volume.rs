@@ -16,7 +16,7 @@ use crate::mutants::mutated;
 
 const PENDING_ID: &str = "pending-id";
 const PENDING_ID_BYTES: u64 = 17;
-/// Exists once an empty member has seen a cluster with a leader.
+/// Exists once an empty member has seen any sign of a cluster.
 const CLUSTER_SEEN: &str = "cluster-seen";
 /// The name of `member` after the member's removal.
 pub(super) const RETIRED: &str = "member.removed";
@@ -73,7 +73,9 @@ pub async fn remember_cluster(disk: &impl Disk, paths: &MemberPaths) -> Result<(
 /// Whether this empty volume has seen a cluster, or holds the data of a removed member.
 pub async fn knows_cluster(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault> {
     let path = paths.member().join(CLUSTER_SEEN);
-    Ok(exists(disk, &path).await.map_err(Fault::disk("look for", &path))? || is_retired(disk, paths).await?)
+    Ok(exists(disk, &path).await.map_err(Fault::disk("look for", &path))?
+        || is_retired(disk, paths).await?
+        || 0 < retired_count(disk, paths).await)
 }
 
 async fn is_retired(disk: &impl Disk, paths: &MemberPaths) -> Result<bool, Fault> {

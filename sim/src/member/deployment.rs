@@ -104,7 +104,7 @@ impl Environment for SimEnvironment {
         let round_trip = async move {
             net.transmit(from, to).await?;
             let (agent, node) = deployment.lock().agents[to].clone()?;
-            let report = node.spawn(async move { agent.respond(&request) }).await.ok()?.ok()?;
+            let report = node.spawn(async move { agent.respond(&request) }).await.ok()?.map_err(io::Error::other);
             if deployment.has_bootstrapped_alone(to) {
                 tokio::time::sleep(BOOTSTRAP_REPORT_DELAY).await;
             }
@@ -113,7 +113,7 @@ impl Environment for SimEnvironment {
             }
             net.transmit(to, from).await.map(|()| report)
         };
-        Box::pin(async { round_trip.await.ok_or_else(|| io::ErrorKind::HostUnreachable.into()) })
+        Box::pin(async { round_trip.await.unwrap_or_else(|| Err(io::ErrorKind::HostUnreachable.into())) })
     }
 
     fn read_size_file(&self, _: &Path) -> IoFuture<Vec<u8>> {

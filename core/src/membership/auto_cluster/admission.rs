@@ -47,7 +47,7 @@ pub enum WaitReason {
     NotAdded,
     /// This slot knows of a cluster, but no member reports a leader.
     NoQuorum(usize),
-    /// This initial member has not responded.
+    /// This member has sent no report.
     Unreachable(usize),
     /// This initial member has another desired size.
     SizeMismatch(usize),
@@ -116,6 +116,9 @@ fn roster(local: &Report, survey: &Survey) -> Result<Vec<MemberId>, WaitReason> 
     }
     if let Some(report) = survey.reports().find(|report| !matches!(report.state, State::Empty { .. })) {
         return Err(WaitReason::NoQuorum(report.slot));
+    }
+    if let Some(slot) = survey.undecided {
+        return Err(WaitReason::Unreachable(slot));
     }
     let id_at = |slot: usize| {
         if mutated!(BootstrapByQuorum) && survey.get(slot).is_none() && local.size / 2 < survey.reports().count() {

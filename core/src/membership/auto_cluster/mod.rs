@@ -73,7 +73,11 @@ impl Report {
 
 /// The reports of one round of polling, including the local member's.
 #[derive(Clone, Debug, Default)]
-pub struct Survey([Option<Report>; SLOTS_MAX]);
+pub struct Survey {
+    reports: [Option<Report>; SLOTS_MAX],
+    /// A slot at which a member runs but sends no report. It may have data.
+    pub undecided: Option<usize>,
+}
 
 impl Survey {
     /// Records the response from the URL of `slot`, unless stale DNS has led the request to another member.
@@ -82,22 +86,35 @@ impl Survey {
             report.slot = slot;
         }
         if report.slot == slot {
-            self.0[slot] = Some(report);
+            self.reports[slot] = Some(report);
         }
     }
 
     #[must_use]
     pub fn get(&self, slot: usize) -> Option<&Report> {
-        self.0.get(slot)?.as_ref()
+        self.reports.get(slot)?.as_ref()
     }
 
     /// In slot order.
     pub fn reports(&self) -> impl Iterator<Item = &Report> {
-        self.0.iter().flatten()
+        self.reports.iter().flatten()
     }
 
     pub fn views(&self) -> impl Iterator<Item = &ClusterView> {
         self.reports().filter_map(Report::view)
+    }
+
+    /// Whether a cluster exists or has existed. A member that has applied nothing may be all of a failed bootstrap.
+    #[must_use]
+    pub fn has_sign_of_cluster(&self) -> bool {
+        if mutated!(LeaderlessClusterForgotten) {
+            return self.views().any(|view| view.leader.is_some());
+        }
+        self.reports().any(|report| match &report.state {
+            State::Empty { .. } => false,
+            State::Running(view) => view.leader.is_some() || !view.members.is_empty(),
+            State::Retired => true,
+        })
     }
 
     /// A member of `cluster` that has applied the removal of the local member.

@@ -114,3 +114,11 @@ fn bootstrap_needs_the_same_roster_from_all_and_no_trace_of_a_cluster() {
     assert_eq!(run(&[ready(2)], ArchiveState::HasBackup), wait(WaitReason::BackupExists));
     assert_eq!(run(&[ready(2)], ArchiveState::Unreadable), wait(WaitReason::ArchiveUnreadable));
 }
+
+#[test]
+fn surplus_member_that_is_still_starting_prevents_a_bootstrap() {
+    let mut survey = Survey::default();
+    survey.record(0, empty(0, 1));
+    survey.undecided = Some(2);
+    assert_eq!(decide(&empty(0, 1), &survey, ArchiveState::Empty), Admission::Wait(WaitReason::Unreachable(2)));
+}

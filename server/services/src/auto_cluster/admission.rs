@@ -56,7 +56,7 @@ impl<B: Backend> Agent<B> {
             tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
             let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, state };
             let survey = self.find_cluster(&local).await;
-            if !knows_cluster && survey.views().any(|view| view.leader.is_some()) {
+            if !knows_cluster && survey.has_sign_of_cluster() {
                 // The desired size may later shrink to only wiped members, while the others are unreachable.
                 volume::remember_cluster(disk, paths).await?;
                 knows_cluster = true;

@@ -62,7 +62,8 @@ impl<B: Backend> Agent<B> {
                     return Some(witness);
                 }
                 if survey.views().any(|view| view.cluster != cluster && view.leader.is_some()) {
-                    let hint = "if the cluster was restored, stop this member and delete its data directory";
+                    let hint =
+                        "this may be the last copy of its cluster; compare both with detcdutl, and delete neither";
                     tracing::warn!(hint, "this member's data belongs to another cluster than its peers'");
                 }
             }

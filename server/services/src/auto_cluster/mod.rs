@@ -169,7 +169,11 @@ impl<B: Backend> Agent<B> {
         for (slot, poll) in polls {
             let response = poll.await.ok().flatten().unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
             let report = response.and_then(|response| self.codec.decode_report(&request, &response));
-            self.lock().errors[slot] = report.map(|report| survey.record(slot, report)).err().map(|e| e.to_string());
+            let error = report.map(|report| survey.record(slot, report)).err();
+            if error.as_ref().and_then(io::Error::get_ref).is_some_and(|cause| cause.is::<NoReport>()) {
+                survey.undecided = Some(slot);
+            }
+            self.lock().errors[slot] = error.map(|error| error.to_string());
         }
     }
 

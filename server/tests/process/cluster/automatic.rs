@@ -98,8 +98,12 @@ async fn wiped_members_bootstrap_neither_as_a_majority_nor_beside_a_backup() {
     cluster.nodes[0].test_dir.wait_for_log("no report from m2").await;
     cluster.nodes[2].spawn();
     cluster.nodes[0].test_dir.wait_for_log("m2 has data, but the cluster has no leader").await;
-    wipe(&mut cluster.nodes[2]);
-    cluster.nodes[2].spawn();
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    write(&cluster, "size", "1");
+    cluster.nodes[0].test_dir.wait_for_log("m0 has seen a cluster").await;
+    cluster.nodes[0].kill();
+    cluster.nodes.iter().for_each(|node| fs::remove_dir_all(node.test_dir.data_dir()).unwrap());
+    cluster.nodes.iter_mut().for_each(Node::spawn);
     let first = &cluster.nodes[0].test_dir;
     first.wait_for_log("a backup exists").await;
     assert!(first.get(first.client_port, "/livez").starts_with("HTTP/1.1 200"));
@@ -167,7 +171,7 @@ async fn empty_member_that_has_seen_a_cluster_prevents_a_bootstrap_after_its_res
     wipe(&mut cluster.nodes[0]);
     write(&cluster, "size", "2");
     cluster.nodes.iter_mut().for_each(Node::spawn);
-    cluster.nodes[0].test_dir.wait_for_log("m1 has seen a cluster").await;
+    cluster.nodes[0].test_dir.wait_for_log("has seen a cluster").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
