@@ -127,6 +127,16 @@ pub enum Mutant {
     BootstrapDespiteBackup,
     /// Slot 0 bootstraps before the others have confirmed its roster.
     RosterUnconfirmed,
+    /// Old data may start again once a survivor is chosen.
+    FenceEndsWithForcing,
+    /// The longest log counts as the best.
+    RankedByIndex,
+    /// A ticket stays valid for other processes.
+    ForcedWithAnyTicket,
+    /// A survivor is forced while old members run.
+    ForcedBesideOldMembers,
+    /// A survivor is forced although another has a better log.
+    WorseSurvivorForced,
     /// An empty member remembers only a cluster that has a leader.
     LeaderlessClusterForgotten,
     /// A member that lost its volume rejoins under its old ID.

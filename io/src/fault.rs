@@ -68,6 +68,9 @@ pub enum Fault {
     /// A snapshot has replaced the store on disk. The member restarts in the same process to load it.
     #[error("there is not enough memory for two key indexes")]
     NeedsReload,
+    /// The member restarts in the same process, and then stays out of Raft.
+    #[error("a recovery has fenced this member")]
+    Fenced,
     /// A task of the member exited while it was still needed.
     #[error("{0} exited unexpectedly")]
     TaskExited(&'static str),
@@ -173,6 +176,7 @@ impl Fault {
             | Self::Poisoned { .. }
             | Self::LogLost { .. }
             | Self::NeedsReload
+            | Self::Fenced
             | Self::TaskExited(_) => "",
         }
     }

@@ -22,17 +22,22 @@ pub(crate) struct Metrics {
 impl Client {
     /// Fetches the metrics of the first endpoint.
     pub(crate) async fn metrics(&self) -> Outcome<Metrics> {
-        let result = tokio::time::timeout(self.config.limits.command(), self.fetch_metrics()).await;
-        result
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .map_err(|error| Exit::ERROR.with_message(format!("cannot read /metrics of {}: {error}", self.name())))
+        self.page("/metrics").await
     }
 
-    async fn fetch_metrics(&self) -> Result<Metrics, Box<dyn Error + Send + Sync>> {
+    /// Fetches any text from the first endpoint's HTTP API.
+    pub(crate) async fn page(&self, path: &str) -> Outcome<Metrics> {
+        let result = tokio::time::timeout(self.config.limits.command(), self.fetch(path)).await;
+        result
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(|error| Exit::ERROR.with_message(format!("cannot read {path} of {}: {error}", self.name())))
+    }
+
+    async fn fetch(&self, path: &str) -> Result<Metrics, Box<dyn Error + Send + Sync>> {
         let socket = self.config.tls.open(&self.endpoints[0], "http/1.1").await?;
         let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
         tokio::spawn(driver);
-        let request = http::Request::get("/metrics").header(HOST, self.endpoints[0].authority());
+        let request = http::Request::get(path).header(HOST, self.endpoints[0].authority());
         let sent_at = SystemTime::now();
         let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
         if !response.status().is_success() {

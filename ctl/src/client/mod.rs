@@ -86,14 +86,19 @@ impl Client {
         if endpoints.is_empty() {
             return Err(Exit::BAD_CONNECTION.with_message("at least one Endpoint is required in client config"));
         }
-        let (connection, next_endpoint, token, connect_errors) = Default::default();
-        let client = Self { config, endpoints, connection, next_endpoint, token, connect_errors };
+        let client = Self::without_login(config, endpoints);
         let login_timeout = client.config.limits.dial().max(client.config.limits.command());
         client
             .with_timeout(Some(login_timeout), client.log_in())
             .await
             .map_err(|error| Exit::BAD_CONNECTION.wrap(error))?;
         Ok(client)
+    }
+
+    /// For HTTP requests to a member that may have no leader.
+    pub(crate) fn without_login(config: Rc<Config>, endpoints: Vec<Endpoint>) -> Self {
+        let (connection, next_endpoint, token, connect_errors) = Default::default();
+        Self { config, endpoints, connection, next_endpoint, token, connect_errors }
     }
 
     /// The name of the first endpoint.

@@ -36,6 +36,7 @@ mod put;
 mod quota;
 mod role;
 mod snapshot;
+mod survivors;
 mod top;
 mod txn;
 mod user;
@@ -89,6 +90,8 @@ enum Online {
     Top(top::Top),
     Endpoint(endpoint::Endpoints),
     Diagnose(diagnose::Diagnose),
+    /// Ranks the fenced members of an --auto-cluster after quorum loss.
+    Survivors,
     #[command(subcommand)]
     Member(member::Member),
     MoveLeader(move_leader::MoveLeader),
@@ -133,7 +136,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         "Cluster maintenance commands",
         &["alarm", "backup", "defrag", "downgrade", "endpoint", "member", "move-leader", "quota", "snapshot"],
     ),
-    ("Troubleshooting commands", &["diagnose", "top"]),
+    ("Troubleshooting commands", &["diagnose", "survivors", "top"]),
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
     ("Utility commands", &["check", "completion", "fault", "make-mirror", "options", "version"]),
@@ -200,6 +203,7 @@ impl Online {
             Self::Fault(command) => command.run().await,
             Self::Top(command) => command.run(context).await,
             Self::Endpoint(command) => command.run(context).await,
+            Self::Survivors => survivors::run(context).await,
             Self::Diagnose(command) => command.run(context).await,
             Self::Member(command) => command.run(context).await,
             Self::MoveLeader(command) => command.run(context).await,

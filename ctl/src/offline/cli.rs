@@ -9,7 +9,7 @@ use detcd_io::boot::inspect::MemberPaths;
 
 use super::restore::arguments::RestoreArguments;
 use super::source::Source;
-use super::{backup, block_on, defrag, export, hashkv, history, migrate, status, top, verify};
+use super::{backup, block_on, defrag, export, hashkv, history, migrate, status, survivors, top, verify};
 use crate::command_line::{CommonCommand, duration, lenient, move_flags_last, parse_failure};
 use crate::data_dir::member_paths;
 use crate::failure::{self, Exit, Outcome};
@@ -44,6 +44,7 @@ enum Command {
     History(history::History),
     Hashkv(hashkv::HashKv),
     Verify(verify::Verify),
+    Survivors(survivors::Survivors),
     Defrag(defrag::Defrag),
     #[command(alias = "m")]
     Migrate(migrate::Migrate),
@@ -111,6 +112,7 @@ fn run() -> Outcome {
         Command::History(history) => history.run(timeout, printer),
         Command::Hashkv(hashkv) => hashkv.run(timeout, printer),
         Command::Verify(verify) => verify.run(timeout, printer),
+        Command::Survivors(survivors) => survivors.run(timeout),
         Command::Defrag(defrag) => defrag.run(timeout),
         Command::Migrate(migrate) => migrate.run(timeout),
         Command::Export { data_dir, wal_dir, output_dir: None, in_place: true, quota_backend_bytes } => {

@@ -27,6 +27,7 @@ mod restore;
 mod salvage;
 mod source;
 mod status;
+mod survivors;
 mod top;
 mod verify;
 

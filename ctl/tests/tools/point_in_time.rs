@@ -68,3 +68,20 @@ fn restore_from_killed_member_keeps_all_acknowledged_writes() {
     member.start("--data-dir r");
     assert_eq!(member.run("detcdctl get a"), "a\n2\n");
 }
+
+#[test]
+fn data_that_was_set_aside_is_ranked_and_restored_with_its_wal() {
+    let mut member = Member::new();
+    member.stop();
+    member.run("cp -a d old");
+    member.start("--data-dir d --backend-batch-interval 1h");
+    member.run("detcdctl put a 1");
+    member.assert_fails("detcdctl --user a:b survivors", 1, "is fenced");
+    member.kill();
+    member.run("mv d/member d/member.removed; detcdutl verify d/member.removed");
+    let ranking = member.run("detcdutl survivors old d/member.removed");
+    assert!(ranking.contains("Best survivor: d/member.removed\nForcing it loses no acknowledged write"), "{ranking}");
+    member.run("detcdutl snapshot restore d/member.removed --data-dir d");
+    member.start("--data-dir d");
+    assert_eq!(member.run("detcdctl get a"), "a\n1\n");
+}

@@ -34,6 +34,7 @@ pub mod plan;
 pub(crate) mod received;
 pub mod refusal;
 pub mod start_counters;
+pub mod survivor;
 pub mod url;
 pub mod volume;
 

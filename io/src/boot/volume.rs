@@ -1,9 +1,10 @@
-//! The files of automatic membership: the member ID of an empty volume, and the data of a removed member.
+//! The files of automatic membership: the member ID of an empty volume, the generation, and data set aside.
 //!
 //! Invariant: `member/pending-id` is durable before its ID is reported, and is durably gone before Raft runs under that
 //! ID. A restart therefore keeps an unused ID, and losing the WAL never brings back a used one.
 
 use std::ffi::OsStr;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use detcd_core::ids::MemberId;
@@ -18,6 +19,9 @@ const PENDING_ID: &str = "pending-id";
 const PENDING_ID_BYTES: u64 = 17;
 /// Exists once an empty member has seen any sign of a cluster.
 const CLUSTER_SEEN: &str = "cluster-seen";
+/// The number of the recovery that the data descends from. Absent before the first.
+const GENERATION: &str = "generation";
+const GENERATION_BYTES_MAX: u64 = 21;
 /// The name of `member` after the member's removal.
 pub(super) const RETIRED: &str = "member.removed";
 
@@ -37,6 +41,23 @@ pub async fn save_pending_id(disk: &impl Disk, paths: &MemberPaths, id: MemberId
     write_atomically(disk, &paths.member(), PENDING_ID, format!("{:016x}\n", id.0).as_bytes()).await
 }
 
+/// An invalid file counts as generation 0, which every recovery fences.
+pub async fn generation(disk: &impl Disk, paths: &MemberPaths) -> Result<u64, Fault> {
+    let path = paths.member().join(GENERATION);
+    match read_all(disk, &path, GENERATION_BYTES_MAX).await {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0)),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::FileTooLarge) => Ok(0),
+        Err(error) => Err(Fault::disk("read", &path)(error)),
+    }
+}
+
+pub async fn save_generation(disk: &impl Disk, paths: &MemberPaths, new: u64) -> Result<(), Fault> {
+    if new == 0 && generation(disk, paths).await? == 0 {
+        return Ok(());
+    }
+    write_atomically(disk, &paths.member(), GENERATION, format!("{new}\n").as_bytes()).await
+}
+
 /// Deletes the pending ID. Called between boot and the start of Raft.
 pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
     let member = paths.member();
@@ -51,9 +72,9 @@ pub async fn on_booted(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Faul
 pub async fn clear_if_pending(disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
     let member = paths.member();
     let is_pending = async || {
-        disk.list(&member)
-            .await
-            .is_ok_and(|names| names == ["lock", PENDING_ID] || names == [CLUSTER_SEEN, "lock", PENDING_ID])
+        disk.list(&member).await.is_ok_and(|names| {
+            names.iter().filter(|name| *name != CLUSTER_SEEN && *name != GENERATION).eq(["lock", PENDING_ID])
+        })
     };
     if !is_pending().await {
         return Ok(());

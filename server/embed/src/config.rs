@@ -101,7 +101,9 @@ fn make_paths_absolute(config: &mut config::Config) -> Result<(), Error> {
     if let Some(Discovery::Service(service)) = &mut config.urls.discovery {
         paths.extend(service.identity.iter_mut().flat_map(both).chain(&mut service.trusted_ca));
     }
-    paths.extend(config.urls.auto_cluster.iter_mut().flat_map(|auto_cluster| &mut auto_cluster.size_file));
+    paths.extend(
+        config.urls.auto_cluster.iter_mut().flat_map(|auto| [&mut auto.size_file, &mut auto.recovery_file]).flatten(),
+    );
     for path in paths.into_iter().filter(|path| !path.as_os_str().is_empty()) {
         *path = std::path::absolute(&*path)
             .map_err(|error| ErrorKind::Config.with(format!("failed to resolve {}: {error}", path.display())))?;

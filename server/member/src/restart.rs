@@ -38,11 +38,15 @@ pub async fn after_stop<S>(
         }
         (Stopped::Exited(reason), _) => Next::Exit(reason),
         (Stopped::Interrupted(signal), _)
-        | (Stopped::ForRepair(_) | Stopped::ForReload | Stopped::ForRejoin, Some(signal)) => {
+        | (Stopped::ForRepair(_) | Stopped::ForReload | Stopped::ForRejoin | Stopped::ForFence, Some(signal)) => {
             Next::Exit(ExitReason::Signal(signal))
         }
         (Stopped::ForRejoin, None) => {
             volume::retire(disk, &config.data.paths).await?;
+            Next::Restart { corruption: None }
+        }
+        (Stopped::ForFence, None) => {
+            tracing::warn!("stopped serving, because a recovery has fenced this member");
             Next::Restart { corruption: None }
         }
         (Stopped::ForReload, None) => {

@@ -10,7 +10,6 @@ use detcd_core::raft;
 use detcd_io::boot::execute::{BootConfig, BootError, Booted};
 use detcd_io::boot::machine::Machine;
 use detcd_io::boot::refusal::StartRefusal;
-use detcd_io::boot::volume;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
@@ -58,6 +57,8 @@ pub enum Stopped<S> {
     ForReload,
     /// The WAL cannot be repaired, and the others have a quorum that can admit the member under a new ID.
     ForRejoin,
+    /// A recovery from quorum loss has begun.
+    ForFence,
 }
 
 #[must_use]
@@ -98,6 +99,9 @@ pub async fn run<H: Host>(
     if start.agent.is_some() && matches!(booted, Err(BootError::Refused(StartRefusal::Removed))) {
         return Ok(Stopped::Exited(ExitReason::Removed));
     }
+    if matches!(booted, Err(BootError::Fault(Fault::Fenced))) {
+        return Ok(Stopped::ForFence);
+    }
     if let (Some(agent), Err(error)) = (&start.agent, &booted)
         && error.needs_new_wal()
     {
@@ -120,6 +124,7 @@ pub async fn run<H: Host>(
         // A read-only member has already found that it cannot repair its store.
         Err(Failure::Fault(fault)) if fault.is_store_corrupt() && !is_read_only => Ok(Stopped::ForRepair(fault)),
         Err(Failure::Fault(Fault::NeedsReload)) => Ok(Stopped::ForReload),
+        Err(Failure::Fault(Fault::Fenced)) => Ok(Stopped::ForFence),
         result => result.map(Stopped::Exited),
     }
 }
@@ -129,7 +134,7 @@ async fn boot<H: Host>(host: &H, start: &mut Start<H::Backend>) -> Result<Booted
     if let Some(agent) = &start.agent {
         tokio::select! {
             biased;
-            result = agent.admit(&disk, &mut start.boot) => result?,
+            result = agent.admit(&disk, &mut start.boot, |directory| host.open_store(directory)) => result?,
             never = host.during(BootStage::Admission) => match never {},
         }
     }
@@ -139,15 +144,21 @@ async fn boot<H: Host>(host: &H, start: &mut Start<H::Backend>) -> Result<Booted
         can_rejoin: start.agent.is_some(),
         found: start.corruption.take(),
     };
+    let fenced = async {
+        start.agent.as_ref()?.fenced().await;
+        Some(())
+    };
     let mut booted = tokio::select! {
         biased;
         // Polled first, because the boot may never yield.
         never = host.during(BootStage::Loading(&start.boot)) => match never {},
+        // A repair waits for a quorum that may be lost.
+        Some(()) = fenced => return Err(Fault::Fenced.into()),
         result = boot_with_repair(&disk, &start.boot, |directory| host.open_store(directory), repair) => result?,
     };
     host.on_booted(&booted);
-    if start.agent.is_some() {
-        volume::on_booted(&disk, &start.boot.paths).await?;
+    if let Some(agent) = &start.agent {
+        agent.on_booted(&disk, &start.boot).await?;
     }
     initial_peers::save_or_restore(&mut booted, &start.boot.paths).await;
     Ok(booted)
@@ -185,10 +196,14 @@ async fn assemble_and_run<H: Host>(
 }
 
 fn spawn_agent<B: Backend>(agent: Arc<Agent<B>>, member: &ServerContext<B>, inbox: Inbox) {
-    let supervise = agent.supervise(member.clone());
+    let member = member.clone();
     task::spawn(async move {
-        if let Some(by) = supervise.await {
-            let _ = inbox.deliver(Incoming::Removed { by }).await;
+        tokio::select! {
+            biased;
+            () = agent.fenced() => drop(member.fail(Fault::Fenced)),
+            witness = agent.supervise(member.clone()) => if let Some(by) = witness {
+                let _ = inbox.deliver(Incoming::Removed { by }).await;
+            }
         }
     });
 }

@@ -116,7 +116,7 @@ impl Environment for SimEnvironment {
         Box::pin(async { round_trip.await.unwrap_or_else(|| Err(io::ErrorKind::HostUnreachable.into())) })
     }
 
-    fn read_size_file(&self, _: &Path) -> IoFuture<Vec<u8>> {
+    fn read_file(&self, _: &Path) -> IoFuture<Vec<u8>> {
         Box::pin(std::future::ready(Ok(self.deployment.lock().sizes[self.slot].to_string().into_bytes())))
     }
 

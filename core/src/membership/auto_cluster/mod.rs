@@ -7,14 +7,17 @@
 //!
 //! - [`admission`]: whether a member without data bootstraps, joins or waits
 //! - [`reconcile`]: the leader's next membership change
+//! - [`recovery`]: the fence and the forced survivor after quorum loss
 
 pub mod admission;
 pub mod reconcile;
+pub mod recovery;
 #[cfg(test)]
 mod tests;
 
 use alloc::vec::Vec;
 
+use self::recovery::Survivor;
 use crate::ids::MemberId;
 use crate::mutants::mutated;
 
@@ -39,6 +42,11 @@ pub enum State {
     },
     /// No data, but the volume has seen a cluster or was removed from one. It never bootstraps.
     Retired,
+    /// Data from before a recovery. `survivor` is `None` if it cannot be forced.
+    Fenced {
+        ticket: u64,
+        survivor: Option<Survivor>,
+    },
     Running(ClusterView),
 }
 
@@ -46,6 +54,8 @@ pub enum State {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterView {
     pub cluster: u64,
+    /// See [`recovery`].
+    pub generation: u64,
     pub leader: Option<MemberId>,
     /// Sorted by ID. Empty until all bootstrap entries are applied.
     pub members: Vec<SlotMember>,
@@ -64,7 +74,17 @@ pub struct SlotMember {
 }
 
 impl Report {
-    /// `None` if the member has no data.
+    #[must_use]
+    pub const fn has_data(&self) -> bool {
+        matches!(self.state, State::Fenced { .. } | State::Running(_))
+    }
+
+    #[must_use]
+    pub const fn survivor(&self) -> Option<&Survivor> {
+        if let State::Fenced { survivor, .. } = &self.state { survivor.as_ref() } else { None }
+    }
+
+    /// `None` unless the member runs Raft.
     #[must_use]
     pub const fn view(&self) -> Option<&ClusterView> {
         if let State::Running(view) = &self.state { Some(view) } else { None }
@@ -95,6 +115,10 @@ impl Survey {
         self.reports.get(slot)?.as_ref()
     }
 
+    pub fn retain(&mut self, keeps: impl Fn(&Report) -> bool) {
+        self.reports.iter_mut().for_each(|slot| drop(slot.take_if(|report| !keeps(report))));
+    }
+
     /// In slot order.
     pub fn reports(&self) -> impl Iterator<Item = &Report> {
         self.reports.iter().flatten()
@@ -113,7 +137,7 @@ impl Survey {
         self.reports().any(|report| match &report.state {
             State::Empty { .. } => false,
             State::Running(view) => view.leader.is_some() || !view.members.is_empty(),
-            State::Retired => true,
+            State::Retired | State::Fenced { .. } => true,
         })
     }
 

@@ -159,7 +159,7 @@ impl Reconciler {
             if mutated!(DownMemberRemoved) && is_down {
                 return true;
             }
-            is_down && round.slot_report(status).is_some_and(|report| report.view().is_none())
+            is_down && round.slot_report(status).is_some_and(|report| !report.has_data())
         };
         round.members.iter().find(is_lost).map(|status| Action::Remove(status.member.id, RemovalReason::VolumeLost))
     }
@@ -188,7 +188,7 @@ impl Reconciler {
 
     fn grow(&self, round: &Observation) -> Option<Action> {
         let is_candidate = |report: &&Report| {
-            report.view().is_none() && report.slot < report.size && round.member_at(report.slot).is_none()
+            !report.has_data() && report.slot < report.size && round.member_at(report.slot).is_none()
         };
         let &Report { slot, id, .. } = round.survey.reports().find(is_candidate)?;
         if round.learners().count() < round.learners_max {

@@ -28,6 +28,7 @@ fn cluster(letters: &str, size: usize) -> Observation {
     let (members, leader): (Vec<_>, _) = (letters.char_indices().map(status).collect(), id(letters.find('L').unwrap()));
     let view = ClusterView {
         cluster: 1,
+        generation: 0,
         leader: Some(leader),
         members: members.iter().map(|status| status.member).collect(),
         is_initial: false,

@@ -108,6 +108,9 @@ fn respond(request: &Request<Incoming>, waiting: &Waiting) -> Response<Body> {
     match (request.uri().path(), waiting) {
         ("/livez", _) => text(StatusCode::OK, "ok\n".to_owned()),
         ("/health", Waiting::Admission(_)) => unavailable(r#"{"health":"false","reason":"NOT A MEMBER"}"#),
+        ("/survivors", Waiting::Admission(agent)) => {
+            agent.ranking().map_or_else(|| unavailable(&agent.status()), |ranking| text(StatusCode::OK, ranking))
+        }
         (_, Waiting::Admission(agent)) => unavailable(&format!("[-]membership failed: {}", agent.status())),
         ("/metrics", &Waiting::Repair(repairs)) => text(StatusCode::OK, store_health::render_while_repairing(repairs)),
         ("/health", _) => unavailable(r#"{"health":"false","reason":"STORE CORRUPT"}"#),

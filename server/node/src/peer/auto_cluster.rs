@@ -25,7 +25,7 @@ use crate::transport::dialer::Dialer;
 
 const PATH: &str = "/members/auto-cluster";
 const REQUEST_BYTES_MAX: usize = 1024;
-const SIZE_FILE_BYTES_MAX: u64 = 1024;
+const FILE_BYTES_MAX: u64 = 1024;
 
 pub(crate) struct RealEnvironment {
     pub(crate) dialer: Dialer,
@@ -49,9 +49,9 @@ impl Environment for RealEnvironment {
         })
     }
 
-    fn read_size_file(&self, path: &Path) -> IoFuture<Vec<u8>> {
+    fn read_file(&self, path: &Path) -> IoFuture<Vec<u8>> {
         let mut text = Vec::new();
-        let result = File::open(path).and_then(|file| file.take(SIZE_FILE_BYTES_MAX).read_to_end(&mut text));
+        let result = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
         Box::pin(std::future::ready(result.map(|_| text)))
     }
 

@@ -1,6 +1,7 @@
 //! Keeps a member without data waiting until it may bootstrap or join.
 
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
@@ -10,6 +11,7 @@ use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, Stat
 use detcd_io::boot::execute::{BootConfig, BootError, lock_and_plan};
 use detcd_io::boot::identity::{ClusterId, InitialMember, cluster_id};
 use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::options::Recovery;
 use detcd_io::boot::plan::{Create, Plan};
 use detcd_io::boot::volume;
 use detcd_io::disk::Disk;
@@ -29,16 +31,42 @@ const LEADERLESS_ROUNDS_MAX: usize = 6;
 
 impl<B: Backend> Agent<B> {
     /// Returns when the member may boot. If it has no data, this assigns its identity in `boot_config`.
-    pub async fn admit(&self, disk: &impl Disk, boot_config: &mut BootConfig) -> Result<(), BootError> {
-        let (_lock, start_plan) = lock_and_plan(disk, boot_config).await?;
+    pub async fn admit<F: Future<Output = Result<B, Fault>>>(
+        &self,
+        disk: &impl Disk,
+        boot_config: &mut BootConfig,
+        open: impl Fn(PathBuf) -> F,
+    ) -> Result<(), BootError> {
+        let original = boot_config.clone();
         // If the data disappears before boot, the member must not bootstrap a cluster of its own.
         boot_config.options.initial_cluster.clear();
-        if matches!(start_plan.plan, Plan::Create(_)) {
-            let create = self.wait_for_admission(disk, &boot_config.paths).await;
-            self.lock().phase = Phase::Starting;
-            boot_config.options.assigned = Some(create?);
+        loop {
+            let (lock, start_plan) = lock_and_plan(disk, &original).await?;
+            if matches!(start_plan.plan, Plan::Create(_)) {
+                let create = self.wait_for_admission(disk, &original.paths).await;
+                self.lock().phase = Phase::Starting;
+                boot_config.options.assigned = Some(create?);
+                return Ok(self.save_generation(disk, &original.paths).await?);
+            }
+            drop(lock);
+            if self.pass_fence(disk, boot_config, &open).await? {
+                return Ok(());
+            }
         }
-        Ok(())
+    }
+
+    /// Called between boot and the start of Raft.
+    pub async fn on_booted(&self, disk: &impl Disk, boot_config: &BootConfig) -> Result<(), Fault> {
+        // Only now is the forced WAL durable. After an earlier crash, the member is still fenced.
+        if boot_config.options.recovery == Recovery::ForceNewCluster {
+            self.save_generation(disk, &boot_config.paths).await?;
+        }
+        volume::on_booted(disk, &boot_config.paths).await
+    }
+
+    async fn save_generation(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+        let generation = self.lock().generation;
+        volume::save_generation(disk, paths, generation).await
     }
 
     async fn wait_for_admission(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<Create, Fault> {
@@ -55,11 +83,20 @@ impl<B: Backend> Agent<B> {
             self.lock().phase = Phase::Waiting(id, state.clone());
             tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
             let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, state };
-            let survey = self.find_cluster(&local).await;
-            if !knows_cluster && survey.has_sign_of_cluster() {
+            let mut survey = self.find_cluster(&local).await;
+            let record = self.wait_for_record().await;
+            if !knows_cluster && (survey.has_sign_of_cluster() || 0 < record.generation) {
                 // The desired size may later shrink to only wiped members, while the others are unreachable.
                 volume::remember_cluster(disk, paths).await?;
                 knows_cluster = true;
+            }
+            survey.retain(|report| report.view().is_none_or(|view| !record.fences(view.generation)));
+            if 0 < record.generation && survey.views().next().is_none() {
+                self.set_status(format!(
+                    "the recovery file names recovery {}, but no member runs its cluster",
+                    record.generation
+                ));
+                continue;
             }
             match self.next_step(&local, &survey).await {
                 Admission::Bootstrap(roster) => return Ok(self.bootstrap(&roster)),
@@ -134,13 +171,13 @@ impl<B: Backend> Agent<B> {
         match reason {
             WaitReason::Surplus => "this member is beyond the desired size; stop it, or raise the size".to_owned(),
             WaitReason::NotAdded => "the leader has not added this member yet".to_owned(),
-            WaitReason::NoQuorum(slot) if survey.views().next().is_none() => format!(
+            WaitReason::NoQuorum(slot) if !survey.reports().any(Report::has_data) => format!(
                 "{} has seen a cluster, but no member with data responds; start those members, or restore a backup",
                 name(slot)
             ),
             WaitReason::NoQuorum(slot) => format!(
                 "{} has data, but the cluster has no leader; start the other members, or recover from quorum loss",
-                name(survey.reports().find(|report| report.view().is_some()).map_or(slot, |report| report.slot))
+                name(survey.reports().find(|report| report.has_data()).map_or(slot, |report| report.slot))
             ),
             WaitReason::Unreachable(slot) => {
                 let error = self.lock().errors[slot].clone();
@@ -155,7 +192,7 @@ impl<B: Backend> Agent<B> {
         }
     }
 
-    fn set_status(&self, reason: String) {
+    pub(super) fn set_status(&self, reason: String) {
         let mut inner = self.lock();
         if inner.status != reason {
             tracing::info!(reason, "waiting to bootstrap or join the cluster");
@@ -184,6 +221,7 @@ impl<B: Backend> Agent<B> {
         };
         let existing_members = view.members.iter().filter(|other| other.id != member).filter_map(peer).collect();
         let cluster = ClusterId(view.cluster);
+        self.lock().generation = view.generation;
         Mark::JoinedAutomatically.hit();
         tracing::info!(%member, %cluster, "joining the cluster");
         Create { member, cluster, initial_members: Vec::new(), existing_members }

@@ -3,8 +3,6 @@
 //! The leader proposes changes on its own authority, so RBAC does not apply. A change is proposed once, and only in the
 //! term in which it was decided. After a failure, the next round decides again.
 
-use std::sync::Arc;
-
 use detcd_core::ids::{MemberId, Term};
 use detcd_core::membership::Member;
 use detcd_core::membership::auto_cluster::Survey;
@@ -28,7 +26,7 @@ const MISMATCH_WARNING_ROUNDS: u32 = 20;
 impl<B: Backend> Agent<B> {
     /// Runs until the member stops, or until it returns a peer that reports this member's removal. The Raft transport
     /// cannot report that to a member that restarted before it learned of any peer.
-    pub async fn supervise(self: Arc<Self>, member: ServerContext<B>) -> Option<MemberId> {
+    pub async fn supervise(&self, member: ServerContext<B>) -> Option<MemberId> {
         self.refresh_size().await;
         self.lock().phase = Phase::Running(member.clone());
         let mut leader = Leader::new(&member, &self.config.slots, self.promotes_all);

@@ -5,9 +5,11 @@
 //!
 //! - `wire`: signed requests and reports
 //! - `admission`: a member without data
+//! - `fence`: a member with data from before a recovery
 //! - `leader`: a running member
 
 mod admission;
+mod fence;
 mod leader;
 mod wire;
 
@@ -45,7 +47,8 @@ pub trait Environment: Send + Sync + 'static {
     /// Delivers `request` to [`Agent::respond`] at this peer URL.
     fn poll(&self, url: &Url, request: Bytes) -> IoFuture<Bytes>;
 
-    fn read_size_file(&self, path: &Path) -> IoFuture<Vec<u8>>;
+    /// Reads the size file or the recovery file.
+    fn read_file(&self, path: &Path) -> IoFuture<Vec<u8>>;
 
     /// Whether the archive holds a backup. False if none is configured.
     fn has_backup(&self) -> IoFuture<bool>;
@@ -79,6 +82,10 @@ struct Inner<B> {
     errors: Vec<Option<String>>,
     /// Why the member is not admitted yet.
     status: String,
+    /// That of the member's data.
+    generation: u64,
+    /// The survivors, while the member is fenced.
+    ranking: Option<String>,
     rng: Entropy,
 }
 
@@ -100,6 +107,8 @@ impl<B: Backend> Agent<B> {
             requested_size: 0,
             errors: vec![None; auto.slots.len()],
             status: "polling the other members".to_owned(),
+            generation: 0,
+            ranking: None,
             rng,
         };
         Some(Arc::new(Self {
@@ -115,7 +124,7 @@ impl<B: Backend> Agent<B> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a member without data is waiting for.
+    /// What a fenced member, or one without data, is waiting for.
     pub fn status(&self) -> String {
         self.lock().status.clone()
     }
@@ -144,6 +153,7 @@ impl<B: Backend> Agent<B> {
                 let members = membership.iter().filter(|_| is_initial || (ids.len() as u64) < applied);
                 let view = ClusterView {
                     cluster,
+                    generation: inner.generation,
                     leader: member.driver().state().leader(),
                     members: members.map(|member| slot_member(&self.config.slots, member)).collect(),
                     is_initial,
@@ -158,7 +168,7 @@ impl<B: Backend> Agent<B> {
     /// Polls these slots concurrently, and adds their reports and `local` to `survey`.
     async fn poll(&self, local: &Report, slots: Range<usize>, survey: &mut Survey) {
         survey.record(local.slot, local.clone());
-        let join_size = if local.view().is_none() && local.slot < local.size { local.size as u32 } else { 0 };
+        let join_size = if !local.has_data() && local.slot < local.size { local.size as u32 } else { 0 };
         let nonce = self.lock().rng.bytes::<16>().to_vec();
         let request = self.codec.encode_query(&Query { nonce, id: local.id.0, join_size });
         let start = |slot: usize| {
@@ -180,7 +190,7 @@ impl<B: Backend> Agent<B> {
     /// Reads the size file. The last valid size stays in effect while the file is missing or invalid.
     async fn refresh_size(&self) -> usize {
         let Some(path) = &self.config.size_file else { return self.config.size };
-        let text = self.environment.read_size_file(path).await.map_err(|error| error.to_string());
+        let text = self.environment.read_file(path).await.map_err(|error| error.to_string());
         let size = text.and_then(|text| parse_size(&text, self.config.slots.len()));
         let mut inner = self.lock();
         let was_invalid = std::mem::replace(&mut inner.is_size_file_invalid, size.is_err());

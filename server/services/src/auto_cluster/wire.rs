@@ -5,7 +5,8 @@
 use std::io;
 
 use bytes::Bytes;
-use detcd_core::ids::MemberId;
+use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::membership::auto_cluster::recovery::Survivor;
 use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State};
 use prost::Message;
 use ring::hmac;
@@ -41,7 +42,7 @@ struct WireReport {
     roster: Vec<u64>,
     #[prost(bool, tag = "6")]
     is_retired: bool,
-    /// Set by a running member, like the remaining fields.
+    /// Set by a running member, like the next five fields.
     #[prost(fixed64, optional, tag = "7")]
     cluster: Option<u64>,
     #[prost(fixed64, optional, tag = "8")]
@@ -52,6 +53,50 @@ struct WireReport {
     is_initial: bool,
     #[prost(bool, tag = "11")]
     has_removed_requester: bool,
+    #[prost(uint64, tag = "12")]
+    generation: u64,
+    /// Set by a fenced member. Earlier releases see only `is_retired`.
+    #[prost(fixed64, optional, tag = "13")]
+    ticket: Option<u64>,
+    #[prost(message, optional, tag = "14")]
+    survivor: Option<WireSurvivor>,
+}
+
+#[derive(Message)]
+struct WireSurvivor {
+    #[prost(fixed64, tag = "1")]
+    cluster: u64,
+    #[prost(uint64, tag = "2")]
+    generation: u64,
+    #[prost(uint64, tag = "3")]
+    term: u64,
+    #[prost(uint64, tag = "4")]
+    index: u64,
+    #[prost(bool, tag = "5")]
+    is_damaged: bool,
+    #[prost(fixed64, repeated, tag = "6")]
+    voters: Vec<u64>,
+}
+
+impl WireSurvivor {
+    fn new(survivor: &Survivor) -> Self {
+        let Survivor { cluster, generation, term, index, is_damaged, .. } = *survivor;
+        let voters = survivor.voters.iter().map(|id| id.0).collect();
+        Self { cluster, generation, term: term.0, index: index.0, is_damaged, voters }
+    }
+
+    fn into_survivor(self, id: MemberId) -> Survivor {
+        let Self { cluster, generation, term, index, is_damaged, voters } = self;
+        Survivor {
+            id,
+            cluster,
+            generation,
+            term: Term(term),
+            index: Index(index),
+            is_damaged,
+            voters: voters.into_iter().map(MemberId).collect(),
+        }
+    }
 }
 
 #[derive(Message)]
@@ -109,7 +154,13 @@ impl Codec {
         match &report.state {
             State::Empty { roster } => wire.roster = roster.iter().map(|id| id.0).collect(),
             State::Retired => wire.is_retired = true,
+            State::Fenced { ticket, survivor } => {
+                wire.is_retired = true;
+                wire.ticket = Some(*ticket);
+                wire.survivor = survivor.as_ref().map(WireSurvivor::new);
+            }
             State::Running(view) => {
+                wire.generation = view.generation;
                 let member = |&SlotMember { id, slot, is_learner }| WireMember {
                     id: id.0,
                     slot: slot.map(|slot| slot as u32),
@@ -135,16 +186,20 @@ impl Codec {
             slot: member.slot.map(|slot| slot as usize).filter(|slot| *slot < self.entries.len()),
             is_learner: member.is_learner,
         };
-        let state = match wire.cluster {
-            Some(cluster) => State::Running(ClusterView {
+        let state = match (wire.cluster, wire.ticket) {
+            (Some(cluster), _) => State::Running(ClusterView {
                 cluster,
+                generation: wire.generation,
                 leader: wire.leader.map(MemberId),
                 members: wire.members.iter().map(member).collect(),
                 is_initial: wire.is_initial,
                 has_removed_requester: wire.has_removed_requester,
             }),
-            None if wire.is_retired => State::Retired,
-            None => State::Empty { roster: wire.roster.into_iter().map(MemberId).collect() },
+            (None, Some(ticket)) => {
+                State::Fenced { ticket, survivor: wire.survivor.map(|data| data.into_survivor(MemberId(wire.id))) }
+            }
+            (None, None) if wire.is_retired => State::Retired,
+            (None, None) => State::Empty { roster: wire.roster.into_iter().map(MemberId).collect() },
         };
         Ok(Report { slot: wire.slot as usize, id: MemberId(wire.id), size: wire.size as usize, state })
     }

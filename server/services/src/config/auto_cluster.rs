@@ -24,6 +24,7 @@ pub struct AutoClusterConfig {
     /// The desired size at startup.
     pub size: usize,
     pub size_file: Option<PathBuf>,
+    pub recovery_file: Option<PathBuf>,
     pub secret: Secret,
 }
 
@@ -76,7 +77,9 @@ fn read(
     let slots = parse_slots(settings.text("auto-cluster"))?;
     let static_list = (!["", DEFAULT_CLUSTER].contains(&settings.text("initial-cluster"))).then_some("initial-cluster");
     if let Some(flag) = CONFLICTING_FLAGS.into_iter().find(|flag| changed.contains(flag)).or(static_list) {
-        return Err(format!("cannot be combined with --{flag}; remove one of them"));
+        let remedy =
+            if flag == "force-new-cluster" { "use --auto-cluster-recovery-file" } else { "remove one of them" };
+        return Err(format!("cannot be combined with --{flag}; {remedy}"));
     }
     if settings.signed("max-learners") < 1 {
         return Err("members join as learners; set --max-learners to at least 1".to_owned());
@@ -111,7 +114,8 @@ fn read(
             );
         }
     };
-    Ok(AutoClusterConfig { slots, slot, size, size_file, secret: Secret(secret) })
+    let recovery_file = settings.path("auto-cluster-recovery-file");
+    Ok(AutoClusterConfig { slots, slot, size, size_file, recovery_file, secret: Secret(secret) })
 }
 
 /// A text secret is the same in any encoding. Binary secrets are allowed too.

@@ -18,6 +18,7 @@ fn prepare(slots: usize, size: usize) -> Cluster {
         node.test_dir.use_discovery(&[
             &format!("--auto-cluster={list}"),
             &format!("--auto-cluster-size-file={}/size", directory.path().display()),
+            &format!("--auto-cluster-recovery-file={}/recovery", directory.path().display()),
             &format!("--auto-cluster-secret-file={}/secret", directory.path().display()),
         ]);
     }
@@ -236,4 +237,74 @@ async fn member_with_an_unreadable_wal_takes_a_new_id_only_if_the_others_have_a_
     cluster.nodes[2].start().await;
     assert!(!ids.contains(&cluster.nodes[2].id().await));
     assert!(data_dir.join("member.removed/wal").exists());
+}
+
+/// Waits until the ranking of `node` has all of `parts`, and returns it.
+async fn wait_for_ranking(node: &Node, parts: &[&str]) -> String {
+    let started = Instant::now();
+    loop {
+        let ranking = node.test_dir.get(node.test_dir.client_port, "/survivors");
+        if parts.iter().all(|part| ranking.contains(part)) {
+            return ranking;
+        }
+        assert!(started.elapsed() < TIMEOUT, "{ranking}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn record_of(name: &str, ranking: &str) -> String {
+    ranking.lines().find(|line| line.starts_with(name)).unwrap().rsplit("  ").next().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_forces_only_the_best_survivor_once_and_fences_a_returning_quorum() {
+    let mut cluster = prepare(5, 5);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 5).await;
+    cluster.nodes[0].signal(Signal::SIGTERM);
+    cluster.nodes[0].wait_for_exit();
+    let revision = cluster.nodes[1].put("new", "value").await;
+    cluster.nodes[2..].iter_mut().for_each(Node::kill);
+    write(&cluster, "recovery", "\u{feff}1\r\n");
+    cluster.nodes[0].spawn();
+    cluster.nodes[1].test_dir.wait_for_log("fenced by recovery 1").await;
+    let ranking = wait_for_ranking(&cluster.nodes[1], &["m0    intact", "Best survivor: m1", "3 of 5 voters"]).await;
+    write(&cluster, "recovery", &record_of("m0", &ranking));
+    cluster.nodes[0].test_dir.wait_for_log("m1 has data that this member lacks").await;
+    cluster.nodes[0].kill();
+
+    write(&cluster, "recovery", "2");
+    write(&cluster, "recovery", &record_of("m1", &wait_for_ranking(&cluster.nodes[1], &["RECORD"]).await));
+    cluster.nodes[1].wait_until_serving().await;
+    cluster.nodes[1].kill();
+    for node in &mut cluster.nodes[2..] {
+        node.spawn();
+        node.test_dir.wait_for_log("fenced by recovery 2").await;
+    }
+    cluster.nodes[..2].iter_mut().for_each(Node::spawn);
+    let ids = wait_for_size(&mut cluster, 5).await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    assert_eq!(wait_for_size(&mut cluster, 5).await, ids);
+    assert_eq!(cluster.nodes[0].put("next", "value").await, revision + 1);
+    let is_set_aside = |node: &&Node| node.test_dir.data_dir().join("member.removed/wal").exists();
+    assert_eq!(cluster.nodes.iter().filter(is_set_aside).count(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survivor_that_waits_for_a_wal_repair_can_be_fenced_and_forced() {
+    let mut cluster = prepare(2, 2);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 2).await;
+    let revision = cluster.nodes[0].put("key", "value").await;
+    cluster.nodes[0].kill();
+    wipe(&mut cluster.nodes[1]);
+    fs::write(cluster.nodes[0].test_dir.data_dir().join("member/wal-corrupt"), "").unwrap();
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    cluster.nodes[0].test_dir.wait_for_log("repairing the WAL").await;
+    write(&cluster, "recovery", "1");
+    cluster.nodes[0].test_dir.wait_for_log("fenced by recovery 1").await;
+    write(&cluster, "recovery", &record_of("m0", &wait_for_ranking(&cluster.nodes[0], &["m0    damaged"]).await));
+    wait_for_size(&mut cluster, 2).await;
+    assert_eq!(cluster.nodes[1].put("next", "value").await, revision + 1);
 }

@@ -1,0 +1,182 @@
+//! Recovery from quorum loss: the fence, the ranking of survivors, and the decision to force one.
+//!
+//! Each recovery starts a *generation*, and all data belongs to one. The operator gives all members a [`Record`]:
+//! 1. A new generation fences all older data. Such a member stays out of Raft, and reports its log and a random ticket.
+//! 2. With a ticket added, the member that drew it forces a new cluster. The others set their data aside and join.
+//!
+//! A ticket lives only in the memory of one fenced process. So it names one state of one log, and a restart, a restored
+//! volume or a record that is applied again cannot repeat the forcing.
+
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use super::{Report, State, Survey};
+use crate::ids::{Index, MemberId, Term};
+use crate::membership::reconfig::quorum;
+use crate::mutants::mutated;
+
+/// The contents of the recovery file. The default fences nothing.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Record {
+    pub generation: u64,
+    pub ticket: Option<u64>,
+}
+
+impl Record {
+    /// Parses an empty text, `GENERATION` or `GENERATION TICKET`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split_whitespace();
+        let generation = words.next().map_or(Ok(0), str::parse).ok()?;
+        let ticket = words.next().map(|word| u64::from_str_radix(word, 16)).transpose().ok()?;
+        words.next().is_none().then_some(Self { generation, ticket })
+    }
+
+    /// Whether data of this generation must stay out of Raft.
+    #[must_use]
+    pub fn fences(self, generation: u64) -> bool {
+        if mutated!(FenceEndsWithForcing) && self.ticket.is_some() {
+            return false;
+        }
+        generation < self.generation
+    }
+}
+
+/// Data from which a new cluster can be forced.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Survivor {
+    pub id: MemberId,
+    pub cluster: u64,
+    pub generation: u64,
+    /// The term and index of the last intact entry.
+    pub term: Term,
+    pub index: Index,
+    /// Whether the WAL or the store is corrupt.
+    pub is_damaged: bool,
+    /// Empty if a membership change is pending.
+    pub voters: Vec<MemberId>,
+}
+
+/// What forcing the best survivor can lose.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Loss {
+    /// Every quorum includes an intact survivor, so the best one could have won an election.
+    Nothing,
+    /// The writes that only this many missing or damaged voters have.
+    OfVoters(usize),
+    Unknown,
+}
+
+impl Survivor {
+    /// Sorts the best first. The term precedes the index, because a deposed leader can have the longest log.
+    #[must_use]
+    pub fn rank(&self) -> impl Ord + use<> {
+        if mutated!(RankedByIndex) {
+            return (Reverse((self.generation, Term(0), self.index)), self.is_damaged);
+        }
+        (Reverse((self.generation, self.term, self.index)), self.is_damaged)
+    }
+
+    /// This must be the best of `all`.
+    #[must_use]
+    pub fn loss(&self, all: &[&Self]) -> Loss {
+        let is_intact = |id: &MemberId| {
+            all.iter().any(|other| other.id == *id && other.generation == self.generation && !other.is_damaged)
+        };
+        match self.voters.iter().filter(|id| !is_intact(id)).count() {
+            _ if self.voters.is_empty() || self.is_damaged => Loss::Unknown,
+            missing if missing < quorum(self.voters.len()) => Loss::Nothing,
+            missing => Loss::OfVoters(missing),
+        }
+    }
+}
+
+/// The next step of a fenced member.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Step {
+    Force,
+    /// The new cluster has a leader.
+    SetAside,
+    /// The record does not have this member's ticket.
+    Wait,
+    /// It has, but this slot is running or starting.
+    NotFenced(usize),
+    /// It has, but this slot has a better log, or that of another cluster.
+    Outranked(usize),
+}
+
+/// `local` is fenced by `record`.
+#[must_use]
+pub fn decide(local: &Report, record: Record, survey: &Survey) -> Step {
+    if survey.views().any(|view| record.generation <= view.generation && view.leader.is_some()) {
+        return Step::SetAside;
+    }
+    let State::Fenced { ticket, survivor: Some(own) } = &local.state else { return Step::Wait };
+    if mutated!(ForcedWithAnyTicket) && record.ticket.is_some_and(|other| other != *ticket) {
+        return decide(local, Record { ticket: Some(*ticket), ..record }, survey);
+    }
+    if record.ticket != Some(*ticket) {
+        return Step::Wait;
+    }
+    let running = survey.reports().find(|report| report.view().is_some()).map(|report| report.slot);
+    if let Some(slot) = running.or(survey.undecided) {
+        if mutated!(ForcedBesideOldMembers) {
+            return Step::Force;
+        }
+        return Step::NotFenced(slot);
+    }
+    // A damaged survivor may fail to start, so the operator may prefer another.
+    let outranks = |other: &Survivor| other.cluster != own.cluster || !other.is_damaged && other.rank() < own.rank();
+    let better = survey.reports().find(|report| report.survivor().is_some_and(outranks));
+    if mutated!(WorseSurvivorForced) {
+        return Step::Force;
+    }
+    better.map_or(Step::Force, |report| Step::Outranked(report.slot))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn survivor(id: u64, term: u64, index: u64) -> Survivor {
+        Survivor {
+            id: MemberId(id),
+            cluster: 1,
+            generation: 0,
+            term: Term(term),
+            index: Index(index),
+            is_damaged: false,
+            voters: (1..=3).map(MemberId).collect(),
+        }
+    }
+
+    #[test]
+    fn survivor_is_forced_only_if_no_intact_one_outranks_it() {
+        let report = |slot, survivor| Report {
+            slot,
+            id: MemberId(1),
+            size: 3,
+            state: State::Fenced { ticket: 7, survivor: Some(survivor) },
+        };
+        for (other, step) in [
+            (survivor(2, 3, 10), Step::Force),
+            (survivor(2, 2, 99), Step::Force),
+            (survivor(2, 3, 11), Step::Outranked(1)),
+            (Survivor { is_damaged: true, ..survivor(2, 3, 11) }, Step::Force),
+            (Survivor { generation: 1, ..survivor(2, 1, 1) }, Step::Outranked(1)),
+            (Survivor { cluster: 2, ..survivor(2, 1, 1) }, Step::Outranked(1)),
+        ] {
+            let mut survey = Survey::default();
+            survey.record(1, report(1, other));
+            assert_eq!(decide(&report(0, survivor(1, 3, 10)), Record::parse("2 07\r\n").unwrap(), &survey), step);
+        }
+    }
+
+    #[test]
+    fn nothing_is_lost_only_if_intact_voters_meet_every_quorum() {
+        let best = survivor(1, 3, 10);
+        assert_eq!(best.loss(&[&best, &survivor(2, 1, 1)]), Loss::Nothing);
+        assert_eq!(best.loss(&[&best, &best, &survivor(4, 1, 1)]), Loss::OfVoters(2));
+        assert_eq!(best.loss(&[&best, &Survivor { is_damaged: true, ..survivor(2, 1, 1) }]), Loss::OfVoters(2));
+    }
+}
