@@ -27,6 +27,8 @@ pub struct MemberState {
     store_health: StoreHealth,
     /// Client proposals that await their result. The services count them, and a graceful shutdown waits for them.
     pub proposals_pending: AtomicU64,
+    /// Set after a start with automatic membership, until the running peers have dialed this member.
+    pub awaits_peers: AtomicBool,
     /// Set while an `InstallGuard` exists.
     pub(crate) is_installing: AtomicBool,
 }

@@ -138,6 +138,11 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Since when the connection from this peer has been active. `None` if it is not connected.
     fn active_since(&self, member: MemberId) -> Option<Instant>;
+
+    /// Whether this peer has dialed the member and holds a stream open.
+    fn is_dialed_by(&self, _: MemberId) -> bool {
+        false
+    }
 }
 
 /// A transport without peers, which drops every message.

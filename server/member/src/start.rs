@@ -19,7 +19,7 @@ use detcd_io::peer::snapshot_receiver::receiver;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, inbox_with_budget};
 use detcd_io::repair::{RepairConfig, boot_with_repair};
 use detcd_io::store::backend::Backend;
-use detcd_services::auto_cluster::Agent;
+use detcd_services::auto_cluster::{Agent, delay_readiness};
 use detcd_services::config::Config;
 use detcd_services::context::{Network, ServerContext};
 use detcd_services::credentials::passwords::{Lane, Verify, verify};
@@ -196,6 +196,7 @@ async fn assemble_and_run<H: Host>(
 }
 
 fn spawn_agent<B: Backend>(agent: Arc<Agent<B>>, member: &ServerContext<B>, inbox: Inbox) {
+    delay_readiness(member.clone());
     let member = member.clone();
     task::spawn(async move {
         tokio::select! {

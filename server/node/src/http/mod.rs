@@ -271,6 +271,7 @@ enum Check {
     LinearizableRead,
     NonLearner,
     DiskSpace,
+    ReachedByPeers,
 }
 
 impl Check {
@@ -281,6 +282,7 @@ impl Check {
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
             Self::DiskSpace => "disk_space",
+            Self::ReachedByPeers => "reached_by_peers",
         }
     }
 
@@ -296,7 +298,10 @@ impl Check {
             Self::DiskSpace if member.driver().state().is_disk_full() && member.store().current() <= 1 => {
                 Err("no disk space for the first write".to_owned())
             }
-            Self::DataCorruption | Self::DiskSpace => Ok(()),
+            Self::ReachedByPeers if member.driver().state().awaits_peers.load(std::sync::atomic::Ordering::Relaxed) => {
+                Err("not all running members have connected to this one yet".to_owned())
+            }
+            Self::DataCorruption | Self::DiskSpace | Self::ReachedByPeers => Ok(()),
             Self::SerializableRead => probe(member, true).await,
             Self::LinearizableRead => probe(member, false).await,
             Self::NonLearner => {
@@ -321,7 +326,7 @@ async fn run_checks<B: Backend>(
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
         let result = check.run(&state.member).await;
         // The metrics and a healthy member list exactly etcd's checks.
-        if *check != Check::DiskSpace {
+        if !matches!(check, Check::DiskSpace | Check::ReachedByPeers) {
             state.metrics.on_check(kind, check.name(), result.is_ok());
         } else if result.is_ok() {
             continue;
@@ -356,6 +361,7 @@ const READYZ: Checks = Checks {
         Check::LinearizableRead,
         Check::NonLearner,
         Check::DiskSpace,
+        Check::ReachedByPeers,
     ],
 };
 

@@ -248,6 +248,10 @@ impl Transport for Network {
         self.shared.has_peer_list.send_replace(true);
     }
 
+    fn is_dialed_by(&self, member: MemberId) -> bool {
+        self.peer(member).is_some_and(|peer| peer.has_dialed())
+    }
+
     fn active_since(&self, member: MemberId) -> Option<Instant> {
         self.peer(member)?.active_since()
     }

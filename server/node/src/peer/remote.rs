@@ -229,6 +229,10 @@ impl Remote {
         self.inbound.lock().unwrap_or_else(PoisonError::into_inner).supports_fast_failover = is_supported;
     }
 
+    pub(super) fn has_dialed(&self) -> bool {
+        Kind::ALL.into_iter().all(|kind| self.writer(kind).is_open())
+    }
+
     pub(super) fn active_since(&self) -> Option<Instant> {
         self.inbound.lock().unwrap_or_else(PoisonError::into_inner).since
     }

@@ -11,6 +11,7 @@
 mod admission;
 mod fence;
 mod leader;
+mod readiness;
 mod wire;
 
 use std::io;
@@ -30,6 +31,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::store::backend::Backend;
 
 pub use self::leader::promote_learners;
+pub use self::readiness::delay_readiness;
 use self::wire::{Codec, Query};
 use crate::config::Config;
 use crate::config::auto_cluster::{AutoClusterConfig, Slot, parse_size};

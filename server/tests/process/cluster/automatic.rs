@@ -308,3 +308,22 @@ async fn survivor_that_waits_for_a_wal_repair_can_be_fenced_and_forced() {
     wait_for_size(&mut cluster, 2).await;
     assert_eq!(cluster.nodes[1].put("next", "value").await, revision + 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_member_is_unready_until_its_peers_reach_it() {
+    let mut cluster = prepare(3, 3);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 3).await;
+    let node = &mut cluster.nodes[0];
+    for (host, status) in [("127.0.0.2", "HTTP/1.1 503"), ("127.0.0.1", "HTTP/1.1 200")] {
+        node.kill();
+        node.test_dir.add_args(&[&format!("--listen-peer-urls=http://{host}:{}", node.test_dir.peer_port)]);
+        node.start().await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let started = Instant::now();
+        while !node.test_dir.get(node.test_dir.client_port, "/readyz/reached_by_peers").starts_with(status) {
+            assert!(started.elapsed() < TIMEOUT, "{host}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}

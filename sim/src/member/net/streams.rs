@@ -185,6 +185,11 @@ impl Net {
         }
     }
 
+    pub(super) fn is_dialed_by(&self, slot: usize, peer: MemberId) -> bool {
+        let is_open = |remote: &Remote| Kind::ALL.into_iter().all(|kind| remote.writers.get(kind).is_open());
+        self.lock().sockets[slot].peers.get(&peer).is_some_and(is_open)
+    }
+
     pub(super) fn active_since(&self, slot: usize, peer: MemberId) -> Option<Instant> {
         self.lock().sockets[slot].peers.get(&peer)?.active_since
     }

@@ -187,6 +187,10 @@ impl Transport for SimTransport {
         self.net.set_peers(self.slot, &peers);
     }
 
+    fn is_dialed_by(&self, member: MemberId) -> bool {
+        self.net.is_dialed_by(self.slot, member)
+    }
+
     fn active_since(&self, member: MemberId) -> Option<Instant> {
         self.net.active_since(self.slot, member)
     }
