@@ -155,7 +155,7 @@ impl<'a> Host for RealHost<'a> {
 
     async fn attach(self, parts: &mut Assembled<RealDisk, Lmdb>) -> std::io::Result<Process<'a>> {
         let Resources { config, shared, counters, .. } = self.resources;
-        let Ports { mut clients, monitors, peers, starting, closing_peers, places, dialer, .. } = self.ports;
+        let Ports { mut clients, monitors, peers, starting, closing_peers, places, dialer, agent } = self.ports;
         let network = self.network.expect("a member connects before it is assembled");
         let socket = sockets::listen_in_process(Arc::clone(&shared.in_process));
         clients.push((Protocols::Grpc, Listener { socket, slots: Arc::clone(&places[0]) }));
@@ -164,6 +164,7 @@ impl<'a> Host for RealHost<'a> {
             peers: Arc::clone(network.counts()),
             connection_limits: places,
             repairs: RepairHistory::read(&RealDisk::default(), &config.data.paths).await.total,
+            agent,
             tracer: self.tracer,
         };
         let metrics = Metrics::new(&parts.member, &counters.journal(), sources, config);

@@ -30,7 +30,7 @@ use crate::peer::repair;
 use crate::peer::repair_tokens::RepairTokens;
 use crate::peer::starting::Starting;
 use crate::platform::systemd::{ServiceManager, Stage};
-use crate::telemetry::metrics::store_health;
+use crate::telemetry::metrics::{auto_cluster, store_health};
 use crate::transport::connection_limit::{ConnectionSlot, Listener};
 use crate::transport::dialer::Dialer;
 use crate::transport::sockets::Accepted;
@@ -108,6 +108,9 @@ fn respond(request: &Request<Incoming>, waiting: &Waiting) -> Response<Body> {
     match (request.uri().path(), waiting) {
         ("/livez", _) => text(StatusCode::OK, "ok\n".to_owned()),
         ("/health", Waiting::Admission(_)) => unavailable(r#"{"health":"false","reason":"NOT A MEMBER"}"#),
+        ("/metrics", Waiting::Admission(agent)) => {
+            text(StatusCode::OK, auto_cluster::render_while_waiting(agent.stats()))
+        }
         ("/survivors", Waiting::Admission(agent)) => {
             agent.ranking().map_or_else(|| unavailable(&agent.status()), |ranking| text(StatusCode::OK, ranking))
         }

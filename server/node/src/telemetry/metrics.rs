@@ -5,6 +5,7 @@
 
 mod alarms;
 mod auth;
+pub(crate) mod auto_cluster;
 mod backup;
 mod corruption;
 mod families;
@@ -24,7 +25,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use detcd_common::program::VERSION;
 use detcd_io::boot::start_counters::StartCounters;
 use detcd_io::store::backend::Backend;
+use detcd_io::store::lmdb::Lmdb;
 use detcd_member::compose::DiskStats;
+use detcd_services::auto_cluster::Agent;
 use detcd_services::config::Config;
 use detcd_services::context::ServerContext;
 use detcd_services::flags::gates::GATES;
@@ -51,6 +54,7 @@ pub(crate) struct Sources {
     pub(crate) connection_limits: Vec<Arc<ConnectionSlots>>,
     /// The number of store repairs before this start.
     pub(crate) repairs: u64,
+    pub(crate) agent: Option<Arc<Agent<Lmdb>>>,
     /// Receives sampled requests if tracing is enabled.
     pub(crate) tracer: Option<Arc<Tracer>>,
 }
@@ -222,6 +226,9 @@ impl Metrics {
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, member.counters(), member.store().is_auth_enabled());
         backup::add(&mut out, *member.backup_status().borrow());
+        if let Some(agent) = &self.inner.sources.agent {
+            auto_cluster::add(&mut out, agent.stats());
+        }
         store_health::add(&mut out, member, &self.inner.sources.disk.commits.scrub, self.inner.sources.repairs);
         tenants::add(&mut out, member.store());
         memory::add(&mut out, member);

@@ -42,6 +42,8 @@ impl<B: Backend> Agent<B> {
         boot_config.options.initial_cluster.clear();
         loop {
             let (lock, start_plan) = lock_and_plan(disk, &original).await?;
+            let set_aside = volume::retired_count(disk, &original.paths).await;
+            self.lock().stats.set_aside = set_aside;
             if matches!(start_plan.plan, Plan::Create(_)) {
                 let create = self.wait_for_admission(disk, &original.paths).await;
                 self.lock().phase = Phase::Starting;

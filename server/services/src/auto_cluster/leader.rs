@@ -49,7 +49,11 @@ impl<B: Backend> Agent<B> {
                     let hint = "use the same --auto-cluster settings on all members";
                     tracing::warn!(cause, hint, "members' settings differ, which can block membership changes");
                 }
-                leader.step(survey).await;
+                match leader.step(survey).await {
+                    Some(true) => self.lock().stats.changes += 1,
+                    Some(false) => self.lock().stats.failed_changes += 1,
+                    None => {}
+                }
             }
             leaderless = if member.driver().state().leader().is_some() { 0 } else { leaderless + 1 };
             if leaderless == REMOVAL_CHECK_ROUNDS {
@@ -136,19 +140,22 @@ impl<'a, B: Backend> Leader<'a, B> {
         Some(Observation { now, leader, persisted, members, learners_max, promotes_all, survey: Survey::default() })
     }
 
-    async fn step(&mut self, survey: Survey) {
+    /// Returns whether the change succeeded, if one was due.
+    async fn step(&mut self, survey: Survey) -> Option<bool> {
         let term = self.member.driver().state().term();
         if std::mem::replace(&mut self.term, term) != term {
             self.reconciler = Reconciler::default();
         }
-        let Some(round) = self.observe().await else { return };
-        let Some(action) = self.reconciler.step(&Observation { survey, ..round }) else { return };
+        let round = self.observe().await?;
+        let action = self.reconciler.step(&Observation { survey, ..round })?;
         let (change, member) = describe(action);
         let result = timeout(self.member.limits().timeout, self.execute(action)).await;
-        match result.unwrap_or_else(|_| Err("timed out".to_owned())) {
+        let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
+        match &result {
             Ok(()) => tracing::info!(change, %member, "changed the membership automatically"),
             Err(error) => tracing::warn!(change, %member, error, "failed to change the membership; retrying"),
         }
+        Some(result.is_ok())
     }
 
     async fn execute(&self, action: Action) -> Result<(), String> {

@@ -88,7 +88,24 @@ struct Inner<B> {
     generation: u64,
     /// The survivors, while the member is fenced.
     ranking: Option<String>,
+    /// Only the counts are kept here.
+    stats: AgentStats,
     rng: Entropy,
+}
+
+/// What the agent reports as metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AgentStats {
+    pub state: &'static str,
+    pub desired_size: usize,
+    pub generation: u64,
+    pub set_aside: usize,
+    pub changes: u64,
+    pub failed_changes: u64,
+}
+
+impl AgentStats {
+    pub const STATES: [&str; 5] = ["starting", "waiting", "surplus", "fenced", "running"];
 }
 
 enum Phase<B> {
@@ -111,6 +128,7 @@ impl<B: Backend> Agent<B> {
             status: "polling the other members".to_owned(),
             generation: 0,
             ranking: None,
+            stats: AgentStats::default(),
             rng,
         };
         Some(Arc::new(Self {
@@ -129,6 +147,18 @@ impl<B: Backend> Agent<B> {
     /// What a fenced member, or one without data, is waiting for.
     pub fn status(&self) -> String {
         self.lock().status.clone()
+    }
+
+    pub fn stats(&self) -> AgentStats {
+        let inner = self.lock();
+        let state = match inner.phase {
+            Phase::Starting => "starting",
+            Phase::Waiting(_, State::Fenced { .. }) => "fenced",
+            Phase::Waiting(..) if inner.size <= self.config.slot => "surplus",
+            Phase::Waiting(..) => "waiting",
+            Phase::Running(_) => "running",
+        };
+        AgentStats { state, desired_size: inner.size, generation: inner.generation, ..inner.stats }
     }
 
     /// Responds to a peer's poll.

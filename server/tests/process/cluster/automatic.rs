@@ -280,6 +280,7 @@ async fn recovery_forces_only_the_best_survivor_once_and_fences_a_returning_quor
     for node in &mut cluster.nodes[2..] {
         node.spawn();
         node.test_dir.wait_for_log("fenced by recovery 2").await;
+        node.test_dir.wait_for_metric("etcd_auto_cluster_state{state=\"fenced\"} 1").await;
     }
     cluster.nodes[..2].iter_mut().for_each(Node::spawn);
     let ids = wait_for_size(&mut cluster, 5).await;
@@ -287,6 +288,7 @@ async fn recovery_forces_only_the_best_survivor_once_and_fences_a_returning_quor
     cluster.nodes.iter_mut().for_each(Node::spawn);
     assert_eq!(wait_for_size(&mut cluster, 5).await, ids);
     assert_eq!(cluster.nodes[0].put("next", "value").await, revision + 1);
+    cluster.nodes[0].test_dir.wait_for_metric("etcd_auto_cluster_set_aside_directories 1").await;
     let is_set_aside = |node: &&Node| node.test_dir.data_dir().join("member.removed/wal").exists();
     assert_eq!(cluster.nodes.iter().filter(is_set_aside).count(), 4);
 }
