@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fs::DirBuilder;
+use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::error::BackupError;
 
 const URL_FORMS: &str = "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
 const NO_CREDENTIALS: &str = "pass credentials in the provider's variables, such as AWS_SECRET_ACCESS_KEY";
+const RANGE_BYTES: usize = 8 << 20;
 
 struct Provider {
     store: Box<dyn ObjectStore>,
@@ -36,6 +38,22 @@ fn invalid_url(cause: impl std::fmt::Display) -> BackupError {
 
 /// Opens the archive at a URL or an absolute path, with the provider's settings from the environment.
 pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
+    Ok(Arc::new(open_provider(location)?))
+}
+
+/// Copies the object at `url` into a file, in ranges that are retried separately.
+pub async fn download(url: &str, to: &std::path::Path) -> Result<(), BackupError> {
+    let Provider { store, prefix, .. } = open_provider(url)?;
+    let size = store.head(&prefix).await.map_err(classify)?.size;
+    let mut file = std::fs::File::create(to).map_err(detcd_io::Fault::disk("create", to))?;
+    for start in (0..size).step_by(RANGE_BYTES) {
+        let bytes = store.get_range(&prefix, start..size.min(start + RANGE_BYTES as u64)).await.map_err(classify)?;
+        file.write_all(&bytes).map_err(detcd_io::Fault::disk("write", to))?;
+    }
+    Ok(())
+}
+
+fn open_provider(location: &str) -> Result<Provider, BackupError> {
     let location = location.trim();
     // A password with a slash can parse as a port and a path, which errors would print.
     let rest = location.split_once("://").map_or("", |(_, rest)| rest);
@@ -64,14 +82,14 @@ pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
         }
         _ => return Err(invalid_url(URL_FORMS)),
     };
-    Ok(Arc::new(Provider {
+    Ok(Provider {
         store: store.map_err(|error| {
             let cause = describe(&error).replace(url.as_str(), "the backup URL");
             BackupError::Config(format!("{cause}; check the provider's environment variables"))
         })?,
         prefix: Path::from_url_path(url.path().replace("//", "/")).map_err(invalid_url)?,
         directory: url.to_file_path().ok().filter(|_| url.scheme() == "file"),
-    }))
+    })
 }
 
 fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {

@@ -27,6 +27,7 @@ const BUMP_MAX: i64 = i64::MAX / 2;
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArguments {
     /// The backup: a file from snapshot save, a stopped member's data directory, or a store file copied from one.
+    /// A file in a bucket, such as s3://BUCKET/NAME, is first downloaded to TMPDIR.
     file: PathBuf,
     #[command(flatten)]
     member: MemberArguments,
@@ -126,11 +127,22 @@ fn revision_at(time: u64, member: &Path) -> Outcome<i64> {
     Ok(revision_times.revision_at(time).map_err(|cause| refused(member, cause))?)
 }
 
+fn download(url: &str) -> Outcome<tempfile::TempPath> {
+    let failure = |error| Exit::ERROR.with_message(format!("cannot download the snapshot: {error}"));
+    let path = tempfile::NamedTempFile::new().map_err(failure)?.into_temp_path();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failure)?;
+    runtime.block_on(detcd_backup::providers::download(url, &path))?;
+    Ok(path)
+}
+
 impl RestoreArguments {
-    pub(crate) fn run(self, timeout: Duration) -> Outcome {
+    pub(crate) fn run(mut self, timeout: Duration) -> Outcome {
         if (self.bump_revision > 0) != self.mark_compacted {
             return Err(Exit::BAD_ARGUMENTS.with_message("--bump-revision and --mark-compacted must be used together"));
         }
+        let url = self.file.to_str().filter(|name| name.contains("://") && !self.file.exists());
+        let download = url.map(download).transpose()?;
+        self.file = download.as_deref().map_or(self.file, Path::to_owned);
         let (revision, replay_wal) = self.moment.resolve(&self.file)?;
         let restore = Restore { bump: self.bump_revision, revision, replay_wal, ..self.member.to_restore("")? };
         let source = Source::open(&self.file, timeout)?;
