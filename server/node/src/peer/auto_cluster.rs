@@ -1,8 +1,9 @@
-//! Carries the polls of automatic membership over the peer port, and gives the agent its size file and archive.
+//! Carries the polls of automatic membership over the peer port, and gives the agent its files and archive.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use axum::Router;
@@ -15,12 +16,15 @@ use detcd_backup::open::open_archive;
 use detcd_io::boot::url::Url;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::auto_cluster::{Agent, Environment, IoFuture, NoReport};
+use detcd_services::config::auto_cluster::Slot;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::client::{Connection, full_body, read_body};
 use super::routes::empty;
 use super::timeouts;
 use crate::http::text;
+use crate::platform::worker_threads::spawn_without_runtime;
 use crate::transport::dialer::Dialer;
 
 const PATH: &str = "/members/auto-cluster";
@@ -53,6 +57,22 @@ impl Environment for RealEnvironment {
         let mut text = Vec::new();
         let result = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
         Box::pin(std::future::ready(result.map(|_| text)))
+    }
+
+    fn restore(&self, snapshot: &Path, data_dir: &Path, member: &Slot, token: u64) -> IoFuture<()> {
+        let mut command = Command::new(std::env::current_exe().unwrap_or_default().with_file_name("detcdutl"));
+        command.args(["snapshot", "restore", "--data-dir"]).arg(data_dir);
+        command.args([format!("--name={}", member.name), format!("--initial-advertise-peer-urls={}", member.url)]);
+        command.args([&format!("--initial-cluster-token={token:x}"), "--"]).arg(snapshot);
+        Box::pin(async move {
+            let (sender, output) = oneshot::channel();
+            // A shutdown would wait for a blocking task.
+            spawn_without_runtime("detcd-restore", async move { drop(sender.send(command.output())) })?;
+            let output = output.await.map_err(io::Error::other)?;
+            let output = output.map_err(|error| io::Error::other(format!("cannot run detcdutl: {error}")))?;
+            let message = format!("{}: {}", output.status, String::from_utf8_lossy(output.stderr.trim_ascii()));
+            if output.status.success() { Ok(()) } else { Err(io::Error::other(message)) }
+        })
     }
 
     fn has_backup(&self) -> IoFuture<bool> {

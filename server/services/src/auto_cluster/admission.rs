@@ -1,7 +1,7 @@
 //! Keeps a member without data waiting until it may bootstrap or join.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
@@ -28,6 +28,14 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A leader that has just lost its quorum steps down within these rounds.
 const QUORUM_CONFIRMATIONS: usize = 3;
 const LEADERLESS_ROUNDS_MAX: usize = 6;
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// How a member without data starts.
+enum Origin {
+    Empty(Create),
+    /// Alone, in place of the bootstrap. The others then join.
+    Snapshot(PathBuf),
+}
 
 impl<B: Backend> Agent<B> {
     /// Returns when the member may boot. If it has no data, this assigns its identity in `boot_config`.
@@ -47,13 +55,30 @@ impl<B: Backend> Agent<B> {
             if matches!(start_plan.plan, Plan::Create(_)) {
                 let create = self.wait_for_admission(disk, &original.paths).await;
                 self.lock().phase = Phase::Starting;
-                boot_config.options.assigned = Some(create?);
+                match create? {
+                    Origin::Empty(create) => boot_config.options.assigned = Some(create),
+                    Origin::Snapshot(snapshot) => {
+                        drop(lock);
+                        self.restore(&snapshot, &original.paths).await;
+                        continue;
+                    }
+                }
                 return Ok(self.save_generation(disk, &original.paths).await?);
             }
             drop(lock);
             if self.pass_fence(disk, boot_config, &open).await? {
                 return Ok(());
             }
+        }
+    }
+
+    async fn restore(&self, snapshot: &Path, paths: &MemberPaths) {
+        self.set_status("restoring the initial snapshot".to_owned());
+        let token = self.lock().rng.draw(0, u64::MAX);
+        let member = &self.config.slots[self.config.slot];
+        if let Err(error) = self.environment.restore(snapshot, &paths.data_dir, member, token).await {
+            self.set_status(format!("failed to restore the initial snapshot: {error}"));
+            tokio::time::sleep(RESTORE_RETRY_DELAY).await;
         }
     }
 
@@ -71,7 +96,7 @@ impl<B: Backend> Agent<B> {
         volume::save_generation(disk, paths, generation).await
     }
 
-    async fn wait_for_admission(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<Create, Fault> {
+    async fn wait_for_admission(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<Origin, Fault> {
         let draw_id = || MemberId(self.lock().rng.draw(1, u64::MAX));
         let mut id = volume::pending_id(disk, paths).await.unwrap_or_else(draw_id);
         volume::save_pending_id(disk, paths, id).await?;
@@ -101,8 +126,12 @@ impl<B: Backend> Agent<B> {
                 continue;
             }
             match self.next_step(&local, &survey).await {
-                Admission::Bootstrap(roster) => return Ok(self.bootstrap(&roster)),
-                Admission::Join(id, view) => return Ok(self.join(id, &view)),
+                Admission::Bootstrap(roster) => {
+                    // If a member already runs, this one only follows its bootstrap.
+                    let snapshot = self.config.initial_snapshot.clone().filter(|_| survey.views().next().is_none());
+                    return Ok(snapshot.map_or_else(|| Origin::Empty(self.bootstrap(&roster)), Origin::Snapshot));
+                }
+                Admission::Join(id, view) => return Ok(Origin::Empty(self.join(id, &view))),
                 Admission::Propose(proposed) => {
                     roster = proposed;
                     self.set_status("the initial members have not all agreed to bootstrap yet".to_owned());

@@ -54,6 +54,11 @@ pub trait Environment: Send + Sync + 'static {
 
     /// Whether the archive holds a backup. False if none is configured.
     fn has_backup(&self) -> IoFuture<bool>;
+
+    /// Makes `data_dir` that of the only member of a new cluster, atomically. `token` determines the cluster ID.
+    fn restore(&self, _snapshot: &Path, _data_dir: &Path, _member: &Slot, _token: u64) -> IoFuture<()> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
 }
 
 /// Why a request gets no report.

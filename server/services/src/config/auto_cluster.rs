@@ -25,6 +25,8 @@ pub struct AutoClusterConfig {
     pub size: usize,
     pub size_file: Option<PathBuf>,
     pub recovery_file: Option<PathBuf>,
+    /// A path or a bucket URL.
+    pub initial_snapshot: Option<PathBuf>,
     pub secret: Secret,
 }
 
@@ -115,7 +117,8 @@ fn read(
         }
     };
     let recovery_file = settings.path("auto-cluster-recovery-file");
-    Ok(AutoClusterConfig { slots, slot, size, size_file, recovery_file, secret: Secret(secret) })
+    let initial_snapshot = settings.path("auto-cluster-initial-snapshot");
+    Ok(AutoClusterConfig { slots, slot, size, size_file, recovery_file, initial_snapshot, secret: Secret(secret) })
 }
 
 /// A text secret is the same in any encoding. Binary secrets are allowed too.

@@ -309,6 +309,7 @@ pub const FLAGS: &[Flag] = &[
     supported("auto-cluster-size-file", Text, "", Clustering, "file with the desired number of members, instead of --auto-cluster-size; a change needs no restart"),
     supported("auto-cluster-secret-file", Text, "", Clustering, "file with a secret of at least 16 bytes that all members of --auto-cluster share; required without peer mTLS"),
     supported("auto-cluster-recovery-file", Text, "", Clustering, "file that fences old members and forces a survivor after quorum loss; it need not exist, and a change needs no restart"),
+    supported("auto-cluster-initial-snapshot", Text, "", Clustering, "etcd snapshot, as a path or bucket URL, that a new cluster starts from instead of starting empty; needs detcdutl beside detcd"),
     supported("auto-promote-learners", Bool, "false", Clustering, "while this member leads, promote every learner that has caught up"),
     supported("backup-url", Text, "", Backup, "back up continuously to s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY; set the same backup flags on all members"),
     supported("backup-interval", Duration, "5s", Backup, "time between uploads of committed changes"),
@@ -349,7 +350,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (148, 126));
+        assert_eq!((names.len(), keys.len()), (149, 127));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));
