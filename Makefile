@@ -163,8 +163,8 @@ report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 mutants: ## Search for the injected bugs of a KIND, and update the scoreboard
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
 
-mutants-scripted: ## Check that the failover and repair scenarios detect their injected bugs
-	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- refused_redial without_a_barrier
+mutants-scripted: ## Check that the failover, repair and recovery scenarios detect their injected bugs
+	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- refused_redial without_a_barrier broken_recovery
 
 model: ## Model-check Raft and its mutants with Stateright
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model

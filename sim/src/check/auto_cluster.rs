@@ -1,6 +1,7 @@
 //! The oracle of automatic membership:
 //! - Members never start in two clusters.
 //! - The ID of a lost volume never starts again.
+//! - Once a survivor is forced, no other old member runs. Each order forces at most once.
 //! - A learner is promoted only after it has started.
 //! - A voter is removed only if it lost its volume, or some desired size has excluded it.
 
@@ -22,6 +23,10 @@ pub(crate) struct AutoClusterOracle {
     pub(crate) abandoned: BTreeSet<MemberId>,
     /// The slot of each member that has started, and the number of committed configurations at its first start.
     pub(crate) started: BTreeMap<MemberId, (usize, usize)>,
+    /// The members from before a forcing.
+    pub(crate) superseded: BTreeSet<MemberId>,
+    /// Whether the operator has chosen a survivor that has not been forced yet.
+    pub(crate) may_force: bool,
     pub(crate) smallest_size: usize,
     pub(crate) violation: Option<Violation>,
 }
@@ -39,7 +44,21 @@ impl AutoClusterOracle {
         if self.lost.contains(&member) {
             self.fail(format!("member {slot} started as {member}, whose volume was lost"));
         }
+        if self.superseded.contains(&member) {
+            self.fail(format!("two clusters: member {slot} started with data from before a recovery"));
+        }
         self.started.entry(member).or_insert((slot, configurations));
+    }
+
+    /// `running` is another member that runs Raft.
+    pub(crate) fn on_forced(&mut self, slot: usize, running: Option<usize>) {
+        if !std::mem::take(&mut self.may_force) {
+            self.fail(format!("member {slot} repeated a forcing"));
+        }
+        if let Some(other) = running {
+            self.fail(format!("two clusters: member {slot} was forced while member {other} ran"));
+        }
+        self.superseded = self.started.iter().filter(|(_, (other, _))| *other != slot).map(|(id, _)| *id).collect();
     }
 
     pub(crate) fn on_abandoned(&mut self, member: MemberId, has_corrupt_wal: bool) {

@@ -67,6 +67,8 @@ struct Inner {
     in_sync: Option<BTreeSet<(MemberId, Term)>>,
     progress: LogProgress,
     trace: Trace,
+    /// Set once a cluster is forced, which breaks Raft's properties on purpose.
+    is_forced: bool,
     violation: Option<Violation>,
 }
 
@@ -181,6 +183,11 @@ impl ConsensusLedger {
         *inner = Inner { violation: inner.violation.take(), ..Self::empty(inner.trace.clone()) };
     }
 
+    /// Ends all checks.
+    pub(crate) fn on_forced(&self) {
+        self.lock().is_forced = true;
+    }
+
     /// Every committed configuration, with the index at which it took effect.
     pub(crate) fn configurations(&self) -> Vec<(Index, Configuration)> {
         self.lock().membership.configurations.clone()
@@ -199,6 +206,7 @@ impl ConsensusLedger {
             in_sync: None,
             progress: LogProgress::default(),
             trace,
+            is_forced: false,
             violation: None,
         }
     }
@@ -252,7 +260,9 @@ impl ConsensusLedger {
     /// whether all properties still hold.
     pub fn on_send(&self, from: MemberId, to: MemberId, message: &Message) -> bool {
         let mut inner = self.lock();
-        if let Some(error) = inner.check_message(from, to, message) {
+        if !inner.is_forced
+            && let Some(error) = inner.check_message(from, to, message)
+        {
             inner.record_violation(from, error);
         }
         inner.violation.is_none()
@@ -298,6 +308,7 @@ impl ConsensusLedger {
 impl Inner {
     fn observe(&mut self, slot: usize, raft: &Raft, is_same_config: bool) {
         if self.violation.is_none()
+            && !self.is_forced
             && let Err(message) = self.check_state(slot, raft, is_same_config)
         {
             self.record_violation(raft.id(), message);

@@ -22,6 +22,7 @@ pub mod permissions;
 pub mod progress;
 pub mod quiet_period;
 pub mod quota;
+pub(crate) mod recovered_writes;
 pub(crate) mod renewals;
 pub mod replay;
 pub mod request_rules;

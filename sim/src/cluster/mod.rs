@@ -12,6 +12,7 @@
 //! - `leader_mover`: leadership transfers
 //! - `operator`: membership changes
 //! - `orchestrator`: scaling, lost volumes and stale DNS under automatic membership
+//! - [`recovery`]: quorum loss, and an operator who recovers from it
 //! - [`members`]: all members of a run
 //! - [`sweep`]: crash-point sweep
 //! - [`departure`]: a leader that stops or is removed
@@ -31,6 +32,7 @@ mod orchestrator;
 pub mod partitions;
 pub mod prefix_quotas;
 pub mod read_errors;
+pub mod recovery;
 pub mod renewals;
 mod store_faults;
 pub mod sweep;

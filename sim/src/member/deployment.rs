@@ -1,4 +1,4 @@
-//! Hosts the production agent of `--auto-cluster`: carries its polls, and holds each member's size file.
+//! Hosts the production agent of `--auto-cluster`: carries its polls, and holds each member's files.
 
 use std::io;
 use std::path::Path;
@@ -21,6 +21,7 @@ use crate::random::{chance, pick, rng_for};
 use crate::scenario::options::Options;
 
 pub(crate) const SIZE_FILE: &str = "/size";
+pub(crate) const RECOVERY_FILE: &str = "/recovery";
 pub(crate) const SECRET_FILE: &str = "/secret";
 /// Longer than the agent's timeout.
 const REPORT_DELAY_MILLIS_MAX: u64 = 3_500;
@@ -36,6 +37,8 @@ pub(crate) struct DeploymentState {
     pub(crate) agents: Vec<Option<(Arc<Agent<SimBackend>>, NodeHandle)>>,
     /// The contents of each member's size file.
     pub(crate) sizes: Vec<usize>,
+    /// The contents of each member's recovery file.
+    pub(crate) records: Vec<String>,
     pub(crate) has_backup: bool,
     /// The chance that a report is late, or the archive unreadable.
     pub(crate) fault_per_mille: u64,
@@ -60,6 +63,7 @@ impl Deployment {
         let state = DeploymentState {
             agents: vec![None; slots],
             sizes: vec![size; slots],
+            records: vec![String::new(); slots],
             has_backup: false,
             fault_per_mille: pick(&mut rng, &[0, 30, 200]),
             oracle: AutoClusterOracle { smallest_size: size, ..AutoClusterOracle::default() },
@@ -116,8 +120,11 @@ impl Environment for SimEnvironment {
         Box::pin(async { round_trip.await.unwrap_or_else(|| Err(io::ErrorKind::HostUnreachable.into())) })
     }
 
-    fn read_file(&self, _: &Path) -> IoFuture<Vec<u8>> {
-        Box::pin(std::future::ready(Ok(self.deployment.lock().sizes[self.slot].to_string().into_bytes())))
+    fn read_file(&self, path: &Path) -> IoFuture<Vec<u8>> {
+        let state = self.deployment.lock();
+        let text =
+            if path == RECOVERY_FILE { state.records[self.slot].clone() } else { state.sizes[self.slot].to_string() };
+        Box::pin(std::future::ready(Ok(text.into_bytes())))
     }
 
     fn has_backup(&self) -> IoFuture<bool> {
@@ -136,6 +143,12 @@ impl NodeConfig {
         let agent = Agent::new(config, environment, rng_for(seed, "agent"))?;
         deployment.lock().agents[self.slot] = Some((Arc::clone(&agent), node.clone()));
         Some(agent)
+    }
+
+    pub(crate) fn on_forced(&self) {
+        self.ledger.on_forced();
+        let running = (0..self.net.slot_count()).find(|slot| self.net.server_at(*slot).is_some());
+        self.deployment.iter().for_each(|deployment| deployment.lock().oracle.on_forced(self.slot, running));
     }
 
     pub(crate) fn on_booted(&self, metadata: Metadata) {

@@ -10,7 +10,7 @@ use detcd_services::context::{Network, ServerContext};
 use madsim::runtime::NodeHandle;
 
 use super::backup::SimBucket;
-use super::deployment::{Deployment, SECRET_FILE, SIZE_FILE};
+use super::deployment::{Deployment, RECOVERY_FILE, SECRET_FILE, SIZE_FILE};
 use super::forward::SimForward;
 use super::net::Net;
 use crate::check::Violation;
@@ -80,6 +80,7 @@ impl NodeConfig {
             args.push(format!("--auto-cluster={}", initial_cluster(self.net.slot_count())));
             args.push(format!("--auto-cluster-size-file={SIZE_FILE}"));
             args.push(format!("--auto-cluster-secret-file={SECRET_FILE}"));
+            args.push(format!("--auto-cluster-recovery-file={RECOVERY_FILE}"));
             return args;
         }
         // A member in a spare slot gets different flags when it joins.

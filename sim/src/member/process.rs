@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use detcd_core::integrity::RepairLimit;
 use detcd_io::boot::execute::{BootConfig, BootError, Booted};
+use detcd_io::boot::options::Recovery;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::Consumer;
@@ -244,6 +245,7 @@ pub(crate) async fn run_incarnation(
         Err(Failure::Process(error)) => panic!("unexpected process error without real threads or sockets: {error}"),
     };
     let rejoins = matches!(stopped, start::Stopped::ForRejoin);
+    let is_fenced = matches!(stopped, start::Stopped::ForFence);
     if rejoins
         && let Some(node_config) = node_config
         && let Some(deployment) = &node_config.deployment
@@ -254,7 +256,7 @@ pub(crate) async fn run_incarnation(
     match after_stop(&config, &disk, stopped, incarnation.remove_signal_handler().then_some(())).await {
         Ok(Next::Exit(ExitReason::Signal(()))) => MemberEvent::Stopped,
         Ok(Next::Exit(ExitReason::Removed)) => MemberEvent::Removed,
-        Ok(Next::Restart { .. }) if rejoins => MemberEvent::Rejoining,
+        Ok(Next::Restart { .. }) if rejoins || is_fenced => MemberEvent::Rejoining,
         Ok(Next::Restart { corruption }) => MemberEvent::Restarting { corruption },
         Err(fault) => MemberEvent::Faulted(fault),
     }
@@ -286,6 +288,9 @@ impl Host for Process {
     async fn during(&self, stage: BootStage<'_>) -> Infallible {
         if matches!(stage, BootStage::Loading(boot) if boot.options.assigned.is_some()) {
             self.incarnation.lock_machine().image.forget_removed_files();
+        }
+        if matches!(stage, BootStage::Loading(boot) if boot.options.recovery == Recovery::ForceNewCluster) {
+            self.setup.node_config.iter().for_each(NodeConfig::on_forced);
         }
         // Without a quorum of intact members, no WAL can be repaired. The end of the process restores its bytes.
         while let Some(node_config) = &self.setup.node_config

@@ -9,6 +9,7 @@ mod limits_oracle;
 mod locks;
 mod oracles;
 mod proxy;
+mod recovery;
 mod regressions;
 mod renewals;
 mod repair;
