@@ -197,10 +197,15 @@ pub(super) fn credentials(user: Option<String>, password: Option<String>, prompt
     })
 }
 
-/// Binds a flag to its `ETCDCTL_` environment variable, unless the variable is unset or empty.
+/// Binds a flag to its `ETCDCTL_` environment variable, unless the variable is unset or empty. Otherwise,
+/// `DETCDCTL_` sets a default, which does not conflict with the flag.
 pub(super) fn with_env_var(flag: Arg) -> Arg {
     let name = format!("ETCDCTL_{}", flag.get_long().unwrap_or_default().to_uppercase().replace('-', "_"));
-    if std::env::var_os(&name).is_none_or(|value| value.is_empty()) { flag } else { flag.env(&*name.leak()) }
+    let is_set = |name: &String| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    match [name.clone(), format!("D{name}")].into_iter().find(is_set) {
+        Some(name) => flag.env(&*name.leak()),
+        None => flag,
+    }
 }
 
 /// Rejects a flag that is also set through its environment variable, and warns about unknown variables.
