@@ -18,8 +18,6 @@ clusterSize: 0
 # The base of all resource names. Defaults to RELEASE-detcd, or RELEASE if that contains "detcd".
 # If RELEASE starts with a digit, the default is detcd-RELEASE.
 fullnameOverride: ""
-# For recovery from quorum loss: runs only this pod, such as detcd-1, and removes all other members.
-forceNewCluster: ""
 
 # Fixed at installation.
 persistence:

@@ -45,8 +45,7 @@ class Chart(Test):
             "extraEnv[0].name=A,extraEnv[0].value=1": "schema",
             "extraEnv[0].name=ETCD_AUTO_COMPACTION_MODE": "use the compaction values",
             r"podLabels.app\.kubernetes\.io/name=a": "remove it from podLabels",
-            "fullnameOverride=a,forceNewCluster=a-3": "from a-0 to a-2",
-            "fullnameOverride=a,forceNewCluster=a-1,persistence.enabled=false": "needs persistence",
+            "forceNewCluster=a-1": "run deploy/recover.sh",
             "clusterSize=5": "raise replicas",
             "replicas=2,persistence.enabled=false": "use three",
             "tls.peer.enabled=true": "tls.peer has no certificate",
@@ -67,11 +66,6 @@ class Chart(Test):
 
     def test_release_name_that_starts_with_a_digit_gives_valid_service_names(self) -> None:
         self.assertIn("serviceName: detcd-3scale-members\n", helm("template", "3scale", CHART))
-
-    def test_force_new_cluster_needs_start_ordinals(self) -> None:
-        force = ("template", "detcd", CHART, "--set=forceNewCluster=detcd-1")
-        self.assertIn("use Kubernetes 1.27", helm(*force, "--kube-version=1.26.9", fails=True))
-        self.assertIn("ordinals: {start: 1}", helm(*force, "--kube-version=v1.27.0-eks-1"))
 
     def test_package_has_the_dashboard_and_all_alerts_scoped_to_its_job(self) -> None:
         files = directory()

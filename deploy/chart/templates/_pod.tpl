@@ -41,6 +41,9 @@ securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 env:
   - name: POD
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  {{- range $name, $value := .env }}
+  - {name: {{ $name }}, value: {{ quote $value }}}
+  {{- end }}
   {{- with .Values.extraEnv }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- with .Values.backup.existingSecret }}
 envFrom:

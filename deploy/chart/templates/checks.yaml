@@ -45,16 +45,8 @@
 {{- end }}
 
 {{- $name := include "detcd.name" . }}
-{{- with .Values.forceNewCluster }}
-  {{- if not (regexMatch (printf "^%s-[0-%d]$" $name (sub $size 1)) .) }}
-    {{- fail (printf "forceNewCluster must name a pod from %s-0 to %s-%d" $name $name (sub $size 1)) }}
-  {{- end }}
-  {{- if or (not $.Values.persistence.enabled) $.Values.backup.restore.enabled }}
-    {{- fail "forceNewCluster needs persistence, and cannot be combined with backup.restore" }}
-  {{- end }}
-  {{- if semverCompare "<1.27-0" $.Capabilities.KubeVersion.Version }}
-    {{- fail "forceNewCluster needs StatefulSet start ordinals: use Kubernetes 1.27 or later, or restore a backup" }}
-  {{- end }}
+{{- if .Values.forceNewCluster }}
+  {{- fail (printf "forceNewCluster could lose writes: remove it, and after quorum loss run deploy/recover.sh %s" $name) }}
 {{- end }}
 {{- with (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-membership")).data }}
   {{- if ne .peerUrl (include "detcd.peerUrl" $) }}
@@ -65,9 +57,6 @@
   {{- $members := max .size $ready }}
   {{- if le (mul 2 $replicas) $members }}
     {{- fail (printf "going from %d members to replicas=%d would lose quorum: set clusterSize=%d first, and lower replicas once the surplus pods are unready" $members $replicas $replicas) }}
-  {{- end }}
-  {{- if and $.Values.forceNewCluster $ready }}
-    {{- fail "forceNewCluster would stop a working cluster: unset it, or wait until all pods are unready" }}
   {{- end }}
   {{- if and $.Values.backup.restore.enabled $ready }}
     {{- fail "backup.restore would stop a working cluster: uninstall the release and delete its volumes first" }}

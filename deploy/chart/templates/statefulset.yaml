@@ -22,12 +22,7 @@ metadata:
   {{- include "detcd.metadata" . | nindent 2 }}
 spec:
   serviceName: {{ $name }}-members
-  {{- with .Values.forceNewCluster }}
-  replicas: 1
-  ordinals: {start: {{ trunc -1 . }}}
-  {{- else }}
   replicas: {{ ternary 0 .Values.replicas .Values.backup.restore.enabled }}
-  {{- end }}
   # Bootstrap waits for all initial members.
   podManagementPolicy: Parallel
   selector:
@@ -61,15 +56,8 @@ spec:
             - --name=$(POD)
             # A subdirectory, because Kubernetes controls the mode and owner of the volume root.
             - --data-dir=/var/lib/detcd/data
-            {{- with .Values.forceNewCluster }}
-            - --force-new-cluster
-            - --initial-advertise-peer-urls={{ include "detcd.peerUrl" $ | replace "{n}" (trunc -1 .) }}
-            # A pod with an empty volume must fail instead of bootstrapping.
-            - --initial-cluster-state=existing
-            {{- else }}
             - --auto-cluster={{ $name }}-{n}={{ include "detcd.peerUrl" . }}
             - --auto-cluster-size-file=/etc/detcd/membership/size
-            {{- end }}
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             - --listen-peer-urls={{ ternary "https" "http" $tls.peer.enabled }}://0.0.0.0:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
@@ -93,7 +81,7 @@ spec:
             # Identifies peers by name: the CA may also sign clients, and reverse DNS lags behind pod addresses.
             - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
             - --peer-skip-client-san-verification
-            {{- else if not .Values.forceNewCluster }}
+            {{- else }}
             - --auto-cluster-secret-file=/etc/detcd/join/secret
             {{- end }}
             {{- if .Values.auth.existingSecret }}
@@ -119,9 +107,12 @@ spec:
             httpGet: {path: {{ eq $kind "readiness" | ternary "/readyz" "/livez" }}, port: metrics}
             {{- toYaml $timing | nindent 12 }}
           {{- end }}
-          {{- include "detcd.container" . | nindent 10 }}
+          {{- /* A variable, because an earlier image would reject the flag. */}}
+          {{- $env := dict "ETCD_AUTO_CLUSTER_RECOVERY_FILE" "/etc/detcd/recovery/record" }}
+          {{- include "detcd.container" (dict "Values" .Values "Chart" .Chart "env" $env) | nindent 10 }}
             - {name: data, mountPath: /var/lib/detcd}
             - {name: membership, mountPath: /etc/detcd/membership, readOnly: true}
+            - {name: recovery, mountPath: /etc/detcd/recovery, readOnly: true}
             {{- range $directory, $_ := $secrets }}
             - {name: {{ $directory }}, mountPath: /etc/detcd/{{ $directory }}, readOnly: true}
             {{- end }}
@@ -129,6 +120,9 @@ spec:
         {{- include "detcd.volumes" . | nindent 8 }}
         - name: membership
           configMap: {name: {{ $name }}-membership}
+        # deploy/recover.sh creates it. It is no part of the release, so that a rollback or a sync cannot change it.
+        - name: recovery
+          configMap: {name: {{ $name }}-recovery, optional: true}
         {{- range $directory, $secret := $secrets }}
         - name: {{ $directory }}
           secret: {secretName: {{ quote $secret }}, defaultMode: 0440}
