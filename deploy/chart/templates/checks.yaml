@@ -52,11 +52,24 @@
   {{- if ne .peerUrl (include "detcd.peerUrl" $) }}
     {{- fail "tls.peer.enabled cannot change, because peer URLs are part of the membership: restore a backup into a new release" }}
   {{- end }}
-  {{- /* A pod stays ready until its member is removed. */}}
-  {{- $ready := lookup "apps/v1" "StatefulSet" $.Release.Namespace $name | dig "status" "readyReplicas" 0 | int }}
-  {{- $members := max .size $ready }}
-  {{- if le (mul 2 $replicas) $members }}
-    {{- fail (printf "going from %d members to replicas=%d would lose quorum: set clusterSize=%d first, and lower replicas once the surplus pods are unready" $members $replicas $replicas) }}
+  {{- $current := lookup "apps/v1" "StatefulSet" $.Release.Namespace $name | dig "spec" "replicas" 0 | int }}
+  {{- $ready := 0 }}
+  {{- $kept := 0 }}
+  {{- range $ordinal := until $current }}
+    {{- range lookup "v1" "Pod" $.Release.Namespace (print $name "-" $ordinal) | dig "status" "conditions" list }}
+      {{- if and (eq .type "Ready") (eq .status "True") }}
+        {{- $ready = add1 $ready }}
+        {{- if lt $ordinal $replicas }}{{ $kept = add1 $kept }}{{ end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- if and $current (not $ready) (or (lt $replicas $current) (lt $size (int .size))) }}
+    {{- fail (printf "no pod is ready, and scaling down cannot restore quorum: run deploy/recover.sh %s, or uninstall a release that has never worked" $name) }}
+  {{- end }}
+  {{- /* A pod stays ready until its member is removed. Nothing shows when a member without a pod is. */}}
+  {{- $members := max .size .largestSize $ready }}
+  {{- if and (lt $kept $ready) (le (mul 2 $kept) $members) }}
+    {{- fail (printf "%d ready pods may be no quorum, because the cluster has had %d members: set clusterSize=%d first, and lower replicas once the surplus pods are unready" $kept $members $replicas) }}
   {{- end }}
   {{- if and $.Values.backup.restore.enabled $ready }}
     {{- fail "backup.restore would stop a working cluster: uninstall the release and delete its volumes first" }}

@@ -8,6 +8,8 @@ metadata:
 data:
   size: {{ include "detcd.size" . | quote }}
   {{- /* For checks.yaml, at the next upgrade. */}}
+  {{- $previous := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" dict }}
+  largestSize: {{ max (include "detcd.size" .) $previous.size $previous.largestSize | quote }}
   peerUrl: {{ include "detcd.peerUrl" . | quote }}
 {{- if not (or .Values.tls.peer.enabled .Values.membership.existingSecret) }}
 ---
