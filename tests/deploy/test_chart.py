@@ -115,3 +115,8 @@ class Chart(Test):
             file = directory() / "values.yaml"
             file.write_text(example)
             render(f"--values={file}")
+
+    def test_restore_renders_without_a_release_and_renames_its_job_with_its_flags(self) -> None:
+        restore = (EVERYTHING, "--set=backup.restore.enabled=true")
+        first, second = render(*restore), render(*restore, "--set=backup.restore.extraArgs={--timeline=1}")
+        self.assertEqual([first[name]["kind"] for name in first.keys() - second.keys()], ["Job"])

@@ -20,14 +20,16 @@ spec:
   (printf "--initial-cluster=%s-0=%s" $name $url)
   (print "--initial-advertise-peer-urls=" $url) }}
 {{- $args = concat $args .Values.backup.restore.extraArgs }}
+{{- $spec := include "detcd.backupJob" (dict "root" . "action" "restore" "args" $args "claim" (printf "data-%s-0" $name)) }}
 ---
 # Restores a cluster of one member, which the others then join.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A job is immutable, so a retry with other flags needs another name.
-  name: {{ $name }}-restore-{{ .Release.Revision }}
+  # A job is immutable, so a retry with other flags needs another name. helm template has no revisions.
+  name: {{ $name }}-restore-{{ .Release.IsUpgrade | ternary .Release.Revision (sha256sum $spec | trunc 8) }}
   {{- include "detcd.metadata" . | nindent 2 }}
+    app.kubernetes.io/component: restore
 spec:
-  {{- include "detcd.backupJob" (dict "root" . "action" "restore" "args" $args "claim" (printf "data-%s-0" $name)) | nindent 2 }}
+  {{- $spec | nindent 2 }}
 {{- end }}

@@ -24,8 +24,12 @@
   {{- if and .url .recipients (not .identitySecret) (or .verify.enabled .restore.enabled) }}
     {{- fail "jobs cannot read an encrypted backup: set backup.identitySecret, or disable backup.verify and backup.restore" }}
   {{- end }}
-  {{- if and .restore.enabled (not (and .url $.Values.persistence.enabled $.Release.IsUpgrade)) }}
-    {{- fail "backup.restore needs backup.url, persistence and an installed release: install without it first" }}
+  {{- if and .restore.enabled (not (and .url $.Values.persistence.enabled)) }}
+    {{- fail "backup.restore needs backup.url and persistence" }}
+  {{- end }}
+  {{- /* helm template looks like an installation, but finds nothing. */}}
+  {{- if and .restore.enabled $.Release.IsInstall (lookup "v1" "ServiceAccount" $.Release.Namespace "default") }}
+    {{- fail "backup.restore needs the volumes of an installed release: install without it first" }}
   {{- end }}
 {{- end }}
 
