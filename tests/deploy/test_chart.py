@@ -120,3 +120,6 @@ class Chart(Test):
         restore = (EVERYTHING, "--set=backup.restore.enabled=true")
         first, second = render(*restore), render(*restore, "--set=backup.restore.extraArgs={--timeline=1}")
         self.assertEqual([first[name]["kind"] for name in first.keys() - second.keys()], ["Job"])
+
+    def test_name_that_looks_like_a_boolean_stays_text(self) -> None:
+        self.assertNotRegex(helm("template", CHART, EVERYTHING, "--set=fullnameOverride=on"), "(?m)[:-] on$")

@@ -3,7 +3,24 @@
 {{- $name := contains "detcd" .Release.Name | ternary .Release.Name (print .Release.Name "-detcd") -}}
 {{- /* Unlike a release name, a Service name must start with a letter. */ -}}
 {{- $name = regexMatch "^[0-9]" $name | ternary (print "detcd-" .Release.Name) $name -}}
-{{- .Values.fullnameOverride | default $name | replace "." "-" | trunc 44 | trimAll "-" -}}
+{{- $name = .Values.fullnameOverride | default $name | replace "." "-" -}}
+{{- $short := trunc 44 $name | trimAll "-" -}}
+{{- /* A new name would abandon the volumes. So the first release keeps the short one, and later ones get a hash. */ -}}
+{{- if gt (len $name) 44 -}}
+  {{- $hashed := printf "%s-%s" (trunc 35 $name | trimAll "-") (sha256sum .Release.Name | trunc 8) -}}
+  {{- $owner := include "detcd.owner" (list . $short) -}}
+  {{- if or (include "detcd.owner" (list . $hashed)) (and $owner (ne $owner .Release.Name)) -}}
+    {{- $short = $hashed -}}
+  {{- end -}}
+{{- end -}}
+{{- $short -}}
+{{- end }}
+
+{{/* The release that has the StatefulSet of this name, or else its first volume. */}}
+{{- define "detcd.owner" -}}
+{{- $namespace := (first .).Release.Namespace -}}
+{{- or (lookup "apps/v1" "StatefulSet" $namespace (last .)) (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" (last .)))
+  | dig "metadata" "labels" "app.kubernetes.io/instance" "" -}}
 {{- end }}
 
 {{- define "detcd.domain" -}}

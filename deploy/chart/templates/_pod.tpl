@@ -12,7 +12,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 
 {{- define "detcd.pod" -}}
-serviceAccountName: {{ include "detcd.name" . }}
+serviceAccountName: {{ include "detcd.name" . | quote }}
 automountServiceAccountToken: false
 {{- /* A service named etcd would inject ETCD_ variables, which look like configuration. */}}
 enableServiceLinks: false

@@ -18,7 +18,7 @@ spec:
     - "*.{{ include "detcd.domain" $ }}"
     {{- if eq $port "client" }}
     - "*.{{ include "detcd.domain" $ }}.{{ $manager.clusterDomain }}"
-    - {{ $name }}
+    - {{ $name | quote }}
     - {{ $name }}.{{ $.Release.Namespace }}
     - {{ $name }}.{{ $.Release.Namespace }}.svc
     - {{ $name }}.{{ $.Release.Namespace }}.svc.{{ $manager.clusterDomain }}

@@ -2,7 +2,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "detcd.name" . }}
+  name: {{ include "detcd.name" . | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
 spec:
   maxUnavailable: 1

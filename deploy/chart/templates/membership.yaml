@@ -3,7 +3,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
 data:
   size: {{ include "detcd.size" . | quote }}
@@ -16,7 +16,7 @@ data:
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
 # Members read it only at startup. A tool that renders without cluster access must fail rather than replace it.
 immutable: true

@@ -7,7 +7,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
     {{- with $monitoring.serviceMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
@@ -26,7 +26,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
     {{- with $monitoring.alerts.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:

@@ -2,7 +2,7 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "detcd.name" . }}
+  name: {{ include "detcd.name" . | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
 spec:
   podSelector:

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "detcd.name" . }}
+  name: {{ include "detcd.name" . | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
   {{- with .Values.serviceAccount.annotations }}
   annotations: {{- toYaml . | nindent 4 }}

@@ -19,7 +19,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "detcd.name" . }}
+  name: {{ include "detcd.name" . | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
   {{- with .Values.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}

@@ -18,7 +18,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   {{- include "detcd.metadata" . | nindent 2 }}
 spec:
   serviceName: {{ $name }}-members
