@@ -1,5 +1,11 @@
 # See docs/helm.md.
 
+# A parent chart's imageRegistry, imagePullSecrets, storageClass and defaultStorageClass apply.
+global: {}
+# For all resources. Pods get the labels too.
+commonLabels: {}
+commonAnnotations: {}
+
 image:
   # No image is published. Load this one onto the nodes, or name the copy in your own registry.
   repository: localhost/detcd
@@ -19,7 +25,7 @@ clusterSize: 0
 # If RELEASE starts with a digit, the default is detcd-RELEASE.
 fullnameOverride: ""
 
-# Fixed at installation.
+# Fixed at installation, except for retentionPolicy.
 persistence:
   # If false, the data is lost when a majority of the pods is deleted.
   enabled: true
@@ -27,11 +33,32 @@ persistence:
   size: 10Gi
   # Empty selects the default class, and "-" selects volumes without a class.
   storageClass: ""
+  annotations: {}
+  labels: {}
+  # {whenDeleted: Delete} deletes the volumes on uninstall. whenScaled must be Retain, because a restore stops all pods,
+  # and a quorum may need the volumes of pods that were scaled away.
+  retentionPolicy: {}
+
+# A new cluster starts from this etcd snapshot. It has no effect on an existing cluster.
+initialSnapshot:
+  # /snapshot/FILE, s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME
+  source: ""
+  # A claim that all pods can mount at /snapshot.
+  existingClaim: ""
+  # As backup.existingSecret, which takes precedence.
+  existingSecret: ""
 
 auth:
   # A Secret with the initial password of root. Setting it enables authentication.
   existingSecret: ""
   passwordKey: password
+  # Unlike simple tokens, JWTs stay valid when a member restarts.
+  jwt:
+    # A Secret with the private key.
+    existingSecret: ""
+    key: jwt-token.pem
+    signMethod: RS256
+    ttl: 10m
 
 membership:
   # A Secret whose key "secret", of at least 16 bytes, authorizes joins. Generated if empty. Unused with peer TLS.
@@ -44,6 +71,14 @@ tls:
     existingSecret: ""
     # Requires client certificates signed by ca.crt.
     clientCertAuth: false
+    # A client certificate, which detcdctl uses in the pods.
+    certificate:
+      # Has cert-manager issue it, as the Secret NAME-user-tls.
+      enabled: false
+      # The user name.
+      commonName: root
+      # Instead, a Secret with tls.crt and tls.key.
+      existingSecret: ""
   # Always mTLS. Fixed at installation.
   peer:
     enabled: false
@@ -87,11 +122,17 @@ backup:
     # Flags for detcdutl backup restore, such as --timeline=ID.
     extraArgs: []
 
+# Also nodePort, clusterIP, externalIPs, externalTrafficPolicy, loadBalancerClass, loadBalancerIP,
+# loadBalancerSourceRanges and sessionAffinity. Admit outside clients in networkPolicy.clientsFrom.
 service:
+  # ClusterIP, NodePort or LoadBalancer
   type: ClusterIP
   annotations: {}
 
 serviceAccount:
+  # If false, name an existing one.
+  create: true
+  name: ""
   # For workload identity.
   annotations: {}
 
@@ -136,6 +177,9 @@ topologySpreadConstraints: []
 
 # Further server flags, as --flag=value.
 extraArgs: []
+# Further containers in the members' pods.
+initContainers: []
+sidecars: []
 
 # The remaining values apply to the members and the backup jobs.
 

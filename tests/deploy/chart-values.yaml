@@ -1,14 +1,17 @@
 # Enables every optional part of the chart. Rendered and validated, but never run.
 image: {pullSecrets: [pull], digest: "sha256:0000000000000000000000000000000000000000000000000000000000000000"}
-persistence: {storageClass: fast}
-auth: {existingSecret: root}
+persistence: {storageClass: fast, annotations: {a: b}, retentionPolicy: {whenDeleted: Delete}}
+initialSnapshot: {source: /snapshot/a.db, existingClaim: old}
+commonLabels: {team: a, release: other}
+commonAnnotations: {owner: a}
+auth: {existingSecret: root, jwt: {existingSecret: jwt}}
 tls:
-  client: {enabled: true, clientCertAuth: true}
+  client: {enabled: true, clientCertAuth: true, certificate: {enabled: true}}
   peer: {enabled: true}
   certManager: {issuerRef: {name: ca}, extraDnsNames: [detcd.example]}
 compaction: {mode: revision, retention: 1000000}
 backup: {url: "file:///backup", existingClaim: archive, existingSecret: bucket, recipients: [age1a], identitySecret: age}
-service: {type: NodePort, annotations: {a: b}}
+service: {type: NodePort, nodePort: 32379, externalTrafficPolicy: Local, annotations: {a: b}}
 serviceAccount: {annotations: {a: b}}
 monitoring:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}

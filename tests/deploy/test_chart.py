@@ -123,3 +123,29 @@ class Chart(Test):
 
     def test_name_that_looks_like_a_boolean_stays_text(self) -> None:
         self.assertNotRegex(helm("template", CHART, EVERYTHING, "--set=fullnameOverride=on"), "(?m)[:-] on$")
+
+    def test_common_labels_and_annotations_reach_every_resource(self) -> None:
+        items = render(EVERYTHING)
+        for item in items.values():
+            self.assertEqual((item["metadata"]["labels"]["team"], item["metadata"]["annotations"]["owner"]), ("a", "a"))
+        self.assertEqual(items["ServiceMonitor/detcd"]["metadata"]["labels"]["release"], "prometheus")
+        self.assertEqual(items["Service/detcd"]["spec"]["ports"][0]["nodePort"], 32379)
+
+    def test_global_values_containers_and_an_existing_service_account_reach_the_pod(self) -> None:
+        items = render(
+            '--set-json=global={"imageRegistry":"r.example","imagePullSecrets":["a",{"name":"b"}],"storageClass":"c"}',
+            "--set=serviceAccount.create=false,serviceAccount.name=own,initContainers[0].name=i,sidecars[0].name=s",
+        )
+        spec = items["StatefulSet/detcd"]["spec"]
+        pod = spec["template"]["spec"]
+        self.assertRegex(pod["containers"][0]["image"], "^r.example/detcd:")
+        names = [item["name"] for field in ("imagePullSecrets", "initContainers", "containers") for item in pod[field]]
+        self.assertEqual(names, ["a", "b", "i", "detcd", "s"])
+        self.assertEqual(spec["volumeClaimTemplates"][0]["spec"]["storageClassName"], "c")
+        self.assertEqual(pod["serviceAccountName"], "own")
+        self.assertNotIn("ServiceAccount", [item["kind"] for item in items.values()])
+
+    def test_reused_values_of_an_earlier_chart_render(self) -> None:
+        newer = "global commonLabels commonAnnotations initialSnapshot auth.jwt tls.client.certificate serviceAccount.create"
+        base = "--set=membership.existingSecret=a,forceNewCluster="
+        self.assertEqual(render(base, *(f"--set={name}=null" for name in newer.split())), render(base))

@@ -49,10 +49,24 @@ app.kubernetes.io/component: member
 
 {{/* Ends inside the labels, so that a caller can add more. */}}
 {{- define "detcd.metadata" -}}
+{{ include "detcd.metadataWith" (list . dict dict) }}
+{{- end }}
+
+{{/* Takes the root, annotations and labels. */}}
+{{- define "detcd.metadataWith" -}}
+{{- $annotations := index . 1 | default dict }}
+{{- $labels := index . 2 | default dict }}
+{{- with first . -}}
 namespace: {{ .Release.Namespace | quote }}
+{{- with merge dict $annotations (.Values.commonAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
 labels:
   {{- include "detcd.releaseLabels" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-  app.kubernetes.io/managed-by: {{ .Release.Service }}
-  helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+  {{- $own := dict
+    "app.kubernetes.io/version" .Chart.AppVersion
+    "app.kubernetes.io/managed-by" .Release.Service
+    "helm.sh/chart" (print .Chart.Name "-" .Chart.Version | replace "+" "_") }}
+  {{- merge dict $labels (.Values.commonLabels | default dict) $own | toYaml | nindent 2 }}
+{{- end }}
 {{- end }}

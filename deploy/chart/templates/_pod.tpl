@@ -5,22 +5,22 @@
 labels:
   {{- include "detcd.releaseLabels" $root | nindent 2 }}
   app.kubernetes.io/component: {{ .component }}
-  {{- with $root.Values.podLabels }}{{ toYaml . | nindent 2 }}{{ end }}
+  {{- with merge dict ($root.Values.podLabels | default dict) ($root.Values.commonLabels | default dict) }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- with $root.Values.podAnnotations }}
 annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
 {{- define "detcd.pod" -}}
-serviceAccountName: {{ include "detcd.name" . | quote }}
+serviceAccountName: {{ .Values.serviceAccount.name | default (dig "create" true .Values.serviceAccount | ternary (include "detcd.name" .) "default") | quote }}
 automountServiceAccountToken: false
 {{- /* A service named etcd would inject ETCD_ variables, which look like configuration. */}}
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- with .Values.image.pullSecrets }}
+{{- with concat (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
 imagePullSecrets:
   {{- range . }}
-  - name: {{ quote . }}
+  - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
   {{- end }}
 {{- end }}
 {{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
@@ -33,7 +33,12 @@ imagePullSecrets:
 {{/* Ends inside the volume mounts, so that a caller can add more. */}}
 {{- define "detcd.container" -}}
 {{- $image := .Values.image -}}
-image: "{{ $image.repository }}{{ with $image.digest }}@{{ . }}{{ else }}:{{ $image.tag | default .Chart.AppVersion | toJson | trimAll "\"" }}{{ end }}"
+{{- $repository := $image.repository -}}
+{{- /* A repository that names its own registry keeps it. */ -}}
+{{- if and (.Values.global).imageRegistry (not (regexMatch "^[^/]*[.:][^/]*/" $repository)) -}}
+  {{- $repository = print (trimSuffix "/" .Values.global.imageRegistry) "/" (trimPrefix "localhost/" $repository) -}}
+{{- end -}}
+image: "{{ $repository }}{{ with $image.digest }}@{{ . }}{{ else }}:{{ $image.tag | default .Chart.AppVersion | toJson | trimAll "\"" }}{{ end }}"
 imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 resources: {{- toYaml .Values.resources | nindent 2 }}
@@ -45,9 +50,11 @@ env:
   - {name: {{ $name }}, value: {{ quote $value }}}
   {{- end }}
   {{- with .Values.extraEnv }}{{ toYaml . | nindent 2 }}{{ end }}
-{{- with .Values.backup.existingSecret }}
+{{- with list (.Values.initialSnapshot).existingSecret .Values.backup.existingSecret | compact | uniq }}
 envFrom:
+  {{- range . }}
   - secretRef: {name: {{ quote . }}}
+  {{- end }}
 {{- end }}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}

@@ -27,3 +27,20 @@ spec:
     {{- end }}
 {{- end }}
 {{- end }}
+{{- with .Values.tls.client.certificate }}
+{{- if and .enabled (not .existingSecret) }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-user
+  {{- include "detcd.metadata" $ | nindent 2 }}
+spec:
+  secretName: {{ $name }}-user-tls
+  issuerRef: {{- toYaml $manager.issuerRef | nindent 4 }}
+  duration: {{ $manager.duration }}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, client auth]
+  commonName: {{ .commonName | default "root" | quote }}
+{{- end }}
+{{- end }}

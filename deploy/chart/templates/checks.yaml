@@ -17,6 +17,18 @@
   {{- end }}
 {{- end }}
 
+{{- with .Values.tls.client }}
+  {{- if and (.certificate).enabled (not (and .enabled (or .certificate.existingSecret $.Values.tls.certManager.issuerRef.name))) }}
+    {{- fail "tls.client.certificate needs tls.client.enabled, and its existingSecret or tls.certManager.issuerRef.name" }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.initialSnapshot }}
+  {{- if and (or .existingClaim .existingSecret) (not .source) }}
+    {{- fail "the cluster would start empty: set initialSnapshot.source, or remove the other initialSnapshot values" }}
+  {{- end }}
+{{- end }}
+
 {{- with .Values.backup }}
   {{- if and (hasPrefix "file:" .url) (not .existingClaim) }}
     {{- fail "a file: backup needs a volume that all members share: set backup.existingClaim" }}
@@ -43,8 +55,8 @@
   {{- end }}
 {{- end }}
 {{- range $label, $_ := include "detcd.selector" . | fromYaml }}
-  {{- if hasKey ($.Values.podLabels | default dict) $label }}
-    {{- fail (printf "the chart selects its pods by %s: remove it from podLabels" $label) }}
+  {{- if or (hasKey ($.Values.podLabels | default dict) $label) (hasKey ($.Values.commonLabels | default dict) $label) }}
+    {{- fail (printf "the chart selects its pods by %s: remove it from podLabels and commonLabels" $label) }}
   {{- end }}
 {{- end }}
 

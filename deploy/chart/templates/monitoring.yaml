@@ -8,8 +8,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name | quote }}
-  {{- include "detcd.metadata" . | nindent 2 }}
-    {{- with $monitoring.serviceMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "detcd.metadataWith" (list . dict $monitoring.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "detcd.selector" . | nindent 6 }}
@@ -27,8 +26,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name | quote }}
-  {{- include "detcd.metadata" . | nindent 2 }}
-    {{- with $monitoring.alerts.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "detcd.metadataWith" (list . dict $monitoring.alerts.labels) | nindent 2 }}
 spec:
   {{- .Files.Get "files/alerts.yml" | replace `job=~".*etcd.*"` (printf "job=%q" $job) | fromYaml | toYaml | nindent 2 }}
 {{- end }}
@@ -38,8 +36,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard
-  {{- include "detcd.metadata" . | nindent 2 }}
-    {{- with $monitoring.dashboard.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "detcd.metadataWith" (list . dict $monitoring.dashboard.labels) | nindent 2 }}
 data:
   detcd.json: {{ .Files.Get "files/dashboard.json" | quote }}
 {{- end }}

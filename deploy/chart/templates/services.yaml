@@ -20,12 +20,11 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "detcd.name" . | quote }}
-  {{- include "detcd.metadata" . | nindent 2 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "detcd.metadataWith" (list . .Values.service.annotations dict) | nindent 2 }}
 spec:
-  type: {{ .Values.service.type }}
+  {{- range $field, $value := omit .Values.service "annotations" "nodePort" }}
+  {{- if $value }}{{ dict $field $value | toYaml | nindent 2 }}{{ end }}
+  {{- end }}
   selector: {{- include "detcd.selector" . | nindent 4 }}
   ports:
-    - {name: client, port: 2379}
+    - {name: client, port: 2379{{ with .Values.service.nodePort }}, nodePort: {{ . }}{{ end }}}

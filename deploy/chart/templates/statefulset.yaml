@@ -12,6 +12,12 @@
 {{- if not $tls.peer.enabled }}
   {{- $_ := set $secrets "join" (.Values.membership.existingSecret | default (print $name "-membership")) }}
 {{- end }}
+{{- if or ($tls.client.certificate).enabled ($tls.client.certificate).existingSecret }}
+  {{- $_ := set $secrets "user" ($tls.client.certificate.existingSecret | default (print $name "-user-tls")) }}
+{{- end }}
+{{- with (.Values.auth.jwt).existingSecret }}
+  {{- $_ := set $secrets "jwt" . }}
+{{- end }}
 {{- with .Values.auth.existingSecret }}
   {{- $_ := set $secrets "root" . }}
 {{- end -}}
@@ -23,6 +29,9 @@ metadata:
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ ternary 0 .Values.replicas .Values.backup.restore.enabled }}
+  {{- with .Values.persistence.retentionPolicy }}
+  persistentVolumeClaimRetentionPolicy: {{- toYaml . | nindent 4 }}
+  {{- end }}
   # Bootstrap waits for all initial members.
   podManagementPolicy: Parallel
   selector:
@@ -49,6 +58,9 @@ spec:
               podAffinityTerm: {{- toYaml $term | nindent 16 }}
           {{- else }} {}
           {{- end }}
+      {{- with .Values.initContainers }}
+      initContainers: {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: detcd
           command: [detcd]
@@ -87,6 +99,12 @@ spec:
             {{- if .Values.auth.existingSecret }}
             - --initial-root-password-file=/etc/detcd/root/{{ .Values.auth.passwordKey }}
             {{- end }}
+            {{- with and $secrets.jwt .Values.auth.jwt }}
+            - --auth-token=jwt,priv-key=/etc/detcd/jwt/{{ .key | default "jwt-token.pem" }},sign-method={{ .signMethod | default "RS256" }},ttl={{ .ttl | default "10m" }}
+            {{- end }}
+            {{- with (.Values.initialSnapshot).source }}
+            - {{ print "--auto-cluster-initial-snapshot=" . | quote }}
+            {{- end }}
             {{- if .Values.backup.url }}
             - {{ print "--backup-url=" .Values.backup.url | quote }}
             - --backup-interval={{ .Values.backup.interval }}
@@ -109,6 +127,12 @@ spec:
           {{- end }}
           {{- /* A variable, because an earlier image would reject the flag. */}}
           {{- $env := dict "ETCD_AUTO_CLUSTER_RECOVERY_FILE" "/etc/detcd/recovery/record" }}
+          {{- if $tls.client.enabled }}
+            {{- $env = merge $env (dict "DETCDCTL_ENDPOINTS" "https://localhost:2379" "DETCDCTL_CACERT" "/etc/detcd/client/ca.crt") }}
+            {{- if $secrets.user }}
+              {{- $env = merge $env (dict "DETCDCTL_CERT" "/etc/detcd/user/tls.crt" "DETCDCTL_KEY" "/etc/detcd/user/tls.key") }}
+            {{- end }}
+          {{- end }}
           {{- include "detcd.container" (dict "Values" .Values "Chart" .Chart "env" $env) | nindent 10 }}
             - {name: data, mountPath: /var/lib/detcd}
             - {name: membership, mountPath: /etc/detcd/membership, readOnly: true}
@@ -116,7 +140,15 @@ spec:
             {{- range $directory, $_ := $secrets }}
             - {name: {{ $directory }}, mountPath: /etc/detcd/{{ $directory }}, readOnly: true}
             {{- end }}
+            {{- if (.Values.initialSnapshot).existingClaim }}
+            - {name: snapshot, mountPath: /snapshot, readOnly: true}
+            {{- end }}
+        {{- with .Values.sidecars }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
+        {{- with (.Values.initialSnapshot).existingClaim }}
+        - name: snapshot
+          persistentVolumeClaim: {claimName: {{ quote . }}, readOnly: true}
+        {{- end }}
         {{- include "detcd.volumes" . | nindent 8 }}
         - name: membership
           configMap: {name: {{ $name }}-membership}
@@ -135,9 +167,17 @@ spec:
       kind: PersistentVolumeClaim
       metadata:
         name: data
+        {{- range $field, $value := pick .Values.persistence "annotations" "labels" }}
+        {{- if $value }}{{ dict $field $value | toYaml | nindent 8 }}{{ end }}
+        {{- end }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
+        {{- $global := (.Values.global).storageClass | default (.Values.global).defaultStorageClass }}
+        {{- /* The class is immutable, so a global one applies only to a new release. */}}
+        {{- range lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "volumeClaimTemplates" list }}
+          {{- $global = hasKey .spec "storageClassName" | ternary (.spec.storageClassName | default "-") "" }}
+        {{- end }}
+        {{- with .Values.persistence.storageClass | default $global }}
         storageClassName: {{ eq . "-" | ternary "" . | quote }}
         {{- end }}
         resources:
