@@ -5,14 +5,13 @@ import json
 import ssl
 from typing import Any
 
-from harness import DEPLOY, READY, TIMEOUT, Test, directory, require, run, wait_until
+from harness import READY, TIMEOUT, Test, directory, require, run, wait_until
 
 require("kubectl", "kube-apiserver", "openssl")
 
 Object = dict[str, Any]
 NAMESPACE = "shop"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
-CONTROLLERS = "statefulset,job,endpointslice,disruption,garbagecollector,persistentvolume-binder,pvc-protection"
 
 
 class Stale(Exception):
@@ -52,12 +51,6 @@ class ControlPlane:
         labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
         self.request("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
 
-    def start_controllers(self) -> None:
-        require("kube-controller-manager", "kube-scheduler")
-        flags = [self.kubeconfig, "--leader-elect=false", "--secure-port=0"]
-        self.test.start("kube-controller-manager", *flags, f"--controllers={CONTROLLERS}")
-        self.test.start("kube-scheduler", *flags)
-
     def request(self, method: str, path: str, body: Object | None = None) -> Object:
         connection = http.client.HTTPSConnection("localhost", 6443, context=self.tls, timeout=TIMEOUT)
         try:
@@ -80,11 +73,3 @@ class ControlPlane:
     def helm(self, *args: object, fails: bool = False) -> str:
         require("helm")
         return run("env", f"HOME={self.files}", "helm", self.kubeconfig, *args, fails=fails)
-
-    def upgrade(self, *values: str, fails: bool = False) -> str:
-        """Install or upgrade the release `detcd`, keeping its other values."""
-        flags = [f"--set={value}" for value in values]
-        return self.helm("upgrade", "--install", "--reuse-values", "detcd", DEPLOY / "chart", *flags, fails=fails)
-
-    def create_secret(self, name: str, data: dict[str, str]) -> None:
-        self.request("POST", f"{CORE}/secrets", {"metadata": {"name": name}, "stringData": data})

@@ -1,19 +1,17 @@
-"""Writes unique keys through a service's endpoints, and remembers which writes were acknowledged."""
+"""Writes unique keys through a Service, and remembers which writes were acknowledged."""
 
 import base64
 import contextlib
 import http.client
 import json
-import random
 import socket
 import ssl
 import threading
+import time
 import uuid
+from typing import Any
 
-from control_plane import NAMESPACE, Object
-from kubelet import Kubelet
-
-WRITERS = 3
+ERRORS = (OSError, http.client.HTTPException)
 
 
 def encode(text: str) -> str:
@@ -21,55 +19,52 @@ def encode(text: str) -> str:
 
 
 class Load:
-    def __init__(self, kubelet: Kubelet, tls: ssl.SSLContext | None = None, password: str = "") -> None:
-        self.kubelet, self.tls, self.password = kubelet, tls, password
-        # Maps each key, which is also its value, to its revision.
+    def __init__(self) -> None:
+        self.tls: ssl.SSLContext | None = None
+        self.token = ""
+        # Maps each key to its revision.
         self.acknowledged: dict[str, str] = {}
-        self.stopping = threading.Event()
-        self.writers = [kubelet.threads.submit(self.write) for _ in range(WRITERS)]
-        kubelet.api.test.addCleanup(self.stop)
+        self.times: list[float] = []
+        self.writers: list[threading.Thread] = []
+
+    def start(self, address: str) -> None:
+        self.stop()
+        self.writers = [threading.Thread(target=self.write, args=(address,)) for _ in range(2)]
+        for writer in self.writers:
+            writer.start()
 
     def stop(self) -> None:
-        self.stopping.set()
-        for writer in self.writers:
-            writer.result()
+        writers, self.writers = self.writers, []
+        for writer in writers:
+            writer.join()
 
-    def post(self, address: str, path: str, body: Object, token: str = "", seconds: float = 3) -> Object:
+    def post(self, address: str, path: str, body: object, seconds: float = 10) -> Any:
         with contextlib.closing(http.client.HTTPConnection(address)) as connection:
             connection.sock = socket.create_connection((address, 2379), seconds)
             if self.tls:
-                connection.sock = self.tls.wrap_socket(connection.sock, server_hostname=f"detcd.{NAMESPACE}.svc")
-            connection.request("POST", f"/v3/{path}", json.dumps(body), {"Authorization": token} if token else {})
+                connection.sock = self.tls.wrap_socket(connection.sock, server_hostname="detcd")
+            headers = {"Authorization": self.token} if self.token else {}
+            connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
             response = connection.getresponse()
             if response.status != 200:
                 raise http.client.HTTPException(response.read().decode())
-            result: Object = json.load(response)
-            return result
+            return json.load(response)
 
-    def log_in(self, address: str) -> str:
-        login = {"name": "root", "password": self.password}
-        return self.password and self.post(address, "auth/authenticate", login, seconds=30)["token"]
-
-    def write(self) -> None:
-        tokens: dict[str, str] = {}
-        while not self.stopping.wait(0.05):
-            if addresses := self.kubelet.endpoints.get("detcd"):
-                address, key = random.choice(addresses), encode(f"load/{uuid.uuid4()}")
-                try:
-                    token = tokens[address] = tokens.get(address) or self.log_in(address)
-                    response = self.post(address, "kv/put", {"key": key, "value": key}, token)
-                    self.acknowledged[key] = response["header"]["revision"]
-                except (OSError, http.client.HTTPException):
-                    tokens.pop(address, None)
+    def write(self, address: str) -> None:
+        while self.writers:
+            time.sleep(0.2)
+            key = f"load/{uuid.uuid4()}"
+            with contextlib.suppress(*ERRORS):
+                self.acknowledged[key] = self.post(address, "kv/put", {"key": encode(key)}, 0.5)["header"]["revision"]
+                self.times.append(time.monotonic())
 
     def verify(self, address: str) -> bool:
         """Assert that a member has every acknowledged write. Returns False if it does not respond."""
-        expected = self.acknowledged.copy()
-        request = {"key": encode("load/"), "range_end": encode("load0")}
+        expected = {(encode(key), revision) for key, revision in self.acknowledged.copy().items()}
         try:
-            rows = self.post(address, "kv/range", request, self.log_in(address), seconds=30).get("kvs", [])
-        except (OSError, http.client.HTTPException):
+            response = self.post(address, "kv/range", {"key": encode("load/"), "range_end": encode("load0")})
+        except ERRORS:
             return False
-        lost = expected.items() - {(row["value"], row["mod_revision"]) for row in rows}
+        lost = expected - {(row["key"], row["mod_revision"]) for row in response.get("kvs", [])}
         assert not lost, f"{address} lacks {len(lost)} of {len(expected)} acknowledged writes"
         return True

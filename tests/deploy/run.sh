@@ -14,7 +14,7 @@ shift
 if [ $# = 0 ]; then
     set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
     if hash helm kube-apiserver 2>/dev/null; then
-        set -- "$@" chart chart-pods ${CRDS:+chart-crds}
+        set -- "$@" chart ${CRDS:+chart-crds}
     else
         echo 'skipping the Helm chart, which needs helm and kube-apiserver' >&2
     fi
@@ -51,6 +51,10 @@ failed=()
 cd "$here"
 for part; do
     echo "== $part"
+    if [ "$part" = chart-pods ]; then
+        node/test.sh "$BUILT" || failed+=("$part")
+        continue
+    fi
     unshare --net --mount --uts --ipc --pid --kill-child --mount-proc \
         python3 -m unittest --verbose ${ONLY:+-k "$ONLY"} "test_${part//-/_}" &
     wait $! || failed+=("$part")

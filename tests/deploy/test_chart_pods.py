@@ -1,250 +1,256 @@
-"""Installs the chart with Helm on a real control plane, and operates the cluster under load."""
+"""Runs the manual's commands, and known mistakes, under a real kubelet and a load."""
 
+import hashlib
+import http.server
 import json
 import ssl
 import sys
+import threading
 import time
-from collections.abc import Callable
-from pathlib import Path
 
 import yaml
-from control_plane import CORE, NAMESPACE, ControlPlane
-from harness import DEPLOY, HERE, Test, directory, run, wait_until
-from kubelet import Kubelet, Pod
-from load import Load
-from test_kubernetes import setUpModule as create_bridge
+from chart_release import ROOT, SMALL, ReleaseTest, manual, wait
 
-PASSWORD = "a $(quoted) 'password'"
-
-
-def setUpModule() -> None:
-    create_bridge()
+GOLDEN = ROOT / "tests/golden/etcd/version-3.6"
+# A snapshot is etcd's database, followed by its checksum.
+DATABASE = (GOLDEN / "member/snap/db").read_bytes()
+SNAPSHOT = DATABASE + hashlib.sha256(DATABASE).digest()
 
 
-def create_certificate(path: Path, subject: str, *extensions: str) -> None:
-    """Write `path`.crt and `path`.key, signed by the `ca` beside them."""
-    args = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc", "-subj", subject]
-    if path.name != "ca":
-        args += ["-CA", f"{path.parent}/ca.crt", "-CAkey", f"{path.parent}/ca.key"]
-        extensions += ("basicConstraints=CA:FALSE",)
-    args += [word for extension in extensions for word in ("-addext", extension)]
-    run("openssl", "req", "-x509", "-keyout", f"{path}.key", "-out", f"{path}.crt", *args)
+class Recovery(ReleaseTest):
+    def test_volumes_that_return_during_a_recovery_lose_nothing(self) -> None:
+        self.install(3)
+        self.assertIn("has quorum", self.recover("n"))
+        self.detach(0, 2)
+        self.wait_for_outage()
+        returning = threading.Timer(20, self.attach, (0, 2))
+        returning.start()
+        self.recover()
+        returning.join()
+        self.settle(3)
 
-
-class ChartPods(Test):
-    load: Load
-
-    def setUp(self) -> None:
-        self.api = ControlPlane(self)
-        self.kubelet = Kubelet(self.api)
-        self.api.start_controllers()
-        self.client_flags: list[str] = []
-
-    def wait(self, what: str, condition: Callable[[], object]) -> None:
-        def check() -> object:
-            # Frequent API requests would starve the members on a small machine.
-            time.sleep(0.4)
-            self.kubelet.check()
-            return condition()
-
-        wait_until(what, check)
-
-    def pod(self, ordinal: int) -> Pod:
-        return self.kubelet.by_name()[f"detcd-{ordinal}"]
-
-    def members(self) -> dict[str, int]:
-        """The voters' IDs by name, and any other member's under "joining". Empty if the request fails."""
-        output = run(*self.pod(0).enter(), "detcdctl", *self.client_flags, "member", "list", "-w=json", fails=None)
-        members = json.loads(output)["members"] if output.startswith('{"header"') else []
-        return {"joining" if row.get("isLearner") else row.get("name", "joining"): row["ID"] for row in members}
-
-    def is_rolled_out(self, size: int) -> bool:
-        item = self.api.request("GET", f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/detcd")
-        status = item["status"]
-        return bool(
-            status.get("observedGeneration") == item["metadata"]["generation"]
-            and status.get("updatedReplicas") == status["replicas"] == item["spec"]["replicas"]
-            and status.get("readyReplicas") == len(self.kubelet.endpoints.get("detcd", [])) == size
-        )
-
-    def settle(self, step: str, size: int) -> dict[str, int]:
-        """Wait for `size` voters and further writes, and check each voter's data. Returns the member IDs."""
-        # The timeout applies to each step of a rolling update.
-        while not self.is_rolled_out(size):
-            pods = self.kubelet.by_name()
-            self.wait(f"{size} pods are ready", lambda: self.is_rolled_out(size) or self.kubelet.by_name() != pods)
-        self.wait(f"there are {size} voters", lambda: set(self.members()) == {f"detcd-{n}" for n in range(size)})
-        count = len(self.load.acknowledged) + 30
-        self.wait("writes succeed", lambda: len(self.load.acknowledged) > count or self.load.stopping.is_set())
-        self.wait("all respond", lambda: all(self.load.verify(self.pod(n).address) for n in range(size)))
-        print(f"\n  {step}: {size} of {size} have all {len(self.load.acknowledged)} writes", end=" ", file=sys.stderr)
-        return self.members()
-
-    def lose_volumes(self, *ordinals: int) -> None:
-        pods = [self.pod(ordinal) for ordinal in ordinals]
-        for pod in pods:
-            pod.is_terminating = True
-        self.api.kubectl("delete", "--wait=false", *(kind + pod.name for pod in pods for kind in ("pvc/data-", "pod/")))
-        for pod in pods:
-            pod.process.kill()
-        for pod in pods:
-            self.wait("the pod is replaced", lambda: self.kubelet.by_name().get(pod.name, pod) is not pod)
-
-    def uninstall(self) -> None:
-        self.api.helm("uninstall", "detcd")
-        self.wait("all pods are gone", lambda: not self.kubelet.pods)
-
-    def test_scaling_lost_volume_and_upgrade_keep_every_write(self) -> None:
-        self.load = Load(self.kubelet)
-        self.api.upgrade("antiAffinity.mode=required")
-        self.settle("install", 3)
-        initial_pods = [self.pod(n) for n in range(3)]
-        self.api.upgrade("replicas=5")
-        first = self.settle("scale up", 5)
-        self.assertEqual(len({self.pod(n).spec["nodeName"] for n in range(5)}), 5)
-        leftover = self.pod(4).volumes["data"]
-        # The usual order in Kubernetes: the pods are gone before any member sees the new size.
-        self.kubelet.updates_volumes = False
-        self.api.upgrade("replicas=3")
-        self.wait("two pods are gone", lambda: len(self.kubelet.pods) == 3)
-        self.kubelet.updates_volumes = True
-        self.settle("scale down", 3)
-        self.assertTrue(any(leftover.glob("data/member/wal/*.wal")))
-        self.api.upgrade("replicas=5")
-        second = self.settle("scale up on leftover volumes", 5)
-        self.assertEqual(self.pod(4).volumes["data"], leftover)
-        self.assertEqual({name for name in first if first[name] != second[name]}, {"detcd-3", "detcd-4"})
-        self.assertEqual([self.pod(n) for n in range(3)], initial_pods, "scaling restarted a pod")
-
-        self.lose_volumes(0)
-        third = self.settle("lose a volume", 5)
-        self.assertEqual({name for name in third if second[name] != third[name]}, {"detcd-0"})
-        self.api.upgrade("image.tag=next", "compaction.mode=revision", "compaction.retention=1000000")
-        self.assertEqual(self.settle("upgrade", 5), third)
-        self.assertEqual({self.pod(n).container["image"] for n in range(5)}, {"localhost/detcd:next"})
-        self.uninstall()
-        self.api.upgrade("replicas=5")
-        self.assertEqual(self.settle("reinstall", 5), third)
-
-    def test_guards_and_disruption_budget_keep_quorum(self) -> None:
-        self.load = Load(self.kubelet)
-        self.api.helm("install", "detcd", DEPLOY / "chart", "--set=persistence.enabled=false", "--wait")
-        self.settle("install without persistence", 3)
-        self.assertIn("set clusterSize=1 first", self.api.upgrade("replicas=1", fails=True))
-        self.assertIn("cannot change", self.api.upgrade("tls.peer.enabled=true,tls.peer.existingSecret=a", fails=True))
-        self.api.request("POST", f"{CORE}/pods/detcd-2/eviction", {"metadata": {"name": "detcd-2"}})
-        with self.assertRaisesRegex(AssertionError, "disruption budget"):
-            self.api.request("POST", f"{CORE}/pods/detcd-1/eviction", {"metadata": {"name": "detcd-1"}})
-        self.wait("the pod is evicted", lambda: not self.is_rolled_out(3))
-        self.settle("evict", 3)
-        self.api.upgrade("image.tag=next")
-        self.settle("upgrade, which replaces every volume", 3)
-        self.api.upgrade("clusterSize=1")
-        self.settle("remove members", 1)
-        self.api.upgrade("replicas=1", "clusterSize=0")
-        self.settle("remove their pods", 1)
-
-    def test_survivor_of_quorum_loss_becomes_a_new_cluster(self) -> None:
-        self.load = Load(self.kubelet)
-        self.api.upgrade("replicas=3")
-        self.settle("install", 3)
-        self.assertIn("would stop a working cluster", self.api.upgrade("forceNewCluster=detcd-1", fails=True))
-        self.lose_quorum_and_recover()
-
-    def lose_quorum_and_recover(self) -> None:
-        # Only the writes that have reached the survivor are recoverable.
+    def test_quorum_that_returns_later_is_fenced_and_keeps_its_writes(self) -> None:
+        self.install(3)
         self.load.stop()
-        before = self.settle("stop the load", 3)
-        self.lose_volumes(0, 2)
-        status = ("get", "statefulset/detcd", "-o=jsonpath={.status.readyReplicas}")
-        self.wait("no pod is ready", lambda: not self.api.kubectl(*status))
-        self.api.helm("upgrade", "detcd", DEPLOY / "chart", "--reuse-values", "--set=forceNewCluster=detcd-1", "--wait")
-        self.api.upgrade("forceNewCluster=")
-        self.api.kubectl("delete", "pod/detcd-1")
-        after = self.settle("force a new cluster", 3)
-        self.assertEqual({name for name in after if before[name] == after[name]}, {"detcd-1"})
+        self.detach(1)
+        self.sh("kubectl exec detcd-0 -- detcdctl put only-on-two-volumes value")
+        self.detach(0, 2)
+        self.attach(1)
+        self.wait_for_log(1, "starting")
+        self.load.start(self.service())
+        self.assertIn("2 of 3 voters are missing", self.recover())
+        self.settle(1)
+        self.detach(1)
+        self.attach(0, 2)
+        for ordinal in (0, 2):
+            self.wait_for_log(ordinal, "fenced by recovery")
+        self.attach(1)
+        self.settle(3)
+        self.assertIn("only-on-two-volumes", self.sh(manual("disaster-recovery.md", "Read data that was set aside")[0]))
 
-    def issue_certificates(self, files: Path) -> None:
-        """Create the Secrets that cert-manager would create for the chart's Certificates."""
-        values = "--set=tls.client.enabled=true,tls.peer.enabled=true,tls.certManager.issuerRef.name=ca"
-        output = self.api.helm("template", "detcd", DEPLOY / "chart", values, "-s", "templates/certificates.yaml")
-        for item in yaml.safe_load_all(output[output.index("---") :]):
+    def test_neither_scaling_down_nor_a_rollback_harms_the_last_copy(self) -> None:
+        self.install(3)
+        self.load.stop()
+        self.lose_volumes(0, 1)
+        self.wait_for_log(0, "detcd-2 has data")
+        self.wait_for_outage()
+        self.load.start(self.service())
+        self.assertIn("run deploy/recover.sh", self.upgrade("clusterSize=1", fails=True))
+        # Argo CD skips that check.
+        resize = """kubectl patch configmap/detcd-membership -p '{"data":{"size":"%d"}}'"""
+        self.sh(resize % 1)
+        self.detach(2)
+        self.sh("kubectl delete pod detcd-0")
+        self.wait_for_log(0, "has seen a cluster")
+        self.sh(resize % 3)
+        self.attach(2)
+        self.wait_for_log(2, "starting")
+        self.assertIn("Best survivor: detcd-2", self.recover())
+        members = self.settle(3)
+        self.upgrade("commonAnnotations.a=b")
+        self.sh("helm rollback detcd 1; kubectl delete pod detcd-2")
+        self.assertEqual(self.settle(3), members)
+
+    def test_newest_of_two_survivors_is_forced(self) -> None:
+        before = self.install(5)
+        self.detach(0)
+        self.wait_for_writes()
+        self.load.stop()
+        self.lose_volumes(2, 3, 4)
+        self.wait_for_outage()
+        self.attach(0)
+        self.wait_for_log(0, "starting")
+        self.assertIn("this fence is withdrawn", self.recover("n"))
+        self.assertIn("Best survivor: detcd-1", self.recover())
+        self.assertEqual(self.settle(5).items() & before.items(), {("detcd-1", before["detcd-1"])})
+        self.assertTrue((self.volume("data-detcd-0") / "data/member.removed/wal").exists())
+
+    def test_second_scale_down_is_refused_while_members_may_remain(self) -> None:
+        self.install(5)
+        self.upgrade("replicas=3 --wait")
+        self.assertIn("set clusterSize=2 first", self.upgrade("replicas=2", fails=True))
+        self.upgrade("clusterSize=2")
+        self.settle(2)
+        self.upgrade("replicas=2,clusterSize=0")
+        self.settle(2)
+
+
+class Routine(ReleaseTest):
+    def test_install_scale_replace_and_reinstall(self) -> None:
+        self.sh(manual("helm.md", "Install")[0].replace("YOUR_REGISTRY/detcd", f"localhost/detcd,{SMALL}"))
+        self.load.start(self.service())
+        for endpoint in ("detcd:2379", f"http://detcd.{self.namespace}.svc.cluster.local:2379"):
+            self.assertIn("hello", self.sh(f"kubectl exec detcd-0 -- detcdctl --endpoints {endpoint} get greeting"))
+        up, down = manual("helm.md", "Scale")
+        self.sh(up)
+        first = self.settle(5)
+        for command in down.splitlines():
+            self.sh(command)
+            self.settle(3)
+        self.sh(manual("helm.md", "Replace a lost volume")[0])
+        self.sh(up)
+        second = self.settle(5)
+        self.assertEqual({name for name in first if first[name] == second[name]}, {"detcd-0", "detcd-2"})
+        self.sh("helm uninstall detcd --wait --cascade=foreground")
+        self.assertEqual(self.install(5), second)
+
+    def test_ten_rolling_upgrades_lose_nothing(self) -> None:
+        members = self.install(3)
+        for number in range(10):
+            self.load.times[:] = [time.monotonic()]
+            self.upgrade(f"podAnnotations.round=r{number}")
+            self.sh("kubectl rollout status statefulset/detcd")
+            self.assertEqual(self.settle(3), members)
+            pause = max(b - a for a, b in zip(self.load.times, self.load.times[1:]))
+            print(f"longest pause: {pause:.2f} s", file=sys.stderr)
+
+    def test_guards_keep_quorum_without_persistence(self) -> None:
+        self.install(3, "persistence.enabled=false")
+        self.assertIn("set clusterSize=1 first", self.upgrade("replicas=1", fails=True))
+        self.assertIn("cannot change", self.upgrade("tls.peer.enabled=true,tls.peer.existingSecret=a", fails=True))
+        self.assertIn("no persistence", self.recover("n"))
+        for pod in ("detcd-2", "detcd-1"):
+            evict = f"kubectl create --raw /api/v1/namespaces/{self.namespace}/pods/{pod}/eviction -f -"
+            output = self.sh(evict, json.dumps({"metadata": {"name": pod}}), fails=pod == "detcd-1")
+        self.assertIn("disruption budget", output)
+        self.settle(3)
+        self.upgrade("podAnnotations.a=b --wait")
+        self.settle(3)
+
+    def test_long_release_names_stay_apart_and_stable(self) -> None:
+        name = "x" * 50
+        install = f"helm upgrade --install {name}%s deploy/chart --set replicas=1,{SMALL}"
+        self.sh(f"{install % 'a'}; {install % 'b'}; helm uninstall {name}a")
+        self.sh(f"kubectl delete pvc -l app.kubernetes.io/instance={name}a; {install % 'b'}")
+        self.assertRegex(self.sh("kubectl get statefulset -o name"), r"^statefulset.apps/x{35}-\w{8}$")
+
+    def create_certificate(self, name: str, subject: str, *extensions: str) -> None:
+        flags = "" if name == "ca" else "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE"
+        flags += "".join(f" -addext '{extension}'" for extension in extensions)
+        key = f"-newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout {name}.key"
+        self.sh(f"openssl req -x509 {key} -subj {subject} -out {name}.crt {flags}")
+
+    def issue_certificates(self) -> None:
+        """Create the Secrets that cert-manager would create for the manual's values."""
+        self.create_certificate("ca", "/CN=ca", "keyUsage=keyCertSign")
+        render = "helm template detcd deploy/chart -f - -s templates/certificates.yaml 2>/dev/null"
+        for item in yaml.safe_load_all(self.sh(render, manual("helm.md", "TLS", "yaml")[0])):
             spec = item["spec"]
-            names = ",".join(f"DNS:{name}" for name in spec["dnsNames"])
             usages = ",".join(usage.replace(" auth", "Auth") for usage in spec["usages"] if "auth" in usage)
-            create_certificate(files / "tls", "/", f"subjectAltName=critical,{names}", f"extendedKeyUsage={usages}")
-            data = {name: (files / name).read_text() for name in ("tls.crt", "tls.key", "ca.crt")}
-            self.api.create_secret(spec["secretName"], data)
+            names = ",".join(f"DNS:{name}" for name in spec.get("dnsNames", ["user"]))
+            subject = f"/CN={spec['commonName']}" if "commonName" in spec else "/"
+            self.create_certificate("tls", subject, f"subjectAltName=critical,{names}", f"extendedKeyUsage={usages}")
+            self.sh(f"kubectl create secret generic {spec['secretName']} --from-file=tls.crt,tls.key,ca.crt")
 
-    def test_mtls_and_root_password_survive_membership_changes(self) -> None:
-        files = directory()
-        create_certificate(files / "ca", "/CN=ca", "keyUsage=keyCertSign")
-        create_certificate(files / "app", "/O=app")
-        self.issue_certificates(files)
-        self.api.create_secret("root", {"password": PASSWORD})
-        tls = ssl.create_default_context(cafile=files / "ca.crt")
-        tls.load_cert_chain(files / "app.crt", files / "app.key")
-        self.load = Load(self.kubelet, tls, PASSWORD)
-        self.client_flags = ["--endpoints=https://localhost:2379", "--cacert=/etc/detcd/client/ca.crt"]
-        self.client_flags += ["--cert=/etc/detcd/peer/tls.crt", "--key=/etc/detcd/peer/tls.key"]
-        self.client_flags += [f"--user=root:{PASSWORD}"]
-        self.api.upgrade(
-            *(f"tls.{port}.enabled=true,tls.{port}.existingSecret=detcd-{port}-tls" for port in ("client", "peer")),
-            "tls.client.clientCertAuth=true,auth.existingSecret=root,extraArgs={--bcrypt-cost=4}",
-        )
-        self.settle("install", 3)
-        self.lose_volumes(1)
-        self.settle("lose a volume", 3)
-        for size in (4, 3):
-            self.api.upgrade(f"replicas={size}")
-            self.settle("scale", size)
-        self.lose_quorum_and_recover()
-
-        pod = self.pod(1)
-        self.assertNotIn(PASSWORD, json.dumps(pod.spec) + pod.process.log())
+    def test_mtls_password_and_jwt_survive_a_recovery(self) -> None:
+        password = "a $(quoted) 'password'"
+        (self.files / "FILE").write_text(password)
+        self.sh(manual("helm.md", "Root password")[0])
+        self.sh("openssl genrsa -out jwt-token.pem; kubectl create secret generic jwt --from-file=jwt-token.pem")
+        self.issue_certificates()
+        self.create_certificate("app", "/O=app")
+        values = [f"tls.{port}.enabled=true,tls.{port}.existingSecret=detcd-{port}-tls" for port in ("client", "peer")]
+        values += ["tls.client.clientCertAuth=true,tls.client.certificate.existingSecret=detcd-user-tls"]
+        self.upgrade(",".join(values) + ",auth.existingSecret=detcd-root,auth.jwt.existingSecret=jwt --wait")
+        for flags in ("", "--endpoints=https://detcd:2379 --cacert=/etc/detcd/client/ca.crt"):
+            self.assertIn("detcd-2", self.sh(f"kubectl exec detcd-0 -- detcdctl member list {flags}"))
+        address = self.ready_addresses()[0]
+        self.sh(f"curl --insecure https://{address}:2379/version", fails=True)
+        for port in (2379, 2380):
+            self.sh(f"curl --insecure --cert app.crt --key app.key https://{address}:{port}/version", fails=port == 2380)
+        self.load.tls = ssl.create_default_context(cafile=self.files / "ca.crt")
+        self.load.tls.load_cert_chain(self.files / "app.crt", self.files / "app.key")
         with self.assertRaisesRegex(Exception, "user name is empty"):
-            self.load.post(pod.address, "kv/range", {"key": "YQ=="})
-        curl = ["curl", "--insecure"]
-        run(*curl, f"https://{pod.address}:2379/version", fails=True)
-        curl += ["--cert", f"{files}/app.crt", "--key", f"{files}/app.key"]
-        run(*curl, f"https://{pod.address}:2379/version")
-        run(*curl, f"https://{pod.address}:2380/version", fails=True)
+            self.load.post(address, "kv/range", {"key": "YQ=="})
+        self.load.token = self.load.post(address, "auth/authenticate", {"name": "root", "password": password})["token"]
+        self.install(3)
+        self.assertNotIn(password, self.sh("kubectl logs detcd-1; kubectl get pod detcd-1 -o json"))
+        self.load.stop()
+        self.lose_volumes(0, 2)
+        self.wait_for_outage()
+        self.recover()
+        self.settle(3)
 
-    def test_encrypted_backup_is_verified_and_restored_after_losing_all_volumes(self) -> None:
-        identity = (HERE / "../golden/archive/key.txt").read_text()
-        [recipient] = [word for word in identity.split() if word.startswith("age1")]
-        self.api.create_secret("age", {"identity": identity})
-        spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
-        self.api.request("POST", f"{CORE}/persistentvolumeclaims", {"metadata": {"name": "archive"}, "spec": spec})
-        values = ["backup.url=file:///backup", "backup.existingClaim=archive", "backup.interval=1s"]
-        values += [f"backup.recipients={{{recipient}}}", "backup.identitySecret=age"]
-        self.load = Load(self.kubelet)
-        self.api.upgrade(*values)
-        self.settle("install", 3)
-        self.lose_volumes(2)
-        self.settle("lose a volume", 3)
+
+class Bucket(http.server.BaseHTTPRequestHandler):
+    """Has one object, which is smaller than a range."""
+
+    def do_HEAD(self) -> None:
+        self.send_response(404 if self.path != "/backups/etcd.db" else 206 if "Range" in self.headers else 200)
+        self.send_header("Content-Length", str(len(SNAPSHOT)))
+        self.send_header("Content-Range", f"bytes 0-{len(SNAPSHOT) - 1}/{len(SNAPSHOT)}")
+        self.end_headers()
+
+    def do_GET(self) -> None:
+        self.do_HEAD()
+        self.wfile.write(SNAPSHOT)
+
+
+class Restore(ReleaseTest):
+    def start_from_snapshot(self, example: int) -> None:
+        (self.files / "values.yaml").write_text(manual("helm.md", "Start from an etcd snapshot", "yaml")[example])
+        self.upgrade("replicas=3 -f values.yaml")
+
+    def check_hash(self) -> None:
+        self.settle(3)
+        expected = json.loads((GOLDEN / "expect.json").read_text())
+        for address in self.ready_addresses():
+            found = self.load.post(address, "maintenance/hashkv", {})["hash"]
+            self.assertEqual(found, expected["hashes"][str(expected["revision"])])
+
+    def test_snapshot_on_a_volume_is_restored_only_once(self) -> None:
+        volume = self.create_claim("snapshots")
+        self.start_from_snapshot(0)
+        self.wait_for_log(0, "failed to restore the initial snapshot")
+        (volume / "etcd.db").write_bytes(SNAPSHOT)
+        self.check_hash()
+        self.install(3)
+        self.lose_volumes(0)
+        self.settle(3)
+
+    def test_snapshot_in_a_bucket(self) -> None:
+        bucket = http.server.HTTPServer(("10.77.0.1", 0), Bucket)
+        threading.Thread(target=bucket.serve_forever, daemon=True).start()
+        variables = f"AWS_ENDPOINT=http://10.77.0.1:{bucket.server_port}\nAWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b\n"
+        self.sh("kubectl create secret generic bucket --from-env-file=/dev/stdin", variables)
+        self.start_from_snapshot(1)
+        self.check_hash()
+
+    def test_encrypted_archive_is_verified_and_restored(self) -> None:
+        identity = ROOT / "tests/golden/archive/key.txt"
+        [recipient] = [word for word in identity.read_text().split() if word.startswith("age1")]
+        self.sh(f"kubectl create secret generic age --from-file=identity={identity}")
+        archive = self.create_claim("archive")
+        values = "backup.url=file:///backup,backup.existingClaim=archive,backup.identitySecret=age"
+        self.install(3, f"{values},backup.recipients={{{recipient}}}")
         self.load.stop()
         revision = max(map(int, self.load.acknowledged.values()))
-
-        def backup_revision() -> float:
-            metrics = run("curl", "--silent", f"http://{self.pod(0).address}:2381/metrics")
-            return float(metrics.partition("\netcd_backup_revision ")[2].split()[0])
-
-        self.wait("the backup has all writes", lambda: backup_revision() >= revision)
-        url = f"file://{self.kubelet.disk('archive')}"
-        self.assertIn("--identity", run("detcdutl", "backup", "verify", url, fails=True))
-        self.api.kubectl("create", "job", "verify", "--from=cronjob/detcd-verify")
-        self.api.kubectl("wait", "--for=condition=complete", "job/verify", "--timeout=80s")
-        self.api.kubectl("delete", "job/verify")
-        self.assertIn("would stop a working cluster", self.api.upgrade("backup.restore.enabled=true", fails=True))
-
-        self.uninstall()
-        self.api.kubectl("delete", "pvc", "-l", "app.kubernetes.io/instance=detcd,app.kubernetes.io/component=member")
-        self.api.upgrade(*values)
-        self.wait("the pods run", lambda: len(self.kubelet.pods) == 3)
-        readyz = f"http://{self.pod(0).address}:2381/readyz"
-        self.wait("the archive prevents a bootstrap", lambda: "restore" in run("curl", "--silent", readyz, fails=None))
-        self.api.upgrade("backup.restore.enabled=true")
-        self.api.kubectl("wait", "--for=condition=complete", "job/detcd-restore-2", "--timeout=80s")
-        self.api.upgrade("backup.restore.enabled=false")
-        self.settle("restore", 3)
+        metric = f"curl --silent {self.ready_addresses()[0]}:2381/metrics | grep '^etcd_backup_revision '"
+        wait("the backup has all writes", lambda: float(self.sh(metric).split()[1]) >= revision)
+        self.assertIn("--identity", self.sh(f"detcdutl backup verify {archive}", fails=True))
+        self.sh("kubectl create job verify --from=cronjob/detcd-verify")
+        self.sh("kubectl wait --for=condition=complete job/verify --timeout=5m")
+        self.assertIn("would stop a working cluster", self.upgrade("backup.restore.enabled=true", fails=True))
+        for commands in manual("backup-and-restore.md", "Restore with Helm"):
+            self.sh(commands)
+        self.settle(3)
