@@ -170,7 +170,16 @@ async fn full_follower_catches_up_from_a_snapshot() {
         cluster.nodes[other].kill();
         cluster.nodes[other].start().await;
     }
-    cluster.nodes[lagging].start().await;
+    // A full cluster still accepts this key.
+    let write = |mut kv: pb::kv_client::KvClient<_>| async move {
+        let put =
+            pb::PutRequest { key: "compact_rev_key".into(), value: vec![0; 256 << 10].into(), ..Default::default() };
+        for _ in 0..limit() >> 20 {
+            let _ = kv.put(put.clone()).await;
+        }
+    };
+    let writers = [(); 8].map(|()| write(cluster.nodes[leader].kv()));
+    tokio::join!(cluster.nodes[lagging].start(), futures_util::future::join_all(writers));
     cluster.nodes[lagging].test_dir.wait_for_log("restarting the member to load a snapshot").await;
     cluster.wait_for_convergence().await;
 }
