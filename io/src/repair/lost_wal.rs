@@ -6,6 +6,7 @@
 //! has responded, nothing is written, so a WAL that was only misread needs only a restart.
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::integrity::{Barrier, PastVotes};
@@ -49,10 +50,12 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
         tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
         let history = self.begin(&error).await;
+        // The member stays out of Raft, so one barrier serves all attempts. The others may lose their quorum after it.
+        let passed = OnceLock::new();
         let mut backoff = Backoff::FIRST;
         let (from, (copy, hard_state)) = loop {
             urls = responsive_first(&urls, |url| self.source.state(url, owner, StateRequest::Current)).await;
-            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner)).await? {
+            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner, &passed)).await? {
                 Ok(fetched) => break fetched,
                 Err(_) if can_rejoin && self.are_peers_too_old(&urls, owner).await => return Err(error),
                 Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),
@@ -156,10 +159,29 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Ok(())
     }
 
-    async fn fetch_after_barrier(&self, url: &str, owner: Metadata) -> Result<(FetchedStore, HardState), AttemptError> {
+    async fn fetch_after_barrier(
+        &self,
+        url: &str,
+        owner: Metadata,
+        passed: &OnceLock<(Barrier, PastVotes)>,
+    ) -> Result<(FetchedStore, HardState), AttemptError> {
         let Self { disk, config, open, source, .. } = *self;
         // Checked first, because each barrier would bring a cluster with another history one entry closer.
         self.check_not_behind(&source.state(url, owner, StateRequest::Current).await?).await?;
+        let (barrier, past) = match passed.get() {
+            Some(passed) => *passed,
+            None => self.pass_barrier(url, owner).await.map(|new| *passed.get_or_init(|| new))?,
+        };
+        // On a full disk, the fetch deletes the store, whose applied index may be the only proof of the damage.
+        marker::write_wal(disk, &config.paths).await?;
+        let request = FetchRequest { requester: owner, applied_min: barrier.applied };
+        let copy = fetch(disk, &config.paths, open, source, url, request).await?;
+        let hard_state = barrier.admit(copy.snapshot.mark, past).expect("the fetch checks the applied index");
+        Ok((copy, hard_state))
+    }
+
+    async fn pass_barrier(&self, url: &str, owner: Metadata) -> Result<(Barrier, PastVotes), AttemptError> {
+        let Self { disk, config, source, .. } = *self;
         let mut request = StateRequest::AfterBarrier;
         if mutated!(WalRepairWithoutBarrier) {
             request = StateRequest::Current;
@@ -170,12 +192,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
             Some(watermark) => PastVotes::Copy(watermark.ballot),
             None => PastVotes::AtMost(self.highest_term(owner, &state).await?),
         };
-        // On a full disk, the fetch deletes the store, whose applied index may be the only proof of the damage.
-        marker::write_wal(disk, &config.paths).await?;
-        let request = FetchRequest { requester: owner, applied_min: barrier.applied };
-        let copy = fetch(disk, &config.paths, open, source, url, request).await?;
-        let hard_state = barrier.admit(copy.snapshot.mark, past).expect("the fetch checks the applied index");
-        Ok((copy, hard_state))
+        Ok((barrier, past))
     }
 
     /// Asks every other voter that `peer` knows.

@@ -104,6 +104,30 @@ pub fn lose_vote(has_copy: bool) -> Result<(), Violation> {
     })?
 }
 
+/// The others commit the barrier. Then the transfer of the store fails, and they lose their quorum.
+///
+/// # Errors
+/// An invariant was violated.
+pub fn lose_quorum_after_barrier() -> Result<(), Violation> {
+    let options = scenario();
+    run_on_thread(options.seed, move || async move {
+        let (mut cluster, context, leader) = start(&options, None).await?;
+        let victim = (leader + 1) % 3;
+        cluster.worlds[victim].crash(Crash::Kill).await;
+        let machine = cluster.worlds[victim].machine().clone();
+        machine.lose_wal_tail(cluster.worlds[victim].wal_dir(), 1);
+        while !machine.lock().is_replacing_wal() {
+            cluster.run_for(Duration::from_micros(100)).await?;
+        }
+        isolate(&cluster, victim);
+        expect_waiting(&mut cluster, victim).await?;
+        isolate(&cluster, (leader + 2) % 3);
+        cluster.worlds[victim].recover().await?;
+        cluster.net.heal_partition();
+        finish(cluster, &context).await
+    })?
+}
+
 /// Damages a random record in any segment on each of five members in turn, half of the time while another member is cut
 /// off. Returns the number of damages.
 ///

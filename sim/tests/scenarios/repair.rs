@@ -1,6 +1,8 @@
 //! Scripted repairs.
 
-use detcd_sim::cluster::lost_wal::{damage_each_member, lose_acknowledged_writes, lose_vote};
+use detcd_sim::cluster::lost_wal::{
+    damage_each_member, lose_acknowledged_writes, lose_quorum_after_barrier, lose_vote,
+};
 use detcd_sim::cluster::{corrupt_values, read_errors};
 use detcd_sim::machine::{Crash, CrashPoint};
 
@@ -50,4 +52,9 @@ fn random_wal_damage_loses_no_write() {
     let goal = std::env::var("WAL_DAMAGES").map_or(50, |count| count.parse().expect("WAL_DAMAGES is a number"));
     let run = |seed| damage_each_member(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
     assert!(goal <= (1..=goal / 4).map(run).sum::<u64>());
+}
+
+#[test]
+fn wal_repair_needs_no_quorum_after_its_barrier() {
+    assert_eq!(lose_quorum_after_barrier(), Ok(()));
 }
