@@ -45,10 +45,11 @@ check_release() {
     [ -z "$ready" ] || fail "${ready%%$'\n'*} is ready, so the cluster has quorum. After quorum loss, pods become unready within 30 s"
 }
 
-# Replaces the record, unless a concurrent recovery has done so.
+# Replaces the record, unless a concurrent recovery has done so. Also saves what a withdrawal restores.
 publish() {
-    k patch "configmap/$name-recovery" --type=json >/dev/null \
-        -p "[{\"op\":\"test\",\"path\":\"/data/record\",\"value\":\"$record\"},{\"op\":\"replace\",\"path\":\"/data/record\",\"value\":\"$1\"}]" ||
+    local patch='[{"op":"test","path":"/data/record","value":"'$record'"},
+        {"op":"replace","path":"/data","value":{"record":"'$1'","previous":"='$previous'"}}]'
+    k patch "configmap/$name-recovery" --type=json -p "$patch" >/dev/null ||
         fail "cannot update configmap/$name-recovery. Is another recovery running?"
     record=$1
     # A kubelet updates the mounted file at once if the pod changes, and otherwise within minutes.
@@ -88,7 +89,7 @@ rank() {
             (($(wc -w <<<"$running") < $(field .spec.replicas) && SECONDS - started < GRACE)) || return 0
         fi
         ((SECONDS - started < TIMEOUT)) ||
-            withdraw "no ranking covers ${missing:-any pod}: read the pods' logs. If no volume has data, restore a backup"
+            withdraw "no ranking covers ${missing:-any pod}: read the pods' logs. An earlier image needs an upgrade. If no volume has data, restore a backup"
     done
 }
 
@@ -98,15 +99,22 @@ withdraw() {
 }
 
 choose() {
-    local claim answer
+    local claim answer warnings=()
     printf '\n%s\n\n' "$ranking"
     for claim in $(k get pvc -l "$selector" -o name); do
-        ((${claim##*-} < $(field .spec.replicas))) || echo "Note: $claim has no pod. To include it, cancel and raise replicas."
+        ((${claim##*-} < $(field .spec.replicas))) || warnings+=("$claim has no pod. To include it, cancel and raise replicas.")
     done
     survivor=${chosen:-$(sed -n 's/^Best survivor: //p' <<<"$ranking")}
     order=$(awk -v pod="$survivor" '$1 == pod && NF == 8 { print $7, $8 }' <<<"$ranking")
     [[ $order == "$generation "* && $ranking == *'Best survivor: '* ]] || withdraw "cannot force ${survivor:-any member}"
-    [ -z "$is_confirmed" ] || return 0
+    if [[ $previous == *' '* ]] && (($(awk -v pod="$survivor" '$1 == pod { print $4 }' <<<"$ranking") < ${previous%% *})); then
+        warnings+=("recovery ${previous%% *} may have forced another member. $survivor lacks any writes since then.")
+    fi
+    if ((${#warnings[@]})); then
+        printf 'Warning: %s\n' "${warnings[@]}"
+    elif [ -n "$is_confirmed" ]; then
+        return
+    fi
     read -rp "Force a new cluster from $survivor? [y/N] " answer || true
     [[ $answer == [yY]* ]] || withdraw canceled
 }
@@ -115,12 +123,16 @@ check_release
 k get "configmap/$name-recovery" >/dev/null 2>&1 || k create configmap "$name-recovery" --from-literal=record= >/dev/null
 record=$(k get "configmap/$name-recovery" -o 'jsonpath={.data.record}')
 [[ $record =~ ^([1-9][0-9]*( [0-9a-f]+)?)?$ ]] || fail "configmap/$name-recovery has an invalid record: set it to the output of date +%s"
+# The prefix distinguishes an empty record from a missing key.
+previous=$(k get "configmap/$name-recovery" -o 'jsonpath={.data.previous}')
+previous=${previous:-$record} previous=${previous#=}
 trap 'fail "interrupted. The members may stay fenced until you run this again"' INT TERM
 while true; do
-    previous=$record
+    unchosen=$previous
     fence
     rank
     choose
+    previous=$order
     publish "$order"
     started=$SECONDS
     # The survivor refuses if a better volume has returned since the ranking.
@@ -133,5 +145,6 @@ while true; do
         sleep 2
     done
     [ -z "$chosen" ] || fail "another member has data that $chosen lacks. All stay fenced: run this again without --survivor"
+    previous=$unchosen
     echo 'A better survivor has appeared. Starting over.'
 done

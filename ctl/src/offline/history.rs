@@ -51,6 +51,9 @@ impl History {
             }
             Ok(())
         })?;
+        if path.file_name().is_some_and(detcd_io::boot::volume::is_set_aside) {
+            eprint_line("Note: the last writes may be only in the WAL; to see them, restore this directory first");
+        }
         if let compacted @ 1.. = source.compacted()? {
             eprint_line(format!("Note: the history before revision {compacted} is compacted"));
         }

@@ -115,6 +115,7 @@ fn verdict(ranked: &[Candidate<'_>]) -> String {
     let last = best.index;
     let loss = match best.loss(&survivors) {
         Loss::Nothing => "loses no acknowledged write".to_owned(),
+        Loss::NothingUnlessForced => "loses acknowledged writes only if a missing member was forced before".to_owned(),
         Loss::OfVoters(missing) => format!(
             "loses any writes after entry {last}: {missing} of {} voters are missing or damaged, and may have some",
             best.voters.len()

@@ -31,6 +31,8 @@ pub struct Report {
     pub id: MemberId,
     /// The desired size, as far as this member knows. Members disagree while a change propagates.
     pub size: usize,
+    /// The generation in the member's recovery file. It joins no older cluster.
+    pub fence: u64,
     pub state: State,
 }
 

@@ -187,8 +187,18 @@ impl Reconciler {
     }
 
     fn grow(&self, round: &Observation) -> Option<Action> {
+        let generation = round
+            .survey
+            .views()
+            .filter(|view| view.leader == Some(round.leader))
+            .map(|view| view.generation)
+            .max()
+            .unwrap_or(0);
         let is_candidate = |report: &&Report| {
-            !report.has_data() && report.slot < report.size && round.member_at(report.slot).is_none()
+            !report.has_data()
+                && report.fence <= generation
+                && report.slot < report.size
+                && round.member_at(report.slot).is_none()
         };
         let &Report { slot, id, .. } = round.survey.reports().find(is_candidate)?;
         if round.learners().count() < round.learners_max {

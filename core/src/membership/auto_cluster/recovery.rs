@@ -60,8 +60,9 @@ pub struct Survivor {
 /// What forcing the best survivor can lose.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Loss {
-    /// Every quorum includes an intact survivor, so the best one could have won an election.
     Nothing,
+    /// Every quorum includes an intact survivor. But a forced member needs no quorum.
+    NothingUnlessForced,
     /// The writes that only this many missing or damaged voters have.
     OfVoters(usize),
     Unknown,
@@ -85,7 +86,8 @@ impl Survivor {
         };
         match self.voters.iter().filter(|id| !is_intact(id)).count() {
             _ if self.voters.is_empty() || self.is_damaged => Loss::Unknown,
-            missing if missing < quorum(self.voters.len()) => Loss::Nothing,
+            0 => Loss::Nothing,
+            missing if missing < quorum(self.voters.len()) => Loss::NothingUnlessForced,
             missing => Loss::OfVoters(missing),
         }
     }
@@ -156,6 +158,7 @@ mod tests {
             slot,
             id: MemberId(1),
             size: 3,
+            fence: 0,
             state: State::Fenced { ticket: 7, survivor: Some(survivor) },
         };
         for (other, step) in [
@@ -175,7 +178,7 @@ mod tests {
     #[test]
     fn nothing_is_lost_only_if_intact_voters_meet_every_quorum() {
         let best = survivor(1, 3, 10);
-        assert_eq!(best.loss(&[&best, &survivor(2, 1, 1)]), Loss::Nothing);
+        assert_eq!(best.loss(&[&best, &survivor(2, 1, 1)]), Loss::NothingUnlessForced);
         assert_eq!(best.loss(&[&best, &best, &survivor(4, 1, 1)]), Loss::OfVoters(2));
         assert_eq!(best.loss(&[&best, &Survivor { is_damaged: true, ..survivor(2, 1, 1) }]), Loss::OfVoters(2));
     }

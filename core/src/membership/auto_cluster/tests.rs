@@ -15,7 +15,7 @@ const fn id(slot: usize) -> MemberId {
 const NEW_ID: MemberId = MemberId(99);
 
 fn empty(slot: usize, size: usize) -> Report {
-    Report { slot, id: NEW_ID, size, state: State::Empty { roster: Vec::new() } }
+    Report { slot, id: NEW_ID, size, fence: 0, state: State::Empty { roster: Vec::new() } }
 }
 
 /// One letter per slot: `L` leader, `v` voter, `l` learner, `x` unreachable voter, `y` unreachable learner.
@@ -36,7 +36,7 @@ fn cluster(letters: &str, size: usize) -> Observation {
     };
     let mut survey = Survey::default();
     for slot in (0..members.len()).filter(|slot| members[*slot].is_connected) {
-        survey.record(slot, Report { slot, id: id(slot), size, state: State::Running(view.clone()) });
+        survey.record(slot, Report { slot, id: id(slot), size, fence: 0, state: State::Running(view.clone()) });
     }
     let (now, persisted) = (Duration::ZERO, Index(10));
     Observation { now, leader, persisted, members, learners_max: 1, promotes_all: false, survey }
@@ -100,7 +100,7 @@ fn learner_is_promoted_when_caught_up_and_evicted_when_it_blocks_another() {
 #[test]
 fn bootstrap_needs_the_same_roster_from_all_and_no_trace_of_a_cluster() {
     let roster: Vec<_> = (0..3).map(id).collect();
-    let ready = |slot| Report { slot, id: id(slot), size: 3, state: State::Empty { roster: roster.clone() } };
+    let ready = |slot| Report { slot, id: id(slot), size: 3, fence: 0, state: State::Empty { roster: roster.clone() } };
     let run = |others: &[Report], archive| {
         let mut survey = Survey::default();
         [ready(0), ready(1)].iter().chain(others).for_each(|report| survey.record(report.slot, report.clone()));
@@ -122,4 +122,10 @@ fn surplus_member_that_is_still_starting_prevents_a_bootstrap() {
     survey.record(0, empty(0, 1));
     survey.undecided = Some(2);
     assert_eq!(decide(&empty(0, 1), &survey, ArchiveState::Empty), Admission::Wait(WaitReason::Unreachable(2)));
+}
+
+#[test]
+fn member_that_fences_the_cluster_does_not_take_the_place_of_a_learner() {
+    let round = with(with(cluster("L", 3), Report { fence: 1, ..empty(1, 3) }), empty(2, 3));
+    assert_eq!(after(DOWN_AFTER, round), Some(Action::AddLearner { slot: 2, id: NEW_ID }));
 }

@@ -104,12 +104,13 @@ impl<B: Backend> Agent<B> {
         let mut roster = Vec::new();
         let mut pause = Duration::ZERO;
         self.refresh_size().await;
+        self.wait_for_record().await;
         loop {
             let state =
                 if knows_cluster { State::Retired } else { State::Empty { roster: std::mem::take(&mut roster) } };
             self.lock().phase = Phase::Waiting(id, state.clone());
             tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
-            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, state };
+            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, fence: 0, state };
             let mut survey = self.find_cluster(&local).await;
             let record = self.wait_for_record().await;
             if !knows_cluster && (survey.has_sign_of_cluster() || 0 < record.generation) {
@@ -148,8 +149,13 @@ impl<B: Backend> Agent<B> {
 
     /// Whether the other members have a quorum without this one: one of them keeps reporting that it leads.
     pub async fn others_have_quorum(&self) -> bool {
-        let local =
-            Report { slot: self.config.slot, id: MemberId(0), size: self.refresh_size().await, state: State::Retired };
+        let local = Report {
+            slot: self.config.slot,
+            id: MemberId(0),
+            size: self.refresh_size().await,
+            fence: 0,
+            state: State::Retired,
+        };
         let mut confirmations = 0;
         let mut leaderless = 0;
         while leaderless < LEADERLESS_ROUNDS_MAX {

@@ -69,7 +69,10 @@ impl<B: Backend> Agent<B> {
     pub(super) async fn wait_for_record(&self) -> Record {
         loop {
             match self.read_record().await {
-                Ok(record) => return record,
+                Ok(record) => {
+                    self.lock().fence = record.generation;
+                    return record;
+                }
                 Err(error) => self.set_status(error),
             }
             sleep(ROUND_INTERVAL).await;
@@ -121,7 +124,7 @@ impl<B: Backend> Agent<B> {
             let id = survivor.as_ref().map_or(MemberId(ticket), |survivor| survivor.id);
             let state = State::Fenced { ticket, survivor: survivor.clone() };
             self.lock().phase = Phase::Waiting(id, state.clone());
-            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, state };
+            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, fence, state };
             // A failed poll must not hide a better survivor, or an old member that still runs.
             survey.retain(Report::has_data);
             survey.undecided = None;
@@ -146,6 +149,18 @@ impl<B: Backend> Agent<B> {
         }
     }
 
+    fn warning(&self, record: Record, report: &Report) -> Option<String> {
+        let problem = if self.lock().errors[report.slot].is_some() {
+            "no longer responds; if it stays down, start a new recovery".to_owned()
+        } else if report.view().is_some() {
+            "is not fenced, and may have newer writes; give all members the same recovery file".to_owned()
+        } else {
+            (report.fence != record.generation)
+                .then(|| format!("has recovery {} in its file; give all members the same", report.fence))?
+        };
+        Some(format!("Warning: {} {problem}.\n", self.config.slots[report.slot].name))
+    }
+
     fn render_ranking(&self, record: Record, survey: &Survey, size: usize) -> String {
         let candidate = |slot: usize| {
             let state = survey.get(slot).map(|report| &report.state);
@@ -167,6 +182,9 @@ impl<B: Backend> Agent<B> {
             Some(Candidate { name: &self.config.slots[slot].name, survivor, record })
         };
         let table = survivor::ranking((0..self.config.slots.len()).filter_map(candidate).collect());
-        table + record.ticket.map_or("", |_| "A survivor was already chosen. To choose again, start a new recovery.\n")
+        let warnings = survey.reports().filter_map(|report| self.warning(record, report)).collect::<String>();
+        table
+            + &warnings
+            + record.ticket.map_or("", |_| "A survivor was already chosen. To choose again, start a new recovery.\n")
     }
 }

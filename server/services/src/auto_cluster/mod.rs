@@ -91,6 +91,8 @@ struct Inner<B> {
     status: String,
     /// That of the member's data.
     generation: u64,
+    /// That of the recovery file, as the waiting member last read it.
+    fence: u64,
     /// The survivors, while the member is fenced.
     ranking: Option<String>,
     /// Only the counts are kept here.
@@ -132,6 +134,7 @@ impl<B: Backend> Agent<B> {
             errors: vec![None; auto.slots.len()],
             status: "polling the other members".to_owned(),
             generation: 0,
+            fence: 0,
             ranking: None,
             stats: AgentStats::default(),
             rng,
@@ -199,7 +202,7 @@ impl<B: Backend> Agent<B> {
                 (member.identity().member, State::Running(view))
             }
         };
-        Some(Report { slot: self.config.slot, id, size: inner.size, state })
+        Some(Report { slot: self.config.slot, id, size: inner.size, fence: inner.fence, state })
     }
 
     /// Polls these slots concurrently, and adds their reports and `local` to `survey`.

@@ -60,6 +60,8 @@ struct WireReport {
     ticket: Option<u64>,
     #[prost(message, optional, tag = "14")]
     survivor: Option<WireSurvivor>,
+    #[prost(uint64, tag = "15")]
+    fence: u64,
 }
 
 #[derive(Message)]
@@ -150,7 +152,7 @@ impl Codec {
         let slot = report.slot as u32;
         let size = report.size as u32;
         let entry = self.entries[report.slot].clone();
-        let mut wire = WireReport { slot, entry, id: report.id.0, size, ..WireReport::default() };
+        let mut wire = WireReport { slot, entry, id: report.id.0, size, fence: report.fence, ..WireReport::default() };
         match &report.state {
             State::Empty { roster } => wire.roster = roster.iter().map(|id| id.0).collect(),
             State::Retired => wire.is_retired = true,
@@ -201,6 +203,12 @@ impl Codec {
             (None, None) if wire.is_retired => State::Retired,
             (None, None) => State::Empty { roster: wire.roster.into_iter().map(MemberId).collect() },
         };
-        Ok(Report { slot: wire.slot as usize, id: MemberId(wire.id), size: wire.size as usize, state })
+        Ok(Report {
+            slot: wire.slot as usize,
+            id: MemberId(wire.id),
+            size: wire.size as usize,
+            fence: wire.fence,
+            state,
+        })
     }
 }

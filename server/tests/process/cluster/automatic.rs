@@ -272,6 +272,7 @@ async fn recovery_forces_only_the_best_survivor_once_and_fences_a_returning_quor
     write(&cluster, "recovery", &record_of("m0", &ranking));
     cluster.nodes[0].test_dir.wait_for_log("m1 has data that this member lacks").await;
     cluster.nodes[0].kill();
+    wait_for_ranking(&cluster.nodes[1], &["Warning: m0 no longer responds"]).await;
 
     write(&cluster, "recovery", "2");
     write(&cluster, "recovery", &record_of("m1", &wait_for_ranking(&cluster.nodes[1], &["RECORD"]).await));
