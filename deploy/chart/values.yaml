@@ -2,6 +2,8 @@
 
 # A parent chart's imageRegistry, imagePullSecrets, storageClass and defaultStorageClass apply.
 global: {}
+# If false, the global registry and storage class are ignored.
+useGlobal: true
 # For all resources. Pods get the labels too.
 commonLabels: {}
 commonAnnotations: {}

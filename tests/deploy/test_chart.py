@@ -149,3 +149,11 @@ class Chart(Test):
         newer = "global commonLabels commonAnnotations initialSnapshot auth.jwt tls.client.certificate serviceAccount.create"
         base = "--set=membership.existingSecret=a,forceNewCluster="
         self.assertEqual(render(base, *(f"--set={name}=null" for name in newer.split())), render(base))
+
+    def test_global_values_are_ignored_on_request_or_if_they_have_another_shape(self) -> None:
+        base = "--set=membership.existingSecret=a"
+        for values in (
+            "useGlobal=false,global.imageRegistry=a,global.storageClass=a",
+            "global.imageRegistry.a=b,global.storageClass.a=b,global.imagePullSecrets=a",
+        ):
+            self.assertEqual(render(base, f"--set={values}"), render(base))

@@ -17,7 +17,8 @@ automountServiceAccountToken: false
 {{- /* A service named etcd would inject ETCD_ variables, which look like configuration. */}}
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- with concat (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
+{{- $global := (.Values.global).imagePullSecrets }}
+{{- with concat (.Values.image.pullSecrets | default list) (kindIs "slice" $global | ternary $global list) }}
 imagePullSecrets:
   {{- range . }}
   - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
@@ -34,9 +35,13 @@ imagePullSecrets:
 {{- define "detcd.container" -}}
 {{- $image := .Values.image -}}
 {{- $repository := $image.repository -}}
-{{- /* A repository that names its own registry keeps it. */ -}}
-{{- if and (.Values.global).imageRegistry (not (regexMatch "^[^/]*[.:][^/]*/" $repository)) -}}
-  {{- $repository = print (trimSuffix "/" .Values.global.imageRegistry) "/" (trimPrefix "localhost/" $repository) -}}
+{{- /* A repository that names its own registry keeps it, and so does one that the release already runs. */ -}}
+{{- $registry := and (ne (toString .Values.useGlobal) "false") (.Values.global).imageRegistry -}}
+{{- range lookup "apps/v1" "StatefulSet" .Release.Namespace (include "detcd.name" .) | dig "spec" "template" "spec" "containers" list -}}
+  {{- if hasPrefix $repository .image }}{{ $registry = "" }}{{ end -}}
+{{- end -}}
+{{- if and $registry (kindIs "string" $registry) (not (regexMatch "^[^/]*[.:][^/]*/" $repository)) -}}
+  {{- $repository = print (trimSuffix "/" $registry) "/" (trimPrefix "localhost/" $repository) -}}
 {{- end -}}
 image: "{{ $repository }}{{ with $image.digest }}@{{ . }}{{ else }}:{{ $image.tag | default .Chart.AppVersion | toJson | trimAll "\"" }}{{ end }}"
 imagePullPolicy: {{ $image.pullPolicy }}

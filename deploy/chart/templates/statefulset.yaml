@@ -133,10 +133,10 @@ spec:
               {{- $env = merge $env (dict "DETCDCTL_CERT" "/etc/detcd/user/tls.crt" "DETCDCTL_KEY" "/etc/detcd/user/tls.key") }}
             {{- end }}
           {{- end }}
-          {{- include "detcd.container" (dict "Values" .Values "Chart" .Chart "env" $env) | nindent 10 }}
+          {{- include "detcd.container" (dict "Values" .Values "Chart" .Chart "Release" .Release "env" $env) | nindent 10 }}
             - {name: data, mountPath: /var/lib/detcd}
             - {name: membership, mountPath: /etc/detcd/membership, readOnly: true}
-            - {name: recovery, mountPath: /etc/detcd/recovery, readOnly: true}
+            - {name: recovery-record, mountPath: /etc/detcd/recovery, readOnly: true}
             {{- range $directory, $_ := $secrets }}
             - {name: {{ $directory }}, mountPath: /etc/detcd/{{ $directory }}, readOnly: true}
             {{- end }}
@@ -153,7 +153,7 @@ spec:
         - name: membership
           configMap: {name: {{ $name }}-membership}
         # deploy/recover.sh creates it. It is no part of the release, so that a rollback or a sync cannot change it.
-        - name: recovery
+        - name: recovery-record
           configMap: {name: {{ $name }}-recovery, optional: true}
         {{- range $directory, $secret := $secrets }}
         - name: {{ $directory }}
@@ -173,6 +173,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- $global := (.Values.global).storageClass | default (.Values.global).defaultStorageClass }}
+        {{- if or (eq (toString .Values.useGlobal) "false") (not (kindIs "string" $global)) }}{{ $global = "" }}{{ end }}
         {{- /* The class is immutable, so a global one applies only to a new release. */}}
         {{- range lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "volumeClaimTemplates" list }}
           {{- $global = hasKey .spec "storageClassName" | ternary (.spec.storageClassName | default "-") "" }}
