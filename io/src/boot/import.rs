@@ -25,7 +25,7 @@ use super::inspect::{IMPORT_MARKER, MemberPaths};
 use super::plan::Import;
 use crate::disk::{Access, Disk, File as _, Lock, exists, read_all, write_atomically};
 use crate::fault::Fault;
-use crate::memory::Charge;
+use crate::memory::{Charge, process};
 use crate::store::Store;
 use crate::store::backend::{Backend, CommitOutcome, RawRow, ScanRange, Visit};
 use crate::store::buckets::Bucket;
@@ -34,8 +34,6 @@ use crate::wal;
 
 /// Maximum number of rows per import transaction.
 const CHUNK_ROWS_MAX: usize = 10_000;
-/// A transaction is committed once it reaches this size.
-const CHUNK_BYTES_MAX: usize = 8 << 20;
 /// Maximum page size in a snapshot from the leader. bbolt does not split a leaf of up to four rows, each of which may
 /// have the maximum size.
 const RECEIVED_PAGE_BYTES_MAX: u64 = 4 * crate::store::row_stream::FRAME_BYTES_MAX as u64;
@@ -160,7 +158,7 @@ async fn copy<D: Disk, B: Backend>(
             bytes += key.len() + value.len();
             on_buffered(bytes);
             chunk.push(RawRow { bucket, key, value: Some(value) });
-            if chunk.len() == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
+            if chunk.len() == CHUNK_ROWS_MAX || bytes >= process::transaction_bytes_max(process::usage()) {
                 load(backend, &chunk, staged).await?;
                 chunk.clear();
                 bytes = 0;

@@ -34,6 +34,13 @@ pub fn install(monitor: impl Fn(usize) -> Usage + Send + Sync + 'static) {
     let _ = MONITOR.set(Box::new(monitor));
 }
 
+/// The most bytes of a snapshot to write in one transaction. The rows, their encoding and LMDB's dirty pages take
+/// several times as much, and the member may be nearly full.
+pub(crate) fn transaction_bytes_max(usage: Usage) -> usize {
+    (usage.limit / 256).min(8 << 20)
+}
+
+/// Near the limit, this also returns freed memory to the OS.
 #[must_use]
 pub fn usage() -> Usage {
     MONITOR.get().map_or(Usage::UNLIMITED, |monitor| monitor(RESERVED.load(Ordering::Relaxed)))

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
@@ -174,13 +174,21 @@ async fn full_follower_catches_up_from_a_snapshot() {
     let write = |mut kv: pb::kv_client::KvClient<_>| async move {
         let put =
             pb::PutRequest { key: "compact_rev_key".into(), value: vec![0; 256 << 10].into(), ..Default::default() };
-        for _ in 0..limit() >> 20 {
+        for _ in 0..64 {
             let _ = kv.put(put.clone()).await;
         }
     };
     let writers = [(); 8].map(|()| write(cluster.nodes[leader].kv()));
-    tokio::join!(cluster.nodes[lagging].start(), futures_util::future::join_all(writers));
-    cluster.nodes[lagging].test_dir.wait_for_log("restarting the member to load a snapshot").await;
+    let node = &mut cluster.nodes[lagging];
+    node.spawn();
+    futures_util::future::join_all(writers).await;
+    // The transfer takes longer with the limit.
+    let deadline = Instant::now() + Duration::from_secs(limit() as u64 >> 20);
+    while !node.test_dir.log().contains("restarting the member to load a snapshot") {
+        assert!(Instant::now() < deadline, "{}", node.test_dir.log());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    node.wait_until_serving().await;
     cluster.wait_for_convergence().await;
 }
 

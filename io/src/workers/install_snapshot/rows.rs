@@ -12,6 +12,7 @@ use crate::clock::Instant;
 use crate::coop;
 use crate::fault::Fault;
 use crate::memory::Charge;
+use crate::memory::process::{self, Usage};
 use crate::snapshots::SnapshotEvent;
 use crate::store::Store;
 use crate::store::backend::{Backend, CommitOutcome, RawRow};
@@ -22,8 +23,6 @@ use crate::store::row_stream::{Frame, RowDecoder, RowStreamError};
 /// far. Where fsync is fast, transactions stay small and barely delay other users of the disk. Where it is slow, they
 /// grow large enough to amortize it.
 const BYTES_PER_SECOND: f64 = 512e6;
-/// Maximum transaction size. The last frame may exceed it.
-const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
 /// Fills `store` from the stream and returns it loaded. Gives up if `driver` is closed. The store's log position and
 /// membership must match `snapshot`.
@@ -68,7 +67,7 @@ pub(crate) async fn load_stream<B: Backend>(
             Some(Frame::Rows(rows)) => {
                 bytes += rows.iter().map(row_bytes).sum::<usize>();
                 pending_rows.extend(rows);
-                if fastest.map_or(0, transaction_bytes) <= bytes {
+                if fastest.map_or(0, |fastest| transaction_bytes(fastest, process::usage())) <= bytes {
                     let elapsed = load(store, &pending_rows).await?;
                     (bytes, fastest) = (0, Some(fastest.map_or(elapsed, |fastest| elapsed.min(fastest))));
                     pending_rows.clear();
@@ -84,8 +83,9 @@ fn row_bytes(row: &RawRow) -> usize {
     size_of::<RawRow>() + row.key.len() + row.value.as_ref().map_or(0, Bytes::len)
 }
 
-fn transaction_bytes(fastest: Duration) -> usize {
-    ((fastest.as_secs_f64() * BYTES_PER_SECOND) as usize).min(TRANSACTION_BYTES_MAX)
+/// The last frame may exceed it.
+fn transaction_bytes(fastest: Duration, usage: Usage) -> usize {
+    ((fastest.as_secs_f64() * BYTES_PER_SECOND) as usize).min(process::transaction_bytes_max(usage))
 }
 
 /// Writes `rows` in one transaction and returns its duration.
@@ -160,7 +160,9 @@ mod tests {
 
     #[test]
     fn transaction_size_grows_with_fsync_latency() {
-        let bytes = [250, 4_000, 1_000_000].map(|micros| transaction_bytes(Duration::from_micros(micros)));
-        assert_eq!(bytes, [128_000, 2_048_000, TRANSACTION_BYTES_MAX]);
+        let bytes =
+            [250, 4_000, 1_000_000].map(|micros| transaction_bytes(Duration::from_micros(micros), Usage::UNLIMITED));
+        assert_eq!(bytes, [128_000, 2_048_000, 8 << 20]);
+        assert_eq!(transaction_bytes(Duration::from_secs(1), Usage { used: 0, limit: 128 << 20 }), 512 << 10);
     }
 }
