@@ -28,6 +28,7 @@ done
 
 k() { "${kubectl[@]}" "$@"; }
 field() { k get "statefulset/$name" -o "jsonpath={$1}"; }
+pod_uids() { k get pods -l "$selector" --no-headers -o custom-columns=:metadata.uid; }
 # The pods whose detcd container has this status field set.
 pods_with() {
     k get pods -l "$selector" -o "jsonpath={range .items[*]}{.metadata.name} {.status.containerStatuses[?(@.name=='detcd')].$1}{'\n'}{end}" |
@@ -57,7 +58,7 @@ publish() {
 }
 
 fence() {
-    local last=${record%% *} now
+    local last=${record%% *} started=$SECONDS now old current
     now=$(date +%s)
     # The time keeps the number growing even if the ConfigMap was deleted.
     generation=$((${last:-0} < now ? now : last + 1))
@@ -65,8 +66,14 @@ fence() {
     echo "Fencing all members as recovery $generation, and restarting their pods."
     publish "$generation"
     # Even a pending pod may have mounted the old record.
-    k delete pods -l "$selector" --timeout="${TIMEOUT}s" >/dev/null ||
-        fail 'a pod has not stopped. If its node is unreachable, power that node off and delete the Node'
+    old=$(pod_uids)
+    # kubectl can wait forever for a pod that was recreated under its name.
+    k delete pods -l "$selector" --wait=false >/dev/null
+    while ! current=$(pod_uids) || { [ -n "$old" ] && grep -qxF "$old" <<<"$current"; }; do
+        ((SECONDS - started < TIMEOUT)) ||
+            fail 'a pod has not stopped. If its node is unreachable, power that node off and delete the Node'
+        sleep 2
+    done
 }
 
 ranking_from() {

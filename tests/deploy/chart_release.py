@@ -118,13 +118,20 @@ class ReleaseTest(unittest.TestCase):
         return self.volume(name)
 
     def lose_volumes(self, *ordinals: int) -> None:
-        self.sh("kubectl delete " + " ".join(f"pvc/data-detcd-{n} pod/detcd-{n}" for n in ordinals))
+        self.delete(" ".join(f"pvc/data-detcd-{n} pod/detcd-{n}" for n in ordinals))
+
+    def delete(self, names: str) -> None:
+        """Wait by UID. kubectl can wait forever for an object that was recreated under its name."""
+        command = f"kubectl get {names} --ignore-not-found --no-headers -o custom-columns=:metadata.uid"
+        old = set(self.sh(command).split())
+        self.sh(f"kubectl delete --wait=false {names}")
+        wait(f"{names} are deleted", lambda: old.isdisjoint(self.sh(command).split()))
 
     def detach(self, *ordinals: int) -> None:
         """Replace these pods with ones that cannot mount their volumes."""
         for path in (self.volume(f"data-detcd-{n}") for n in ordinals):
             path.rename(path.with_name("detached"))
-        self.sh("kubectl delete pod " + " ".join(f"detcd-{n}" for n in ordinals))
+        self.delete(" ".join(f"pod/detcd-{n}" for n in ordinals))
 
     def attach(self, *ordinals: int) -> None:
         for path in (self.volume(f"data-detcd-{n}") for n in ordinals):
