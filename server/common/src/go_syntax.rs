@@ -57,6 +57,26 @@ pub fn parse_integer(text: &str) -> Result<i128, &'static str> {
 /// # Errors
 /// Go's error text.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
+    parse_with_units(text, unit_nanos)
+}
+
+/// Like [`parse_duration`], but also takes days and weeks, which Go does not. For detcd's own settings.
+///
+/// # Errors
+/// The text is not a duration.
+pub fn parse_long_duration(text: &str) -> Result<i64, &'static str> {
+    let hours = |count: i128| unit_nanos("h").map(|hour| count * hour);
+    // "M" could mean months.
+    let scale = |unit: &str| match unit.trim().to_lowercase().as_str() {
+        "h" | "hour" | "hours" => hours(1),
+        "d" | "day" | "days" => hours(24),
+        "w" | "week" | "weeks" => hours(168),
+        _ => unit_nanos(unit.trim()),
+    };
+    parse_with_units(text.trim(), scale).map_err(|_| "use the units s, m, h, d or w, such as 7d or 168h for a week")
+}
+
+fn parse_with_units(text: &str, unit_nanos: impl Fn(&str) -> Option<i128>) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {text:?}");
     let (sign, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (-1, &text[1..]),

@@ -6,17 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use detcd_common::go_syntax::parse_duration;
+use detcd_common::go_syntax::{parse_duration, parse_long_duration};
 use detcd_common::log::{Line, Severity};
 
 use super::settings::{Settings, Source};
-use super::table::{FLAGS, Flag, Group, Kind};
-use super::value::Value;
+use super::table::{FLAGS, Flag, Kind};
+use super::value::{Value, is_own_duration};
 use super::yaml::{self, Node, Resolved, Scalar};
 
 /// An unreadable or invalid config file. Exit code 1.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum FileError {
+    /// One of detcd's own durations lacks a valid unit.
+    #[error("{key}: {text:?} is not a duration; {hint}")]
+    Duration { key: String, text: String, hint: &'static str },
     /// The file cannot be read.
     #[error("open {path}: {cause}")]
     Open {
@@ -132,11 +135,9 @@ fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileErr
                 u32::try_from(number).ok().map(|number| Value::Unsigned(number.into()))
             }
             (Kind::Int | Kind::Int64, Resolved::Integer(number)) => i64::try_from(number).ok().map(Value::Signed),
-            (Kind::Duration, Resolved::Integer(nanos)) => i64::try_from(nanos).ok().map(Value::Duration),
+            (Kind::Duration, _) if is_own_duration(flag) => Some(Value::Duration(own_duration(flag, scalar)?)),
             // etcd's own keys take only nanoseconds.
-            (Kind::Duration, _) if flag.group == Group::Backup => {
-                parse_duration(&scalar.text).ok().map(Value::Duration)
-            }
+            (Kind::Duration, Resolved::Integer(nanos)) => i64::try_from(nanos).ok().map(Value::Duration),
             // Validation checks later whether the value is one of the choices.
             (Kind::OneOf(_) | Kind::SomeOf(_), _) => Some(Value::Text(scalar.text.clone())),
             (Kind::Text | Kind::Urls | Kind::Origins | Kind::Gates, _) => {
@@ -153,6 +154,22 @@ fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileErr
     };
     settings.put(index, value.ok_or_else(|| type_error(flag, node))?, Source::File);
     Ok(())
+}
+
+/// A bare number is nanoseconds, as for etcd's keys. One that is too small for that was meant in another unit.
+fn own_duration(flag: &Flag, scalar: &Scalar) -> Result<i64, FileError> {
+    // A year in milliseconds is 32 s in nanoseconds.
+    let nanos_min = if flag.name == "backup-retention" { 60_000_000_000 } else { 100_000_000 };
+    if let Resolved::Integer(number) = scalar.resolve()
+        && let Some(nanos) = i64::try_from(number).ok().filter(|nanos| !(1..nanos_min).contains(nanos))
+    {
+        return Ok(nanos);
+    }
+    parse_long_duration(&scalar.text).map_err(|hint| FileError::Duration {
+        key: key_of(flag),
+        text: scalar.text.clone(),
+        hint,
+    })
 }
 
 fn set_text(index: usize, text: &str, settings: &mut Settings) -> Result<(), FileError> {
@@ -235,5 +252,27 @@ fn go_type(flag: &Flag) -> &'static str {
         Kind::Duration => "time.Duration",
         _ if is_list(flag) => "[]string",
         _ => "string",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_durations_take_days_and_refuse_a_number_that_lacks_its_unit() {
+        let parse = |key: &str, text: &str| {
+            let mut settings = Settings::default();
+            read(format!("{key}: {text}").as_bytes(), &mut settings, &mut Vec::new()).ok()?;
+            settings.iter().find(|(flag, _)| flag.name == key).map(|(_, value)| value.text())
+        };
+        for key in ["backup-retention", "backup-snapshot-interval", "store-scrub-interval", "auto-defrag-delay"] {
+            for week in ["7d", "1w", "6d24h", "7 Days", "168h", "604800000000000"] {
+                assert_eq!(parse(key, week).as_deref(), Some("168h0m0s"), "{key}: {week}");
+            }
+            assert_eq!(["168", "604800", "'7'", "1M"].map(|text| parse(key, text)), [None, None, None, None]);
+            assert_eq!(parse(key, "0").as_deref(), Some("0s"));
+        }
+        assert_eq!(parse("corrupt-check-time", "168").as_deref(), Some("168ns"));
     }
 }

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use detcd_common::go_syntax::{format_duration, parse_bool, parse_duration, parse_signed, parse_unsigned};
+use detcd_common::go_syntax::{
+    format_duration, parse_bool, parse_duration, parse_long_duration, parse_signed, parse_unsigned,
+};
 use detcd_io::boot::url::{self, Url};
 
 use super::gates::GATES;
@@ -65,9 +67,7 @@ impl Value {
             Kind::Uint | Kind::Uint64 => Self::Unsigned(parse_unsigned(text)?),
             Kind::Uint32 => Self::Unsigned(parse_uint32(text)?),
             Kind::Int | Kind::Int64 => Self::Signed(parse_signed(text)?),
-            Kind::Duration if flag.name.starts_with("backup-") => {
-                Self::Duration(parse_duration(text).map_err(|_| "use the units s, m or h, such as 168h for a week")?)
-            }
+            Kind::Duration if is_own_duration(flag) => Self::Duration(parse_long_duration(text)?),
             Kind::Duration => Self::Duration(parse_duration(text).map_err(|_| "parse error")?),
             Kind::Urls => {
                 let mut urls = url::parse_list(text).map_err(|error| error.to_string())?;
@@ -98,6 +98,11 @@ pub fn is_default(flag: &Flag, value: &Value) -> bool {
     let default = Value::default_of(flag);
     *value == default
         || flag.default_aliases.iter().any(|text| Value::parse(flag, text, &default).as_ref() == Ok(value))
+}
+
+/// Whether a duration is detcd's own, and so need not follow etcd's syntax.
+pub(super) fn is_own_duration(flag: &Flag) -> bool {
+    flag.name.starts_with("backup-") || matches!(flag.name, "store-scrub-interval" | "auto-defrag-delay")
 }
 
 /// Sorts and deduplicates.
