@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use detcd_backup::replay::REVIVED_TTL;
+use detcd_core::command::AlarmKind;
 use detcd_core::ids::{LeaseId, Revision};
 use detcd_core::lease::LeaseRow;
 use detcd_core::raft::LogPosition;
@@ -52,6 +53,7 @@ pub(super) fn write_database(
                         .collect(),
                 )?;
             }
+            Some(Bucket::Alarm) => copy.copy_bucket(name, alarm_edits(source)?)?,
             Some(Bucket::MembersRemoved) => copy.begin_bucket(name),
             Some(Bucket::Meta) => {
                 copy.copy_bucket(name, meta_edits(applied, (restore.bump > 0).then_some(revision)))?
@@ -129,6 +131,29 @@ fn lease_edits(source: &Source, mut missing: BTreeSet<LeaseId>) -> Result<Edits,
     }
     rows.extend(missing.into_iter().map(|id| LeaseRow { id, ttl: REVIVED_TTL, remaining: 0 }));
     Ok(rows.iter().map(|row| (lease_key(row.id).into(), Some(encode_lease(row).into()))).collect())
+}
+
+/// Drops an archive's NOSPACE alarms: the new cluster raises its own if it must. Snapshots keep theirs, as in etcd.
+fn alarm_edits(source: &Source) -> Result<Edits, Fault> {
+    let (mut edits, mut messages) = (Edits::new(), BTreeSet::new());
+    source.scan(Bucket::Alarm.name(), &mut |key, _| {
+        messages.insert(match buckets::parse_alarm_key(key).map(|alarm| alarm.kind) {
+            Ok(AlarmKind::NoSpace) if matches!(source.format, Format::Archive(_)) => {
+                edits.insert(key.into(), None);
+                "Note: the backup's NOSPACE alarm is not restored; check that the data fits --quota-backend-bytes"
+            }
+            Ok(AlarmKind::NoSpace) => {
+                "Warning: the backup has a NOSPACE alarm; writes fail until detcdctl alarm disarm"
+            }
+            Ok(AlarmKind::Corrupt) => {
+                "Warning: the backup has a CORRUPT alarm; check the data, and run detcdctl alarm disarm"
+            }
+            _ => return Ok(()),
+        });
+        Ok(())
+    })?;
+    messages.into_iter().for_each(eprint_line);
+    Ok(edits)
 }
 
 fn meta_edits(applied: LogPosition, compacted: Option<i64>) -> Edits {
