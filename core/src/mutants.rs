@@ -151,6 +151,20 @@ pub enum Mutant {
     ResetHidesRefusal,
     /// A stream is given up once its refusal is reported.
     RefusedPeerNotRedialed,
+    /// Expiry trusts the times in the objects' names.
+    ExpiryByUploaderClock,
+    /// Expiry trusts the objects' modification times.
+    ExpiryByStorageClock,
+    /// Uploads get the leader's time, unchecked.
+    BackupTrustsOwnClock,
+    /// Changes are uploaded without the times of their revisions.
+    RevisionTimesNotArchived,
+    /// A member that stops does not upload the last changes.
+    NoUploadAtStop,
+    /// A truncated object counts as intact.
+    EmptyBackupObjectTrusted,
+    /// A leader uploads beside another claim of its term.
+    RivalClaimIgnored,
 }
 
 #[cfg(mutants)]

@@ -1,18 +1,25 @@
 //! The arguments that select a backup archive and a restore point in it.
 
+mod storage;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use clap::{Args, value_parser};
-use detcd_backup::archive::{Archive, Cipher, object_name};
+use detcd_backup::archive::{Archive, Cipher, object_name, parse_name};
 use detcd_backup::encryption::AgeKeys;
 use detcd_backup::error::BackupError;
-use detcd_backup::providers;
 use detcd_backup::replay::{History, Replay};
-use detcd_core::backup::catalog::{Catalog, PlanError, RestorePlan, Target};
+use detcd_backup::{inspect, providers};
+use detcd_core::backup::catalog::{self, Catalog, Damage, PlanError, RestorePlan};
+use detcd_core::backup::segment::Segment;
+use detcd_core::backup::times::{FAR_MILLIS, Selection};
 use detcd_io::clock::wall_millis;
+use tokio::runtime::Handle;
 
+use self::storage::ToolStorage;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::text::eprint_line;
 use crate::times::{self, format_millis};
@@ -29,6 +36,18 @@ pub(crate) struct ArchiveArguments {
     /// A file with age private keys, for an encrypted archive. Can be repeated.
     #[arg(long, value_name = "FILE")]
     identity: Vec<PathBuf>,
+    /// How long to retry a request during an outage of the storage.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = times::parse_period)]
+    retry_timeout: Duration,
+}
+
+/// A requested restore point.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Target {
+    Latest,
+    Revision(i64),
+    /// Unix milliseconds.
+    Time(u64),
 }
 
 #[derive(Args, Debug)]
@@ -36,7 +55,7 @@ pub(crate) struct TargetArguments {
     /// Selects the state at this revision.
     #[arg(long, value_name = "REV", value_parser = value_parser!(i64).range(1..))]
     to_revision: Option<i64>,
-    /// Selects the last upload by this time. Takes a time with a zone, or an age such as "5m ago".
+    /// Selects the state at this time. Takes a time with a zone, or an age such as "5m ago".
     #[arg(long, value_name = "TIME", value_parser = times::parse, conflicts_with = "to_revision")]
     to_time: Option<u64>,
 }
@@ -59,11 +78,15 @@ pub(crate) struct Listing {
     pub(crate) timelines: BTreeMap<u64, Catalog>,
     /// The timeline that the user selected. It exists.
     selected: Option<u64>,
+    storage: Arc<ToolStorage>,
+    /// The damaged object on which the last replay has failed.
+    damage: Arc<OnceLock<String>>,
 }
 
 impl ArchiveArguments {
     pub(crate) async fn list(&self) -> Outcome<Listing> {
-        let archive = Archive { storage: providers::open(&self.url)?, cipher: self.cipher()? };
+        let storage = Arc::new(ToolStorage::new(providers::open(&self.url, None)?, self.retry_timeout));
+        let archive = Archive { storage: storage.clone(), cipher: self.cipher()? };
         let timelines = archive.timelines().await?;
         if timelines.is_empty() {
             let hint = "use exactly the members' --backup-url, and look for \"backup failed\" in the leader's log";
@@ -76,7 +99,19 @@ impl ArchiveArguments {
                 .with_message(format!("the archive has no timeline {timeline:016x}"))
                 .hint(LIST_HINT));
         }
-        Ok(Listing { archive, timelines, selected: self.timeline })
+        Ok(Listing { archive, timelines, selected: self.timeline, storage, damage: Arc::default() })
+    }
+
+    /// Runs a command on the only timeline, and again without each damaged segment that it fails on.
+    pub(crate) fn read(&self, runtime: &Handle, command: impl Fn(&mut Listing, u64) -> Outcome) -> Outcome {
+        let mut listing = runtime.block_on(self.list())?;
+        let timeline = listing.only_timeline()?;
+        listing.warn_of_damage(timeline);
+        while let Err(failure) = command(&mut listing, timeline) {
+            listing.bypass_damage(timeline, failure)?;
+        }
+        listing.warn_of_plaintext();
+        Ok(())
     }
 
     fn cipher(&self) -> Outcome<Option<Arc<dyn Cipher>>> {
@@ -97,7 +132,7 @@ impl Listing {
     /// The selected timeline, or all of them with the most recently written one last.
     pub(crate) fn candidates(&self) -> Vec<u64> {
         let mut ids = self.selected.map_or_else(|| self.timelines.keys().copied().collect(), |id| vec![id]);
-        ids.sort_by_key(|id| self.timelines[id].finished().next_back().map(|last| last.millis));
+        ids.sort_by_key(|id| self.timelines[id].last_upload_millis());
         ids
     }
 
@@ -118,34 +153,117 @@ impl Listing {
         }
     }
 
-    /// The names of the objects that finished uploads have lost.
-    pub(crate) fn missing_objects(&self, timeline: u64) -> impl Iterator<Item = String> {
-        self.timelines[&timeline].missing_parts().map(move |(segment, part)| object_name(timeline, &segment.name(part)))
+    /// The damage that a listing shows. Of the segments that lack the same base, only the first is included.
+    pub(crate) fn listed_damage(&self, timeline: u64) -> Vec<(Segment, BackupError)> {
+        let mut damaged: Vec<_> = self.timelines[&timeline].damaged().collect();
+        damaged.dedup_by(|(_, later), (earlier, _)| *later == Damage::NoBase && !earlier.is_snapshot());
+        let describe = |(segment, damage): (&Segment, Damage)| {
+            let name = |part| object_name(timeline, &segment.name(part));
+            let corrupt = |part, cause: &str| BackupError::Corrupt { name: name(part), cause: cause.to_owned() };
+            let error = match damage {
+                Damage::MissingPart(part) => BackupError::Missing(name(part)),
+                Damage::TruncatedPart(part) => corrupt(part, "it is truncated"),
+                Damage::Corrupt => corrupt(1, "its segment has failed a verification"),
+                Damage::NoBase => corrupt(1, "an earlier upload with its leases, users and roles is missing"),
+            };
+            (*segment, error)
+        };
+        damaged.into_iter().map(describe).collect()
     }
 
-    pub(crate) fn plan(&self, timeline: u64, target: Target) -> Outcome<RestorePlan> {
-        self.missing_objects(timeline).for_each(|name| eprint_line(format!("Warning: object {name} is missing")));
-        let plan = self.timelines[&timeline].plan(target).map_err(plan_failure)?;
-        let windows = self.timelines[&timeline].windows();
-        let last = plan.last_whole();
-        if matches!(target, Target::Time(_)) && windows.iter().rev().skip(1).any(|window| window.last == *last) {
-            eprint_line(format!("Warning: that time is in a gap; using the state at {}", format_millis(last.millis)));
+    pub(crate) fn warn_of_damage(&self, timeline: u64) {
+        self.listed_damage(timeline).iter().for_each(|(_, error)| eprint_line(format!("Warning: {error}")));
+    }
+
+    /// Warns if the user has passed a key, but an object needed none.
+    pub(crate) fn warn_of_plaintext(&self) {
+        if let Some(name) = self.storage.take_plaintext().filter(|_| self.archive.cipher.is_some()) {
+            eprint_line(format!(
+                "Warning: object {name} is not encrypted, and older ones may not be; set --backup-recipients on all members, and run detcdctl backup snapshot"
+            ));
         }
-        if matches!(target, Target::Time(millis) if wall_millis() < millis) {
+    }
+
+    pub(crate) fn mark_corrupt(&mut self, timeline: u64, nonces: &[u64]) {
+        self.timelines.entry(timeline).or_default().mark_corrupt(nonces);
+    }
+
+    /// The segment on which the last replay has failed.
+    pub(crate) fn damaged_segment(&self) -> Option<Segment> {
+        parse_name(self.damage.get()?).map(|(_, (segment, _))| segment)
+    }
+
+    /// Excludes the segment on which the last replay has failed, so that the next one tries to do without it. Returns
+    /// the failure if it has another cause.
+    pub(crate) fn bypass_damage(&mut self, timeline: u64, failure: Failure) -> Outcome {
+        let Some(segment) = self.damaged_segment() else { return Err(failure) };
+        eprint_line(format!("Warning: {}; retrying without it", failure.message));
+        self.mark_corrupt(timeline, &[segment.nonce]);
+        Ok(())
+    }
+
+    pub(crate) async fn replay(&mut self, timeline: u64, target: Target, history: History) -> Outcome<Replay> {
+        self.damage = Arc::default();
+        let catalog = &self.timelines[&timeline];
+        let plan = match target {
+            Target::Latest => catalog.plan(catalog::Target::Latest).map_err(plan_failure)?,
+            Target::Revision(revision) => catalog.plan(catalog::Target::Revision(revision)).map_err(plan_failure)?,
+            Target::Time(millis) => self.plan_for_time(timeline, millis).await?,
+        };
+        let replay =
+            Replay::open(self.archive.clone(), timeline, plan, history).await.map_err(|error| self.note(error))?;
+        self.damage = replay.damage();
+        Ok(replay)
+    }
+
+    fn note(&self, error: BackupError) -> Failure {
+        if let Some(name) = error.damaged_object() {
+            self.damage.get_or_init(|| name.to_owned());
+        }
+        error.into()
+    }
+
+    async fn plan_for_time(&self, timeline: u64, millis: u64) -> Outcome<RestorePlan> {
+        let catalog = &self.timelines[&timeline];
+        let mut selection = Selection::new(catalog, millis).map_err(plan_failure)?;
+        let has_auth_changes = inspect::refine(&self.archive, timeline, catalog, &mut selection, millis)
+            .await
+            .map_err(|error| self.note(error))?;
+        let Selection { plan, upload, next, known_millis, is_disputed } = selection;
+        let is_last = catalog.finished().next_back().is_some_and(|last| last.revision == upload.revision);
+        let (revision, known, distance) = (plan.revision, format_millis(known_millis), millis - known_millis);
+        if is_last && wall_millis() < millis {
             eprint_line("Warning: --to-time is in the future, so it selects the latest state; check the time zone");
+        } else if FAR_MILLIS < distance || 0 < distance && next.is_none() && !is_last {
+            let cause = match next {
+                Some(_) => "the archive does not record when the next revisions were written",
+                None if is_last => "the timeline ends before that time",
+                None => "that time is in a gap",
+            };
+            eprint_line(format!(
+                "Warning: {cause}; using revision {revision} as of {known}, {} s earlier",
+                distance / 1000
+            ));
+        }
+        if is_disputed {
+            eprint_line(format!(
+                "Warning: clocks disagreed while the archive was written, so revision {revision} may not be the state at that time; check it, or use --to-revision"
+            ));
+        }
+        if has_auth_changes && FAR_MILLIS < millis - upload.millis {
+            eprint_line(format!(
+                "Warning: users and roles are as of {}; they changed before the next upload",
+                format_millis(upload.millis)
+            ));
         }
         Ok(plan)
-    }
-
-    pub(crate) async fn replay(&self, timeline: u64, target: Target, history: History) -> Outcome<Replay> {
-        Ok(Replay::open(self.archive.clone(), timeline, self.plan(timeline, target)?, history).await?)
     }
 }
 
 /// When the restore point was the cluster's state, as far as the archive knows.
 pub(crate) fn describe_time(plan: &RestorePlan) -> String {
     let whole = format_millis(plan.last_whole().millis);
-    match plan.segments.last().filter(|last| plan.revision < last.revision) {
+    match plan.segments.last().filter(|last| *last != plan.last_whole()) {
         Some(last) => format!("written between {whole} and {}", format_millis(last.millis)),
         None => format!("as of {whole}"),
     }

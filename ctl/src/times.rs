@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use detcd_common::go_syntax::parse_duration;
+use detcd_common::go_syntax::parse_long_duration;
 use detcd_io::fault::Fault;
 use detcd_io::revision_times::{self, RevisionTime};
 use time::OffsetDateTime;
@@ -62,13 +62,18 @@ pub(crate) fn parse(text: &str) -> Result<u64, &'static str> {
     millis.ok_or("expected date, time and zone, like 2026-03-01T14:05:00Z or \"2026-03-01 15:05 +01:00\"")
 }
 
-/// Parses a Go duration such as `1h30m`. Units may be spelled out.
+/// Parses a duration such as `1h30m`. Units may be spelled out.
 fn parse_age(text: &str) -> Option<Duration> {
     let units = [("second", "s"), ("minute", "m"), ("hour", "h"), ("sec", "s"), ("min", "m")];
     let shorten =
         |text: String, (word, unit): (&str, &str)| text.replace(&format!("{word}s"), unit).replace(word, unit);
-    let nanos = parse_duration(&units.into_iter().fold(text.replace(' ', ""), shorten)).ok()?;
+    let nanos = parse_long_duration(&units.into_iter().fold(text.replace(' ', ""), shorten)).ok()?;
     u64::try_from(nanos).ok().map(Duration::from_nanos)
+}
+
+/// Parses the value of a flag that takes a period, such as `30d`.
+pub(crate) fn parse_period(text: &str) -> Result<Duration, &'static str> {
+    u64::try_from(parse_long_duration(text)?).map(Duration::from_nanos).map_err(|_| "it must not be negative")
 }
 
 #[cfg(test)]
@@ -77,7 +82,9 @@ mod tests {
 
     #[test]
     fn ages_are_relative_to_now() {
-        for (text, seconds) in [("5m", 300), ("1h30m ", 5_400), ("5 minutes", 300), ("1 hour 2 secs", 3_602)] {
+        for (text, seconds) in
+            [("5m", 300), ("2 days", 172_800), ("1h30m ", 5_400), ("5 minutes", 300), ("1 hour 2 secs", 3_602)]
+        {
             assert_eq!(parse_age(text), Some(Duration::from_secs(seconds)), "{text}");
         }
         assert!(parse("2h ago").unwrap() < parse(" 5M Ago").unwrap());

@@ -44,6 +44,7 @@ struct DiskState {
 struct LeaderState {
     /// The term in which it is the leader, or zero if it is not.
     term: AtomicU64,
+    last_term: AtomicU64,
     /// When it was last elected.
     since: Mutex<Option<Instant>>,
     changed: Notify,
@@ -73,6 +74,10 @@ impl MemberState {
     /// The current term, if this member is the leader.
     pub fn leader_term(&self) -> Option<Term> {
         Some(Term(self.leading.term.load(Ordering::Acquire))).filter(|term| term.0 != 0)
+    }
+    /// The last term in which this process was the leader.
+    pub fn last_leader_term(&self) -> Option<Term> {
+        Some(Term(self.leading.last_term.load(Ordering::Acquire))).filter(|term| term.0 != 0)
     }
     /// Waits until [`Self::leading`] changes. Returns immediately if it has changed since the last call. Supports only
     /// one waiter.
@@ -135,6 +140,7 @@ impl MemberState {
         let leader_term = if raft.is_leader() { term } else { 0 };
         if self.leading.term.swap(leader_term, Ordering::AcqRel) != leader_term {
             if leader_term != 0 {
+                self.leading.last_term.store(leader_term, Ordering::Release);
                 *self.leading.since.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
             }
             self.leading.changed.notify_one();

@@ -9,19 +9,15 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+pub use detcd_core::backup::times::RevisionTime;
+
+use crate::disk::{Disk, read_all};
+
 /// File names in `member/`.
 const CURRENT_FILE: &str = "revision-times";
 const ROTATED_FILE: &str = "revision-times.old";
 /// The size at which the file is rotated: more than a day at one line per second.
 const BYTES_MAX: u64 = 4 << 20;
-
-/// A revision, and a time by which it had been applied.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct RevisionTime {
-    /// Since the Unix epoch.
-    pub millis: u64,
-    pub revision: i64,
-}
 
 /// Appends a record to the file in a `member` directory, and rotates the file if it is full.
 ///
@@ -49,6 +45,16 @@ pub fn read(member: &Path) -> io::Result<Vec<RevisionTime>> {
         }
     }
     Ok(times)
+}
+
+/// Like [`read`], but through a member's disk. It skips a file that it cannot read.
+pub async fn read_available(disk: &impl Disk, member: &Path) -> Vec<RevisionTime> {
+    let mut times = Vec::new();
+    for name in [ROTATED_FILE, CURRENT_FILE] {
+        let bytes = read_all(disk, &member.join(name), 2 * BYTES_MAX).await.unwrap_or_default();
+        times.extend(String::from_utf8_lossy(&bytes).split_inclusive('\n').filter_map(parse));
+    }
+    times
 }
 
 fn parse(line: &str) -> Option<RevisionTime> {

@@ -1,36 +1,25 @@
-//! The contents of one timeline: its restore points, the segments that each one needs, and those that have expired.
+//! The contents of one timeline: its restore points, the segments that each one needs, and its damage.
 
-use alloc::collections::BTreeMap;
-use alloc::string::String;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
-use core::time::Duration;
 
 use super::segment::Segment;
+use crate::mutants::mutated;
 
-/// An unfinished upload that a snapshot has overtaken by this long is abandoned.
-const ABANDONED_MILLIS: u64 = 3_600_000;
-/// Age alone never removes the last fallback for a corrupt snapshot.
-const SNAPSHOTS_MIN: usize = 2;
+/// Less than the header of any object.
+const OBJECT_BYTES_MIN: u64 = 200;
 /// A day's revisions at 11,574 writes per second.
 const BUMP_PER_DAY: i64 = 1_000_000_000;
 const DAY_MILLIS: u64 = 86_400_000;
-
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Retention {
-    /// How far back restore points are kept.
-    pub age: Option<Duration>,
-    /// The maximum number of snapshots, regardless of their age.
-    pub snapshots: Option<usize>,
-}
 
 /// A requested restore point.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Target {
     Latest,
     Revision(i64),
-    /// The last upload by this Unix time in milliseconds.
-    Time(u64),
+    /// The state that this segment ends with.
+    Upload(Segment),
 }
 
 /// The segments that a restore reads.
@@ -40,13 +29,17 @@ pub struct RestorePlan {
     pub segments: Vec<Segment>,
     /// The revision to restore. Only the last segment may extend beyond it.
     pub revision: i64,
+    /// The bases of the last segment that is restored whole, followed by that segment.
+    pub tables: Vec<Segment>,
+    /// The same for the last segment.
+    pub last_tables: Vec<Segment>,
 }
 
 impl RestorePlan {
     /// The last segment that is restored whole. Leases, users and roles come from it.
     #[must_use]
     pub fn last_whole(&self) -> &Segment {
-        self.segments.iter().rfind(|segment| segment.revision <= self.revision).expect("the snapshot is whole")
+        self.tables.last().expect("the snapshot is whole")
     }
 }
 
@@ -73,56 +66,164 @@ pub struct Window {
     pub last: Segment,
 }
 
+/// A listed object.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Part {
+    pub segment: Segment,
+    pub number: u32,
+    pub bytes: u64,
+    /// The modification time, by the storage's clock.
+    pub stored_millis: u64,
+}
+
+/// Why a finished segment cannot be restored.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Damage {
+    MissingPart(u32),
+    TruncatedPart(u32),
+    /// A reader has reported it.
+    Corrupt,
+    /// Its base is missing or damaged.
+    NoBase,
+}
+
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+struct Entry {
+    /// The number and size of each part that exists, sorted.
+    parts: Vec<(u32, u64)>,
+    stored_millis: u64,
+    is_corrupt: bool,
+    damage: Option<Damage>,
+}
+
 /// The listed objects of a timeline.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Catalog {
-    /// The number and size of each part that exists, sorted.
-    segments: BTreeMap<Segment, Vec<(u32, u64)>>,
+    segments: BTreeMap<Segment, Entry>,
 }
 
 impl Catalog {
-    /// Records an object, unless it is already known.
-    pub fn insert(&mut self, segment: Segment, part: u32, bytes: u64) {
-        let parts = self.segments.entry(segment).or_default();
-        if let Err(position) = parts.binary_search_by_key(&part, |(part, _)| *part) {
-            parts.insert(position, (part, bytes));
+    /// Records the objects that are not yet known.
+    pub fn extend(&mut self, parts: impl IntoIterator<Item = Part>) {
+        for Part { segment, number, bytes, stored_millis } in parts {
+            let entry = self.segments.entry(segment).or_default();
+            if let Err(position) = entry.parts.binary_search_by_key(&number, |(number, _)| *number) {
+                entry.parts.insert(position, (number, bytes));
+                entry.stored_millis = entry.stored_millis.max(stored_millis);
+            }
         }
+        self.find_damage();
+    }
+
+    /// Excludes the segments with these nonces from all restore points.
+    pub fn mark_corrupt(&mut self, nonces: &[u64]) {
+        self.segments.iter_mut().for_each(|(segment, entry)| entry.is_corrupt |= nonces.contains(&segment.nonce));
+        self.find_damage();
     }
 
     pub fn forget_before(&mut self, index: u64) {
         self.segments.retain(|segment, _| index <= segment.index);
+        self.find_damage();
     }
 
-    /// The segments that have all their parts, oldest first.
+    fn find_damage(&mut self) {
+        let mut intact = BTreeSet::new();
+        for (segment, entry) in &mut self.segments {
+            let check_part = |number: u32| match entry.parts.get(number as usize - 1) {
+                Some((found, bytes)) if *found == number => {
+                    if mutated!(EmptyBackupObjectTrusted) {
+                        return None;
+                    }
+                    (*bytes < OBJECT_BYTES_MIN).then_some(Damage::TruncatedPart(number))
+                }
+                _ => Some(Damage::MissingPart(number)),
+            };
+            entry.damage = (1..=segment.parts)
+                .find_map(check_part)
+                .or_else(|| entry.is_corrupt.then_some(Damage::Corrupt))
+                .or_else(|| segment.base.filter(|base| !intact.contains(base)).map(|_| Damage::NoBase));
+            intact.extend(entry.damage.is_none().then_some(segment.nonce));
+        }
+    }
+
+    /// All segments, including unfinished uploads, oldest first.
+    pub fn segments(&self) -> impl DoubleEndedIterator<Item = &Segment> {
+        self.segments.keys()
+    }
+
+    /// The numbers of a segment's parts that exist.
+    pub fn parts(&self, segment: &Segment) -> impl DoubleEndedIterator<Item = u32> {
+        self.segments.get(segment).into_iter().flat_map(|entry| &entry.parts).map(|(number, _)| *number)
+    }
+
+    /// The segments that can be restored as far as a listing shows, oldest first.
     pub fn complete(&self) -> impl DoubleEndedIterator<Item = &Segment> + Clone {
-        self.segments
-            .iter()
-            .filter(|(segment, parts)| parts.len() == segment.parts as usize)
-            .map(|(segment, _)| segment)
+        self.segments.iter().filter(|(_, entry)| entry.damage.is_none()).map(|(segment, _)| segment)
     }
 
-    /// The segments whose upload finished, even if they have lost a part since.
+    #[must_use]
+    pub fn is_complete(&self, segment: &Segment) -> bool {
+        self.segments.get(segment).is_some_and(|entry| entry.damage.is_none())
+    }
+
+    /// The segments whose upload finished, even if they were damaged since.
     pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Segment> {
-        let last_parts = self.segments.iter().filter_map(|(segment, parts)| Some((segment, parts.last()?.0)));
-        last_parts.filter(|(segment, part)| *part == segment.parts).map(|(segment, _)| segment)
+        self.segments().filter(|segment| self.is_finished(segment))
+    }
+
+    #[must_use]
+    pub fn is_finished(&self, segment: &Segment) -> bool {
+        self.parts(segment).next_back() == Some(segment.parts)
     }
 
     pub fn snapshots(&self) -> impl DoubleEndedIterator<Item = &Segment> + Clone {
         self.complete().filter(|segment| segment.is_snapshot())
     }
 
-    /// The finished segments that have lost a part, each with the first such part.
-    pub fn missing_parts(&self) -> impl Iterator<Item = (&Segment, u32)> {
-        self.finished().filter_map(|segment| {
-            let (missing, _) = (1..).zip(&self.segments[segment]).find(|(expected, (part, _))| expected != part)?;
-            Some((segment, missing))
-        })
+    /// The finished segments that cannot be restored. Changes before the first snapshot are left over from expiry.
+    pub fn damaged(&self) -> impl Iterator<Item = (&Segment, Damage)> {
+        let retained = self.finished().skip_while(|segment| !segment.is_snapshot());
+        retained.filter_map(|segment| Some((segment, self.segments[segment].damage?)))
     }
 
     /// The stored size of a segment.
     #[must_use]
     pub fn bytes(&self, segment: &Segment) -> u64 {
-        self.segments.get(segment).into_iter().flatten().map(|(_, bytes)| bytes).sum()
+        self.segments.get(segment).into_iter().flat_map(|entry| &entry.parts).map(|(_, bytes)| bytes).sum()
+    }
+
+    /// When a segment was written, by the storage's clock. Copying an archive changes it.
+    #[must_use]
+    pub fn stored_millis(&self, segment: &Segment) -> u64 {
+        self.segments.get(segment).map_or(0, |entry| entry.stored_millis)
+    }
+
+    /// The time of the last upload. Of the uploader's and the storage's clock, the earlier one counts, so that neither
+    /// a fast clock nor a copy makes a timeline look recent.
+    #[must_use]
+    pub fn last_upload_millis(&self) -> Option<u64> {
+        let index = self.finished().next_back()?.index;
+        let newest = self.finished().rev().take_while(|segment| segment.index == index);
+        newest.map(|segment| segment.millis.min(self.stored_millis(segment))).max()
+    }
+
+    /// The segment that the next changes follow, if the store has its history from `swept` on. Earlier changes take
+    /// precedence over a later snapshot, so that the revisions between the two become restore points too.
+    #[must_use]
+    pub fn resume_point(&self, swept: i64) -> Option<&Segment> {
+        let last_changes = self.complete().rfind(|segment| !segment.is_snapshot());
+        let is_uncompacted = |segment: &&Segment| swept <= segment.revision;
+        last_changes.filter(is_uncompacted).or_else(|| self.complete().find(is_uncompacted))
+    }
+
+    /// The bases of a complete segment, oldest first, followed by that segment.
+    #[must_use]
+    pub fn with_bases(&self, segment: &Segment) -> Vec<Segment> {
+        let mut earlier = self.segments.range(..*segment).map(|(segment, _)| *segment);
+        let base_of = |segment: &Segment| segment.base.and_then(|base| earlier.rfind(|other| other.nonce == base));
+        let mut chain: Vec<Segment> = core::iter::successors(Some(*segment), base_of).collect();
+        chain.reverse();
+        chain
     }
 
     /// The restore points, oldest first, with a gap between any two windows.
@@ -153,11 +254,7 @@ impl Catalog {
                 return Err(PlanError::TooNew { newest: newest.revision });
             }
             Target::Revision(revision) => (revision, None),
-            Target::Time(millis) => {
-                // Stopping at the first later segment is safe even if a leader's clock was behind.
-                let last = self.finished().take_while(|segment| segment.millis <= millis).last().ok_or(too_old)?;
-                (last.revision, Some(last.index))
-            }
+            Target::Upload(last) => (last.revision, Some(last.index)),
         };
         let is_within =
             |segment: &Segment| segment.revision <= revision && index.is_none_or(|index| segment.index <= index);
@@ -173,31 +270,8 @@ impl Catalog {
         if last.revision < revision || index.is_some_and(|index| last.index < index) {
             return Err(PlanError::Gap { after: last.revision });
         }
-        Ok(RestorePlan { segments, revision })
-    }
-
-    /// The objects that no retained restore point needs. Delete all of the first list before any of the second: it has
-    /// the last part of each segment, without which the other parts count as an unfinished upload, not as damage.
-    #[must_use]
-    pub fn expired(&self, retention: Retention, now_millis: u64) -> [Vec<String>; 2] {
-        let snapshots: Vec<&Segment> = self.snapshots().rev().collect();
-        let Some(newest) = snapshots.first() else { return Default::default() };
-        let is_old = |snapshot: &&Segment| {
-            retention.age.is_some_and(|age| age <= Duration::from_millis(now_millis.saturating_sub(snapshot.millis)))
-        };
-        // The first snapshot beyond the age limit stays, as the base of the oldest restore points within it.
-        let by_age = snapshots.iter().position(is_old).map_or(usize::MAX, |base| SNAPSHOTS_MIN.max(base + 1));
-        let oldest = snapshots[by_age.min(retention.snapshots.unwrap_or(usize::MAX)).clamp(1, snapshots.len()) - 1];
-        let mut names: [Vec<String>; 2] = Default::default();
-        for (segment, parts) in self.segments.range(..*newest) {
-            let is_unfinished = parts.last().is_some_and(|(part, _)| *part < segment.parts);
-            if segment < oldest || is_unfinished && ABANDONED_MILLIS < newest.millis.saturating_sub(segment.millis) {
-                for (part, _) in parts {
-                    names[usize::from(*part < segment.parts)].push(segment.name(*part));
-                }
-            }
-        }
-        names
+        let whole = segments.iter().rfind(|segment| segment.revision <= revision).expect("the snapshot is whole");
+        Ok(RestorePlan { tables: self.with_bases(whole), last_tables: self.with_bases(&last), segments, revision })
     }
 }
 
@@ -205,9 +279,11 @@ impl Catalog {
 /// margin grows with that upload's age. It grows in whole days, so that members that are restored one after another
 /// compute the same revision.
 pub fn unused_revision<'a>(timelines: impl Iterator<Item = &'a Catalog>, now_millis: u64) -> i64 {
-    let bound = |last: &Segment| {
-        let days = (now_millis.saturating_sub(last.millis) / DAY_MILLIS).cast_signed();
-        last.revision.saturating_add(BUMP_PER_DAY.saturating_mul(days + 1))
+    let bound = |catalog: &Catalog| {
+        let last = catalog.segments().next_back()?;
+        let days =
+            (now_millis.saturating_sub(catalog.last_upload_millis().unwrap_or(last.millis)) / DAY_MILLIS).cast_signed();
+        Some(last.revision.saturating_add(BUMP_PER_DAY.saturating_mul(days + 1)))
     };
-    timelines.filter_map(|catalog| catalog.segments.keys().next_back()).map(bound).max().unwrap_or(BUMP_PER_DAY)
+    timelines.filter_map(bound).max().unwrap_or(BUMP_PER_DAY)
 }

@@ -5,16 +5,24 @@
 //! overlap, so a late or repeated upload from a deposed leader is redundant but never wrong.
 //!
 //! - [`segment`]: segments and their object names
-//! - [`catalog`]: restore points, gaps and retention
+//! - [`catalog`]: restore points, gaps and damage
+//! - [`retention`]: what expires
+//! - [`clock`]: the time that most clocks agree on
+//! - [`times`]: the restore point for a time
 //! - [`ownership`]: whether a cluster may continue a timeline
-//! - [`schedule`]: the uploader's state machine
+//! - [`record`]: claims and the results of verifications
 //! - [`status`]: what a member reports
+//! - [`schedule`]: the uploader's state machine
 
 pub mod catalog;
+pub mod clock;
 pub mod ownership;
+pub mod record;
+pub mod retention;
 pub mod schedule;
 pub mod segment;
 pub mod status;
+pub mod times;
 
 #[cfg(test)]
 mod tests;

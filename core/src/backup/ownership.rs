@@ -4,13 +4,43 @@
 //! a volume snapshot. Both must start a timeline of their own.
 
 use super::segment::Segment;
+use crate::mutants::mutated;
 
 /// Identifies the leader that uploads to a timeline.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Claim {
     pub term: u64,
     /// Random, because a copy of a cluster has the same terms and member IDs.
     pub nonce: u64,
+}
+
+impl Claim {
+    /// Whether this leader must neither upload nor delete beside that claim: it is higher, or a rival in the same term.
+    #[must_use]
+    pub fn is_fenced_by(self, other: Self) -> bool {
+        if mutated!(RivalClaimIgnored) {
+            return self.term < other.term;
+        }
+        other != self && self.term <= other.term
+    }
+}
+
+/// The claim under which a member that stops uploads the last changes: its own, or that of the leader it followed.
+///
+/// When all members stop, leadership moves on while they do. A member that has applied no entry of a claim's term may
+/// lack acknowledged writes, so it must not fence an earlier leader with that claim. Any claim fences the default one,
+/// with which a member only checks the archive.
+#[must_use]
+pub fn claim_at_stop(known: [Option<Claim>; 2], applied_term: u64) -> Claim {
+    if mutated!(NoUploadAtStop) {
+        return Claim::default();
+    }
+    known
+        .into_iter()
+        .flatten()
+        .filter(|claim| claim.term <= applied_term)
+        .max_by_key(|claim| claim.term)
+        .unwrap_or_default()
 }
 
 /// A leader's state after a ReadIndex request that followed the listing. Everything that its own cluster had uploaded
@@ -25,10 +55,10 @@ pub struct LocalHistory {
 }
 
 impl LocalHistory {
-    /// Whether a timeline with this claim and newest segment is a prefix of the local history.
+    /// Whether a timeline with these claims and newest segment is a prefix of the local history.
     #[must_use]
-    pub fn continues(&self, claim: Option<Claim>, newest: Option<&Segment>) -> bool {
-        claim.is_none_or(|claim| claim == self.claim || claim.term < self.claim.term)
+    pub fn continues(&self, claims: impl IntoIterator<Item = Claim>, newest: Option<&Segment>) -> bool {
+        !claims.into_iter().any(|claim| self.claim.is_fenced_by(claim))
             && newest.is_none_or(|newest| {
                 newest.index <= self.index
                     && newest.revision <= self.revision

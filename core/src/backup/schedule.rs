@@ -3,13 +3,19 @@
 //! The backlog is the store's own history, so nothing accumulates while the bucket is unreachable. Work runs in two
 //! lanes with one action each, so that a long snapshot does not delay the changes.
 
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::catalog::{Catalog, Retention, Target};
+use super::catalog::{Catalog, Part, Target};
+use super::retention::Retention;
 use super::segment::Segment;
+use super::status::{Problem, Problems, Requests};
 
 /// How often the archive is listed, which detects lost objects.
 const LIST_INTERVAL: Duration = Duration::from_mins(1);
+/// How often an idle cluster uploads empty changes, which show that the archive is current.
+pub const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const LIST_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// Each attempt reads the whole store.
@@ -51,8 +57,32 @@ pub enum Action {
         after: i64,
     },
     UploadSnapshot,
-    /// Delete what [`Catalog::expired`] returns.
+    /// Delete what [`Retention::expired`] returns.
     Expire,
+}
+
+/// The result of [`Action::List`].
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    pub catalog: Catalog,
+    /// The time by the storage's clock, if known.
+    pub storage_millis: Option<u64>,
+    /// When a verification last found new damage, by that clock.
+    pub failed_millis: Option<u64>,
+}
+
+/// The reasons for a snapshot that only one started afterwards satisfies, as counters.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+struct Demand {
+    requests: u64,
+    repairs: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Flush {
+    request: u64,
+    index: u64,
+    needs_listing: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,9 +103,14 @@ impl Lane {
         assert!(self.running.take().is_some(), "a result was reported for an action that is not running");
     }
 
-    fn succeed(&mut self) {
-        self.finish();
-        *self = Self::default();
+    /// Returns when the action started.
+    fn succeed(&mut self) -> Duration {
+        core::mem::take(self).running.expect("a result was reported for an action that is not running").now
+    }
+
+    /// Whether the last three actions have failed.
+    fn keeps_failing(&self) -> bool {
+        4 * RETRY_DELAY_MIN <= self.retry_delay
     }
 
     fn back_off(&mut self, now: Duration, delay_max: Duration) {
@@ -96,7 +131,21 @@ pub struct Scheduler {
     /// When the catalog was listed. `None` while it cannot be trusted.
     listed_at: Option<Duration>,
     changes_at: Duration,
+    idle_upload_at: Duration,
+    /// When the next periodic snapshot is due. Monotonic, so that a wrong clock causes none: with a limit on their
+    /// number, each one displaces restore points.
+    snapshot_at: Option<Duration>,
     needs_expiry: bool,
+    /// A snapshot that finished after the last listing started, which may have missed it.
+    unlisted: Vec<Part>,
+    /// Identifies the damage in the last listing.
+    known_damage: BTreeSet<u64>,
+    demand: Demand,
+    /// The demand when the running snapshot started, and when the last successful one did.
+    started_demand: Demand,
+    met_demand: Demand,
+    flush: Option<Flush>,
+    served_flushes: u64,
     /// Runs `List` and `UploadChanges`.
     changes: Lane,
     /// Runs `UploadSnapshot` and `Expire`.
@@ -104,8 +153,10 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
+    /// `served` has the requests of earlier terms.
     #[must_use]
-    pub fn new(policy: BackupPolicy) -> Self {
+    pub fn new(policy: BackupPolicy, served: Requests) -> Self {
+        let demand = Demand { requests: served.snapshots, repairs: 0 };
         Self {
             policy,
             catalog: Catalog::default(),
@@ -113,10 +164,36 @@ impl Scheduler {
             is_chain_long: false,
             listed_at: None,
             changes_at: Duration::ZERO,
+            idle_upload_at: IDLE_INTERVAL,
+            snapshot_at: None,
             needs_expiry: true,
+            unlisted: Vec::new(),
+            known_damage: BTreeSet::new(),
+            demand,
+            started_demand: demand,
+            met_demand: demand,
+            flush: None,
+            served_flushes: served.flushes,
             changes: Lane::default(),
             snapshots: Lane::default(),
         }
+    }
+
+    /// Accepts new requests, and returns those that have been served.
+    pub fn serve(&mut self, requested: Requests, sample: Sample) -> Requests {
+        if core::mem::replace(&mut self.demand.requests, requested.snapshots) < requested.snapshots {
+            self.snapshots.retry_at = sample.now;
+        }
+        let is_intact = self.listed_at.and(self.restorable).is_some() && self.demand.repairs == self.met_demand.repairs;
+        let stored = self.resume_point(sample).filter(|_| is_intact).map(|last| last.index);
+        if let Some(flush) = self.flush.take_if(|flush| !flush.needs_listing && Some(flush.index) <= stored) {
+            self.served_flushes = flush.request;
+        }
+        if self.flush.is_none() && self.served_flushes < requested.flushes {
+            self.flush = Some(Flush { request: requested.flushes, index: sample.index, needs_listing: true });
+            (self.changes_at, self.changes.retry_at, self.snapshots.retry_at) = (sample.now, sample.now, sample.now);
+        }
+        Requests { flushes: self.served_flushes, snapshots: self.met_demand.requests }
     }
 
     /// Starts the next action, if one is due. The caller reports its result with one of the `on_` methods.
@@ -131,6 +208,7 @@ impl Scheduler {
             return None;
         }
         let action = if self.is_snapshot_due(sample) {
+            self.started_demand = self.demand;
             Action::UploadSnapshot
         } else {
             core::mem::take(&mut self.needs_expiry).then_some(Action::Expire)?
@@ -140,14 +218,19 @@ impl Scheduler {
     }
 
     fn poll_changes(&mut self, sample: Sample) -> Option<Action> {
-        // A listing that overlaps the end of a snapshot could miss it.
+        // A listing that overlaps the end of a snapshot could miss some of its parts.
         let is_stale = |listed_at| listed_at + LIST_INTERVAL <= sample.now && self.snapshots.running.is_none();
-        if self.listed_at.is_none_or(is_stale) {
+        let is_requested = self.flush.as_mut().is_some_and(|flush| core::mem::take(&mut flush.needs_listing));
+        if is_requested || self.listed_at.is_none_or(is_stale) {
+            self.unlisted.clear();
             self.listed_at = None;
             return Some(Action::List);
         }
-        let after =
-            self.pending_after(sample).filter(|after| self.changes_at <= sample.now || *after < sample.compacted)?;
+        let idle = self.resume_point(sample).filter(|_| self.restorable.is_some() && self.idle_upload_at <= sample.now);
+        let after = self
+            .pending_after(sample)
+            .or_else(|| idle.map(|last| last.revision))
+            .filter(|after| self.changes_at <= sample.now || *after < sample.compacted)?;
         assert!(sample.swept <= after, "the changes would have a gap");
         self.changes_at = sample.now.saturating_add(self.policy.interval);
         Some(Action::UploadChanges { after })
@@ -156,23 +239,17 @@ impl Scheduler {
     fn is_snapshot_due(&self, sample: Sample) -> bool {
         // Running changes may have been read before the compaction.
         let has_gap = self.changes.running.is_none() && self.resume_point(sample).is_none();
-        let is_old = |last: &Segment| {
-            self.policy.snapshot_interval <= Duration::from_millis(sample.wall_millis.abs_diff(last.millis))
-        };
-        has_gap || self.restorable.is_none() || self.is_chain_long || self.last_snapshot().is_none_or(is_old)
+        let is_old = self.snapshot_at.is_none_or(|due| due <= sample.now);
+        let is_wanted = self.demand != self.met_demand || !self.snapshots.retry_delay.is_zero();
+        has_gap || self.restorable.is_none() || self.is_chain_long || is_old || is_wanted
     }
 
-    /// The segment that the next changes follow. Earlier changes take precedence over a later snapshot, so that the
-    /// revisions between the two become restore points too.
     fn resume_point(&self, sample: Sample) -> Option<&Segment> {
-        let mut uncompacted = self.catalog.complete().skip_while(|segment| segment.revision < sample.swept);
-        let last_changes = self.catalog.complete().rfind(|segment| !segment.is_snapshot());
-        last_changes.filter(|changes| sample.swept <= changes.revision).or_else(|| uncompacted.next())
+        self.catalog.resume_point(sample.swept)
     }
 
     /// The revision after which changes can and should be uploaded.
-    #[must_use]
-    pub fn pending_after(&self, sample: Sample) -> Option<i64> {
+    fn pending_after(&self, sample: Sample) -> Option<i64> {
         let slow_snapshot = self.snapshots.running.filter(|start| start.now + SNAPSHOT_HEAD_START <= sample.now);
         let (index, revision) = match self.resume_point(sample) {
             Some(last) if self.restorable.is_some() || slow_snapshot.is_some() => (last.index, last.revision),
@@ -187,22 +264,55 @@ impl Scheduler {
         self.changes.retry_delay.is_zero() && self.pending_after(sample).is_some_and(|after| after < sample.compacted)
     }
 
-    pub fn on_listed(&mut self, now: Duration, catalog: Catalog) {
+    /// Returns whether the listing shows new damage. A snapshot then follows.
+    pub fn on_listed(&mut self, sample: Sample, mut listing: Listing) -> bool {
         assert!(self.listed_at.is_none(), "the catalog was trusted during a listing");
         self.changes.finish();
-        self.catalog = catalog;
-        self.listed_at = Some(now);
+        listing.catalog.extend(self.unlisted.drain(..));
+        let damage = self.find_damage(&listing);
+        let is_damaged = !damage.is_subset(&self.known_damage);
+        self.demand.repairs += u64::from(is_damaged);
+        (self.catalog, self.known_damage, self.listed_at) = (listing.catalog, damage, Some(sample.now));
+        if let (None, Some(last)) = (self.snapshot_at, self.last_snapshot()) {
+            let by_storage = listing.storage_millis.map(|millis| millis.abs_diff(self.catalog.stored_millis(last)));
+            let age =
+                Duration::from_millis(sample.wall_millis.abs_diff(last.millis).min(by_storage.unwrap_or(u64::MAX)));
+            self.snapshot_at = Some(sample.now.saturating_add(self.policy.snapshot_interval.saturating_sub(age)));
+        }
         self.on_catalog_changed();
+        is_damaged
+    }
+
+    /// Returns a number for each lost or damaged segment, and each failed verification, since the last snapshot.
+    fn find_damage(&self, Listing { catalog, failed_millis, .. }: &Listing) -> BTreeSet<u64> {
+        let snapshot = catalog.snapshots().next_back();
+        let known_snapshot = self.last_snapshot();
+        let needed = self.catalog.complete().filter(|segment| known_snapshot.is_some_and(|known| known <= *segment));
+        let lost = needed.filter(|segment| !catalog.is_complete(segment));
+        let segments = lost.chain(catalog.damaged().map(|(segment, _)| segment));
+        let failure = failed_millis.filter(|failed| snapshot.is_none_or(|last| catalog.stored_millis(last) <= *failed));
+        // Expiry keeps a second snapshot, unless their number is limited to one.
+        let lacks_fallback = self.policy.retention.snapshots != Some(1) && catalog.snapshots().count() == 1;
+        let fallback = self.catalog.snapshots().nth_back(1).filter(|_| lacks_fallback);
+        segments
+            .filter(|segment| snapshot < Some(segment))
+            .chain(fallback)
+            .map(|segment| segment.nonce)
+            .chain(failure)
+            .collect()
     }
 
     /// `sizes` has the stored size of each part.
     pub fn on_uploaded(&mut self, segment: Segment, sizes: &[u64]) {
-        (1..).zip(sizes).for_each(|(part, bytes)| self.catalog.insert(segment, part, *bytes));
+        let parts =
+            (1..).zip(sizes).map(|(number, &bytes)| Part { segment, number, bytes, stored_millis: segment.millis });
+        self.catalog.extend(parts.clone());
         if segment.is_snapshot() {
-            self.snapshots.succeed();
-            self.needs_expiry = true;
+            self.unlisted = parts.collect();
+            self.snapshot_at = Some(self.snapshots.succeed().saturating_add(self.policy.snapshot_interval));
+            (self.met_demand, self.needs_expiry) = (self.started_demand, true);
         } else {
-            self.changes.succeed();
+            self.idle_upload_at = self.changes.succeed() + IDLE_INTERVAL;
         }
         self.on_catalog_changed();
     }
@@ -219,7 +329,7 @@ impl Scheduler {
             Action::UploadSnapshot => self.snapshots.back_off(now, SNAPSHOT_RETRY_DELAY_MAX),
         }
         // The upload may have succeeded, and a listing is a cheaper probe than another upload.
-        (self.listed_at, self.changes_at) = (None, now);
+        (self.listed_at, self.changes_at, self.idle_upload_at) = (None, now, now);
     }
 
     fn on_catalog_changed(&mut self) {
@@ -234,6 +344,18 @@ impl Scheduler {
     pub fn coverage(&self, sample: Sample) -> Option<(i64, u64)> {
         let last = self.listed_at.and(self.restorable)?;
         Some((last.revision, if sample.index <= last.index { sample.wall_millis } else { last.millis }))
+    }
+
+    /// Whether the archive is known to lack the latest state, because it has no snapshot or a gap.
+    #[must_use]
+    pub const fn is_unrestorable(&self) -> bool {
+        self.listed_at.is_some() && self.restorable.is_none()
+    }
+
+    pub fn report(&self, problems: &mut Problems) {
+        problems.set(Problem::UploadsFail, self.changes.keeps_failing());
+        problems.set(Problem::SnapshotsFail, self.snapshots.keeps_failing());
+        problems.set(Problem::Damaged, self.demand.repairs != self.met_demand.repairs);
     }
 
     #[must_use]

@@ -5,7 +5,7 @@ use alloc::string::String;
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum SegmentKind {
-    /// The key history after a revision, and all other tables.
+    /// The key history after a revision, and the state of all other tables.
     Changes,
     /// The whole store.
     Snapshot,
@@ -44,6 +44,8 @@ pub struct Segment {
     pub fingerprint: u64,
     /// Random, so that no upload overwrites another.
     pub nonce: u64,
+    /// The nonce of the segment to which the leases, users and roles are relative, if they are not stored whole.
+    pub base: Option<u64>,
     /// The number of objects. They are uploaded in order.
     pub parts: u32,
 }
@@ -52,9 +54,10 @@ impl Segment {
     /// The name of an object within the timeline. Parts count from one.
     #[must_use]
     pub fn name(&self, part: u32) -> String {
-        let Self { index, kind, millis, after, revision, fingerprint, nonce, parts } = *self;
+        let Self { index, kind, millis, after, revision, fingerprint, nonce, base, parts } = *self;
+        let base = base.map(|base| format!("-{base:016x}")).unwrap_or_default();
         let start = kind.name_before(index);
-        format!("{start}-{millis}-{after}-{revision}-{fingerprint:016x}-{nonce:016x}.{part}of{parts}")
+        format!("{start}-{millis}-{after}-{revision}-{fingerprint:016x}-{nonce:016x}{base}.{part}of{parts}")
     }
 
     /// The inverse of [`Self::name`].
@@ -73,6 +76,7 @@ impl Segment {
             revision: fields.next()?.parse().ok()?,
             fingerprint: u64::from_str_radix(fields.next()?, 16).ok()?,
             nonce: u64::from_str_radix(fields.next()?, 16).ok()?,
+            base: fields.next().and_then(|base| u64::from_str_radix(base, 16).ok()),
             parts: parts.parse().ok()?,
         };
         let part = part.parse().ok().filter(|part| (1..=segment.parts).contains(part))?;

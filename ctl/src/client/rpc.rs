@@ -74,6 +74,7 @@ methods! {
     "/etcdserverpb.Auth/RoleDelete", ONCE: AuthRoleDeleteRequest => AuthRoleDeleteResponse;
     "/etcdserverpb.Auth/RoleGrantPermission", ONCE: AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse;
     "/etcdserverpb.Auth/RoleRevokePermission", ONCE: AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse;
+    "/detcdpb.Diagnostics/FlushBackup", ONCE: detcdpb::FlushBackupRequest => detcdpb::FlushBackupResponse;
     "/detcdpb.Diagnostics/Quotas", REPEATABLE: detcdpb::QuotasRequest => detcdpb::QuotasResponse;
     "/detcdpb.Diagnostics/Writers", REPEATABLE: detcdpb::WritersRequest => detcdpb::WritersResponse;
     "/detcdpb.Diagnostics/Report", REPEATABLE: detcdpb::ReportRequest => detcdpb::ReportResponse;

@@ -11,7 +11,6 @@ use std::os::unix::fs::FileExt as _;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use detcd_backup::replay::{History, Replay};
-use detcd_core::backup::catalog::Target;
 use detcd_core::mvcc::KeyValue;
 use detcd_io::fault::Fault;
 use detcd_io::store::buckets::{self, RevisionKey, RowHead, RowKind};
@@ -19,7 +18,7 @@ use detcd_proto::etcdserverpb as pb;
 use futures_util::{StreamExt as _, stream};
 
 use super::Context;
-use crate::archive::{ArchiveArguments, TargetArguments, describe_time};
+use crate::archive::{ArchiveArguments, Listing, Target, TargetArguments, describe_time};
 use crate::client::Client;
 use crate::command_line::RawArg;
 use crate::failure::{Exit, Outcome};
@@ -29,11 +28,15 @@ use crate::text::{self, eprint_line};
 
 const CONCURRENT_KEYS: usize = 16;
 
-/// Recovers keys from a continuous backup. Use detcdutl to list, verify and restore it.
+/// Flushes the continuous backup, or recovers keys from it. Use detcdutl to list, verify and restore it.
 #[derive(Subcommand)]
 pub(super) enum Backup {
     /// Copies the keys with a prefix from a restore point into the running cluster. It deletes nothing.
     Recover(Recover),
+    /// Uploads the pending changes, and returns when all acknowledged writes are stored.
+    Flush,
+    /// Uploads a full snapshot and the pending changes, and returns when they are stored.
+    Snapshot,
 }
 
 #[derive(Args)]
@@ -101,10 +104,15 @@ impl Recover {
             return Err(Exit::UNSUPPORTED.with_message("this command supports only -w simple and -w json"));
         }
         let client = context.client().await?;
-        let listing = self.archive.list().await?;
-        let replay = listing.replay(listing.only_timeline()?, self.target.target(), History::Discarded).await?;
-        let point = format!("revision {}, {}", replay.plan().revision, describe_time(replay.plan()));
-        let archived = ArchivedKeys::read(&replay, &self.prefix.0).await?;
+        let mut listing = self.archive.list().await?;
+        let timeline = listing.only_timeline()?;
+        listing.warn_of_damage(timeline);
+        let (point, archived) = loop {
+            match self.read(&mut listing, timeline).await {
+                Ok(found) => break found,
+                Err(failure) => listing.bypass_damage(timeline, failure)?,
+            }
+        };
         if archived.rows.is_empty() {
             let message = format!("no key has the prefix {} at {point}", text::quoted(&self.prefix.0));
             return Err(Exit::ERROR.with_message(message).hint("check the prefix, or select an earlier moment"));
@@ -131,6 +139,13 @@ impl Recover {
         let mode = if self.dry_run { "dry run" } else { "recovered" };
         eprint_line(format!("{mode} from {point}: {}", counts.join(", ")));
         Ok(())
+    }
+
+    /// Returns a description of the restore point, and its keys.
+    async fn read(&self, listing: &mut Listing, timeline: u64) -> Outcome<(String, ArchivedKeys)> {
+        let replay = listing.replay(timeline, self.target.target(), History::Discarded).await?;
+        let point = format!("revision {}, {}", replay.plan().revision, describe_time(replay.plan()));
+        Ok((point, ArchivedKeys::read(&replay, &self.prefix.0).await?))
     }
 
     /// Returns the word that reports the result.

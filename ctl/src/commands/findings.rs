@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use detcd_core::backup::status::LAG_WARNING_MILLIS;
+use detcd_core::backup::status::{LAG_WARNING_MILLIS, Problem};
 use detcd_proto::etcdserverpb as pb;
 
 use crate::client::Client;
@@ -74,6 +74,12 @@ pub(super) fn findings(members: &[MemberState]) -> Vec<String> {
         problems.extend(member_findings.map(|finding| format!("{} {finding}", member.endpoint)));
     }
     problems.extend(check_backup(members));
+    for problem in Problem::ALL {
+        if members.iter().flat_map(|member| &member.metrics).any(|metrics| metrics.value(problem.metric()) == Some(1.0))
+        {
+            problems.push(format!("{}: {}", problem.description(), problem.hint()));
+        }
+    }
     problems
 }
 
@@ -107,7 +113,15 @@ fn check_backup(members: &[MemberState]) -> Option<String> {
         members.iter().filter_map(|member| member.metrics.as_ref().ok()?.value("etcd_backup_failures_total"));
     let hint = "look for \"backup failed\" in the leader's log";
     if metrics.value("etcd_backup_revision") == Some(0.0) && failures.any(|count| 0.0 < count) {
-        return Some(format!("no backup has succeeded since startup: {hint}"));
+        return Some(format!("no backup has succeeded since startup, or none is left: {hint}"));
+    }
+    let time = |event| metrics.value(&format!("etcd_backup_last_{event}_timestamp_seconds")).filter(|time| 0.0 < *time);
+    let snapshot_age = time("success").zip(time("snapshot")).map_or(0.0, |(success, snapshot)| success - snapshot);
+    if metrics
+        .value("etcd_backup_snapshot_interval_seconds")
+        .is_some_and(|interval| 2.0 * interval + 600.0 < snapshot_age)
+    {
+        return Some(format!("the backup's last snapshot is {snapshot_age:.0} s old: {hint}"));
     }
     ((LAG_WARNING_MILLIS as f64) < lag * 1e3).then(|| format!("the backup is {lag:.0} s behind: {hint}"))
 }

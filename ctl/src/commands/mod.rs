@@ -9,6 +9,7 @@
 mod alarm;
 mod auth;
 mod backup;
+mod backup_flush;
 mod check;
 mod compaction;
 mod consistency;
@@ -200,6 +201,8 @@ impl Online {
             Self::Elect(command) => command.run(context).await,
             Self::Quota(command) => command.run(context).await,
             Self::Backup(backup::Backup::Recover(command)) => command.run(context).await,
+            Self::Backup(backup::Backup::Flush) => backup_flush::run(context, false).await,
+            Self::Backup(backup::Backup::Snapshot) => backup_flush::run(context, true).await,
             Self::Fault(command) => command.run().await,
             Self::Top(command) => command.run(context).await,
             Self::Endpoint(command) => command.run(context).await,

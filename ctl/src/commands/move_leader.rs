@@ -7,6 +7,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::{Context, member};
 use crate::client::Client;
+use crate::client::endpoint::Endpoint;
 use crate::failure::{Exit, Outcome};
 
 /// Transfers leadership to another member. The current leader must be one of the endpoints.
@@ -19,7 +20,7 @@ pub(super) struct MoveLeader {
 
 impl MoveLeader {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (client, leader) = find_leader(context).await?;
+        let (client, leader) = find_leader(context, &context.endpoints).await?;
         let response = client.call(pb::MoveLeaderRequest { target_id: self.id }).await?;
         context
             .printer
@@ -31,13 +32,13 @@ impl MoveLeader {
 }
 
 /// Queries all endpoints concurrently, so that a member that is down cannot block the transfer.
-async fn find_leader(context: &Context) -> Outcome<(Client, u64)> {
+pub(super) async fn find_leader(context: &Context, endpoints: &[Endpoint]) -> Outcome<(Client, u64)> {
     let query = async |endpoint| -> Outcome<_> {
         let client = context.client_for(endpoint).await?;
         Ok((client.call(pb::StatusRequest {}).await?, client))
     };
-    let mut results: FuturesUnordered<_> = context.endpoints.iter().map(query).collect();
-    let names: Vec<&str> = context.endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
+    let mut results: FuturesUnordered<_> = endpoints.iter().map(query).collect();
+    let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
     let mut failure = Exit::BAD_ARGUMENTS
         .with_message(format!("no leader endpoint given at [{}]", names.join(" ")))
         .hint("detcdctl endpoint status --cluster -w table shows the leader");

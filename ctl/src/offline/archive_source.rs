@@ -31,7 +31,7 @@ impl ArchiveSource {
             }
             _ => self.replay.scan_table(table, &mut on_row),
         };
-        result.map_err(|error| match (error.hint(), error) {
+        result.map_err(|error| match (error.hint().filter(|_| error.damaged_object().is_none()), error) {
             (_, BackupError::Local(fault)) => fault,
             (Some(hint), error) => invalid_store(url, format!("{error}; {hint}")),
             (None, error) => invalid_store(url, error.to_string()),

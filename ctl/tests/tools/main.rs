@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backup;
+mod backup_faults;
 mod client;
 mod export;
 mod fault;

@@ -16,6 +16,7 @@ use ring::digest::{SHA256, digest};
 use crate::error::BackupError;
 use crate::format::{put_block, put_row};
 use crate::spool::Spool;
+use crate::tables::{Diff, Outline, RELATIVE};
 
 /// The uncompressed size of a block, as a fraction of the size of a part.
 const BLOCKS_PER_PART: usize = 16;
@@ -23,6 +24,8 @@ const BLOCKS_PER_PART: usize = 16;
 pub(crate) struct Capture<D: Disk> {
     pub(crate) spool: Spool<D>,
     pub(crate) digests: Digests,
+    /// Empty for a snapshot, which is never a base: restores must be able to bypass a corrupt one.
+    pub(crate) outline: Outline,
     /// The applied index of the view.
     pub(crate) index: u64,
     pub(crate) revision: i64,
@@ -52,14 +55,21 @@ pub(crate) fn fingerprint(view: &impl Frozen, revision: i64, salt: u64) -> Resul
 
 impl<D: Disk> Capture<D> {
     pub(crate) fn new(spool: Spool<D>, part_bytes: usize) -> Self {
-        Self { spool, digests: Digests::default(), index: 0, revision: 1, part_bytes }
+        Self { spool, digests: Digests::default(), outline: Outline::default(), index: 0, revision: 1, part_bytes }
     }
 
     /// Reads the changes after a revision, or everything. Returns the view.
-    pub(crate) async fn read<F: Frozen>(&mut self, view: F, after: Option<i64>) -> Result<F, BackupError> {
+    pub(crate) async fn read<F: Frozen>(
+        &mut self,
+        view: F,
+        after: Option<i64>,
+        base: Option<&Outline>,
+    ) -> Result<F, BackupError> {
         let pause = if after.is_some() { CopyPause::Short } else { CopyPause::Long };
         let mut part = Vec::new();
         for table in Bucket::ALL.into_iter().filter(|table| *table != Bucket::Key).chain([Bucket::Key]) {
+            let mut diff = base.and_then(|base| base.diff(table));
+            let is_outlined = after.is_some() && RELATIVE.contains(&table);
             let after = after.filter(|_| table == Bucket::Key);
             let mut start = match after {
                 None => Bound::Unbounded,
@@ -74,7 +84,9 @@ impl<D: Disk> Capture<D> {
                     self.spool.push(std::mem::take(&mut part)).await?;
                 }
                 let started = Instant::now();
-                let Some(last) = self.read_block(&view, table, &start, &mut part)? else { break };
+                let Some(last) = self.read_block(&view, table, &start, is_outlined, diff.as_mut(), &mut part)? else {
+                    break;
+                };
                 start = Bound::Excluded(last);
                 tokio::time::sleep(pause.after(started.elapsed())).await;
             }
@@ -91,20 +103,35 @@ impl<D: Disk> Capture<D> {
         view: &impl Frozen,
         table: Bucket,
         start: &Bound<Vec<u8>>,
+        is_outlined: bool,
+        mut diff: Option<&mut Diff<'_>>,
         part: &mut Vec<u8>,
     ) -> Result<Option<Vec<u8>>, Fault> {
         let mut rows = Vec::new();
+        let mut scanned_bytes = 0;
         let mut last = None;
         let range = ScanRange { bucket: table, start: start.as_ref().map(Vec::as_slice), end: Bound::Unbounded };
         view.scan(range, &mut |key, value| {
+            let checksum = checksum(table, key, value);
+            self.digests[table.position()].add(checksum);
             self.on_row(table, key, value);
-            put_row(&mut rows, key, value);
-            if rows.len() < self.part_bytes / BLOCKS_PER_PART {
+            if is_outlined {
+                self.outline.push(table, key, checksum);
+            }
+            match &mut diff {
+                Some(diff) => diff.put_row(&mut rows, key, value, checksum),
+                None => put_row(&mut rows, key, value),
+            }
+            scanned_bytes += key.len() + value.len();
+            if rows.len().max(scanned_bytes) < self.part_bytes / BLOCKS_PER_PART {
                 return Visit::Continue;
             }
             last = Some(key.to_vec());
             Visit::Stop
         })?;
+        if let (Some(diff), None) = (diff, &last) {
+            diff.finish(&mut rows);
+        }
         if !rows.is_empty() {
             put_block(part, table, &rows);
         }
@@ -112,7 +139,6 @@ impl<D: Disk> Capture<D> {
     }
 
     fn on_row(&mut self, table: Bucket, key: &[u8], value: &[u8]) {
-        self.digests[table.position()].add(checksum(table, key, value));
         let revision = |key| RevisionKey::parse(key).map_or(0, |(revision, _)| revision.main);
         match (table, key) {
             (Bucket::Key, _) => self.revision = self.revision.max(revision(key)),

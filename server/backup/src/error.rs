@@ -15,6 +15,14 @@ pub enum BackupError {
     NoBucket(String),
     #[error("the request to the archive failed: {0}")]
     Unavailable(String),
+    #[error("the storage rejected the request: {0}")]
+    Rejected(String),
+    #[error("the storage rejects requests because of clock skew (RequestTimeTooSkewed)")]
+    ClockSkew,
+    #[error("the backup is encrypted, but this member has no --backup-recipients")]
+    NoRecipients,
+    #[error("an object is missing or corrupt, or a verification has failed")]
+    Damaged,
     #[error("object {0} is missing")]
     Missing(String),
     #[error("object {name} is corrupt: {cause}")]
@@ -27,7 +35,7 @@ pub enum BackupError {
     WrongKey(String),
     #[error("the changes after revision {0} were compacted before they were uploaded")]
     Compacted(i64),
-    #[error("the claim on the timeline was replaced or deleted")]
+    #[error("the claim on the timeline was superseded or deleted")]
     ClaimLost,
     #[error("the member cannot confirm its leadership or commit its store")]
     NotReady,
@@ -52,7 +60,17 @@ impl BackupError {
                 "check the endpoint (https unless it says http://), the region and the network, or the directory's file system"
             }
             Self::Missing(_) | Self::Corrupt { .. } => {
-                "move a corrupt object out of the archive; detcdutl backup list then shows the remaining restore points"
+                "detcdutl backup verify --all finds all damage; a running cluster then uploads a new snapshot"
+            }
+            Self::ClockSkew => {
+                "synchronize this host's clock; meanwhile, detcdctl move-leader lets another member upload"
+            }
+            Self::Rejected(_) => "check the region, and the bucket's policy and its settings for encryption and locks",
+            Self::NoRecipients => {
+                "set the flag on all members; to stop encrypting, remove it from all and change --backup-url"
+            }
+            Self::Damaged => {
+                "a new snapshot follows; run detcdutl backup verify --all, and check what else writes to the archive"
             }
             Self::Version { .. } => "use the release that wrote it, or a later one",
             Self::NoKey(_) | Self::WrongKey(_) => "pass the private key for --backup-recipients as --identity FILE",
@@ -60,6 +78,20 @@ impl BackupError {
             Self::ClaimLost | Self::NotReady => "this is expected during a failover, and the leader retries",
             Self::NoSpace => "free space on the file system of the data directory",
         })
+    }
+
+    /// The object that cannot be restored, if that is the error.
+    #[must_use]
+    pub fn damaged_object(&self) -> Option<&str> {
+        match self {
+            Self::Missing(name) | Self::Corrupt { name, .. } => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Whether the storage refused, as it does for a change to a locked object.
+    pub(crate) const fn is_refusal(&self) -> bool {
+        matches!(self, Self::Denied(_) | Self::Rejected(_))
     }
 
     pub(crate) fn corrupt(name: &str, cause: impl Into<String>) -> Self {

@@ -3,14 +3,17 @@
 //! Invariant: no input makes the decoder panic, or allocate more than the largest valid block.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use detcd_core::backup::record::Format;
+use detcd_core::backup::times::RevisionTime;
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::checked::summary::{Digests, TableDigest};
 use twox_hash::XxHash3_64;
 
 use crate::error::BackupError;
 
-const MAGIC: &[u8] = b"detcd-backup";
-const VERSION: u8 = 1;
+pub(crate) const MAGIC: &[u8] = b"detcd-backup";
+/// LZ4 expands no input by more than this.
+const EXPANSION_MAX: usize = 255;
 /// One chunk plus two of the largest rows that a Raft message can carry.
 const BLOCK_BYTES_MAX: usize = 129 << 20;
 
@@ -32,18 +35,30 @@ fn put_field(out: &mut Vec<u8>, field: &[u8]) {
     out.put_slice(field);
 }
 
-fn take_field<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn take_field<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = input.try_get_u32().ok()?;
     input.split_off(..length as usize)
 }
 
+/// What format 2 records about the time of a segment, in its first part.
+#[derive(Debug, Default)]
+pub(crate) struct Timing {
+    pub(crate) is_disputed: bool,
+    pub(crate) samples: Vec<RevisionTime>,
+}
+
 /// `digests` describes the rows of the whole segment.
-pub(crate) fn encode(name: &str, digests: &Digests, body: &[u8]) -> Vec<u8> {
+pub(crate) fn encode(format: Format, name: &str, digests: &Digests, timing: &Timing, body: &[u8]) -> Vec<u8> {
     let mut object = Vec::with_capacity(body.len() + 512);
     object.put_slice(MAGIC);
-    object.put_u8(VERSION);
+    object.put_u8(format as u8);
     put_field(&mut object, name.as_bytes());
     digests.iter().flat_map(|digest| [digest.rows, digest.sum]).for_each(|number| object.put_u64(number));
+    if format == Format::V2 {
+        object.put_u8(timing.is_disputed.into());
+        let numbers = timing.samples.iter().flat_map(|sample| [sample.millis, sample.revision.cast_unsigned()]);
+        put_field(&mut object, &numbers.flat_map(u64::to_be_bytes).collect::<Vec<u8>>());
+    }
     object.put_slice(body);
     object.put_u64(XxHash3_64::oneshot(&object));
     object
@@ -54,6 +69,7 @@ pub(crate) fn encode(name: &str, digests: &Digests, body: &[u8]) -> Vec<u8> {
 pub(crate) struct Object {
     pub(crate) name: String,
     pub(crate) digests: Digests,
+    pub(crate) timing: Timing,
     blocks: Vec<Block>,
 }
 
@@ -74,29 +90,40 @@ impl Object {
         if XxHash3_64::oneshot(contents) != u64::from_be_bytes(*checksum) {
             return Err(corrupt("it fails its checksum"));
         }
-        let mut fields = match contents.strip_prefix(MAGIC).and_then(<[u8]>::split_first) {
-            Some((&VERSION, fields)) => fields,
+        let (format, mut fields) = match contents.strip_prefix(MAGIC).and_then(<[u8]>::split_first) {
+            Some((1, fields)) => (Format::V1, fields),
+            Some((2, fields)) => (Format::V2, fields),
             Some((&version, _)) => return Err(BackupError::Version { name: name.to_owned(), version }),
             None => return Err(corrupt("it is not a detcd backup")),
         };
         if take_field(&mut fields) != Some(name.as_bytes()) {
             return Err(corrupt("it was uploaded under another name"));
         }
-        Self::decode_fields(name, bytes, fields).ok_or_else(|| corrupt("it is malformed"))
+        Self::decode_fields(format, name, bytes, fields).ok_or_else(|| corrupt("it is malformed"))
     }
 
-    fn decode_fields(name: &str, bytes: &Bytes, mut fields: &[u8]) -> Option<Self> {
-        let mut object = Self { name: name.to_owned(), digests: Digests::default(), blocks: Vec::new() };
+    fn decode_fields(format: Format, name: &str, bytes: &Bytes, mut fields: &[u8]) -> Option<Self> {
+        let mut object =
+            Self { name: name.to_owned(), digests: Digests::default(), timing: Timing::default(), blocks: Vec::new() };
         for digest in &mut object.digests {
             *digest = TableDigest { rows: fields.try_get_u64().ok()?, sum: fields.try_get_u64().ok()? };
         }
+        if format == Format::V2 {
+            object.timing.is_disputed = fields.try_get_u8().ok()? != 0;
+            let mut samples = take_field(&mut fields)?;
+            while !samples.is_empty() {
+                let (millis, revision) = (samples.try_get_u64().ok()?, samples.try_get_i64().ok()?);
+                object.timing.samples.push(RevisionTime { millis, revision });
+            }
+        }
         while let Ok(table) = fields.try_get_u8() {
-            object.blocks.push(Block {
-                table: *Bucket::ALL.get(usize::from(table))?,
-                uncompressed_bytes: Some(fields.try_get_u32().ok()? as usize)
-                    .filter(|size| *size <= BLOCK_BYTES_MAX)?,
-                compressed: bytes.slice_ref(take_field(&mut fields)?),
-            });
+            let table = *Bucket::ALL.get(usize::from(table))?;
+            let uncompressed_bytes = fields.try_get_u32().ok()? as usize;
+            let compressed = bytes.slice_ref(take_field(&mut fields)?);
+            if BLOCK_BYTES_MAX.min(compressed.len().saturating_mul(EXPANSION_MAX)) < uncompressed_bytes {
+                return None;
+            }
+            object.blocks.push(Block { table, uncompressed_bytes, compressed });
         }
         Some(object)
     }
@@ -141,7 +168,7 @@ mod tests {
         let (mut rows, mut body) = (Vec::new(), Vec::new());
         put_row(&mut rows, b"key", &[7; 100]);
         put_block(&mut body, Bucket::Key, &rows);
-        let object = encode("a", &Digests::default(), &body);
+        let object = encode(Format::V2, "a", &Digests::default(), &Timing::default(), &body);
         assert_eq!(count_rows("a", &object).unwrap(), 1);
         assert!(count_rows("b", &object).is_err());
         for offset in 0..object.len() {

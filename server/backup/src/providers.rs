@@ -1,24 +1,28 @@
 //! The real object stores: S3, Google Cloud Storage, Azure and local directories. Opening one sends no request.
 
+mod connector;
+mod directory;
+
 use std::error::Error;
-use std::fs::DirBuilder;
 use std::io::Write as _;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig};
 use url::Url;
 
-use crate::archive::{Storage, StorageFuture};
+use self::connector::Connector;
+use self::directory::Directory;
+use crate::archive::{Listed, Storage, StorageFuture};
 use crate::error::BackupError;
 
 const URL_FORMS: &str = "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
@@ -27,23 +31,27 @@ const RANGE_BYTES: usize = 8 << 20;
 
 struct Provider {
     store: Box<dyn ObjectStore>,
+    /// The same S3 bucket, with a checksum header on each PUT. Object Lock requires that, and some servers reject it.
+    checksummed: Option<Box<dyn ObjectStore>>,
+    rejects_checksums: AtomicBool,
     prefix: Path,
     /// The directory of a local archive.
-    directory: Option<PathBuf>,
+    directory: Option<Arc<Directory>>,
 }
 
 fn invalid_url(cause: impl std::fmt::Display) -> BackupError {
     BackupError::Config(format!("invalid backup URL: {cause}"))
 }
 
-/// Opens the archive at a URL or an absolute path, with the provider's settings from the environment.
-pub fn open(location: &str) -> Result<Arc<dyn Storage>, BackupError> {
-    Ok(Arc::new(open_provider(location)?))
+/// Opens the archive at a URL or an absolute path, with the provider's settings from the environment. A member
+/// passes its data directory.
+pub fn open(location: &str, data_dir: Option<PathBuf>) -> Result<Arc<dyn Storage>, BackupError> {
+    Ok(Arc::new(open_provider(location, data_dir)?))
 }
 
 /// Copies the object at `url` into a file, in ranges that are retried separately.
 pub async fn download(url: &str, to: &std::path::Path) -> Result<(), BackupError> {
-    let Provider { store, prefix, .. } = open_provider(url)?;
+    let Provider { store, prefix, .. } = open_provider(url, None)?;
     let size = store.head(&prefix).await.map_err(classify)?.size;
     let mut file = std::fs::File::create(to).map_err(detcd_io::Fault::disk("create", to))?;
     for start in (0..size).step_by(RANGE_BYTES) {
@@ -53,14 +61,16 @@ pub async fn download(url: &str, to: &std::path::Path) -> Result<(), BackupError
     Ok(())
 }
 
-fn open_provider(location: &str) -> Result<Provider, BackupError> {
+fn open_provider(location: &str, data_dir: Option<PathBuf>) -> Result<Provider, BackupError> {
     let location = location.trim();
     // A password with a slash can parse as a port and a path, which errors would print.
     let rest = location.split_once("://").map_or("", |(_, rest)| rest);
     if rest.contains('@') && rest.split(['/', '?']).next().is_some_and(|authority| authority.contains(':')) {
         return Err(invalid_url(NO_CREDENTIALS));
     }
-    let url = Url::from_file_path(location).or_else(|()| Url::parse(location)).map_err(|_| invalid_url(URL_FORMS))?;
+    // Only parsing resolves `..` in a path.
+    let url = Url::parse(Url::from_file_path(location).as_ref().map_or(location, Url::as_str))
+        .map_err(|_| invalid_url(URL_FORMS))?;
     if url.fragment().is_some() || url.query().is_some() && url.scheme() != "s3" {
         return Err(invalid_url("only s3:// takes parameters; in a path, write ? as %3F and # as %23"));
     }
@@ -70,15 +80,24 @@ fn open_provider(location: &str) -> Result<Provider, BackupError> {
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
     let retry = RetryConfig { max_retries: 4, retry_timeout: Duration::from_mins(1), ..RetryConfig::default() };
+    let mut checksummed = None;
     let store: object_store::Result<Box<dyn ObjectStore>> = match (url.scheme(), url.has_host()) {
         ("file", false) => Ok(Box::new(LocalFileSystem::new().with_fsync(true))),
         ("file", true) => return Err(invalid_url("file:// takes an absolute path, as in file:///var/backups/detcd")),
-        ("s3", true) => s3(&url)?.with_retry(retry).build().map(boxed),
+        ("s3", true) => {
+            let builder = s3(&url)?.with_retry(retry).with_http_connector(Connector { authorities: aws_ca_bundle()? });
+            if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
+                checksummed = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map(boxed).ok();
+            }
+            builder.build().map(boxed)
+        }
         ("gs", true) => {
-            GoogleCloudStorageBuilder::from_env().with_url(url.as_str()).with_retry(retry).build().map(boxed)
+            let builder = GoogleCloudStorageBuilder::from_env().with_url(url.as_str());
+            builder.with_http_connector(Connector::default()).with_retry(retry).build().map(boxed)
         }
         ("az" | "azure" | "abfs" | "abfss", true) => {
-            MicrosoftAzureBuilder::from_env().with_url(url.as_str()).with_retry(retry).build().map(boxed)
+            let builder = MicrosoftAzureBuilder::from_env().with_url(url.as_str());
+            builder.with_http_connector(Connector::default()).with_retry(retry).build().map(boxed)
         }
         _ => return Err(invalid_url(URL_FORMS)),
     };
@@ -87,13 +106,33 @@ fn open_provider(location: &str) -> Result<Provider, BackupError> {
             let cause = describe(&error).replace(url.as_str(), "the backup URL");
             BackupError::Config(format!("{cause}; check the provider's environment variables"))
         })?,
+        checksummed,
+        rejects_checksums: AtomicBool::new(false),
         prefix: Path::from_url_path(url.path().replace("//", "/")).map_err(invalid_url)?,
-        directory: url.to_file_path().ok().filter(|_| url.scheme() == "file"),
+        directory: url
+            .to_file_path()
+            .ok()
+            .filter(|_| url.scheme() == "file")
+            .map(|root| Arc::new(Directory::new(root, data_dir))),
     })
 }
 
 fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
     Box::new(store)
+}
+
+fn aws_ca_bundle() -> Result<Vec<Certificate>, BackupError> {
+    let Some(path) = std::env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else { return Ok(Vec::new()) };
+    let pem = std::fs::read(&path).map_err(|error| error.to_string());
+    let certificates = pem.and_then(|pem| {
+        // PEM is ASCII, so this also reads the UTF-16 and the byte order marks that PowerShell writes.
+        let pem: Vec<u8> = pem.into_iter().filter(|byte| (1..0x80).contains(byte)).collect();
+        Certificate::from_pem_bundle(&pem)
+            .ok()
+            .filter(|all| !all.is_empty())
+            .ok_or_else(|| "it has no PEM certificate".to_owned())
+    });
+    certificates.map_err(|cause| BackupError::Config(format!("cannot use AWS_CA_BUNDLE {}: {cause}", path.display())))
 }
 
 fn s3(url: &Url) -> Result<AmazonS3Builder, BackupError> {
@@ -144,6 +183,8 @@ fn describe(error: &(dyn Error + 'static)) -> String {
             text = format!("{text}: {cause}");
         }
     }
+    // A proxy responds with a whole page.
+    text.truncate(text.to_ascii_lowercase().find("<html").unwrap_or(text.len()));
     // After the code and the message, S3 echoes the signed request, including the session token.
     text.split_inclusive("</Message>").next().unwrap_or_default().replace(['\r', '\n'], " ")
 }
@@ -164,10 +205,30 @@ fn classify(error: object_store::Error) -> BackupError {
     let text = without_url_paths(&text);
     if mentions(&["/latest/api/token", "/computeMetadata/", "/metadata/identity/"]) {
         BackupError::NoCredentials(text)
+    } else if mentions(&["RequestTimeTooSkewed"]) {
+        BackupError::ClockSkew
     } else if mentions(&["NoSuchBucket", "ContainerNotFound"]) {
         BackupError::NoBucket(text)
-    } else if mentions(&["401 Unauthorized", "403 Forbidden", "ExpiredToken", "Permission denied"]) {
+    } else if mentions(&[
+        "401 Unauthorized",
+        "403 Forbidden",
+        "ExpiredToken",
+        "Permission denied",
+        "AccessDenied",
+        "Operation not permitted",
+    ]) {
         BackupError::Denied(text)
+    } else if mentions(&[
+        "400 Bad Request",
+        "405 Method",
+        "409 Conflict",
+        "501 Not Implemented",
+        "Immutable",
+        "immutable",
+        "WORM",
+    ]) && !mentions(&["RequestTimeout"])
+    {
+        BackupError::Rejected(text)
     } else {
         BackupError::Unavailable(text)
     }
@@ -178,29 +239,41 @@ impl Provider {
         self.prefix.parts().chain(Path::from(name).parts()).collect()
     }
 
-    /// Creates the directory of a timeline so that only its owner can read it. The library would use the umask.
-    async fn create_private_directory(&self, name: &str) -> Result<(), BackupError> {
-        let Some((archive, (timeline, _))) = self.directory.as_ref().zip(name.split_once('/')) else { return Ok(()) };
-        let directory = archive.join(timeline);
-        let create = move || {
-            if !directory.exists() {
-                DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-                let mut parents = directory.ancestors().skip(1).filter_map(|parent| std::fs::File::open(parent).ok());
-                // A parent on another file system may not support this, but then it is not new.
-                let _ = parents.try_for_each(|parent| parent.sync_all());
-            }
-            Ok(())
+    async fn put_remote(&self, path: &Path, contents: Bytes) -> Result<(), BackupError> {
+        let put = |has_checksum: bool| {
+            let store = self.checksummed.as_ref().filter(|_| has_checksum).unwrap_or(&self.store);
+            store.put(path, contents.clone().into())
         };
-        let result = tokio::task::spawn_blocking(create).await.map_err(std::io::Error::other).flatten();
-        Ok(result.map_err(detcd_io::Fault::disk("create a directory in", archive))?)
+        let has_checksum = !self.rejects_checksums.load(Ordering::Relaxed);
+        match put(has_checksum).await.map_err(classify) {
+            Err(BackupError::Rejected(_)) if self.checksummed.is_some() && put(!has_checksum).await.is_ok() => {
+                self.rejects_checksums.store(has_checksum, Ordering::Relaxed);
+                Ok(())
+            }
+            result => result.map(drop),
+        }
     }
+}
+
+/// A network file system can block for long.
+async fn on_directory<T: Send + 'static>(
+    directory: &Arc<Directory>,
+    work: impl FnOnce(&Directory) -> T + Send + 'static,
+) -> Result<T, BackupError> {
+    let directory = Arc::clone(directory);
+    tokio::task::spawn_blocking(move || work(&directory))
+        .await
+        .map_err(|error| BackupError::Unavailable(error.to_string()))
 }
 
 impl Storage for Provider {
     fn put(&self, name: String, contents: Bytes) -> StorageFuture<'_, ()> {
         Box::pin(async move {
-            self.create_private_directory(&name).await?;
-            self.store.put(&self.path(&name), contents.into()).await.map(drop).map_err(classify)
+            let path = self.path(&name);
+            let Some(local) = &self.directory else { return self.put_remote(&path, contents).await };
+            let name = on_directory(local, |local| local.prepare(&name).map(|()| name)).await??;
+            self.store.put(&path, contents.into()).await.map_err(classify)?;
+            on_directory(local, move |local| local.give_to_member(name.as_ref())).await
         })
     }
 
@@ -214,34 +287,46 @@ impl Storage for Provider {
         })
     }
 
-    fn list(&self, directory: String, after: String) -> StorageFuture<'_, Vec<(String, u64)>> {
+    fn list(&self, directory: String, after: String) -> StorageFuture<'_, Vec<Listed>> {
         Box::pin(async move {
-            // Only the tools list the whole archive. A member creates it.
-            if let Some(archive) = self.directory.as_ref().filter(|_| directory.is_empty())
-                && matches!(archive.try_exists(), Ok(false))
-            {
-                return Err(BackupError::NoBucket(archive.display().to_string()));
+            if let Some(local) = &self.directory {
+                return on_directory(local, move |local| local.list(&directory, &after)).await?;
             }
             let directory = self.path(&directory);
             let objects = match after.as_str() {
                 "" => self.store.list(Some(&directory)),
                 after => self.store.list_with_offset(Some(&directory), &self.path(after)),
             };
-            let relative = |path: &Path| path.prefix_match(&self.prefix).into_iter().flatten().collect::<Path>().into();
-            objects.map_ok(|object| (relative(&object.location), object.size)).try_collect().await.map_err(classify)
+            let convert = |object: ObjectMeta| Listed {
+                name: object.location.prefix_match(&self.prefix).into_iter().flatten().collect::<Path>().into(),
+                bytes: object.size,
+                stored_millis: object.last_modified.timestamp_millis().try_into().unwrap_or(0),
+            };
+            // Some servers ignore the offset.
+            let objects = objects.map_ok(convert).try_filter(|object| std::future::ready(after < object.name));
+            objects.try_collect().await.map_err(classify)
         })
     }
 
-    fn delete(&self, names: Vec<String>) -> StorageFuture<'_, ()> {
-        let paths: Vec<Path> = names.into_iter().map(|name| self.path(&name)).collect();
+    fn delete(&self, names: Vec<String>) -> StorageFuture<'_, usize> {
+        let paths: Vec<Path> = names.iter().map(|name| self.path(name)).collect();
+        let timeline = names.first().and_then(|name| name.split('/').next()).map(str::to_owned);
         let mut results = self.store.delete_stream(stream::iter(paths).map(Ok).boxed());
         Box::pin(async move {
+            let mut deleted = 0;
             while let Some(result) = results.next().await {
-                if !matches!(result, Err(object_store::Error::NotFound { .. })) {
-                    result.map_err(classify)?;
+                match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => deleted += 1,
+                    Err(error) => match classify(error) {
+                        error if error.is_refusal() => tracing::debug!(%error, "the storage refused a delete"),
+                        error => return Err(error),
+                    },
                 }
             }
-            Ok(())
+            if let Some((local, timeline)) = self.directory.as_ref().zip(timeline) {
+                on_directory(local, move |local| local.remove_if_empty(&timeline)).await?;
+            }
+            Ok(deleted)
         })
     }
 }
@@ -255,5 +340,11 @@ mod tests {
         let source = "Error performing GET http://s3:9000/SECRET/b?prefix=SECRET in 2ms: 403 Forbidden".into();
         let text = classify(object_store::Error::Generic { store: "S3", source }).to_string();
         assert!(text.contains("GET http://s3:9000 in 2ms: 403") && !text.contains("SECRET"), "{text}");
+    }
+
+    #[test]
+    fn clock_skew_is_not_blamed_on_the_credentials() {
+        let source = "403 Forbidden: <Code>RequestTimeTooSkewed</Code>".into();
+        assert!(matches!(classify(object_store::Error::Generic { store: "S3", source }), BackupError::ClockSkew));
     }
 }

@@ -1,10 +1,11 @@
-//! Reads a restore point as the rows of a store, in key order and in bounded memory.
+//! Reads a restore point as the rows of a store, in key order. The key history streams through bounded memory.
 //!
 //! Segments hold rows, not commands, so nothing is applied: the key history is the concatenation of the segments.
 //! That can be several times the size of the original store and exceed its quota. A first pass over the changes
 //! therefore finds the rows that a compaction removes, and the second pass omits them.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use detcd_core::backup::catalog::RestorePlan;
@@ -20,11 +21,11 @@ use ring::digest::{SHA256, digest};
 
 use crate::archive::{Archive, object_name};
 use crate::error::BackupError;
-use crate::format::{Object, OnRow};
+use crate::format::OnRow;
+use crate::tables::{CONCURRENT_DOWNLOADS, Tables};
 
 /// TTL in seconds for a lease that a restored key needs, if its own TTL is unknown.
 pub const REVIVED_TTL: i64 = 300;
-const CONCURRENT_DOWNLOADS: usize = 6;
 /// About 100 MiB. Further keys keep their history until the restored member compacts it.
 const TRACKED_KEYS_MAX: usize = 1_500_000;
 
@@ -42,10 +43,8 @@ pub struct Replay {
     archive: Archive,
     timeline: u64,
     plan: RestorePlan,
-    /// The objects with the tables other than the key history.
-    tables: Vec<Object>,
-    /// Leases of keys that were written after `tables` was captured.
-    later_leases: BTreeMap<Bytes, Bytes>,
+    tables: Tables,
+    damage: Arc<OnceLock<String>>,
     compacted: i64,
     /// For each changed key, its last change before `compacted`.
     last_changes: BTreeMap<u128, Revision>,
@@ -72,10 +71,10 @@ impl Replay {
         plan: RestorePlan,
         history: History,
     ) -> Result<Self, BackupError> {
-        let (tables, later_leases, last_changes) = Default::default();
-        let mut replay = Self { archive, timeline, plan, tables, later_leases, compacted: 0, last_changes };
+        let (damage, last_changes) = Default::default();
+        let tables = Tables::read(&archive, timeline, &plan.tables).await?;
+        let mut replay = Self { archive, timeline, plan, tables, damage, compacted: 0, last_changes };
         let whole = *replay.plan.last_whole();
-        replay.tables = replay.read_tables(&whole).await?;
         let mut compacted = if history == History::Discarded { replay.plan.revision } else { 0 };
         replay.scan_table(Bucket::Meta, &mut |key, value| {
             if let (buckets::SCHEDULED_COMPACTION, Some((revision, _))) = (key, RevisionKey::parse(value)) {
@@ -99,8 +98,8 @@ impl Replay {
             Ok(true)
         };
         replay.read_history(1, on_row).await?;
-        replay.find_lease_ttls(&mut leases).await?;
-        Ok(Self { later_leases: leases, compacted, last_changes, ..replay })
+        replay.add_leases(leases).await?;
+        Ok(Self { compacted, last_changes, ..replay })
     }
 
     #[must_use]
@@ -110,51 +109,38 @@ impl Replay {
 
     /// The digests that the member recorded for the tables other than the key history.
     #[must_use]
-    pub fn table_digests(&self) -> &Digests {
-        &self.tables[0].digests
+    pub const fn table_digests(&self) -> &Digests {
+        &self.tables.digests
     }
 
-    /// These tables precede the key history in a segment.
-    async fn read_tables(&self, segment: &Segment) -> Result<Vec<Object>, BackupError> {
-        let mut objects: Vec<Object> = Vec::new();
-        for part in 1..=segment.parts {
-            if objects.last().is_some_and(|object| object.has_table(Bucket::Key)) {
-                break;
+    /// Receives the name of the damaged object, if [`Self::scan_keys`] fails on one.
+    #[must_use]
+    pub fn damage(&self) -> Arc<OnceLock<String>> {
+        Arc::clone(&self.damage)
+    }
+
+    /// Adds the leases of keys that were written after the tables were captured. Those that still existed at the end of
+    /// the last segment get their real rows.
+    async fn add_leases(&mut self, mut leases: BTreeMap<Bytes, Bytes>) -> Result<(), BackupError> {
+        let known = &mut self.tables.rows[Bucket::Lease.position()];
+        leases.retain(|key, _| !known.contains_key(key));
+        if !leases.is_empty() {
+            let mut last = Tables::read(&self.archive, self.timeline, &self.plan.last_tables).await?;
+            for (key, revived) in leases {
+                let row = last.rows[Bucket::Lease.position()].remove(&key);
+                known.insert(key, row.unwrap_or(revived));
             }
-            objects.push(self.archive.read(object_name(self.timeline, &segment.name(part))).await?);
         }
-        Ok(objects)
-    }
-
-    /// Takes the rows of the leases that still existed at the end of the last segment.
-    async fn find_lease_ttls(&self, leases: &mut BTreeMap<Bytes, Bytes>) -> Result<(), BackupError> {
-        let Some(last) = self.plan.segments.last().filter(|_| !leases.is_empty()) else { return Ok(()) };
-        self.read_tables(last).await?.iter().try_for_each(|object| {
-            object.scan(Bucket::Lease, &mut |key, value| {
-                if let Some(row) = leases.get_mut(key) {
-                    *row = Bytes::copy_from_slice(value);
-                }
-                Ok(())
-            })
-        })
+        Ok(())
     }
 
     /// Visits a table other than the key history.
     pub fn scan_table(&self, table: Bucket, on_row: &mut OnRow<'_>) -> Result<(), BackupError> {
-        let mut added = self.later_leases.iter().filter(|_| table == Bucket::Lease).peekable();
-        for object in &self.tables {
-            object.scan(table, &mut |key, value| {
-                while let Some((added_key, added_value)) = added.next_if(|(added_key, _)| **added_key <= *key) {
-                    if added_key != key {
-                        on_row(added_key, added_value)?;
-                    }
-                }
-                // Without this row, the member repeats the compaction, and removes what the second pass kept.
-                let is_dropped = table == Bucket::Meta && key == buckets::FINISHED_COMPACTION;
-                if is_dropped && 1 < self.plan.segments.len() { Ok(()) } else { on_row(key, value) }
-            })?;
-        }
-        added.try_for_each(|(key, value)| on_row(key, value))
+        self.tables.rows[table.position()].iter().try_for_each(|(key, value)| {
+            // Without this row, the member repeats the compaction, and removes what the second pass kept.
+            let is_dropped = table == Bucket::Meta && **key == *buckets::FINISHED_COMPACTION;
+            if is_dropped && 1 < self.plan.segments.len() { Ok(()) } else { on_row(key, value) }
+        })
     }
 
     /// Visits the key history. Returns the digest that the member recorded for it, less the omitted rows.
@@ -169,6 +155,11 @@ impl Replay {
             on_row(row.key, row.value).map(|()| true)
         })
         .await
+        .inspect_err(|error| {
+            if let Some(name) = error.damaged_object() {
+                self.damage.get_or_init(|| name.to_owned());
+            }
+        })
     }
 
     /// Visits each row up to the plan's revision once, starting with segment number `first`. Returns the recorded

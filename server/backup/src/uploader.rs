@@ -5,13 +5,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use detcd_core::backup::ownership::Claim;
+use detcd_core::backup::ownership::{Claim, claim_at_stop};
 use detcd_core::backup::schedule::{Action, BackupPolicy, Sample, Scheduler};
-use detcd_core::backup::status::{BackupStatus, SharedStatus, Timeline};
+use detcd_core::backup::status::{BackupStatus, PeerReport, Problem, Problems, SharedStatus, Timeline};
+use detcd_core::backup::times::RevisionTime;
 use detcd_core::command::AlarmKind;
-use detcd_core::ids::{MemberId, Term};
+use detcd_core::ids::Term;
 use detcd_io::boot::inspect::MemberPaths;
-use detcd_io::clock::{Instant, wall_millis};
+use detcd_io::clock::Instant;
 use detcd_io::disk::{Access, Disk, File as _};
 use detcd_io::entropy::Entropy;
 use detcd_io::handle::DriverHandle;
@@ -19,123 +20,184 @@ use detcd_io::marks::Mark;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use futures_util::StreamExt as _;
-use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::archive::{Archive, decode_pair, encode_pair};
 use crate::error::BackupError;
+use crate::fence::Fence;
 use crate::jobs::{Completion, Jobs};
+use crate::survey::{Survey, lock};
 
 /// The compressed size at which an object ends.
 pub const PART_BYTES: usize = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the leader records the time of the current revision.
+const SAMPLE_MILLIS: u64 = 1_000;
 /// How long a compaction keeps rows that are about to be uploaded.
 const COMPACTION_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long the last upload may delay a graceful shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Fetches [`BackupStatus::to_shared`] from the peer at these URLs.
-pub type QueryPeer = Box<dyn Fn(Vec<String>) -> BoxFuture<'static, Option<SharedStatus>> + Send + Sync>;
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
+/// Longer than a shutdown takes after the leadership transfer.
+const RECENT_LEADERSHIP: Duration = Duration::from_secs(30);
 
 pub struct Uploader<B, D> {
     pub archive: Archive,
     pub policy: BackupPolicy,
     pub part_bytes: usize,
-    pub member: MemberId,
     pub store: Store<B>,
     pub driver: DriverHandle,
     pub disk: D,
     pub paths: MemberPaths,
-    pub query_peer: QueryPeer,
+    pub survey: Survey,
     pub status: watch::Sender<Option<BackupStatus>>,
 }
 
 impl<B: Backend, D: Disk> Uploader<B, D> {
-    /// Runs until the member stops. Blocks its thread.
-    pub async fn run(self, mut rng: Entropy) {
-        let timeline = self.load_timeline().await;
-        self.update(|status| *status = BackupStatus { timeline, started_millis: wall_millis(), ..Default::default() });
-        while !self.driver.is_closed() {
-            if let Some(term) = self.uploading_term() {
-                self.lead(term, &mut rng).await;
-                continue;
-            }
+    /// Publishes the initial status, and returns the task. That runs until the member stops, and blocks its thread.
+    pub fn start(self, mut rng: Entropy) -> impl Future<Output = ()> {
+        self.status.send_replace(Some(BackupStatus {
+            started_millis: (self.survey.wall_clock)(),
+            encrypts: self.archive.cipher.is_some(),
+            snapshot_interval: self.policy.snapshot_interval,
+            ..Default::default()
+        }));
+        async move {
+            let timeline = self.load_timeline().await;
+            self.update(|status| status.timeline = timeline);
+            let nonce = rng.draw(0, u64::MAX);
+            let (mut led_at, mut followed) = (None, None);
+            let work = async {
+                loop {
+                    let Some(term) = self.uploading_term() else {
+                        self.follow(&mut followed).await;
+                        continue;
+                    };
+                    self.lead(Claim { term: term.0, nonce }, &mut rng).await;
+                    led_at = Some(Instant::now());
+                }
+            };
             tokio::select! {
                 biased;
-                () = self.driver.stopped() => return,
-                () = self.follow() => {}
+                () = self.driver.stopped() => {}
+                () = work => {}
+                () = self.survey_peers() => {}
+            }
+            let led_recently = led_at.is_some_and(|at| at.elapsed() < RECENT_LEADERSHIP);
+            let own = self.driver.state().last_leader_term().map(|Term(term)| Claim { term, nonce });
+            if !self.is_corrupt() && (own.is_some() || self.timeline().is_some()) {
+                let claim = claim_at_stop([own, followed], self.store.applied().term.0);
+                self.upload_rest(claim, led_recently, &mut rng).await;
             }
         }
     }
 
     /// The term, if this member leads and its data is not known to be wrong.
     fn uploading_term(&self) -> Option<Term> {
-        let is_corrupt = self.driver.state().store_health().is_corrupt()
-            || self.store.alarms().of_kind(AlarmKind::Corrupt).any(|alarm| alarm.member == self.member);
-        self.driver.state().leader_term().filter(|_| !is_corrupt)
+        self.driver.state().leader_term().filter(|_| !self.is_corrupt())
     }
 
-    async fn follow(&self) {
+    fn is_corrupt(&self) -> bool {
+        self.driver.state().store_health().is_corrupt()
+            || self.store.alarms().of_kind(AlarmKind::Corrupt).any(|alarm| alarm.member == self.survey.member)
+    }
+
+    /// Followers do this too, because one may lead only while all members stop.
+    async fn survey_peers(&self) {
+        let mut was_corrected = false;
+        loop {
+            self.survey.poll(&self.store.membership(), |_| true).await;
+            let correction_millis = self.survey.correction_millis();
+            if correction_millis != 0 && !was_corrected {
+                let hint = "synchronize this host's clock";
+                tracing::warn!(
+                    correction_millis,
+                    hint,
+                    "the clock differs from the peers'; the backup uses their time"
+                );
+            }
+            was_corrected = correction_millis != 0;
+            sleep(SURVEY_INTERVAL).await;
+        }
+    }
+
+    /// Keeps the leader's claim in `followed`.
+    async fn follow(&self, followed: &mut Option<Claim>) {
         let leader = self.driver.state().leader();
-        self.copy_status(|peer| Some(peer) == leader).await;
+        let reports = self.survey.poll(&self.store.membership(), |peer| Some(peer) == leader).await;
+        let claims = reports.iter().filter_map(|report| report.details).map(|details| details.claim);
+        *followed = claims.chain(*followed).max_by_key(|claim| claim.term);
+        self.adopt(&reports).await;
+        self.update(|status| status.correction_millis = self.survey.correction_millis());
         // A failover before the followers know the timeline could start another one.
         sleep(if leader.is_some() && self.timeline().is_some() { FOLLOW_INTERVAL } else { POLL_INTERVAL }).await;
     }
 
-    /// Adopts the most recent status among the selected peers.
-    async fn copy_status(&self, is_selected: impl Fn(MemberId) -> bool) {
-        let membership = self.store.membership();
-        let mut queries = Vec::new();
-        for peer in membership.iter().filter(|peer| peer.id != self.member && is_selected(peer.id)) {
-            queries.push(timeout(PEER_TIMEOUT, (self.query_peer)(peer.peer_urls.clone())));
+    /// Adopts the most recent status among these.
+    async fn adopt(&self, reports: &[PeerReport]) {
+        let statuses = reports.iter().filter_map(|report| Some((report.shared?, report.details.unwrap_or_default())));
+        let Some((shared, details)) = statuses.max_by_key(|(shared, _)| shared.success_millis) else { return };
+        if details.sample != RevisionTime::default() {
+            lock(&self.survey.times).push(details.sample);
         }
-        let responses = join_all(queries).await.into_iter().flatten().flatten();
-        let Some(shared) = responses.max_by_key(|shared| shared.success_millis) else { return };
-        let previous = self.timeline();
-        self.update(|status| status.set_shared(shared));
-        if let Some(timeline) = self.timeline().filter(|timeline| Some(*timeline) != previous) {
-            self.save_timeline(timeline).await;
-        }
+        self.set_shared(shared, details.problems).await;
     }
 
-    /// Uploads until the term ends, the timeline changes or the member stops.
-    async fn lead(&self, term: Term, rng: &mut Entropy) {
-        if self.timeline().is_none() {
-            self.copy_status(|_| true).await;
+    async fn set_shared(&self, shared: SharedStatus, problems: Problems) {
+        if self.timeline() != Some(shared.timeline) {
+            self.save_timeline(shared.timeline).await;
         }
-        let Some(timeline) = self.timeline() else { return self.start_timeline(rng).await };
-        tracing::info!(timeline = format!("{:016x}", timeline.id), "uploading continuous backup");
-        let jobs = self.jobs(timeline, Claim { term: term.0, nonce: rng.draw(0, u64::MAX) });
-        let started = Instant::now();
-        let mut scheduler = Scheduler::new(self.policy);
-        let mut running = FuturesUnordered::new();
+        self.update(|status| {
+            status.set_shared(shared);
+            status.problems = problems;
+        });
+    }
+
+    /// Uploads until the term ends or the timeline changes.
+    async fn lead(&self, claim: Claim, rng: &mut Entropy) {
         // A compaction waits for pins that are older than itself.
         let mut _pin = self.store.view().pin();
+        let started = Instant::now();
         let mut pinned_at = started;
-        while self.uploading_term() == Some(term) {
+        self.update(|status| status.claim = claim);
+        let reports = self.survey.poll(&self.store.membership(), |_| true).await;
+        if self.timeline().is_none() {
+            self.adopt(&reports).await;
+        }
+        let jobs = self.jobs(claim, rng).await;
+        tracing::info!(timeline = format!("{:016x}", jobs.timeline.id), "uploading continuous backup");
+        let served = self.status.borrow().as_ref().map(|status| status.served).unwrap_or_default();
+        let mut scheduler = Scheduler::new(self.policy, served);
+        let mut running = FuturesUnordered::new();
+        while self.uploading_term() == Some(Term(claim.term)) {
             let pin = self.store.view().pin();
             let sample = self.sample(started);
             if !scheduler.delays_compaction(sample) || COMPACTION_DELAY_MAX <= pinned_at.elapsed() {
                 (_pin, pinned_at) = (pin, Instant::now());
             }
-            self.publish(&scheduler, sample);
-            while let Some(action) = scheduler.poll(sample) {
+            self.publish(&mut scheduler, started, claim.term);
+            while let Some(action) = scheduler.poll(self.sample(started)) {
                 running.push(jobs.execute(action, rng.draw(0, u64::MAX)));
             }
             let (action, result) = tokio::select! {
                 biased;
-                () = self.driver.stopped() => break,
                 Some(finished) = running.next() => finished,
                 () = sleep(POLL_INTERVAL) => continue,
             };
             match result {
-                Ok(Completion::Listed { catalog, verified_millis }) => {
-                    self.update(|status| status.verified_millis = verified_millis);
-                    scheduler.on_listed(started.elapsed(), catalog);
+                Ok(Completion::Listed { listing, verified_millis, has_failed_verification }) => {
+                    self.update(|status| {
+                        status.verified_millis = verified_millis;
+                        status.problems.set(Problem::VerificationFailed, has_failed_verification);
+                    });
+                    if scheduler.on_listed(self.sample(started), listing) {
+                        self.update(|status| status.damage_found += 1);
+                        self.on_failed(action, &BackupError::Damaged);
+                    }
                 }
                 Ok(Completion::Uploaded(segment, sizes)) => {
                     if segment.is_snapshot() {
@@ -146,10 +208,11 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
                     scheduler.on_uploaded(segment, &sizes);
                 }
                 Ok(Completion::Expired) => scheduler.on_expired(),
-                Ok(Completion::Diverged) => {
+                Ok(Completion::Diverged { .. }) => {
                     let hint = "this is expected if the data directory was copied or rolled back";
                     tracing::warn!(hint, "the backup timeline has another history; leaving it unchanged");
-                    return self.start_timeline(rng).await;
+                    self.start_timeline(rng).await;
+                    return;
                 }
                 Err(error) => {
                     self.on_failed(action, &error);
@@ -157,42 +220,97 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
                 }
             }
         }
-        drop(running);
-        if let Some(after) = scheduler.pending_after(self.sample(started)).filter(|_| self.driver.is_closed()) {
-            let upload = timeout(SHUTDOWN_TIMEOUT, jobs.upload(Some(after), rng.draw(0, u64::MAX)));
-            if !matches!(upload.await, Ok(Ok(_))) {
-                tracing::warn!(after, "failed to back up the last changes before shutdown");
+    }
+
+    /// Whether the leader that committed this member's last entry, or a later one, still runs.
+    async fn has_uploading_peer(&self) -> bool {
+        let term = self.store.applied().term;
+        if self.driver.state().last_leader_term() == Some(term) {
+            return false;
+        }
+        let leader = self.driver.state().leader();
+        let reports = self.survey.poll(&self.store.membership(), |peer| Some(peer) == leader).await;
+        reports.iter().any(|report| report.details.is_none_or(|details| term.0 <= details.claim.term))
+    }
+
+    /// Uploads the last changes of a member that stops. A follower does so only if its leader is gone, or has just
+    /// taken over from it and may stop before it has applied as much.
+    async fn upload_rest(&self, claim: Claim, led_recently: bool, rng: &mut Entropy) {
+        let has_uploader = self.has_uploading_peer().await;
+        if has_uploader && !led_recently {
+            return;
+        }
+        let attempts = async {
+            let jobs = self.jobs(claim, rng).await;
+            let mut delays = SHUTDOWN_RETRY_DELAYS.into_iter();
+            loop {
+                match (jobs.upload_rest(rng.draw(0, u64::MAX)).await, delays.next()) {
+                    (Err(BackupError::Unavailable(_)), Some(delay)) => sleep(delay).await,
+                    // Another member may be uploading the same changes.
+                    (Err(BackupError::ClaimLost), Some(delay)) if !has_uploader => sleep(delay).await,
+                    (result, _) => return result,
+                }
+            }
+        };
+        let revision = self.store.current();
+        let timed_out = |_| Err(BackupError::Unavailable("timeout".to_owned()));
+        match timeout(SHUTDOWN_TIMEOUT, attempts).await.unwrap_or_else(timed_out) {
+            Ok(()) => tracing::info!(revision, "backed up the last changes before shutdown"),
+            Err(BackupError::ClaimLost) if has_uploader => {}
+            Err(error) => {
+                let hint = "keep the data directory until detcdutl backup list shows this revision";
+                tracing::warn!(revision, %error, hint, "failed to back up the last changes before shutdown");
             }
         }
     }
 
-    fn jobs(&self, timeline: Timeline, claim: Claim) -> Jobs<'_, B, D> {
-        let Self { archive, store, driver, disk, .. } = self;
-        let spool_dir = self.paths.snap();
-        let part_bytes = self.part_bytes;
-        let retention = self.policy.retention;
-        Jobs { archive, store, driver, disk, spool_dir, part_bytes, retention, timeline, claim }
+    /// Starts a timeline if the member knows none.
+    async fn jobs(&self, claim: Claim, rng: &mut Entropy) -> Jobs<'_, B, D> {
+        let timeline = match self.timeline() {
+            Some(timeline) => timeline,
+            None => self.start_timeline(rng).await,
+        };
+        let Self { archive, store, driver, disk, paths, survey, .. } = self;
+        let Self { part_bytes, policy, .. } = *self;
+        let (fence, progress) = (Fence::new(archive, timeline.id, claim), Default::default());
+        Jobs { archive, store, driver, disk, paths, survey, part_bytes, policy, timeline, fence, progress }
     }
 
     fn sample(&self, started: Instant) -> Sample {
         Sample {
             now: started.elapsed(),
-            wall_millis: wall_millis(),
             index: self.driver.state().applied().0,
             revision: self.store.current(),
             compacted: self.store.compacted(),
             swept: self.store.swept(),
+            // Read last, so that the revision includes nothing written after this time.
+            wall_millis: self.survey.time().millis,
         }
     }
 
-    fn publish(&self, scheduler: &Scheduler, sample: Sample) {
-        if let Some(((revision, millis), snapshot)) = scheduler.coverage(sample).zip(scheduler.last_snapshot()) {
-            self.update(|status| {
-                (status.revision, status.snapshot_millis) = (revision, snapshot.millis);
-                // The first write after an idle period must not count that period as lag.
-                status.success_millis = status.success_millis.max(millis).min(sample.wall_millis);
-            });
+    fn publish(&self, scheduler: &mut Scheduler, started: Instant, term: u64) {
+        // Request handlers share the status, and must not wait for this low-priority thread.
+        let mut status = self.status.borrow().clone().unwrap_or_default();
+        // Taken after the requests, so that it includes the writes before them.
+        let sample = self.sample(started);
+        status.served = scheduler.serve(status.requested, sample);
+        status.correction_millis = self.survey.correction_millis();
+        scheduler.report(&mut status.problems);
+        status.problems.set(Problem::ClockDisputed, self.survey.time().is_disputed);
+        // A new leader may lag until it has applied an entry of its term.
+        if SAMPLE_MILLIS <= status.sample.millis.abs_diff(sample.wall_millis) && self.store.applied().term.0 == term {
+            status.sample = RevisionTime { millis: sample.wall_millis, revision: sample.revision };
+            lock(&self.survey.times).push(status.sample);
         }
+        let snapshot_millis = scheduler.last_snapshot().map_or(0, |snapshot| snapshot.millis);
+        if let Some((revision, millis)) = scheduler.coverage(sample) {
+            (status.revision, status.snapshot_millis) = (revision, snapshot_millis);
+            // The first write after an idle period must not count that period as lag.
+            status.success_millis = status.success_millis.max(millis).min(sample.wall_millis);
+        } else if scheduler.is_unrestorable() {
+            (status.revision, status.snapshot_millis) = (0, snapshot_millis);
+        }
+        self.update(|shared| *shared = BackupStatus { requested: shared.requested, ..status });
     }
 
     fn on_failed(&self, action: Action, error: &BackupError) {
@@ -200,7 +318,10 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
             self.driver.state().store_health().on_read_error(fault);
         }
         Mark::BackupFailed.hit();
-        self.update(|status| status.failures += 1);
+        self.update(|status| {
+            status.failures += 1;
+            status.last_failure = error.hint().map_or_else(|| error.to_string(), |hint| format!("{error}; {hint}"));
+        });
         let operation = match action {
             Action::List => "open the archive",
             Action::UploadChanges { .. } => "upload changes",
@@ -215,17 +336,15 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
     }
 
     fn timeline(&self) -> Option<Timeline> {
-        self.status.borrow().and_then(|status| status.timeline)
+        self.status.borrow().as_ref().and_then(|status| status.timeline)
     }
 
-    async fn start_timeline(&self, rng: &mut Entropy) {
+    async fn start_timeline(&self, rng: &mut Entropy) -> Timeline {
         let timeline = Timeline { id: rng.draw(0, u64::MAX), salt: rng.draw(0, u64::MAX) };
         tracing::info!(timeline = format!("{:016x}", timeline.id), "starting a new backup timeline");
-        self.update(|status| {
-            let BackupStatus { started_millis, failures, .. } = *status;
-            *status = BackupStatus { timeline: Some(timeline), started_millis, failures, ..Default::default() };
-        });
-        self.save_timeline(timeline).await;
+        let empty = SharedStatus { timeline, revision: 0, success_millis: 0, snapshot_millis: 0, verified_millis: 0 };
+        self.set_shared(empty, Problems::default()).await;
+        timeline
     }
 
     fn timeline_path(&self) -> PathBuf {

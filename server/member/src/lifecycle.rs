@@ -187,7 +187,7 @@ fn spawn_tracked<B: Backend>(
 }
 
 /// Wraps a worker, and returns a receiver that resolves when the worker exits.
-fn with_done_signal(worker: impl Future<Output = ()>) -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
+pub(crate) fn with_done_signal(worker: impl Future<Output = ()>) -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
     let (sender, done) = oneshot::channel();
     let worker = async move {
         let _sender = sender;

@@ -189,10 +189,13 @@ async fn assemble_and_run<H: Host>(
     }
     let mut runtime = host.attach(&mut parts).await.map_err(Failure::Process)?;
     spawn_password_workers(&mut runtime, &parts.member).map_err(Failure::Process)?;
-    if let Some(backup) = backup {
-        backup.spawn(&mut runtime, &parts.member, disk, &config.data.paths, backup_rng).map_err(Failure::Process)?;
+    let backup = backup.map(|backup| backup.spawn(&mut runtime, &parts.member, disk, &config.data.paths, backup_rng));
+    let backup_done = backup.transpose().map_err(Failure::Process)?;
+    let reason = run_member(parts, receiver, config, &mut runtime).await?;
+    if let Some(done) = backup_done {
+        let _ = done.await;
     }
-    run_member(parts, receiver, config, &mut runtime).await
+    Ok(reason)
 }
 
 fn spawn_agent<B: Backend>(agent: Arc<Agent<B>>, member: &ServerContext<B>, inbox: Inbox) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use detcd_backup::archive::{Archive, Storage, StorageFuture};
+use detcd_backup::archive::{Archive, Listed, Storage, StorageFuture};
 use detcd_backup::error::BackupError;
 use detcd_backup::replay::{History, Replay};
 use detcd_core::backup::catalog::{RestorePlan, Target};
@@ -26,14 +26,20 @@ use super::snapshot::Snapshot;
 use super::{Invariant, Violation};
 use crate::machine::store::Tables;
 
-/// The contents of a bucket at one moment.
+/// The contents of a bucket at one moment, with their modification times.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Objects(pub(crate) BTreeMap<String, Bytes>);
+pub(crate) struct Objects(pub(crate) BTreeMap<String, (Bytes, u64)>);
 
 impl Objects {
-    pub(crate) fn listing(&self, directory: &str, after: &str) -> Vec<(String, u64)> {
+    pub(crate) fn listing(&self, directory: &str, after: &str) -> Vec<Listed> {
         let listed = self.0.iter().rev().filter(|(name, _)| name.starts_with(directory) && after < name.as_str());
-        listed.map(|(name, contents)| (name.clone(), contents.len() as u64)).collect()
+        listed
+            .map(|(name, (contents, millis))| Listed {
+                name: name.clone(),
+                bytes: contents.len() as u64,
+                stored_millis: *millis,
+            })
+            .collect()
     }
 }
 
@@ -43,14 +49,14 @@ impl Storage for Objects {
     }
 
     fn get(&self, name: String) -> StorageFuture<'_, Option<Bytes>> {
-        Box::pin(ready(Ok(self.0.get(&name).cloned())))
+        Box::pin(ready(Ok(self.0.get(&name).map(|(contents, _)| contents.clone()))))
     }
 
-    fn list(&self, directory: String, after: String) -> StorageFuture<'_, Vec<(String, u64)>> {
+    fn list(&self, directory: String, after: String) -> StorageFuture<'_, Vec<Listed>> {
         Box::pin(ready(Ok(self.listing(&directory, &after))))
     }
 
-    fn delete(&self, _: Vec<String>) -> StorageFuture<'_, ()> {
+    fn delete(&self, _: Vec<String>) -> StorageFuture<'_, usize> {
         unreachable!("a restore only reads")
     }
 }
@@ -63,12 +69,12 @@ pub(crate) struct Restores {
     states: Vec<(i64, State)>,
 }
 
-fn violation(message: String) -> Violation {
+pub(crate) fn violation(message: String) -> Violation {
     Violation::new(Invariant::Snapshot, format!("backup: {message}"))
 }
 
 /// Runs a future that may yield but never waits.
-fn finish<T>(future: impl Future<Output = Result<T, BackupError>>) -> Result<T, Violation> {
+pub(crate) fn finish<T>(future: impl Future<Output = Result<T, BackupError>>) -> Result<T, Violation> {
     let mut future = pin!(future);
     loop {
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -145,7 +151,7 @@ impl Restores {
     }
 }
 
-async fn read_tables(replay: &Replay) -> Result<Tables, BackupError> {
+pub(crate) async fn read_tables(replay: &Replay) -> Result<Tables, BackupError> {
     let mut tables = Tables::new();
     for bucket in Bucket::ALL {
         let table = tables.entry(bucket).or_default();

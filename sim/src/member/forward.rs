@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::backup::status::SharedStatus;
+use detcd_core::backup::status::PeerReport;
 use detcd_core::ids::{Index, LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_io::store::metadata_digest::MetadataDigest;
@@ -27,6 +27,7 @@ use detcd_services::peers::renewals::{Lane, Ttls};
 use detcd_services::request::caller::{Administrator, Caller};
 use tonic::Status;
 
+use super::backup::SimBucket;
 use super::net::Net;
 use crate::machine::store::SimBackend;
 
@@ -37,13 +38,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct SimForward {
     net: Net,
     slot: usize,
+    /// Has the members' wall clocks.
+    bucket: Option<SimBucket>,
 }
 
 impl SimForward {
     /// Creates the client for the member at `slot`.
     #[must_use]
-    pub const fn new(net: Net, slot: usize) -> Self {
-        Self { net, slot }
+    pub const fn new(net: Net, slot: usize, bucket: Option<SimBucket>) -> Self {
+        Self { net, slot, bucket }
     }
 
     fn call<T, F>(
@@ -104,9 +107,16 @@ impl MemberClient for SimForward {
         self.call(&urls, |member| async move { Ok(member.maintenance().is_defragmenting()) })
     }
 
-    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<SharedStatus>> {
-        self.call(&urls, |member| {
-            std::future::ready(Ok(member.backup_status().borrow().and_then(|status| status.to_shared())))
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<PeerReport>> {
+        let (bucket, slot) = (self.bucket.clone(), urls.iter().find_map(|url| self.net.slot_of(url)));
+        self.call(&urls, move |member| {
+            let is_old = bucket.as_ref().is_some_and(|bucket| bucket.lock().has_old_peers);
+            let millis = bucket.map(|bucket| bucket.lock().clock(slot));
+            let numbers = millis.map(|millis| PeerReport::encode(member.backup_status().borrow().as_ref(), millis));
+            let report = numbers.as_deref().map(PeerReport::decode);
+            std::future::ready(Ok(
+                report.map(|report| PeerReport { details: report.details.filter(|_| !is_old), ..report })
+            ))
         })
     }
 

@@ -113,7 +113,7 @@ impl NodeConfig {
     pub fn connect(&self, endpoint: PeerEndpoint<SimBackend>) -> Network {
         let transport = self.net.join(self.slot, endpoint);
         self.ledger.on_stopped(self.slot);
-        Network { transport, forward: Arc::new(SimForward::new(self.net.clone(), self.slot)) }
+        Network { transport, forward: Arc::new(SimForward::new(self.net.clone(), self.slot, self.bucket.clone())) }
     }
 
     /// Registers the member, which runs on `node`, for non-Raft calls. Returns the oracles' probe for its driver.

@@ -45,7 +45,6 @@ use crate::clients::read_gate::{GatedWatch, ReadGates};
 use crate::machine::Incarnation;
 use crate::machine::disk::SimDisk;
 use crate::machine::store::SimBackend;
-use crate::member::backup::SimBucket;
 use crate::member::gauges::Gauges;
 use crate::member::node_config::NodeConfig;
 use crate::member::store_source::SimStoreSource;
@@ -223,7 +222,7 @@ pub(crate) async fn run_incarnation(
     let start = Start {
         boot,
         agent: node_config.and_then(|node_config| node_config.start_agent(&config, &node, seed)),
-        backup: node_config.and_then(|node_config| node_config.bucket.as_ref()).map(SimBucket::backup),
+        backup: node_config.and_then(|node_config| Some(node_config.bucket.as_ref()?.backup(node_config.slot))),
         repair_limit: REPAIR_LIMIT,
         corruption,
         entropy: Entropy::seeded(seed),

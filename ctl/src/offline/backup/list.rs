@@ -2,6 +2,7 @@
 
 use detcd_core::backup::catalog::Catalog;
 use detcd_core::backup::segment::Segment;
+use detcd_io::clock::wall_millis;
 
 use crate::archive::ArchiveArguments;
 use crate::failure::Outcome;
@@ -85,15 +86,20 @@ impl TimelineReport {
 }
 
 pub(super) async fn run(archive: &ArchiveArguments, printer: Printer) -> Outcome {
-    let listing = archive.list().await?;
+    let mut listing = archive.list().await?;
     let mut reports = Vec::new();
     for id in listing.candidates() {
-        listing.missing_objects(id).for_each(|name| eprint_line(format!("Warning: object {name} is missing")));
+        let records = listing.archive.records(id).await?;
+        listing.mark_corrupt(id, &records.corrupt_segments());
+        listing.warn_of_damage(id);
+        if let Some(time) = records.failed_millis(wall_millis()).map(format_millis) {
+            eprint_line(format!("Warning: the last verification of timeline {id:016x} failed at {time}"));
+        }
         let catalog = &listing.timelines[&id];
         reports.push(TimelineReport {
             id: format!("{id:016x}"),
             bytes: catalog.finished().map(|segment| catalog.bytes(segment)).sum(),
-            verified: listing.archive.verified_millis(id).await?.map(format_millis),
+            verified: listing.archive.verified_millis(id, &records).await.map(format_millis),
             spans: spans(catalog),
         });
     }

@@ -1,6 +1,7 @@
 //! The `backup` commands, which read the archive that `--backup-url` writes.
 
 mod list;
+mod prune;
 mod restore;
 mod verify;
 
@@ -24,6 +25,7 @@ pub(super) enum Backup {
     List(ArchiveArguments),
     Restore(Box<restore::RestoreBackup>),
     Verify(verify::VerifyBackup),
+    Prune(prune::Prune),
     /// Writes a restore point, by default the latest, as a snapshot file that etcdutl can restore.
     Export {
         #[command(flatten)]
@@ -43,11 +45,11 @@ impl Backup {
         let runtime = runtime.handle();
         match self {
             Self::List(archive) => runtime.block_on(list::run(&archive, printer)),
+            Self::Prune(prune) => runtime.block_on(prune.run(printer)),
             Self::Restore(restore) => restore.run(runtime),
             Self::Verify(verify) => verify.run(runtime, printer),
-            Self::Export { archive, file, target } => {
-                let listing = runtime.block_on(archive.list())?;
-                let replay = listing.replay(listing.only_timeline()?, target.target(), History::Uncompacted);
+            Self::Export { archive, file, target } => archive.read(runtime, |listing, timeline| {
+                let replay = listing.replay(timeline, target.target(), History::Uncompacted);
                 let replay = runtime.block_on(replay)?;
                 let (revision, (source, _)) =
                     (replay.plan().revision, Source::from_archive(&archive.url, replay, runtime));
@@ -56,7 +58,7 @@ impl Backup {
                 let staged = copy.into_staged()?;
                 checksum::append(staged.path()).and_then(|()| staged.commit()).map_err(Fault::disk("write", &file))?;
                 print_line(format!("exported revision {revision} to {}", file.display()))
-            }
+            }),
         }
     }
 }

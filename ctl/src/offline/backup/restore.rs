@@ -2,12 +2,13 @@
 
 use clap::Args;
 use detcd_backup::replay::History;
-use detcd_core::backup::catalog::{Target, unused_revision};
+use detcd_core::backup::catalog::unused_revision;
 use detcd_io::clock::wall_millis;
 use tokio::runtime::Handle;
 
-use crate::archive::{ArchiveArguments, TargetArguments, describe_time};
+use crate::archive::{ArchiveArguments, Listing, Target, TargetArguments, describe_time};
 use crate::failure::{Exit, Outcome};
+use crate::offline::restore::Restore;
 use crate::offline::restore::arguments::{MemberArguments, parse_bump};
 use crate::offline::source::Source;
 use crate::text::eprint_line;
@@ -41,10 +42,12 @@ impl RestoreBackup {
         }
         // A member that grew into a cluster after an earlier restore had the same flags. With the same IDs too, its
         // peers would overwrite this restore.
-        let mut restore = self.member.to_restore(&format!("/{}", wall_millis()))?;
-        let listing = runtime.block_on(self.archive.list())?;
+        let restore = self.member.to_restore(&format!("/{}", wall_millis()))?;
+        self.archive.read(runtime, |listing, timeline| self.restore(restore.clone(), listing, timeline, runtime))
+    }
+
+    fn restore(&self, mut restore: Restore, listing: &mut Listing, timeline: u64, runtime: &Handle) -> Outcome {
         let target = self.target.target();
-        let timeline = listing.only_timeline()?;
         let history = if self.bump_revision == Some(0) { History::Uncompacted } else { History::Discarded };
         let replay = runtime.block_on(listing.replay(timeline, target, history))?;
         let revision = replay.plan().revision;

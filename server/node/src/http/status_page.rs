@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY};
 use axum::response::{Html, IntoResponse};
 use detcd_common::program::VERSION;
-use detcd_core::backup::status::{BackupStatus, LAG_WARNING_MILLIS};
+use detcd_core::backup::status::{BackupStatus, LAG_WARNING_MILLIS, Problem};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
 use detcd_io::clock::wall_millis;
@@ -74,8 +74,12 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
         state.leader().is_none().then(|| "No leader: a quorum of voters must be running and connected.".to_owned()),
     );
     problems.extend(state.is_disk_full().then(|| "The disk is full.".to_owned()));
-    if member.backup_status().borrow().is_some_and(|backup| LAG_WARNING_MILLIS < backup.lag_millis(wall_millis())) {
-        problems.push("The backup is behind: see the leader's log.".to_owned());
+    if let Some(backup) = &*member.backup_status().borrow() {
+        if LAG_WARNING_MILLIS < backup.lag_millis(wall_millis()) {
+            problems.push("The backup is behind: see the leader's log.".to_owned());
+        }
+        let present = Problem::ALL.into_iter().filter(|problem| backup.problems.has(*problem));
+        problems.extend(present.map(|problem| format!("Backup: {}; {}.", problem.description(), problem.hint())));
     }
     let is_down =
         |other: &&Member| other.id != member.identity().member && member.transport().active_since(other.id).is_none();
@@ -130,7 +134,11 @@ fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
 fn backup_table(status: &BackupStatus) -> String {
     let now = wall_millis();
     let ago = |millis: u64| {
-        if millis == 0 { "never".to_owned() } else { format!("{} s ago", now.saturating_sub(millis) / 1000) }
+        if millis == 0 {
+            "never".to_owned()
+        } else {
+            format!("{} s ago", now.saturating_add_signed(status.correction_millis).saturating_sub(millis) / 1000)
+        }
     };
     let row = [
         status.timeline.map(|timeline| format!("{:016x}", timeline.id)).unwrap_or_default(),

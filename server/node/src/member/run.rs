@@ -187,7 +187,13 @@ async fn boot_and_run(
     threads: &Threads,
 ) -> Result<Stopped<c_int>, Failure> {
     let started = Instant::now();
-    let backup = config.data.backup.as_ref().map(Backup::open).transpose().map_err(Failure::Backup)?;
+    let backup = config
+        .data
+        .backup
+        .as_ref()
+        .map(|backup| Backup::open(backup, &config.data.paths))
+        .transpose()
+        .map_err(Failure::Backup)?;
     let counters = &Counters::load(config, &shared.environment);
     let (ports, boot) = tokio::select! {
         biased;

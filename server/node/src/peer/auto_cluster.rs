@@ -79,7 +79,7 @@ impl Environment for RealEnvironment {
         let url = self.backup_url.clone();
         Box::pin(async move {
             let Some(url) = url else { return Ok(false) };
-            let archive = open_archive(&url, &[]).map_err(io::Error::other)?;
+            let archive = open_archive(&url, &[], None).map_err(io::Error::other)?;
             // A missing directory is an error too: it may be an unmounted volume that holds the backup.
             Ok(!archive.timelines().await.map_err(io::Error::other)?.is_empty())
         })

@@ -11,7 +11,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
-use detcd_core::backup::status::SharedStatus;
+use detcd_core::backup::status::PeerReport;
 use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
@@ -28,7 +28,7 @@ use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
 use super::members_api::{
-    BACKUP_PATH, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, METADATA_DIGEST_PATH,
+    BACKUP_PATH, BACKUP_QUERY, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, METADATA_DIGEST_PATH,
     RENEW_BATCH_PATH, RenewBatchRequest, RenewBatchResponse,
 };
 use super::repair;
@@ -290,11 +290,13 @@ impl MemberClient for HttpMemberClient {
         })
     }
 
-    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<SharedStatus>> {
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<PeerReport>> {
         let client = self.clone();
         Box::pin(async move {
-            let (status, body) = client.send(&urls, &PeerRequest::new(BACKUP_PATH, Payload::Empty)).await?;
-            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK).map(SharedStatus::from_wire))
+            let (status, body) =
+                client.send(&urls, &PeerRequest::new(format!("{BACKUP_PATH}?{BACKUP_QUERY}"), Payload::Empty)).await?;
+            let numbers = serde_json::from_slice::<Option<Vec<u64>>>(&body).ok().filter(|_| status == StatusCode::OK);
+            Ok(numbers.map(|numbers| PeerReport::decode(&numbers.unwrap_or_default())))
         })
     }
 

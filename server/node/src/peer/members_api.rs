@@ -5,13 +5,14 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
 use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
-use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
+use axum::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use axum::routing::{any, get};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
-use detcd_core::backup::status::SharedStatus;
+use detcd_core::backup::status::{BackupStatus, PeerReport, SharedStatus};
 use detcd_core::ids::{Index, LeaseId, MemberId};
 use detcd_core::membership;
+use detcd_io::clock::wall_millis;
 use detcd_io::codec::member::encode;
 use detcd_io::store::backend::Backend;
 use detcd_proto::{etcdserverpb as pb, leasepb};
@@ -72,6 +73,8 @@ pub(super) const DEFRAGMENTING_PATH: &str = "/members/defragmenting";
 
 /// detcd extension: the backup timeline and its progress.
 pub(super) const BACKUP_PATH: &str = "/members/backup";
+/// Requests the longer response, which releases of archive format 1 cannot read.
+pub(super) const BACKUP_QUERY: &str = "format=2";
 
 struct MembersApi<B>(ServerContext<B>);
 
@@ -128,9 +131,13 @@ async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B
     ok_response(JSON, member.maintenance().is_defragmenting().to_string())
 }
 
-async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
-    let shared = member.backup_status().borrow().and_then(|status| status.to_shared());
-    ok_response(JSON, serde_json::Value::from(shared.map(SharedStatus::to_wire)).to_string())
+async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, uri: Uri) -> Response<Body> {
+    let status = member.backup_status().borrow();
+    let numbers: serde_json::Value = match uri.query() {
+        Some(BACKUP_QUERY) => PeerReport::encode(status.as_ref(), wall_millis()).into(),
+        _ => status.as_ref().and_then(BackupStatus::to_shared).map(SharedStatus::to_wire).into(),
+    };
+    ok_response(JSON, numbers.to_string())
 }
 
 async fn promote<B: Backend>(

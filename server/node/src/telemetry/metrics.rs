@@ -225,7 +225,7 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, member.counters(), member.store().is_auth_enabled());
-        backup::add(&mut out, *member.backup_status().borrow());
+        backup::add(&mut out, member.backup_status().borrow().as_ref());
         if let Some(agent) = &self.inner.sources.agent {
             auto_cluster::add(&mut out, agent.stats());
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use detcd_common::log::{Line, Severity};
-use detcd_core::backup::catalog::Retention;
+use detcd_core::backup::retention::Retention;
 use detcd_core::backup::schedule::BackupPolicy;
 
 use super::build::duration;

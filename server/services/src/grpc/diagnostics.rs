@@ -1,4 +1,4 @@
-//! The Diagnostics gRPC service, a detcd extension for `detcdctl diagnose`, `top` and `quota`.
+//! The Diagnostics gRPC service, a detcd extension for `detcdctl diagnose`, `top`, `quota` and `backup`.
 //!
 //! Invariant: it serves only administrators, because log lines and watched ranges contain keys.
 
@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
+use crate::maintenance::flush_backup;
 use crate::read_index::read_barrier;
 use crate::request::caller::Administrator;
 
@@ -71,6 +72,15 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
             keys: tenant.used().map(|used| used.keys.unsigned_abs()),
         });
         respond(pb::QuotasResponse { quotas: quotas.collect() })
+    }
+
+    async fn flush_backup(
+        &self,
+        request: Request<pb::FlushBackupRequest>,
+    ) -> Result<Response<pb::FlushBackupResponse>, Status> {
+        let admin = self.require_admin(&request).await?;
+        read_barrier(&self.member, admin.caller()).await?;
+        respond(flush_backup::run(&self.member, request.get_ref().snapshot).await?)
     }
 
     async fn writers(&self, request: Request<pb::WritersRequest>) -> Result<Response<pb::WritersResponse>, Status> {

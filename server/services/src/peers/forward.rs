@@ -7,7 +7,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use bytes::Bytes;
-use detcd_core::backup::status::SharedStatus;
+use detcd_core::backup::status::PeerReport;
 use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership;
 use detcd_io::store::metadata_digest::MetadataDigest;
@@ -74,8 +74,8 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Whether a peer has announced or is running a defragmentation. False for etcd and earlier detcd.
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
-    /// The shared fields of a peer's backup status, if it has a timeline.
-    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<SharedStatus>>;
+    /// A peer's backup status and clock. `None` from etcd.
+    fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<PeerReport>>;
 
     /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> ForwardFuture<Vec<membership::Member>>;
@@ -125,7 +125,7 @@ impl MemberClient for NoMembers {
         unreachable_peer()
     }
 
-    fn backup_status(&self, _: Vec<String>) -> ForwardFuture<Option<SharedStatus>> {
+    fn backup_status(&self, _: Vec<String>) -> ForwardFuture<Option<PeerReport>> {
         unreachable_peer()
     }
 
