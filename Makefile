@@ -163,8 +163,8 @@ report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 mutants: ## Search for the injected bugs of a KIND, and update the scoreboard
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
 
-mutants-scripted: ## Check that the failover, repair and recovery scenarios detect their injected bugs
-	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- refused_redial without_a_barrier broken_recovery
+mutants-scripted: ## Check that the failover, repair, recovery and backup scenarios detect their injected bugs
+	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup
 
 model: ## Model-check Raft and its mutants with Stateright
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model
@@ -247,7 +247,7 @@ memory-limit-test: ## Fill members in real cgroups of MIB under the directory CG
 proxy-drill: build ## Measure grpc-proxy beside etcd's, or run KUBE_APISERVER through it
 	cd tests/conformance && go run ./cmd/drill proxy -detcd $(RELEASE)/detcd $(if $(KUBE_APISERVER),-kube-apiserver $(abspath $(KUBE_APISERVER)))
 
-backup-drill: build ## Kill the uploader ROUNDS times, lose all data and restore from S3 (needs weed from SeaweedFS)
+backup-drill: build ## Kill the uploader ROUNDS times, lose all data and restore (ONLY, PREVIOUS_PROGRAM; needs weed from SeaweedFS, and azurite-blob)
 	cd tests/conformance && go run ./cmd/drill backup -detcd $(RELEASE)/detcd -kills $(ROUNDS)
 
 upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and roll back (ONLY)

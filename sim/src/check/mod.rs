@@ -5,6 +5,7 @@
 
 pub(crate) mod auto_cluster;
 pub(crate) mod backup;
+pub(crate) mod backup_times;
 pub mod bounds;
 pub mod compactions;
 pub mod consensus;

@@ -1,6 +1,6 @@
 //! Parses and renders the scoreboard page.
 //!
-//! The page has five tables. A search rewrites one and leaves the others unchanged. Builds without mutants compile this
+//! The page has six tables. A search rewrites one and leaves the others unchanged. Builds without mutants compile this
 //! module only for its tests.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const CELLS: usize = 6;
 /// The scoreboard page: the parsed table being updated, and the other sections verbatim.
 pub(crate) struct ScoreboardPage {
     /// The text before the first heading, then the text under each of [`HEADINGS`].
-    sections: [String; 5],
+    sections: [String; 6],
     /// Rows by mutant name.
     pub(crate) rows: BTreeMap<String, String>,
     /// The text after the table.
@@ -35,12 +35,13 @@ const fn section_index(kind: Kind) -> usize {
 
 impl ScoreboardPage {
     pub(crate) fn parse(page: &str, kind: Kind) -> Self {
-        let [clusters, users, locks, auto] = HEADINGS;
-        let (rest, auto_section) = page.split_once(auto).unwrap_or((page, ""));
+        let [clusters, users, locks, auto, backup] = HEADINGS;
+        let (rest, backup_section) = page.split_once(backup).unwrap_or((page, ""));
+        let (rest, auto_section) = rest.split_once(auto).unwrap_or((rest, ""));
         let (rest, locks_section) = rest.split_once(locks).unwrap_or((rest, ""));
         let (rest, users_section) = rest.split_once(users).unwrap_or((rest, ""));
         let (single_section, cluster_section) = rest.split_once(clusters).unwrap_or((rest, ""));
-        let sections = [single_section, cluster_section, users_section, locks_section, auto_section];
+        let sections = [single_section, cluster_section, users_section, locks_section, auto_section, backup_section];
         let own_section = sections[section_index(kind)];
         let name =
             |row: &str| row.strip_prefix("| `").and_then(|row| row.split_once('`')).map(|(name, _)| name.to_owned());
@@ -70,8 +71,9 @@ impl ScoreboardPage {
 }
 
 /// The headings of all tables but the first.
-const HEADINGS: [&str; 4] = ["## Between members\n", "## Of rights\n", "## Of locks\n", "## Automatic membership\n"];
-/// The introduction and header row of each table.
+const HEADINGS: [&str; 5] =
+    ["## Between members\n", "## Of rights\n", "## Of locks\n", "## Automatic membership\n", "## Continuous backup\n"];
+/// The introduction and header row of each table that a search writes.
 const PREAMBLES: [&str; 5] = [SINGLE_MEMBER_PREAMBLE, CLUSTER_PREAMBLE, USERS_PREAMBLE, LOCKS_PREAMBLE, AUTO_PREAMBLE];
 
 const SINGLE_MEMBER_PREAMBLE: &str = "# Scoreboard: injected bugs and the oracles that detect them

@@ -13,6 +13,7 @@
 //! - `operator`: membership changes
 //! - `orchestrator`: scaling, lost volumes and stale DNS under automatic membership
 //! - [`recovery`]: quorum loss, and an operator who recovers from it
+//! - [`backup`]: wrong clocks, outages, damage and a stop of all members
 //! - [`members`]: all members of a run
 //! - [`sweep`]: crash-point sweep
 //! - [`departure`]: a leader that stops or is removed
@@ -21,6 +22,7 @@
 //! - [`prefix_quotas`]: prefix quotas under faults
 //! - [`renewals`]: thousands of renewed leases on slow disks and links
 
+pub mod backup;
 pub mod corrupt_rows;
 pub mod corrupt_values;
 pub mod departure;

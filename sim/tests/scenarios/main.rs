@@ -2,6 +2,7 @@
 #![cfg(madsim)]
 #![allow(clippy::unwrap_used)]
 
+mod backup;
 mod cluster;
 mod departure;
 mod import;
