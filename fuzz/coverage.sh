@@ -23,13 +23,14 @@ attacked() {
     peer) echo io/src/peer/{codec,msgappv2,size_check,stream}.rs io/src/codec/wire.rs ;;
     requests) echo server/node/src/{http,gateway,grpc} server/services/src/grpc ;;
     snap) echo io/src/snap.rs ;;
+    archive) echo server/backup/src/{format,inspect,replay,tables}.rs core/src/backup/{catalog,segment}.rs ;;
     snapshot) echo io/src/peer/{snapshot_head,snapshot_receiver}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;
     wal) echo io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/codec/wire.rs ;;
     *) echo "no target $1" >&2 && return 2 ;;
   esac
 }
 
-[ $# -gt 0 ] || set -- apply bbolt boot config json peer requests snap snapshot wal
+[ $# -gt 0 ] || set -- apply archive bbolt boot config json peer requests snap snapshot wal
 host=$(rustc -vV | sed -n 's/^host: //p')
 tools=$(rustc +nightly --print sysroot)/lib/rustlib/$host/bin
 # Fuzzers' own functions and tests are not what is attacked.

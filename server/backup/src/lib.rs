@@ -5,7 +5,7 @@
 //! - [`mod@format`]: the bytes of an object
 //! - [`archive`]: the objects of all timelines, on any storage
 //! - `tables`: leases, users and roles, relative to an earlier segment
-//! - [`replay`], [`inspect`]: read a restore point, and check segments
+//! - [`replay`], [`inspect`], [`fuzz`]: read a restore point, and check segments
 //! - `spool`, `capture`: read a segment from the store
 //! - [`survey`], `fence`: the peers, the clocks and the claim
 //! - `jobs`, [`uploader`]: the member's backup task
@@ -19,6 +19,7 @@ pub mod encryption;
 pub mod error;
 mod fence;
 pub mod format;
+pub mod fuzz;
 pub mod inspect;
 mod jobs;
 pub mod open;
