@@ -463,3 +463,41 @@ tests:
               summary: No restore of the backup of detcd was verified in two days.
               cause: The scheduled verification fails, or there is none.
               next_step: Run `detcdutl backup verify URL`, and schedule it daily.
+
+  - name: DetcdBackupDamaged fires only beyond its threshold
+    interval: 1m
+    input_series:
+      - series: etcd_backup_damaged{job="detcd", instance="a"}
+        values: 0x30
+      - series: etcd_backup_verification_failed{job="detcd", instance="a"}
+        values: 0x30
+      - series: etcd_backup_damage_found_total{job="detcd", instance="a"}
+        values: 0x10 1x20
+    alert_rule_test:
+      - {alertname: DetcdBackupDamaged, eval_time: 10m}
+      - alertname: DetcdBackupDamaged
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: detcd, severity: critical}
+            exp_annotations:
+              summary: The backup of detcd has lost an object or failed a verification.
+              cause: An object was deleted, truncated or altered. The leader uploads a new snapshot, but older restore points may be lost.
+              next_step: Run `detcdutl backup verify URL --all`, and check the lifecycle rules and what else writes to the bucket.
+
+  - name: DetcdBackupSnapshotOld fires only beyond its threshold
+    interval: 1m
+    input_series:
+      - series: etcd_backup_last_snapshot_timestamp_seconds{job="detcd", instance="a"}
+        values: 60x200
+      - series: etcd_backup_snapshot_interval_seconds{job="detcd", instance="a"}
+        values: 3600x200
+    alert_rule_test:
+      - {alertname: DetcdBackupSnapshotOld, eval_time: 155m}
+      - alertname: DetcdBackupSnapshotOld
+        eval_time: 170m
+        exp_alerts:
+          - exp_labels: {job: detcd, severity: warning}
+            exp_annotations:
+              summary: The backup of detcd lacks a recent snapshot.
+              cause: Snapshots fail, so restores take longer and nothing expires.
+              next_step: Run `detcdctl backup snapshot`, and follow the hint in its error.

@@ -222,3 +222,25 @@ groups:
           summary: "No restore of the backup of {{ $labels.job }} was verified in two days."
           cause: The scheduled verification fails, or there is none.
           next_step: Run `detcdutl backup verify URL`, and schedule it daily.
+
+      - alert: DetcdBackupDamaged
+        expr: max by (job) (etcd_backup_damaged{job=~".*etcd.*"} + etcd_backup_verification_failed) > 0
+          or sum by (job) (increase(etcd_backup_damage_found_total{job=~".*etcd.*"}[1h])) > 0
+          or sum by (job) (etcd_backup_damage_found_total{job=~".*etcd.*"} unless etcd_backup_damage_found_total offset 1h) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.job }} has lost an object or failed a verification."
+          cause: An object was deleted, truncated or altered. The leader uploads a new snapshot, but older restore points may be lost.
+          next_step: Run `detcdutl backup verify URL --all`, and check the lifecycle rules and what else writes to the bucket.
+
+      - alert: DetcdBackupSnapshotOld
+        expr: time() - max by (job) (etcd_backup_last_snapshot_timestamp_seconds{job=~".*etcd.*"})
+          > 2 * max by (job) (etcd_backup_snapshot_interval_seconds) + 600
+          or max by (job) (etcd_backup_snapshots_failing{job=~".*etcd.*"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.job }} lacks a recent snapshot."
+          cause: Snapshots fail, so restores take longer and nothing expires.
+          next_step: Run `detcdctl backup snapshot`, and follow the hint in its error.

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
 
 	"detcd.io/conformance/internal/ensemble"
 )
@@ -88,4 +89,19 @@ func backUpTo(dir string) func(context.Context, *testEnv) error {
 		s.target.Flags = append(s.target.Flags, "--backup-url="+cmp.Or(dir, s.target.DataDir()+"-archive"))
 		return s.target.Restart()
 	}
+}
+
+// emptyBackupSnapshot starts a backup, and truncates its snapshot while the target is down.
+func emptyBackupSnapshot(ctx context.Context, s *testEnv) error {
+	if err := backUpTo("")(ctx, s); err != nil {
+		return err
+	}
+	return ensemble.Until(ctx, "a snapshot", func(context.Context) error {
+		parts, _ := filepath.Glob(s.target.DataDir() + "-archive/*/snapshots/*.1of?")
+		if len(parts) == 0 {
+			return errors.New("the archive has no snapshot")
+		}
+		s.target.Kill()
+		return errors.Join(os.Truncate(parts[0], 0), s.target.Restart())
+	})
 }
