@@ -118,6 +118,8 @@ backup:
   verify:
     enabled: true
     schedule: "17 3 * * *"
+    # Flags for detcdutl backup verify, such as --max-age=15m or --all.
+    extraArgs: []
   restore:
     # Stops all members, and restores the archive into the first member's empty volume.
     enabled: false

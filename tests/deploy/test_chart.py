@@ -96,6 +96,12 @@ class Chart(Test):
             self.assertEqual(pod["containers"][0]["envFrom"], [{"secretRef": {"name": "bucket"}}])
             self.assertEqual("identity" in [volume["name"] for volume in pod["volumes"]], pod is job)
 
+    def test_backup_takes_days_and_flags_for_verify(self) -> None:
+        values = "--set=backup.url=s3://b/p,backup.retention=7d,backup.verify.extraArgs={--all}"
+        rendered = helm("template", CHART, values)
+        self.assertIn("--backup-retention=7d\n", rendered)
+        self.assertIn("- --all\n", rendered)
+
     def test_large_retention_is_not_rendered_as_a_float(self) -> None:
         self.assertIn("--auto-compaction-retention=1000000\n", helm("template", CHART, EVERYTHING))
 

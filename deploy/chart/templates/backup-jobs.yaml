@@ -10,7 +10,7 @@ spec:
   schedule: {{ quote .Values.backup.verify.schedule }}
   concurrencyPolicy: Forbid
   jobTemplate:
-    spec: {{- include "detcd.backupJob" (dict "root" . "action" "verify") | nindent 6 }}
+    spec: {{- include "detcd.backupJob" (dict "root" . "action" "verify" "args" .Values.backup.verify.extraArgs) | nindent 6 }}
 {{- end }}
 {{- if .Values.backup.restore.enabled }}
 {{- $url := include "detcd.peerUrl" . | replace "{n}" "0" }}
