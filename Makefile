@@ -248,7 +248,7 @@ proxy-drill: build ## Measure grpc-proxy beside etcd's, or run KUBE_APISERVER th
 	cd tests/conformance && go run ./cmd/drill proxy -detcd $(RELEASE)/detcd $(if $(KUBE_APISERVER),-kube-apiserver $(abspath $(KUBE_APISERVER)))
 
 backup-drill: build ## Kill the uploader ROUNDS times, lose all data and restore (ONLY, PREVIOUS_PROGRAM; needs weed from SeaweedFS, and azurite-blob)
-	cd tests/conformance && go run ./cmd/drill backup -detcd $(RELEASE)/detcd -kills $(ROUNDS)
+	cd tests/conformance && go run ./cmd/drill backup -detcd $(RELEASE)/detcd -kills $(ROUNDS) $(if $(ONLY),-only $(ONLY)) -previous "$(PREVIOUS_PROGRAM)"
 
 upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and roll back (ONLY)
 	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))

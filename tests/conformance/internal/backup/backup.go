@@ -1,8 +1,9 @@
-// Package backup drills continuous backup against a real S3 server. Three members run under load while the uploader
+// Package backup drills continuous backup against real storage servers. Three members run under load while the uploader
 // is killed repeatedly. Then all data directories are deleted, and the cluster is restored from the archive.
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,10 +23,18 @@ import (
 	"detcd.io/conformance/internal/pair"
 )
 
-const url = "s3://archive/drill"
+// Options select one run of the drill.
+type Options struct {
+	// Storage is s3, https, immutable or azurite.
+	Storage string
+	Kills   int
+	// Previous is an earlier release that the members start with, if set. Each kill then upgrades one.
+	Previous string
+}
 
 var (
 	backupRevision   = regexp.MustCompile(`(?m)^etcd_backup_revision (\d+)$`)
+	backupFailures   = regexp.MustCompile(`(?m)^etcd_backup_failures_total (\d+)$`)
 	restoredRevision = regexp.MustCompile(`read revision (\d+)`)
 )
 
@@ -40,6 +49,8 @@ func (w write) value() string { return strings.Repeat(w.key, 20) }
 
 type drill struct {
 	*ensemble.Cluster
+	Options
+	url      string
 	detcdutl string
 	client   *clientv3.Client
 	// writes belongs to the load while that runs.
@@ -49,33 +60,94 @@ type drill struct {
 }
 
 // Run runs the drill in dir.
-func Run(ctx context.Context, binaries pair.Binaries, dir string, kills int) error {
-	stopS3, err := startS3(ctx, dir)
+func Run(ctx context.Context, binaries pair.Binaries, dir string, options Options) (err error) {
+	current := binaries.Detcd
+	d := drill{Options: options, url: "s3://archive/drill", detcdutl: filepath.Join(filepath.Dir(current), "detcdutl")}
+	binaries.Detcd = filepath.Join(dir, "detcd")
+	if err := errors.Join(os.MkdirAll(dir, 0o700), link(cmp.Or(d.Previous, current), binaries.Detcd)); err != nil {
+		return err
+	}
+	start := startS3
+	if d.Storage == "azurite" {
+		start, d.url = startAzurite, "az://archive/drill"
+	}
+	stop, err := start(ctx, dir)
 	if err != nil {
 		return err
 	}
-	defer stopS3()
-	d := drill{detcdutl: filepath.Join(filepath.Dir(binaries.Detcd), "detcdutl")}
-	flags := []string{"--backup-url=" + url, "--backup-snapshot-interval=8s", "--backup-retention-count=3"}
+	defer stop()
+	var gateway *gateway
+	if d.Storage == "https" || d.Storage == "immutable" {
+		if gateway, err = startGateway(dir, d.Storage == "immutable"); err != nil {
+			return err
+		}
+		defer gateway.Close()
+	}
+	flags := []string{"--backup-url=" + d.url, "--backup-snapshot-interval=8s", "--backup-retention-count=3"}
 	if d.Cluster, err = ensemble.Found(binaries, "ddd", filepath.Join(dir, "cluster"), flags...); err != nil {
 		return err
 	}
 	defer d.End()
+	if err := link(current, binaries.Detcd); err != nil {
+		return err
+	}
 	if d.client, err = clientv3.New(clientv3.Config{Endpoints: d.KeepAddresses(), Logger: zap.NewNop()}); err != nil {
 		return err
 	}
 	defer d.client.Close()
-	if err := d.destroy(ctx, kills); err != nil {
+	if err := d.destroy(ctx, d.Kills); err != nil {
 		return err
 	}
 	if err := d.checkArchive(); err != nil {
 		return err
 	}
+	if gateway != nil {
+		gateway.interruptNextRestore(5 * time.Second)
+		defer func() { err = errors.Join(err, gateway.check()) }()
+	}
 	revision, err := d.restore()
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.checkWrites(ctx, revision), d.Agree(ctx))
+	if err := errors.Join(d.checkWrites(ctx, revision), d.Agree(ctx)); err != nil {
+		return err
+	}
+	return d.stopAll(ctx)
+}
+
+func link(target, name string) error {
+	target, err := filepath.Abs(target)
+	return errors.Join(err, os.RemoveAll(name), os.Symlink(target, name))
+}
+
+// stopAll takes enough snapshots for some to expire, and stops all members at once. No write may be missing.
+func (d *drill) stopAll(ctx context.Context) error {
+	var revision int64
+	for round := range 5 {
+		command := exec.Command(filepath.Join(filepath.Dir(d.detcdutl), "detcdctl"), "backup", "snapshot", "--endpoints", d.client.Endpoints()[round%3])
+		if out, err := command.CombinedOutput(); err != nil {
+			return fmt.Errorf("%s: %w\n%s", command, err, out)
+		}
+		response, err := d.client.Put(ctx, "last", "")
+		if err != nil {
+			return err
+		}
+		revision = response.Header.Revision
+	}
+	for _, member := range d.Members {
+		if _, metrics, err := member.Get("/metrics"); err != nil || number(backupFailures, metrics) > 0 {
+			return errors.Join(err, fmt.Errorf("%s reports a failed backup", member.Place.Name))
+		}
+	}
+	var stops sync.WaitGroup
+	for _, member := range d.Members {
+		stops.Go(func() { member.Stop() })
+	}
+	stops.Wait()
+	if out, err := d.tool(nil, "verify", d.url); !strings.Contains(out, fmt.Sprintf("verified revision %d ", revision)) {
+		return errors.Join(err, fmt.Errorf("after a graceful stop at revision %d: %s", revision, out))
+	}
+	return nil
 }
 
 // destroy kills the uploader repeatedly, and finally all members, under load.
@@ -141,8 +213,8 @@ func (d *drill) awaitUpload(ctx context.Context) (leader *ensemble.Member, err e
 }
 
 func (d *drill) checkListing() error {
-	list, err := d.tool(nil, "list", url)
-	if err != nil || strings.Count(list, "timeline") != 1 || strings.Count(list, "snapshot") > 5 {
+	list, err := d.tool(nil, "list", d.url)
+	if err != nil || strings.Count(list, "timeline") != 1 || strings.Count(list, "snapshot") > 5 && d.Storage != "immutable" {
 		return errors.Join(err, fmt.Errorf("expected one timeline, without expired snapshots:\n%s", list))
 	}
 	// The revisions just before the newest snapshot are uploaded with the next changes.
@@ -155,13 +227,13 @@ func (d *drill) checkListing() error {
 }
 
 func (d *drill) checkArchive() error {
-	if out, _ := d.tool([]string{"AWS_SECRET_ACCESS_KEY=wrong"}, "list", url); !strings.Contains(out, "was denied") {
+	if out, _ := d.tool([]string{"AWS_SECRET_ACCESS_KEY=wrong", "AZURE_STORAGE_ACCOUNT_KEY=d3Jvbmc="}, "list", d.url); !strings.Contains(out, "was denied") {
 		return fmt.Errorf("with wrong credentials: %s", out)
 	}
-	if out, _ := d.tool(nil, "list", "s3://absent/drill"); !strings.Contains(out, "bucket or directory does not exist") {
+	if out, _ := d.tool(nil, "list", strings.Replace(d.url, "archive", "absent", 1)); !strings.Contains(out, "bucket or directory does not exist") {
 		return fmt.Errorf("with a missing bucket: %s", out)
 	}
-	out, err := d.tool(nil, "verify", url)
+	out, err := d.tool(nil, "verify", d.url, "--all", "--max-age=1h")
 	fmt.Print(out)
 	return err
 }
@@ -169,7 +241,7 @@ func (d *drill) checkArchive() error {
 // restore restores and starts all members, and returns the revision that was read from the archive.
 func (d *drill) restore() (revision int64, err error) {
 	for _, member := range d.Members {
-		out, err := d.tool(nil, "restore", url, "--data-dir", member.DataDir(), "--name", member.Place.Name,
+		out, err := d.tool(nil, "restore", d.url, "--data-dir", member.DataDir(), "--name", member.Place.Name,
 			"--initial-cluster", member.Place.Initial, "--initial-advertise-peer-urls", member.PeerURL())
 		if err != nil {
 			return 0, err

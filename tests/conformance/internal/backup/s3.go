@@ -3,6 +3,7 @@ package backup
 import (
 	"context"
 	"fmt"
+	"maps"
 	"net/http"
 	"os"
 	"os/exec"
@@ -35,15 +36,15 @@ func startS3(ctx context.Context, dir string) (stop func(), err error) {
 		args = append(args, "-"+service+".port="+port(0), "-"+service+".port.grpc="+port(1))
 	}
 	endpoint, filer := "http://"+addresses[0], "http://"+addresses[2]
-	useOnly(endpoint)
+	useOnly("AWS_ENDPOINT_URL="+endpoint, "AWS_ACCESS_KEY_ID=drill", "AWS_SECRET_ACCESS_KEY=drill-secret")
 	server := exec.Command("weed", args...)
 	server.Dir = dir
 	if err := server.Start(); err != nil {
 		return nil, fmt.Errorf("start SeaweedFS: %w", err)
 	}
 	stop = func() { _, _ = server.Process.Kill(), server.Wait() }
-	if err = awaitStatus(ctx, http.MethodPost, filer+"/buckets/archive/", http.StatusCreated); err == nil {
-		err = awaitStatus(ctx, http.MethodGet, endpoint+"/status", http.StatusOK)
+	if err = awaitStatus(ctx, http.MethodPost, filer+"/buckets/archive/", nil, http.StatusCreated); err == nil {
+		err = awaitStatus(ctx, http.MethodGet, endpoint+"/status", nil, http.StatusOK)
 	}
 	if err != nil {
 		stop()
@@ -51,26 +52,28 @@ func startS3(ctx context.Context, dir string) (stop func(), err error) {
 	return stop, err
 }
 
-// useOnly sets the endpoint and static credentials. Without them, the S3 client would contact AWS or the cloud's
+// useOnly sets the endpoint and static credentials. Without them, the client would contact the cloud or its
 // metadata service.
-func useOnly(endpoint string) {
+func useOnly(settings ...string) {
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
-		if strings.HasPrefix(name, "AWS_") || strings.HasSuffix(strings.ToUpper(name), "_PROXY") {
+		if strings.HasPrefix(name, "AWS_") || strings.HasPrefix(name, "AZUR") || strings.HasSuffix(strings.ToUpper(name), "_PROXY") {
 			os.Unsetenv(name)
 		}
 	}
-	os.Setenv("AWS_ENDPOINT_URL", endpoint)
-	os.Setenv("AWS_ACCESS_KEY_ID", "drill")
-	os.Setenv("AWS_SECRET_ACCESS_KEY", "drill-secret")
+	for _, setting := range settings {
+		name, value, _ := strings.Cut(setting, "=")
+		os.Setenv(name, value)
+	}
 }
 
-func awaitStatus(ctx context.Context, method, url string, status int) error {
+func awaitStatus(ctx context.Context, method, url string, header http.Header, status int) error {
 	return ensemble.Until(ctx, method+" "+url, func(ctx context.Context) error {
 		request, err := http.NewRequestWithContext(ctx, method, url, nil)
 		if err != nil {
 			return err
 		}
+		maps.Copy(request.Header, header)
 		response, err := http.DefaultClient.Do(request)
 		if err != nil {
 			return err
