@@ -201,7 +201,7 @@ conformance-etcd: build conformance-test ## Send the same requests to detcd and 
 	cd tests/conformance && go run ./cmd/conformance -detcd $(RELEASE)/detcd -seed $(SEED) -ops $(OPS) -seeds $(SEEDS)
 
 conformance-test: ## Test the conformance harness itself
-	cd tests/conformance && go vet ./... && go test ./...
+	cd tests/conformance && go vet ./... && go test -count=1 ./...
 
 build-failpoints: ## Build the programs with failpoints, in target/failpoints
 	$(if $(PREBUILT),@true,cargo build --release --target-dir $(FAILPOINTS_BUILD) -p detcd-ctl -p detcd-server --features detcd-server/failpoints)

@@ -53,6 +53,14 @@ var faults = []fault{
 		name: "corruption", clusters: []string{"ddd", "eee"}, flags: []string{"--corrupt-check-time=2s"}, inject: divergeStore,
 		detcdAlerts: []string{"DetcdMembersDiffer"},
 	},
+	{
+		name: "role-differs", clusters: []string{"ddd"}, flags: []string{"--store-scrub-interval=2s"}, inject: divergeRole,
+		detcdAlerts: []string{"DetcdMetadataDiffers"},
+	},
+	{
+		name: "memory", clusters: singleDetcd, flags: []string{"--memory-limit=256MiB"}, inject: fillMemory,
+		detcdAlerts: []string{"DetcdMemoryNearLimit"},
+	},
 	{name: "store-repair", clusters: []string{"ddd"}, inject: corruptStore, detcdAlerts: []string{"DetcdStoreRepaired"}},
 	{
 		name: "store-corruption", clusters: singleDetcd, flags: []string{"--snapshot-count=1"}, inject: corruptStore,

@@ -133,6 +133,18 @@ func divergeStore(ctx context.Context, s *testEnv) error {
 	return s.changeStore(ctx, func() error { return s.target.Diverge(written, corrupted) })
 }
 
+// divergeRole renames a role in the target's store. The target then leads, because the leader reports the mismatch.
+func divergeRole(ctx context.Context, s *testEnv) error {
+	if _, err := s.target.Client.RoleAdd(ctx, "intact role"); err != nil {
+		return err
+	}
+	rename := func() error { return s.target.Diverge([]byte("intact role"), []byte("broken role")) }
+	if err := s.changeStore(ctx, rename); err != nil {
+		return err
+	}
+	return s.Lead(ctx, s.target)
+}
+
 // corruptStore changes one byte of a value in the target's backend file.
 func corruptStore(ctx context.Context, s *testEnv) error {
 	return s.changeStore(ctx, func() error {

@@ -1,4 +1,4 @@
-// Process faults: crashes, failed starts and leader changes.
+// Process faults: crashes, lack of memory, failed starts and leader changes.
 
 package alerts
 
@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"detcd.io/conformance/internal/ensemble"
 )
@@ -104,4 +105,16 @@ func emptyBackupSnapshot(ctx context.Context, s *testEnv) error {
 		s.target.Kill()
 		return errors.Join(os.Truncate(parts[0], 0), s.target.Restart())
 	})
+}
+
+// fillMemory adds long keys, which the key index holds in memory, until the target refuses them.
+func fillMemory(ctx context.Context, s *testEnv) error {
+	for i := range 8192 {
+		_, err := s.target.Client.Put(ctx, fmt.Sprint(i, strings.Repeat("k", 64<<10)), "")
+		if err != nil {
+			// The alert shows whether memory was the cause.
+			return ctx.Err()
+		}
+	}
+	return errors.New("the memory limit was not reached")
 }
