@@ -63,12 +63,17 @@ pub(crate) async fn admit_write<B: Backend>(
     command: &Command,
 ) -> Result<Admitted, Status> {
     let usage = process::usage();
-    if usage == Usage::UNLIMITED || usage.admit(command, &Local(member.store()), 0) == Ok(0) {
+    let cost = if usage == Usage::UNLIMITED { Ok(0) } else { usage.admit(command, &Local(member.store()), 0) };
+    if cost == Ok(0) {
         return Ok(Admitted(None));
     }
     // Boxed, so that it does not enlarge the future of every write.
     Box::pin(async {
-        // A refusal reveals which keys exist, and a reservation delays other clients.
+        // As in etcd, apply denies this write. A reservation for it would delay other clients.
+        if cost.is_ok() && !Authorizer::new(member).is_permitted(caller, Action::Apply(command)).await {
+            return Ok(Admitted(None));
+        }
+        // A refusal reveals which keys exist.
         authorize(member, caller, command).await?;
         let reserved = reserve(member.store(), command).await.map_err(status)?;
         let (sender, applied) = oneshot::channel();
