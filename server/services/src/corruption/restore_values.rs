@@ -22,7 +22,9 @@ use tokio::sync::Mutex;
 
 use crate::context::ServerContext;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The first retries come soon: once the peers have compacted the row, only a new store helps.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Each request takes several round trips, and each response holds a value outside the memory budget.
 const CONCURRENT_MAX: usize = 4;
 
@@ -44,11 +46,14 @@ async fn restore_until_fatal<B: Backend>(member: &ServerContext<B>) -> Fault {
     // The committer's queue has space for one restore.
     let committer = Mutex::new(());
     let mut pending = BTreeMap::new();
+    let mut retry_delay = RETRY_DELAY_MIN;
     loop {
         if pending.is_empty() {
             health.value_reported().await;
+            retry_delay = RETRY_DELAY_MIN;
         } else {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(retry_delay).await;
+            retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
         }
         for key in health.take_corrupt_values() {
             pending.entry(key).or_insert_with_key(|key| {
