@@ -69,7 +69,7 @@ pub async fn read(
     let survivor = Survivor {
         id: owner.member,
         cluster: owner.cluster,
-        generation: volume::generation(disk, paths).await?,
+        generation: volume::origin(disk, paths).await?.generation,
         term: log.last(applied).term,
         index: log.last(applied).index,
         is_damaged: false,

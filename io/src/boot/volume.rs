@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use detcd_core::ids::MemberId;
+use detcd_core::membership::auto_cluster::recovery::Record;
 
 use super::inspect::{MemberPaths, lock_data_dir, sync_ancestors};
 use crate::disk::{Disk, exists, read_all, write_atomically};
@@ -21,7 +22,9 @@ const PENDING_ID_BYTES: u64 = 17;
 const CLUSTER_SEEN: &str = "cluster-seen";
 /// The number of the recovery that the data descends from. Absent before the first.
 const GENERATION: &str = "generation";
-const GENERATION_BYTES_MAX: u64 = 21;
+/// That number with its ticket. Earlier releases know only [`GENERATION`], so that file takes precedence.
+const ORIGIN: &str = "origin";
+const RECORD_BYTES_MAX: u64 = 38;
 /// The name of `member` after the member's removal.
 pub(super) const RETIRED: &str = "member.removed";
 
@@ -42,20 +45,30 @@ pub async fn save_pending_id(disk: &impl Disk, paths: &MemberPaths, id: MemberId
 }
 
 /// An invalid file counts as generation 0, which every recovery fences.
-pub async fn generation(disk: &impl Disk, paths: &MemberPaths) -> Result<u64, Fault> {
-    let path = paths.member().join(GENERATION);
-    match read_all(disk, &path, GENERATION_BYTES_MAX).await {
-        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0)),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::FileTooLarge) => Ok(0),
+async fn read_record(disk: &impl Disk, path: PathBuf) -> Result<Record, Fault> {
+    match read_all(disk, &path, RECORD_BYTES_MAX).await {
+        Ok(bytes) => Ok(Record::parse(&String::from_utf8_lossy(&bytes)).unwrap_or_default()),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::FileTooLarge) => Ok(Record::default()),
         Err(error) => Err(Fault::disk("read", &path)(error)),
     }
 }
 
-pub async fn save_generation(disk: &impl Disk, paths: &MemberPaths, new: u64) -> Result<(), Fault> {
-    if new == 0 && generation(disk, paths).await? == 0 {
+/// The recovery that the data descends from.
+pub async fn origin(disk: &impl Disk, paths: &MemberPaths) -> Result<Record, Fault> {
+    let number = read_record(disk, paths.member().join(GENERATION)).await?;
+    if number.generation == 0 {
+        return Ok(number);
+    }
+    let whole = read_record(disk, paths.member().join(ORIGIN)).await?;
+    Ok(if whole.generation == number.generation { whole } else { number })
+}
+
+pub async fn save_origin(disk: &impl Disk, paths: &MemberPaths, new: Record) -> Result<(), Fault> {
+    if new.generation == 0 && origin(disk, paths).await?.generation == 0 {
         return Ok(());
     }
-    write_atomically(disk, &paths.member(), GENERATION, format!("{new}\n").as_bytes()).await
+    write_atomically(disk, &paths.member(), ORIGIN, format!("{new}\n").as_bytes()).await?;
+    write_atomically(disk, &paths.member(), GENERATION, format!("{}\n", new.generation).as_bytes()).await
 }
 
 /// Deletes the pending ID. Called between boot and the start of Raft.
@@ -73,7 +86,10 @@ pub async fn clear_if_pending(disk: &impl Disk, paths: &MemberPaths) -> Result<(
     let member = paths.member();
     let is_pending = async || {
         disk.list(&member).await.is_ok_and(|names| {
-            names.iter().filter(|name| *name != CLUSTER_SEEN && *name != GENERATION).eq(["lock", PENDING_ID])
+            names
+                .iter()
+                .filter(|name| *name != CLUSTER_SEEN && *name != GENERATION && *name != ORIGIN)
+                .eq(["lock", PENDING_ID])
         })
     };
     if !is_pending().await {

@@ -98,11 +98,11 @@ fn enter(local: &Report, view: &ClusterView) -> Option<Admission> {
         return Some(Admission::Join(id, view.clone()));
     }
     // A forced survivor lists the old members until it has applied their removal, and leads only after that.
-    if id != local.id || 0 < view.generation && view.leader.is_none() {
+    if id != local.id || 0 < view.origin.generation && view.leader.is_none() {
         return None;
     }
     match (0..view.members.len()).map(id_at).collect() {
-        Some(roster) if view.is_initial && view.generation == 0 => Some(Admission::Bootstrap(roster)),
+        Some(roster) if view.is_initial && view.origin.generation == 0 => Some(Admission::Bootstrap(roster)),
         _ => Some(Admission::Join(id, view.clone())),
     }
 }

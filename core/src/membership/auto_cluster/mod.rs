@@ -17,7 +17,7 @@ mod tests;
 
 use alloc::vec::Vec;
 
-use self::recovery::Survivor;
+use self::recovery::{Record, Survivor};
 use crate::ids::MemberId;
 use crate::mutants::mutated;
 
@@ -31,8 +31,8 @@ pub struct Report {
     pub id: MemberId,
     /// The desired size, as far as this member knows. Members disagree while a change propagates.
     pub size: usize,
-    /// The generation in the member's recovery file. It joins no older cluster.
-    pub fence: u64,
+    /// The member's recovery file. It joins no cluster that this supersedes.
+    pub fence: Record,
     pub state: State,
 }
 
@@ -56,8 +56,8 @@ pub enum State {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterView {
     pub cluster: u64,
-    /// See [`recovery`].
-    pub generation: u64,
+    /// The record that forced this cluster. Earlier releases report no ticket.
+    pub origin: Record,
     pub leader: Option<MemberId>,
     /// Sorted by ID. Empty until all bootstrap entries are applied.
     pub members: Vec<SlotMember>,

@@ -187,16 +187,16 @@ impl Reconciler {
     }
 
     fn grow(&self, round: &Observation) -> Option<Action> {
-        let generation = round
+        let origin = round
             .survey
             .views()
             .filter(|view| view.leader == Some(round.leader))
-            .map(|view| view.generation)
-            .max()
-            .unwrap_or(0);
+            .map(|view| view.origin)
+            .max_by_key(|origin| origin.generation)
+            .unwrap_or_default();
         let is_candidate = |report: &&Report| {
             !report.has_data()
-                && report.fence <= generation
+                && !report.fence.supersedes(origin)
                 && report.slot < report.size
                 && round.member_at(report.slot).is_none()
         };

@@ -9,6 +9,7 @@
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
+use core::fmt;
 
 use super::{Report, State, Survey};
 use crate::ids::{Index, MemberId, Term};
@@ -32,13 +33,28 @@ impl Record {
         words.next().is_none().then_some(Self { generation, ticket })
     }
 
-    /// Whether data of this generation must stay out of Raft.
+    /// Whether this recovery replaces the cluster that `origin` forced. The ticket tells two recoveries apart if the
+    /// operator has reused a number.
     #[must_use]
-    pub fn fences(self, generation: u64) -> bool {
+    pub fn supersedes(self, origin: Self) -> bool {
+        let is_rival = self.ticket.zip(origin.ticket).is_some_and(|(own, other)| own != other);
+        origin.generation < self.generation || origin.generation == self.generation && is_rival
+    }
+
+    /// Whether data that descends from `origin` must stay out of Raft.
+    #[must_use]
+    pub fn fences(self, origin: Self) -> bool {
         if mutated!(FenceEndsWithForcing) && self.ticket.is_some() {
             return false;
         }
-        generation < self.generation
+        self.supersedes(origin)
+    }
+}
+
+impl fmt::Display for Record {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.generation)?;
+        self.ticket.map_or(Ok(()), |ticket| write!(formatter, " {ticket:016x}"))
     }
 }
 
@@ -110,7 +126,7 @@ pub enum Step {
 /// `local` is fenced by `record`.
 #[must_use]
 pub fn decide(local: &Report, record: Record, survey: &Survey) -> Step {
-    if survey.views().any(|view| record.generation <= view.generation && view.leader.is_some()) {
+    if survey.views().any(|view| !record.supersedes(view.origin) && view.leader.is_some()) {
         return Step::SetAside;
     }
     let State::Fenced { ticket, survivor: Some(own) } = &local.state else { return Step::Wait };
@@ -158,7 +174,7 @@ mod tests {
             slot,
             id: MemberId(1),
             size: 3,
-            fence: 0,
+            fence: Record::default(),
             state: State::Fenced { ticket: 7, survivor: Some(survivor) },
         };
         for (other, step) in [

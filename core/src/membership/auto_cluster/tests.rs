@@ -5,6 +5,7 @@ use core::time::Duration;
 
 use super::admission::{Admission, ArchiveState, WaitReason, decide};
 use super::reconcile::{Action, DOWN_AFTER, LEARNER_TIMEOUT, MemberStatus, Observation, Reconciler, RemovalReason};
+use super::recovery::Record;
 use super::{ClusterView, Report, SlotMember, State, Survey};
 use crate::ids::{Index, MemberId};
 
@@ -15,7 +16,7 @@ const fn id(slot: usize) -> MemberId {
 const NEW_ID: MemberId = MemberId(99);
 
 fn empty(slot: usize, size: usize) -> Report {
-    Report { slot, id: NEW_ID, size, fence: 0, state: State::Empty { roster: Vec::new() } }
+    Report { slot, id: NEW_ID, size, fence: Record::default(), state: State::Empty { roster: Vec::new() } }
 }
 
 /// One letter per slot: `L` leader, `v` voter, `l` learner, `x` unreachable voter, `y` unreachable learner.
@@ -28,7 +29,7 @@ fn cluster(letters: &str, size: usize) -> Observation {
     let (members, leader): (Vec<_>, _) = (letters.char_indices().map(status).collect(), id(letters.find('L').unwrap()));
     let view = ClusterView {
         cluster: 1,
-        generation: 0,
+        origin: Record::default(),
         leader: Some(leader),
         members: members.iter().map(|status| status.member).collect(),
         is_initial: false,
@@ -36,7 +37,10 @@ fn cluster(letters: &str, size: usize) -> Observation {
     };
     let mut survey = Survey::default();
     for slot in (0..members.len()).filter(|slot| members[*slot].is_connected) {
-        survey.record(slot, Report { slot, id: id(slot), size, fence: 0, state: State::Running(view.clone()) });
+        survey.record(
+            slot,
+            Report { slot, id: id(slot), size, fence: Record::default(), state: State::Running(view.clone()) },
+        );
     }
     let (now, persisted) = (Duration::ZERO, Index(10));
     Observation { now, leader, persisted, members, learners_max: 1, promotes_all: false, survey }
@@ -100,7 +104,13 @@ fn learner_is_promoted_when_caught_up_and_evicted_when_it_blocks_another() {
 #[test]
 fn bootstrap_needs_the_same_roster_from_all_and_no_trace_of_a_cluster() {
     let roster: Vec<_> = (0..3).map(id).collect();
-    let ready = |slot| Report { slot, id: id(slot), size: 3, fence: 0, state: State::Empty { roster: roster.clone() } };
+    let ready = |slot| Report {
+        slot,
+        id: id(slot),
+        size: 3,
+        fence: Record::default(),
+        state: State::Empty { roster: roster.clone() },
+    };
     let run = |others: &[Report], archive| {
         let mut survey = Survey::default();
         [ready(0), ready(1)].iter().chain(others).for_each(|report| survey.record(report.slot, report.clone()));
@@ -126,6 +136,9 @@ fn surplus_member_that_is_still_starting_prevents_a_bootstrap() {
 
 #[test]
 fn member_that_fences_the_cluster_does_not_take_the_place_of_a_learner() {
-    let round = with(with(cluster("L", 3), Report { fence: 1, ..empty(1, 3) }), empty(2, 3));
+    let round = with(
+        with(cluster("L", 3), Report { fence: Record { generation: 1, ticket: None }, ..empty(1, 3) }),
+        empty(2, 3),
+    );
     assert_eq!(after(DOWN_AFTER, round), Some(Action::AddLearner { slot: 2, id: NEW_ID }));
 }

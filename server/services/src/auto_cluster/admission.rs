@@ -7,6 +7,7 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
 use detcd_core::membership::auto_cluster::admission::{Admission, ArchiveState, WaitReason, decide};
+use detcd_core::membership::auto_cluster::recovery::Record;
 use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_io::boot::execute::{BootConfig, BootError, lock_and_plan};
 use detcd_io::boot::identity::{ClusterId, InitialMember, cluster_id};
@@ -63,7 +64,7 @@ impl<B: Backend> Agent<B> {
                         continue;
                     }
                 }
-                return Ok(self.save_generation(disk, &original.paths).await?);
+                return Ok(self.save_origin(disk, &original.paths).await?);
             }
             drop(lock);
             if self.pass_fence(disk, boot_config, &open).await? {
@@ -86,14 +87,14 @@ impl<B: Backend> Agent<B> {
     pub async fn on_booted(&self, disk: &impl Disk, boot_config: &BootConfig) -> Result<(), Fault> {
         // Only now is the forced WAL durable. After an earlier crash, the member is still fenced.
         if boot_config.options.recovery == Recovery::ForceNewCluster {
-            self.save_generation(disk, &boot_config.paths).await?;
+            self.save_origin(disk, &boot_config.paths).await?;
         }
         volume::on_booted(disk, &boot_config.paths).await
     }
 
-    async fn save_generation(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
-        let generation = self.lock().generation;
-        volume::save_generation(disk, paths, generation).await
+    async fn save_origin(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<(), Fault> {
+        let origin = self.lock().origin;
+        volume::save_origin(disk, paths, origin).await
     }
 
     async fn wait_for_admission(&self, disk: &impl Disk, paths: &MemberPaths) -> Result<Origin, Fault> {
@@ -110,7 +111,8 @@ impl<B: Backend> Agent<B> {
                 if knows_cluster { State::Retired } else { State::Empty { roster: std::mem::take(&mut roster) } };
             self.lock().phase = Phase::Waiting(id, state.clone());
             tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
-            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, fence: 0, state };
+            let local =
+                Report { slot: self.config.slot, id, size: self.refresh_size().await, fence: Record::default(), state };
             let mut survey = self.find_cluster(&local).await;
             let record = self.wait_for_record().await;
             if !knows_cluster && (survey.has_sign_of_cluster() || 0 < record.generation) {
@@ -118,12 +120,9 @@ impl<B: Backend> Agent<B> {
                 volume::remember_cluster(disk, paths).await?;
                 knows_cluster = true;
             }
-            survey.retain(|report| report.view().is_none_or(|view| !record.fences(view.generation)));
+            survey.retain(|report| report.view().is_none_or(|view| !record.fences(view.origin)));
             if 0 < record.generation && survey.views().next().is_none() {
-                self.set_status(format!(
-                    "the recovery file names recovery {}, but no member runs its cluster",
-                    record.generation
-                ));
+                self.set_status(format!("the recovery file names recovery {record}, but no member runs its cluster"));
                 continue;
             }
             match self.next_step(&local, &survey).await {
@@ -153,7 +152,7 @@ impl<B: Backend> Agent<B> {
             slot: self.config.slot,
             id: MemberId(0),
             size: self.refresh_size().await,
-            fence: 0,
+            fence: Record::default(),
             state: State::Retired,
         };
         let mut confirmations = 0;
@@ -258,7 +257,7 @@ impl<B: Backend> Agent<B> {
         };
         let existing_members = view.members.iter().filter(|other| other.id != member).filter_map(peer).collect();
         let cluster = ClusterId(view.cluster);
-        self.lock().generation = view.generation;
+        self.lock().origin = view.origin;
         Mark::JoinedAutomatically.hit();
         tracing::info!(%member, %cluster, "joining the cluster");
         Create { member, cluster, initial_members: Vec::new(), existing_members }

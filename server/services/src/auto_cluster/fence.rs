@@ -22,8 +22,8 @@ use crate::flags::decode_text;
 enum Release {
     /// The operator has withdrawn the fence.
     Resume,
-    /// Start this generation.
-    Force(u64),
+    /// Start the cluster of this recovery.
+    Force(Record),
     SetAside,
 }
 
@@ -42,7 +42,7 @@ impl<B: Backend> Agent<B> {
         loop {
             let record = self.read_record().await;
             match &record {
-                Ok(record) if record.fences(self.lock().generation) => return,
+                Ok(record) if record.fences(self.lock().origin) => return,
                 Err(error) if !was_invalid => {
                     let hint = "fix it, or this member will wait at its next start";
                     tracing::warn!(error, hint, "failed to read the recovery file");
@@ -70,7 +70,7 @@ impl<B: Backend> Agent<B> {
         loop {
             match self.read_record().await {
                 Ok(record) => {
-                    self.lock().fence = record.generation;
+                    self.lock().fence = record;
                     return record;
                 }
                 Err(error) => self.set_status(error),
@@ -86,35 +86,35 @@ impl<B: Backend> Agent<B> {
         config: &mut BootConfig,
         open: impl Fn(PathBuf) -> F,
     ) -> Result<bool, BootError> {
-        let generation = volume::generation(disk, &config.paths).await?;
-        self.lock().generation = generation;
-        if !self.wait_for_record().await.fences(generation) {
+        let origin = volume::origin(disk, &config.paths).await?;
+        self.lock().origin = origin;
+        if !self.wait_for_record().await.fences(origin) {
             return Ok(true);
         }
         let survivor = survivor::inspect(disk, config, open).await?;
         let lock = lock_and_plan(disk, config).await?;
-        let release = self.wait_for_release(generation, survivor).await;
+        let release = self.wait_for_release(origin, survivor).await;
         self.lock().phase = Phase::Starting;
         self.lock().ranking = None;
         drop(lock);
         match release {
             Release::Resume => tracing::warn!("the fence was withdrawn"),
-            Release::Force(generation) => {
-                tracing::warn!(generation, "forcing a new cluster from this member");
+            Release::Force(record) => {
+                tracing::warn!(generation = record.generation, "forcing a new cluster from this member");
                 config.options.recovery = Recovery::ForceNewCluster;
-                self.lock().generation = generation;
+                self.lock().origin = record;
             }
             Release::SetAside => return Ok(volume::retire(disk, &config.paths).await.map(|()| false)?),
         }
         Ok(true)
     }
 
-    async fn wait_for_release(&self, generation: u64, survivor: Option<Survivor>) -> Release {
+    async fn wait_for_release(&self, origin: Record, survivor: Option<Survivor>) -> Release {
         let (mut fence, mut ticket) = (0, 0);
         let mut survey = Survey::default();
         loop {
             let record = self.wait_for_record().await;
-            if record.generation <= generation {
+            if !record.supersedes(origin) {
                 return Release::Resume;
             }
             if std::mem::replace(&mut fence, record.generation) != fence {
@@ -124,7 +124,7 @@ impl<B: Backend> Agent<B> {
             let id = survivor.as_ref().map_or(MemberId(ticket), |survivor| survivor.id);
             let state = State::Fenced { ticket, survivor: survivor.clone() };
             self.lock().phase = Phase::Waiting(id, state.clone());
-            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, fence, state };
+            let local = Report { slot: self.config.slot, id, size: self.refresh_size().await, fence: record, state };
             // A failed poll must not hide a better survivor, or an old member that still runs.
             survey.retain(Report::has_data);
             survey.undecided = None;
@@ -133,10 +133,10 @@ impl<B: Backend> Agent<B> {
             self.lock().ranking = Some(ranking);
             let name = |slot: usize| &self.config.slots[slot].name;
             self.set_status(match decide(&local, record, &survey) {
-                Step::Force => return Release::Force(fence),
+                Step::Force => return Release::Force(record),
                 Step::SetAside => return Release::SetAside,
                 Step::Wait => {
-                    format!("fenced by recovery {fence}, whose cluster has no leader; see detcdctl survivors")
+                    format!("fenced by recovery {record}, whose cluster has no leader; see detcdctl survivors")
                 }
                 Step::NotFenced(slot) => {
                     format!("not forcing until {} is fenced; if you have stopped it, start a new recovery", name(slot))
@@ -155,7 +155,7 @@ impl<B: Backend> Agent<B> {
         } else if report.view().is_some() {
             "is not fenced, and may have newer writes; give all members the same recovery file".to_owned()
         } else {
-            (report.fence != record.generation)
+            (report.fence.generation != record.generation)
                 .then(|| format!("has recovery {} in its file; give all members the same", report.fence))?
         };
         Some(format!("Warning: {} {problem}.\n", self.config.slots[report.slot].name))
@@ -175,7 +175,7 @@ impl<B: Backend> Agent<B> {
             // Members read the file at different times, so a second ticket in one generation could force two.
             let record = match state {
                 Some(State::Fenced { ticket, .. }) if record.ticket.is_none() => {
-                    format!("{} {ticket:016x}", record.generation)
+                    Record { ticket: Some(*ticket), ..record }.to_string()
                 }
                 _ => String::new(),
             };

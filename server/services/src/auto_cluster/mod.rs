@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
+use detcd_core::membership::auto_cluster::recovery::Record;
 use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_io::boot::identity::cluster_id;
 use detcd_io::boot::url::Url;
@@ -89,10 +90,10 @@ struct Inner<B> {
     errors: Vec<Option<String>>,
     /// Why the member is not admitted yet.
     status: String,
-    /// That of the member's data.
-    generation: u64,
-    /// That of the recovery file, as the waiting member last read it.
-    fence: u64,
+    /// The recovery that the member's data descends from.
+    origin: Record,
+    /// The recovery file, as the waiting member last read it.
+    fence: Record,
     /// The survivors, while the member is fenced.
     ranking: Option<String>,
     /// Only the counts are kept here.
@@ -133,8 +134,8 @@ impl<B: Backend> Agent<B> {
             requested_size: 0,
             errors: vec![None; auto.slots.len()],
             status: "polling the other members".to_owned(),
-            generation: 0,
-            fence: 0,
+            origin: Record::default(),
+            fence: Record::default(),
             ranking: None,
             stats: AgentStats::default(),
             rng,
@@ -166,7 +167,7 @@ impl<B: Backend> Agent<B> {
             Phase::Waiting(..) => "waiting",
             Phase::Running(_) => "running",
         };
-        AgentStats { state, desired_size: inner.size, generation: inner.generation, ..inner.stats }
+        AgentStats { state, desired_size: inner.size, generation: inner.origin.generation, ..inner.stats }
     }
 
     /// Responds to a peer's poll.
@@ -193,7 +194,7 @@ impl<B: Backend> Agent<B> {
                 let members = membership.iter().filter(|_| is_initial || (ids.len() as u64) < applied);
                 let view = ClusterView {
                     cluster,
-                    generation: inner.generation,
+                    origin: inner.origin,
                     leader: member.driver().state().leader(),
                     members: members.map(|member| slot_member(&self.config.slots, member)).collect(),
                     is_initial,

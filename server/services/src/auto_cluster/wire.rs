@@ -6,7 +6,7 @@ use std::io;
 
 use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term};
-use detcd_core::membership::auto_cluster::recovery::Survivor;
+use detcd_core::membership::auto_cluster::recovery::{Record, Survivor};
 use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State};
 use prost::Message;
 use ring::hmac;
@@ -62,6 +62,10 @@ struct WireReport {
     survivor: Option<WireSurvivor>,
     #[prost(uint64, tag = "15")]
     fence: u64,
+    #[prost(fixed64, optional, tag = "16")]
+    fence_ticket: Option<u64>,
+    #[prost(fixed64, optional, tag = "17")]
+    origin_ticket: Option<u64>,
 }
 
 #[derive(Message)]
@@ -152,7 +156,8 @@ impl Codec {
         let slot = report.slot as u32;
         let size = report.size as u32;
         let entry = self.entries[report.slot].clone();
-        let mut wire = WireReport { slot, entry, id: report.id.0, size, fence: report.fence, ..WireReport::default() };
+        let mut wire = WireReport { slot, entry, id: report.id.0, size, ..WireReport::default() };
+        (wire.fence, wire.fence_ticket) = (report.fence.generation, report.fence.ticket);
         match &report.state {
             State::Empty { roster } => wire.roster = roster.iter().map(|id| id.0).collect(),
             State::Retired => wire.is_retired = true,
@@ -162,7 +167,7 @@ impl Codec {
                 wire.survivor = survivor.as_ref().map(WireSurvivor::new);
             }
             State::Running(view) => {
-                wire.generation = view.generation;
+                (wire.generation, wire.origin_ticket) = (view.origin.generation, view.origin.ticket);
                 let member = |&SlotMember { id, slot, is_learner }| WireMember {
                     id: id.0,
                     slot: slot.map(|slot| slot as u32),
@@ -191,7 +196,7 @@ impl Codec {
         let state = match (wire.cluster, wire.ticket) {
             (Some(cluster), _) => State::Running(ClusterView {
                 cluster,
-                generation: wire.generation,
+                origin: Record { generation: wire.generation, ticket: wire.origin_ticket },
                 leader: wire.leader.map(MemberId),
                 members: wire.members.iter().map(member).collect(),
                 is_initial: wire.is_initial,
@@ -207,7 +212,7 @@ impl Codec {
             slot: wire.slot as usize,
             id: MemberId(wire.id),
             size: wire.size as usize,
-            fence: wire.fence,
+            fence: Record { generation: wire.fence, ticket: wire.fence_ticket },
             state,
         })
     }

@@ -330,3 +330,24 @@ async fn restarted_member_is_unready_until_its_peers_reach_it() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reused_recovery_number_fences_the_survivor_of_the_earlier_attempt() {
+    let mut cluster = prepare(2, 2);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 2).await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for (slot, name) in ["m0", "m1"].into_iter().enumerate() {
+        write(&cluster, "recovery", "1");
+        cluster.nodes[slot].spawn();
+        cluster.nodes[slot].test_dir.wait_for_log("fenced by recovery 1").await;
+        write(&cluster, "recovery", &record_of(name, &wait_for_ranking(&cluster.nodes[slot], &["RECORD"]).await));
+        cluster.nodes[slot].wait_until_serving().await;
+        cluster.nodes[slot].kill();
+    }
+    cluster.nodes[0].spawn();
+    cluster.nodes[0].test_dir.wait_for_log("fenced by recovery 1 ").await;
+    cluster.nodes[1].spawn();
+    wait_for_size(&mut cluster, 2).await;
+    assert!(cluster.nodes[0].test_dir.data_dir().join("member.removed/wal").exists());
+}
