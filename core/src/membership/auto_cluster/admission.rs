@@ -51,6 +51,8 @@ pub enum WaitReason {
     Unreachable(usize),
     /// This initial member has another desired size.
     SizeMismatch(usize),
+    /// This member has an initial snapshot, but slot 0, which would restore it, has none.
+    SnapshotMismatch(usize),
     BackupExists,
     ArchiveUnreadable,
 }
@@ -83,7 +85,7 @@ pub fn decide(local: &Report, survey: &Survey, archive: ArchiveState) -> Admissi
     if mutated!(RosterUnconfirmed) && local.slot == 0 {
         return Admission::Bootstrap(roster);
     }
-    let agrees = |report: &Report| matches!(&report.state, State::Empty { roster: other } if *other == roster);
+    let agrees = |report: &Report| matches!(&report.state, State::Empty { roster: other, .. } if *other == roster);
     if local.slot == 0 && (1..local.size).filter_map(|slot| survey.get(slot)).all(agrees) {
         return Admission::Bootstrap(roster);
     }
@@ -120,6 +122,10 @@ fn roster(local: &Report, survey: &Survey) -> Result<Vec<MemberId>, WaitReason> 
     }
     if let Some(slot) = survey.undecided {
         return Err(WaitReason::Unreachable(slot));
+    }
+    let has_snapshot = |report: &&Report| matches!(report.state, State::Empty { has_snapshot: true, .. });
+    if let Some(other) = survey.reports().find(has_snapshot).filter(|_| local.slot == 0 && !has_snapshot(&local)) {
+        return Err(WaitReason::SnapshotMismatch(other.slot));
     }
     let id_at = |slot: usize| {
         if mutated!(BootstrapByQuorum) && survey.get(slot).is_none() && local.size / 2 < survey.reports().count() {

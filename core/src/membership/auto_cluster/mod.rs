@@ -41,6 +41,8 @@ pub enum State {
     /// No data. `roster` is empty, or lists by slot the IDs with which this member agrees to bootstrap.
     Empty {
         roster: Vec<MemberId>,
+        /// Whether the member expects a new cluster to start from an initial snapshot.
+        has_snapshot: bool,
     },
     /// No data, but the volume has seen a cluster or was removed from one. It never bootstraps.
     Retired,

@@ -16,7 +16,13 @@ const fn id(slot: usize) -> MemberId {
 const NEW_ID: MemberId = MemberId(99);
 
 fn empty(slot: usize, size: usize) -> Report {
-    Report { slot, id: NEW_ID, size, fence: Record::default(), state: State::Empty { roster: Vec::new() } }
+    Report {
+        slot,
+        id: NEW_ID,
+        size,
+        fence: Record::default(),
+        state: State::Empty { roster: Vec::new(), has_snapshot: false },
+    }
 }
 
 /// One letter per slot: `L` leader, `v` voter, `l` learner, `x` unreachable voter, `y` unreachable learner.
@@ -109,7 +115,7 @@ fn bootstrap_needs_the_same_roster_from_all_and_no_trace_of_a_cluster() {
         id: id(slot),
         size: 3,
         fence: Record::default(),
-        state: State::Empty { roster: roster.clone() },
+        state: State::Empty { roster: roster.clone(), has_snapshot: false },
     };
     let run = |others: &[Report], archive| {
         let mut survey = Survey::default();

@@ -103,12 +103,16 @@ impl<B: Backend> Agent<B> {
         volume::save_pending_id(disk, paths, id).await?;
         let mut knows_cluster = volume::knows_cluster(disk, paths).await?;
         let mut roster = Vec::new();
+        let has_snapshot = self.config.initial_snapshot.is_some();
         let mut pause = Duration::ZERO;
         self.refresh_size().await;
         self.wait_for_record().await;
         loop {
-            let state =
-                if knows_cluster { State::Retired } else { State::Empty { roster: std::mem::take(&mut roster) } };
+            let state = if knows_cluster {
+                State::Retired
+            } else {
+                State::Empty { roster: std::mem::take(&mut roster), has_snapshot }
+            };
             self.lock().phase = Phase::Waiting(id, state.clone());
             tokio::time::sleep(std::mem::replace(&mut pause, ROUND_INTERVAL)).await;
             let local =
@@ -220,6 +224,9 @@ impl<B: Backend> Agent<B> {
                 format!("no report from {}: {}", name(slot), error.as_deref().unwrap_or("another member responded"))
             }
             WaitReason::SizeMismatch(slot) => format!("{} has another desired size; set the same on all", name(slot)),
+            WaitReason::SnapshotMismatch(slot) => {
+                format!("{} has an initial snapshot, but this member has none; set the same on all", name(slot))
+            }
             WaitReason::BackupExists => format!(
                 "all members are empty, but a backup exists; restore it on {}, or change --backup-url to start empty",
                 name(0)

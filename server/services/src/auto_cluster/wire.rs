@@ -66,6 +66,8 @@ struct WireReport {
     fence_ticket: Option<u64>,
     #[prost(fixed64, optional, tag = "17")]
     origin_ticket: Option<u64>,
+    #[prost(bool, tag = "18")]
+    has_snapshot: bool,
 }
 
 #[derive(Message)]
@@ -159,7 +161,10 @@ impl Codec {
         let mut wire = WireReport { slot, entry, id: report.id.0, size, ..WireReport::default() };
         (wire.fence, wire.fence_ticket) = (report.fence.generation, report.fence.ticket);
         match &report.state {
-            State::Empty { roster } => wire.roster = roster.iter().map(|id| id.0).collect(),
+            State::Empty { roster, has_snapshot } => {
+                wire.roster = roster.iter().map(|id| id.0).collect();
+                wire.has_snapshot = *has_snapshot;
+            }
             State::Retired => wire.is_retired = true,
             State::Fenced { ticket, survivor } => {
                 wire.is_retired = true;
@@ -206,7 +211,10 @@ impl Codec {
                 State::Fenced { ticket, survivor: wire.survivor.map(|data| data.into_survivor(MemberId(wire.id))) }
             }
             (None, None) if wire.is_retired => State::Retired,
-            (None, None) => State::Empty { roster: wire.roster.into_iter().map(MemberId).collect() },
+            (None, None) => State::Empty {
+                roster: wire.roster.into_iter().map(MemberId).collect(),
+                has_snapshot: wire.has_snapshot,
+            },
         };
         Ok(Report {
             slot: wire.slot as usize,

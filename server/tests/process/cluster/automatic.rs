@@ -351,3 +351,11 @@ async fn reused_recovery_number_fences_the_survivor_of_the_earlier_attempt() {
     wait_for_size(&mut cluster, 2).await;
     assert!(cluster.nodes[0].test_dir.data_dir().join("member.removed/wal").exists());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_member_does_not_bootstrap_empty_if_another_has_an_initial_snapshot() {
+    let mut cluster = prepare(2, 2);
+    cluster.nodes[1].test_dir.add_args(&["--auto-cluster-initial-snapshot=/snapshot/etcd.db"]);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    cluster.nodes[0].test_dir.wait_for_log("m1 has an initial snapshot").await;
+}
