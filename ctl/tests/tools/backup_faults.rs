@@ -208,3 +208,24 @@ fn archive_of_format_version_2_restores() {
     let contents = member.run("detcdctl get '' --prefix; detcdctl lease list; detcdctl role list | cut -c -8");
     assert_eq!(contents, member.run("cat $GOLDEN/archive/format-2.txt"));
 }
+
+#[test]
+fn rolled_back_member_does_not_take_another_history_for_its_last_changes() {
+    for writes in ["detcdctl put a 2", "detcdctl put a 2; detcdctl put a 3"] {
+        let mut member = start("");
+        member.stop();
+        member.run("cp -a d old");
+        member.start(FLAGS);
+        member.run(&format!("{writes}; detcdctl lease grant 900; detcdctl backup flush"));
+        member.stop();
+        member.run("mv a away; ln -s a a");
+        member.start(&format!("{FLAGS} --data-dir old"));
+        member.run("detcdctl put a other");
+        eventually(|| 2 < member.read("log").matches("backup failed").count());
+        member.run("rm a; mv away a");
+        member.stop();
+        // A retry just before the stop starts a new timeline.
+        let is_stored = member.run("ls a").lines().count() == 2;
+        assert!(is_stored || member.read("log").contains("failed to back up the last"), "{}", member.read("log"));
+    }
+}

@@ -43,12 +43,19 @@ pub(crate) enum Completion {
         verified_millis: u64,
         has_failed_verification: bool,
     },
-    /// The timeline holds another history, which can be restored up to this index.
+    /// The timeline holds another history, which can be restored up to this segment.
     Diverged {
-        index: u64,
+        last: Option<Segment>,
     },
     Uploaded(Segment, Vec<u64>),
     Expired,
+}
+
+/// What a member that stops knows of its last changes.
+pub(crate) enum Rest {
+    Stored,
+    /// Another leader has uploaded later revisions. Only in the same cluster do they include this member's.
+    Overtaken,
 }
 
 /// What the actions of one term pass on to each other.
@@ -97,18 +104,34 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
 
     /// Uploads what the archive lacks, after the driver has stopped. Without ReadIndex, a successor cannot be told from
     /// another history, and both fence this member.
-    pub(crate) async fn upload_rest(&self, nonce: u64) -> Result<(), BackupError> {
+    pub(crate) async fn upload_rest(&self, nonce: u64) -> Result<Rest, BackupError> {
         let stopped = async { Ok((self.store.applied().index.0, self.store.current())) };
         let catalog = match self.list(stopped, nonce).await? {
             Completion::Listed { listing, .. } => listing.catalog,
-            Completion::Diverged { index } if self.store.applied().index.0 <= index => return Ok(()),
+            Completion::Diverged { last: Some(last) } if self.store.applied().index.0 <= last.index => {
+                return self.compare(&last).await;
+            }
             _ => return Err(BackupError::ClaimLost),
         };
         let last = catalog.resume_point(self.store.swept()).filter(|_| catalog.plan(Target::Latest).is_ok());
         if last.is_none_or(|last| last.index < self.store.applied().index.0) {
             self.upload(last.map(|last| last.revision), nonce).await?;
         }
-        Ok(())
+        Ok(Rest::Stored)
+    }
+
+    /// Compares the store with another leader's last upload.
+    async fn compare(&self, last: &Segment) -> Result<Rest, BackupError> {
+        let revision = self.store.current();
+        if revision < last.revision {
+            return Ok(Rest::Overtaken);
+        }
+        let local = fingerprint(&self.freeze().await?.0, revision, self.timeline.salt)?;
+        if (revision, local) == (last.revision, last.fingerprint) {
+            Ok(Rest::Stored)
+        } else {
+            Err(BackupError::ClaimLost)
+        }
     }
 
     async fn flush(&self) -> Result<(), BackupError> {
@@ -146,9 +169,7 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         self.check_encryption(&catalog).await?;
         let newest = catalog.finished().next_back();
         if !self.local_history(position.await?, newest).await?.continues(records.claims().chain(legacy), newest) {
-            return Ok(Completion::Diverged {
-                index: catalog.plan(Target::Latest).map_or(0, |plan| plan.last_whole().index),
-            });
+            return Ok(Completion::Diverged { last: catalog.plan(Target::Latest).ok().map(|plan| *plan.last_whole()) });
         }
         let format = self.fence.acquire(&records, legacy, self.survey).await?;
         if lock(&self.progress).needs_probe || lock(&self.survey.storage_clock).is_none() {

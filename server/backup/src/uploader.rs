@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use crate::archive::{Archive, decode_pair, encode_pair};
 use crate::error::BackupError;
 use crate::fence::Fence;
-use crate::jobs::{Completion, Jobs};
+use crate::jobs::{Completion, Jobs, Rest};
 use crate::survey::{Survey, lock};
 
 /// The compressed size at which an object ends.
@@ -253,9 +253,20 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
             }
         };
         let revision = self.store.current();
+        // The leader of a copied or rolled-back cluster never reports a restore point in the original's timeline.
+        let may_have_successor = 1 < self.store.membership().iter().count()
+            && self.status.borrow().as_ref().is_some_and(|status| 0 < status.revision);
         let timed_out = |_| Err(BackupError::Unavailable("timeout".to_owned()));
         match timeout(SHUTDOWN_TIMEOUT, attempts).await.unwrap_or_else(timed_out) {
-            Ok(()) => tracing::info!(revision, "backed up the last changes before shutdown"),
+            Ok(Rest::Stored) => tracing::info!(revision, "backed up the last changes before shutdown"),
+            Ok(Rest::Overtaken) if may_have_successor => {
+                tracing::info!(revision, "another leader has continued the backup beyond this member's revision");
+            }
+            Ok(Rest::Overtaken) => {
+                let error = "the timeline has later revisions, which may belong to another history";
+                let hint = "if the data directory was copied or rolled back, restart it and run detcdctl backup flush";
+                tracing::warn!(revision, error, hint, "failed to back up the last changes before shutdown");
+            }
             Err(BackupError::ClaimLost) if has_uploader => {}
             Err(error) => {
                 let hint = "keep the data directory until detcdutl backup list shows this revision";
