@@ -44,20 +44,49 @@ fn elapsed(catalog: &Catalog, earlier: &Segment, later: &Segment) -> i128 {
     by_uploaders.min(by_storage)
 }
 
+/// The age of a snapshot by one clock. With a local directory or a shared NTP source, both clocks jump, though not
+/// always in the same step. So each age must tolerate a jump by itself.
+#[derive(Clone, Copy, Default)]
+struct Age {
+    sum: i128,
+    longest_step: i128,
+}
+
+impl Age {
+    /// A running leader keeps the interval by its monotonic clock, so anything more is a jump or an outage.
+    fn add(&mut self, step: i128, interval: Duration) {
+        if mutated!(ExpiryByUploaderClock) {
+            self.sum += step;
+            return;
+        }
+        if mutated!(ExpiryByStorageClock) {
+            self.sum += step;
+            return;
+        }
+        let interval = interval.as_millis().cast_signed();
+        let step = if step <= 2 * interval + JUMP_MILLIS { step.min(interval) } else { 0 };
+        self.sum += step;
+        self.longest_step = self.longest_step.max(step);
+    }
+
+    /// A restart or a request causes a snapshot before the interval ends, and a jump can hide that.
+    const fn millis(self) -> i128 {
+        self.sum - self.longest_step
+    }
+}
+
 impl Retention {
     /// The first snapshot beyond the age limit stays, as the base of the oldest restore points within it. Age alone
     /// never removes the second newest, which is the fallback for a corrupt one.
     fn oldest_snapshot(self, catalog: &Catalog, snapshot_interval: Duration) -> Option<&Segment> {
         let snapshots: Vec<&Segment> =
             catalog.snapshots().rev().take(self.snapshots.unwrap_or(usize::MAX).max(1)).collect();
-        let step_max = 2 * snapshot_interval.as_millis().cast_signed() + JUMP_MILLIS;
-        let mut ages = [0; 2];
+        let mut ages = [Age::default(); 2];
         for pair in snapshots.windows(2) {
-            // A local directory has the member's clock, so both clocks jump, though not always in the same step.
             for (age, step) in ages.iter_mut().zip(steps(catalog, pair[1], pair[0])) {
-                *age += if step <= step_max { step } else { 0 };
+                age.add(step, snapshot_interval);
             }
-            if self.age.is_some_and(|limit| limit.as_millis().cast_signed() <= ages[0].min(ages[1])) {
+            if self.age.is_some_and(|limit| ages.iter().all(|age| limit.as_millis().cast_signed() <= age.millis())) {
                 return Some(pair[1]);
             }
         }

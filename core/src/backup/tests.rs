@@ -156,12 +156,12 @@ fn bump_clears_every_timeline_and_grows_with_age() {
 fn no_single_clock_expires_history() {
     const MONTH: u64 = 30 * 86_400_000;
     let regular = [10, 20, 30, 40].map(snapshot);
-    assert_eq!(expired(&catalog(&regular), 20), [10]);
+    assert_eq!(expired(&catalog(&regular), 10), [10]);
     let ahead = |error| {
         regular
             .map(|segment| Segment { millis: segment.millis + if segment.index == 40 { error } else { 0 }, ..segment })
     };
-    assert_eq!(expired(&catalog(&ahead(600_000)), 25), []);
+    assert_eq!(expired(&catalog(&ahead(600_000)), 15), []);
     assert_eq!(expired(&catalog_stored_at(&regular, |segment| segment.millis * 9), 25), []);
     assert_eq!(expired(&catalog_stored_at(&ahead(MONTH), |segment| segment.millis), 25), [], "a local directory");
     let jumps_earlier = |segment: &Segment| segment.index * 1000 + if 30 <= segment.index { MONTH } else { 0 };
@@ -169,12 +169,21 @@ fn no_single_clock_expires_history() {
 }
 
 #[test]
+fn small_jump_of_both_clocks_expires_nothing_early() {
+    for jump in [9_000, 600_000] {
+        let jumped = |segment: Segment| Segment { millis: segment.millis + jump, ..segment };
+        let segments = [snapshot(10), snapshot(20), snapshot(30), jumped(snapshot(31))];
+        assert_eq!(expired(&catalog_stored_at(&segments, |segment| segment.millis), 15), []);
+    }
+}
+
+#[test]
 fn changes_need_their_base_and_expiry_keeps_it() {
     let relative = Segment { base: Some(changes(2, 5).nonce), ..changes(5, 9) };
     assert_eq!(Segment::parse(&relative.name(1)), Some((relative, 1)));
-    let whole = catalog(&[snapshot(2), changes(2, 5), snapshot(7), relative, snapshot(30)]);
+    let whole = catalog(&[snapshot(2), changes(2, 5), snapshot(7), relative, snapshot(30), snapshot(40)]);
     assert_eq!(whole.plan(Target::Revision(9)).unwrap().tables, [changes(2, 5), relative]);
-    assert_eq!(expired(&whole, 20), [2]);
+    assert_eq!(expired(&whole, 10), [2]);
     assert_eq!(catalog(&[snapshot(7), relative]).plan(Target::Latest), Err(PlanError::Gap { after: 7 }));
 }
 
@@ -275,11 +284,13 @@ proptest! {
         let before = catalog(&segments);
         let retention = Retention { age: Some(Duration::from_secs(age as u64)), snapshots: Some(count) };
         let expired = retention.expired(&before, Duration::from_secs(40));
-let now = before.snapshots().next_back().map_or(0, |newest| newest.revision);
+        let now = before.snapshots().next_back().map_or(0, |newest| newest.revision);
         segments.retain(|segment| !expired.iter().any(|name| Segment::parse(name) == Some((*segment, 1))));
         let after = catalog(&segments);
         prop_assert!(after.snapshots().count() <= count);
-        prop_assert!(after.snapshots().filter(|snapshot| snapshot.revision <= now - age).count() <= 2);
+        let steps = before.snapshots().zip(before.snapshots().skip(1));
+        let margin = steps.map(|(earlier, later)| later.revision - earlier.revision).max().unwrap_or(0);
+        prop_assert!(after.snapshots().filter(|snapshot| snapshot.revision <= now - age - margin).count() <= 1);
         let by_count = before.snapshots().nth_back(count - 1).map_or(0, |snapshot| snapshot.revision);
         for target in (by_count.max(now - age)..42).map(Target::Revision).chain([Target::Latest]) {
             prop_assert_eq!(before.plan(target).ok(), after.plan(target).ok());

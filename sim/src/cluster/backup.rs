@@ -189,9 +189,11 @@ impl Run {
                 (WrongClocks::Member(slot), error) => (vec![Some(slot)], error),
                 (WrongClocks::Storage, error) => (vec![None], error),
                 (WrongClocks::AllMembers, error) => (members.collect(), error),
-                (WrongClocks::All, _) => (members.chain([None]).collect(), MONTH_MILLIS),
+                (WrongClocks::All, error) => (members.chain([None]).collect(), error),
             };
-        let error = pick(&mut self.rng, &[0, error, -error]);
+        // If all clocks jump forward a little at each restart, nothing distinguishes that from downtime.
+        let behind = if self.wrong_clocks == WrongClocks::All { MONTH_MILLIS } else { error };
+        let error = pick(&mut self.rng, &[0, error, -behind]);
         self.cluster.worlds[0].machine().lock().trace.log(|| format!("clocks of {:?}: {error} ms", self.wrong_clocks));
         self.bucket.lock().clock_errors = clocks.into_iter().map(|clock| (clock, error)).collect();
     }
