@@ -229,3 +229,18 @@ fn rolled_back_member_does_not_take_another_history_for_its_last_changes() {
         assert!(is_stored || member.read("log").contains("failed to back up the last"), "{}", member.read("log"));
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn unmounted_archive_is_an_outage_and_not_damage() {
+    // Mounting needs root. A link that changes from a mount to its parent looks the same.
+    let volume = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mount = format!("ln -sfn {} a; detcdctl backup flush", volume.path().display());
+    let mut member = Member::stopped();
+    member.run("ln -s a a");
+    member.start(FLAGS);
+    member.run(&mount);
+    member.assert_fails("ln -sfn /dev/null a; detcdctl backup flush", 1, "/dev/shm is no longer mounted");
+    member.run(&mount);
+    assert_eq!(member.run("ls a/*/snapshots").lines().count(), 1);
+}

@@ -281,7 +281,10 @@ impl Storage for Provider {
         Box::pin(async move {
             match self.store.get(&self.path(&name)).await {
                 Ok(object) => object.bytes().await.map(Some).map_err(classify),
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                Err(object_store::Error::NotFound { .. }) => match &self.directory {
+                    Some(local) => on_directory(local, Directory::check_mounted).await?.map(|()| None),
+                    None => Ok(None),
+                },
                 Err(error) => Err(classify(error)),
             }
         })

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::UNIX_EPOCH;
 
 use detcd_core::backup::record;
@@ -22,6 +23,8 @@ pub(super) struct Directory {
     /// The data directory of the member that uploads.
     data_dir: Option<PathBuf>,
     shares_file_system: AtomicBool,
+    /// Where the archive's file system was last seen mounted.
+    mount_point: Mutex<Option<PathBuf>>,
 }
 
 fn is_absent(error: &io::Error) -> bool {
@@ -46,13 +49,36 @@ fn names(path: &Path) -> io::Result<Vec<String>> {
         .collect()
 }
 
+fn device(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|metadata| metadata.dev())
+}
+
+/// The mount point of a path that need not exist. Unlike the device number, it stays the same after a remount.
+fn mount_point(path: &Path) -> Option<PathBuf> {
+    let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok())?;
+    let own = device(&existing)?;
+    existing.ancestors().take_while(|ancestor| device(ancestor) == Some(own)).last().map(Path::to_owned)
+}
+
 impl Directory {
     pub(super) const fn new(root: PathBuf, data_dir: Option<PathBuf>) -> Self {
-        Self { root, data_dir, shares_file_system: AtomicBool::new(false) }
+        Self { root, data_dir, shares_file_system: AtomicBool::new(false), mount_point: Mutex::new(None) }
+    }
+
+    /// An unmounted archive would look empty, which means lost objects, and uploads would fill the disk below it.
+    pub(super) fn check_mounted(&self) -> Result<(), BackupError> {
+        let Some(current) = mount_point(&self.root) else { return Ok(()) };
+        let mut known = self.mount_point.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = known.as_ref().filter(|known| **known != current && known.starts_with(&current)) {
+            return Err(BackupError::Unavailable(format!("{} is no longer mounted", known.display())));
+        }
+        *known = Some(current);
+        Ok(())
     }
 
     /// Creates the directories of an object. Of the archive's own path, that is only the last one.
     pub(super) fn prepare(&self, name: &str) -> Result<(), BackupError> {
+        self.check_mounted()?;
         let mut path = self.root.clone();
         create(&path, 0o700).map_err(|error| self.failure("create", &path, error))?;
         self.check_file_system();
@@ -78,8 +104,7 @@ impl Directory {
     }
 
     fn check_file_system(&self) {
-        let device = |path: &PathBuf| fs::metadata(path).ok().map(|metadata| metadata.dev());
-        let is_shared = self.data_dir.as_ref().and_then(device).is_some_and(|data| device(&self.root) == Some(data));
+        let is_shared = self.data_dir.as_deref().and_then(device).is_some_and(|data| device(&self.root) == Some(data));
         if !self.shares_file_system.swap(is_shared, Ordering::Relaxed) && is_shared {
             let hint = "it can fill the data disk, and is lost with it; mount another volume there";
             tracing::warn!(path = %self.root.display(), hint, "the backup is on the file system of the data directory");
@@ -98,7 +123,9 @@ impl Directory {
     pub(super) fn list(&self, directory: &str, after: &str) -> Result<Vec<Listed>, BackupError> {
         if !directory.is_empty() {
             let path = self.root.join(directory);
-            return match list_files(&path, directory, after) {
+            let files = list_files(&path, directory, after);
+            self.check_mounted()?;
+            return match files {
                 // A member creates it.
                 Err(error) if is_absent(&error) => Ok(Vec::new()),
                 result => result.map_err(|error| self.failure("list", &path, error)),
