@@ -18,6 +18,7 @@ const AGE_MAGIC: &[u8] = b"age-encryption.org/";
 const LEGACY_CLAIM: &str = "claim";
 const LEGACY_VERIFIED: &str = "verified";
 const DELETE_BATCH: usize = 1_000;
+const READS_OF_DAMAGE: usize = 3;
 
 pub type StorageFuture<'a, T> = BoxFuture<'a, Result<T, BackupError>>;
 
@@ -163,7 +164,18 @@ impl Archive {
         Ok(remaining)
     }
 
+    /// Damage is recorded for good and causes a snapshot, so one bad response does not establish it.
     pub(crate) async fn read(&self, name: String) -> Result<Object, BackupError> {
+        for _ in 1..READS_OF_DAMAGE {
+            match self.read_once(name.clone()).await {
+                Err(error) if error.damaged_object().is_some() => {}
+                result => return result,
+            }
+        }
+        self.read_once(name).await
+    }
+
+    async fn read_once(&self, name: String) -> Result<Object, BackupError> {
         let Some(mut bytes) = self.storage.get(name.clone()).await? else { return Err(BackupError::Missing(name)) };
         if is_encrypted(&bytes) {
             let Some(cipher) = &self.cipher else { return Err(BackupError::NoKey(name)) };
@@ -216,5 +228,52 @@ impl Archive {
     /// No restore needs these records, so a corrupt one counts as missing and is rewritten.
     async fn read_pair(&self, timeline: u64, name: &str) -> Result<Option<(u64, u64)>, BackupError> {
         Ok(self.storage.get(object_name(timeline, name)).await?.and_then(|record| decode_pair(&record)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    /// Refuses all writes, and responds to reads from a script.
+    struct Scripted(Mutex<Vec<Option<Bytes>>>);
+
+    impl Storage for Scripted {
+        fn put(&self, name: String, _: Bytes) -> StorageFuture<'_, ()> {
+            Box::pin(async { Err(BackupError::Denied(name)) })
+        }
+
+        fn get(&self, _: String) -> StorageFuture<'_, Option<Bytes>> {
+            Box::pin(async { Ok(self.0.lock().unwrap().remove(0)) })
+        }
+
+        fn list(&self, _: String, _: String) -> StorageFuture<'_, Vec<Listed>> {
+            unreachable!()
+        }
+
+        fn delete(&self, _: Vec<String>) -> StorageFuture<'_, usize> {
+            unreachable!()
+        }
+    }
+
+    fn archive(reads: &[Option<Bytes>]) -> Archive {
+        Archive { storage: Arc::new(Scripted(Mutex::new(reads.to_vec()))), cipher: None }
+    }
+
+    #[test]
+    fn object_is_damaged_only_if_every_read_shows_it() {
+        let read = |last| archive(&[None, Some("cut".into()), last]).read("a".into()).now_or_never().unwrap();
+        assert!(matches!(read(Some(AGE_MAGIC.into())), Err(BackupError::NoKey(_))));
+        assert!(matches!(read(None), Err(BackupError::Missing(_))));
+    }
+
+    #[test]
+    fn refused_put_succeeds_only_if_an_earlier_attempt_has_stored_the_object() {
+        let create = |stored| archive(&[stored]).create("a".into(), "new".into()).now_or_never().unwrap().is_ok();
+        assert_eq!([Some("new".into()), Some("old".into()), None].map(create), [true, false, false]);
     }
 }
