@@ -202,6 +202,12 @@ fn without_url_paths(text: &str) -> String {
 fn classify(error: object_store::Error) -> BackupError {
     let text = describe(&error);
     let mentions = |markers: &[&str]| markers.iter().any(|marker| text.contains(marker));
+    // Buckets and directories are often named "immutable".
+    let is_locked = !mentions(&["status code: 5", "status code: 429"])
+        && text
+            .split([' ', '<', '>'])
+            .filter(|word| !word.contains('/'))
+            .any(|word| ["Immutable", "immutable", "WORM"].iter().any(|marker| word.contains(marker)));
     let text = without_url_paths(&text);
     if mentions(&["/latest/api/token", "/computeMetadata/", "/metadata/identity/"]) {
         BackupError::NoCredentials(text)
@@ -218,15 +224,9 @@ fn classify(error: object_store::Error) -> BackupError {
         "Operation not permitted",
     ]) {
         BackupError::Denied(text)
-    } else if mentions(&[
-        "400 Bad Request",
-        "405 Method",
-        "409 Conflict",
-        "501 Not Implemented",
-        "Immutable",
-        "immutable",
-        "WORM",
-    ]) && !mentions(&["RequestTimeout"])
+    } else if is_locked
+        || mentions(&["400 Bad Request", "405 Method", "409 Conflict", "501 Not Implemented"])
+            && !mentions(&["RequestTimeout"])
     {
         BackupError::Rejected(text)
     } else {
@@ -316,15 +316,18 @@ impl Storage for Provider {
         let timeline = names.first().and_then(|name| name.split('/').next()).map(str::to_owned);
         let mut results = self.store.delete_stream(stream::iter(paths).map(Ok).boxed());
         Box::pin(async move {
-            let mut deleted = 0;
+            let (mut deleted, mut refusal) = (0, None);
             while let Some(result) = results.next().await {
                 match result {
                     Ok(_) | Err(object_store::Error::NotFound { .. }) => deleted += 1,
                     Err(error) => match classify(error) {
-                        error if error.is_refusal() => tracing::debug!(%error, "the storage refused a delete"),
+                        error if error.is_refusal() => refusal = Some(error),
                         error => return Err(error),
                     },
                 }
+            }
+            if let Some(error) = refusal {
+                tracing::info!(%error, "the storage refused a delete");
             }
             if let Some((local, timeline)) = self.directory.as_ref().zip(timeline) {
                 on_directory(local, move |local| local.remove_if_empty(&timeline)).await?;
@@ -349,5 +352,14 @@ mod tests {
     fn clock_skew_is_not_blamed_on_the_credentials() {
         let source = "403 Forbidden: <Code>RequestTimeTooSkewed</Code>".into();
         assert!(matches!(classify(object_store::Error::Generic { store: "S3", source }), BackupError::ClockSkew));
+    }
+
+    #[test]
+    fn bucket_named_immutable_does_not_turn_an_outage_into_a_refusal() {
+        let is_refusal =
+            |text: &str| classify(object_store::Error::Generic { store: "S3", source: text.into() }).is_refusal();
+        assert!(!is_refusal("Error performing PUT https://immutable.s3/WORM in 2ms: connection refused"));
+        assert!(!is_refusal("status code: 503 Service Unavailable: <BucketName>immutable</BucketName>"));
+        assert!(is_refusal("<Code>BlobImmutableDueToPolicy</Code>") && is_refusal("Object is WORM protected"));
     }
 }
