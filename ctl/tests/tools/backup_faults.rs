@@ -244,3 +244,15 @@ fn unmounted_archive_is_an_outage_and_not_damage() {
     member.run(&mount);
     assert_eq!(member.run("ls a/*/snapshots").lines().count(), 1);
 }
+
+#[test]
+fn invalid_ca_bundle_does_not_prevent_a_start() {
+    let member = Member::stopped();
+    let storage = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let variables = "AWS_CA_BUNDLE=absent AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
+    let urls = "--listen-client-urls unix://c:1 --advertise-client-urls unix://c:1 --listen-peer-urls unix://p:1";
+    let backup = format!("--backup-url 's3://b?endpoint=http://{}'", storage.local_addr().unwrap());
+    let _process = member.spawn(&format!("env {variables} detcd {urls} {backup}"), "log");
+    eventually(|| member.read("log").contains("ready to serve"));
+    assert!(member.read("log").contains("ignoring AWS_CA_BUNDLE"));
+}

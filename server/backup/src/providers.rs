@@ -85,7 +85,15 @@ fn open_provider(location: &str, data_dir: Option<PathBuf>) -> Result<Provider, 
         ("file", false) => Ok(Box::new(LocalFileSystem::new().with_fsync(true))),
         ("file", true) => return Err(invalid_url("file:// takes an absolute path, as in file:///var/backups/detcd")),
         ("s3", true) => {
-            let builder = s3(&url)?.with_retry(retry).with_http_connector(Connector { authorities: aws_ca_bundle()? });
+            let authorities = match aws_ca_bundle() {
+                // A broken backup must not keep a member from starting. Fewer CAs make TLS only stricter.
+                Err(error) if data_dir.is_some() => {
+                    tracing::warn!(%error, hint = "fix it and restart the member", "ignoring AWS_CA_BUNDLE");
+                    Vec::new()
+                }
+                result => result?,
+            };
+            let builder = s3(&url)?.with_retry(retry).with_http_connector(Connector { authorities });
             if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
                 checksummed = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map(boxed).ok();
             }
