@@ -76,6 +76,8 @@ impl From<BackupError> for Failure {
 pub(crate) struct Listing {
     pub(crate) archive: Archive,
     pub(crate) timelines: BTreeMap<u64, Catalog>,
+    /// When the listing was taken. A restore may end hours later.
+    pub(crate) millis: u64,
     /// The timeline that the user selected. It exists.
     selected: Option<u64>,
     storage: Arc<ToolStorage>,
@@ -99,7 +101,14 @@ impl ArchiveArguments {
                 .with_message(format!("the archive has no timeline {timeline:016x}"))
                 .hint(LIST_HINT));
         }
-        Ok(Listing { archive, timelines, selected: self.timeline, storage, damage: Arc::default() })
+        Ok(Listing {
+            archive,
+            timelines,
+            millis: wall_millis(),
+            selected: self.timeline,
+            storage,
+            damage: Arc::default(),
+        })
     }
 
     /// Runs a command on the only timeline, and again without each damaged segment that it fails on.

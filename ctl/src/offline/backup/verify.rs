@@ -79,7 +79,7 @@ impl VerifyBackup {
     fn check_age(&self, listing: &Listing, timeline: u64) -> Outcome {
         let last = listing.timelines[&timeline].last_upload_millis().unwrap_or(0);
         // A time in the future would otherwise pass until it is reached.
-        let age = Duration::from_millis(wall_millis().abs_diff(last));
+        let age = Duration::from_millis(listing.millis.abs_diff(last));
         if self.max_age.is_some_and(|max_age| max_age + IDLE_INTERVAL < age) {
             let message =
                 format!("the backup restores, but its last upload at {} is beyond --max-age", format_millis(last));
