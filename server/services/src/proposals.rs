@@ -137,7 +137,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let leaderless = AtomicBool::new(false);
         let proposal = async {
             loop {
-                leaderless.store(self.member.driver().state().leader().is_none(), Ordering::Relaxed);
+                self.wait_for_leader(&leaderless).await;
                 let propose = || self.member.driver().propose_change(ticket, payload.clone());
                 match overload::retry(WhenFull::Wait, propose).await {
                     // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
@@ -195,7 +195,18 @@ impl<'a, B: Backend> Proposer<'a, B> {
         if is_disconnected { Refused::TimeoutConnectionLost } else { Refused::Timeout }
     }
 
-    /// Proposes, retrying until a leader accepts proposals. `leaderless` tracks whether there currently is none.
+    /// Clients retry the error of a `leaderless` proposal, so the flag must be clear while the driver may accept it.
+    async fn wait_for_leader(&self, leaderless: &AtomicBool) {
+        let driver = self.member.driver();
+        let mut backoff = FIRST_LEADER_POLL;
+        while leaderless.load(Ordering::Relaxed) && driver.state().leader().is_none() && !driver.is_closed() {
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(LEADER_POLL);
+        }
+        leaderless.store(false, Ordering::Relaxed);
+    }
+
+    /// Proposes, retrying until a leader accepts proposals. `leaderless` is set while the request waits for one.
     async fn propose_to_leader(
         &self,
         ticket: Ticket,
@@ -207,7 +218,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let driver = self.member.driver();
         let mut backoff = FIRST_LEADER_POLL;
         loop {
-            leaderless.store(driver.state().leader().is_none(), Ordering::Relaxed);
+            self.wait_for_leader(leaderless).await;
             let result = match is_urgent {
                 true => driver.propose_urgently(ticket, payload.clone(), None).await,
                 false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
