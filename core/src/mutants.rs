@@ -25,10 +25,6 @@ pub enum RaftMutant {
     AcceptBeforeDurable,
     /// A leader counts its own replica on append, before it is durable (etcd issue 14370).
     OwnMatchAtAppend,
-    /// A member that does not wait for its own sync does not wait for the quorum's either.
-    AppliedBeforeCommit,
-    /// A membership change is applied before the local sync.
-    ChangeAppliedBeforeSync,
     /// A leader commits an entry of an older term by counting replicas (Raft paper, section 5.4.2).
     CommitOlderTerm,
     /// An append is accepted without checking the preceding entry (Raft paper, section 5.3).
@@ -169,22 +165,6 @@ pub enum Mutant {
     EmptyBackupObjectTrusted,
     /// A leader uploads beside another claim of its term.
     RivalClaimIgnored,
-    /// A leader with a slow WAL or store keeps leading.
-    SlowLeaderStays,
-    /// A leader whose appends are lost keeps leading.
-    StuckLeaderStays,
-    /// A fixed threshold decides which disk is slow.
-    SlowWithoutComparison,
-    /// A member sends its clients away although its peers are down.
-    DivertedWithoutQuorum,
-    /// A member sends its clients away only if it reaches a peer.
-    IsolatedMemberKeepsClients,
-    /// A client without another endpoint is refused like any other.
-    SingleEndpointRefused,
-    /// A stalled member keeps its watch streams.
-    StaleWatchKept,
-    /// A stalled member keeps the keep-alive streams that it cannot serve.
-    StuckRenewalKept,
 }
 
 #[cfg(mutants)]

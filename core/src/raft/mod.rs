@@ -26,8 +26,7 @@
 //! - an effect is safe to execute as soon as it is emitted;
 //! - votes and acknowledgements are deferred internally until the preceding writes are durable;
 //! - a leader sends appends without waiting for its own disk, but counts its own replica only once it is durable;
-//! - entries reach the state machine only when they are committed and locally durable, unless the host opts
-//!   in to [`Raft::apply_before_sync`].
+//! - entries reach the state machine only when they are committed and locally durable.
 
 // Suggested reading order:
 // - `entry`, `message`, `input`, `effect`: the data types
@@ -35,7 +34,7 @@
 // - `replicate`, `progress`: replication on the leader
 // - `follow`: replication on the follower
 // - `snapshot`, `coalesce`: used on both sides
-// - `log`, `evicted`, `reload`, `durable`, `slow_disk`: storage
+// - `log`, `evicted`, `reload`, `durable`: storage
 // - `commit`, `quorum`: commitment
 // - `configuration`, `conf_change`: membership
 // - `read`, `forward`, `held`: client requests on any member
@@ -83,7 +82,6 @@ pub mod restored;
 pub mod role;
 #[cfg(feature = "serde")]
 mod serde_payload;
-mod slow_disk;
 #[doc(hidden)]
 pub mod snapshot;
 #[doc(hidden)]
@@ -138,7 +136,6 @@ pub struct Raft {
     pending_snapshot: Option<Snapshot>,
     /// Once set, the member is halted and no input changes its state.
     log_lost: Option<LogLost>,
-    applies_before_sync: bool,
 }
 
 // Compile-time check that the engine remains a plain value.
@@ -181,7 +178,6 @@ impl Raft {
             applying: restored.applied,
             pending_snapshot: None,
             log_lost: None,
-            applies_before_sync: false,
         })
     }
 

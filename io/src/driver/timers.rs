@@ -8,7 +8,6 @@ use detcd_core::raft::failover::Failover;
 use detcd_core::raft::{Delay, Timer};
 
 use super::idle::IdleDetector;
-use super::vitals::Meters;
 use crate::clock::{DeadlineTimer, Instant};
 use crate::entropy::Entropy;
 
@@ -24,8 +23,7 @@ pub(super) struct Timers {
     interval: Duration,
     pub(super) idle: IdleDetector,
     pub(super) failover: Failover,
-    pub(super) meters: Meters,
-    /// The origin of the times in `failover` and `meters`.
+    /// The origin of the times in `failover`.
     pub(super) epoch: Instant,
     /// Wakes the driver at its earliest deadline.
     pub(super) wakeup: DeadlineTimer,
@@ -43,7 +41,6 @@ impl Timers {
             interval: tick,
             idle,
             failover: Failover::new(tick),
-            meters: Meters::default(),
             epoch: Instant::now(),
             wakeup: DeadlineTimer::default(),
         }

@@ -13,7 +13,6 @@ use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::handle::{Applied, ProposeError, WhenFull};
 use detcd_io::member_state::MemberState;
-use detcd_io::mutants::mutated;
 use detcd_io::stats::ops::Op;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
@@ -162,10 +161,6 @@ impl<'a, B: Backend> Proposer<'a, B> {
     ) -> Result<Applied, Status> {
         let mut pending = PendingProposal::new(self.member.driver().state(), self.member.counters());
         let started = Instant::now();
-        if mutated!(TimeoutRetryable) {
-            let result = tokio::time::timeout(self.member.limits().election_timeout() / 2, proposal).await;
-            return result.map_err(|_| Refused::DeadlineExceeded)?.map_err(status::from_propose_error);
-        }
         let timeout_result = tokio::time::timeout(self.member.limits().timeout, proposal).await;
         let result = match timeout_result {
             Ok(Ok(applied)) => Ok(applied),

@@ -4,7 +4,6 @@
 //! the member.
 
 pub(crate) mod auto_cluster;
-pub(crate) mod availability;
 pub(crate) mod backup;
 pub(crate) mod backup_times;
 pub mod bounds;

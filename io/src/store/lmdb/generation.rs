@@ -417,10 +417,6 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<(Env<WithoutTls>, usi
                 // LMDB lets child processes inherit this file, and heed does not expose its descriptor.
                 let path = directory.join("data.mdb");
                 platform::close_on_exec(&path).map_err(Fault::disk("open", &path))?;
-                // Every read writes to the reader table, and would hang in a page fault on a frozen file system.
-                let path = directory.join("lock.mdb");
-                // SAFETY: the environment has no transaction yet, and the directory lock keeps other processes out.
-                unsafe { platform::unshare_mapping(&path) }.map_err(Fault::disk("map", &path))?;
                 return Ok((env, slack));
             }
             Err(error) if slack / 2 >= map::SLACK_BYTES_MIN && is_map_too_large(&error) => slack /= 2,

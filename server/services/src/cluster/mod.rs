@@ -2,6 +2,5 @@
 
 pub mod downgrade;
 pub mod election;
-pub mod health;
 pub mod membership;
 pub mod publish;

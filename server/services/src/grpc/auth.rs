@@ -171,7 +171,7 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         // The request may carry a stale token, which is ignored.
-        let caller = self.member.admit(&request).await?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
         read_barrier(&self.member, &caller).await?;
         loop {

@@ -164,7 +164,7 @@ impl<B: Backend> Kv for KvService<B> {
         let caller = if request.get_ref().serializable {
             self.member.check_metadata_allow_learner(&request)?
         } else {
-            self.member.admit(&request).await?
+            self.member.check_metadata(&request)?
         };
         let chunks = request.extensions().get().copied();
         let request = request::range(request.into_inner());
@@ -183,9 +183,6 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        if !request.get_ref().serializable {
-            self.member.diverter().admit(&request).await?;
-        }
         let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(rejection_status)?;
@@ -213,7 +210,7 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let caller = self.member.admit(&request).await?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
         let put = request::put(request.clone());
         let cost = Cost::of_put(&put);
@@ -241,16 +238,12 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let caller = self.member.admit(&request).await?;
+        let caller = self.member.check_metadata(&request)?;
         let chunks = request.extensions().get().copied();
         self.delete_range_as(&caller, request.into_inner(), chunks).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        let is_local = |txn: TxnRequest| txn.is_read_only() && txn.is_serializable();
-        if self.member.diverter().is_active() && !is_local(request::txn(request.get_ref().clone())) {
-            self.member.diverter().admit(&request).await?;
-        }
         let caller = self.member.check_metadata(&request)?;
         let chunks = request.extensions().get().copied();
         self.txn_as(&caller, request.into_inner(), chunks).await
@@ -260,7 +253,7 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let caller = self.member.admit(&request).await?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let applied = Proposer::new(&self.member).propose(admin.caller(), Field::Compaction, &request).await?;

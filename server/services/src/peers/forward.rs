@@ -8,7 +8,6 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use detcd_core::backup::status::PeerReport;
-use detcd_core::health;
 use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership;
 use detcd_io::store::metadata_digest::MetadataDigest;
@@ -75,9 +74,6 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Whether a peer has announced or is running a defragmentation. False for etcd and earlier detcd.
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
-    /// Polls a peer for the health monitor.
-    fn health(&self, urls: Vec<String>) -> ForwardFuture<health::Response>;
-
     /// A peer's backup status and clock. `None` from etcd.
     fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<PeerReport>>;
 
@@ -126,10 +122,6 @@ impl MemberClient for NoMembers {
     }
 
     fn is_defragmenting(&self, _: Vec<String>) -> ForwardFuture<bool> {
-        unreachable_peer()
-    }
-
-    fn health(&self, _: Vec<String>) -> ForwardFuture<health::Response> {
         unreachable_peer()
     }
 
