@@ -162,10 +162,12 @@ fn no_single_clock_expires_history() {
             .map(|segment| Segment { millis: segment.millis + if segment.index == 40 { error } else { 0 }, ..segment })
     };
     assert_eq!(expired(&catalog(&ahead(600_000)), 15), []);
-    assert_eq!(expired(&catalog_stored_at(&regular, |segment| segment.millis * 9), 25), []);
-    assert_eq!(expired(&catalog_stored_at(&ahead(MONTH), |segment| segment.millis), 25), [], "a local directory");
+    let frequent = [1, 2, 3, 4].map(snapshot);
+    assert_eq!(expired(&catalog_stored_at(&frequent, |segment| segment.millis * 10), 10), [], "a fast storage clock");
+    assert_eq!(expired(&catalog_stored_at(&regular, |segment| segment.millis / 10), 10), [], "a fast member clock");
+    assert_eq!(expired(&catalog_stored_at(&ahead(MONTH), |segment| segment.millis), 10), [], "a local directory");
     let jumps_earlier = |segment: &Segment| segment.index * 1000 + if 30 <= segment.index { MONTH } else { 0 };
-    assert_eq!(expired(&catalog_stored_at(&ahead(MONTH), jumps_earlier), 25), []);
+    assert_eq!(expired(&catalog_stored_at(&ahead(MONTH), jumps_earlier), 10), []);
 }
 
 #[test]

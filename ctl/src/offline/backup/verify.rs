@@ -215,3 +215,26 @@ async fn check_archive(listing: &Listing) -> Outcome {
     let hint = "a running cluster uploads a new snapshot; detcdutl backup list shows the remaining restore points";
     if total == 0 { Ok(()) } else { Err(Exit::ERROR.with_message("the archive is damaged").hint(hint)) }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn age_ends_at_the_listing_and_not_after_the_restore() {
+        let path = std::fs::canonicalize(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/archive/format-1"));
+        let url = path.as_ref().unwrap().to_str().unwrap();
+        let matches =
+            VerifyBackup::augment_args(Command::new("verify")).get_matches_from(["verify", url, "--max-age=1h"]);
+        let verify = VerifyBackup::from_arg_matches(&matches).unwrap();
+        let mut listing = verify.archive.list().await.unwrap();
+        let timeline = listing.candidates()[0];
+        let last = listing.timelines[&timeline].last_upload_millis().unwrap();
+        for (minutes, is_fresh) in [(59, true), (62, false)] {
+            listing.millis = last + minutes * 60_000;
+            assert_eq!(verify.check_age(&listing, timeline).is_ok(), is_fresh);
+        }
+    }
+}
