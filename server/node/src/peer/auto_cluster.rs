@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -34,6 +34,7 @@ const FILE_BYTES_MAX: u64 = 1024;
 pub(crate) struct RealEnvironment {
     pub(crate) dialer: Dialer,
     pub(crate) backup_url: Option<String>,
+    pub(crate) data_dir: PathBuf,
 }
 
 impl Environment for RealEnvironment {
@@ -76,10 +77,10 @@ impl Environment for RealEnvironment {
     }
 
     fn has_backup(&self) -> IoFuture<bool> {
-        let url = self.backup_url.clone();
+        let (url, data_dir) = (self.backup_url.clone(), self.data_dir.clone());
         Box::pin(async move {
             let Some(url) = url else { return Ok(false) };
-            let archive = open_archive(&url, &[], None).map_err(io::Error::other)?;
+            let archive = open_archive(&url, &[], Some(data_dir)).map_err(io::Error::other)?;
             // A missing directory is an error too: it may be an unmounted volume that holds the backup.
             Ok(!archive.timelines().await.map_err(io::Error::other)?.is_empty())
         })

@@ -8,6 +8,7 @@ use nix::sys::signal::Signal;
 
 use super::load::Load;
 use super::{Cluster, Node, TIMEOUT};
+use crate::member::Member;
 
 /// Stopped members with the same cluster flags.
 fn prepare(slots: usize, size: usize) -> Cluster {
@@ -358,4 +359,15 @@ async fn first_member_does_not_bootstrap_empty_if_another_has_an_initial_snapsho
     cluster.nodes[1].test_dir.add_args(&["--auto-cluster-initial-snapshot=/snapshot/etcd.db"]);
     cluster.nodes.iter_mut().for_each(Node::spawn);
     cluster.nodes[0].test_dir.wait_for_log("m1 has an initial snapshot").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_member_checks_its_archive_despite_an_invalid_ca_bundle() {
+    let storage = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut cluster = prepare(1, 1);
+    let test_dir = &mut cluster.nodes[0].test_dir;
+    test_dir.add_args(&[&format!("--backup-url=s3://b?endpoint=http://{}", storage.local_addr().unwrap())]);
+    let variables = "export AWS_CA_BUNDLE=absent AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
+    let _member = Member::run(test_dir.command_after_shell(variables));
+    assert!(tokio::time::timeout(TIMEOUT, storage.accept()).await.is_ok(), "{}", test_dir.log());
 }
