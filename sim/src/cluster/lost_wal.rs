@@ -40,11 +40,15 @@ pub fn lose_acknowledged_writes(
     run_on_thread(options.seed, move || async move {
         let (mut cluster, context, leader) = start(&options, mutant).await?;
         let victim = (leader + 1) % 3;
+        // If its store had the writes too, it would reject the stale member even without a barrier.
+        cluster.worlds[victim].machine().lock().faults.commit_millis = 3_600_000;
+        cluster.run_for(Duration::from_millis(100)).await?;
         isolate(&cluster, (leader + 2) % 3);
         cluster.supervise(POLL_INTERVAL, Client::new(1, &context).run_operations(OPERATIONS)).await?;
         isolate(&cluster, leader);
         cluster.worlds[victim].crash(Crash::Kill).await;
         let machine = cluster.worlds[victim].machine().clone();
+        machine.lock().faults.commit_millis = 0;
         machine.lose_wal_tail(cluster.worlds[victim].wal_dir(), cluster.ledger.committed().len() as u64);
         expect_waiting(&mut cluster, victim).await?;
 
