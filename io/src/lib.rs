@@ -21,6 +21,7 @@
 //! - [`failpoints`], [`marks`]: hooks for etcd's tests and the simulator, inert in a release
 
 pub mod bbolt;
+pub mod blocking;
 pub mod boot;
 pub mod clock;
 pub mod codec;

@@ -27,6 +27,28 @@ const PAGE_BYTES: i64 = 64 * 1024;
 /// The `expect` message for timerfd calls.
 const TIMER_INFALLIBLE: &str = "an open timerfd accepts any valid time";
 
+/// Replaces this process's shared mapping of a file with a private copy, so that writes to it never wait for the disk.
+///
+/// # Safety
+/// No other thread may use the mapping yet, and no other process may depend on writes to it.
+#[expect(unsafe_code, reason = "the mapping belongs to a C library")]
+pub(crate) unsafe fn unshare_mapping(path: &std::path::Path) -> io::Result<()> {
+    let (file, path) = (fs::File::open(path)?, path.canonicalize()?);
+    let suffix = format!(" {}", path.display());
+    // Without /proc, the mapping stays shared.
+    let maps = fs::read("/proc/self/maps").unwrap_or_default();
+    let range = String::from_utf8_lossy(&maps).lines().filter(|line| line.ends_with(&suffix)).find_map(|line| {
+        let (start, end) = line.split_once(" rw-s 00000000 ")?.0.split_once('-')?;
+        Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
+    });
+    let Some(range) = range else { return Ok(()) };
+    let (access, flags) =
+        (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_POPULATE);
+    // SAFETY: the range maps this file from its start, before and after, so its contents do not change.
+    let address = unsafe { libc::mmap(range.start as *mut _, range.len(), access, flags, file.as_raw_fd(), 0) };
+    if address == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 /// The file status flag that bypasses the page cache.
 pub const DIRECT_IO: Option<OFlag> = Some(OFlag::O_DIRECT);
 

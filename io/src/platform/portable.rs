@@ -130,3 +130,9 @@ impl AsRawFd for Event {
         self.reader.as_raw_fd()
     }
 }
+
+/// The mapping stays shared.
+#[expect(unsafe_code, reason = "the same signature as on Linux")]
+pub(crate) const unsafe fn unshare_mapping(_: &std::path::Path) -> io::Result<()> {
+    Ok(())
+}

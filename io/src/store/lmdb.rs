@@ -175,8 +175,7 @@ impl Backend for Lmdb {
     }
 
     fn saved_bytes(&self) -> Result<u64, Fault> {
-        self.generation()
-            .read(|transaction| Ok(checked::summary(transaction)?.map_or(0, |summary| summary.saved_bytes)))
+        Ok(self.generation().saved_bytes.load(Ordering::Relaxed))
     }
 
     fn needs_migration(&self) -> bool {

@@ -4,6 +4,7 @@
 //! acknowledged write.
 
 mod address_space;
+mod frozen;
 mod full;
 mod small;
 mod wal_mount;

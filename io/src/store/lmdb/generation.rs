@@ -21,6 +21,7 @@ use super::access::AccessGuard;
 use super::map;
 use super::tables::{self, Table, Tables};
 use super::transaction::Transaction;
+use crate::blocking;
 use crate::disk;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
@@ -50,6 +51,8 @@ pub(super) struct Generation {
     pub(super) tables: Tables,
     /// The sequence number of the last committed summary.
     sequence: AtomicU64,
+    /// From the same summary, so that `/metrics` reads no page.
+    pub(super) saved_bytes: AtomicU64,
     file: fs::File,
     page_bytes: u64,
     /// Length up to which the file is known to be preallocated, in bytes.
@@ -88,6 +91,7 @@ impl Generation {
             env,
             tables,
             sequence,
+            saved_bytes: AtomicU64::new(0),
             file,
             page_bytes,
             reserved,
@@ -99,6 +103,7 @@ impl Generation {
         };
         if let Some(summary) = this.read(|transaction| checked::summary(transaction))? {
             this.sequence.store(summary.sequence, Ordering::Release);
+            this.saved_bytes.store(summary.saved_bytes, Ordering::Relaxed);
             this.check_length(&path)?;
         }
         Ok(this)
@@ -125,10 +130,12 @@ impl Generation {
         &self,
         work: impl FnOnce(&Transaction<'_, &RoTxn<'_, WithoutTls>>) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
-        let _access = AccessGuard::enter();
-        let sequence_min = self.sequence();
-        let inner = self.env.read_txn().map_err(self.fault("read"))?;
-        work(&Transaction { generation: self, inner: &inner, sequence_min })
+        blocking::read(|| {
+            let _access = AccessGuard::enter();
+            let sequence_min = self.sequence();
+            let inner = self.env.read_txn().map_err(self.fault("read"))?;
+            work(&Transaction { generation: self, inner: &inner, sequence_min })
+        })
     }
 
     /// Runs `work`, which returns the new sequence number, in a write transaction, and commits it.
@@ -143,9 +150,11 @@ impl Generation {
         Failpoint::AfterStartDBTxn.hit();
         let mut transaction = Transaction { generation: self, inner, sequence_min };
         let sequence = work(&mut transaction)?;
+        let summary = checked::summary(&transaction)?;
         Failpoint::BeforeCommit.hit();
         transaction.inner.commit().map_err(self.fault("write"))?;
         Failpoint::AfterCommit.hit();
+        self.saved_bytes.store(summary.map_or(0, |summary| summary.saved_bytes), Ordering::Relaxed);
         self.sequence.fetch_max(sequence, Ordering::AcqRel);
         Ok(())
     }
@@ -417,6 +426,10 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<(Env<WithoutTls>, usi
                 // LMDB lets child processes inherit this file, and heed does not expose its descriptor.
                 let path = directory.join("data.mdb");
                 platform::close_on_exec(&path).map_err(Fault::disk("open", &path))?;
+                // Every read writes to the reader table, and would hang in a page fault on a frozen file system.
+                let path = directory.join("lock.mdb");
+                // SAFETY: the environment has no transaction yet, and the directory lock keeps other processes out.
+                unsafe { platform::unshare_mapping(&path) }.map_err(Fault::disk("map", &path))?;
                 return Ok((env, slack));
             }
             Err(error) if slack / 2 >= map::SLACK_BYTES_MIN && is_map_too_large(&error) => slack /= 2,

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle, available_parallelism};
 
+use detcd_io::blocking::Readers;
 use futures_util::FutureExt as _;
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -86,11 +87,12 @@ impl Workers {
         let activity =
             Arc::new(Activity { timer: MonitorTimer::new()?, count: count as u64, parks, unparks, is_shut_down });
         let (for_park, for_unpark, for_monitor) = (Arc::clone(&activity), Arc::clone(&activity), Arc::clone(&activity));
-        let scope = Scope::current();
+        let (scope, readers) = (Scope::current(), Readers::new(count));
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
             .on_thread_start(move || {
                 IS_WORKER.set(true);
+                readers.register_thread();
                 scope.iter().for_each(Scope::enter);
             })
             .on_thread_stop(Scope::exit_span)

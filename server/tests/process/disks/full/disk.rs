@@ -9,8 +9,8 @@ use nix::fcntl::{FallocateFlags, fallocate};
 const BLOCK_BYTES: u64 = 4096;
 
 /// Unmounted when dropped.
-pub(super) struct LoopDisk {
-    pub(super) path: PathBuf,
+pub(crate) struct LoopDisk {
+    pub(crate) path: PathBuf,
 }
 
 fn succeeds(command: &mut Command) -> bool {
@@ -19,7 +19,7 @@ fn succeeds(command: &mut Command) -> bool {
 
 impl LoopDisk {
     /// Mounts ext4, or the file system that `FILE_SYSTEM` names, below `directory`. `None` if that is not possible.
-    pub(super) fn mount(directory: &Path, mebibytes: u64) -> Option<Self> {
+    pub(crate) fn mount(directory: &Path, mebibytes: u64) -> Option<Self> {
         let (image, path) = (directory.join("image"), directory.join("mount"));
         fs::create_dir_all(&path).unwrap();
         File::create(&image).unwrap().set_len(mebibytes << 20).unwrap();

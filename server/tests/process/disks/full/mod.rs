@@ -1,7 +1,7 @@
 //! Real members on small loop-mounted file systems that fill up. Needs root; skipped with a message without it.
 
 mod campaign;
-mod disk;
+pub(super) mod disk;
 mod workload;
 
 use std::os::unix::fs::FileExt as _;

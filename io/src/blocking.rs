@@ -1,0 +1,112 @@
+//! Keeps one runtime worker free while store reads wait for the disk.
+//!
+//! A read of the memory map usually takes a microsecond, so it runs on its worker. But any of them can block in a page
+//! fault. The last free worker therefore passes its tasks to another thread before it reads.
+
+use std::cell::OnceCell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// Reads on extra threads, beyond which client requests wait without a thread.
+const DETACHED_MAX: usize = 32;
+/// Waiting for the end of another read is cheaper than waking a thread, up to about this many attempts.
+const SPINS_MAX: usize = 1_000;
+const CAPACITY_POLL: Duration = Duration::from_millis(10);
+
+thread_local! {
+    static READERS: OnceCell<Arc<Readers>> = const { OnceCell::new() };
+}
+
+/// The reads in progress on one runtime.
+#[derive(Debug)]
+pub struct Readers {
+    /// How many more workers may read.
+    permits: AtomicUsize,
+    detached: AtomicUsize,
+}
+
+impl Readers {
+    #[must_use]
+    pub fn new(workers: usize) -> Arc<Self> {
+        Arc::new(Self { permits: AtomicUsize::new(workers - 1), detached: AtomicUsize::new(0) })
+    }
+
+    /// Called by each thread of the runtime when it starts.
+    pub fn register_thread(self: &Arc<Self>) {
+        READERS.with(|readers| drop(readers.set(Arc::clone(self))));
+    }
+
+    fn try_acquire(&self) -> bool {
+        for _ in 0..SPINS_MAX {
+            if self.permits.fetch_update(Relaxed, Relaxed, |permits| permits.checked_sub(1)).is_ok() {
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        false
+    }
+
+    fn run(&self, work: &mut dyn FnMut()) {
+        if self.try_acquire() {
+            work();
+            self.permits.fetch_add(1, Relaxed);
+        } else {
+            self.detached.fetch_add(1, Relaxed);
+            #[cfg(not(madsim))]
+            tokio::task::block_in_place(work);
+            self.detached.fetch_sub(1, Relaxed);
+        }
+    }
+}
+
+/// Runs a read that may wait for the disk.
+pub(crate) fn read<T>(work: impl FnOnce() -> T) -> T {
+    let (mut work, mut result) = (Some(work), None);
+    let mut work = || result = work.take().map(|work| work());
+    READERS.with(|readers| match readers.get() {
+        Some(readers) => readers.run(&mut work),
+        None => work(),
+    });
+    result.expect("the simulator registers no threads")
+}
+
+/// Precedes the reads of a client request, and so bounds the number of threads.
+pub async fn wait_for_capacity() {
+    while READERS.with(|readers| readers.get().is_some_and(|readers| DETACHED_MAX <= readers.detached.load(Relaxed))) {
+        // Boxed, so that the timer does not enlarge every request's future.
+        Box::pin(tokio::time::sleep(CAPACITY_POLL)).await;
+    }
+}
+
+#[cfg(not(madsim))]
+#[cfg(test)]
+mod tests {
+    use std::sync::{RwLock, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn tasks_run_while_more_reads_block_than_the_runtime_has_threads() {
+        let readers = Readers::new(2);
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.worker_threads(2).max_blocking_threads(2 * DETACHED_MAX).enable_time();
+        let runtime = builder.on_thread_start(move || readers.register_thread()).build().unwrap();
+        let (disk, (sender, started)) = (Arc::new(RwLock::new(7)), mpsc::channel());
+        let hang = disk.write().unwrap();
+        let start = |_| {
+            let (disk, sender) = (Arc::clone(&disk), sender.clone());
+            let task = runtime.spawn(async move {
+                sender.send(()).unwrap();
+                wait_for_capacity().await;
+                read(|| *disk.read().unwrap())
+            });
+            started.recv_timeout(Duration::from_secs(30)).expect("all workers are blocked");
+            task
+        };
+        let tasks: Vec<_> = (0..4 * DETACHED_MAX).map(start).collect();
+        drop(hang);
+        assert!(tasks.into_iter().all(|task| runtime.block_on(task).unwrap() == 7));
+    }
+}
