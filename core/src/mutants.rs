@@ -25,6 +25,10 @@ pub enum RaftMutant {
     AcceptBeforeDurable,
     /// A leader counts its own replica on append, before it is durable (etcd issue 14370).
     OwnMatchAtAppend,
+    /// A member that does not wait for its own sync does not wait for the quorum's either.
+    AppliedBeforeCommit,
+    /// A membership change is applied before the local sync.
+    ChangeAppliedBeforeSync,
     /// A leader commits an entry of an older term by counting replicas (Raft paper, section 5.4.2).
     CommitOlderTerm,
     /// An append is accepted without checking the preceding entry (Raft paper, section 5.3).
@@ -151,9 +155,9 @@ pub enum Mutant {
     ResetHidesRefusal,
     /// A stream is given up once its refusal is reported.
     RefusedPeerNotRedialed,
-    /// Expiry trusts the times in the objects' names.
+    /// Expiry trusts the times in the objects' names, even across a jump.
     ExpiryByUploaderClock,
-    /// Expiry trusts the objects' modification times.
+    /// Expiry trusts the objects' modification times, even across a jump.
     ExpiryByStorageClock,
     /// Uploads get the leader's time, unchecked.
     BackupTrustsOwnClock,
@@ -165,6 +169,22 @@ pub enum Mutant {
     EmptyBackupObjectTrusted,
     /// A leader uploads beside another claim of its term.
     RivalClaimIgnored,
+    /// A leader with a slow WAL or store keeps leading.
+    SlowLeaderStays,
+    /// A leader whose appends are lost keeps leading.
+    StuckLeaderStays,
+    /// A fixed threshold decides which disk is slow.
+    SlowWithoutComparison,
+    /// A member sends its clients away although its peers are down.
+    DivertedWithoutQuorum,
+    /// A member sends its clients away only if it reaches a peer.
+    IsolatedMemberKeepsClients,
+    /// A client without another endpoint is refused like any other.
+    SingleEndpointRefused,
+    /// A stalled member keeps its watch streams.
+    StaleWatchKept,
+    /// A stalled member keeps the keep-alive streams that it cannot serve.
+    StuckRenewalKept,
 }
 
 #[cfg(mutants)]

@@ -4,7 +4,7 @@
 //! - A leader counts replicas only for entries of its own term (Raft paper, section 5.4.2).
 //! - A leader's own replica counts only once it is durable.
 //! - Entries are applied only when they are committed *and* locally durable, so the store never gets ahead of the Raft
-//!   log.
+//!   log. `slow_disk` has the exception.
 //! - The state machine has at most one batch or snapshot in progress.
 
 use super::effect::{Effect, Effects};
@@ -101,8 +101,11 @@ impl Raft {
         if mutated!(self.config, OwnMatchAtAppend) {
             durable = self.log.last().index;
         }
-        let ready = self.hard_state.commit.min(durable);
-        if self.applied < self.applying || self.dispatch_install(effects) || ready <= self.applying {
+        if self.applied < self.applying || self.dispatch_install(effects) {
+            return;
+        }
+        let ready = self.last_applicable(durable);
+        if ready <= self.applying {
             return;
         }
         if self.applying < self.log.resident_base().index {

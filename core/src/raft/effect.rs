@@ -29,6 +29,7 @@ pub enum Effect {
         within: Delay,
     },
     /// Apply entries that are committed and locally durable, then report `Input::Applied`. One batch at a time.
+    /// With [`Raft::apply_before_sync`](super::Raft::apply_before_sync), they may not be locally durable yet.
     Apply {
         /// In order and without gaps. Each entry is delivered exactly once since the start.
         entries: Vec<Entry>,

@@ -112,6 +112,13 @@ impl Failover {
         self.schedule = None;
     }
 
+    /// Starts no further pre-vote, but still ends the leader's lease early, so that another member can be elected.
+    pub const fn abstain(&mut self) {
+        if let Some(schedule) = &mut self.schedule {
+            schedule.next = schedule.end;
+        }
+    }
+
     /// Starts a pre-vote if one is due.
     pub fn poll(&mut self, raft: &mut Raft, now: Duration, effects: &mut Effects) {
         self.schedule = self.schedule.filter(|schedule| schedule.is_current(raft) && now < schedule.end);

@@ -26,7 +26,8 @@
 //! - an effect is safe to execute as soon as it is emitted;
 //! - votes and acknowledgements are deferred internally until the preceding writes are durable;
 //! - a leader sends appends without waiting for its own disk, but counts its own replica only once it is durable;
-//! - entries reach the state machine only when they are committed and locally durable.
+//! - entries reach the state machine only when they are committed and locally durable, unless the host opts
+//!   in to [`Raft::apply_before_sync`].
 
 // Suggested reading order:
 // - `entry`, `message`, `input`, `effect`: the data types
@@ -34,7 +35,7 @@
 // - `replicate`, `progress`: replication on the leader
 // - `follow`: replication on the follower
 // - `snapshot`, `coalesce`: used on both sides
-// - `log`, `evicted`, `reload`, `durable`: storage
+// - `log`, `evicted`, `reload`, `durable`, `slow_disk`: storage
 // - `commit`, `quorum`: commitment
 // - `configuration`, `conf_change`: membership
 // - `read`, `forward`, `held`: client requests on any member
@@ -82,6 +83,7 @@ pub mod restored;
 pub mod role;
 #[cfg(feature = "serde")]
 mod serde_payload;
+mod slow_disk;
 #[doc(hidden)]
 pub mod snapshot;
 #[doc(hidden)]
@@ -136,6 +138,7 @@ pub struct Raft {
     pending_snapshot: Option<Snapshot>,
     /// Once set, the member is halted and no input changes its state.
     log_lost: Option<LogLost>,
+    applies_before_sync: bool,
 }
 
 // Compile-time check that the engine remains a plain value.
@@ -178,6 +181,7 @@ impl Raft {
             applying: restored.applied,
             pending_snapshot: None,
             log_lost: None,
+            applies_before_sync: false,
         })
     }
 

@@ -28,6 +28,8 @@ pub(super) enum SendWhen {
     NewCommit,
     /// Also if the window is full, as an empty append that checks the follower's position.
     Always,
+    /// In any case, and without entries.
+    Empty,
 }
 
 /// The state that a leader needs to build messages.
@@ -136,12 +138,18 @@ impl Raft {
 
     /// Handles a heartbeat response. Entries that the follower lacks may have been lost, so an append is sent again.
     pub(super) fn on_heartbeat_response(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
+        let tolerates_slow_disks = self.applies_before_sync;
         let Some((leader, view)) = self.leader_with_view() else {
             return self.ignore(Some(from), Ignored::NotLeader, effects);
         };
         let Some(progress) = leader.members.get_mut(&from) else { return };
+        let is_probe_unanswered = progress.flow == ProgressState::Probe(ProbeState::Waiting);
         progress.on_heartbeat_answered();
-        if progress.matched < view.log.last().index || matches!(progress.flow, ProgressState::Probe(_)) {
+        if is_probe_unanswered && tolerates_slow_disks {
+            // A follower whose disk hangs answers every read round, and would get the same entries each time.
+            progress.flow = ProgressState::Probe(ProbeState::Waiting);
+            append_to(from, progress, SendWhen::Empty, &view, effects);
+        } else if progress.matched < view.log.last().index || matches!(progress.flow, ProgressState::Probe(_)) {
             append_to(from, progress, SendWhen::Always, &view, effects);
         }
         if !context.is_empty() {
@@ -173,7 +181,7 @@ impl Raft {
         if active < quorum::majority(self.configuration.voters.len()) {
             return self.become_follower(self.hard_state.term, None, effects);
         }
-        if self.is_disk_stuck() {
+        if self.is_disk_stuck() && !self.applies_before_sync {
             return self.step_down(effects);
         }
         self.arm_leader_alive(effects);
@@ -217,7 +225,7 @@ pub(super) fn append_to(
     effects: &mut Effects,
 ) -> bool {
     let awaits_snapshot = matches!(progress.flow, ProgressState::Snapshot(_));
-    if awaits_snapshot || (when != SendWhen::Always && progress.is_paused(view.limits)) {
+    if awaits_snapshot || (!matches!(when, SendWhen::Always | SendWhen::Empty) && progress.is_paused(view.limits)) {
         return false;
     }
     let previous = Index(progress.next.0 - 1);
@@ -231,7 +239,8 @@ pub(super) fn append_to(
         return false;
     };
     let entries = if view.log.resident_base().index <= previous {
-        let last = if progress.is_full(view.limits) { previous } else { view.log.last().index };
+        let last =
+            if when == SendWhen::Empty || progress.is_full(view.limits) { previous } else { view.log.last().index };
         view.log.slice(previous, last, usize::MAX, view.limits.append_bytes_max)
     } else {
         // The entries are evicted, and `Raft::reload` sends them. An empty probe finds the match point without a read.

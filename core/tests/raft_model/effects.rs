@@ -67,7 +67,13 @@ impl World {
             Task::Apply(entries) => {
                 let next = raft.applied().next();
                 let in_order = entries.first().is_some_and(|entry| entry.index == next);
-                if !in_order || !entries.iter().all(|entry| disk.has(entry)) {
+                let is_on_quorum = |entry: &Entry| {
+                    let voters = &raft.configuration().voters;
+                    voters.len() < 2 * voters.iter().filter(|id| self.members[index_of(**id)].disk.has(entry)).count()
+                };
+                let may_be_unsynced =
+                    |entry: &Entry| self.applies_before_sync && entry.kind == EntryKind::Normal && is_on_quorum(entry);
+                if !in_order || !entries.iter().all(|entry| disk.has(entry) || may_be_unsynced(entry)) {
                     self.violated = Some(Invariant::AppliedIsDurable);
                 }
                 for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {

@@ -150,5 +150,14 @@ fn detects_return_without_a_barrier_after_a_lost_log() {
     assert_violated("no barrier", Invariant::CommittedIsDurable, cluster);
 }
 
+#[test]
+fn detects_early_apply_of_an_uncommitted_entry_or_a_membership_change() {
+    let early = |bounds| Cluster { applies_before_sync: true, ..starts::with_leader(3, bounds).with_plan(&LEAVE_ONE) };
+    let bounds = Bounds { proposals: 1, ..Bounds::default() };
+    assert_detected(Mutant::AppliedBeforeCommit, Invariant::AppliedIsDurable, early(bounds));
+    let bounds = Bounds { changes: 1, ..Bounds::default() };
+    assert_detected(Mutant::ChangeAppliedBeforeSync, Invariant::AppliedIsDurable, early(bounds));
+}
+
 /// Two removals that leave the first of three voters alone.
 const LEAVE_ONE: [Change; 2] = [Change::Remove(MemberId(3)), Change::Remove(MemberId(2))];

@@ -167,3 +167,16 @@ fn member_joins_with_snapshot() {
         Bounds { elections: 1, crashes: 1, changes: 1, proposals: 1, trims: 1, heartbeats: 1, ..Bounds::default() };
     check_model(starts::joining(bounds).without_empty_appends(), &[CHANGED, INSTALLED, LATER_LEADER]);
 }
+
+#[test]
+fn entries_applied_before_the_local_sync_are_durable_on_a_quorum() {
+    let early = |cluster| Cluster { applies_before_sync: true, ..cluster };
+    let bounds = Bounds { elections: 1, proposals: 1, crashes: 1, ..Bounds::default() };
+    check_model(early(starts::with_leader(3, bounds).without_empty_appends()), &[CLIENT_ENTRY, LATER_LEADER]);
+    let bounds = Bounds { proposals: 1, crashes: 1, heartbeats: 1, ..Bounds::default() };
+    check_model(early(starts::with_leader(3, bounds)), &[CLIENT_ENTRY]);
+    let bounds = Bounds { changes: 1, crashes: 1, ..Bounds::default() };
+    check_model(early(starts::with_leader(3, bounds).with_plan(&[Change::Remove(id_of(2))])), &[CHANGED]);
+    let bounds = Bounds { elections: 1, heartbeats: 1, ..Bounds::default() };
+    check_model(early(starts::figure_7(bounds)), &[CLIENT_ENTRY]);
+}

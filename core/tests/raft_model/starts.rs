@@ -22,6 +22,7 @@ pub(crate) fn empty(members: usize, bounds: Bounds) -> Cluster {
         partition: None,
         plan: Vec::new(),
         skips_barrier: false,
+        applies_before_sync: false,
     }
 }
 
@@ -96,6 +97,7 @@ fn with_history(history: &[(u64, Option<usize>, &[u64])], bounds: Bounds) -> Clu
         partition: None,
         plan: Vec::new(),
         skips_barrier: false,
+        applies_before_sync: false,
     }
 }
 

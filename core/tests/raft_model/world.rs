@@ -69,6 +69,7 @@ pub(crate) struct Cluster {
     pub(crate) plan: Vec<Change>,
     /// An injected bug: a member that lost its log returns with any peer's state.
     pub(crate) skips_barrier: bool,
+    pub(crate) applies_before_sync: bool,
 }
 
 /// What happened before the first state.
@@ -127,6 +128,7 @@ pub(crate) struct World {
     pub(super) apply_mode: ApplyMode,
     partition: Option<(usize, usize)>,
     lost_log: Option<LostLog>,
+    pub(super) applies_before_sync: bool,
 }
 
 /// A member that is down until it has a peer's state. Its messages stay in flight.
@@ -227,11 +229,13 @@ impl Model for Cluster {
             apply_mode: if self.prelude == Prelude::LeaderElected { ApplyMode::Immediate } else { self.apply_mode },
             partition: None,
             lost_log: None,
+            applies_before_sync: self.applies_before_sync,
         };
         for (at, restored) in self.disks.iter().enumerate() {
             let config = Config { id: id_of(at), ..self.config.clone() };
             let disk = Disk::new(restored);
-            let raft = Raft::restore(config, restored.clone()).unwrap();
+            let mut raft = Raft::restore(config, restored.clone()).unwrap();
+            raft.apply_before_sync(self.applies_before_sync);
             world.members.push(Arc::new(Member { raft, disk, task: None }));
         }
         for at in 0..self.disks.len() {
@@ -418,7 +422,8 @@ impl World {
         disk.crash(survive);
         let config = Config { id: id_of(at), ..cluster.config.clone() };
         let restored = disk.restored();
-        let raft = Raft::restore(config, restored).unwrap();
+        let mut raft = Raft::restore(config, restored).unwrap();
+        raft.apply_before_sync(self.applies_before_sync);
         self.members[at] = Arc::new(Member { raft, disk, task: None });
         self.start(at);
     }
