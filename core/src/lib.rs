@@ -17,6 +17,7 @@
 //! - `quota`: the backend quota, prefix quotas and automatic defragmentation
 //! - `membership`: members, which changes to them are safe, and automatic membership
 //! - `backup`: continuous backup
+//! - `health`: which members are sick, and what they do about it
 //! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
 //! - `watch`: event delivery
@@ -35,6 +36,8 @@ pub mod apply;
 pub mod auth;
 #[doc(hidden)]
 pub mod backup;
+#[doc(hidden)]
+pub mod health;
 #[doc(hidden)]
 pub mod integrity;
 #[doc(hidden)]

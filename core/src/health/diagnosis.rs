@@ -1,0 +1,126 @@
+//! Compares one sample of a member with the latest responses of the other voters.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::latency::Latency;
+use super::{Cause, Report, Response, Vitals};
+use crate::ids::MemberId;
+use crate::membership::reconfig::quorum;
+use crate::mutants::mutated;
+
+/// How many times faster a peer must be.
+const RATIO: u32 = 4;
+
+/// The latencies of a member that are high enough to matter. They prove nothing without a comparison.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Symptoms {
+    wal: Option<Duration>,
+    store: Option<Duration>,
+    pub(super) hangs: bool,
+}
+
+impl Symptoms {
+    pub(super) fn of(vitals: &Vitals, election: Duration) -> Self {
+        let hangs = |latency: Latency| 3 * election / 2 <= latency.running;
+        let above = |latency: Latency, floor| {
+            Some(if hangs(latency) { latency.running } else { latency.sustained }).filter(|figure| floor <= *figure)
+        };
+        Self {
+            wal: above(vitals.wal, election / 10),
+            store: above(vitals.store, election),
+            hangs: hangs(vitals.wal) || hangs(vitals.store),
+        }
+    }
+
+    pub(super) fn cause(self) -> Option<Cause> {
+        self.wal.map(|_| Cause::Disk).or_else(|| self.store.map(|_| Cause::Store))
+    }
+
+    fn is_outpaced_by(self, peer: &Report) -> bool {
+        if mutated!(SlowWithoutComparison) {
+            return true;
+        }
+        match (self.wal, self.store) {
+            (Some(wal), _) => peer.wal <= wal / RATIO,
+            (None, Some(store)) => peer.store.max(peer.wal) <= store / RATIO,
+            (None, None) => true,
+        }
+    }
+}
+
+pub(super) struct Diagnosis<'a> {
+    pub(super) vitals: &'a Vitals,
+    pub(super) symptoms: Symptoms,
+    pub(super) responses: Vec<(MemberId, Response)>,
+}
+
+impl Diagnosis<'_> {
+    fn quorum(&self) -> usize {
+        quorum(self.vitals.role.other_voters.len() + usize::from(self.vitals.role.is_voter))
+    }
+
+    fn count(&self, is_counted: impl Fn(&Response) -> bool) -> usize {
+        self.responses.iter().filter(|(_, response)| is_counted(response)).count()
+    }
+
+    /// A peer without a report still shows its speed, by committing entries that this member's WAL lacks.
+    fn is_faster(&self, response: &Response) -> bool {
+        match response {
+            Response::Report(report) => self.symptoms.is_outpaced_by(report),
+            Response::Unsupported | Response::Silent => {
+                self.symptoms.hangs && self.symptoms.wal.is_some() && self.vitals.persisted < self.vitals.commit
+            }
+            Response::Down => false,
+        }
+    }
+
+    /// The part that is slower than that of the peers which would complete a quorum with this member.
+    pub(super) fn slow_part(&self) -> Option<Cause> {
+        self.symptoms.cause().filter(|_| (self.quorum() - 1).max(1) <= self.count(|peer| self.is_faster(peer)))
+    }
+
+    /// Whether the others can commit without waiting for the slow part. No commit waits for a store.
+    pub(super) fn is_dispensable(&self) -> bool {
+        match self.slow_part() {
+            Some(Cause::Disk) => self.quorum() <= self.count(|peer| self.is_faster(peer)),
+            part => part.is_some(),
+        }
+    }
+
+    /// The most up-to-date of the faster voters that are not sick themselves.
+    pub(super) fn transferee(&self) -> Option<MemberId> {
+        let is_fit = |peer: &Response| match peer {
+            Response::Report(report) => report.can_read && report.cause.is_none(),
+            _ => true,
+        };
+        let is_candidate =
+            |id| self.responses.iter().any(|(other, peer)| *other == id && self.is_faster(peer) && is_fit(peer));
+        let candidates = self.vitals.role.followers.iter().filter(|(id, _)| is_candidate(*id));
+        candidates.max_by_key(|(_, matched)| *matched).map(|(id, _)| *id)
+    }
+
+    /// Whether a client would probably be served by another member.
+    pub(super) fn others_serve(&self) -> bool {
+        if mutated!(DivertedWithoutQuorum) {
+            return true;
+        }
+        let serves = |peer: &Response| match peer {
+            Response::Report(report) => report.can_read && self.is_faster(peer),
+            _ => self.is_faster(peer),
+        };
+        if mutated!(IsolatedMemberKeepsClients) {
+            return 0 < self.count(serves);
+        }
+        0 < self.count(serves) || self.quorum() <= self.count(|peer| *peer == Response::Silent)
+    }
+
+    /// Whether only this leader's links explain that nothing has committed for so long.
+    pub(super) fn are_appends_lost(&self, stall: Duration) -> bool {
+        let is_waiting = |peer: &Response| match peer {
+            Response::Report(report) => !report.is_busy && report.wal <= stall / RATIO,
+            other => *other == Response::Silent,
+        };
+        !self.vitals.is_transmitting && self.quorum() <= self.count(is_waiting)
+    }
+}

@@ -1,0 +1,244 @@
+//! Decides which requests a sick member refuses, so that their clients use another endpoint.
+//!
+//! A request does not say whether its client has one. etcd's Go client retries a refusal, so a request that keeps
+//! coming back shows that it has none. Other clients may not retry, and are refused only in a long outage.
+
+use alloc::collections::BTreeMap;
+use core::net::{IpAddr, SocketAddr};
+use core::time::Duration;
+
+use super::Service;
+use crate::mutants::mutated;
+
+/// A client has no other endpoint if a request returns this often, for this long, and with no longer gap.
+const RETURNS: u32 = 8;
+const RETURN_PERIOD: Duration = Duration::from_millis(300);
+const RETURN_GAP_MAX: Duration = Duration::from_secs(1);
+/// Retries share a deadline, unlike equal requests with equal timeouts. Must be below [`RETURN_PERIOD`].
+const DEADLINE_RESOLUTION_MILLIS: u128 = 200;
+/// The number of attempts after which the Go client gives up.
+const CLIENT_ATTEMPTS: u32 = 100;
+/// How long an unused connection counts as its client's only one.
+const PINNED_FOR: Duration = Duration::from_mins(1);
+/// Longer than the Go client waits before it reopens its keep-alive stream.
+const HANDSHAKE_PAUSE: Duration = Duration::from_millis(700);
+/// The election timeouts for which a watch survives without a leader. One that has to reopen gets as many.
+const LEADERLESS_GRACE: u32 = 3;
+/// Per table, about 1 MiB. An untracked request is treated as a returning one, which is safe for all clients.
+const TRACKED_MAX: usize = 8_192;
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Retries {
+    /// Like etcd's Go client.
+    Refusals,
+    Unknown,
+    /// The client has said that it wants this member.
+    Nowhere,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Call {
+    pub client: SocketAddr,
+    pub retries: Retries,
+    /// Of the method and the message.
+    pub digest: u64,
+    pub timeout: Option<Duration>,
+    /// Whether a stalled member still has a response for it: past events, or the error "no leader".
+    pub has_local_response: bool,
+    pub requires_leader: bool,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Verdict {
+    Serve,
+    Refuse,
+    /// Refuse after this delay, and ask the client to reconnect: its only endpoint may be a load balancer.
+    Disconnect(Duration),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Returns {
+    first: Duration,
+    last: Duration,
+    count: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct Diversion {
+    request_timeout: Duration,
+    election: Duration,
+    service: Service,
+    since: Duration,
+    /// By host, digest and deadline.
+    refused: BTreeMap<(IpAddr, u64, Option<u64>), Returns>,
+    /// The connections of clients without another endpoint, and their last use.
+    pinned: BTreeMap<SocketAddr, Duration>,
+    paused_until: BTreeMap<IpAddr, Duration>,
+}
+
+impl Diversion {
+    #[must_use]
+    pub fn new(request_timeout: Duration, election: Duration) -> Self {
+        Self { request_timeout, election, ..Self::default() }
+    }
+
+    /// Called at every tick of the monitor.
+    pub fn set_service(&mut self, now: Duration, service: Service) {
+        if core::mem::replace(&mut self.service, service) != service {
+            self.since = now;
+        }
+        self.refused.retain(|_, returns| now < returns.last + RETURN_GAP_MAX);
+        self.pinned.retain(|_, used| now < *used + PINNED_FOR);
+        self.paused_until.retain(|_, until| now < *until);
+    }
+
+    /// Whether a request would have timed out during the stall.
+    fn is_long_outage(&self, now: Duration) -> bool {
+        self.service == Service::Stalled && self.since + self.request_timeout <= now
+    }
+
+    /// Must precede any effect of the call, because clients retry a refused write.
+    pub fn admit(&mut self, now: Duration, call: Call) -> Verdict {
+        let is_recent = now < self.since + LEADERLESS_GRACE * self.election;
+        match (self.service, call.retries) {
+            (_, Retries::Unknown) if self.is_long_outage(now) && !call.has_local_response => {
+                Verdict::Disconnect(Duration::ZERO)
+            }
+            (Service::Normal, _) | (_, Retries::Nowhere | Retries::Unknown) => Verdict::Serve,
+            (Service::Degraded, Retries::Refusals) => {
+                if !self.is_pinned(call.client) && !self.keeps_returning(now, call) {
+                    return Verdict::Refuse;
+                }
+                if self.pinned.len() < TRACKED_MAX {
+                    self.pinned.insert(call.client, now);
+                }
+                Verdict::Serve
+            }
+            (Service::Stalled, Retries::Refusals) => match self.keeps_returning(now, call) {
+                false => Verdict::Refuse,
+                true if call.has_local_response && !(call.requires_leader && is_recent) => Verdict::Serve,
+                // Serving it would block a client that merely repeats itself. This way, its attempts last as long.
+                true => Verdict::Disconnect(self.request_timeout / CLIENT_ATTEMPTS),
+            },
+        }
+    }
+
+    fn is_pinned(&self, client: SocketAddr) -> bool {
+        self.pinned.contains_key(&client) || self.pinned.len() == TRACKED_MAX
+    }
+
+    fn keeps_returning(&mut self, now: Duration, call: Call) -> bool {
+        if mutated!(SingleEndpointRefused) {
+            return false;
+        }
+        let deadline = call.timeout.map(|timeout| ((now + timeout).as_millis() / DEADLINE_RESOLUTION_MILLIS) as u64);
+        let key = (call.client.ip(), call.digest, deadline);
+        if self.refused.len() == TRACKED_MAX && !self.refused.contains_key(&key) {
+            return true;
+        }
+        let returns = self.refused.entry(key).or_insert(Returns { first: now, last: now, count: 0 });
+        (returns.last, returns.count) = (now, returns.count.saturating_add(1));
+        RETURNS <= returns.count && returns.first + RETURN_PERIOD <= now
+    }
+
+    /// Whether a watch stream must end. One that was admitted during the diversion has had its chance to move.
+    #[must_use]
+    pub fn ends_watch(&self, now: Duration, opened: Duration, call: Call) -> bool {
+        if mutated!(StaleWatchKept) {
+            return false;
+        }
+        match (self.service, call.retries) {
+            (Service::Normal, _) | (_, Retries::Nowhere) => false,
+            (_, Retries::Unknown) => self.is_long_outage(now) && opened + RETURN_GAP_MAX <= now,
+            (Service::Degraded, Retries::Refusals) => opened < self.since && !self.is_pinned(call.client),
+            (Service::Stalled, Retries::Refusals) => opened + RETURN_GAP_MAX / 2 <= now,
+        }
+    }
+
+    /// Whether a keep-alive stream must end, whose renewal is overdue. Renewals need no local disk, so the others stay.
+    #[must_use]
+    pub fn ends_keep_alive(&self, now: Duration, call: Call) -> bool {
+        if mutated!(StuckRenewalKept) {
+            return false;
+        }
+        match call.retries {
+            Retries::Refusals => self.service == Service::Stalled,
+            Retries::Unknown => self.is_long_outage(now),
+            Retries::Nowhere => false,
+        }
+    }
+
+    /// A keep-alive stream has only a few attempts before its leases expire. Round-robin skips an endpoint while it
+    /// connects, so a delayed handshake sends the next attempt elsewhere. Later, that would only delay other requests.
+    pub fn on_keep_alive_disconnected(&mut self, now: Duration, host: IpAddr) {
+        if !self.is_long_outage(now) && self.paused_until.len() < TRACKED_MAX {
+            self.paused_until.insert(host, now + HANDSHAKE_PAUSE);
+        }
+    }
+
+    #[must_use]
+    pub fn handshake_delay(&self, now: Duration, host: IpAddr) -> Duration {
+        self.paused_until.get(&host).map_or(Duration::ZERO, |until| until.saturating_sub(now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn start(service: Service, retries: Retries) -> (Diversion, Call) {
+        let mut diversion = Diversion::new(ms(7_000), ms(1_000));
+        diversion.set_service(ms(0), service);
+        let client = SocketAddr::from(([10, 0, 0, 1], 1));
+        (
+            diversion,
+            Call { client, retries, digest: 0, timeout: None, has_local_response: false, requires_leader: false },
+        )
+    }
+
+    #[test]
+    fn retries_reveal_a_single_endpoint_but_equal_requests_do_not() {
+        for is_retry in [true, false] {
+            let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
+            let served = (0..1_000).step_by(25).find(|now| {
+                let timeout = Some(ms(if is_retry { 2_000 - now } else { 2_000 }));
+                diversion.admit(ms(*now), Call { timeout, ..call }) == Verdict::Serve
+            });
+            assert_eq!(served, is_retry.then_some(300));
+            assert_eq!(diversion.admit(ms(1_000), Call { digest: 1, ..call }) == Verdict::Serve, is_retry);
+        }
+    }
+
+    #[test]
+    fn client_that_may_not_retry_is_refused_only_after_the_request_timeout() {
+        let (mut diversion, call) = start(Service::Stalled, Retries::Unknown);
+        assert_eq!(diversion.admit(ms(6_999), call), Verdict::Serve);
+        assert_eq!(diversion.admit(ms(7_000), call), Verdict::Disconnect(ms(0)));
+        assert_eq!(diversion.admit(ms(7_000), Call { retries: Retries::Nowhere, ..call }), Verdict::Serve);
+    }
+
+    #[test]
+    fn full_table_serves_instead_of_growing() {
+        let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
+        let served = (0..100_000).position(|digest| diversion.admit(ms(0), Call { digest, ..call }) == Verdict::Serve);
+        assert_eq!((served, diversion.refused.len()), (Some(TRACKED_MAX), TRACKED_MAX));
+    }
+
+    #[test]
+    fn reopened_watch_is_spared_the_error_no_leader_during_a_short_partition() {
+        let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+        let call = Call { has_local_response: true, requires_leader: true, ..call };
+        assert_eq!((0..9_000).step_by(25).find(|now| diversion.admit(ms(*now), call) == Verdict::Serve), Some(3_000));
+    }
+
+    #[test]
+    fn watch_that_returns_during_a_long_outage_does_not_wait_for_another_timeout() {
+        let (diversion, call) = start(Service::Stalled, Retries::Unknown);
+        assert!(!diversion.ends_watch(ms(6_999), ms(0), call));
+        assert!(diversion.ends_watch(ms(9_000), ms(8_000), call));
+    }
+}

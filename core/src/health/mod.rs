@@ -1,0 +1,182 @@
+//! Finds out whether a member is sick, by comparing it with its peers.
+//!
+//! Invariant: a verdict affects only availability. A wrong one moves leadership or clients, and never changes data.
+//!
+//! - [`latency`]: how slow the WAL and the store are
+//! - [`monitor`]: when to probe, poll and transfer leadership
+//! - `diagnosis`: what the peers' responses prove
+//! - [`diversion`]: which requests are sent to another endpoint
+
+mod diagnosis;
+pub mod diversion;
+pub mod latency;
+pub mod monitor;
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use self::latency::Latency;
+use crate::ids::{Index, MemberId};
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Cause {
+    Disk,
+    Store,
+    Link,
+    /// The member receives data, but is far behind.
+    Lag,
+}
+
+impl Cause {
+    pub const ALL: [Self; 4] = [Self::Disk, Self::Store, Self::Link, Self::Lag];
+
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Store => "store",
+            Self::Link => "link",
+            Self::Lag => "lag",
+        }
+    }
+
+    #[must_use]
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Disk => "its WAL syncs hang, or are much slower than its peers'",
+            Self::Store => "its store hangs, or is much slower than its peers'",
+            Self::Link => "it does not exchange entries with its peers",
+            Self::Lag => "it is far behind its peers",
+        }
+    }
+
+    #[must_use]
+    pub const fn hint(self) -> &'static str {
+        match self {
+            Self::Disk => "check the WAL's disk for throttling and other writers, or replace the member",
+            Self::Store => "check the data directory's disk for throttling and other writers, or replace the member",
+            Self::Link => "check that it and its peers run, and the firewall and the MTU between them",
+            Self::Lag => "let it catch up; if it does not, check its CPU and bandwidth",
+        }
+    }
+}
+
+/// How a member serves, compared with its peers.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Service {
+    #[default]
+    Normal,
+    /// Requests still succeed, but they are slow or may soon stall.
+    Degraded,
+    /// Linearizable requests cannot finish here, and probably can elsewhere.
+    Stalled,
+}
+
+/// What a member concludes.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Assessment {
+    pub cause: Option<Cause>,
+    pub service: Service,
+    /// Empty unless the member leads.
+    pub followers: Vec<FollowerHealth>,
+}
+
+impl Assessment {
+    pub fn sick_members(&self, local: MemberId) -> impl Iterator<Item = (MemberId, Cause)> {
+        let followers = self.followers.iter().filter_map(|follower| Some((follower.id, follower.cause?)));
+        self.cause.map(|cause| (local, cause)).into_iter().chain(followers)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct FollowerHealth {
+    pub id: MemberId,
+    /// The committed entries that it has not acknowledged.
+    pub lag_entries: u64,
+    pub cause: Option<Cause>,
+}
+
+/// What apply is doing.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Apply {
+    #[default]
+    Idle,
+    Running,
+    /// A confirmed read waits for entries.
+    Behind,
+    Installing,
+}
+
+/// A sample of the driver's state.
+#[derive(Clone, Debug, Default)]
+pub struct Vitals {
+    pub role: RoleVitals,
+    pub wal: Latency,
+    pub store: Latency,
+    pub last: Index,
+    pub commit: Index,
+    pub persisted: Index,
+    pub applied: Index,
+    pub apply: Apply,
+    /// Whether reads or proposals are pending.
+    pub has_requests: bool,
+    /// Whether a snapshot or a large message is in transit.
+    pub is_transmitting: bool,
+    /// A full disk and a corrupt store have their own policies.
+    pub is_exempt: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct RoleVitals {
+    pub is_leader: bool,
+    pub is_voter: bool,
+    pub leader: Option<MemberId>,
+    pub other_voters: Vec<MemberId>,
+    /// On the leader, each follower's match index.
+    pub followers: Vec<(MemberId, Index)>,
+}
+
+/// What a member tells a peer about itself.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Report {
+    /// Whether a linearizable read, which the poll started, has finished promptly.
+    pub can_read: bool,
+    /// Whether something other than the link can explain missing acknowledgements.
+    pub is_busy: bool,
+    pub wal: Duration,
+    pub store: Duration,
+    pub cause: Option<Cause>,
+}
+
+impl Report {
+    #[must_use]
+    pub fn encode(self) -> [u64; 5] {
+        let cause = self.cause.map_or(0, |cause| cause as u64 + 1);
+        [self.can_read.into(), self.is_busy.into(), self.wal.as_millis() as u64, self.store.as_millis() as u64, cause]
+    }
+
+    /// Ignores the numbers and causes that later releases may add.
+    #[must_use]
+    pub fn decode(numbers: &[u64]) -> Option<Self> {
+        let [can_read, is_busy, wal, store, cause] = *numbers.first_chunk()?;
+        Some(Self {
+            can_read: can_read != 0,
+            is_busy: is_busy != 0,
+            wal: Duration::from_millis(wal),
+            store: Duration::from_millis(store),
+            cause: Cause::ALL.into_iter().find(|known| *known as u64 + 1 == cause),
+        })
+    }
+}
+
+/// The result of polling a peer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Response {
+    Report(Report),
+    /// etcd, or an earlier detcd.
+    Unsupported,
+    /// It refuses connections or is starting, so it is no part of a quorum.
+    Down,
+    /// It may be running behind a partition.
+    Silent,
+}
