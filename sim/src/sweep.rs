@@ -57,6 +57,7 @@ pub fn scenario(separate_wal_dir: bool) -> Options {
             quota_bytes: 0,
             overlay_max: OverlayLimits::default(),
             retention_seconds: 0,
+            has_default_memory: false,
         },
         load: Load {
             clients: 1,

@@ -62,6 +62,8 @@ fn scenario(seed: u64) -> Options {
     (options.kind, options.seed) = (Kind::Cluster, seed);
     options.features = Features::preset(options.kind, options.seed);
     options.member.segment_bytes = SEGMENT_BYTES;
+    // With a Raft log of 4 KiB, a slow follower falls far behind, and the next quorum must wait for it.
+    options.member.has_default_memory = true;
     options.load.weights = Weights { put: 1, range: 0, stream: 0, delete: 0, txn: 0, hash: 0, compact: 0 };
     (options.load.clients, options.load.rate, options.load.timeout_millis) = (CLIENTS, RATE, TIMEOUT_MILLIS);
     let members = pick(&mut Entropy::seeded(seed), &[3, 3, 4, 5]);

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use detcd_core::integrity::RepairLimit;
+use detcd_core::memory::Shares;
 use detcd_io::boot::execute::{BootConfig, BootError, Booted};
 use detcd_io::boot::options::Recovery;
 use detcd_io::entropy::Entropy;
@@ -204,7 +205,7 @@ fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, Vec
 const QUORUM_WAIT: Duration = Duration::from_secs(5);
 
 /// The Raft log's share of the memory budget, drawn at each start. The small ones make apply and followers read from
-/// the WAL.
+/// the WAL. A run with the default shares keeps them.
 const RAFT_LOG_SHARES: [Option<usize>; 4] = [None, None, Some(4 << 10), Some(32 << 10)];
 
 /// Runs one incarnation of the member, and returns how it ended.
@@ -215,7 +216,9 @@ pub(crate) async fn run_incarnation(
     params: IncarnationParams,
 ) -> MemberEvent {
     let IncarnationParams { seed, corruption, wall_millis, setup, node, event_sender } = params;
-    if let Some(share) = pick(&mut rng_for(seed, "raftlog"), &RAFT_LOG_SHARES) {
+    if let Some(share) = pick(&mut rng_for(seed, "raftlog"), &RAFT_LOG_SHARES)
+        && config.limits.memory != Shares::default()
+    {
         config.limits.memory = config.limits.memory.with(Consumer::RaftLog, share);
     }
     let node_config = setup.node_config.as_ref();

@@ -113,6 +113,8 @@ pub struct MemberOptions {
     pub overlay_max: OverlayLimits,
     /// Retention of the leader's periodic auto-compaction. Zero disables it.
     pub retention_seconds: u64,
+    /// Otherwise, the memory shares are drawn, and some are tiny.
+    pub has_default_memory: bool,
 }
 
 /// Limits on the work that a task does before it yields.
@@ -331,6 +333,9 @@ impl Options {
     /// fail.
     #[must_use]
     pub fn memory_shares(&self) -> Shares {
+        if self.member.has_default_memory {
+            return Shares::default();
+        }
         let mut rng = rng_for(self.seed, "memory");
         let limits = self.watch.limits;
         let ample = 4 * limits.outbox.bytes.max(limits.chunk.bytes);
@@ -432,6 +437,7 @@ impl MemberOptions {
             quota_bytes: 0,
             overlay_max: OverlayLimits::default(),
             retention_seconds: 0,
+            has_default_memory: false,
         }
     }
 }

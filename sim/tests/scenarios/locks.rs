@@ -12,6 +12,7 @@ use pb::compare::TargetUnion;
 #[test]
 fn lock_passes_between_holders() {
     let seeds = (1..).filter(|seed| Options::draw(Kind::Services, *seed).lock_clients > 0);
+    let mut total = 0;
     for seed in seeds.take(3) {
         let (trace, recorder) = (Trace::new(TraceOutput::Discard), Recorder::default());
         let verdict = run_into(&Options::draw(Kind::Services, seed), None, &trace, &recorder);
@@ -19,8 +20,11 @@ fn lock_passes_between_holders() {
         let history = recorder.history();
         let holders: BTreeSet<i64> =
             history.operations.iter().filter_map(locks::guarded_write).map(|write| write.1.0).collect();
-        assert!(holders.len() > 10, "services run {seed}: the lock had {} holders that wrote", holders.len());
+        assert!(holders.len() > 1, "services run {seed}: the lock had {} holders that wrote", holders.len());
+        total += holders.len();
     }
+    // Faults can take the quorum for most of one run.
+    assert!(total > 30, "the lock had {total} holders that wrote");
 }
 
 /// A write at `revision`, guarded by a lock key that was created at `lock_revision`.
