@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use detcd_core::health::Vitals;
+use detcd_core::health::monitor::Handover;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{EntryKind, Refusal};
 use detcd_core::reply::{Rejected, Reply};
@@ -65,6 +67,11 @@ pub enum Request {
         responder: oneshot::Sender<Result<ReadTimes, ProposeError>>,
     },
     Restore(Restore),
+    Vitals {
+        responder: oneshot::Sender<Vitals>,
+    },
+    /// Give up leadership without a transfer.
+    StepDown,
 }
 
 /// Replaces the corrupt value of a row in table `key`, and resumes an apply that waits for it.
@@ -355,7 +362,7 @@ impl DriverHandle {
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Like [`Self::read_barrier`], but uses the urgent queue and waits if that is full. Only for leases.
+    /// Like [`Self::read_barrier`], but uses the urgent queue and waits if that is full. Not for clients.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -373,6 +380,21 @@ impl DriverHandle {
         let (responder, response) = oneshot::channel();
         self.urgent.send(Request::ConfirmLeadership { term, responder }).await.map_err(|_| ProposeError::Stopped)?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
+    }
+
+    /// Samples the driver's state. `None` once it has exited.
+    pub async fn vitals(&self) -> Option<Vitals> {
+        let (responder, response) = oneshot::channel();
+        self.urgent.send(Request::Vitals { responder }).await.ok()?;
+        response.await.ok()
+    }
+
+    /// Uses the urgent queue, because other requests may wait for the disk. If it is full, the monitor tries again.
+    pub fn give_up_leadership(&self, handover: Handover) {
+        self.try_send_urgent(match handover {
+            Handover::Transfer(to) => Request::Transfer { to },
+            Handover::StepDown => Request::StepDown,
+        });
     }
 
     /// Sends a request to the urgent queue without waiting. Returns whether it was queued. The caller polls for the

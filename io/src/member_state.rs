@@ -29,6 +29,8 @@ pub struct MemberState {
     pub proposals_pending: AtomicU64,
     /// Set after a start with automatic membership, until the running peers have dialed this member.
     pub awaits_peers: AtomicBool,
+    /// Set by the health monitor while other members should campaign first.
+    pub avoids_leadership: AtomicBool,
     /// Set while an `InstallGuard` exists.
     pub(crate) is_installing: AtomicBool,
 }

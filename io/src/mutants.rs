@@ -33,6 +33,12 @@ pub enum Mutant {
     WalRepairWithoutBarrier,
     /// The data of a removed member is deleted.
     SetAsideDataDeleted,
+    /// Apply waits for the local sync.
+    ApplyWaitsForSync,
+    /// The store commits entries that the WAL has not synced.
+    StoreAheadOfWal,
+    /// A write that was proposed gets an error that clients retry.
+    TimeoutRetryable,
     /// An fsync error is ignored.
     SyncErrorIgnored,
     /// A failed fsync is retried, although the kernel has marked the pages clean.

@@ -26,7 +26,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_common::status::Refused;
+use detcd_common::status::{Refused, SINGLE_ENDPOINT_KEY};
 use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
 use futures_util::future::select_all;
@@ -175,7 +175,7 @@ impl Client {
     }
 
     fn should_try_another_member(&self, error: &CallError) -> bool {
-        error.is_refused(Refused::Learner) && self.endpoints.len() > 1
+        error.is_refused(Refused::Learner) && self.endpoints.len() > 1 || error.is_refused(Refused::Diverted)
     }
 
     async fn attempt(&self, path: &'static str, message: Bytes) -> Result<Bytes, CallError> {
@@ -194,6 +194,9 @@ impl Client {
     async fn open(&self, path: &'static str, mut request: Request<Messages>) -> Result<Streaming<Bytes>, CallError> {
         let connection = Box::pin(self.connection()).await;
         request.metadata_mut().insert("client-api-version", MetadataValue::from_static("3.7"));
+        if self.endpoints.len() == 1 {
+            request.metadata_mut().insert(SINGLE_ENDPOINT_KEY, MetadataValue::from_static("true"));
+        }
         if let Some(token) = self.token.borrow().as_ref().filter(|_| path != pb::AuthenticateRequest::PATH) {
             let token =
                 token.parse().map_err(|_| Status::invalid_argument("the token contains a control character"))?;

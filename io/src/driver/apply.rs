@@ -88,7 +88,8 @@ impl<B: Backend> Driver<B> {
         if self.should_retain_for_snapshot() {
             retained = retained.max(limits::SNAPSHOT_RETAINED_ENTRIES_MAX);
         }
-        if let Some(upto) = trim::next_trim_index(self.durability.trimmed, applied, retained) {
+        if let Some(upto) = trim::next_trim_index(self.durability.trimmed, applied.min(self.raft.persisted()), retained)
+        {
             self.durability.trimmed = upto;
             self.step(Input::Trimmed { upto });
         }

@@ -2,7 +2,7 @@
 //!
 //! Crash safety depends on this order:
 //!
-//! 1. An entry is durable in the WAL before it is applied (Raft ensures this), so no batch is ahead of the WAL.
+//! 1. A batch is committed only after its entries are durable in the WAL. They may be applied in memory before.
 //! 2. A snapshot record is written only after the store is durable at its index.
 //! 3. WAL segments are released only after that record is durable.
 
@@ -25,7 +25,7 @@ use crate::mutants::mutated;
 use crate::snap::{self, Snapshot};
 use crate::store::Store;
 use crate::store::backend::{Backend, Size};
-use crate::store::batch::Applied;
+use crate::store::batch::{Applied, Batch};
 use crate::wal::{self, DiskSpace, SnapshotRecord};
 use crate::workers::apply::ApplyBudget;
 use crate::workers::commit::{Completion, Job};
@@ -35,7 +35,7 @@ use crate::workers::defragment;
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a graceful shutdown waits for the final commit.
-const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A start reads the WAL from its newest snapshot record, and older segments are purged. Large values therefore force a
 /// snapshot after this many bytes for each entry of `--snapshot-count`, but no more often than once per WAL segment.
@@ -73,6 +73,8 @@ pub(super) struct Durability<B> {
     batching: Batching,
     /// The applied index of the last batch. Entries that change no row advance it only on demand.
     sealed: Index,
+    /// The sealed batch, while it waits for the WAL.
+    unsynced_batch: Option<Arc<Batch>>,
     space: Space,
     flushes: Flushes,
     snapshots: LogSnapshots,
@@ -109,6 +111,7 @@ struct Flushes {
     open: Vec<oneshot::Sender<()>>,
     /// Waiting for the batch that is being committed.
     sealed: Vec<oneshot::Sender<()>>,
+    is_committing: bool,
 }
 
 /// The state of periodic Raft log snapshots.
@@ -167,6 +170,7 @@ impl<B: Backend> Durability<B> {
             retained: None,
             batching: Batching::Idle,
             sealed: durable.index,
+            unsynced_batch: None,
             space: Space::default(),
             flushes: Flushes::default(),
             snapshots: LogSnapshots {
@@ -192,14 +196,19 @@ impl<B: Backend> Durability<B> {
         self.outgoing.cuts |= self.snapshots.force_at.is_none();
     }
 
-    /// Whether the WAL writer is keeping up, so that new requests may be accepted.
-    pub(super) fn accepts_proposals(&self) -> bool {
-        !self.has_urgent_writes()
+    /// Whether the WAL writer is keeping up, or the quorum commits without it. The log's memory limit still applies.
+    pub(super) fn accepts_proposals(&self, raft: &Raft) -> bool {
+        raft.persisted() < raft.commit() || !self.has_urgent_writes()
+    }
+
+    /// Whether the committer has a batch.
+    pub(super) const fn is_committing(&self) -> bool {
+        self.flushes.is_committing
     }
 
     /// Whether the queued writes justify waking the WAL writer. A commit index update alone does not: a crash may lose
     /// it anyway, so it waits for the next write that needs an fsync.
-    fn has_urgent_writes(&self) -> bool {
+    pub(super) fn has_urgent_writes(&self) -> bool {
         let wal::Batch { writes, snapshot, cuts } = &self.outgoing;
         *cuts
             || snapshot.is_some()
@@ -342,7 +351,7 @@ impl<B: Backend> Durability<B> {
         match completion {
             Some(Completion::Committed { applied, size }) => {
                 self.retire_committed_batch(size);
-                self.snapshots.durable = applied;
+                (self.snapshots.durable, self.flushes.is_committing) = (applied, false);
                 for responder in self.flushes.sealed.drain(..) {
                     let _ = responder.send(());
                 }
@@ -398,7 +407,17 @@ impl<B: Backend> Durability<B> {
                 self.maybe_snapshot(self.snapshots.durable)?;
             }
         }
-        self.seal_if_due(raft, now)
+        self.seal_if_due(raft, now)?;
+        self.commit_if_synced(raft.persisted())
+    }
+
+    pub(super) fn commit_if_synced(&mut self, mut persisted: Index) -> Result<(), Fault> {
+        if mutated!(StoreAheadOfWal) {
+            persisted = self.sealed;
+        }
+        let Some(batch) = self.unsynced_batch.take_if(|batch| batch.applied.index <= persisted) else { return Ok(()) };
+        self.flushes.is_committing = true;
+        self.submit_job(Job::Commit(batch))
     }
 
     fn seal_if_due(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
@@ -438,7 +457,7 @@ impl<B: Backend> Durability<B> {
             if mutated!(OverlayDroppedAtSeal) {
                 self.store.retire(self.store.size());
             }
-            self.submit_job(Job::Commit(batch))?;
+            self.unsynced_batch = Some(batch);
         }
         Ok(())
     }

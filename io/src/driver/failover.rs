@@ -29,6 +29,9 @@ impl<B: Backend> Driver<B> {
         if self.is_halted() {
             return self.timers.failover.cancel();
         }
+        if self.avoids_leadership() {
+            self.timers.failover.abstain();
+        }
         self.observer.on_step();
         self.timers.failover.poll(&mut self.raft, now - self.timers.epoch, &mut self.effects);
     }

@@ -24,17 +24,19 @@ mod observer;
 mod peers;
 mod pending_requests;
 mod requests;
+mod shutdown;
 mod snapshots;
 mod timers;
 mod transfer;
 mod trim;
+mod vitals;
 mod wait;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
-use detcd_core::raft::{Effects, Input, Raft};
+use detcd_core::raft::{Effects, Input, Raft, Timer};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::limits;
@@ -235,7 +237,7 @@ impl<B: Backend> Driver<B> {
             self.queues.log.request_missing(&self.raft)?;
             match self.wait().await {
                 Wake::Stop if self.is_halted() => return Ok(ExitReason::Stopped),
-                Wake::Stop => return self.durability.finish().await.map(|()| ExitReason::Stopped),
+                Wake::Stop => return self.finish().await.map(|()| ExitReason::Stopped),
                 Wake::Request(request) => self.durability.first_request = Some(request),
                 Wake::Deadline | Wake::WalBatchSent => {}
                 Wake::Peer(incoming) => self.on_incoming(incoming)?,
@@ -248,7 +250,7 @@ impl<B: Backend> Driver<B> {
             }
             let mut now = Instant::now();
             if self.removal_deadline().is_some_and(|due| due <= now) {
-                return self.durability.finish().await.map(|()| ExitReason::Removed);
+                return self.finish().await.map(|()| ExitReason::Removed);
             }
             self.drain_inbox()?;
             self.drain_requests(urgent, now);
@@ -268,6 +270,7 @@ impl<B: Backend> Driver<B> {
             self.durability.dispatch(&self.raft, now)?;
             self.check_invariants();
             self.publish_state();
+            self.track_disks(now);
         }
     }
 
@@ -290,6 +293,9 @@ impl<B: Backend> Driver<B> {
             Some(Completion::ValueCorrupt(fault)) => self.handle.state().store_health().on_read_error(&fault),
             Some(Completion::ValueRestored) => self.applier.resume(),
             completion => {
+                if matches!(completion, Some(Completion::Committed { .. })) {
+                    self.timers.meters.store.finish(self.timers.epoch.elapsed());
+                }
                 let result = self.durability.on_completion(completion);
                 self.halt_on_corruption(result)?;
             }
@@ -302,6 +308,7 @@ impl<B: Backend> Driver<B> {
             self.durability.retained = self.oldest_needed();
         }
         if let Some(writes) = self.durability.on_report(report)? {
+            self.timers.meters.wal.finish(self.timers.epoch.elapsed());
             self.step(Input::Persisted { writes });
         }
         Ok(())
@@ -310,7 +317,7 @@ impl<B: Backend> Driver<B> {
     fn fire_timers(&mut self, now: Instant) {
         self.poll_failover(now);
         while let Some(timer) = self.timers.pop_expired(now) {
-            if !self.ignores_timer(timer) {
+            if !(self.ignores_timer(timer) || timer == Timer::Election && self.skip_campaign()) {
                 self.step(Input::Expired(timer));
             }
         }

@@ -56,6 +56,14 @@ impl PendingRequests {
         self.proposals.len()
     }
 
+    pub(super) fn has_confirmed_reads(&self) -> bool {
+        !self.confirmed_reads.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.proposals.is_empty() && self.in_flight.is_empty() && self.confirmed_reads.is_empty()
+    }
+
     pub(super) fn add_proposal(&mut self, ticket: Ticket, responder: Responder<Applied>, now: Instant) {
         self.proposals.insert(ticket, (responder, now));
     }
@@ -168,9 +176,10 @@ impl PendingRequests {
         });
     }
 
-    /// Drops cancelled proposals, so that the map is bounded by the number of waiting callers.
+    /// Drops cancelled requests, so that their number is bounded by the number of waiting callers.
     pub(super) fn remove_cancelled(&mut self) {
         self.proposals.retain(|_, (responder, _)| !responder.is_closed());
+        self.confirmed_reads.retain(|(_, _, reads)| reads.iter().any(|read| !read.responder.is_closed()));
     }
 }
 

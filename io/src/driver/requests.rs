@@ -23,7 +23,7 @@ impl<B: Backend> Driver<B> {
             let Some(request) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
             self.on_request(request, limits::UNAPPLIED_URGENT_MAX, now);
         }
-        if self.durability.accepts_proposals() {
+        if self.durability.accepts_proposals(&self.raft) {
             for _ in 0..limits::REQUESTS_PER_STEP {
                 let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {
                     break;
@@ -64,6 +64,9 @@ impl<B: Backend> Driver<B> {
             Request::ConfirmLeadership { term, responder } => self.pending.add_read(responder, Some(term), now),
             Request::Progress { member, responder } => drop(responder.send(self.progress(member))),
             Request::Transfer { to } => self.step(Input::transfer_leader(to)),
+            Request::Vitals { responder } => drop(responder.send(self.vitals(now))),
+            Request::StepDown if self.raft.is_leader() => self.yield_leadership(),
+            Request::StepDown => {}
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
             Request::Restore(restore) => drop(self.durability.workers.jobs.try_send(Job::Restore(restore))),
             Request::Flush { responder } => self.durability.flush(responder),

@@ -8,6 +8,7 @@ use detcd_core::raft::failover::Failover;
 use detcd_core::raft::{Delay, Timer};
 
 use super::idle::IdleDetector;
+use super::vitals::Meters;
 use crate::clock::{DeadlineTimer, Instant};
 use crate::entropy::Entropy;
 
@@ -23,7 +24,8 @@ pub(super) struct Timers {
     interval: Duration,
     pub(super) idle: IdleDetector,
     pub(super) failover: Failover,
-    /// The origin of the times in `failover`.
+    pub(super) meters: Meters,
+    /// The origin of the times in `failover` and `meters`.
     pub(super) epoch: Instant,
     /// Wakes the driver at its earliest deadline.
     pub(super) wakeup: DeadlineTimer,
@@ -41,6 +43,7 @@ impl Timers {
             interval: tick,
             idle,
             failover: Failover::new(tick),
+            meters: Meters::default(),
             epoch: Instant::now(),
             wakeup: DeadlineTimer::default(),
         }

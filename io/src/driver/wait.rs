@@ -76,7 +76,8 @@ impl<B: Backend> Driver<B> {
             self.removal_deadline(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
-        let accepts_proposals = self.durability.accepts_proposals();
+        let accepts_proposals = self.durability.accepts_proposals(&self.raft);
+        let has_writes = self.durability.has_urgent_writes();
         let has_capacity = self.log_has_capacity();
         let Queues { requests, urgent, stop, log } = &mut self.queues;
         let workers = &mut self.durability.workers;
@@ -94,7 +95,7 @@ impl<B: Backend> Driver<B> {
             result = log.read_result() => Wake::EntriesRead(result),
             Some(event) = workers.snapshot_workers.events.recv() => Wake::Snapshot(event),
             request = requests.recv(), if accepts_proposals && admits_requests => request.map_or(Wake::Stop, Wake::Request),
-            () = send_wal_batch(&workers.wal, &mut self.durability.outgoing), if !accepts_proposals => Wake::WalBatchSent,
+            () = send_wal_batch(&workers.wal, &mut self.durability.outgoing), if has_writes => Wake::WalBatchSent,
             () = self.timers.wakeup.until(deadline) => Wake::Deadline,
         };
         if matches!(wake, Wake::Request(_)) && BUSY_PROPOSALS <= self.pending.proposals() {
@@ -105,7 +106,7 @@ impl<B: Backend> Driver<B> {
 }
 
 /// Waits for capacity in the WAL writer's queue and sends the pending writes.
-async fn send_wal_batch(sender: &mpsc::Sender<wal::Batch>, outgoing: &mut wal::Batch) {
+pub(super) async fn send_wal_batch(sender: &mpsc::Sender<wal::Batch>, outgoing: &mut wal::Batch) {
     // A closed queue is detected by the next receive of a report.
     if let Ok(permit) = sender.reserve().await {
         permit.send(std::mem::take(outgoing));

@@ -5,7 +5,7 @@
 //! connections down. Heartbeats, votes and acknowledgements overtake them.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use detcd_core::raft::Message;
@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, mpsc};
 
 use super::Incoming;
 use super::limits::{self, ByteLimits};
+use crate::clock::Instant;
 use crate::memory::{Charge, Consumer, MemoryBudget};
 
 /// Messages without entries up to this size are bounded by their number alone, so they never wait behind entries.
@@ -26,6 +27,7 @@ pub struct Inbox {
     bytes: Arc<Semaphore>,
     bytes_max: usize,
     memory: MemoryBudget,
+    partial_frame_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// The driver's end of the inbox.
@@ -34,6 +36,7 @@ pub struct InboxReceiver {
     receiver: mpsc::Receiver<Queued>,
     admits_entries: bool,
     deferred: VecDeque<Queued>,
+    partial_frame_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// A queued event, and the byte permits that it holds until it is received.
@@ -58,8 +61,15 @@ pub fn inbox() -> (Inbox, InboxReceiver) {
 pub fn inbox_with_budget(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
     let (sender, receiver) = mpsc::channel(limits::INBOX_MESSAGES_MAX);
     let bytes_max = ByteLimits::of(&memory).inbox;
-    let inbox = Inbox { sender, bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max, memory };
-    (inbox, InboxReceiver { receiver, admits_entries: true, deferred: VecDeque::new() })
+    let inbox = Inbox {
+        sender,
+        bytes: Arc::new(Semaphore::new(bytes_max)),
+        bytes_max,
+        memory,
+        partial_frame_at: Arc::default(),
+    };
+    let partial_frame_at = Arc::clone(&inbox.partial_frame_at);
+    (inbox, InboxReceiver { receiver, admits_entries: true, deferred: VecDeque::new(), partial_frame_at })
 }
 
 impl Inbox {
@@ -104,6 +114,10 @@ impl Inbox {
         Some((u32::try_from(size.min(self.bytes_max)).expect("the inbox holds less than 4 GiB"), charge))
     }
 
+    pub(super) fn on_partial_frame(&self) {
+        *self.partial_frame_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
     /// The budget that it is charged to.
     #[must_use]
     pub const fn memory(&self) -> &MemoryBudget {
@@ -123,6 +137,11 @@ impl Inbox {
 }
 
 impl InboxReceiver {
+    /// When a part of a message last arrived. That tells a thin link from one that drops large packets.
+    pub(crate) fn last_partial_frame(&self) -> Option<Instant> {
+        *self.partial_frame_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Sets whether appends and proposals are returned or deferred.
     pub const fn admit_entries(&mut self, admits: bool) {
         self.admits_entries = admits;

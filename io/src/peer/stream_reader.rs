@@ -15,6 +15,9 @@ use super::{Inbox, Incoming};
 use crate::marks::Mark;
 use crate::memory::Consumer;
 
+/// Less than the smallest full TCP segment.
+const LARGE_FRAME_BYTES: usize = 500;
+
 /// The receiving end of a connection, which the host supplies.
 pub trait ByteStream {
     /// The next bytes, split anywhere, or `None` at the end of the stream.
@@ -51,7 +54,9 @@ impl StreamReader {
             let Some(bytes) = chunk? else { return Ok(()) };
             decoder.feed(&bytes);
             let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+            let mut has_frame = false;
             while let Some(received) = decoder.read().map_err(malformed)? {
+                has_frame = true;
                 match received.accept_from(self.remote, self.local) {
                     Ok(None) => stream.on_frame(None),
                     Ok(Some(message)) => {
@@ -62,6 +67,10 @@ impl StreamReader {
                     }
                     Err(reason) => tracing::debug!("remote-peer-id" = %self.remote, %reason, "dropped Raft message"),
                 }
+            }
+            // A packet boundary can also split a heartbeat.
+            if !has_frame && LARGE_FRAME_BYTES <= bytes.len() {
+                inbox.on_partial_frame();
             }
         }
     }

@@ -8,6 +8,9 @@ use detcd_core::reply::Rejected;
 use detcd_io::handle::ProposeError;
 use tonic::{Code, Status};
 
+/// Request metadata with which a client avoids [`Refused::Diverted`].
+pub const SINGLE_ENDPOINT_KEY: &str = "detcd-single-endpoint";
+
 /// An error that this member decides locally, as opposed to a rejection by the replicated state machine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Refused {
@@ -23,6 +26,8 @@ pub enum Refused {
     TimeoutConnectionLost,
     /// A proposal found no leader within the request timeout.
     DeadlineExceeded,
+    /// A sick member has not started the request. etcd's Go client retries this text even for writes.
+    Diverted,
     /// The `client-api-version` metadata is not valid text.
     ClientApiVersion,
     /// The member is stopping.
@@ -132,6 +137,7 @@ pub const fn refused(reason: Refused) -> (Code, &'static str) {
             (Code::Unavailable, "etcdserver: request timed out, possibly due to connection lost")
         }
         Refused::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded"),
+        Refused::Diverted => (Code::Unavailable, "there is no connection available"),
         Refused::ClientApiVersion => (Code::InvalidArgument, "etcdserver: invalid client api version"),
         Refused::Stopped => (Code::Unavailable, "etcdserver: server stopped"),
         Refused::WatchCanceled => (Code::Cancelled, "etcdserver: watch canceled"),

@@ -23,7 +23,7 @@ use detcd_io::store::backend::Backend;
 use detcd_services::admission::prefix_quota;
 use detcd_services::auto_cluster;
 use detcd_services::cluster::membership::Members;
-use detcd_services::cluster::{election, publish};
+use detcd_services::cluster::{election, health, publish};
 use detcd_services::config::{Config, Data, Features};
 use detcd_services::context::ServerContext;
 use detcd_services::corruption::alarm::raise_alarm;
@@ -122,6 +122,7 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     task::spawn(snapshot_sender.run());
     task::spawn(fanout.run());
     task::spawn(restore_values::run(parts.member.clone()));
+    task::spawn(health::run(parts.member.clone()));
     // Exits by itself once the driver has stopped.
     task::spawn(lessor.run());
     let engine = Engine { driver, faults: parts.faults, stop: parts.stop };

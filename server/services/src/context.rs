@@ -34,6 +34,7 @@ use crate::fanout::handle::FanoutHandle;
 use crate::peers::forward::{ForwardFuture, MemberClient};
 use crate::peers::renewals::RenewalQueues;
 use crate::request::caller::{Administrator, Caller};
+use crate::request::diversion::Diverter;
 use crate::request::header;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::stats::counters::ServiceCounters;
@@ -67,6 +68,12 @@ pub struct RequestLimits {
     pub prioritize_revokes: bool,
     /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
     pub stop_grpc_on_defrag: bool,
+}
+
+impl RequestLimits {
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.failover_timeout / 2
+    }
 }
 
 /// Handles to the store's maintenance workers.
@@ -163,6 +170,7 @@ struct Inner<B> {
     counters: ServiceCounters,
     reply_budget: ReplyBudget,
     admission: Admission,
+    diverter: Arc<Diverter>,
     renewals: RenewalQueues,
     backup_status: watch::Sender<Option<BackupStatus>>,
     fanout: FanoutHandle,
@@ -193,6 +201,7 @@ impl<B: Backend> ServerContext<B> {
                 counters,
                 reply_budget,
                 admission: Admission::default(),
+                diverter: Arc::new(Diverter::new(limits.timeout, limits.election_timeout())),
                 renewals: RenewalQueues::default(),
                 backup_status: watch::Sender::new(None),
                 fanout,
@@ -227,6 +236,11 @@ impl<B: Backend> ServerContext<B> {
 
     pub(crate) fn admission(&self) -> &Admission {
         &self.inner.admission
+    }
+
+    #[must_use]
+    pub fn diverter(&self) -> &Arc<Diverter> {
+        &self.inner.diverter
     }
 
     pub(crate) fn renewals(&self) -> &RenewalQueues {
@@ -329,6 +343,12 @@ impl<B: Backend> ServerContext<B> {
             return Err(Refused::Learner.into());
         }
         self.check_metadata_allow_learner(request)
+    }
+
+    /// Like [`Self::check_metadata`], for a request that needs the quorum. A sick member may refuse it.
+    pub(crate) async fn admit<T: prost::Message>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        self.inner.diverter.admit(request).await?;
+        self.check_metadata(request)
     }
 
     /// The metadata checks for requests that a learner also serves, such as status and serializable reads.

@@ -13,6 +13,7 @@ use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::handle::{Applied, ProposeError, WhenFull};
 use detcd_io::member_state::MemberState;
+use detcd_io::mutants::mutated;
 use detcd_io::stats::ops::Op;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
@@ -137,7 +138,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let leaderless = AtomicBool::new(false);
         let proposal = async {
             loop {
-                self.wait_for_leader(&leaderless).await;
+                wait_for_leader(&leaderless, || self.lacks_leader()).await;
                 let propose = || self.member.driver().propose_change(ticket, payload.clone());
                 match overload::retry(WhenFull::Wait, propose).await {
                     // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
@@ -161,6 +162,10 @@ impl<'a, B: Backend> Proposer<'a, B> {
     ) -> Result<Applied, Status> {
         let mut pending = PendingProposal::new(self.member.driver().state(), self.member.counters());
         let started = Instant::now();
+        if mutated!(TimeoutRetryable) {
+            let result = tokio::time::timeout(self.member.limits().election_timeout() / 2, proposal).await;
+            return result.map_err(|_| Refused::DeadlineExceeded)?.map_err(status::from_propose_error);
+        }
         let timeout_result = tokio::time::timeout(self.member.limits().timeout, proposal).await;
         let result = match timeout_result {
             Ok(Ok(applied)) => Ok(applied),
@@ -195,15 +200,8 @@ impl<'a, B: Backend> Proposer<'a, B> {
         if is_disconnected { Refused::TimeoutConnectionLost } else { Refused::Timeout }
     }
 
-    /// Clients retry the error of a `leaderless` proposal, so the flag must be clear while the driver may accept it.
-    async fn wait_for_leader(&self, leaderless: &AtomicBool) {
-        let driver = self.member.driver();
-        let mut backoff = FIRST_LEADER_POLL;
-        while leaderless.load(Ordering::Relaxed) && driver.state().leader().is_none() && !driver.is_closed() {
-            tokio::time::sleep(backoff).await;
-            backoff = (2 * backoff).min(LEADER_POLL);
-        }
-        leaderless.store(false, Ordering::Relaxed);
+    fn lacks_leader(&self) -> bool {
+        self.member.driver().state().leader().is_none() && !self.member.driver().is_closed()
     }
 
     /// Proposes, retrying until a leader accepts proposals. `leaderless` is set while the request waits for one.
@@ -218,7 +216,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let driver = self.member.driver();
         let mut backoff = FIRST_LEADER_POLL;
         loop {
-            self.wait_for_leader(leaderless).await;
+            wait_for_leader(leaderless, || self.lacks_leader()).await;
             let result = match is_urgent {
                 true => driver.propose_urgently(ticket, payload.clone(), None).await,
                 false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
@@ -232,6 +230,32 @@ impl<'a, B: Backend> Proposer<'a, B> {
                 }
                 result => return result,
             }
+        }
+    }
+}
+
+/// Clients retry the error of a `leaderless` proposal, so the flag must be clear while the driver may accept it.
+async fn wait_for_leader(leaderless: &AtomicBool, lacks_leader: impl Fn() -> bool) {
+    let mut backoff = FIRST_LEADER_POLL;
+    while leaderless.load(Ordering::Relaxed) && lacks_leader() {
+        tokio::time::sleep(backoff).await;
+        backoff = (2 * backoff).min(LEADER_POLL);
+    }
+    leaderless.store(false, Ordering::Relaxed);
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn proposal_is_retryable_only_while_it_is_withheld_from_the_driver() {
+        for (was_refused, lacks_leader) in [(false, false), (false, true), (true, false), (true, true)] {
+            let leaderless = AtomicBool::new(was_refused);
+            let is_withheld = wait_for_leader(&leaderless, || lacks_leader).now_or_never().is_none();
+            assert_eq!([leaderless.into_inner(), is_withheld], [was_refused && lacks_leader; 2]);
         }
     }
 }

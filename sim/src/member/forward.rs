@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::backup::status::PeerReport;
+use detcd_core::health;
 use detcd_core::ids::{Index, LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_io::store::metadata_digest::MetadataDigest;
@@ -105,6 +106,24 @@ impl MemberClient for SimForward {
 
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool> {
         self.call(&urls, |member| async move { Ok(member.maintenance().is_defragmenting()) })
+    }
+
+    fn health(&self, urls: Vec<String>, padding: usize) -> ForwardFuture<health::Response> {
+        let slot = urls.iter().find_map(|url| self.net.slot_of(url));
+        let is_dropped = slot.is_some_and(|slot| self.net.drops((self.slot, slot), padding));
+        if slot.is_some_and(|slot| self.net.refuses(self.slot, slot)) {
+            return Box::pin(std::future::ready(Ok(health::Response::Down)));
+        }
+        let report =
+            self.call(&urls, |member| async move { Ok(detcd_services::cluster::health::report(&member).await) });
+        Box::pin(async move {
+            let (Ok(report), false) = (report.await, is_dropped) else {
+                // A lost packet shows only as a timeout.
+                tokio::time::sleep(CALL_TIMEOUT).await;
+                return Err(ForwardError::Retry);
+            };
+            Ok(health::Response::Report(report))
+        })
     }
 
     fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<PeerReport>> {

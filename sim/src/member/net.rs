@@ -57,6 +57,7 @@ const LOSS_REPORT_CHANCE: u64 = 300;
 const BATCH_WINDOW: Duration = Duration::from_millis(1);
 /// Longer than the read timeout of a stream.
 const STALL_MILLIS_MAX: u64 = 7_000;
+const NARROW_BYTES_MAX: usize = 300;
 /// When the delivery task polls an empty queue.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,6 +76,8 @@ struct Inner {
     rng: Entropy,
     sockets: Vec<Socket>,
     blocked_links: BTreeSet<(usize, usize)>,
+    /// The links that drop packets above [`NARROW_BYTES_MAX`].
+    narrow_links: BTreeSet<(usize, usize)>,
     /// Whether the blocked links refuse connections.
     is_partition_refusing: bool,
     silence_chance: u64,
@@ -184,6 +187,7 @@ impl Net {
             rng: rng_for(seed, "net"),
             sockets: (0..slot_count).map(|_| Socket::default()).collect(),
             blocked_links: BTreeSet::new(),
+            narrow_links: BTreeSet::new(),
             is_partition_refusing: false,
             silence_chance: SILENCE_CHANCE,
             stale_dns: BTreeMap::new(),
@@ -312,12 +316,22 @@ impl Net {
         inner.blocked_links = links.iter().copied().collect();
     }
 
+    /// Makes these directed links drop large packets, as with a wrong MTU. One of them blocks its stream.
+    pub(crate) fn narrow(&self, links: &[(usize, usize)]) {
+        self.lock().narrow_links = links.iter().copied().collect();
+    }
+
+    pub(crate) fn drops(&self, link: (usize, usize), bytes: usize) -> bool {
+        self.lock().drops(link, bytes)
+    }
+
     /// Unblocks all links.
     pub fn heal_partition(&self) {
         let mut inner = self.lock();
         inner.trace.log(|| "mended".to_owned());
         inner.trace.record_event(|| TraceEvent::Partition(Vec::new()));
         inner.blocked_links.clear();
+        inner.narrow_links.clear();
         inner.is_partition_refusing = false;
     }
 
@@ -355,7 +369,7 @@ impl Net {
         inner.sequence += 1;
         let crc = crc32c::crc32c(&bytes);
         let streamed = inner.stream(from.slot, to.id, message, SentMessage { number: inner.sequence, crc });
-        let outcome = streamed.unwrap_or_else(|| inner.draw_outcome((from.slot, to.slot)));
+        let outcome = streamed.unwrap_or_else(|| inner.draw_outcome((from.slot, to.slot), bytes.len()));
         let hash_inputs = [inner.sequence, from.slot as u64, to.slot as u64, outcome as u64, crc.into()];
         inner.trace.log_values(&hash_inputs, || {
             format!("{} -> {} {}: {outcome:?} {message}", from.slot, to.slot, hash_inputs[0])
@@ -451,6 +465,10 @@ impl Inner {
             self.links[from][to].stalled_until = now() + Duration::from_millis(self.rng.draw(1, STALL_MILLIS_MAX));
         }
         is_reset
+    }
+
+    fn drops(&self, link: (usize, usize), bytes: usize) -> bool {
+        self.blocked_links.contains(&link) || NARROW_BYTES_MAX < bytes && self.narrow_links.contains(&link)
     }
 
     fn draw_delay(&mut self) -> Duration {

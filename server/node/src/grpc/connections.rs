@@ -9,11 +9,13 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::header::DATE;
 use axum::http::{HeaderValue, Request, Response, Version};
+use detcd_io::clock::Instant;
 use detcd_io::limits::BUSY_CONNECTION_STREAMS;
 use detcd_io::memory::MemoryBudget;
 use detcd_io::memory::process::Reservation;
 use detcd_services::config::Keepalive;
 use detcd_services::request::certificate::ClientCertificate;
+use detcd_services::request::diversion::{Diverter, Reconnect};
 use detcd_services::request::overload::BusyConnection;
 use futures_util::TryFutureExt as _;
 use futures_util::future::Either;
@@ -50,6 +52,9 @@ const PENDING_RESET_STREAMS_MAX: usize = 4_096;
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// The TLS and HTTP/2 buffers that a connection allocates on its first bytes. Thousands may do so at once.
 const BUFFERS_BYTES: usize = 32 << 10;
+
+/// A sick member closes no younger connection, which limits the rate of handshakes.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The protocols served on an address.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -88,6 +93,10 @@ pub(crate) struct Handlers {
 impl Handlers {
     pub(crate) fn http_only(http: Router) -> Self {
         Self { grpc: None, http, memory: MemoryBudget::new(detcd_core::memory::Shares::default()) }
+    }
+
+    fn active_diverter(&self) -> Option<&Diverter> {
+        self.grpc.as_ref()?.diverter.as_deref().filter(|diverter| diverter.is_active())
     }
 
     fn call(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
@@ -141,6 +150,10 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
     let _ = closed.wait_for(|closed| *closed).await;
 }
 
+async fn until_closed_or(closed: watch::Receiver<bool>, Reconnect(signal): Reconnect) {
+    futures_util::future::select(pin!(until_closed(closed)), pin!(signal.notified())).await;
+}
+
 fn connection_builder(
     new_streams: StartedStreams,
     config: ConnectionConfig,
@@ -173,8 +186,12 @@ async fn serve_connection(
     config: ConnectionConfig,
     closed: watch::Receiver<bool>,
 ) {
-    let mut shutdown = pin!(until_closed(closed));
+    let (reconnect, accepted_at) = (Reconnect::default(), Instant::now());
+    let mut shutdown = pin!(until_closed_or(closed, reconnect.clone()));
     let remote_address = accepted.remote_address;
+    if let Some(diverter) = handlers.active_diverter() {
+        tokio::time::sleep(diverter.handshake_delay(remote_address.ip())).await;
+    }
     let opened = tokio::select! {
         biased;
         () = &mut shutdown => return,
@@ -200,6 +217,9 @@ async fn serve_connection(
             request.extensions_mut().insert(BusyConnection);
         }
         request.extensions_mut().insert(remote_address);
+        if handlers.active_diverter().is_some() && RECONNECT_INTERVAL <= accepted_at.elapsed() {
+            request.extensions_mut().insert(reconnect.clone());
+        }
         if is_tls {
             request.extensions_mut().insert(OverTls);
         }

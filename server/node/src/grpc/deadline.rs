@@ -1,14 +1,9 @@
 //! Enforces the deadline that a gRPC client sets with `grpc-timeout`. A request that takes longer is cancelled.
-//!
-//! The format is defined in "gRPC over HTTP/2", section "Requests": up to eight digits and a unit.
-
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response};
-
-pub(crate) const HEADER: &str = "grpc-timeout";
-const DIGITS_MAX: usize = 8;
+pub(crate) use detcd_services::request::timeout::HEADER;
+use detcd_services::request::timeout::parse;
 
 /// Runs the handler within the client's timeout, or responds with `DeadlineExceeded`.
 pub(crate) async fn with_deadline(
@@ -26,26 +21,10 @@ pub(crate) async fn with_deadline(
     }
 }
 
-fn parse(text: &str) -> Option<Duration> {
-    let unit = text.chars().next_back()?;
-    let digits = text.strip_suffix(unit)?;
-    if digits.is_empty() || DIGITS_MAX < digits.len() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let count: u64 = digits.parse().ok()?;
-    match unit {
-        'H' => Some(Duration::from_secs(count * 3_600)),
-        'M' => Some(Duration::from_secs(count * 60)),
-        'S' => Some(Duration::from_secs(count)),
-        'm' => Some(Duration::from_millis(count)),
-        'u' => Some(Duration::from_micros(count)),
-        'n' => Some(Duration::from_nanos(count)),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// The `grpc-status` of a handler that takes two seconds, for the given `grpc-timeout` value.

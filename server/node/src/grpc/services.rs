@@ -14,6 +14,7 @@ use bytes::Bytes;
 use detcd_io::memory::MemoryBudget;
 use detcd_proto::etcdserverpb::RangeStreamResponse;
 use detcd_proto::etcdserverpb::kv_server::Kv;
+use detcd_services::request::diversion::Diverter;
 use detcd_services::request::header;
 use detcd_services::respond::chunked_reply::AcceptsChunks;
 use detcd_services::respond::reply_budget::SharedPermit;
@@ -42,6 +43,7 @@ pub(crate) struct GrpcServices {
     fast_path_kv: Option<Box<DynKv>>,
     rpcs: Arc<Rpcs>,
     admission: Admission,
+    pub(super) diverter: Option<Arc<Diverter>>,
 }
 
 struct RegisteredService {
@@ -64,12 +66,16 @@ impl GrpcServices {
     /// Creates an empty set of services that accepts messages of up to `receive_max` bytes.
     pub(crate) fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
         let admission = Admission { memory: MemoryBudget::default(), receive_max, txn_ops_max: usize::MAX };
-        Self { services: Vec::new(), fast_path_kv: None, rpcs, admission }
+        Self { services: Vec::new(), fast_path_kv: None, rpcs, admission, diverter: None }
     }
 
     /// Applies a member's memory budget and its `--max-txn-ops`.
     pub(crate) fn with_limits(self, memory: MemoryBudget, txn_ops_max: usize) -> Self {
         Self { admission: Admission { memory, txn_ops_max, ..self.admission }, ..self }
+    }
+
+    pub(crate) fn with_diverter(self, diverter: Arc<Diverter>) -> Self {
+        Self { diverter: Some(diverter), ..self }
     }
 
     /// The memory budget that requests are charged to.

@@ -27,6 +27,7 @@ use axum::middleware::{self, Next};
 use axum::routing::{any, get};
 use detcd_common::program::VERSION;
 use detcd_core::command::{AlarmKind, RangeRequest};
+use detcd_core::health::{Assessment, Cause, Service};
 use detcd_io::store::backend::Backend;
 use detcd_services::context::ServerContext;
 use detcd_services::reply::Ranges;
@@ -303,7 +304,10 @@ impl Check {
             }
             Self::DataCorruption | Self::DiskSpace | Self::ReachedByPeers => Ok(()),
             Self::SerializableRead => probe(member, true).await,
-            Self::LinearizableRead => probe(member, false).await,
+            Self::LinearizableRead => match member.diverter().assessment() {
+                Assessment { service: Service::Stalled, cause: Some(cause), .. } => Err(describe_sickness(cause)),
+                _ => probe(member, false).await,
+            },
             Self::NonLearner => {
                 let id = member.identity().member;
                 let learner = member.store().membership().get(id).is_some_and(|member| member.is_learner);
@@ -311,6 +315,10 @@ impl Check {
             }
         }
     }
+}
+
+fn describe_sickness(cause: Cause) -> String {
+    format!("this member is sick ({}): {}", cause.name(), cause.description())
 }
 
 async fn run_checks<B: Backend>(
@@ -341,6 +349,10 @@ async fn run_checks<B: Backend>(
     }
     if failed {
         return text(StatusCode::SERVICE_UNAVAILABLE, format!("{report}\n"));
+    }
+    // A slow member stays ready, because it still serves.
+    if let Some(cause) = state.member.diverter().assessment().cause.filter(|_| kind == READYZ.kind) {
+        writeln!(report, "warn: {}", describe_sickness(cause)).expect("writing to a String cannot fail");
     }
     text(StatusCode::OK, if verbose { format!("{report}ok\n") } else { "ok\n".to_owned() })
 }

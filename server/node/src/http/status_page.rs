@@ -86,6 +86,9 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
     for other in member.store().membership().iter().filter(is_down) {
         problems.push(format!("Member {} {} is down or unreachable.", other.id, escape(&other.name)));
     }
+    for (id, cause) in member.diverter().assessment().sick_members(member.identity().member) {
+        problems.push(format!("Member {id} is sick ({}): {}; {}.", cause.name(), cause.description(), cause.hint()));
+    }
     if problems.is_empty() {
         return "<p>Healthy: there is a leader, all members are connected, and no alarm is active.</p>".to_owned();
     }

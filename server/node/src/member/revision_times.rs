@@ -10,6 +10,7 @@ use detcd_services::context::ServerContext;
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const SYNC_POLL: Duration = Duration::from_millis(20);
 
 /// Runs until the member stops. Blocks its thread. Write failures are not fatal.
 pub(crate) async fn record<B: Backend>(member: ServerContext<B>, directory: PathBuf) {
@@ -29,7 +30,12 @@ pub(crate) async fn record<B: Backend>(member: ServerContext<B>, directory: Path
         if revision == recorded {
             continue;
         }
-        match revision_times::append(&directory, RevisionTime { millis: wall_millis(), revision }) {
+        let (millis, applied) = (wall_millis(), member.store().applied().index);
+        // A restore from this directory must find the revision in its WAL.
+        while member.driver().vitals().await.is_some_and(|vitals| vitals.persisted < applied) {
+            sleep(SYNC_POLL).await;
+        }
+        match revision_times::append(&directory, RevisionTime { millis, revision }) {
             Ok(()) => (recorded, has_failed) = (revision, false),
             Err(_) if has_failed => {}
             Err(error) => {

@@ -12,6 +12,7 @@ use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
 use detcd_core::backup::status::PeerReport;
+use detcd_core::health;
 use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership::{self, Version};
 use detcd_io::boot::url::Url;
@@ -28,8 +29,8 @@ use prost::Message as _;
 
 use super::client::{Connection, RequestBody, full_body};
 use super::members_api::{
-    BACKUP_PATH, BACKUP_QUERY, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, METADATA_DIGEST_PATH,
-    RENEW_BATCH_PATH, RenewBatchRequest, RenewBatchResponse,
+    BACKUP_PATH, BACKUP_QUERY, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, HEALTH_PATH,
+    METADATA_DIGEST_PATH, RENEW_BATCH_PATH, RenewBatchRequest, RenewBatchResponse,
 };
 use super::repair;
 use super::repair_tokens::RepairTokens;
@@ -287,6 +288,31 @@ impl MemberClient for HttpMemberClient {
         Box::pin(async move {
             let (status, body) = client.send(&urls, &PeerRequest::new(DEFRAGMENTING_PATH, Payload::Empty)).await?;
             Ok(status == StatusCode::OK && body == "true")
+        })
+    }
+
+    fn health(&self, urls: Vec<String>, padding: usize) -> ForwardFuture<health::Response> {
+        // A peer could respond without reading a body.
+        let request = PeerRequest::new(format!("{HEALTH_PATH}?{}", "x".repeat(padding)), Payload::Empty);
+        let client = self.clone();
+        Box::pin(async move {
+            let mut failure = health::Response::Down;
+            for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
+                match client.send_to(&url, &request).await {
+                    Ok((StatusCode::OK | StatusCode::NOT_FOUND, body)) => {
+                        let numbers: Vec<u64> = serde_json::from_slice(&body).unwrap_or_default();
+                        let report = health::Report::decode(&numbers);
+                        return Ok(report.map_or(health::Response::Unsupported, health::Response::Report));
+                    }
+                    Err(error)
+                        if !matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) =>
+                    {
+                        failure = health::Response::Silent
+                    }
+                    Ok(_) | Err(_) => {}
+                }
+            }
+            Ok(failure)
         })
     }
 

@@ -17,6 +17,7 @@ use detcd_io::codec::member::encode;
 use detcd_io::store::backend::Backend;
 use detcd_proto::{etcdserverpb as pb, leasepb};
 use detcd_services::auth::Authorizer;
+use detcd_services::cluster::health;
 use detcd_services::cluster::membership::Members;
 use detcd_services::context::ServerContext;
 use detcd_services::corruption::continuous::history_digest;
@@ -71,6 +72,9 @@ pub(super) const METADATA_DIGEST_PATH: &str = "/members/metadata-digest";
 /// detcd extension: whether this member has announced or is running a defragmentation.
 pub(super) const DEFRAGMENTING_PATH: &str = "/members/defragmenting";
 
+/// detcd extension: whether this member can serve, and the latency of its disk.
+pub(super) const HEALTH_PATH: &str = "/members/health";
+
 /// detcd extension: the backup timeline and its progress.
 pub(super) const BACKUP_PATH: &str = "/members/backup";
 /// Requests the longer response, which releases of archive format 1 cannot read.
@@ -99,6 +103,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
         .route(RENEW_BATCH_PATH, any(renew_batch::<B>))
         .route(CHECKPOINTS_PATH, any(checkpoints))
         .route(DEFRAGMENTING_PATH, get(defragmenting::<B>))
+        .route(HEALTH_PATH, get(health_report::<B>))
         .route(BACKUP_PATH, get(backup_status::<B>))
         .with_state(MembersApi(member))
 }
@@ -129,6 +134,10 @@ async fn members<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, me
 
 async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
     ok_response(JSON, member.maintenance().is_defragmenting().to_string())
+}
+
+async fn health_report<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
+    ok_response(JSON, serde_json::Value::from(health::report(&member).await.encode()).to_string())
 }
 
 async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, uri: Uri) -> Response<Body> {

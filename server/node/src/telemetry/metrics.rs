@@ -9,6 +9,7 @@ pub(crate) mod auto_cluster;
 mod backup;
 mod corruption;
 mod families;
+mod health;
 mod leases;
 mod member_stats;
 mod memory;
@@ -225,6 +226,7 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, member.counters(), member.store().is_auth_enabled());
+        health::add(&mut out, member.identity().member, member.diverter());
         backup::add(&mut out, member.backup_status().borrow().as_ref());
         if let Some(agent) = &self.inner.sources.agent {
             auto_cluster::add(&mut out, agent.stats());

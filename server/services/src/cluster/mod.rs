@@ -2,5 +2,6 @@
 
 pub mod downgrade;
 pub mod election;
+pub mod health;
 pub mod membership;
 pub mod publish;

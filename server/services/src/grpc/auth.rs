@@ -171,9 +171,10 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         // The request may carry a stale token, which is ignored.
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let request = request.into_inner();
-        read_barrier(&self.member, &caller).await?;
+        let login_error = |status| self.member.diverter().login_error(status);
+        read_barrier(&self.member, &caller).await.map_err(login_error)?;
         loop {
             let revision = self.check_password(&caller, &request).await?;
             let prefix = self.member.auth().token_prefix();
@@ -182,7 +183,8 @@ impl<B: Backend> Auth for AuthService<B> {
                 password: String::new(),
                 simple_token: prefix.clone(),
             };
-            let applied = Proposer::new(&self.member).propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
+            let applied = Proposer::new(&self.member).propose(&Caller::MEMBER, Field::Authenticate, &message).await;
+            let applied = applied.map_err(login_error)?;
             applied.reply.map_err(|reason| self.reject_login(&request.name, LoginOutcome::UserChanged, reason))?;
             // If the auth revision has changed, the password may have too, so verify it again.
             if revision == self.member.store().auth().revision() {

@@ -48,6 +48,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
+        if request.get_ref().linearizable {
+            self.member.diverter().admit(&request).await?;
+        }
         let caller = self.member.check_metadata(&request)?;
         if request.get_ref().linearizable {
             read_barrier(&self.member, &caller).await?;
@@ -61,7 +64,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let (added, members) = Members::new(&self.member).add_member(caller, &peer_ur_ls, is_learner).await?;
         let members = members.iter().map(encode_member).collect();
@@ -72,7 +75,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let members = Members::new(&self.member).remove_member(&admin, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberRemoveResponse {
@@ -85,7 +88,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let members = Members::new(&self.member).update_member(&admin, MemberId(id), &peer_ur_ls).await?;
@@ -99,7 +102,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let members = Members::new(&self.member).promote_member(&admin, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberPromoteResponse {

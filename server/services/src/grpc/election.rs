@@ -40,7 +40,7 @@ impl<B: Backend> ElectionService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Election for ElectionService<B> {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
-        let caller = self.owners.member.check_metadata(&request)?;
+        let caller = self.owners.member.admit(&request).await?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let claim = AcquireRequest { name: name.clone(), lease, value: Some(value) };
         let ownership = self.owners.acquire(caller, claim).await.map_err(to_service_error)?;
@@ -54,7 +54,7 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
-        let caller = self.owners.member.check_metadata(&request)?;
+        let caller = self.owners.member.admit(&request).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, lease, .. } = leader.ok_or(Refused::NoLeaderKey)?;
         let lease = self.owners.lease_or_grant(&caller, lease).await.map_err(to_service_error)?;
@@ -64,7 +64,7 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let caller = self.owners.member.check_metadata(&request)?;
+        let caller = self.owners.member.admit(&request).await?;
         let (leader, revision) = self
             .owners
             .first_key(&caller, oldest_key_request(&request.into_inner().name))
@@ -99,7 +99,7 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let caller = self.owners.member.check_metadata(&request)?;
+        let caller = self.owners.member.admit(&request).await?;
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or(Refused::NoLeaderKey)?;
         let header = self.owners.resign(&caller, key, rev).await.map_err(to_service_error)?;
         respond(ResignResponse { header })

@@ -6,6 +6,7 @@ use detcd_core::apply::{ApplyRun, Step};
 use detcd_core::command::{Command, TxnRequest};
 use detcd_core::mvcc::{Progress, ReadPoint, StreamRead, validate};
 use detcd_core::reply::{Rejected, Reply, TxnReply};
+use detcd_io::blocking;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::codec::request;
@@ -129,6 +130,7 @@ impl<B: Backend> KvService<B> {
     async fn read_only_txn(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
         let permit = Authorizer::new(&self.member).permit(caller, Action::ReadTxn(&request)).await?;
         caller.enter(Phase::Store);
+        blocking::wait_for_capacity().await;
         let view = self.member.store().view();
         let mut run = ApplyRun::begin_read(request);
         loop {
@@ -164,7 +166,7 @@ impl<B: Backend> Kv for KvService<B> {
         let caller = if request.get_ref().serializable {
             self.member.check_metadata_allow_learner(&request)?
         } else {
-            self.member.check_metadata(&request)?
+            self.member.admit(&request).await?
         };
         let chunks = request.extensions().get().copied();
         let request = request::range(request.into_inner());
@@ -183,6 +185,9 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        if !request.get_ref().serializable {
+            self.member.diverter().admit(&request).await?;
+        }
         let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(rejection_status)?;
@@ -210,7 +215,7 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let request = request.into_inner();
         let put = request::put(request.clone());
         let cost = Cost::of_put(&put);
@@ -238,12 +243,16 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let chunks = request.extensions().get().copied();
         self.delete_range_as(&caller, request.into_inner(), chunks).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
+        let is_local = |txn: TxnRequest| txn.is_read_only() && txn.is_serializable();
+        if self.member.diverter().is_active() && !is_local(request::txn(request.get_ref().clone())) {
+            self.member.diverter().admit(&request).await?;
+        }
         let caller = self.member.check_metadata(&request)?;
         let chunks = request.extensions().get().copied();
         self.txn_as(&caller, request.into_inner(), chunks).await
@@ -253,7 +262,7 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let request = request.into_inner();
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let applied = Proposer::new(&self.member).propose(admin.caller(), Field::Compaction, &request).await?;
@@ -280,6 +289,7 @@ async fn stream_range<B: Backend>(
     let stats = member.store().stats();
     let mut started = Instant::now();
     loop {
+        blocking::wait_for_capacity().await;
         // Take a new view for each batch, so that a slow client does not block compaction.
         let progress = read.advance(&member.store().view(), size.keys(), limits::READ_KEYS_PER_STEP);
         match progress.map_err(|fault| member.fail(fault))? {

@@ -20,6 +20,7 @@ use crate::lease::{Leases, keep_alive};
 use crate::peers::forward::LeaseInfo;
 use crate::proposals::Proposer;
 use crate::request::caller::Caller;
+use crate::request::diversion::StreamCall;
 use crate::request::memory_limit;
 use crate::task;
 
@@ -93,7 +94,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         respond(self.grant(&caller, request.into_inner()).await?)
     }
 
@@ -101,7 +102,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let (header, _) = self.apply(&caller, Field::LeaseRevoke, request.get_ref()).await?;
         respond(pb::LeaseRevokeResponse { header })
     }
@@ -112,12 +113,17 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        let call = StreamCall::of(&request);
+        if self.member.driver().state().leader().is_none() {
+            self.member.diverter().admit_keep_alive(&call)?;
+        }
         let caller = self.member.check_metadata(&request)?;
         let (responses, stream) = mpsc::channel(KEEP_ALIVES_MAX);
         let member = self.member.clone();
         let requests = request.into_inner();
         task::spawn(async move {
-            if let Err(status) = member.until_shutdown(keep_alive::serve(&member, &caller, requests, &responses)).await
+            if let Err(status) =
+                member.until_shutdown(keep_alive::serve(&member, &caller, &call, requests, &responses)).await
             {
                 // The client may have disconnected.
                 let _ = responses.send(Err(status)).await;
@@ -130,7 +136,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.member.admit(&request).await?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let lease = Leases::new(&self.member).lease_time_to_live(&caller, LeaseId(id), keys).await?;
         let response = pb::LeaseTimeToLiveResponse { header: self.header(), id, ..Default::default() };

@@ -26,7 +26,7 @@ impl<B: Backend> LockService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let caller = self.owners.member.check_metadata(&request)?;
+        let caller = self.owners.member.admit(&request).await?;
         let LockRequest { name, lease } = request.into_inner();
         let ownership =
             self.owners.acquire(caller, AcquireRequest { name, lease, value: None }).await.map_err(to_service_error)?;
@@ -37,7 +37,7 @@ impl<B: Backend> Lock for LockService<B> {
     /// Deletes the given key, regardless of which client holds it. As in etcd, only the caller's permissions restrict
     /// this.
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let caller = self.owners.member.check_metadata(&request)?;
+        let caller = self.owners.member.admit(&request).await?;
         let request = pb::DeleteRangeRequest { key: request.into_inner().key, ..pb::DeleteRangeRequest::default() };
         let result = KvService::new(self.owners.member.clone()).delete_range_as(&caller, request, None).await;
         respond(UnlockResponse { header: result.map_err(to_service_error)?.into_inner().header })

@@ -23,6 +23,7 @@ use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
 use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
 use crate::request::caller::Caller;
+use crate::request::diversion::StreamCall;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::{EncodedStream, PREFIX_BYTES};
 use crate::task;
@@ -45,6 +46,8 @@ impl<B: Backend> Watch for WatchService<B> {
     type WatchStream = Responses<B>;
 
     async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Responses<B>>, Status> {
+        let call = StreamCall::of(&request);
+        self.member.diverter().admit_watch(&call)?;
         let caller = self.member.check_metadata(&request)?;
         let wants_leader = self.member.requires_leader(request.metadata());
         let accepts_frames = request.extensions().get::<AcceptsChunks>().is_some();
@@ -57,7 +60,12 @@ impl<B: Backend> Watch for WatchService<B> {
                 read_requests(member.clone(), caller, handle, request.into_inner()).await;
                 std::future::pending::<Result<(), Status>>().await
             };
-            if let Err(status) = member.until_shutdown(read_loop).await {
+            let result = tokio::select! {
+                biased;
+                result = member.until_shutdown(read_loop) => result,
+                status = member.diverter().watch_ended(&call) => Err(status),
+            };
+            if let Err(status) = result {
                 shutdown_outbox.end(status);
             }
         });

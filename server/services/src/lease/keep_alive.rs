@@ -18,6 +18,7 @@ use super::Leases;
 use crate::context::ServerContext;
 use crate::peers::renewals::Ttls;
 use crate::request::caller::Caller;
+use crate::request::diversion::StreamCall;
 
 /// Unanswered batches of one stream, and the renewals in each. At the limit, the stream reads no more requests.
 const BATCHES_MAX: usize = 32;
@@ -51,6 +52,7 @@ struct Requests {
 pub(crate) async fn serve<B: Backend>(
     member: &ServerContext<B>,
     caller: &Caller,
+    call: &StreamCall,
     stream: Streaming<pb::LeaseKeepAliveRequest>,
     responses: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) -> Result<(), Status> {
@@ -69,7 +71,8 @@ pub(crate) async fn serve<B: Backend>(
             }
             Some(batch) = renewing.next() => renewed.push_back(batch),
             first = requests.next(), if may_read && requests.end.is_none() => {
-                renewing.extend(first.map(|first| Batch::read(member, first, &mut requests).renew(member, caller)));
+                let batch = first.map(|first| Batch::read(member, first, &mut requests));
+                renewing.extend(batch.map(|batch| batch.renew(member, caller, call)));
             }
             else => return requests.end.unwrap_or(Ok(())),
         }
@@ -108,8 +111,13 @@ impl Batch {
         Self { header, ttls: vec![None; ids.len()], ids, error: None, responses_sent: 0, _charge: charge }
     }
 
-    async fn renew<B: Backend>(mut self, member: &ServerContext<B>, caller: &Caller) -> Self {
-        self.error = Leases::new(member).renew(caller, &self.ids, &mut self.ttls).await.err();
+    async fn renew<B: Backend>(mut self, member: &ServerContext<B>, caller: &Caller, call: &StreamCall) -> Self {
+        let leases = Leases::new(member);
+        self.error = tokio::select! {
+            biased;
+            result = leases.renew(caller, &self.ids, &mut self.ttls) => result.err(),
+            status = member.diverter().renewal_ended(call, member.limits().election_timeout() / 2) => Some(status),
+        };
         self
     }
 

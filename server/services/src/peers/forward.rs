@@ -8,6 +8,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use detcd_core::backup::status::PeerReport;
+use detcd_core::health;
 use detcd_core::ids::{Index, LeaseId};
 use detcd_core::membership;
 use detcd_io::store::metadata_digest::MetadataDigest;
@@ -74,6 +75,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Whether a peer has announced or is running a defragmentation. False for etcd and earlier detcd.
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
+    /// Polls a peer for the health monitor. The request has `padding` extra bytes.
+    fn health(&self, urls: Vec<String>, padding: usize) -> ForwardFuture<health::Response>;
+
     /// A peer's backup status and clock. `None` from etcd.
     fn backup_status(&self, urls: Vec<String>) -> ForwardFuture<Option<PeerReport>>;
 
@@ -122,6 +126,10 @@ impl MemberClient for NoMembers {
     }
 
     fn is_defragmenting(&self, _: Vec<String>) -> ForwardFuture<bool> {
+        unreachable_peer()
+    }
+
+    fn health(&self, _: Vec<String>, _: usize) -> ForwardFuture<health::Response> {
         unreachable_peer()
     }
 

@@ -2,7 +2,9 @@
 
 pub mod caller;
 pub mod certificate;
+pub mod diversion;
 pub mod header;
 pub(crate) mod memory_limit;
 pub mod overload;
 pub mod timeline;
+pub mod timeout;

@@ -15,6 +15,8 @@ mod load;
 mod log_memory;
 mod reclaim;
 mod removal;
+#[cfg(target_os = "linux")]
+mod sick;
 mod slow_requests;
 mod snapshot;
 mod tenants;
@@ -154,14 +156,21 @@ impl Cluster {
 
     /// Starts a new cluster with extra flags for every member.
     pub(crate) async fn start_with_flags(count: usize, flags: &[&str]) -> Self {
+        Self::start_with(count, |node| {
+            node.test_dir.add_args(flags);
+            node.spawn();
+        })
+        .await
+    }
+
+    async fn start_with(count: usize, mut spawn: impl FnMut(&mut Node)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes: Vec<_> = (0..count).map(|number| Node::new(&directory, number)).collect();
         let initial_cluster =
             nodes.iter().map(|node| node.test_dir.initial_cluster_entry()).collect::<Vec<_>>().join(",");
         for node in &mut nodes {
             node.test_dir.set_initial_cluster(&initial_cluster, "new");
-            node.test_dir.add_args(flags);
-            node.spawn();
+            spawn(node);
         }
         for node in &mut nodes {
             node.wait_until_serving().await;

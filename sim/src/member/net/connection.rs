@@ -107,7 +107,7 @@ impl ByteStream for ReadHalf {
             if now() < due {
                 sleep(due - now()).await;
             }
-            while self.net.lock().blocked_links.contains(&(self.from.slot, self.to.slot)) {
+            while self.net.drops((self.from.slot, self.to.slot), bytes.as_ref().map_or(0, Bytes::len)) {
                 sleep(RETRANSMIT_INTERVAL).await;
             }
             let Some(bytes) = bytes else { return Ok(None) };

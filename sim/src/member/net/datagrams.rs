@@ -19,8 +19,8 @@ const STRAY_MILLIS_MAX: u64 = 4_000;
 const REORDER_MICROS_MAX: u64 = 30_000;
 
 impl Inner {
-    pub(super) fn draw_outcome(&mut self, link: (usize, usize)) -> MessageOutcome {
-        let is_cut = self.blocked_links.contains(&link);
+    pub(super) fn draw_outcome(&mut self, link: (usize, usize), bytes: usize) -> MessageOutcome {
+        let is_cut = self.drops(link, bytes);
         let is_lost = self.draw_link_fault(link.0, link.1) || chance(&mut self.rng, self.faults.loss);
         let has_receiver = self.sockets[link.1].inbox.as_ref().is_some_and(|inbox| !inbox.is_closed());
         let is_full = STREAM_MESSAGES_MAX <= self.links[link.0][link.1].in_flight;

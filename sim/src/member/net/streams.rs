@@ -208,6 +208,13 @@ impl Net {
         missing
     }
 
+    /// Whether a connection is refused, because no member runs at its address.
+    pub(crate) fn refuses(&self, from: usize, to: usize) -> bool {
+        let inner = self.lock();
+        let socket = &inner.sockets[to];
+        socket.inbox.is_none() && !matches!(socket.closed_port, ClosedPort::Silent) && !inner.is_silent(to, from)
+    }
+
     /// From now on, the peers of an exiting member are always reset and refused.
     pub(crate) fn end_silent_exits(&self) {
         self.lock().silence_chance = 0;

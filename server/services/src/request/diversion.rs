@@ -1,0 +1,169 @@
+//! Sends the clients of a sick member elsewhere, by the rules of [`detcd_core::health::diversion`].
+//!
+//! Invariant: a request is refused before it has any effect, because clients retry this error even for writes.
+
+use std::any::type_name;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use detcd_common::status::{Refused, SINGLE_ENDPOINT_KEY};
+use detcd_core::health::diversion::{Call, Diversion, Retries, Verdict};
+use detcd_core::health::{Assessment, Service};
+use detcd_io::clock::Instant;
+use tokio::sync::Notify;
+use tonic::{Request, Status};
+
+use super::{header, timeout};
+
+/// A request extension that makes its connection send GOAWAY.
+#[derive(Clone, Debug, Default)]
+pub struct Reconnect(pub Arc<Notify>);
+
+/// The last assessment of the health monitor, and its effect on clients.
+#[derive(Debug)]
+pub struct Diverter {
+    epoch: Instant,
+    is_active: AtomicBool,
+    assessment: Mutex<Assessment>,
+    policy: Mutex<Diversion>,
+    /// Notified at each tick while the diversion is active.
+    ticked: Notify,
+    /// Refused requests and ended streams.
+    pub diverted: AtomicU64,
+    pub handovers: AtomicU64,
+}
+
+/// A stream that a diversion may end.
+pub(crate) struct StreamCall {
+    call: Call,
+    reconnect: Option<Reconnect>,
+}
+
+impl StreamCall {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        let call = Call { timeout: None, has_local_response: true, ..describe(request, &[]) };
+        Self { call, reconnect: request.extensions().get().cloned() }
+    }
+}
+
+fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
+    let find = |key| header::find(request.metadata().as_ref(), key);
+    let retries = match (find(SINGLE_ENDPOINT_KEY), find("client-api-version")) {
+        (Some(_), _) => Retries::Nowhere,
+        (None, Some(_)) => Retries::Refusals,
+        (None, None) => Retries::Unknown,
+    };
+    let requires_leader = find("hasleader").is_some_and(|value| value == "true");
+    Call {
+        client: request.extensions().get().copied().unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
+        retries,
+        digest: BuildHasherDefault::<DefaultHasher>::new().hash_one((type_name::<T>(), message)),
+        timeout: find(timeout::HEADER).and_then(|value| timeout::parse(value.to_str().ok()?)),
+        has_local_response: requires_leader,
+        requires_leader,
+    }
+}
+
+impl Diverter {
+    #[must_use]
+    pub fn new(request_timeout: Duration, election: Duration) -> Self {
+        let (is_active, assessment, ticked, diverted, handovers) = Default::default();
+        let policy = Mutex::new(Diversion::new(request_timeout, election));
+        Self { epoch: Instant::now(), is_active, assessment, policy, ticked, diverted, handovers }
+    }
+
+    fn policy(&self) -> MutexGuard<'_, Diversion> {
+        self.policy.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
+    pub fn assessment(&self) -> Assessment {
+        self.assessment.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn publish(&self, assessment: Assessment) {
+        self.policy().set_service(self.epoch.elapsed(), assessment.service);
+        self.is_active.store(assessment.service != Service::Normal, Ordering::Relaxed);
+        *self.assessment.lock().unwrap_or_else(PoisonError::into_inner) = assessment;
+        if self.is_active() {
+            self.ticked.notify_waiters();
+        }
+    }
+
+    /// How long a new connection from this host waits before its handshake.
+    pub fn handshake_delay(&self, host: IpAddr) -> Duration {
+        self.policy().handshake_delay(self.epoch.elapsed(), host)
+    }
+
+    fn refusal(&self) -> Status {
+        self.diverted.fetch_add(1, Ordering::Relaxed);
+        Refused::Diverted.into()
+    }
+
+    /// The first step of a request that needs the quorum.
+    pub(crate) async fn admit<T: prost::Message>(&self, request: &Request<T>) -> Result<(), Status> {
+        if !self.is_active() {
+            return Ok(());
+        }
+        let call = describe(request, &request.get_ref().encode_to_vec());
+        let verdict = self.policy().admit(self.epoch.elapsed(), call);
+        if let Verdict::Disconnect(delay) = verdict {
+            request.extensions().get().into_iter().for_each(|Reconnect(signal)| signal.notify_one());
+            tokio::time::sleep(delay).await;
+        }
+        if verdict == Verdict::Serve { Ok(()) } else { Err(self.refusal()) }
+    }
+
+    /// The Go client logs in before it reopens a watch, and closes that watch for good if the login times out. This is
+    /// the only refusal that may follow a proposal: a repeated login merely creates another token.
+    pub(crate) fn login_error(&self, status: Status) -> Status {
+        if self.is_active() { self.refusal() } else { status }
+    }
+
+    pub(crate) fn admit_watch(&self, stream: &StreamCall) -> Result<(), Status> {
+        let is_admitted = !self.is_active() || self.policy().admit(self.epoch.elapsed(), stream.call) == Verdict::Serve;
+        if is_admitted { Ok(()) } else { Err(self.refusal()) }
+    }
+
+    /// For a member without a leader, which can renew nothing.
+    pub(crate) fn admit_keep_alive(&self, stream: &StreamCall) -> Result<(), Status> {
+        self.admit_watch(stream).inspect_err(|_| self.disconnect_keep_alive(stream))
+    }
+
+    fn disconnect_keep_alive(&self, stream: &StreamCall) {
+        if let Some(Reconnect(signal)) = &stream.reconnect {
+            self.policy().on_keep_alive_disconnected(self.epoch.elapsed(), stream.call.client.ip());
+            signal.notify_one();
+        }
+    }
+
+    /// Returns when a watch stream that opens now must end.
+    pub(crate) async fn watch_ended(&self, stream: &StreamCall) -> Status {
+        let opened = self.epoch.elapsed();
+        loop {
+            self.ticked.notified().await;
+            if self.policy().ends_watch(self.epoch.elapsed(), opened, stream.call) {
+                stream.reconnect.iter().for_each(|Reconnect(signal)| signal.notify_one());
+                return self.refusal();
+            }
+        }
+    }
+
+    /// Returns when a renewal that starts now has been pending for `timeout`, and its stream must end.
+    pub(crate) async fn renewal_ended(&self, stream: &StreamCall, timeout: Duration) -> Status {
+        let deadline = Instant::now() + timeout;
+        loop {
+            self.ticked.notified().await;
+            if deadline <= Instant::now() && self.policy().ends_keep_alive(self.epoch.elapsed(), stream.call) {
+                self.disconnect_keep_alive(stream);
+                return self.refusal();
+            }
+        }
+    }
+}

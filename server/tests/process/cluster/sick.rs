@@ -1,0 +1,106 @@
+//! Tests members whose fsyncs are slow or hang. `make sick-drill` measures what etcd's client sees.
+
+use std::process::Command;
+
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+use tonic::Request;
+
+use super::{Cluster, Node};
+use crate::member::{Member, free_port};
+
+const WRAPPER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/conformance/internal/slow/testdata/slowdisk.c");
+const REFUSAL: &str = "there is no connection available";
+const HANG_MILLIS: u64 = 3_600_000;
+
+/// Also returns the metrics ports.
+async fn start() -> (Cluster, Vec<u16>) {
+    let mut ports = Vec::new();
+    let cluster = Cluster::start_with(3, |node| {
+        let port = free_port();
+        ports.push(port);
+        node.test_dir.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+        let wrapper = node.test_dir.directory.join("slowdisk");
+        assert!(Command::new("cc").args(["-pthread", WRAPPER, "-o"]).arg(&wrapper).status().unwrap().success());
+        let script = format!(r#"exec '{0}' '{0}.delays' "$0" "$@""#, wrapper.display());
+        node.process = Some(Member::run(node.test_dir.command_after_shell(&script)));
+    })
+    .await;
+    // A follower receives entries without waiting for its disk only after it has acknowledged one.
+    let leader = &cluster.nodes[cluster.leader().await];
+    for node in cluster.nodes.iter().filter(|node| !std::ptr::eq(*node, leader)) {
+        let id = node.id().await;
+        leader.test_dir.wait_for_metric(&format!(r#"etcd_server_follower_lag_entries{{server_id="{id:x}"}} 0"#)).await;
+    }
+    (cluster, ports)
+}
+
+fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
+    std::fs::write(node.test_dir.directory.join("slowdisk.delays"), format!("{wal_millis} {store_millis}")).unwrap();
+}
+
+fn as_go_client<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
+    request
+}
+
+async fn count(node: &Node, serializable: bool) -> Result<i64, String> {
+    let request = as_go_client(pb::RangeRequest { key: "a".into(), serializable, ..Default::default() });
+    let result = node.kv().range(request).await;
+    result.map(|response| response.get_ref().count).map_err(|status| status.message().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_with_a_hung_wal_responds_is_named_and_recovers() {
+    let (cluster, ports) = start().await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let sick = &cluster.nodes[follower];
+    let id = sick.id().await;
+    delay(sick, HANG_MILLIS, 0);
+    sick.put("a", "1").await;
+    for index in [follower, leader] {
+        let test_dir = &cluster.nodes[index].test_dir;
+        test_dir.wait_for_metric(&format!(r#"etcd_server_member_sick{{cause="disk",server_id="{id:x}"}} 1"#)).await;
+        test_dir.wait_for_log("a member is sick").await;
+        assert!(test_dir.get(ports[index], "/").contains(&format!("Member {id:x} is sick (disk)")));
+    }
+    assert!(sick.test_dir.get(sick.test_dir.client_port, "/readyz?verbose").contains("this member is sick (disk)"));
+    sick.test_dir.wait_for_log("sending clients to other members").await;
+    assert_eq!(count(sick, false).await.unwrap_err(), REFUSAL);
+    let list = sick.cluster().member_list(as_go_client(pb::MemberListRequest { linearizable: true })).await;
+    assert_eq!(list.unwrap_err().message(), REFUSAL);
+    assert_eq!(count(sick, true).await, Ok(1));
+    delay(sick, 0, 0);
+    sick.test_dir.wait_for_log("no longer sending clients").await;
+    assert_eq!(count(sick, false).await, Ok(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_a_hung_wal_or_store_hands_over_and_restarts_with_all_writes() {
+    for (wal_millis, store_millis, signal) in [(HANG_MILLIS, 0, Signal::SIGKILL), (0, HANG_MILLIS, Signal::SIGTERM)] {
+        let (mut cluster, _) = start().await;
+        let sick = cluster.leader().await;
+        delay(&cluster.nodes[sick], wal_millis, store_millis);
+        cluster.nodes[sick].put("a", "1").await;
+        let revision = cluster.nodes[cluster.leader_except(Some(sick)).await].put("a", "2").await;
+        cluster.nodes[sick].signal(signal);
+        delay(&cluster.nodes[sick], 0, 0);
+        cluster.nodes[sick].wait_for_exit();
+        cluster.nodes[sick].start().await;
+        assert_eq!(cluster.wait_for_convergence().await, revision);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn login_that_times_out_on_a_stalled_member_is_retryable() {
+    let (cluster, _) = start().await;
+    let sick = cluster.leader().await;
+    delay(&cluster.nodes[sick], HANG_MILLIS, 0);
+    cluster.nodes[sick].put("a", "1").await;
+    let leader = &cluster.nodes[cluster.leader_except(Some(sick)).await];
+    // Beyond the leader's first probe, which the member cannot acknowledge.
+    leader.put("a", "2").await;
+    let mut auth = pb::auth_client::AuthClient::new(cluster.nodes[sick].channel.clone());
+    assert_eq!(auth.authenticate(pb::AuthenticateRequest::default()).await.unwrap_err().message(), REFUSAL);
+}
