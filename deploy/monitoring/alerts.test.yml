@@ -501,3 +501,21 @@ tests:
               summary: The backup of detcd lacks a recent snapshot.
               cause: Snapshots fail, so restores take longer and nothing expires.
               next_step: Run `detcdctl backup snapshot`, and follow the hint in its error.
+
+  - name: DetcdMemberSick fires once for a member, and not for a short stall
+    interval: 30s
+    input_series:
+      - series: etcd_server_member_sick{job="detcd", instance="a", server_id="b2", cause="disk"}
+        values: 1 1 stale _x17 1x20
+      - series: etcd_server_member_sick{job="detcd", instance="b", server_id="b2", cause="disk"}
+        values: _x20 1x20
+    alert_rule_test:
+      - {alertname: DetcdMemberSick, eval_time: 4m}
+      - alertname: DetcdMemberSick
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: detcd, server_id: b2, cause: disk, severity: warning}
+            exp_annotations:
+              summary: "Member b2 of detcd is sick: disk."
+              cause: It is much slower than its peers, or cut off from them. Clients may not notice until another member fails.
+              next_step: Run `detcdctl endpoint status --cluster --explain`, and repair or replace the member.

@@ -101,6 +101,16 @@ groups:
           cause: The data directory's disk is shared, throttled or failing.
           next_step: Check for other I/O on that disk, or move the member to a faster disk.
 
+      # The member and its leader both report it.
+      - alert: DetcdMemberSick
+        expr: max by (job, server_id, cause) (max_over_time(etcd_server_member_sick{job=~".*etcd.*"}[1m])) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Member {{ $labels.server_id }} of {{ $labels.job }} is sick: {{ $labels.cause }}."
+          cause: It is much slower than its peers, or cut off from them. Clients may not notice until another member fails.
+          next_step: Run `detcdctl endpoint status --cluster --explain`, and repair or replace the member.
+
       - alert: DetcdStoreNearQuota
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"} / etcd_server_quota_backend_bytes{job=~".*etcd.*"} > 0.8
         for: 5m

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use detcd_core::backup::status::{LAG_WARNING_MILLIS, Problem};
+use detcd_core::health::Cause;
 use detcd_proto::etcdserverpb as pb;
 
 use crate::client::Client;
@@ -73,12 +74,30 @@ pub(super) fn findings(members: &[MemberState]) -> Vec<String> {
                 .flatten();
         problems.extend(member_findings.map(|finding| format!("{} {finding}", member.endpoint)));
     }
+    problems.extend(check_sick_members(members));
     problems.extend(check_backup(members));
     for problem in Problem::ALL {
         if members.iter().flat_map(|member| &member.metrics).any(|metrics| metrics.value(problem.metric()) == Some(1.0))
         {
             problems.push(format!("{}: {}", problem.description(), problem.hint()));
         }
+    }
+    problems
+}
+
+/// The leader also reports its followers, which may not respond themselves.
+fn check_sick_members(members: &[MemberState]) -> BTreeSet<String> {
+    let mut problems = BTreeSet::new();
+    for metrics in members.iter().flat_map(|member| &member.metrics) {
+        let [ids, causes] = ["server_id", "cause"].map(|label| metrics.by_label("etcd_server_member_sick", label));
+        problems.extend(ids.into_iter().zip(causes).filter_map(|((id, _), (name, _))| {
+            let id = u64::from_str_radix(id, 16).ok()?;
+            let cause = Cause::ALL.into_iter().find(|cause| cause.name() == name)?;
+            let member =
+                members.iter().find(|member| member.status.header.is_some_and(|header| header.member_id == id));
+            let place = member.map(|member| format!(" at {}", member.endpoint)).unwrap_or_default();
+            Some(format!("member {id:x}{place} is sick ({name}): {}; {}", cause.description(), cause.hint()))
+        }));
     }
     problems
 }

@@ -41,6 +41,7 @@ var faults = []fault{
 		etcdAlerts:  []string{"etcdHighFsyncDurations", "etcdHighCommitDurations", "etcdGRPCRequestsSlow"},
 	},
 	{name: "lagging-member", clusters: mixedClusters, inject: stallDisk, detcdAlerts: []string{"DetcdMemberLags"}},
+	{name: "sick-member", clusters: []string{"ddd"}, inject: stallDisk, detcdAlerts: []string{"DetcdMemberSick"}},
 	{name: "slow-network", clusters: []string{"dde"}, inject: slowNetwork, etcdAlerts: []string{"etcdMemberCommunicationSlow"}},
 	{
 		name: "quota", clusters: []string{"d", "e"}, flags: []string{"--quota-backend-bytes=67108864"}, inject: fillStore,
