@@ -4,6 +4,7 @@
 //! the member.
 
 pub(crate) mod auto_cluster;
+pub(crate) mod availability;
 pub(crate) mod backup;
 pub(crate) mod backup_times;
 pub mod bounds;

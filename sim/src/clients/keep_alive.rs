@@ -29,8 +29,13 @@ pub(crate) struct KeepAliveStream {
 
 impl KeepAliveStream {
     pub(crate) async fn open(member: &LocalClient) -> Option<Self> {
+        Self::open_with(member, Request::new(())).await
+    }
+
+    /// Sends the metadata and extensions of `head`.
+    pub(crate) async fn open_with(member: &LocalClient, head: Request<()>) -> Option<Self> {
         let (requests, receiver) = mpsc::unbounded_channel();
-        let request = Request::new(Streaming::from_stream(Box::pin(UnboundedReceiverStream::new(receiver).map(Ok))));
+        let request = head.map(|()| Streaming::from_stream(Box::pin(UnboundedReceiverStream::new(receiver).map(Ok))));
         let responses = member.call(|services| async move { services.lease.lease_keep_alive(request).await }).await;
         Some(Self { requests, responses: responses.ok()?, in_flight: VecDeque::new() })
     }
@@ -53,10 +58,22 @@ impl KeepAliveStream {
 pub(crate) async fn run(
     context: Arc<ClientContext>,
     members: Vec<LocalClient>,
+    oracle: RenewalOracle,
+) -> Result<RenewalOracle, Violation> {
+    run_on(context, members.into_iter().cycle().map(|member| (member, Request::new(()))), oracle).await
+}
+
+/// Takes the next of `attempts` whenever a stream ends.
+pub(crate) async fn run_on(
+    context: Arc<ClientContext>,
+    attempts: impl Iterator<Item = (LocalClient, Request<()>)>,
     mut oracle: RenewalOracle,
 ) -> Result<RenewalOracle, Violation> {
-    for member in members.iter().cycle().take_while(|_| !context.shutdown.is_requested()) {
-        if let Some(stream) = KeepAliveStream::open(member).await {
+    for (member, head) in attempts {
+        if context.shutdown.is_requested() {
+            break;
+        }
+        if let Some(stream) = KeepAliveStream::open_with(&member, head).await {
             renew_on(stream, &context, &mut oracle).await?;
         }
         oracle.check_acknowledged(now())?;

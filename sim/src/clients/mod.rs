@@ -4,6 +4,7 @@
 //! has one operation in flight at a time, and records every result in the history.
 
 pub mod administrator;
+pub(crate) mod balanced;
 pub mod context;
 pub mod identity;
 mod invalid_requests;

@@ -20,6 +20,7 @@
 //! - `store_faults`: corruption that checksums detect
 //! - [`corrupt_rows`]: a member with divergent data
 //! - [`prefix_quotas`]: prefix quotas under faults
+//! - [`liveness`]: availability while a minority is sick for good
 //! - [`renewals`]: thousands of renewed leases on slow disks and links
 
 pub mod backup;
@@ -27,6 +28,7 @@ pub mod corrupt_rows;
 pub mod corrupt_values;
 pub mod departure;
 pub(crate) mod leader_mover;
+pub mod liveness;
 pub mod lost_wal;
 pub mod members;
 pub(crate) mod operator;

@@ -101,6 +101,8 @@ pub struct ActiveFaults {
     pub sync_millis: u64,
     /// Maximum additional latency of a store commit, in milliseconds.
     pub slow_commit_millis: u64,
+    /// Fixed additional latency of a store commit, in milliseconds.
+    pub commit_millis: u64,
 }
 
 /// How many of the next calls of each kind fail with a disk error.
@@ -495,7 +497,10 @@ impl Incarnation {
                 CallKind::Sync | CallKind::Rename | CallKind::Receive | CallKind::Install => {
                     inner.rngs.delays.draw(0, 1 + 4 * slow) + inner.faults.sync_millis
                 }
-                CallKind::Commit => inner.rngs.delays.draw(0, 1 + 4 * slow + inner.faults.slow_commit_millis),
+                CallKind::Commit => {
+                    inner.rngs.delays.draw(0, 1 + 4 * slow + inner.faults.slow_commit_millis)
+                        + inner.faults.commit_millis
+                }
                 CallKind::Read | CallKind::Write if slow > 0 => inner.rngs.delays.draw(0, slow),
                 CallKind::Read | CallKind::Write => 0,
             };

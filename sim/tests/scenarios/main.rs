@@ -7,6 +7,7 @@ mod cluster;
 mod departure;
 mod import;
 mod limits_oracle;
+mod liveness;
 mod locks;
 mod oracles;
 mod proxy;
