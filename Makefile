@@ -69,7 +69,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  backup-drill lease-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  backup-drill lease-drill sick-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
 
@@ -163,8 +163,8 @@ report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 mutants: ## Search for the injected bugs of a KIND, and update the scoreboard
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
 
-mutants-scripted: ## Check that the failover, repair, recovery and backup scenarios detect their injected bugs
-	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup
+mutants-scripted: ## Check that the failover, repair, recovery, backup and liveness scenarios detect their injected bugs
+	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup broken_availability
 
 model: ## Model-check Raft and its mutants with Stateright
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model
@@ -256,6 +256,9 @@ upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and
 
 lease-drill: build ## Renew many leases through restarts, slow disks and slow links, beside etcd (ONLY, ARGS)
 	cd tests/conformance && go run ./cmd/drill leases -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY)) $(ARGS)
+
+sick-drill: build ## Measure what clients see of a slow disk or a broken link on one member, beside etcd (ONLY, ARGS)
+	cd tests/conformance && go run ./cmd/drill sick -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)') $(ARGS)
 
 alert-test: ## Test the alert rules (needs promtool)
 	promtool check config deploy/monitoring/prometheus.yml

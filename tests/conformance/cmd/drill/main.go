@@ -31,13 +31,14 @@ var drills = map[string]drill{
 	"leases":     leaseDrill,
 	"memory":     memoryDrill,
 	"proxy":      proxyDrill,
+	"sick":       sickMemberDrill,
 	"upstream":   upstreamDrill,
 	"robustness": robustnessDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|proxy|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|proxy|sick|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {

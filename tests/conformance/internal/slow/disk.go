@@ -33,6 +33,9 @@ func NewDisk(member *process.Member, dir string) (Disk, error) {
 }
 
 // SetDelay takes effect at once.
-func (d Disk) SetDelay(delay time.Duration) error {
-	return os.WriteFile(d.control, fmt.Appendln(nil, delay.Milliseconds(), delay.Milliseconds()), 0o600)
+func (d Disk) SetDelay(delay time.Duration) error { return d.SetDelays(delay, delay) }
+
+// SetDelays sets the delays of the WAL and of all other files separately.
+func (d Disk) SetDelays(wal, other time.Duration) error {
+	return os.WriteFile(d.control, fmt.Appendln(nil, wal.Milliseconds(), other.Milliseconds()), 0o600)
 }

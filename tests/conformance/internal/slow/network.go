@@ -14,6 +14,7 @@ import (
 type Network struct {
 	oneWay    atomic.Int64
 	listeners []net.Listener
+	filter    atomic.Pointer[Filter]
 }
 
 // SetRoundTrip takes effect at once.
@@ -39,7 +40,7 @@ func (n *Network) Add(member *process.Member) error {
 			if err != nil {
 				return
 			}
-			go n.relay(peer, behind[0])
+			go n.relay(peer, member, behind[0])
 		}
 	}()
 	return nil
@@ -47,23 +48,24 @@ func (n *Network) Add(member *process.Member) error {
 
 // Close stops accepting connections.
 func (n *Network) Close() {
+	n.filter.Store(nil)
 	for _, listener := range n.listeners {
 		listener.Close()
 	}
 }
 
-func (n *Network) relay(peer net.Conn, address string) {
+func (n *Network) relay(peer net.Conn, target *process.Member, address string) {
 	time.Sleep(2 * time.Duration(n.oneWay.Load())) // the TCP handshake
 	member, err := net.Dial("tcp", address)
 	if err != nil {
 		peer.Close()
 		return
 	}
-	go n.copy(peer, member)
-	n.copy(member, peer)
+	go n.copy(peer, member, n.dropper(peer, target, true))
+	n.copy(member, peer, n.dropper(peer, target, false))
 }
 
-func (n *Network) copy(to, from net.Conn) {
+func (n *Network) copy(to, from net.Conn, drops func(bytes int) bool) {
 	type packet struct {
 		data []byte
 		due  time.Time
@@ -74,6 +76,9 @@ func (n *Network) copy(to, from net.Conn) {
 		defer to.Close()
 		for packet := range packets {
 			time.Sleep(time.Until(packet.due))
+			for drops(len(packet.data)) {
+				time.Sleep(retransmitInterval)
+			}
 			_, _ = to.Write(packet.data) // the opposite direction sees a failure too, and closes from
 		}
 	}()

@@ -1,0 +1,21 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"flag"
+	"strings"
+
+	"detcd.io/conformance/internal/pair"
+	"detcd.io/conformance/internal/sick"
+)
+
+func sickMemberDrill(flags *flag.FlagSet) func(context.Context, config) error {
+	clusters := flags.String("clusters", "ddd,eee,ddddd,eeeee", "one letter per member, the leader first: d for detcd, e for etcd")
+	var other string
+	flags.Func("other", "the `path` of a program to use in place of etcd, such as an earlier detcd", executableFlag(&other))
+	return func(ctx context.Context, cfg config) error {
+		binaries := pair.Binaries{Detcd: cfg.detcd, Etcd: cmp.Or(other, cfg.etcd)}
+		return sick.Run(ctx, binaries, cfg.dir, cfg.only, strings.Split(*clusters, ","))
+	}
+}
