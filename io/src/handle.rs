@@ -272,7 +272,7 @@ impl DriverHandle {
         let change =
             Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in, queued: None, responder };
         self.send_request(change, WhenFull::Wait).await?;
-        response.await.unwrap_or(Err(ProposeError::Stopped))
+        self.receive(response).await?
     }
 
     /// A member's replication progress. `None` if this member is not the leader.
@@ -282,7 +282,7 @@ impl DriverHandle {
     pub async fn progress(&self, member: MemberId) -> Result<Option<Progress>, ProposeError> {
         let (responder, response) = oneshot::channel();
         self.send_request(Request::Progress { member, responder }, WhenFull::Wait).await?;
-        response.await.map_err(|_| ProposeError::Stopped)
+        self.receive(response).await
     }
 
     /// Requests a leadership transfer.
@@ -318,13 +318,14 @@ impl DriverHandle {
     pub async fn flush(&self) -> Result<(), ProposeError> {
         let (responder, response) = oneshot::channel();
         self.send_request(Request::Flush { responder }, WhenFull::Wait).await?;
-        response.await.map_err(|_| ProposeError::Stopped)
+        self.receive(response).await
     }
 
     /// See [`Restore`]. Only one call may be in flight. It is urgent, because other requests may be waiting for apply.
     pub async fn restore_value(&self, key: Bytes, value: Option<Bytes>) -> bool {
         let (responder, response) = oneshot::channel();
-        self.try_send_urgent(Request::Restore(Restore { key, value, responder })) && response.await == Ok(true)
+        self.try_send_urgent(Request::Restore(Restore { key, value, responder }))
+            && self.receive(response).await == Ok(true)
     }
 
     /// Signals long-lived requests to end. The driver still serves other requests.
@@ -359,7 +360,7 @@ impl DriverHandle {
         let (responder, response) = oneshot::channel();
         let request = Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in, queued: None, responder };
         self.urgent.send(request).await.map_err(|_| ProposeError::Stopped)?;
-        response.await.unwrap_or(Err(ProposeError::Stopped))
+        self.receive(response).await?
     }
 
     /// Like [`Self::read_barrier`], but uses the urgent queue and waits if that is full. Not for clients.
@@ -369,7 +370,7 @@ impl DriverHandle {
     pub async fn read_barrier_urgently(&self) -> Result<ReadTimes, ProposeError> {
         let (responder, response) = oneshot::channel();
         self.urgent.send(Request::Read { responder }).await.map_err(|_| ProposeError::Stopped)?;
-        response.await.unwrap_or(Err(ProposeError::Stopped))
+        self.receive(response).await?
     }
 
     /// Sends [`Request::ConfirmLeadership`] to the urgent queue, and waits if that is full.
@@ -379,14 +380,14 @@ impl DriverHandle {
     pub async fn confirm_leadership(&self, term: Term) -> Result<ReadTimes, ProposeError> {
         let (responder, response) = oneshot::channel();
         self.urgent.send(Request::ConfirmLeadership { term, responder }).await.map_err(|_| ProposeError::Stopped)?;
-        response.await.unwrap_or(Err(ProposeError::Stopped))
+        self.receive(response).await?
     }
 
     /// Samples the driver's state. `None` once it has exited.
     pub async fn vitals(&self) -> Option<Vitals> {
         let (responder, response) = oneshot::channel();
         self.urgent.send(Request::Vitals { responder }).await.ok()?;
-        response.await.ok()
+        self.receive(response).await.ok()
     }
 
     /// Uses the urgent queue, because other requests may wait for the disk. If it is full, the monitor tries again.
@@ -412,6 +413,16 @@ impl DriverHandle {
     /// Waits until the driver exits.
     pub(crate) async fn closed(&self) {
         self.requests.closed().await;
+    }
+
+    /// A request that is queued while the driver exits stays there with its responder, for as long as a handle exists.
+    /// Client reads and writes save this check, because they have a timeout.
+    async fn receive<T>(&self, response: oneshot::Receiver<T>) -> Result<T, ProposeError> {
+        tokio::select! {
+            biased;
+            result = response => result.map_err(|_| ProposeError::Stopped),
+            () = self.stopped() => Err(ProposeError::Stopped),
+        }
     }
 
     async fn send_request(&self, request: Request, when_full: WhenFull) -> Result<(), ProposeError> {
@@ -481,5 +492,16 @@ mod tests {
         drop(queue.try_recv());
         propose_and_cancel();
         assert_eq!(queue.len(), 4);
+    }
+
+    #[test]
+    fn request_that_is_left_in_a_closed_queue_does_not_wait_forever() {
+        let ((requests, mut queue), (urgent, _urgent)) = (mpsc::channel(1), mpsc::channel(1));
+        let memory = MemoryBudget::new(Shares::default());
+        let driver = DriverHandle::new(requests, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
+        let mut both = pin!(async { tokio::join!(driver.flush(), driver.vitals()) });
+        assert!(both.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        queue.close();
+        assert!(both.poll(&mut Context::from_waker(Waker::noop())).is_ready());
     }
 }
