@@ -74,10 +74,17 @@ impl AlarmHistory {
         Ok(())
     }
 
-    /// The index of the previous alarm's entry, after which this alarm's cause must lie. Returns 0 in a cluster, where
-    /// an alarm may be in flight for a long time, so that any earlier cause counts.
-    fn previous_alarm_index(&self, position: usize, slots: usize) -> u64 {
-        if slots > 1 { 0 } else { position.checked_sub(1).map_or(0, |previous| self.periods[previous].index) }
+    /// An event that precedes the previous alarm, and so this alarm's cause. Returns 0 in a cluster, where an alarm may
+    /// be in flight for a long time, so that any earlier cause counts.
+    ///
+    /// A sample's index cannot order it before an alarm: after a crash, replay commits at earlier indexes again.
+    fn earliest_cause(&self, history: &History, position: usize, slots: usize) -> u64 {
+        let Some(previous) = self.periods[..position].last().filter(|_| slots == 1) else { return 0 };
+        let is_earlier_put = |operation: &&Operation| match (&operation.request, &operation.outcome) {
+            (KvRequest::Put(_), Outcome::Success(response)) => revision_of(response) <= previous.revision,
+            _ => false,
+        };
+        history.operations.iter().filter(is_earlier_put).map(|operation| operation.invoked).max().unwrap_or(0)
     }
 
     /// Whether an alarm may have been active at some point between two revisions.
@@ -175,8 +182,8 @@ pub fn check(history: &History, alarms: &AlarmHistory, quotas: &Quotas<'_>) -> R
     alarms.periods.iter().enumerate().try_for_each(|(position, period)| {
         let slot = (quotas.slot_of)(period.member).ok_or_else(|| unknown_member(period))?;
         let sizes = slot_sizes.get(slot).ok_or_else(|| unknown_member(period))?;
-        let previous_index = alarms.previous_alarm_index(position, quotas.bytes.len());
-        check_alarm_cause(sizes, period, previous_index, max_cost, quotas.for_slot(slot))
+        let from = alarms.earliest_cause(history, position, quotas.bytes.len());
+        check_alarm_cause(sizes, period, from, max_cost, quotas.for_slot(slot))
     })
 }
 
@@ -233,18 +240,11 @@ fn revision_ceilings(history: &History) -> Vec<i64> {
 fn check_alarm_cause(
     sizes: &[SizeSample],
     period: &AlarmPeriod,
-    previous_index: u64,
+    from: u64,
     max_cost: u64,
     quota: u64,
 ) -> Result<(), Violation> {
-    // A size sample carries the index of its batch and takes effect when that batch commits, at the latest with the
-    // next batch. The second-to-last sample before the previous alarm may therefore still have been in effect after
-    // that alarm.
-    let earlier = sizes.iter().filter(|sample| sample.applied <= period.index);
-    let latest_up_to =
-        |limit: u64| earlier.clone().map(|sample| sample.applied).filter(|applied| *applied <= limit).max();
-    let first = latest_up_to(previous_index).and_then(|newest| latest_up_to(newest.checked_sub(1)?)).unwrap_or(0);
-    let candidates = earlier.clone().filter(|sample| first <= sample.applied);
+    let candidates = sizes_between(sizes, from, u64::MAX).filter(|sample| sample.applied <= period.index);
     let largest = candidates.map(|sample| sample.bytes).max().unwrap_or(0);
     if largest.saturating_add(max_cost) < quota {
         let message = format!("entry {} raises an alarm at {largest} bytes with a quota of {quota}", period.index);

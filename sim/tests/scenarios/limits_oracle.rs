@@ -129,6 +129,19 @@ fn nospace_alarm_justifies_rejections_and_forbids_writes() {
     assert!(alarms.on_entry(5, 2, &[Write::AlarmCleared(alarm)], |_| false).is_err(), "the alarm is already cleared");
 }
 
+/// Found by seed 1798664879 of the kind `server`.
+#[test]
+fn replay_after_a_crash_does_not_hide_the_cause_of_a_second_alarm() {
+    let alarm = Alarm { member: MemberId(1), kind: AlarmKind::NoSpace };
+    let mut alarms = alarm_raised_at(10, 2);
+    alarms.on_entry(11, 2, &[Write::AlarmCleared(alarm)], |_| false).unwrap();
+    alarms.on_entry(12, 2, &[Write::AlarmRaised(alarm)], |_| false).unwrap();
+    let full = || (900, put(), no_space());
+    assert_eq!(quota_violation(vec![full(), (0, put(), put_ok(3)), (0, put(), put_ok(4))], &alarms), None);
+    let shrunk_before = vec![full(), (0, put(), put_ok(2))];
+    assert_eq!(quota_violation(shrunk_before, &alarms), Some(Invariant::Quota));
+}
+
 #[test]
 fn bounds_oracle_detects_each_exceeded_limit() {
     let mut options = scenario(false);
