@@ -31,7 +31,7 @@ impl Raft {
         if !self.follow(from, effects) {
             return;
         }
-        if previous.index < self.hard_state.commit {
+        if previous.index < self.hard_state.commit && !self.extends_committed(previous, &contiguous) {
             // A stale append. Committed entries already match.
             return self.accept(from, self.hard_state.commit, effects);
         }
@@ -46,6 +46,16 @@ impl Raft {
         self.merge(contiguous);
         self.raise_commit(commit.min(matched));
         self.accept(from, matched, effects);
+    }
+
+    /// Whether an append repeats committed entries, and continues beyond them. The leader resumes at the index that a
+    /// slow disk has acknowledged, which is behind the commit index. Dropping that append would cost two more syncs.
+    fn extends_committed(&self, previous: LogPosition, contiguous: &ContiguousEntries) -> bool {
+        let mut repeated = contiguous.entries().iter().take_while(|entry| entry.index <= self.hard_state.commit);
+        self.applies_before_sync
+            && self.hard_state.commit < contiguous.last().index
+            && self.log.term_at(previous.index) == Some(previous.term)
+            && repeated.all(|entry| self.log.term_at(entry.index) == Some(entry.term))
     }
 
     /// Handles a heartbeat and its commit index.

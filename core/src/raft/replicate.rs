@@ -19,6 +19,10 @@ use super::{Raft, quorum};
 use crate::ids::{Index, MemberId, Term};
 use crate::mutants::mutated;
 
+/// Limits on the entries that follow an unanswered probe. They are sent again after the answer.
+const AFTER_PROBE_ENTRIES_MAX: u64 = 4_096;
+const AFTER_PROBE_BYTES_MAX: u64 = 1 << 20;
+
 /// The condition for sending an append message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum SendWhen {
@@ -148,6 +152,7 @@ impl Raft {
         if is_probe_unanswered && tolerates_slow_disks {
             // A follower whose disk hangs answers every read round, and would get the same entries each time.
             progress.flow = ProgressState::Probe(ProbeState::Waiting);
+            send_committed_since_probe(from, progress, &view, effects);
             append_to(from, progress, SendWhen::Empty, &view, effects);
         } else if progress.matched < view.log.last().index || matches!(progress.flow, ProgressState::Probe(_)) {
             append_to(from, progress, SendWhen::Always, &view, effects);
@@ -213,6 +218,24 @@ impl Raft {
             Role::Leader(leader) => leader.members.get_mut(&member),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => None,
         }
+    }
+}
+
+/// Sends the entries that have committed since the last append, while this leader's first probe is unanswered. With
+/// them, a follower serves its clients although its slow disk delays that answer.
+fn send_committed_since_probe(to: MemberId, progress: &Progress, view: &LeaderView<'_>, effects: &mut Effects) {
+    let (probed, &LeaderView { term, commit, log, limits }) = (Index(progress.next.0 - 1), view);
+    let mut sent = progress.told.max(probed);
+    let is_due = progress.matched == Index::ZERO
+        && sent < commit
+        && log.resident_base().index <= probed
+        && commit <= probed.plus(AFTER_PROBE_ENTRIES_MAX)
+        && log.bytes(probed, commit) <= limits.in_flight_bytes_max.min(AFTER_PROBE_BYTES_MAX);
+    while is_due && sent < commit {
+        let previous = LogPosition::new(sent, log.term_at(sent).expect("the entry is resident"));
+        let entries = log.slice(sent, commit, usize::MAX, limits.append_bytes_max);
+        sent = sent.plus(entries.len() as u64);
+        effects.push(Effect::Send { to, message: Message::Append { term, previous, entries, commit } });
     }
 }
 

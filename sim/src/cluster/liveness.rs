@@ -84,9 +84,10 @@ enum Scenario {
     Minority(Vec<(usize, Fault)>),
     AllDisksSlow(u64),
     QuorumDown,
-    /// A follower is the only endpoint, and is cut off for less than the request timeout.
-    OnlyEndpointIsolated,
+    /// The member at this distance is the only endpoint, and is cut off for less than the request timeout.
+    OnlyEndpointIsolated(usize),
     OnlyEndpointSlow,
+    OnlyEndpointLeadsSlowly,
 }
 
 impl Scenario {
@@ -94,8 +95,9 @@ impl Scenario {
         match rng.draw(0, 19) {
             0 | 1 => Self::AllDisksSlow(pick(rng, &[0, 200, 900, 2_500])),
             2 => Self::QuorumDown,
-            3 => Self::OnlyEndpointIsolated,
-            4 => Self::OnlyEndpointSlow,
+            3 => Self::OnlyEndpointIsolated(pick(rng, &[0, 1])),
+            4 if pick(rng, &[true, false]) => Self::OnlyEndpointSlow,
+            4 => Self::OnlyEndpointLeadsSlowly,
             _ => {
                 let sick = [pick(rng, &[0, 1]), pick(rng, &[2, 3, 4])].map(|distance| (distance, pick(rng, &FAULTS)));
                 Self::Minority(sick[..rng.draw(1, size as u64 / 2) as usize].to_vec())
@@ -156,8 +158,14 @@ pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> R
             Scenario::Minority(sick) => run.with_sick_minority(&sick).await,
             Scenario::AllDisksSlow(millis) => run.with_all_disks_slow(millis).await,
             Scenario::QuorumDown => run.without_quorum().await,
-            Scenario::OnlyEndpointIsolated => run.with_only_endpoint(Fault::Isolated).await,
-            Scenario::OnlyEndpointSlow => run.with_only_endpoint(Fault::Disk(200)).await,
+            Scenario::OnlyEndpointIsolated(distance) => {
+                run.with_only_endpoint(distance, Fault::Isolated, 4 * GRACE).await
+            }
+            Scenario::OnlyEndpointSlow => run.with_only_endpoint(1, Fault::Disk(200), P99_MAX).await,
+            // Waiting for the disk would take longer.
+            Scenario::OnlyEndpointLeadsSlowly => {
+                run.with_only_endpoint(0, Fault::Disk(900), Duration::from_millis(900)).await
+            }
         }?;
         run.check_writes().await
     });
@@ -303,19 +311,15 @@ impl Run {
         self.check_no_client_moved()
     }
 
-    async fn with_only_endpoint(&mut self, fault: Fault) -> Result<(), Violation> {
-        self.clients = vec![self.client(0, vec![(self.leader + 1) % self.size])];
-        self.inject(&[(1, fault)]).await;
+    async fn with_only_endpoint(&mut self, distance: usize, fault: Fault, p99_max: Duration) -> Result<(), Violation> {
+        self.clients = vec![self.client(0, vec![(self.leader + distance) % self.size])];
+        self.inject(&[(distance, fault)]).await;
         // A write that is forwarded into the partition is lost.
         let (is_slow, deadline) = (fault != Fault::Isolated, 4 * GRACE);
-        self.load(GRACE, deadline, is_slow).await?;
+        self.load(if is_slow { 2 * GRACE } else { GRACE }, deadline, is_slow).await?;
         self.cluster.net.heal_partition();
         self.cluster.run_for(deadline).await?;
-        check_requests(
-            &self.samples.lock().expect("a panic ends the run"),
-            Duration::ZERO,
-            if is_slow { P99_MAX } else { deadline },
-        )
+        check_requests(&self.samples.lock().expect("a panic ends the run"), Duration::ZERO, p99_max)
     }
 
     /// Cuts the power of all members. Every acknowledged revision must survive, and no put may have been applied twice.

@@ -99,8 +99,20 @@ async fn login_that_times_out_on_a_stalled_member_is_retryable() {
     delay(&cluster.nodes[sick], HANG_MILLIS, 0);
     cluster.nodes[sick].put("a", "1").await;
     let leader = &cluster.nodes[cluster.leader_except(Some(sick)).await];
-    // Beyond the leader's first probe, which the member cannot acknowledge.
-    leader.put("a", "2").await;
+    // More than a follower receives before it has acknowledged the leader's first probe.
+    for _ in 0..2 {
+        leader.put("a", &"2".repeat(1_200_000)).await;
+    }
     let mut auth = pb::auth_client::AuthClient::new(cluster.nodes[sick].channel.clone());
     assert_eq!(auth.authenticate(pb::AuthenticateRequest::default()).await.unwrap_err().message(), REFUSAL);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn former_leader_responds_before_it_has_acknowledged_its_successor() {
+    let (cluster, _) = start().await;
+    let sick = cluster.leader().await;
+    delay(&cluster.nodes[sick], HANG_MILLIS, 0);
+    cluster.nodes[sick].put("a", "1").await;
+    let revision = cluster.nodes[cluster.leader_except(Some(sick)).await].put("a", "2").await;
+    assert_eq!(cluster.nodes[sick].put("a", "3").await, revision + 1);
 }
