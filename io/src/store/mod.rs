@@ -298,6 +298,11 @@ impl<B: Backend> Store<B> {
         (state.overlay.open_operations(), state.overlay.is_committing())
     }
 
+    #[must_use]
+    pub fn has_uncommitted_changes(&self) -> bool {
+        self.batch_status() != (0, false)
+    }
+
     /// Closes the open batch for commit.
     pub(crate) fn seal(&self) -> Arc<Batch> {
         let mut state = self.write();

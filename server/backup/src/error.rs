@@ -39,6 +39,8 @@ pub enum BackupError {
     ClaimLost,
     #[error("the member cannot confirm its leadership or commit its store")]
     NotReady,
+    #[error("the disk hangs or is full, so the store has committed only up to revision {0}")]
+    Uncommitted(i64),
     #[error("no disk space for a temporary compressed copy")]
     NoSpace,
     #[error(transparent)]
@@ -50,7 +52,7 @@ impl BackupError {
     #[must_use]
     pub const fn hint(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Config(_) | Self::Local(_) => return None,
+            Self::Config(_) | Self::Local(_) | Self::Uncommitted(_) => return None,
             Self::Denied(_) => "check the credentials, and their permission to list, read, write and delete objects",
             Self::NoCredentials(_) => {
                 "set the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"

@@ -114,8 +114,12 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
             _ => return Err(BackupError::ClaimLost),
         };
         let last = catalog.resume_point(self.store.swept()).filter(|_| catalog.plan(Target::Latest).is_ok());
-        if last.is_none_or(|last| last.index < self.store.applied().index.0) {
-            self.upload(last.map(|last| last.revision), nonce).await?;
+        if last.is_none_or(|last| last.index < self.store.applied().index.0)
+            && let Completion::Uploaded(segment, _) = self.upload(last.map(|last| last.revision), nonce).await?
+            && segment.index < self.store.applied().index.0
+            && self.store.has_uncommitted_changes()
+        {
+            return Err(BackupError::Uncommitted(segment.revision));
         }
         Ok(Rest::Stored)
     }

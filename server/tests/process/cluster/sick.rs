@@ -15,10 +15,15 @@ const HANG_MILLIS: u64 = 3_600_000;
 
 /// Also returns the metrics ports.
 async fn start() -> (Cluster, Vec<u16>) {
+    start_with(&[]).await
+}
+
+async fn start_with(args: &[&str]) -> (Cluster, Vec<u16>) {
     let mut ports = Vec::new();
     let cluster = Cluster::start_with(3, |node| {
         let port = free_port();
         ports.push(port);
+        node.test_dir.add_args(args);
         node.test_dir.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
         let wrapper = node.test_dir.directory.join("slowdisk");
         assert!(Command::new("cc").args(["-pthread", WRAPPER, "-o"]).arg(&wrapper).status().unwrap().success());
@@ -115,4 +120,22 @@ async fn former_leader_responds_before_it_has_acknowledged_its_successor() {
     cluster.nodes[sick].put("a", "1").await;
     let revision = cluster.nodes[cluster.leader_except(Some(sick)).await].put("a", "2").await;
     assert_eq!(cluster.nodes[sick].put("a", "3").await, revision + 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_backup_does_not_claim_a_revision_that_the_store_could_not_commit() {
+    let archive = tempfile::tempdir().unwrap();
+    let (mut cluster, _) =
+        start_with(&[&format!("--backup-url={}", archive.path().display()), "--backup-interval=1h"]).await;
+    let (leader, sick) = (cluster.leader().await, cluster.follower().await);
+    cluster.nodes[leader].test_dir.wait_for_metric("\netcd_backup_revision 1\n").await;
+    delay(&cluster.nodes[sick], HANG_MILLIS, 0);
+    cluster.nodes[sick].put("a", "1").await;
+    for other in (0..3).filter(|other| *other != sick) {
+        cluster.nodes[other].process = None;
+    }
+    cluster.nodes[sick].signal(Signal::SIGTERM);
+    let test_dir = &cluster.nodes[sick].test_dir;
+    test_dir.wait_for_log("the last changes before shutdown").await;
+    assert!(test_dir.log().contains("committed only up to revision 1"), "{}", test_dir.log());
 }
