@@ -14,6 +14,8 @@ use crate::mutants::mutated;
 const RETURNS: u32 = 8;
 const RETURN_PERIOD: Duration = Duration::from_millis(300);
 const RETURN_GAP_MAX: Duration = Duration::from_secs(1);
+/// A degraded member serves the requests with a shorter timeout.
+const DIVERTED_TIMEOUT_MIN: Duration = Duration::from_millis(450);
 /// Retries share a deadline, unlike equal requests with equal timeouts. Must be below [`RETURN_PERIOD`].
 const DEADLINE_RESOLUTION_MILLIS: u128 = 200;
 /// The number of attempts after which the Go client gives up.
@@ -22,8 +24,8 @@ const CLIENT_ATTEMPTS: u32 = 100;
 const PINNED_FOR: Duration = Duration::from_mins(1);
 /// Longer than the Go client waits before it reopens its keep-alive stream.
 const HANDSHAKE_PAUSE: Duration = Duration::from_millis(700);
-/// The election timeouts for which a watch survives without a leader. One that has to reopen gets as many.
-const LEADERLESS_GRACE: u32 = 3;
+/// The election timeouts for which a watch survives without a leader, as in etcd. One that has to reopen gets as many.
+pub const LEADERLESS_GRACE: u32 = 3;
 /// Per table, about 1 MiB. An untracked request is treated as a returning one, which is safe for all clients.
 const TRACKED_MAX: usize = 8_192;
 
@@ -48,6 +50,16 @@ pub struct Call {
     pub requires_leader: bool,
 }
 
+/// What the retries of a request share: the host, the digest and the deadline.
+type CallKey = (IpAddr, u64, Option<u64>);
+
+impl Call {
+    fn key(self, now: Duration) -> CallKey {
+        let deadline = self.timeout.map(|timeout| ((now + timeout).as_millis() / DEADLINE_RESOLUTION_MILLIS) as u64);
+        (self.client.ip(), self.digest, deadline)
+    }
+}
+
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Verdict {
     Serve,
@@ -69,11 +81,12 @@ pub struct Diversion {
     election: Duration,
     service: Service,
     since: Duration,
-    /// By host, digest and deadline.
-    refused: BTreeMap<(IpAddr, u64, Option<u64>), Returns>,
+    refused: BTreeMap<CallKey, Returns>,
     /// The connections of clients without another endpoint, and their last use.
     pinned: BTreeMap<SocketAddr, Duration>,
     paused_until: BTreeMap<IpAddr, Duration>,
+    /// Whether the member has sent clients away since its last successful login.
+    expects_logins: bool,
 }
 
 impl Diversion {
@@ -87,6 +100,7 @@ impl Diversion {
         if core::mem::replace(&mut self.service, service) != service {
             self.since = now;
         }
+        self.expects_logins |= service != Service::Normal;
         self.refused.retain(|_, returns| now < returns.last + RETURN_GAP_MAX);
         self.pinned.retain(|_, used| now < *used + PINNED_FOR);
         self.paused_until.retain(|_, until| now < *until);
@@ -107,7 +121,7 @@ impl Diversion {
             (Service::Normal, _) | (_, Retries::Nowhere | Retries::Unknown) => Verdict::Serve,
             (Service::Degraded, Retries::Refusals) => {
                 if !self.is_pinned(call.client) && !self.keeps_returning(now, call) {
-                    return Verdict::Refuse;
+                    return if self.is_hurried(now, call) { Verdict::Serve } else { Verdict::Refuse };
                 }
                 if self.pinned.len() < TRACKED_MAX {
                     self.pinned.insert(call.client, now);
@@ -127,18 +141,38 @@ impl Diversion {
         self.pinned.contains_key(&client) || self.pinned.len() == TRACKED_MAX
     }
 
+    /// Whether the call would time out before its retries can show that its client has no other endpoint.
+    fn is_hurried(&self, now: Duration, call: Call) -> bool {
+        let first = self.refused.get(&call.key(now)).map_or(now, |returns| returns.first);
+        call.timeout.is_some_and(|timeout| now + timeout < first + DIVERTED_TIMEOUT_MIN)
+    }
+
     fn keeps_returning(&mut self, now: Duration, call: Call) -> bool {
         if mutated!(SingleEndpointRefused) {
             return false;
         }
-        let deadline = call.timeout.map(|timeout| ((now + timeout).as_millis() / DEADLINE_RESOLUTION_MILLIS) as u64);
-        let key = (call.client.ip(), call.digest, deadline);
+        let key = call.key(now);
         if self.refused.len() == TRACKED_MAX && !self.refused.contains_key(&key) {
             return true;
         }
         let returns = self.refused.entry(key).or_insert(Returns { first: now, last: now, count: 0 });
         (returns.last, returns.count) = (now, returns.count.saturating_add(1));
         RETURNS <= returns.count && returns.first + RETURN_PERIOD <= now
+    }
+
+    /// Whether a login without a quorum gets the retryable refusal. The Go client logs in before it reopens a watch,
+    /// and closes that watch for good after any other error. That holds even if quorum loss has ended the diversion.
+    #[must_use]
+    pub fn refuses_failed_login(&self, retries: Retries) -> bool {
+        match retries {
+            Retries::Refusals => self.expects_logins,
+            Retries::Unknown => self.service != Service::Normal,
+            Retries::Nowhere => false,
+        }
+    }
+
+    pub fn on_login(&mut self) {
+        self.expects_logins = self.service != Service::Normal;
     }
 
     /// Whether a watch stream must end. One that was admitted during the diversion has had its chance to move.
@@ -240,5 +274,24 @@ mod tests {
         let (diversion, call) = start(Service::Stalled, Retries::Unknown);
         assert!(!diversion.ends_watch(ms(6_999), ms(0), call));
         assert!(diversion.ends_watch(ms(9_000), ms(8_000), call));
+    }
+
+    #[test]
+    fn only_endpoint_serves_before_any_deadline() {
+        for deadline in (10..1_000).step_by(10) {
+            let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
+            let attempt = |now| diversion.admit(ms(now), Call { timeout: Some(ms(deadline - now)), ..call });
+            assert!((0..deadline).step_by(25).map(attempt).any(|verdict| verdict == Verdict::Serve), "{deadline} ms");
+        }
+    }
+
+    #[test]
+    fn login_stays_retryable_if_quorum_loss_ends_the_diversion() {
+        let (mut diversion, _) = start(Service::Stalled, Retries::Refusals);
+        assert!(!diversion.refuses_failed_login(Retries::Nowhere));
+        diversion.set_service(ms(1_000), Service::Normal);
+        assert!(diversion.refuses_failed_login(Retries::Refusals));
+        diversion.on_login();
+        assert!(!diversion.refuses_failed_login(Retries::Refusals));
     }
 }

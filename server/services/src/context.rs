@@ -371,7 +371,7 @@ impl<B: Backend> ServerContext<B> {
     /// Whether the client set the require-leader metadata.
     #[must_use]
     pub fn requires_leader(&self, metadata: &MetadataMap) -> bool {
-        header::find(metadata.as_ref(), "hasleader").is_some_and(|value| value.as_bytes() == b"true")
+        header::requires_leader(metadata.as_ref())
     }
 
     /// Runs a long-lived request until the member shuts down.

@@ -25,6 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use detcd_common::status::{self, Refused};
+use detcd_core::health::diversion::LEADERLESS_GRACE;
 use detcd_core::ids::Revision;
 use detcd_core::reply::Rejected;
 use detcd_core::watch::{Create, Delivery, LargeRevision, SendResult, StreamId, WatcherId, Watchers};
@@ -48,9 +49,6 @@ use self::outbox::{Credit, FanoutShared, Message, Outbox, OutboxSize, Registrati
 use self::pacing::CatchUpPacing;
 use self::queued::SharedCharges;
 use crate::request::memory_limit;
-
-/// Consecutive failed leader checks after which streams that require a leader are closed. Same as etcd.
-const LEADERLESS_MAX: u32 = 3;
 
 /// Divisor for the chunk size of unsynced watchers while queued events use up the memory budget.
 const LOW_MEMORY_CHUNK_DIVISOR: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES;
@@ -556,12 +554,12 @@ impl<B: Backend> Fanout<B> {
         let mut requiring_leader: Vec<StreamId> = Vec::new();
         for (stream, state) in self.streams.iter().filter(|(_, state)| state.require_leader) {
             requiring_leader.push(*stream);
-            if self.leader.failed >= LEADERLESS_MAX {
+            if self.leader.failed >= LEADERLESS_GRACE {
                 state.outbox.end(Refused::NoLeader.into());
             }
         }
         self.leader.due = (!requiring_leader.is_empty()).then_some(now + self.settings.leader_check_interval);
-        if self.leader.failed >= LEADERLESS_MAX {
+        if self.leader.failed >= LEADERLESS_GRACE {
             requiring_leader.into_iter().for_each(|stream| self.close(stream));
         }
     }

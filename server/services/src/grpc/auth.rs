@@ -23,6 +23,7 @@ use crate::credentials::passwords::PasswordError;
 use crate::proposals::Proposer;
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
+use crate::request::diversion;
 use crate::request::timeline::Phase;
 use crate::stats::refusals::{LoginOutcome, Refusals};
 
@@ -172,8 +173,8 @@ impl<B: Backend> Auth for AuthService<B> {
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         // The request may carry a stale token, which is ignored.
         let caller = self.member.admit(&request).await?;
-        let request = request.into_inner();
-        let login_error = |status| self.member.diverter().login_error(status);
+        let (retries, request) = (diversion::retries(&request), request.into_inner());
+        let login_error = |status| self.member.diverter().login_error(retries, status);
         read_barrier(&self.member, &caller).await.map_err(login_error)?;
         loop {
             let revision = self.check_password(&caller, &request).await?;
@@ -185,6 +186,7 @@ impl<B: Backend> Auth for AuthService<B> {
             };
             let applied = Proposer::new(&self.member).propose(&Caller::MEMBER, Field::Authenticate, &message).await;
             let applied = applied.map_err(login_error)?;
+            self.member.diverter().on_login();
             applied.reply.map_err(|reason| self.reject_login(&request.name, LoginOutcome::UserChanged, reason))?;
             // If the auth revision has changed, the password may have too, so verify it again.
             if revision == self.member.store().auth().revision() {

@@ -49,19 +49,23 @@ impl StreamCall {
     }
 }
 
-fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
+pub(crate) fn retries<T>(request: &Request<T>) -> Retries {
     let find = |key| header::find(request.metadata().as_ref(), key);
-    let retries = match (find(SINGLE_ENDPOINT_KEY), find("client-api-version")) {
+    match (find(SINGLE_ENDPOINT_KEY), find("client-api-version")) {
         (Some(_), _) => Retries::Nowhere,
         (None, Some(_)) => Retries::Refusals,
         (None, None) => Retries::Unknown,
-    };
-    let requires_leader = find("hasleader").is_some_and(|value| value == "true");
+    }
+}
+
+fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
+    let headers = request.metadata().as_ref();
+    let requires_leader = header::requires_leader(headers);
     Call {
         client: request.extensions().get().copied().unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
-        retries,
+        retries: retries(request),
         digest: BuildHasherDefault::<DefaultHasher>::new().hash_one((type_name::<T>(), message)),
-        timeout: find(timeout::HEADER).and_then(|value| timeout::parse(value.to_str().ok()?)),
+        timeout: header::find(headers, timeout::HEADER).and_then(|value| timeout::parse(value.to_str().ok()?)),
         has_local_response: requires_leader,
         requires_leader,
     }
@@ -120,10 +124,13 @@ impl Diverter {
         if verdict == Verdict::Serve { Ok(()) } else { Err(self.refusal()) }
     }
 
-    /// The Go client logs in before it reopens a watch, and closes that watch for good if the login times out. This is
-    /// the only refusal that may follow a proposal: a repeated login merely creates another token.
-    pub(crate) fn login_error(&self, status: Status) -> Status {
-        if self.is_active() { self.refusal() } else { status }
+    /// This is the only refusal that may follow a proposal: a repeated login merely creates another token.
+    pub(crate) fn login_error(&self, retries: Retries, status: Status) -> Status {
+        if self.policy().refuses_failed_login(retries) { self.refusal() } else { status }
+    }
+
+    pub(crate) fn on_login(&self) {
+        self.policy().on_login();
     }
 
     pub(crate) fn admit_watch(&self, stream: &StreamCall) -> Result<(), Status> {

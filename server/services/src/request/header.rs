@@ -12,6 +12,10 @@ pub fn find<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
     headers.get(key)
 }
 
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
+    find(headers, "hasleader").is_some_and(|value| value == "true")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
