@@ -2,8 +2,11 @@
 //!
 //! A read of the memory map usually takes a microsecond, so it runs on its worker. But any of them can block in a page
 //! fault. The last free worker therefore passes its tasks to another thread before it reads.
+//!
+//! The task that a worker has woken last waits in its LIFO slot, from which no other worker can steal. If that may be
+//! the driver or a connection, a read first displaces it.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +20,17 @@ const CAPACITY_POLL: Duration = Duration::from_millis(10);
 
 thread_local! {
     static READERS: OnceCell<Arc<Readers>> = const { OnceCell::new() };
+    static HOLDS_URGENT_TASK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Called after waking a task that must not wait for a read of the calling task.
+pub fn on_urgent_task_woken() {
+    HOLDS_URGENT_TASK.set(true);
+}
+
+/// Called when such a task is polled. A worker empties its LIFO slot before it runs any other task.
+pub fn on_urgent_task_polled() {
+    HOLDS_URGENT_TASK.set(false);
 }
 
 /// The reads in progress on one runtime.
@@ -50,6 +64,9 @@ impl Readers {
 
     fn run(&self, work: &mut dyn FnMut()) {
         if self.try_acquire() {
+            if HOLDS_URGENT_TASK.take() {
+                drop(tokio::spawn(async {}));
+            }
             work();
             self.permits.fetch_add(1, Relaxed);
         } else {
@@ -108,5 +125,19 @@ mod tests {
         let tasks: Vec<_> = (0..4 * DETACHED_MAX).map(start).collect();
         drop(hang);
         assert!(tasks.into_iter().all(|task| runtime.block_on(task).unwrap() == 7));
+    }
+
+    #[test]
+    fn task_that_a_reader_has_woken_runs_during_the_read() {
+        let readers = Readers::new(2);
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(2).on_thread_start(move || readers.register_thread()).build().unwrap();
+        let reader = runtime.spawn(async {
+            let (sender, receiver) = mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            on_urgent_task_woken();
+            read(|| receiver.recv_timeout(Duration::from_secs(30)))
+        });
+        assert_eq!(runtime.block_on(reader).unwrap(), Ok(()));
     }
 }

@@ -102,7 +102,7 @@ pub enum Apply {
     #[default]
     Idle,
     Running,
-    /// A confirmed read waits for entries.
+    /// A confirmed read waits for entries, or an entry for its rows.
     Behind,
     Installing,
 }

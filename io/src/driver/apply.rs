@@ -20,7 +20,8 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 impl<B: Backend> Driver<B> {
     pub(super) fn has_entries_to_apply(&self) -> bool {
-        !self.applier.is_idle() && !self.applier.is_paused() && self.durability.can_apply() && !self.is_halted()
+        let is_waiting = self.applier.is_paused() || self.applier.prefetching_since().is_some();
+        !self.applier.is_idle() && !is_waiting && self.durability.can_apply() && !self.is_halted()
     }
 
     /// Runs one apply step, responds to its proposers, and releases the reads that it unblocks. Returns when the step

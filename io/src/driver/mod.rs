@@ -66,6 +66,7 @@ use crate::wal;
 use crate::workers::apply::{Applier, ApplyBudget, ApplyReport};
 use crate::workers::commit::{Completion, Job};
 use crate::workers::install_snapshot;
+use crate::workers::prefetch::Prefetcher;
 use crate::workers::read_entries::EntryReadQueues;
 
 /// The driver's configuration.
@@ -222,6 +223,11 @@ impl<B: Backend> Driver<B> {
         self.observer = ObserverSlot::new(observer);
     }
 
+    /// Returns a worker that the caller must run. Without it, a read of a cold page in apply blocks the driver.
+    pub fn prefetcher(&mut self) -> Prefetcher<B> {
+        self.applier.prefetcher()
+    }
+
     /// Runs until shutdown is requested, the member is removed, or a fatal local error occurs.
     ///
     /// # Errors
@@ -239,7 +245,7 @@ impl<B: Backend> Driver<B> {
                 Wake::Stop if self.is_halted() => return Ok(ExitReason::Stopped),
                 Wake::Stop => return self.finish().await.map(|()| ExitReason::Stopped),
                 Wake::Request(request) => self.durability.first_request = Some(request),
-                Wake::Deadline | Wake::WalBatchSent => {}
+                Wake::Deadline | Wake::WalBatchSent | Wake::Prefetched => {}
                 Wake::Peer(incoming) => self.on_incoming(incoming)?,
                 Wake::Snapshot(SnapshotEvent::Created(outgoing)) => self.on_snapshot_created(outgoing)?,
                 Wake::Snapshot(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,

@@ -56,15 +56,19 @@ impl<B: Backend> Driver<B> {
         let followers = || followers.into_iter().flatten();
         let sends_snapshot = followers().any(|(_, progress)| matches!(progress.flow, ProgressState::Snapshot(_)));
         let voters = &raft.configuration().voters;
+        let prefetching_since = self.applier.prefetching_since();
         let apply = if state.is_installing() {
             Apply::Installing
         } else if self.has_entries_to_apply() {
             Apply::Running
-        } else if self.pending.has_confirmed_reads() {
+        } else if self.pending.has_confirmed_reads() || prefetching_since.is_some() {
             Apply::Behind
         } else {
             Apply::Idle
         };
+        let mut store = self.timers.meters.store.read(now - self.timers.epoch);
+        store.running = store.running.max(now - prefetching_since.unwrap_or(now));
+        store.worst = store.worst.max(store.running);
         Vitals {
             role: RoleVitals {
                 is_leader: raft.is_leader(),
@@ -74,7 +78,7 @@ impl<B: Backend> Driver<B> {
                 followers: followers().map(|(id, progress)| (*id, progress.matched)).collect(),
             },
             wal: self.timers.meters.wal.read(now - self.timers.epoch),
-            store: self.timers.meters.store.read(now - self.timers.epoch),
+            store,
             last: raft.last().index,
             commit: raft.commit(),
             persisted: raft.persisted(),

@@ -36,6 +36,7 @@ pub(super) enum Wake {
     Completion(Option<Completion>),
     EntriesRead(Option<ReadResult>),
     WalBatchSent,
+    Prefetched,
     Deadline,
     Stop,
 }
@@ -90,6 +91,7 @@ impl<B: Backend> Driver<B> {
             report = workers.reports.recv() => Wake::Report(report),
             completion = workers.completions.recv() => Wake::Completion(completion),
             _ = stop => Wake::Stop,
+            () = self.applier.prefetched() => Wake::Prefetched,
             request = urgent.recv() => request.map_or(Wake::Stop, Wake::Urgent),
             Some(incoming) = inbox.recv() => Wake::Peer(incoming),
             result = log.read_result() => Wake::EntriesRead(result),

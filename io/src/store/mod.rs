@@ -233,7 +233,7 @@ impl<B: Backend> Store<B> {
         let auth = Arc::clone(&state.auth);
         let pin = state.compactions.pin();
         drop(state);
-        ReadView { store: self.clone(), membership, alarms, auth, pin }
+        ReadView { store: self.clone(), membership, alarms, auth, pin, has_backend: true }
     }
 
     /// Indexes about `keys` more changes of a large entry, and returns whether all of `writes` are now indexed.
@@ -436,9 +436,15 @@ pub struct ReadView<B> {
     alarms: Arc<Alarms>,
     auth: Arc<AuthStore>,
     pin: Pin,
+    has_backend: bool,
 }
 
 impl<B> ReadView<B> {
+    /// A view without a backend never waits for the disk. It fails to read a row that has left the overlay.
+    pub(crate) fn without_backend_if(self, condition: bool) -> Self {
+        Self { has_backend: !condition, ..self }
+    }
+
     /// Returns a pin that preserves the rows visible to this view, for as long as a compaction is allowed to wait.
     #[must_use]
     pub fn pin(&self) -> Pin {
@@ -476,6 +482,9 @@ impl<B: Backend> View for ReadView<B> {
     fn row(&self, revision: Revision) -> Result<KeyValue, Fault> {
         if let Some(row) = self.store.read().overlay.row(revision) {
             return Ok(put_row(row));
+        }
+        if !self.has_backend {
+            return Err(Fault::Store { action: "read", cause: "the row is not in memory".to_owned() });
         }
         let key = RevisionKey::put(revision);
         let bytes = self.store.shared.backend.get(Bucket::Key, key.as_slice())?;

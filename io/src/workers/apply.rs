@@ -12,6 +12,7 @@ use detcd_core::membership::{ConfChange, ConfChangeKind};
 use detcd_core::raft::{Change, Entry, EntryKind};
 use detcd_core::reply::Reply;
 
+use super::prefetch::{Prefetch, Prefetcher};
 use crate::clock::Instant;
 use crate::codec::entry::{EntryDecodeError, decode, decode_conf_change};
 use crate::failpoints::Failpoint;
@@ -55,13 +56,14 @@ pub struct Applier<B> {
     current: Option<InProgress>,
     applied: Index,
     is_paused: bool,
+    prefetch: Option<Prefetch>,
     #[cfg(mutants)]
     member_id: detcd_core::ids::MemberId,
 }
 
 /// A partly applied command.
 struct InProgress {
-    /// For another attempt, after a corrupt value is restored.
+    /// For another attempt, after a prefetch or after a corrupt value is restored.
     entry: Entry,
     ticket: Ticket,
     run: ApplyRun,
@@ -96,6 +98,7 @@ impl<B: Backend> Applier<B> {
             current: None,
             applied,
             is_paused: false,
+            prefetch: None,
             #[cfg(mutants)]
             member_id: detcd_core::ids::MemberId(0),
         }
@@ -121,6 +124,39 @@ impl<B: Backend> Applier<B> {
 
     pub const fn resume(&mut self) {
         self.is_paused = false;
+    }
+
+    /// From now on, a command that needs a row from the backend first waits for the returned worker.
+    pub(crate) fn prefetcher(&mut self) -> Prefetcher<B> {
+        let (worker, prefetch) = Prefetcher::new(self.store.clone());
+        self.prefetch = Some(prefetch);
+        worker
+    }
+
+    /// While this is set, [`Self::work`] must wait for [`Self::prefetched`].
+    pub(crate) fn prefetching_since(&self) -> Option<Instant> {
+        self.prefetch.as_ref()?.pending_since
+    }
+
+    pub(crate) async fn prefetched(&mut self) {
+        match self.prefetch.as_mut().filter(|prefetch| prefetch.pending_since.is_some()) {
+            Some(prefetch) => prefetch.finished().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Whether the rows of the next entry may be on the disk only.
+    fn is_cold(&self) -> bool {
+        self.prefetch.as_ref().is_some_and(|prefetch| prefetch.loaded <= self.applied)
+    }
+
+    /// The failed command is in progress, or first in the queue.
+    fn on_read_failed(&mut self, fault: Fault) -> Result<(), Fault> {
+        self.is_paused = !self.is_cold();
+        let prefetch = self.prefetch.as_mut().filter(|_| !self.is_paused).ok_or(fault)?;
+        let entries = self.current.iter().map(|current| &current.entry).chain(&self.queue);
+        prefetch.start(entries.take(limits::APPLY_COMMANDS_PER_STEP).cloned().collect());
+        Ok(())
     }
 
     /// Whether no entry is queued or in progress.
@@ -167,13 +203,16 @@ impl<B: Backend> Applier<B> {
                 },
             };
             let Some(mut current) = current else { continue };
-            let view = self.store.view();
+            let view = self.store.view().without_backend_if(self.is_cold());
             let step = match current.indexing.take() {
                 Some(outcome) => Step::Done(*outcome),
-                None => current.run.advance(&view, budget.keys).inspect_err(|_| {
-                    self.queue.push_front(current.entry.clone());
-                    self.is_paused = true;
-                })?,
+                None => match current.run.advance(&view, budget.keys) {
+                    Ok(step) => step,
+                    Err(fault) => {
+                        self.queue.push_front(current.entry);
+                        return self.on_read_failed(fault);
+                    }
+                },
             };
             match step {
                 Step::More => {
@@ -191,9 +230,8 @@ impl<B: Backend> Applier<B> {
                         Ok(changes) => changes,
                         Err(fault) => {
                             // The outcome is kept, because part of it may be in the key index.
-                            self.is_paused = true;
                             self.current = Some(InProgress { indexing: Some(Box::new(outcome)), ..current });
-                            return Err(fault);
+                            return self.on_read_failed(fault);
                         }
                     };
                     self.finish(&current, outcome, view.pin(), report);

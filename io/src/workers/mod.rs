@@ -6,6 +6,7 @@ pub mod compact;
 pub mod defragment;
 pub mod install_snapshot;
 pub mod leases;
+pub mod prefetch;
 pub mod read_entries;
 pub mod replay;
 pub mod scrub;

@@ -98,7 +98,7 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
             result = initial::check(&parts.member) => result.map_err(Failure::Inconsistent)?,
         }
     }
-    let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
+    let Assembled { mut driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
     let SnapshotWorkers { copier, installer, snapshot_sender, entry_reader } = snapshot_workers;
     let disk = writer.disk().clone();
     let lower_priority: fn() = H::lower_priority;
@@ -118,6 +118,7 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-wal-read", entry_reader.run()).map_err(Failure::Process)?;
+    host.run_blocking("detcd-prefetch", driver.prefetcher().run()).map_err(Failure::Process)?;
     let driver = host.run_driver(driver.run());
     task::spawn(snapshot_sender.run());
     task::spawn(fanout.run());

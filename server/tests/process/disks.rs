@@ -4,6 +4,7 @@
 //! acknowledged write.
 
 mod address_space;
+mod cold;
 mod frozen;
 mod full;
 mod small;

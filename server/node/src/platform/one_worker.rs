@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Wake, Waker};
 
+use detcd_io::blocking;
 use detcd_io::platform::Event;
 use futures_util::task::AtomicWaker;
 use tokio::io::Interest;
@@ -74,6 +75,7 @@ impl Wake for Task {
         let will_be_polled = self.is_woken.swap(true, SeqCst) || self.is_polled.load(SeqCst);
         if !will_be_polled && !self.event_waker.as_ref().is_some_and(EventFdWaker::try_wake) {
             self.waker.wake();
+            blocking::on_urgent_task_woken();
         }
     }
 }
@@ -84,6 +86,7 @@ pub(crate) async fn on_one_worker<T>(future: impl Future<Output = T>, event_wake
     let waker = Waker::from(Arc::clone(&task));
     let mut future = pin!(future);
     poll_fn(|context| {
+        blocking::on_urgent_task_polled();
         task.waker.register(context.waker());
         if let Some(event_waker) = &task.event_waker {
             event_waker.register(context);

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
+use detcd_io::blocking;
 use futures_util::Stream as _;
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
@@ -65,6 +66,7 @@ impl Wake for PartWaker {
         // No wakeup is lost: the task checks the flags once more after it clears `is_polling`.
         if !self.is_woken.swap(true, SeqCst) && !self.task.is_polling.load(SeqCst) {
             self.task.waker.wake();
+            blocking::on_urgent_task_woken();
         }
     }
 }
@@ -178,6 +180,7 @@ impl<C: Graceful, U: Future<Output = ()>> Future for ConnectionTask<'_, C, U> {
     type Output = C::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<C::Output> {
+        blocking::on_urgent_task_polled();
         self.task.waker.register(context.waker());
         for _ in 0..ROUNDS_MAX {
             self.task.is_polling.store(true, SeqCst);

@@ -39,7 +39,7 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
         match timeout(monitor.interval(), response).await {
             Ok(Some(current)) => (vitals, sample) = (current, None),
             Ok(None) => return,
-            // The driver blocks only when apply reads a page from the disk.
+            // The driver blocks only when apply reads a page that was not prefetched.
             Err(_) => {
                 (vitals.store.running, vitals.apply, vitals.has_requests) = (requested.elapsed(), Apply::Idle, true)
             }
