@@ -238,4 +238,15 @@ mod tests {
             "{problems:#?}"
         );
     }
+
+    #[test]
+    fn sick_member_is_named_once_although_its_leader_also_reports_it() {
+        let mut members = [member("a", 1_000, 0), member("b", 1_000, 0)];
+        members[1].status.header = Some(pb::ResponseHeader { member_id: 0xb2, ..Default::default() });
+        for member in &mut members {
+            member.metrics.as_mut().unwrap().text += "etcd_server_member_sick{cause=\"link\",server_id=\"b2\"} 1\n";
+        }
+        let problems = findings(&members);
+        assert!(matches!(&problems[..], [only] if only.starts_with("member b2 at b is sick (link)")), "{problems:?}");
+    }
 }
